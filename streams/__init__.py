@@ -1,5 +1,4 @@
-"""The record: what can be said in a run, and where it is kept.
+"""The log of a run: events, their encoding, the tape, inboxes, heartbeats, and NATS transport.
 
-This package knows events, envelopes, streams and servers. It knows nothing of models, merges
-or learners' insides, and imports neither `decodiloco` nor `replay`.
+Does not import `decodiloco` or `replay`.
 """

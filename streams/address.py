@@ -1,7 +1,7 @@
-"""What a NATS address says: servers, and in its query a key file and a CA file.
+"""Parses NATS addresses: servers, and in the query a key file and a CA file. Opens nothing.
 
-Text only; nothing is opened here. `nats://host:port?key=keys/learner-a.nk&ca=keys/ca.pem` is an
-address with a way in; of several servers with commas between, the last carries the query.
+An example is `nats://host:port?key=keys/learner-a.nk&ca=keys/ca.pem`. Several servers are separated
+by commas, and the query follows the last one.
 """
 
 from __future__ import annotations
@@ -17,7 +17,10 @@ FILE_OPTIONS = ("key", "ca")
 
 @dataclass(frozen=True, slots=True)
 class NatsAddress:
-    """Servers as the client takes them, credentials included, and the files that let us in."""
+    """Servers with credentials, as the NATS client takes them, and files to authenticate with.
+
+    `redacted` is the address without credentials.
+    """
 
     servers: tuple[str, ...] = field(repr=False)
     redacted: str = ""
@@ -26,34 +29,31 @@ class NatsAddress:
 
 
 def parse_address(url: str) -> NatsAddress:
-    """Takes an address apart. Raises AskedWrongly for what is no NATS address."""
+    """Parses an address. Raises AskedWrongly when it is no NATS address."""
     servers, _, query = url.partition("?")
     files: dict[str, str] = {}
     for name, value in parse_qsl(query, keep_blank_values=True):
         if name not in FILE_OPTIONS or name in files or not value:
             raise AskedWrongly(
-                f"{strip_credentials(url)!r}: after ? write key=FILE, ca=FILE, or both with & between"
+                f"{strip_credentials(url)!r}: after ?, write key=FILE, ca=FILE, or both joined by &"
             )
         files[name] = value
-    ones = tuple(servers.split(","))
-    shown = ",".join(_redacted_server(one, url) for one in ones)
-    return NatsAddress(ones, shown, files.get("key"), files.get("ca"))
+    found = tuple(servers.split(","))
+    redacted = ",".join(_redacted_server(server, url) for server in found)
+    return NatsAddress(found, redacted, files.get("key"), files.get("ca"))
 
 
 def redacted_address(url: str) -> str:
-    """The address, or several with commas between, without credentials, for messages.
-
-    Raises AskedWrongly for what is no NATS address.
-    """
+    """The address without credentials. Raises AskedWrongly when it is no NATS address."""
     return parse_address(url).redacted
 
 
-def parse_run_address(place: str) -> tuple[str, str]:
-    """`nats://host:port/run` taken apart: the address as `connect` takes it, and the run.
+def parse_run_address(run_address: str) -> tuple[str, str]:
+    """Splits `nats://host:port/run` into the address that `connect` takes and the run.
 
-    Raises AskedWrongly for what is no such address, BadName for a name that no run has.
+    Raises AskedWrongly for any other form, and BadName for an invalid run name.
     """
-    servers, mark, query = place.partition("?")
+    servers, question_mark, query = run_address.partition("?")
     server, _, run = servers.rstrip("/").rpartition("/")
     try:
         if not server.strip("/").partition("://")[2] or not run:
@@ -61,20 +61,20 @@ def parse_run_address(place: str) -> tuple[str, str]:
         parse_address(server)
     except AskedWrongly:
         raise AskedWrongly(
-            f"{strip_credentials(place)}: write a live run as nats://host:port/run, "
+            f"{strip_credentials(run_address)}: write a live run as nats://host:port/run, "
             "such as nats://127.0.0.1:4222/demo"
         ) from None
-    url = server + mark + query
+    url = server + question_mark + query
     parse_address(url)
     return url, check_name(run, "run")
 
 
 def add_key_files(url: str, key: str | None, ca: str | None) -> str:
-    """The address with these files in its query; what it names itself goes before."""
-    said = parse_address(url)
-    files = {"key": said.key or key, "ca": said.ca or ca}
+    """The address with these files in its query. Files that it already names take precedence."""
+    parsed = parse_address(url)
+    files = {"key": parsed.key or key, "ca": parsed.ca or ca}
     query = "&".join(f"{name}={quote(path)}" for name, path in files.items() if path)
-    return ",".join(said.servers) + (f"?{query}" if query else "")
+    return ",".join(parsed.servers) + (f"?{query}" if query else "")
 
 
 def _redacted_server(server: str, url: str) -> str:
@@ -84,7 +84,7 @@ def _redacted_server(server: str, url: str) -> str:
     except ValueError:
         parts, port = urlsplit(""), None
     if parts.scheme not in ("nats", "tls") or not parts.hostname or parts.path.strip("/"):
-        raise AskedWrongly(  # the whole of it: a comma in a password would show its first half
+        raise AskedWrongly(  # redact the whole address: a password may contain a comma
             f"{strip_credentials(url)!r} is no NATS address: write nats://host:port"
         )
     host = f"[{parts.hostname}]" if ":" in parts.hostname else parts.hostname
@@ -92,9 +92,9 @@ def _redacted_server(server: str, url: str) -> str:
 
 
 def strip_credentials(text: str) -> str:
-    """What somebody wrote as an address, without name and password, also where it is none."""
-    head, at, rest = text.rpartition("@")  # the last one: a password may hold others
+    """The text without user name and password, even if it is no valid address."""
+    head, at, rest = text.rpartition("@")  # the last @: a password may contain others
     scheme, slashes, _ = head.partition("//")
     if slashes:
         return f"{scheme}//{rest}"
-    return rest if at and ":" in head else text  # a slash is missing, or the scheme
+    return rest if at and ":" in head else text  # a slash or the scheme is missing

@@ -1,7 +1,6 @@
-"""Calls as a port: a question to one process, by its name, and its answer. Off the record.
+"""Port for remote calls: a request to a named process of the run, and its reply. Not recorded.
 
-An answer may be lost and the question asked again, so whoever answers must bear to hear it twice.
-This file knows who may be asked and how much, not how it travels.
+A reply may be lost and the request sent again, so handlers must be idempotent.
 """
 
 from __future__ import annotations
@@ -9,26 +8,26 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Protocol
 
-CALL_BYTES_MAX = 1_000_000  # of a question and of an answer: a server takes 1 MiB in one message
+CALL_BYTES_MAX = 1_000_000  # of a request and of a reply; a server accepts messages of 1 MiB
 
 CallHandler = Callable[[bytes], bytes]
 
 
 class Calls(Protocol):
-    """What the processes of one run ask each other."""
+    """Remote calls among the processes of one run."""
 
     run: str
 
     async def call(self, name: str, request: bytes) -> bytes | None:
-        """The answer of whoever bears this name; None when none came in time, or nobody does.
+        """Sends a request to a process and returns its reply, or None if none came in time.
 
-        Raises PermissionDenied, and Trouble where a server takes no question so long.
+        Raises PermissionDenied, and Trouble if the request is larger than the server accepts.
         """
         ...
 
     async def serve(self, name: str, handler: CallHandler) -> None:
-        """Answers what is asked of this name, until cancelled. Rides over lost connections.
+        """Replies to requests for this name until cancelled. Survives lost connections.
 
-        The answerer is called in this event loop, and has to be quick. Raises PermissionDenied.
+        The handler runs in this event loop and must return quickly. Raises PermissionDenied.
         """
         ...

@@ -1,9 +1,8 @@
-"""Events and envelopes to canonical msgpack bytes and back, within hard limits.
+"""Encodes events and envelopes as canonical msgpack bytes, and decodes them within hard limits.
 
-Canonical: an array of fixed order, the event's fields as a map sorted by key, the shortest
-form of each integer, float64 for every float; a field that has a default is there only where it
-says something else. The same fact is the same bytes on any machine, and an envelope whose bytes
-are not the canonical ones is refused.
+Canonical form: an array of fixed order, the event's fields as a map sorted by key, the shortest
+form of each integer, float64 for every float. A field with a default is omitted when it has that
+value. So an event has the same bytes on any machine, and an envelope in any other form is refused.
 """
 
 from __future__ import annotations
@@ -35,17 +34,17 @@ _MESSAGE_KINDS = frozenset(word.kind for word in LEARNER_MESSAGES)
 
 
 def pack(value: Any) -> bytes:
-    """Canonical msgpack of plain values and models (maps sorted by key at every depth)."""
+    """Canonical msgpack of plain values and models: maps are sorted by key at every depth."""
     return cast(bytes, msgpack.packb(_canonical(value), use_bin_type=True))
 
 
 def pack_plain(value: Any) -> bytes:
-    """The same of values in which there is neither map nor model: many times faster."""
+    """Like `pack`, but many times faster, for values that contain no map or model."""
     return _encode_plain(value)
 
 
 def unpack(payload: bytes, bytes_max: int, depth_max: int = DEPTH_MAX) -> Any:
-    """Plain values from msgpack, or Unreadable; arrays become tuples."""
+    """Decodes msgpack into plain values; arrays become tuples. Raises Unreadable."""
     if len(payload) > bytes_max:
         raise Unreadable(f"{len(payload)} bytes, of {bytes_max} allowed")
     try:
@@ -61,21 +60,25 @@ def unpack(payload: bytes, bytes_max: int, depth_max: int = DEPTH_MAX) -> Any:
             max_ext_len=0,
         )
     except (ValueError, msgpack.exceptions.UnpackException, RecursionError) as error:
-        told = sanitize(f"not msgpack: {type(error).__name__}: {error}")
-        raise Unreadable(told[:180]) from None
+        reason = sanitize(f"not msgpack: {type(error).__name__}: {error}")
+        raise Unreadable(reason[:180]) from None
     _check_depth(value, depth_max)
     return value
 
 
 def encode_event(event: Event) -> bytes:
-    """A word as it is said to an inbox: schema, kind, fields."""
+    """Encodes an event for an inbox: schema, kind, fields."""
     payload = pack([SCHEMA, event.kind, event])
     assert len(payload) <= EVENT_BYTES_MAX, f"{event.kind} of {len(payload)} bytes"
     return payload
 
 
 def decode_message(payload: bytes) -> LearnerMessage:
-    """The word in these bytes. Raises Unreadable, whatever the bytes are."""
+    """Decodes an inbox message. Raises Unreadable, whatever the bytes are.
+
+    The error's text is recorded as the `reason` of MessageRefused, so keep the texts below and in
+    `unpack` as they are.
+    """
     value = unpack(payload, EVENT_BYTES_MAX)
     if not isinstance(value, tuple) or len(value) != 3:
         raise Unreadable("a word is an array of schema, kind and fields")
@@ -96,20 +99,19 @@ def make_envelope(
 ) -> Envelope:
     """An envelope with its digest."""
     assert 1 <= position <= POSITION_MAX and len(previous) == 32
-    bare = Envelope(position, previous, fence, writer, source, time_seconds, event)
-    payload = encode_envelope(bare)
+    unsigned = Envelope(position, previous, fence, writer, source, time_seconds, event)
+    payload = encode_envelope(unsigned)
     return Envelope(
         position, previous, fence, writer, source, time_seconds, event, digest_of(payload)
     )
 
 
 def digest_of(payload: bytes) -> bytes:
-    """The digest of a record's bytes, as the next record's `previous` carries it."""
+    """Digest of a record's bytes, which the next record carries as `previous`."""
     return blake3(payload).digest()
 
 
 def encode_envelope(envelope: Envelope) -> bytes:
-    """The canonical bytes of a record."""
     payload = _pack_envelope(envelope)
     assert len(payload) <= ENVELOPE_BYTES_MAX, f"{envelope.event.kind} of {len(payload)} bytes"
     return payload
@@ -134,7 +136,7 @@ def _pack_envelope(envelope: Envelope) -> bytes:
 
 
 def decode_envelope(payload: bytes) -> Envelope:
-    """The record in these bytes. Raises Unreadable, also when they are not the canonical ones."""
+    """Decodes a record. Raises Unreadable, also for bytes that are not in canonical form."""
     if len(payload) <= ENVELOPE_BYTES_MAX:
         envelope = fast_decoder.try_decode(payload, SCHEMA)
         if envelope is not None:
@@ -143,10 +145,10 @@ def decode_envelope(payload: bytes) -> Envelope:
 
 
 def _decode_reference(payload: bytes) -> Envelope:
-    """The definition: what is a record and what is none, and why."""
+    """The reference decoder: defines which bytes are a record, and says why others are not."""
     value = unpack(payload, ENVELOPE_BYTES_MAX)
     if not isinstance(value, tuple) or len(value) != 9:
-        raise Unreadable("a record is an array of nine")
+        raise Unreadable("a record is an array of 9 fields")
     schema, position, previous, fence, writer, source, time_seconds, kind, fields = value
     _check_field(_is_count(position) and position >= 1, "position")
     _check_field(isinstance(previous, bytes) and len(previous) == 32, "previous")
@@ -154,7 +156,7 @@ def _decode_reference(payload: bytes) -> Envelope:
     _check_field(isinstance(writer, str) and len(writer) <= 64, "writer")
     _check_field(isinstance(time_seconds, float) and math.isfinite(time_seconds), "time")
     if not isinstance(kind, str) or kind not in EVENT_BY_KIND:
-        raise Unreadable(f"{quote_short(kind)} is no kind of fact")
+        raise Unreadable(f"{quote_short(kind)} is no kind of event")
     envelope = Envelope(
         position,
         previous,
@@ -194,26 +196,26 @@ def _is_count(value: Any) -> bool:
     return isinstance(value, int) and not isinstance(value, bool) and 0 <= value <= POSITION_MAX
 
 
-def _check_field(holds: bool, field: str) -> None:
-    if not holds:
-        raise Unreadable(f"a record's {field} is not what it must be")
+def _check_field(is_valid: bool, field: str) -> None:
+    if not is_valid:
+        raise Unreadable(f"invalid {field} of a record")
 
 
 def _canonical(value: Any) -> Any:
-    """Maps sorted by key at every depth. What holds nothing is passed by without a call."""
+    """Sorts maps by key at every depth. Scalars are copied without a recursive call."""
     if isinstance(value, dict):
         return {
-            key: one if type(one := value[key]) in _SCALARS else _canonical(one)
+            key: item if type(item := value[key]) in _SCALARS else _canonical(item)
             for key in sorted(value)
         }
     if isinstance(value, (list, tuple)):
-        return [one if type(one) in _SCALARS else _canonical(one) for one in value]
-    if isinstance(value, BaseModel):  # a frozen one: its fields are all that it holds
-        fields, later = value.__dict__, _optional_fields(type(value))
+        return [item if type(item) in _SCALARS else _canonical(item) for item in value]
+    if isinstance(value, BaseModel):  # frozen, so __dict__ holds exactly its fields
+        fields, defaults = value.__dict__, _optional_fields(type(value))
         return {
-            key: one if type(one := fields[key]) in _SCALARS else _canonical(one)
+            key: item if type(item := fields[key]) in _SCALARS else _canonical(item)
             for key in _sorted_field_names(type(value))
-            if key not in later or fields[key] != later[key]
+            if key not in defaults or fields[key] != defaults[key]
         }
     return value
 
@@ -225,8 +227,8 @@ def _sorted_field_names(kind: type[BaseModel]) -> tuple[str, ...]:
 
 @lru_cache(256)
 def _optional_fields(kind: type[BaseModel]) -> Mapping[str, Any]:
-    """Fields that came later, with their defaults: older records do not have them, so a record
-    that has nothing to say in one leaves it out, and all keep the bytes that they had.
+    """Fields with defaults. Encoding omits a default value, so records that were written before a
+    field existed keep their bytes and digests.
     """
     return {
         name: field.default for name, field in kind.model_fields.items() if not field.is_required()

@@ -1,9 +1,9 @@
-"""Reading by a consumer that somebody else made: it gives what it was made for, from anywhere.
+"""Reads the tape through a durable consumer that the operator has made for one learner.
 
-Two lives of one learner may read by it at once, and each sets it back under the other's hands. So
-it allows one request at a time, a request is made just after it was set back to the last record
-that is known, and must give that record first: whatever another life does in between then shows
-in the numbers or in the first record, and nothing is passed over in silence.
+Two incarnations of a learner may read at the same time, and each resets the consumer under the
+other. So the consumer allows one waiting request, and each request directly follows a reset to the
+last known record and must return that record first. If the other incarnation interferes, the
+consumer's numbering or the first record shows it, and no record is skipped silently.
 """
 
 from __future__ import annotations
@@ -27,7 +27,9 @@ from streams.times import (
     SHARED_CONSUMER_PAUSE_SECONDS_MAX,
 )
 
-WAITING_REQUESTS_MAX = 1  # requests that a reader takes at once: part of what makes it sound
+WAITING_REQUESTS_MAX = (
+    1  # requests that the consumer accepts at once; more would break the scheme above
+)
 READ_ATTEMPTS = 5
 
 _SECOND = 1_000_000_000
@@ -35,95 +37,97 @@ _SECOND = 1_000_000_000
 
 @dataclass(frozen=True, slots=True)
 class DurableConsumer:
-    """A consumer's place."""
-
     link: ReconnectingLink
     stream: str
     name: str
 
 
 async def follow(
-    reader: DurableConsumer, on_open: Callable[[int], Awaitable[None]]
+    consumer: DurableConsumer, on_open: Callable[[int], Awaitable[None]]
 ) -> AsyncGenerator[StreamMessage, None]:
-    """All that a reader gives, from the stream's first record on, in order, none twice.
+    """Yields all records of the consumer from the first on, in order, none twice.
 
-    The first record must be one that this reader gives. Raises Declined (no such reader),
-    PermissionDenied, ChainBroken for a stream that was altered, and Trouble once the wire is
-    closed.
+    The stream's first record must match the consumer's filters. Raises ApiError (no such consumer),
+    PermissionDenied, ChainBroken for an altered stream, and Trouble once the link is closed.
     """
-    cursor, held = 0, b""
+    cursor, payload = 0, b""
     while True:
         try:
-            link = await reader.link.live_link(None)
-            mailbox = await _reset_and_request(
-                link, reader, max(cursor, 1), BATCH_MESSAGES, FOLLOW_SECONDS
+            link = await consumer.link.live_link(None)
+            queue = await _reset_and_request(
+                link, consumer, max(cursor, 1), BATCH_MESSAGES, FOLLOW_SECONDS
             )
             try:
                 await on_open(cursor)
-                async for pulled in _receive_batch(mailbox, max(cursor, 1)):
-                    if pulled.sequence > cursor:
-                        cursor, held = pulled.sequence, pulled.payload
-                        yield pulled
-                    elif pulled.sequence == cursor and pulled.payload != held:
-                        expected, found = digest_of(held), digest_of(pulled.payload)
-                        raise altered_error(reader.stream, cursor, expected, found)
+                async for message in _receive_batch(queue, max(cursor, 1)):
+                    if message.sequence > cursor:
+                        cursor, payload = message.sequence, message.payload
+                        yield message
+                    elif message.sequence == cursor and message.payload != payload:
+                        expected, found = digest_of(payload), digest_of(message.payload)
+                        raise altered_error(consumer.stream, cursor, expected, found)
             finally:
-                await link.unsubscribe(mailbox)
-        except ServerUnreachable:  # of two lives neither shall always be the quicker one
+                await link.unsubscribe(queue)
+        except ServerUnreachable:  # a random pause, so that neither incarnation always wins
             await asyncio.sleep(random.uniform(0.0, SHARED_CONSUMER_PAUSE_SECONDS_MAX))
 
 
-async def read(reader: DurableConsumer, after: int, limit: int) -> list[StreamMessage]:
-    """What a reader gives of the records after a sequence, up to `after + limit`.
+async def read(consumer: DurableConsumer, after: int, limit: int) -> list[StreamMessage]:
+    """Reads the consumer's records after a sequence, up to `after + limit`.
 
-    Raises Silent when another life reads by it at the same time, again and again.
+    Raises NoAnswer when another incarnation interferes in every attempt.
     """
     for attempt in range(READ_ATTEMPTS):
         try:
-            return await _read(await reader.link.live_link(), reader, after, limit)
+            return await _read(await consumer.link.live_link(), consumer, after, limit)
         except NoAnswer:
             if attempt + 1 == READ_ATTEMPTS:
                 raise
         await asyncio.sleep(0.05 * attempt)
-    raise AssertionError("a read ends in records or an error")
+    raise AssertionError("unreachable: the last attempt returns or raises")
 
 
-async def _read(link: Link, reader: DurableConsumer, after: int, limit: int) -> list[StreamMessage]:
-    waiting = await _reset(link, reader, after + 1)
-    wanted = min(waiting, limit)
+async def _read(
+    link: Link, consumer: DurableConsumer, after: int, limit: int
+) -> list[StreamMessage]:
+    available = await _reset(link, consumer, after + 1)
+    count = min(available, limit)
     found: list[StreamMessage] = []
-    if not wanted:
+    if not count:
         return found
-    mailbox = await _request(link, reader, wanted, READ_SECONDS)
+    queue = await _request(link, consumer, count, READ_SECONDS)
     try:
-        for number in range(1, wanted + 1):
-            message = await mailbox.take(READ_SECONDS)
-            if message is None or _is_status(message.subject, mailbox):
-                raise NoAnswer(f"{reader.name} does not give what it has")
-            sequence, counted, pending = parse_ack_subject(message.reply)
-            if counted != number or pending < waiting - number:  # it only grows by what is new
-                raise NoAnswer(f"another life reads by {reader.name}")
+        for number in range(1, count + 1):
+            message = await queue.take(READ_SECONDS)
+            if message is None or _is_status(message.subject, queue):
+                raise NoAnswer(f"{consumer.name} did not deliver the records that it has")
+            sequence, delivered, pending = parse_ack_subject(message.reply)
+            if (
+                delivered != number or pending < available - number
+            ):  # new records can only increase it
+                raise NoAnswer(f"another incarnation reads through {consumer.name}")
             if sequence > after + limit:
                 break
             found.append(StreamMessage(sequence, message.subject, message.data))
         return found
     finally:
-        await link.unsubscribe(mailbox)
+        await link.unsubscribe(queue)
 
 
 async def _reset_and_request(
-    link: Link, reader: DurableConsumer, first: int, batch: int, seconds: float
+    link: Link, consumer: DurableConsumer, first: int, batch: int, seconds: float
 ) -> SubscriptionQueue:
-    await _reset(link, reader, first)
-    return await _request(link, reader, batch, seconds)
+    await _reset(link, consumer, first)
+    return await _request(link, consumer, batch, seconds)
 
 
-async def _reset(link: Link, reader: DurableConsumer, first: int) -> int:
-    """Sets a reader back to a sequence; how many messages it then has to give.
+async def _reset(link: Link, consumer: DurableConsumer, first: int) -> int:
+    """Resets the consumer to a sequence; returns how many messages it then has.
 
-    Where there is no such reader nobody answers; then it is asked about, which is answered.
+    A reset of a missing consumer gets no answer, so CONSUMER.INFO, which is answered, tells the
+    cause.
     """
-    name = f"{reader.stream}.{reader.name}"
+    name = f"{consumer.stream}.{consumer.name}"
     try:
         answer = await link.api_request(f"CONSUMER.RESET.{name}", {"seq": first}, RESET_SECONDS)
     except NoAnswer:
@@ -133,39 +137,41 @@ async def _reset(link: Link, reader: DurableConsumer, first: int) -> int:
 
 
 async def _request(
-    link: Link, reader: DurableConsumer, batch: int, seconds: float
+    link: Link, consumer: DurableConsumer, batch: int, seconds: float
 ) -> SubscriptionQueue:
-    subject = f"{link.endpoint.api_prefix}.CONSUMER.MSG.NEXT.{reader.stream}.{reader.name}"
-    mailbox = await link.subscribe(f"{link.client.new_inbox()}.*", batch + 1)
-    mailbox.required_subjects.add(subject.lower())
+    subject = f"{link.endpoint.api_prefix}.CONSUMER.MSG.NEXT.{consumer.stream}.{consumer.name}"
+    queue = await link.subscribe(f"{link.client.new_inbox()}.*", batch + 1)
+    queue.required_subjects.add(subject.lower())
     body = {
         "batch": batch,
-        "expires": int(seconds * _SECOND),  # no heartbeats: with them a refusal is not told
+        "expires": int(
+            seconds * _SECOND
+        ),  # no heartbeats: with them the server does not report a refusal
     }
-    reply = mailbox.subject.replace("*", "1")
+    reply = queue.subject.replace("*", "1")
     await link.publish(Message(subject, json.dumps(body).encode()), reply)
-    return mailbox
+    return queue
 
 
 async def _receive_batch(
-    mailbox: SubscriptionQueue, first: int
+    queue: SubscriptionQueue, first: int
 ) -> AsyncGenerator[StreamMessage, None]:
-    """What one request brings, until it has expired; Silent once something is not as it must be."""
-    taken = 0
-    while taken < BATCH_MESSAGES:
-        message = await mailbox.take(FOLLOW_SECONDS + READ_SECONDS)
+    """Yields the messages of one request until it expires. Raises NoAnswer on a gap."""
+    received = 0
+    while received < BATCH_MESSAGES:
+        message = await queue.take(FOLLOW_SECONDS + READ_SECONDS)
         if message is None:
-            raise NoAnswer("a request was lost")
-        if _is_status(message.subject, mailbox):
+            raise NoAnswer("the request was lost")
+        if _is_status(message.subject, queue):
             if (message.headers or {}).get("Status") == "408":
                 return
-            raise NoAnswer("another life's request stands before ours")
+            raise NoAnswer("another incarnation's request is waiting")
         sequence, number, _ = parse_ack_subject(message.reply)
-        taken += 1
-        if number != taken or (taken == 1 and sequence != first):
-            raise NoAnswer("another life reads by this reader, too")
+        received += 1
+        if number != received or (received == 1 and sequence != first):
+            raise NoAnswer("another incarnation reads through this consumer")
         yield StreamMessage(sequence, message.subject, message.data)
 
 
-def _is_status(subject: str, mailbox: SubscriptionQueue) -> bool:
-    return subject.startswith(mailbox.subject.removesuffix("*"))
+def _is_status(subject: str, queue: SubscriptionQueue) -> bool:
+    return subject.startswith(queue.subject.removesuffix("*"))

@@ -1,6 +1,6 @@
-"""The way to a NATS server: its address, our key, whom we trust; and what to say where it is shut.
+"""A NATS server's address with our key and trusted certificates, and messages for refused access.
 
-Reads the key and the certificates once; opens no connection.
+Reads the key and certificates once; opens no connection.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from streams.permissions import API
 
 @dataclass(frozen=True, slots=True)
 class Endpoint:
-    """Which server to go to, and with which key and trust. Raises AskedWrongly when made."""
+    """The servers, key and TLS settings of a connection."""
 
     address: NatsAddress
     key: Key | None
@@ -26,23 +26,24 @@ class Endpoint:
 
     @classmethod
     def from_url(cls, url: str) -> Endpoint:
+        """Reads the files that the address names. Raises AskedWrongly."""
         address = parse_address(url)
         key = read_key(address.key) if address.key else None
         try:
             tls = ssl.create_default_context(cafile=address.ca) if address.ca else None
         except (OSError, ssl.SSLError) as error:
             raise AskedWrongly(
-                f"CA file {address.ca}: {describe_error(error)}; look at here.nats_ca"
+                f"CA file {address.ca}: {describe_error(error)}; check here.nats_ca"
             ) from None
         return cls(address, key, tls)
 
     @property
     def api_prefix(self) -> str:
-        """What JetStream requests begin with here."""
+        """Prefix of JetStream requests."""
         return self.key.identity.api_prefix if self.key else API
 
     def client_options(self) -> dict[str, Any]:
-        """What the client is told of key and trust."""
+        """Options of the NATS client for the key and TLS."""
         options: dict[str, Any] = {}
         if self.key is not None:
             options["nkeys_seed_str"] = self.key.seed
@@ -52,30 +53,29 @@ class Endpoint:
         return options
 
     def unknown_key_message(self) -> str:
-        """What to say where the server does not know who we are."""
+        """Error message for a server that does not accept our credentials."""
         if self.key is None:
-            return (
-                f"the NATS server at {self.address.redacted} does not accept these credentials: "
-                "name the file of a key that it knows with here.nats_key"
+            reason = "set here.nats_key to the file of a key that it knows"
+        else:
+            reason = (
+                f"it does not know the key {self.key}; give it the accounts file that "
+                "`decodiloco keys` wrote, and reload it"
             )
-        return (
-            f"the NATS server at {self.address.redacted} does not accept these credentials: it does "
-            f"not know the key {self.key}; give it the accounts file that `decodiloco keys` "
-            "wrote, and reload it"
-        )
+        server = self.address.redacted
+        return f"the NATS server at {server} does not accept these credentials: {reason}"
 
-    def denied_message(self, name: str, what: str) -> str:
-        """What to say of a right that we have not."""
+    def denied_message(self, name: str, action: str) -> str:
+        """Error message for an action that the server does not allow."""
         if self.key is None:
-            return f"{name} may not {what}: grant it in the NATS server's accounts"
+            return f"{name} may not {action}: grant it in the NATS server's accounts"
         return (
-            f"{name} may not {what}: its key is {self.key}, which has no right to; take the key "
-            "made for this, or look at what `decodiloco keys` wrote for it in accounts.conf"
+            f"{name} may not {action}: its key is {self.key}, which does not permit it; use "
+            "the key made for this purpose, or check its permissions in accounts.conf"
         )
 
 
 def describe_error(error: Exception) -> str:
-    """What an error says to people; asyncio tells numbers and tuples beside it."""
+    """The text of an error for people, without the numbers and tuples that asyncio adds."""
     if isinstance(error, ssl.SSLError):
         return f"TLS: {getattr(error, 'verify_message', '') or error.reason or error}"
     if isinstance(error, OSError) and (error.errno or 0) > 0:

@@ -1,4 +1,4 @@
-"""What stands around each fact on the tape: its number, its parent, who wrote it and when."""
+"""The envelope of an event on the tape: position, parent digest, writer and time."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ POSITION_MAX = 2**53
 
 @dataclass(frozen=True)
 class Source:
-    """Where a fact came from: an inbox (its region), that inbox's life, and the sequence in it."""
+    """Where an event came from: the inbox (its region), the inbox's id, and the sequence in it."""
 
     inbox: str
     life: str
@@ -24,8 +24,8 @@ class Source:
 class Envelope:
     """One record of the tape.
 
-    `previous` is the digest of the record before; `digest` that of this one (blake3 over its
-    canonical bytes). `time_seconds` is Unix time for people: no decision reads it.
+    `previous` is the digest of the record before, and `digest` that of this one (blake3 over its
+    canonical bytes). `time_seconds` is Unix time, for display only: no decision depends on it.
     """
 
     position: int
@@ -39,5 +39,5 @@ class Envelope:
 
 
 def genesis_digest(run: str) -> bytes:
-    """The digest that the first record of a run carries as its parent's."""
+    """The value of `previous` in the first record of a run."""
     return blake3(b"decodiloco tape 1 " + run.encode()).digest()

@@ -1,7 +1,7 @@
-"""Reading a stream as it grows: a pull consumer of our own, made anew wherever it was lost.
+"""Follows a stream through an ephemeral pull consumer, which is made again whenever it is lost.
 
-Knows streams and sequences; not what lies in them. The consumer keeps no state worth having (in
-memory, no acknowledgements): the reader's cursor is the truth.
+The consumer keeps no state worth saving (in memory, no acknowledgements): the reader's cursor
+decides where to continue.
 """
 
 from __future__ import annotations
@@ -26,13 +26,13 @@ from streams.times import (
     PULL_PAUSE_SECONDS_MAX,
 )
 
-BATCH_MESSAGES = 500  # records a request; two requests are kept open
-QUEUED_MESSAGES_MAX = 4 * BATCH_MESSAGES  # what two requests can bring, and statuses
+BATCH_MESSAGES = 500  # in one request; two requests are kept open
+QUEUED_MESSAGES_MAX = 4 * BATCH_MESSAGES  # two batches, and status messages
 
 
 @dataclass(frozen=True, slots=True)
 class StreamMessage:
-    """A message as it lies in a stream."""
+    """A message as stored in a stream."""
 
     sequence: int
     subject: str
@@ -40,36 +40,36 @@ class StreamMessage:
 
 
 async def follow_stream(
-    wire: ReconnectingLink,
+    link: ReconnectingLink,
     stream: str,
     after: int,
     filters: Sequence[str] = (),
     on_open: Callable[[], Awaitable[None]] | None = None,
     region: str = "",
 ) -> AsyncGenerator[StreamMessage, None]:
-    """Messages after a sequence as they come, in order, none twice, without end.
+    """Yields the messages after a sequence as they arrive, in order, none twice, without end.
 
-    Rides over lost connections and restarted servers. The consumer's own numbering shows whether
-    anything was lost on the way, also for a filtered reader; then the consumer is made anew at
-    the cursor. `on_open` is awaited whenever that has happened, before anything is yielded: a
-    stream that was made again, or lost its end, shows there only. `region`: whose JetStream domain
-    the stream is in, where it is not the server's own. Raises Declined (stream not
-    found), PermissionDenied, and Trouble once the wire is closed.
+    Survives lost connections and server restarts. A gap in the consumer's own numbering shows that
+    a message was lost, also for filtered readers; then the consumer is made again at the cursor.
+    `on_open` is awaited after each such creation, before any message is yielded: only there can a
+    stream that was recreated or truncated be noticed. `region` names the JetStream domain of the
+    stream if it is not the server's own. Raises ApiError (stream not found), PermissionDenied, and
+    Trouble once the link is closed.
     """
     cursor, pause_seconds = after, 0.0
     while True:
         await asyncio.sleep(pause_seconds)
         pause_seconds = min(2 * pause_seconds + 0.02, PULL_PAUSE_SECONDS_MAX)
-        consumer = await _create_consumer(wire, stream, region, _settings(cursor, filters))
+        consumer = await _create_consumer(link, stream, region, _settings(cursor, filters))
         if consumer is None:
             continue
         try:
             if on_open is not None:
                 await on_open()
-            while (pulled := await consumer.next_message()) is not None:
-                assert pulled.sequence > cursor
-                cursor, pause_seconds = pulled.sequence, 0.0
-                yield pulled
+            while (message := await consumer.next_message()) is not None:
+                assert message.sequence > cursor
+                cursor, pause_seconds = message.sequence, 0.0
+                yield message
         except ServerUnreachable:
             continue
         finally:
@@ -79,32 +79,34 @@ async def follow_stream(
 class EphemeralConsumer:
     """One consumer on one link, with two requests open."""
 
-    def __init__(self, link: Link, api: str, place: str, mailbox: SubscriptionQueue) -> None:
+    def __init__(self, link: Link, api: str, consumer: str, queue: SubscriptionQueue) -> None:
         self._link = link
-        self._next_subject = f"{api}.CONSUMER.MSG.NEXT.{place}"
-        self._delete_subject = f"{api}.CONSUMER.DELETE.{place}"
-        self._inbox = mailbox.subject.removesuffix(".*")
-        self._queue = mailbox
-        mailbox.required_subjects.add(self._next_subject.lower())
-        self._pending_messages = 0  # messages that the open requests may still bring
+        self._next_subject = f"{api}.CONSUMER.MSG.NEXT.{consumer}"
+        self._delete_subject = f"{api}.CONSUMER.DELETE.{consumer}"
+        self._inbox = queue.subject.removesuffix(".*")
+        self._queue = queue
+        queue.required_subjects.add(self._next_subject.lower())
+        self._pending_messages = 0  # that the open requests may still deliver
         self._requests_sent = 0
         self._received_messages = 0
 
     async def next_message(self) -> StreamMessage | None:
-        """The next message; None when this consumer is of no more use."""
+        """The next message; None when this consumer must be replaced."""
         while True:
             while self._pending_messages <= BATCH_MESSAGES:
                 await self._request_batch()
             message = await self._queue.take(CONSUMER_SILENCE_SECONDS_MAX)
             if message is None:
                 return None
-            if not message.subject.startswith(self._inbox):  # a status comes on our own subject
+            if not message.subject.startswith(
+                self._inbox
+            ):  # status messages arrive on our own subject
                 return self._accept_next(message)
             if not self._is_alive_after(message):
                 return None
 
     async def delete(self) -> None:
-        """Lets the server forget the consumer now; it would do so by itself later."""
+        """Deletes the consumer on the server, which would otherwise do so after a while."""
         try:
             await self._link.unsubscribe(self._queue)
             if not self._link.ended.is_set():
@@ -126,19 +128,19 @@ class EphemeralConsumer:
         )
 
     def _is_alive_after(self, message: Msg) -> bool:
-        """Whether the consumer lives on after this status (heartbeat, or a request that ended)."""
+        """Whether the consumer still exists after this status message."""
         headers = message.headers or {}
         status = headers.get("Status", "")
-        if status == "100":
+        if status == "100":  # heartbeat
             return True
-        pending = headers.get("Nats-Pending-Messages", "")
-        if status == "408" and pending.isdigit():
-            self._pending_messages -= int(pending)
+        undelivered = headers.get("Nats-Pending-Messages", "")
+        if status == "408" and undelivered.isdigit():
+            self._pending_messages -= int(undelivered)
             return True
-        return False  # 404, 409, 503: deleted, moved, shut down, unknown
+        return False  # 404, 409, 503: deleted, moved, server shut down, unknown
 
     def _accept_next(self, message: Msg) -> StreamMessage | None:
-        """The message, if it is the one that follows in the consumer's own numbering."""
+        """The message if it is next in the consumer's own numbering, else None."""
         sequence, number, _ = parse_ack_subject(message.reply)
         self._pending_messages -= 1
         self._received_messages += 1
@@ -148,10 +150,11 @@ class EphemeralConsumer:
 
 
 def parse_ack_subject(reply: str) -> tuple[int, int, int]:
-    """Stream sequence, consumer sequence and messages left, from an acknowledgement subject.
+    """Stream sequence, consumer sequence and pending messages, from an acknowledgement subject.
 
-    `$JS.ACK.stream.consumer.delivered.stream_seq.consumer_seq.time.pending`, or with a domain
-    and an account hash before the stream, and perhaps a token at the end.
+        $JS.ACK.<stream>.<consumer>.<delivered>.<stream seq>.<consumer seq>.<time>.<pending>
+
+    A domain and an account hash may precede the stream, and a token may follow at the end.
     """
     tokens = reply.split(".")
     first = 5 if len(tokens) == 9 else 7
@@ -159,30 +162,29 @@ def parse_ack_subject(reply: str) -> tuple[int, int, int]:
 
 
 async def _create_consumer(
-    wire: ReconnectingLink, stream: str, region: str, settings: dict[str, Any]
+    link: ReconnectingLink, stream: str, region: str, settings: dict[str, Any]
 ) -> EphemeralConsumer | None:
-    """A new consumer with these settings; None if it could not be made just now."""
-    link = await wire.live_link(None)
+    """A new consumer, or None if it cannot be made at the moment."""
+    live = await link.live_link(None)
     name = settings["name"]
     try:
-        mailbox = await link.subscribe(f"{link.client.new_inbox()}.*", QUEUED_MESSAGES_MAX)
+        queue = await live.subscribe(f"{live.client.new_inbox()}.*", QUEUED_MESSAGES_MAX)
     except NoAnswer:
         return None
-    opened = False
+    created = False
     try:
         body = {"stream_name": stream, "config": settings}
-        await link.idempotent_request(f"CONSUMER.CREATE.{stream}.{name}", body, region)
-        opened = True
+        await live.idempotent_request(f"CONSUMER.CREATE.{stream}.{name}", body, region)
+        created = True
     except NoAnswer:
         return None
     finally:
-        if not opened:
-            await link.unsubscribe(mailbox)
-    return EphemeralConsumer(link, link.api_prefix_for(region), f"{stream}.{name}", mailbox)
+        if not created:
+            await live.unsubscribe(queue)
+    return EphemeralConsumer(live, live.api_prefix_for(region), f"{stream}.{name}", queue)
 
 
 def _settings(cursor: int, filters: Sequence[str]) -> dict[str, Any]:
-    """A consumer that begins after the cursor."""
     config: dict[str, Any] = {
         "name": secrets.token_hex(8),
         "ack_policy": "none",

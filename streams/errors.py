@@ -1,20 +1,20 @@
-"""What can go wrong in the record. Three kinds, never mixed, each with its exit code.
+"""Exceptions of the log, in three kinds, each with its exit code.
 
     Failure
-    ├── Corrupt              1  what was read cannot be what was written
-    │   ├── Unreadable          bytes that are no event, envelope or word
-    │   ├── ChainBroken         a tape whose facts do not follow from one another
-    │   └── SegmentCorrupt      an archive whose segments are not what was archived
-    ├── AskedWrongly         2  a name, address or setting that cannot be meant
+    ├── Corrupt              1  data was altered or damaged
+    │   ├── Unreadable          bytes that are no event, envelope or message
+    │   ├── ChainBroken         a record of a tape does not follow the one before it
+    │   └── SegmentCorrupt      a segment of an archive was altered, or is missing
+    ├── AskedWrongly         2  an invalid name, address or setting
     │   └── BadName
-    └── Trouble              3  the world outside: servers, disks, networks
+    └── Trouble              3  a server, disk or network fails
         ├── ServerUnreachable
         ├── StreamMissing
         ├── StreamExists
-        ├── StreamUnfit         a stream whose settings would lose or alter facts
+        ├── StreamUnfit         a stream whose settings would lose or alter events
         └── PermissionDenied
 
-A bug is none of these: it is an AssertionError. A refused offer is none either: it is a fact.
+A bug raises AssertionError instead. An offer that is refused raises nothing: the tape records it.
 """
 
 from __future__ import annotations
@@ -23,33 +23,33 @@ from typing import Any
 
 
 class Failure(Exception):
-    """The root: a failure with a message for a person and an exit code for a script."""
+    """Base class: a message for people and an exit code for scripts."""
 
     exit_code = 3
 
     def __reduce__(self) -> tuple[Any, ...]:
-        """Between processes as it is: a constructor that words its message is not called again."""
-        return _again, (type(self), self.args, self.__dict__)
+        """Pickles the arguments and attributes, since subclasses may have other constructors."""
+        return _rebuild, (type(self), self.args, self.__dict__)
 
 
-def _again(kind: type[Failure], args: tuple[Any, ...], told: dict[str, Any]) -> Failure:
-    failure = kind.__new__(kind, *args)
-    failure.__dict__.update(told)
+def _rebuild(class_: type[Failure], args: tuple[Any, ...], attributes: dict[str, Any]) -> Failure:
+    failure = class_.__new__(class_, *args)
+    failure.__dict__.update(attributes)
     return failure
 
 
 class Corrupt(Failure):
-    """What was read cannot be what was written."""
+    """Data was altered or damaged."""
 
     exit_code = 1
 
 
 class Unreadable(Corrupt):
-    """These bytes are no event, envelope or word."""
+    """Bytes that are no event, envelope or message."""
 
 
 class ChainBroken(Corrupt):
-    """A fact does not follow from the one before it."""
+    """A record does not follow the one before it."""
 
     def __init__(self, position: int, why: str) -> None:
         super().__init__(f"the tape breaks at position {position}: {why}")
@@ -57,21 +57,21 @@ class ChainBroken(Corrupt):
 
 
 class SegmentCorrupt(Corrupt):
-    """An archive with an altered segment, a gap or a fork; the message names the segment."""
+    """An archive has an altered segment, a gap or a fork; the message names the segment."""
 
 
 class AskedWrongly(Failure):
-    """A name, address or setting that cannot be meant."""
+    """An invalid name, address or setting."""
 
     exit_code = 2
 
 
 class BadName(AskedWrongly):
-    """An id that may not stand in a subject or a key."""
+    """An id that is not allowed in subjects and keys."""
 
 
 class Trouble(Failure):
-    """The world outside does not answer as it should."""
+    """A server, disk or network fails."""
 
     exit_code = 3
 
@@ -81,16 +81,16 @@ class ServerUnreachable(Trouble):
 
 
 class StreamMissing(Trouble):
-    """The server answers, but it holds no such stream."""
+    """The server has no stream of this name."""
 
 
 class StreamExists(Trouble):
-    """A stream of this name is there already, and it is not empty."""
+    """A stream of this name exists and is not empty."""
 
 
 class StreamUnfit(Trouble):
-    """A stream is there, but its settings would lose or alter facts."""
+    """A stream has settings that would lose or alter events."""
 
 
 class PermissionDenied(Trouble):
-    """The server knows us and does not allow this."""
+    """The server does not allow this action to our key."""

@@ -1,4 +1,4 @@
-"""What facts are made of: checked kinds of values, and the parts that several facts share."""
+"""Constrained field types of events, and models that several events share."""
 
 from __future__ import annotations
 
@@ -8,12 +8,14 @@ from pydantic import BaseModel, ConfigDict, Field, StringConstraints
 
 CURSOR_BYTES_MAX = 1024
 FRAGMENTS_MAX = 1024
-RESIDUALS_MAX = 64  # in one delta: usually one
-KEPT_MAX = 1700  # positions: all that one fact can hold
+RESIDUALS_MAX = 64  # in one delta; usually there is one
+KEPT_MAX = 1700  # positions; more do not fit into one event
 
 Name = Annotated[str, StringConstraints(pattern=r"^[a-z0-9][a-z0-9-]{0,47}$")]
 Count = Annotated[int, Field(ge=0, le=2**53)]
-Integer = Annotated[int, Field(ge=-(2**63), le=2**63 - 1)]  # said by somebody, checked by a gate
+Integer = Annotated[
+    int, Field(ge=-(2**63), le=2**63 - 1)
+]  # signed, so that a false count is decoded and refused by name
 Duration = Annotated[float, Field(ge=0, allow_inf_nan=False)]
 Finite = Annotated[float, Field(allow_inf_nan=False)]
 Reason = Annotated[str, StringConstraints(min_length=1, max_length=200)]
@@ -21,13 +23,13 @@ Cursor = Annotated[bytes, Field(max_length=CURSOR_BYTES_MAX)]
 
 
 class EventPart(BaseModel):
-    """What all facts and their parts have in common: frozen, strict, and nothing unknown."""
+    """Base of events and their parts: frozen, strict, without unknown fields."""
 
     model_config = ConfigDict(frozen=True, extra="forbid", strict=True)
 
 
 class Adoption(EventPart):
-    """A merged version put into the live parameters, at this step of the learner."""
+    """A merged version was blended into the live parameters at this step of the learner."""
 
     fragment: Count
     version: Count
@@ -37,14 +39,14 @@ class Adoption(EventPart):
 
 
 class LeftOut(EventPart):
-    """An offer whose bytes did not pass the merge, by its position, and why."""
+    """An offer, by its position, that the merge excluded, and why."""
 
     position: Count
     reason: Reason
 
 
 class PassedOver(EventPart):
-    """A checkpoint that a joining learner would have taken moments from, and why it did not."""
+    """A checkpoint that a joining learner could not take its moments from, and why."""
 
     learner: Name
     learner_step: Count
@@ -52,9 +54,9 @@ class PassedOver(EventPart):
 
 
 class Moments(EventPart):
-    """Where a joining learner took its optimizer's moments from, and their age in run steps.
+    """Where a joining learner took its optimizer moments from, and their age in run steps.
 
-    `passed_over` are better checkpoints that could not be used, best first.
+    `passed_over` lists better checkpoints that could not be used, best first.
     """
 
     source: Literal["own", "borrowed", "zero"]

@@ -1,8 +1,8 @@
-"""Every fact that a run can hold, as frozen models in one closed union.
+"""All events of a run, as frozen models in one closed union.
 
-Words are what learners, evaluators, injectors and operators say to an inbox; the syncer's
-admission turns a word into the fact of the same kind, or refuses it. The rest is said by the
-syncer alone. Counts are integers, durations are seconds, digests are blake3.
+Learners, evaluators, fault injectors and operators send messages to an inbox. The syncer admits a
+message, which records it as the event of the same kind, or refuses it. All other events are written
+by the syncer itself. Counts are integers, durations are seconds, digests are blake3.
 """
 
 from __future__ import annotations
@@ -31,13 +31,14 @@ from streams.manifest import Digest, Manifest
 
 
 class EventBase(EventPart):
-    """One thing that happened."""
-
     kind: ClassVar[str]
 
 
+Fact = EventBase  # old public name
+
+
 class RunOpened(EventBase):
-    """The first fact of a run. It names the stored opening: config, layout, first fragments."""
+    """The first event of a run. It names the stored opening: config, layout, first fragments."""
 
     kind = "run_opened"
     run: Name
@@ -49,11 +50,11 @@ class RunOpened(EventBase):
 
 
 class LearnerJoined(EventBase):
-    """A learner's life begins. Its position on the tape is the learner's incarnation.
+    """A learner joined. The position of this event is the learner's incarnation.
 
-    `slot` counts the distinct learners that joined before this one first did; it picks the
-    learner's data shard. Admission fills it in, and `learner_step`, `tokens_trained` and `cursor`
-    as the last admitted word of this id left them.
+    `slot` counts the learners that joined before this learner's first join; it selects the data
+    shard. Admission sets it, and sets `learner_step`, `tokens_trained` and `cursor` to the values
+    in the last admitted message of this learner id.
     """
 
     kind = "learner_joined"
@@ -72,7 +73,7 @@ class LearnerJoined(EventBase):
 
 
 class LearnerLeft(EventBase):
-    """A learner says that it stops, why, and how far it came."""
+    """A learner stops: the reason, and its progress."""
 
     kind = "learner_left"
     learner: Name
@@ -88,9 +89,10 @@ class LearnerLeft(EventBase):
 
 
 class LearnerLost(EventBase):
-    """A learner was silent for too long, or too many of its deltas were unfit: it is quarantined.
+    """A learner was silent for too long, or was quarantined for too many unfit deltas.
 
-    A quarantined life is over; a new one may join. `why` is what it was marked for last.
+    This ends the incarnation; the learner may join again. `why` is the reason of its last penalty
+    point.
     """
 
     kind = "learner_lost"
@@ -102,7 +104,7 @@ class LearnerLost(EventBase):
 
 
 class RoundOpened(EventBase):
-    """Deltas of one fragment are collected from now on, towards this version."""
+    """A round begins: deltas of one fragment are collected for this version."""
 
     kind = "round_opened"
     round: Count
@@ -116,10 +118,10 @@ class RoundOpened(EventBase):
 class DeltaOffered(EventBase):
     """A learner's delta is durable in the store. It covers the learner's last `inner_steps`.
 
-    `adopted` are adoptions that count from here on; `held` are made, too, and will be in the
-    `adopted` of a later word, once an older offer of their fragment is said. They are told for
-    whoever trains this life again: it may die before. `residuals` are positions of merged offers
-    of this learner and fragment: what coding lost of them is in this delta.
+    `adopted` lists adoptions that count from here on. `held` lists adoptions that were made, but
+    are reported in the `adopted` of a later message, once an older offer of their fragment is sent;
+    `replay retrain` needs them if the learner dies before that. `residuals` are positions of merged
+    offers of this learner and fragment: this delta contains their encoding error.
     """
 
     kind = "delta_offered"
@@ -145,7 +147,7 @@ class DeltaOffered(EventBase):
 
 
 class DeltaRefused(EventBase):
-    """An offer that did not pass the word gates, and why. A refusal is no answer."""
+    """An offer that admission refused, and why."""
 
     kind = "delta_refused"
     learner: Name
@@ -161,7 +163,7 @@ class DeltaRefused(EventBase):
 
 
 class MessageRefused(EventBase):
-    """Messages of one inbox subject that could not be read or may not be said, counted."""
+    """Counts messages of one inbox subject that were unreadable or not allowed."""
 
     kind = "message_refused"
     source: Annotated[str, StringConstraints(min_length=1, max_length=300)]
@@ -170,7 +172,7 @@ class MessageRefused(EventBase):
 
 
 class WindowClosed(EventBase):
-    """Who is in a merge: the positions of the offers. From here on nobody is added."""
+    """A merge begins: `offers` are the positions of the offers in it. None is added later."""
 
     kind = "window_closed"
     round: Count
@@ -186,7 +188,7 @@ class WindowClosed(EventBase):
 class FragmentMerged(EventBase):
     """A new version of a fragment: its parameters, momentum and merge report are stored.
 
-    `doubted` are those of the contributions that agree no more with the others than chance would.
+    `doubted` are contributions that agree with the others no more than by chance.
     """
 
     kind = "fragment_merged"
@@ -206,7 +208,7 @@ class FragmentMerged(EventBase):
 
 
 class MergeAbandoned(EventBase):
-    """Fewer than a quorum passed the merge. The round is open again."""
+    """Fewer contributions than a quorum passed the merge. The round is open again."""
 
     kind = "merge_abandoned"
     round: Count
@@ -214,7 +216,7 @@ class MergeAbandoned(EventBase):
 
 
 class EvaluationReported(EventBase):
-    """The loss (nats per token) of the merged model at these versions on held-out text."""
+    """The loss, in nats per token, of the merged model at these versions on held-out text."""
 
     kind = "evaluation_reported"
     speaker: Name
@@ -230,7 +232,8 @@ class EvaluationReported(EventBase):
 class CheckpointStored(EventBase):
     """A learner's inner optimizer moments and random states are durable in the store.
 
-    So are its residuals of the offers at these positions, which no merge has made good yet.
+    `residuals` are positions of offers whose encoding error is stored too, because no merged delta
+    contains it yet.
     """
 
     kind = "checkpoint_stored"
@@ -244,7 +247,7 @@ class CheckpointStored(EventBase):
 
 
 class SnapshotStored(EventBase):
-    """The syncer's state as it stood at this position is durable in the store."""
+    """The syncer's state after the event at this position is durable in the store."""
 
     kind = "snapshot_stored"
     position: Count
@@ -252,10 +255,10 @@ class SnapshotStored(EventBase):
 
 
 class HorizonRaised(EventBase):
-    """The bytes that facts up to this position name may be deleted, but those of `kept` facts.
+    """Blobs named by events up to this position may be deleted, except those of `kept` events.
 
-    `snapshot` is the stored state of the position, from which merges can be made again. What
-    RunOpened names is always kept.
+    `snapshot` is the stored state at the position, from which merges can be recomputed. Blobs that
+    RunOpened names are always kept.
     """
 
     kind = "horizon_raised"
@@ -265,7 +268,7 @@ class HorizonRaised(EventBase):
 
 
 class StoreSwept(EventBase):
-    """What the horizon at this position let go of is deleted: so many blobs and bytes."""
+    """The blobs that the horizon at this position released are deleted: their number and size."""
 
     kind = "store_swept"
     position: Count
@@ -274,7 +277,7 @@ class StoreSwept(EventBase):
 
 
 class RetentionAsked(EventBase):
-    """From now on the bytes of at least so many newest merges are kept; 0: all bytes."""
+    """Keep the blobs of at least this many newest merges from now on; 0 keeps all."""
 
     kind = "retention_asked"
     speaker: Name
@@ -284,7 +287,7 @@ class RetentionAsked(EventBase):
 
 
 class SyncerTookOver(EventBase):
-    """A syncer begins to write. Facts under a lower fence are refused from here on."""
+    """A syncer becomes the leader. Later events with a lower fence are refused."""
 
     kind = "syncer_took_over"
     syncer: Name
@@ -295,7 +298,7 @@ class SyncerTookOver(EventBase):
 
 
 class HardshipInjected(EventBase):
-    """A fault is about to be put into this run on purpose."""
+    """A fault is about to be injected into the run on purpose."""
 
     kind = "hardship_injected"
     speaker: Name
@@ -307,7 +310,7 @@ class HardshipInjected(EventBase):
 
 
 class RunClosing(EventBase):
-    """No new paced rounds: each fragment is opened once more, then the run is closed."""
+    """No new paced rounds: each fragment gets one more round, then the run is closed."""
 
     kind = "run_closing"
     speaker: Name
@@ -317,7 +320,7 @@ class RunClosing(EventBase):
 
 
 class RunClosed(EventBase):
-    """The last fact: the versions that every learner now overwrites to, and their digest."""
+    """The last event: the final versions, which every learner takes over, and their digest."""
 
     kind = "run_closed"
     reason: Literal["steps", "tokens", "asked"]
@@ -365,7 +368,7 @@ EVENT_BY_KIND: dict[str, type[EventBase]] = {event.kind: event for event in EVEN
 
 
 def learner_of(event: Event) -> str | None:
-    """The one learner that a fact is for; None for what all of the run need."""
+    """The learner that an event concerns; None for events that the whole run needs."""
     match event:
         case LearnerJoined() | LearnerLeft() | LearnerLost() | DeltaOffered() | DeltaRefused():
             return event.learner
@@ -373,10 +376,10 @@ def learner_of(event: Event) -> str | None:
             return None
 
 
-def sender_of(word: LearnerMessage) -> str:
-    """The id under which a word is said: it must be that of the subject it came in on."""
-    match word:
+def sender_of(message: LearnerMessage) -> str:
+    """The sender of a message. It must equal the id in the subject that the message came in on."""
+    match message:
         case EvaluationReported() | HardshipInjected() | RetentionAsked() | RunClosing():
-            return word.speaker
+            return message.speaker
         case LearnerJoined() | LearnerLeft() | DeltaOffered() | CheckpointStored():
-            return word.learner
+            return message.learner

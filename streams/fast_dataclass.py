@@ -1,8 +1,8 @@
-"""Frozen values made, and made again with some fields changed, many times faster. Pure.
+"""Creates and copies frozen dataclass instances many times faster than the standard library. Pure.
 
-Machines make new states for every fact; with thirty fields that is most of what a fold costs: a
-frozen class sets each field by a call of its own. The classes have no slots, so that here all
-fields are set by one act.
+The state machines create a new state for every event. A frozen dataclass sets each field by a call
+of its own, which dominates the cost of applying an event. Here all fields are set at once through
+`__dict__`, so the classes must have neither slots nor `__post_init__`.
 """
 
 from __future__ import annotations
@@ -16,45 +16,43 @@ T = TypeVar("T")
 if TYPE_CHECKING:
     from dataclasses import replace as replace
 
-    def construct(kind: Callable[P, T], *none: P.args, **fields: P.kwargs) -> T:
-        """A value of this class; every field is given, by its name."""
-        ...
+    def construct(class_: Callable[P, T], *none: P.args, **fields: P.kwargs) -> T: ...
 else:
 
     def replace(value: T, **changes: Any) -> T:
-        """The same value with these fields changed; for dataclasses without slots or checks."""
-        kind = type(value)
-        fields, put = _shapes[kind]
+        """The value with some fields changed. Raises TypeError if it has cached properties."""
+        class_ = type(value)
+        count, set_dict = _shapes[class_]
         changed = value.__dict__ | changes
-        if len(changed) != fields:
-            raise TypeError(f"{kind.__name__}: {_describe_mismatch(kind, changed)}")
-        again = _new(kind)
-        put(again, changed)
-        return again
+        if len(changed) != count:
+            raise TypeError(f"{class_.__name__}: {_describe_mismatch(class_, changed)}")
+        copy = _new(class_)
+        set_dict(copy, changed)
+        return copy
 
-    def construct(kind: type[T], **told: Any) -> T:
-        """A value of this class; every field is given; for dataclasses without slots or checks."""
-        fields, put = _shapes[kind]
-        if len(told) != fields:
-            raise TypeError(f"{kind.__name__}: {_describe_mismatch(kind, told)}")
-        value = _new(kind)
-        put(value, told)
+    def construct(class_: type[T], **fields: Any) -> T:
+        """A new value; every field must be given."""
+        count, set_dict = _shapes[class_]
+        if len(fields) != count:
+            raise TypeError(f"{class_.__name__}: {_describe_mismatch(class_, fields)}")
+        value = _new(class_)
+        set_dict(value, fields)
         return value
 
 
 class _Shapes(dict[type, tuple[int, Callable[[Any, dict[str, Any]], None]]]):
-    """Of each class how many fields it has, and what sets all of them at once: looked up once."""
+    """Cache of each class's number of fields and the setter of its `__dict__`."""
 
-    def __missing__(self, kind: Any) -> tuple[int, Callable[[Any, dict[str, Any]], None]]:
-        shape = len(kind.__dataclass_fields__), kind.__dict__["__dict__"].__set__
-        self[kind] = shape
+    def __missing__(self, class_: Any) -> tuple[int, Callable[[Any, dict[str, Any]], None]]:
+        shape = len(class_.__dataclass_fields__), class_.__dict__["__dict__"].__set__
+        self[class_] = shape
         return shape
 
 
-def _describe_mismatch(kind: Any, told: dict[str, Any]) -> str:
-    """What is not as it should be. A value that keeps what it once counted cannot be changed."""
-    names = kind.__dataclass_fields__.keys()
-    return f"{sorted(told.keys() - names)} are no fields, {sorted(names - told.keys())} missing"
+def _describe_mismatch(class_: Any, fields: dict[str, Any]) -> str:
+    names = class_.__dataclass_fields__.keys()
+    unknown, missing = sorted(fields.keys() - names), sorted(names - fields.keys())
+    return f"unknown fields {unknown}, missing fields {missing}"
 
 
 _shapes = _Shapes()

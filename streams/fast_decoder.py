@@ -1,10 +1,13 @@
-"""Records read by a compiled decoder: several times faster than the definition in `codec`. Pure.
+"""Decodes records several times faster than the reference decoder in `codec`. Pure.
 
-Each kind of fact has a twin, a struct of msgspec, made from what pydantic checks of the model. A
-record counts as read only if its twin, written again, gives the very same bytes: then they are
-canonical, and every field is what its model allows. Whatever else a record may be, it is not
-judged here, and the definition says what it is. A kind whose schema has what no twin knows is left
-to the definition as a whole, with a warning: that is slower, and never wrong.
+Each kind of event has a msgspec struct, derived from pydantic's schema of the model. A record is
+accepted only if encoding that struct again gives the same bytes: then they are canonical, and each
+field is within its limits. Anything else is left to the reference decoder, which says what is
+wrong. So is a kind whose schema cannot be translated, with a warning: that is slower, but never
+wrong.
+
+Fields stay in the model's order: sorting them by key makes re-encoding 0.2 µs faster and creating
+the event 0.5 µs slower.
 """
 
 from __future__ import annotations
@@ -31,7 +34,7 @@ Converter = Callable[[Any], Any]
 
 
 class UnsupportedSchema(Exception):
-    """A schema says what no twin can be made to say."""
+    """A pydantic schema that cannot be translated to msgspec."""
 
 
 _Count = Annotated[int, msgspec.Meta(ge=0, le=POSITION_MAX)]
@@ -54,19 +57,23 @@ _encode_sorted = msgspec.msgpack.Encoder(order="sorted").encode
 
 
 def try_decode(payload: bytes, schema: int) -> Envelope | None:
-    """The record in these bytes, if they are the canonical ones of a sound record; else None."""
+    """Decodes a valid record in canonical form; returns None for anything else."""
     try:
-        found, position, previous, fence, writer, source, time_seconds, kind, fields = (
+        found_schema, position, previous, fence, writer, source, time_seconds, kind, fields = (
             _decode_record(payload)
         )
-        if found != schema or kind not in EVENT_BY_KIND or (reader := _decoder_for(kind)) is None:
+        if (
+            found_schema != schema
+            or kind not in EVENT_BY_KIND
+            or (decoder := _decoder_for(kind)) is None
+        ):
             return None
-        decode, model_of = reader
-        twin = decode(fields)
+        decode, to_event = decoder
+        struct = decode(fields)
     except (msgspec.MsgspecError, UnicodeError, RecursionError):
         return None
-    again = (schema, position, previous, fence, writer, source, time_seconds, kind, twin)
-    if _encode_sorted(again) != payload:
+    decoded = (schema, position, previous, fence, writer, source, time_seconds, kind, struct)
+    if _encode_sorted(decoded) != payload:
         return None
     return construct(
         Envelope,
@@ -76,7 +83,7 @@ def try_decode(payload: bytes, schema: int) -> Envelope | None:
         writer=writer,
         source=None if source is None else _make_source(*source),
         time_seconds=time_seconds,
-        event=model_of(twin),
+        event=to_event(struct),
         digest=blake3(payload).digest(),
     )
 
@@ -87,25 +94,25 @@ def _make_source(inbox: str, life: str, sequence: int) -> Source:
 
 @cache
 def _decoder_for(kind: str) -> tuple[Callable[[msgspec.Raw], Any], Converter] | None:
-    """How the fields of a kind are decoded into its twin, and a twin is made into a fact."""
+    """The decoder for the fields of a kind, and the converter from its struct to the event."""
     model = EVENT_BY_KIND[kind]
     try:
         return msgspec.msgpack.Decoder(_struct_for(model)).decode, _converter_for(model)
     except (UnsupportedSchema, LookupError, TypeError) as error:
         warnings.warn(
-            f"facts of kind {kind} are decoded slowly: pydantic {pydantic.VERSION} tells of them "
-            f"what streams/fast_decoder.py does not know ({type(error).__name__}: {error})",
+            f"events of kind {kind} are decoded slowly: streams/fast_decoder.py does not support "
+            f"their schema in pydantic {pydantic.VERSION} ({type(error).__name__}: {error})",
             stacklevel=2,
         )
         return None
 
 
-# Twins: what pydantic's own schema of a model says, in the words of msgspec.
+# Translation of pydantic's schema of a model to a msgspec struct.
 
 
 @cache
 def _struct_for(model: type[BaseModel]) -> type[msgspec.Struct]:
-    """A struct of the same fields, in the same order, within the same limits."""
+    """A struct with the same fields, order and limits."""
     fields: list[Any] = []
     for name, schema in _field_schemas(model):
         default = (schema["default"],) if schema["type"] == "default" else ()
@@ -121,28 +128,28 @@ def _struct_for(model: type[BaseModel]) -> type[msgspec.Struct]:
 
 
 def _field_schemas(model: type[BaseModel]) -> Iterator[tuple[str, Mapping[str, Any]]]:
-    """Name and schema of each field, as pydantic's core checks it."""
+    """Name and core schema of each field."""
     schema: Any = model.__pydantic_core_schema__
-    named: dict[str, Any] = {}
+    definitions: dict[str, Any] = {}
     if schema["type"] == "definitions":
-        named = {one["ref"]: one for one in schema["definitions"]}
+        definitions = {one["ref"]: one for one in schema["definitions"]}
         schema = schema["schema"]
-    schema = _resolve_refs(_resolve_refs(schema, named)["schema"], named)
+    schema = _resolve_refs(_resolve_refs(schema, definitions)["schema"], definitions)
     if schema["type"] != "model-fields":
-        raise UnsupportedSchema(f"{model.__name__} is no plain model")
+        raise UnsupportedSchema(f"{model.__name__} is not a plain model")
     for name, field in schema["fields"].items():
-        yield name, _resolve_refs(field["schema"], named)
+        yield name, _resolve_refs(field["schema"], definitions)
 
 
-def _resolve_refs(schema: Any, named: Mapping[str, Any]) -> Any:
-    """The schema itself in the place of one that refers to it, also inside of arrays."""
+def _resolve_refs(schema: Any, definitions: Mapping[str, Any]) -> Any:
+    """The schema with references replaced by their definitions, also inside arrays."""
     while schema["type"] == "definition-ref":
-        schema = named[schema["schema_ref"]]
+        schema = definitions[schema["schema_ref"]]
     match schema["type"]:
         case "default":
-            return {**schema, "schema": _resolve_refs(schema["schema"], named)}
+            return {**schema, "schema": _resolve_refs(schema["schema"], definitions)}
         case "tuple":
-            items = [_resolve_refs(item, named) for item in schema["items_schema"]]
+            items = [_resolve_refs(item, definitions) for item in schema["items_schema"]]
             return {**schema, "items_schema": items}
         case _:
             return schema
@@ -162,7 +169,7 @@ _IGNORED_KEYS = {"type", "metadata", "ref", "strict"}
 
 
 def _field_type(schema: Mapping[str, Any]) -> Any:
-    """The type of a field, with its limits. Fails for a limit that is not known here."""
+    """The msgspec type of a field, with its limits. Raises UnsupportedSchema for unknown limits."""
     kind = schema["type"]
     unknown = schema.keys() - _SUPPORTED_KEYS[kind] - _IGNORED_KEYS
     if unknown:
@@ -176,25 +183,25 @@ def _field_type(schema: Mapping[str, Any]) -> Any:
             return Literal[tuple(schema["expected"])]
         case "tuple":
             if schema["variadic_item_index"] != 0:
-                raise UnsupportedSchema("a tuple that is no list of one kind")
-            plain: Any = GenericAlias(tuple, (_field_type(schema["items_schema"][0]), ...))
+                raise UnsupportedSchema("a tuple of mixed types")
+            base: Any = GenericAlias(tuple, (_field_type(schema["items_schema"][0]), ...))
             limits = {"max_length": schema.get("max_length")}
         case "float":
-            plain, limits = float, {"ge": schema.get("ge")}
+            base, limits = float, {"ge": schema.get("ge")}
             if not schema.get("allow_inf_nan", True):
                 limits = {"ge": schema.get("ge", -FLOAT_MAX), "le": FLOAT_MAX}
         case "str":
-            plain = str
+            base = str
             limits = {name: schema.get(name) for name in ("min_length", "max_length")}
             limits["pattern"] = _anchored_pattern(schema.get("pattern"))
         case _:
-            plain = {"int": int, "bytes": bytes}[kind]
+            base = {"int": int, "bytes": bytes}[kind]
             limits = {name: schema.get(name) for name in _SUPPORTED_KEYS[kind]}
-    return Annotated[plain, msgspec.Meta(**limits)]
+    return Annotated[base, msgspec.Meta(**limits)]
 
 
 def _anchored_pattern(pattern: str | None) -> str | None:
-    """The same of Python's regular expressions, whose $ lets a line's end pass."""
+    r"""The pattern ending in `\Z`: in Python, `$` also matches before a final newline."""
     if pattern is None:
         return None
     if not (pattern.startswith("^") and pattern.endswith("$")) or "\\" in pattern:
@@ -202,51 +209,51 @@ def _anchored_pattern(pattern: str | None) -> str | None:
     return pattern[:-1] + r"\Z"
 
 
-# Facts from twins: what pydantic's validation makes, without checking a second time.
+# Conversion of structs to events, without the cost of pydantic's validation.
 
 
 @cache
 def _converter_for(model: type[BaseModel]) -> Converter:
-    """How a twin becomes the model. Its parts, one or many, become theirs."""
-    parts: list[tuple[str, Converter]] = []
+    """A function that converts a struct, and the structs in its fields, to models."""
+    single: list[tuple[str, Converter]] = []
     many: list[tuple[str, Converter]] = []
-    later: list[tuple[str, Any]] = []
+    defaults: list[tuple[str, Any]] = []
     for name, schema in _field_schemas(model):
         if schema["type"] == "default":
-            later.append((name, schema["default"]))
+            defaults.append((name, schema["default"]))
             schema = schema["schema"]
         if schema["type"] == "model":
-            parts.append((name, _converter_for(schema["cls"])))
+            single.append((name, _converter_for(schema["cls"])))
         elif schema["type"] == "tuple" and schema["items_schema"][0]["type"] == "model":
             many.append((name, _converter_for(schema["items_schema"][0]["cls"])))
-    always = model.model_fields.keys() - dict(later).keys()  # one for all: no model is changed
+    required = model.model_fields.keys() - dict(defaults).keys()  # shared: models are frozen
 
-    def fact_of(twin: Any) -> Any:
-        fields = asdict(twin)
-        for name, part in parts:
+    def convert_nested(struct: Any) -> Any:
+        fields = asdict(struct)
+        for name, part in single:
             fields[name] = part(fields[name])
         for name, part in many:
             if fields[name]:
-                fields[name] = tuple([part(one) for one in fields[name]])
-        told = always
-        for name, default in later:
+                fields[name] = tuple([part(item) for item in fields[name]])
+        fields_set = required
+        for name, default in defaults:
             if fields[name] != default:
-                told = told | {name}
-        return _build_model(model, fields, told)
+                fields_set = fields_set | {name}
+        return _build_model(model, fields, fields_set)
 
-    def part_of(twin: Any) -> Any:
-        return _build_model(model, asdict(twin), always)
+    def convert_flat(struct: Any) -> Any:
+        return _build_model(model, asdict(struct), required)
 
-    return fact_of if parts or many or later else part_of
+    return convert_nested if single or many or defaults else convert_flat
 
 
-def _build_model(model: type[BaseModel], fields: dict[str, Any], told: set[str]) -> BaseModel:
-    fact = _new(model)
-    _set_dict(fact, fields)
-    _set_fields_set(fact, told)
-    _set_extra(fact, None)
-    _set_private(fact, None)
-    return fact
+def _build_model(model: type[BaseModel], fields: dict[str, Any], fields_set: set[str]) -> BaseModel:
+    event = _new(model)
+    _set_dict(event, fields)
+    _set_fields_set(event, fields_set)
+    _set_extra(event, None)
+    _set_private(event, None)
+    return event
 
 
 _new = object.__new__

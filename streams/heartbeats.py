@@ -1,7 +1,6 @@
-"""The pulse as a port: heartbeats, off the record. Only their consequences become facts.
+"""Port for heartbeats and their encoding. Heartbeats are not recorded.
 
-A beat may be lost, doubled or late; nobody waits for one to arrive. This file knows what a beat
-is and how it is coded, not how it travels.
+A heartbeat may be lost, duplicated or late, and nothing waits for one.
 """
 
 from __future__ import annotations
@@ -23,36 +22,36 @@ HEARTBEAT_BYTES_MAX = 2048
 COUNT_MAX = 2**53
 SECONDS_MAX = 24 * 3600.0
 TEXT_LENGTH_MAX = 200
-QUEUED_HEARTBEATS_MAX = 1000  # what a slow listener may have waiting; the oldest give way
+QUEUED_HEARTBEATS_MAX = 1000  # per listener; when full, the oldest are dropped
 
 
 @dataclass(frozen=True, slots=True)
 class Heartbeat:
-    """One heartbeat: who is alive, and what they say of themselves."""
+    """One heartbeat: the sender's role and id, and values that describe its state."""
 
     role: HeartbeatRole
     sender: str
     values: Mapping[str, HeartbeatValue]
 
     def count(self, name: str) -> int:
-        """A count that the beat tells; 0 where it tells none that can be."""
+        """A count; 0 if it is absent or invalid."""
         value = self.values.get(name)
         return value if isinstance(value, int) and 0 <= value <= COUNT_MAX else 0
 
     def seconds(self, name: str) -> float:
-        """A duration; 0.0 where the beat tells none that can be."""
+        """A duration; 0.0 if it is absent or invalid."""
         value = self.values.get(name)
         if isinstance(value, int | float) and 0 <= value <= SECONDS_MAX:
             return float(value)
         return 0.0
 
     def number(self, name: str) -> float | None:
-        """A number as it was told, also one that is not finite; None where none is."""
+        """A number, which may be infinite or NaN; None if it is absent or not a number."""
         value = self.values.get(name)
         return float(value) if isinstance(value, int | float) else None
 
     def text(self, name: str) -> str:
-        """A text that a terminal may show; empty where the beat tells none."""
+        """A text that is safe for a terminal; empty if it is absent."""
         value = self.values.get(name)
         return sanitize(value)[:TEXT_LENGTH_MAX] if isinstance(value, str) else ""
 
@@ -62,31 +61,31 @@ class Heartbeats(Protocol):
 
     run: str
 
-    async def send(self, beat: Heartbeat) -> None:
-        """Sends a beat if that can be done now; no connection is no error."""
+    async def send(self, heartbeat: Heartbeat) -> None:
+        """Sends a heartbeat if there is a connection; otherwise does nothing."""
         ...
 
     def listen(self) -> AsyncGenerator[Heartbeat, None]:
-        """Beats of the run from now on, without end. Rides over lost connections."""
+        """Yields the run's heartbeats from now on, without end. Survives lost connections."""
         ...
 
     async def close(self) -> None: ...
 
 
-def encode_heartbeat(beat: Heartbeat) -> bytes:
-    """The values of a beat; role and speaker travel in its subject."""
-    payload = pack(dict(beat.values))
-    assert len(payload) <= HEARTBEAT_BYTES_MAX, f"a beat of {len(payload)} bytes"
+def encode_heartbeat(heartbeat: Heartbeat) -> bytes:
+    """The values of a heartbeat; role and sender are in its subject."""
+    payload = pack(dict(heartbeat.values))
+    assert len(payload) <= HEARTBEAT_BYTES_MAX, f"a heartbeat of {len(payload)} bytes"
     return payload
 
 
-def decode_heartbeat(role: str, speaker: str, payload: bytes) -> Heartbeat | None:
-    """The beat, or None for bytes that are none: anybody may send anything."""
+def decode_heartbeat(role: str, sender: str, payload: bytes) -> Heartbeat | None:
+    """Decodes a heartbeat; None for invalid bytes, which anyone may send."""
     try:
         values = unpack(payload, HEARTBEAT_BYTES_MAX)
     except Unreadable:
         return None
-    if role not in HEARTBEAT_ROLES or not is_name(speaker) or not isinstance(values, dict):
+    if role not in HEARTBEAT_ROLES or not is_name(sender) or not isinstance(values, dict):
         return None
     for name, value in values.items():
         if (
@@ -95,4 +94,4 @@ def decode_heartbeat(role: str, speaker: str, payload: bytes) -> Heartbeat | Non
             or isinstance(value, bool)
         ):
             return None
-    return Heartbeat(role, speaker, values)
+    return Heartbeat(role, sender, values)

@@ -1,6 +1,6 @@
-"""The inbox as a port: what learners say, per region. Hints, not truth.
+"""Port for the inbox of a region, to which learners and others send messages.
 
-A word may come twice, or be no word at all; the syncer's admission decides what becomes a fact.
+A message may arrive twice or be invalid; the syncer's admission decides which become events.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from streams.events import LearnerMessage
 
 @dataclass(frozen=True, slots=True)
 class InboxMessage:
-    """A message as it lies in an inbox: where from, under which id and kind, its raw bytes."""
+    """A message as stored in an inbox: source, sender and kind from its subject, raw bytes."""
 
     source: Source
     sender: str
@@ -30,15 +30,15 @@ class Inbox(Protocol):
     region: str
 
     async def inbox_id(self) -> str:
-        """A random id given when the stream was made: a stream made again has another."""
+        """A random id that is set when the stream is created, so a recreated stream has another."""
         ...
 
-    async def send(self, word: LearnerMessage) -> int:
-        """Leaves a word, durably; its sequence. Raises Trouble when it may not have arrived."""
+    async def send(self, message: LearnerMessage) -> int:
+        """Stores a message durably; returns its sequence. Raises Trouble if it may be lost."""
         ...
 
     def follow(self, after: int) -> AsyncGenerator[InboxMessage, None]:
-        """Letters after a sequence as they come, without end, in order, without a gap."""
+        """Yields messages after a sequence as they arrive, without end, in order, without a gap."""
         ...
 
     async def close(self) -> None: ...

@@ -1,7 +1,4 @@
-"""The inbox on JetStream: a word is kept when the server has it on disk, and kept once.
-
-Knows subjects and sequences; what a word may mean is for admission to judge.
-"""
+"""The inbox of a region as a JetStream stream. A message is stored durably, and only once."""
 
 from __future__ import annotations
 
@@ -32,68 +29,70 @@ from streams.times import SEND_ATTEMPT_SECONDS, SEND_SECONDS
 
 
 class JetStreamInbox:
-    """The inbox of a region as a stream. Letters older than a week may be gone."""
+    """A region's inbox as a stream. Messages are deleted after a week."""
 
-    def __init__(self, wire: ReconnectingLink, run: str, region: str) -> None:
+    def __init__(self, link: ReconnectingLink, run: str, region: str) -> None:
         self.run = check_name(run, "run")
         self.region = check_name(region, "region")
-        self._link = wire
+        self._link = link
         self._stream = inbox_stream(run, region)
 
     async def inbox_id(self) -> str:
-        """As the port says: it stands in the stream's metadata. Raises StreamMissing."""
+        """The id in the stream's metadata. Raises StreamMissing."""
         return inbox_id_of(await self._info())
 
-    async def send(self, word: LearnerMessage) -> int:
-        """Leaves a word and waits until the server has it on disk; its sequence.
+    async def send(self, message: LearnerMessage) -> int:
+        """Sends a message until the server has stored it durably; returns its sequence.
 
-        Sends again, under the same id, for some seconds, also over a server's restart. Raises
-        Trouble when the word may not have arrived: the caller keeps it and says it again.
+        Retries for some seconds under the same message id, also across a server restart. Raises
+        Trouble if the message may not have arrived: the caller keeps it and sends it again.
         """
-        subject = inbox_subject(self.run, self.region, sender_of(word), word)
-        return await self._publish(subject, encode_event(word))
+        subject = inbox_subject(self.run, self.region, sender_of(message), message)
+        return await self._publish(subject, encode_event(message))
 
-    async def send_raw(self, speaker: str, kind: str, payload: bytes) -> int:
-        """Leaves any bytes under an id and a kind, as a broken or hostile speaker might."""
-        return await self._publish(f"in.{self.run}.{self.region}.{speaker}.{kind}", payload)
+    async def send_raw(self, sender: str, kind: str, payload: bytes) -> int:
+        """Sends any bytes under any sender and kind, as a faulty or hostile client could."""
+        return await self._publish(f"in.{self.run}.{self.region}.{sender}.{kind}", payload)
 
     async def follow(self, after: int) -> AsyncGenerator[InboxMessage, None]:
-        """As the port says; letters that have grown too old are passed over.
+        """See `Inbox.follow`; skips messages that have expired.
 
-        Raises StreamMissing, and StreamUnfit when the inbox was made again meanwhile, or ends
-        before the cursor: its sequences then mean other letters.
+        Raises StreamMissing, and StreamUnfit if the inbox was recreated or ends before the cursor:
+        its sequences then belong to other messages.
         """
-        life, sequence = "", after
+        inbox_id, sequence = "", after
 
-        async def same_life() -> None:
-            nonlocal life
+        async def check_same_stream() -> None:
+            nonlocal inbox_id
             info = await self._info()
-            now, last = inbox_id_of(info), int(info["state"]["last_seq"])
-            life = life or now
+            found, last = inbox_id_of(info), int(info["state"]["last_seq"])
+            inbox_id = inbox_id or found
             if last < sequence:
                 raise StreamUnfit(
-                    f"{self._stream} ends at {last}, before letter {sequence} that was read from "
-                    "it: the server has lost letters; delete the stream and open the run again"
+                    f"{self._stream} ends at {last}, but message {sequence} was already read: "
+                    "the server has lost messages; delete the stream and open the run again"
                 )
-            if now != life:
+            if found != inbox_id:
                 raise StreamUnfit(
-                    f"{self._stream} was made again (life {life}, now {now}): "
-                    "follow it from its beginning"
+                    f"{self._stream} was recreated (its id was {inbox_id}, now {found}): "
+                    "follow it from its start"
                 )
 
         try:
-            pulling = follow_stream(self._link, self._stream, after, (), same_life, self.region)
-            async with aclosing(pulling) as pulled:
-                async for message in pulled:
-                    speaker, kind = message.subject.split(".")[-2:]
+            messages = follow_stream(
+                self._link, self._stream, after, (), check_same_stream, self.region
+            )
+            async with aclosing(messages) as stream:
+                async for message in stream:
+                    sender, kind = message.subject.split(".")[-2:]
                     sequence = message.sequence
-                    source = Source(self.region, life, sequence)
-                    yield InboxMessage(source, speaker, kind, message.payload)
+                    source = Source(self.region, inbox_id, sequence)
+                    yield InboxMessage(source, sender, kind, message.payload)
         except ApiError as error:
             self._raise_missing(error)
 
     async def close(self) -> None:
-        """Nothing of its own is held open: the connection is the caller's."""
+        """Does nothing: the caller owns the connection."""
 
     async def _info(self) -> dict[str, Any]:
         try:
@@ -104,9 +103,9 @@ class JetStreamInbox:
             self._raise_missing(error)
 
     async def _publish(self, subject: str, payload: bytes) -> int:
-        """The id is made from who says what, so that the same word sent again is kept once."""
-        words = blake3(subject.encode() + b"\0" + payload).hexdigest()[:32]
-        message = Message(subject, payload, {"Nats-Msg-Id": words})
+        """Publishes with an id derived from subject and payload, so that a retry is stored once."""
+        message_id = blake3(subject.encode() + b"\0" + payload).hexdigest()[:32]
+        message = Message(subject, payload, {"Nats-Msg-Id": message_id})
         loop = asyncio.get_running_loop()
         deadline = loop.time() + SEND_SECONDS
         pause_seconds = 0.02
@@ -123,8 +122,8 @@ class JetStreamInbox:
                 pass
             if loop.time() > deadline:
                 raise NoAnswer(
-                    f"run {self.run}: no answer from inbox {self._stream} at "
-                    f"{self._link.address} within {SEND_SECONDS:.0f} s; the word may be said again"
+                    f"run {self.run}: no answer from inbox {self._stream} at {self._link.address} "
+                    f"within {SEND_SECONDS:.0f} s; the message may be sent again"
                 )
             await asyncio.sleep(pause_seconds)
             pause_seconds = min(2 * pause_seconds, 0.5)
@@ -139,11 +138,11 @@ class JetStreamInbox:
 
 
 def inbox_id_of(info: dict[str, Any]) -> str:
-    """The life of an inbox, from its stream's description."""
-    life = info["config"].get("metadata", {}).get("life")
-    if not life:
+    """The inbox's id, from the stream's info."""
+    inbox_id = info["config"].get("metadata", {}).get("life")
+    if not inbox_id:
         raise StreamUnfit(
-            f"{info['config']['name']}: metadata.life is missing: it was not made by "
+            f"{info['config']['name']}: metadata.life is missing: the stream was not created by "
             "`decodiloco open`"
         )
-    return str(life)
+    return str(inbox_id)

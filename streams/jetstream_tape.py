@@ -1,7 +1,7 @@
-"""The tape on JetStream: our own thin layer on nats-py's core.
+"""The tape as a JetStream stream.
 
-A stream's sequence is the position, so an append is an atomic batch (ADR-50) whose first message
-names the sequence that must be the last. Knows nothing of what facts mean.
+A record's position is its stream sequence, so an append is an atomic batch (ADR-50) whose first
+message names the expected last sequence.
 """
 
 from __future__ import annotations
@@ -27,8 +27,8 @@ from streams.times import APPEND_SECONDS, END_CHECK_PAUSE_SECONDS, LINK_SECONDS
 
 APPEND_BYTES_PER_SECOND_MIN = 1_000_000
 CONCURRENT_READS_MAX = 50
-END_CHECKS_MAX = 4  # a leader that was deposed a moment ago may still answer, from its past
-RESTORING = "restoring"  # in the stream's metadata, from its making to the last restored record
+END_CHECKS_MAX = 4  # a deposed leader may still answer for a moment, with old data
+RESTORING = "restoring"  # metadata key that is set while the stream is being restored
 
 WRONG_LAST_SEQUENCE = 10071
 MESSAGE_NOT_FOUND = 10037
@@ -38,19 +38,20 @@ BATCH_INCOMPLETE = 10176
 
 
 class JetStreamTape:
-    """A run's tape as a stream: one subject a kind and learner, one sequence for all."""
+    """A run's tape as a stream: one subject per kind and learner, one sequence for all."""
 
-    def __init__(self, wire: ReconnectingLink, run: str) -> None:
+    def __init__(self, link: ReconnectingLink, run: str) -> None:
         self.run = check_name(run, "run")
-        self._link = wire
+        self._link = link
         self._stream = tape_stream(run)
         self._is_origin = False
 
     async def append(self, batch: Sequence[Envelope]) -> AppendOutcome:
-        """As the port says. One batch may be in flight at a time, and that is the caller's duty.
+        """See `Tape.append`. The caller must have only one batch in flight at a time.
 
-        Raises StreamMissing, StreamUnfit, PermissionDenied, and Trouble for a full stream; and
-        ChainBroken, before anything is sent, where another record stands than the batch follows.
+        Raises StreamMissing, StreamUnfit, PermissionDenied, and Trouble if the stream is full; and
+        ChainBroken, before anything is sent, if the last record is not the one that the batch
+        follows.
         """
         assert 1 <= len(batch) <= BATCH_MAX
         for earlier, later in itertools.pairwise(batch):
@@ -78,12 +79,12 @@ class JetStreamTape:
         return Appended(batch[-1].position)
 
     async def read(self, after: int, limit: int = BATCH_MAX) -> list[Envelope]:
-        """As the port says.
+        """See `Tape.read`.
 
-        Each record is asked for with STREAM.MSG.GET, which the stream's leader answers: a direct
-        get may be answered by a replica that has not heard of our own last append yet. That is
-        slower; for much, follow. Only a successful append proves the end of a tape: a leader
-        that has just been deposed may still answer.
+        Requests each record with STREAM.MSG.GET, which the stream's leader answers; a direct get
+        could be answered by a replica that lags behind our own last append. Use `follow` for many
+        records, which is faster. Only a successful append proves the end of a tape: a deposed
+        leader may still answer for a moment.
         """
         assert limit >= 1
         if limit > 1:
@@ -105,39 +106,41 @@ class JetStreamTape:
     async def follow(
         self, after: int, learner: str | None = None
     ) -> AsyncGenerator[Envelope, None]:
-        """As the port says. Raises StreamMissing, PermissionDenied and Corrupt."""
-        end = LastKnownRecord(self.run, self._stream, after)
+        """See `Tape.follow`. Raises StreamMissing, PermissionDenied and Corrupt."""
+        last_known = LastKnownRecord(self.run, self._stream, after)
         filters = tape_filters(self.run, learner) if learner is not None else []
 
-        async def still_there() -> None:
-            await self.check_end(end)
+        async def check_last_known() -> None:
+            await self.check_end(last_known)
 
         try:
             async with aclosing(
-                follow_stream(self._link, self._stream, after, filters, still_there)
-            ) as pulled:
-                async for message in pulled:
+                follow_stream(self._link, self._stream, after, filters, check_last_known)
+            ) as messages:
+                async for message in messages:
                     position = message.sequence
-                    if learner is None and position != end.position + 1:
-                        raise ChainBroken(end.position + 1, f"{self._stream} goes on at {position}")
-                    yield end.advance(decode_envelope_at(message.payload, position))
+                    if learner is None and position != last_known.position + 1:
+                        raise ChainBroken(
+                            last_known.position + 1, f"{self._stream} continues at {position}"
+                        )
+                    yield last_known.advance(decode_envelope_at(message.payload, position))
         except ApiError as error:
             self._raise_missing(error)
 
-    async def check_end(self, end: LastKnownRecord) -> None:
-        """Raises ChainBroken for a stream without the last record that was read from it."""
-        if end.position == 0:
+    async def check_end(self, last_known: LastKnownRecord) -> None:
+        """Raises ChainBroken if the last record that was read is no longer in the stream."""
+        if last_known.position == 0:
             return
         for _ in range(END_CHECKS_MAX):
-            there = await self._get_record(end.position)
-            if there is not None:
-                end.compare(there)
+            found = await self._get_record(last_known.position)
+            if found is not None:
+                last_known.compare(found)
                 return
             await asyncio.sleep(END_CHECK_PAUSE_SECONDS)
-        raise truncated_error(self._stream, end.position, await self.last())
+        raise truncated_error(self._stream, last_known.position, await self.last())
 
     async def check_not_shorter(self, position: int) -> None:
-        """The same, for whoever may only ask how long the stream is."""
+        """Like `check_end`, for clients that may only ask for the stream's length."""
         for _ in range(END_CHECKS_MAX):
             found = await self.last()
             if found >= position:
@@ -146,10 +149,10 @@ class JetStreamTape:
         raise truncated_error(self._stream, position, found)
 
     async def last(self) -> int:
-        """As the port says: the stream's leader answers.
+        """See `Tape.last`; answered by the stream's leader.
 
-        Raises StreamUnfit while the stream is being restored. Whoever means to write or to join
-        asks for its end before, so that none takes a part of a tape for the whole.
+        Raises StreamUnfit while the stream is being restored. Writers and joining learners ask for
+        the end first, so none takes a partly restored tape for the whole.
         """
         try:
             info = await self._link.idempotent_request(f"STREAM.INFO.{self._stream}")
@@ -158,19 +161,20 @@ class JetStreamTape:
         if (info["config"].get("metadata") or {}).get(RESTORING):
             raise StreamUnfit(
                 f"{self._stream} is being restored from the archive: wait until `decodiloco "
-                "restore` has ended; if it was stopped, run it again"
+                "restore` has finished; if it was stopped, run it again"
             )
         return int(info["state"]["last_seq"])
 
     async def close(self) -> None:
-        """Nothing of its own is held open: the connection is the caller's."""
+        """Does nothing: the caller owns the connection."""
 
     def _messages(self, batch: Sequence[Envelope]) -> list[Message]:
-        """One message, or the members of an atomic batch; no message id: the position is one.
+        """One message, or the members of an atomic batch.
 
-        Nats-Expected-Last-Msg-Id is never sent: a wrong one freezes a replicated stream for good.
+        No Nats-Msg-Id is needed, as the position is unique. Nats-Expected-Last-Msg-Id is never
+        sent: a wrong one freezes a replicated stream permanently.
         """
-        batch_id = secrets.token_hex(12)  # fresh for each attempt: the server may hold half of one
+        batch_id = secrets.token_hex(12)  # new for each attempt: the server may hold half a batch
         messages = []
         for number, envelope in enumerate(batch, start=1):
             headers = {}
@@ -189,17 +193,17 @@ class JetStreamTape:
         if error.code == WRONG_LAST_SEQUENCE:
             return AppendRefused(error.description)
         if error.code == STREAM_FULL:
-            raise Trouble(f"{self._stream} is full: give it more room (`nats stream edit`)")
+            raise Trouble(f"{self._stream} is full: raise its size limit (`nats stream edit`)")
         if error.code == NO_ATOMIC_BATCHES:
             raise StreamUnfit(
-                f"{self._stream}: allow_atomic is off: a tape needs batches that are stored whole"
+                f"{self._stream}: allow_atomic is off, but a tape needs atomic batches"
             )
         if error.code == BATCH_INCOMPLETE:
             return AppendUnknown(error.description)
         raise error
 
     async def _check_not_mirror(self) -> None:
-        """Raises StreamUnfit on a region's server: what it tells of the tape is a while ago."""
+        """Raises StreamUnfit if the server has only a mirror of the tape, which lags behind."""
         if self._is_origin or not (await self._link.live_link(LINK_SECONDS)).client.domain:
             return
         try:
@@ -208,22 +212,25 @@ class JetStreamTape:
             self._raise_missing(error)
         if info["config"].get("mirror"):
             raise StreamUnfit(
-                f"{self._stream} at {self._link.address} is a region's copy: whoever writes the "
-                "tape must name the hub's servers with here.nats"
+                f"{self._stream} at {self._link.address} is a mirror of the tape, which cannot be "
+                "written: set here.nats to the hub's servers"
             )
         self._is_origin = True
 
     async def _check_predecessor(self, first: Envelope) -> None:
-        """A batch follows the record that is there. Of a tape that is too short the server says."""
+        """Raises ChainBroken unless the batch follows the record before it.
+
+        If the tape is too short, the server refuses the batch.
+        """
         position = first.position - 1
         if position == 0:
             return
-        end = LastKnownRecord(self.run, self._stream, position, first.previous)
-        there = await self._get_record(position)
-        if there is not None:
-            end.compare(there)
-        elif await self.last() >= position:  # it was purged, or a deposed leader has answered
-            await self.check_end(end)
+        last_known = LastKnownRecord(self.run, self._stream, position, first.previous)
+        found = await self._get_record(position)
+        if found is not None:
+            last_known.compare(found)
+        elif await self.last() >= position:  # purged, or answered by a deposed leader
+            await self.check_end(last_known)
 
     async def _get_record(self, position: int) -> Envelope | None:
         try:
@@ -241,24 +248,24 @@ class JetStreamTape:
             raise error
         raise StreamMissing(
             f"run {self.run} has no tape at {self._link.address}: "
-            "open it with `decodiloco open`, or correct the run's name; if it had one, bring it "
-            "back with `decodiloco restore`"
+            "open it with `decodiloco open`, or correct the run's name; if it had one, restore "
+            "it with `decodiloco restore`"
         ) from None
 
 
 def _append_timeout_seconds(messages: Sequence[Message]) -> float:
-    """How long to wait for the answer to an append before looking what became of it.
+    """How long to wait for the reply to an append before reading the tape to learn its outcome.
 
-    That is always safe, and with every server well never needed. When the stream's leader has
-    died with the append in its hands, no answer will ever come.
+    Reading is always safe. It is needed if the stream's leader dies with the append in flight, as
+    then no reply comes.
     """
     size_bytes = sum(len(message.payload) for message in messages)
     return APPEND_SECONDS + size_bytes / APPEND_BYTES_PER_SECOND_MIN
 
 
 def decode_envelope_at(payload: bytes, position: int) -> Envelope:
-    """The record in a message that lies at a position; ChainBroken if it says another one."""
+    """Decodes the record at a position. Raises ChainBroken if it carries another position."""
     envelope = decode_envelope(payload)
     if envelope.position != position:
-        raise ChainBroken(position, f"a record numbered {envelope.position} stands there")
+        raise ChainBroken(position, f"found a record numbered {envelope.position}")
     return envelope

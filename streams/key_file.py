@@ -1,6 +1,7 @@
-"""Key files: a seed, and in comments above it whose it is. Read by us and by NATS' own tools.
+"""Reads and writes key files: an NKey seed, and comments that name its owner.
 
-A seed is never printed, logged or compared in the open; this file alone touches one.
+NATS' own tools can read them, too. Seeds are never printed or logged, and only this module handles
+them.
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ _SEED = re.compile(r"^(SU[A-Z2-7]{56})\s*$", re.MULTILINE)
 
 @dataclass(frozen=True, slots=True)
 class Key:
-    """A key and whose it is. The seed shows in no message: keep it out of them."""
+    """A key and its owner. Keep the seed out of messages."""
 
     identity: Identity
     path: str
@@ -35,21 +36,21 @@ class Key:
     seed: str = field(repr=False)
 
     def __str__(self) -> str:
-        return f"{self.path} (that of {self.identity})"
+        return f"{self.path} ({self.identity})"
 
 
 def key_path(folder: Path, identity: Identity) -> Path:
-    """`learner-a.nk`, or `operator.nk` for one that is called as its role."""
+    """`learner-a.nk`, or `operator.nk` if the id equals the role."""
     role, id_ = identity.role, identity.id
     return folder / (f"{role}.nk" if role == id_ else f"{role}-{id_}.nk")
 
 
 def make_key(folder: Path, identity: Identity) -> Key:
-    """Writes a new key file. Never overwrites: AskedWrongly if it is there."""
+    """Writes a new key file. Raises AskedWrongly if the file exists."""
     path = key_path(folder, identity)
     seed = nkeys.encode_seed(secrets.token_bytes(32), nkeys.PREFIX_BYTE_USER).decode()
     text = (
-        f"# Key of {identity}. Whoever has it speaks as {identity.id}: keep it secret.\n"
+        f"# Key of {identity}. Anyone who has it can act as {identity.id}: keep it secret.\n"
         f"# run: {identity.run}\n"
         f"# role: {identity.role}\n"
         f"# id: {identity.id}\n"
@@ -59,7 +60,7 @@ def make_key(folder: Path, identity: Identity) -> Key:
     try:
         descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW, MODE)
     except FileExistsError:
-        raise AskedWrongly(f"{path} is there already: a key is never overwritten") from None
+        raise AskedWrongly(f"{path} already exists: keys are never overwritten") from None
     except OSError as error:
         raise AskedWrongly(f"{path} cannot be written: {error.strerror}") from None
     with os.fdopen(descriptor, "w") as file:
@@ -68,35 +69,37 @@ def make_key(folder: Path, identity: Identity) -> Key:
 
 
 def read_key(path: str) -> Key:
-    """The key in a file. Raises AskedWrongly for what is none, or is open to other users."""
+    """Reads a key file. Raises AskedWrongly if it is invalid or readable by other users."""
     try:
         if Path(path).stat().st_mode & OTHER_USERS_MODE:
-            raise AskedWrongly(f"key {path} may be read by other users: chmod 600 {path}")
+            raise AskedWrongly(f"key {path} is readable by other users: chmod 600 {path}")
         with Path(path).open(encoding="utf-8") as file:
             text = file.read(KEY_BYTES_MAX)
     except OSError as error:
-        raise AskedWrongly(f"key {path}: {error.strerror}; look at here.nats_key") from None
+        raise AskedWrongly(f"key {path}: {error.strerror}; check here.nats_key") from None
     except UnicodeDecodeError:
         text = ""
     seed = _SEED.search(text)
-    whose = dict(_IDENTITY_FIELDS.findall(text))
-    if seed is None or not {"run", "role", "id"} <= whose.keys():
-        raise AskedWrongly(f"{path} is no key: `decodiloco keys` writes them")
-    role: Role = whose["role"]  # Identity checks it
-    regions = tuple(whose.get("regions", "").split())
+    owner = dict(_IDENTITY_FIELDS.findall(text))
+    if seed is None or not {"run", "role", "id"} <= owner.keys():
+        raise AskedWrongly(f"{path} is no key file: create one with `decodiloco keys`")
+    role: Role = owner["role"]  # Identity checks it
+    regions = tuple(owner.get("regions", "").split())
     try:
-        identity = Identity(whose["run"], role, whose["id"], regions)
-    except AskedWrongly:  # what it says may be the seed, on a line of the wrong name
-        raise AskedWrongly(f"{path} is no key: its run, role, id or regions cannot be") from None
+        identity = Identity(owner["run"], role, owner["id"], regions)
+    except AskedWrongly:  # do not show the value: a seed may be on the wrong line
+        raise AskedWrongly(
+            f"{path} is no key file: its run, role, id or regions are invalid"
+        ) from None
     try:
         return Key(identity, path, _public(seed[1]), seed[1])
     except nkeys.NkeysError:
-        raise AskedWrongly(f"{path} holds a broken key: make a new one") from None
+        raise AskedWrongly(f"{path} holds a broken key: create a new one") from None
 
 
 def _public(seed: str) -> str:
     raw = base64.b32decode(f"{seed}======")
-    if nkeys.crc16_checksum(bytearray(raw[:-2])) != raw[-2:]:  # the library does not look
+    if nkeys.crc16_checksum(bytearray(raw[:-2])) != raw[-2:]:  # the library does not check it
         raise nkeys.ErrInvalidSeed
     pair = nkeys.from_seed(bytearray(seed.encode()))
     try:

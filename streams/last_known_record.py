@@ -1,8 +1,7 @@
-"""The newest record that a reader or writer knows of a stream: it must still be there.
+"""Detects a stream that was truncated, recreated or altered since it was read.
 
-A record's digest commits to all before it. So whoever has read one notices a stream that was
-emptied, cut, made again or altered: by that record at every new look, and by each record that
-follows it directly. Knows the chain; neither servers nor what facts mean.
+A record's digest covers all records before it. So it is enough to check that the last known record
+is still in the stream, and that each next record follows it.
 """
 
 from __future__ import annotations
@@ -17,7 +16,7 @@ RECOVERY_HINT = (
 
 
 class LastKnownRecord:
-    """Position and digest of the last record read; a digest not known yet is empty."""
+    """Position and digest of the last record that was read; the digest is empty while unknown."""
 
     def __init__(self, run: str, stream: str, position: int, digest: bytes = b"") -> None:
         self.position = position
@@ -25,31 +24,31 @@ class LastKnownRecord:
         self._digest = digest if position else genesis_digest(run)
 
     def advance(self, record: Envelope) -> Envelope:
-        """A record that was read next; filtered readers skip some. Raises ChainBroken."""
+        """Takes the next record that was read; filtered readers skip some. Raises ChainBroken."""
         follows = record.position == self.position + 1
         if follows and self._digest and record.previous != self._digest:
             raise altered_error(self._stream, self.position, self._digest, record.previous)
         self.position, self._digest = record.position, record.digest
         return record
 
-    def compare(self, there: Envelope) -> None:
-        """What stands at the position now. Raises ChainBroken if it is not what was read."""
-        self._digest = self._digest or there.digest
-        if there.digest != self._digest:
-            raise altered_error(self._stream, self.position, self._digest, there.digest)
+    def compare(self, found: Envelope) -> None:
+        """Checks the record that is now at the known position. Raises ChainBroken if it differs."""
+        self._digest = self._digest or found.digest
+        if found.digest != self._digest:
+            raise altered_error(self._stream, self.position, self._digest, found.digest)
 
 
 def altered_error(stream: str, position: int, expected: bytes, found: bytes) -> ChainBroken:
-    """The stream was made again or altered: another record stands where one was read."""
+    """Another record is at the position of one that was read."""
     return ChainBroken(
         position,
-        f"{stream} was made again or altered: expected the record {expected.hex()[:16]} there, "
+        f"{stream} was recreated or altered: expected the record {expected.hex()[:16]} there, "
         f"found {found.hex()[:16]}; {RECOVERY_HINT}",
     )
 
 
 def truncated_error(stream: str, position: int, last: int) -> ChainBroken:
-    """A record that was read is gone: the stream was cut, emptied, purged or made again."""
+    """A record that was read is gone: the stream was truncated, purged or recreated."""
     return ChainBroken(
         position,
         f"{stream} has lost acknowledged records: expected one there, found none (its last is "

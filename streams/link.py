@@ -1,8 +1,7 @@
-"""One socket with one NATS client on it. Ends once, with a reason, and never comes back.
+"""One NATS client on one socket. It closes once, with a reason, and is never reopened.
 
-The client's own reconnecting is off: it keeps publishes that have timed out and sends them later,
-and a client whose read loop has died calls itself connected for ever. Who opens the next link,
-and when, is not known here.
+The client's own reconnecting is off: it would keep publishes that have timed out and send them
+later, and a client whose read loop has died claims to be connected forever.
 """
 
 from __future__ import annotations
@@ -30,36 +29,34 @@ from streams.times import API_RETRY_SECONDS, API_SECONDS, CLOSE_SECONDS, CONNECT
 
 PENDING_BYTES_MAX = 256 * 1024
 STREAM_NOT_FOUND = 10059
-# What a cluster says while a server that it needs is away: nothing of it is a refusal.
-UNAVAILABLE_CODES = (10008, 10118, 10119)  # nobody leads; the stream, the consumer is offline
-INSUFFICIENT_RESOURCES = (
-    10023  # "insufficient resources": for a consumer, its stream's servers are away
-)
+# Errors of a cluster in which a server is down; the request may succeed later.
+UNAVAILABLE_CODES = (10008, 10118, 10119)  # no leader; stream offline; consumer offline
+INSUFFICIENT_RESOURCES = 10023  # for a consumer: the servers of its stream are down
 
 _AUTH_ERROR = re.compile(r"authorization|nkeys? not supported|nonce")
 _PERMISSION_ERROR = re.compile(r"permissions violation for (publish|subscription) to \"([^\"]*)\"")
 
 
 class NoAnswer(ServerUnreachable):
-    """No answer came: what was asked may have been done or not."""
+    """No reply came: the request may have been carried out or not."""
 
 
 class NoResponders(NoAnswer):
-    """The server answers, but nothing listens on the subject: no such stream or consumer."""
+    """The server answers, but nothing subscribes to the subject: no such stream or consumer."""
 
 
 class ApiError(Trouble):
-    """The JetStream API said no, with its error code."""
+    """The JetStream API refused a request, with its error code."""
 
     def __init__(self, subject: str, code: int, description: str) -> None:
-        super().__init__(f"NATS declined {subject}: {description} (error {code})")
+        super().__init__(f"NATS refused {subject}: {description} (error {code})")
         self.code = code
         self.description = description
 
 
 @dataclass(frozen=True, slots=True)
 class Message:
-    """Something to publish."""
+    """A message to publish."""
 
     subject: str
     payload: bytes
@@ -67,7 +64,7 @@ class Message:
 
 
 class SubscriptionQueue:
-    """What one subscription receives, in order. At most `limit` wait: the oldest give way."""
+    """Messages of one subscription, in order. When `limit` wait, the oldest are dropped."""
 
     def __init__(self, subject: str, limit: int) -> None:
         self.subject = subject
@@ -75,20 +72,23 @@ class SubscriptionQueue:
         self._changed = asyncio.Event()
         self._end_error: Trouble | None = None
         self.subscription: Subscription | None = None
-        self.required_subjects = {subject.lower()}  # without a right to these nothing will come
+        self.required_subjects = {
+            subject.lower()
+        }  # if one of these is denied, no message will come
 
     async def put(self, message: Msg) -> None:
         self._messages.append(message)
         self._changed.set()
 
-    def end(self, why: Trouble) -> None:
-        self._end_error = self._end_error or why
+    def end(self, error: Trouble) -> None:
+        self._end_error = self._end_error or error
         self._changed.set()
 
     async def take(self, seconds: float | None) -> Msg | None:
         """The next message; None after `seconds` without one.
 
-        Raises Silent with its link, PermissionDenied where nothing may come.
+        Raises NoAnswer when the link closes, and PermissionDenied if the server denied the
+        subscription.
         """
         while not self._messages:
             if self._end_error is not None:
@@ -103,7 +103,7 @@ class SubscriptionQueue:
 
 
 class Link:
-    """One socket, one client. Ends once, with a reason, and never comes back."""
+    """See the module's docstring."""
 
     def __init__(self, name: str, door: Endpoint, on_end: Callable[[], None]) -> None:
         self.client = TolerantClient()
@@ -118,19 +118,19 @@ class Link:
         self._denied_messages: dict[str, str] = {}
 
     async def open(self, servers: Sequence[str]) -> None:
-        """Connects to the first server that takes a link; tried once.
+        """Connects to the first server that accepts a link, in one attempt.
 
-        One that takes it and says nothing uses up all the time, so let another be the first next
-        time. Raises ServerUnreachable or PermissionDenied.
+        A server that accepts the link and then hangs uses up the whole time, so let another be the
+        first next time. Raises ServerUnreachable or PermissionDenied.
         """
         shown = self.endpoint.address.redacted
         options: dict[str, Any] = {
             "allow_reconnect": False,
             "max_reconnect_attempts": 1,
             "reconnect_time_wait": 0.05,
-            "dont_randomize": True,  # the order is ours
+            "dont_randomize": True,  # the caller sets the order
             "connect_timeout": CONNECT_SECONDS,
-            "ping_interval": 3600,  # the wire pings
+            "ping_interval": 3600,  # ReconnectingLink pings
             "pending_size": PENDING_BYTES_MAX,
             "error_cb": self._on_error,
             "closed_cb": self._on_closed,
@@ -144,19 +144,19 @@ class Link:
                 self._inbox = self.client.new_inbox()
                 await self.client.subscribe(f"{self._inbox}.*", cb=self._on_reply)
         except (OSError, nats.errors.Error, TimeoutError) as error:
-            why = self.reason or _describe_connect_error(error)
+            reason = self.reason or _describe_connect_error(error)
             await self.close()
-            if task and task.cancelling() > cancels:  # the client swallows it while it connects
+            if task and task.cancelling() > cancels:  # the client swallows it while connecting
                 raise asyncio.CancelledError from None
-            if _AUTH_ERROR.search(f"{why} {error}".lower()):
+            if _AUTH_ERROR.search(f"{reason} {error}".lower()):
                 raise PermissionDenied(self.endpoint.unknown_key_message()) from None
             raise ServerUnreachable(
-                f"no NATS server answers at {shown} ({why}): start one there, or correct the "
-                f"address{_tls_hint(error, why)}"
+                f"no NATS server answers at {shown} ({reason}): start one there, or correct the "
+                f"address{_tls_hint(error, reason)}"
             ) from None
 
     async def publish(self, message: Message, reply: str = "") -> None:
-        """Hands a message to the socket. No answer is promised."""
+        """Writes a message to the socket, without confirmation."""
         task = asyncio.current_task()
         cancels = task.cancelling() if task else 0
         headers = dict(message.headers) if message.headers else None
@@ -164,7 +164,7 @@ class Link:
             await self.client.publish(message.subject, message.payload, reply, headers)
         except nats.errors.MaxPayloadError:
             raise Trouble(
-                f"{len(message.payload)} bytes are more than the NATS server takes in one "
+                f"{len(message.payload)} bytes are more than the NATS server accepts in one "
                 "message: raise `max_payload` in its configuration"
             ) from None
         except (OSError, nats.errors.Error) as error:
@@ -178,42 +178,42 @@ class Link:
         seconds: float = API_SECONDS,
         again_seconds: float | None = None,
     ) -> Msg:
-        """Publishes the messages in order; the reply to the last.
+        """Publishes the messages in order; returns the reply to the last.
 
-        With `again_seconds` the last is published anew after each such silence; the first reply
-        to any of them counts. Raises Silent without a reply in time, Nobody, and
-        PermissionDenied for any of them.
+        With `again_seconds` the last message is published again after each such period without a
+        reply, and the first reply counts. Raises NoAnswer without a reply in time, NoResponders,
+        and PermissionDenied for any of the messages.
         """
-        token = secrets.token_hex(16)  # else who has heard an answer could make up the next one
-        answer: asyncio.Future[Msg] = asyncio.get_running_loop().create_future()
+        token = secrets.token_hex(16)  # random, so that others cannot forge a reply
+        future: asyncio.Future[Msg] = asyncio.get_running_loop().create_future()
         self._pending_requests[token] = (
             frozenset(item.subject.lower() for item in messages),
-            answer,
+            future,
         )
         last = messages[-1]
         try:
             async with asyncio.timeout(seconds):
                 for message in messages[:-1]:
                     await self.publish(message)
-                while not answer.done():
+                while not future.done():
                     await self.publish(last, f"{self._inbox}.{token}")
-                    await asyncio.wait({answer}, timeout=again_seconds)
-                reply = answer.result()
+                    await asyncio.wait({future}, timeout=again_seconds)
+                reply = future.result()
         except TimeoutError:
-            raise NoAnswer(f"no answer on {last.subject} within {seconds:.0f} s") from None
+            raise NoAnswer(f"no future on {last.subject} within {seconds:.0f} s") from None
         finally:
             del self._pending_requests[token]
-            if answer.done() and not answer.cancelled():
-                answer.exception()  # seen, also where a publish failed first
+            if future.done() and not future.cancelled():
+                future.exception()  # mark it as retrieved, also if a publish failed first
         if not reply.data and (reply.headers or {}).get("Status") == "503":
             raise NoResponders(f"nothing listens on {last.subject}")
         return reply
 
     def api_prefix_for(self, region: str) -> str:
-        """What requests to a region's JetStream begin with: to a domain of that name.
+        """Prefix of JetStream requests for a region, which may have its own JetStream domain.
 
-        Of a server that is in no domain, or in that one, it is the server's own. Whoever lives
-        outside the run's account asks under one name, and the account's border knows the domain.
+        It is the server's own prefix if the server is in that domain or in none. Clients with their
+        own account use one prefix for all; the account's imports add the domain.
         """
         is_own = not region or self.client.domain in ("", region)
         if is_own or self.endpoint.api_prefix != API:
@@ -228,7 +228,7 @@ class Link:
         again_seconds: float | None = None,
         region: str = "",
     ) -> dict[str, Any]:
-        """A JetStream API request and its answer. Raises Declined, Silent, PermissionDenied."""
+        """A JetStream API request and its reply. Raises ApiError, NoAnswer, PermissionDenied."""
         subject = f"{self.api_prefix_for(region)}.{call}"
         message = Message(subject, b"" if body is None else json.dumps(body).encode())
         try:
@@ -237,22 +237,22 @@ class Link:
             if not subject.startswith(self.endpoint.api_prefix):
                 raise NoResponders(
                     f"a NATS server answers, but not that of region {region} ({subject}): is its "
-                    "leaf server up, and joined to this one?"
+                    "leaf server running and connected to this one?"
                 ) from None
             raise NoResponders(
                 f"a NATS server answers, but no JetStream ({subject}): start nats-server with -js, "
                 "or turn JetStream on for this account; a server that has just reloaded new "
-                "accounts must be reloaded once more"
+                "accounts must be reloaded again"
             ) from None
         return parse_api_reply(subject, reply)
 
     async def idempotent_request(
         self, call: str, body: Mapping[str, Any] | None = None, region: str = ""
     ) -> dict[str, Any]:
-        """An API request that may be made twice. Raises what `api` raises.
+        """An API request that may be carried out twice. Raises what `api_request` raises.
 
-        In a cluster the server that should answer may have died, and its successor, some seconds
-        later, has not heard the question: so it is asked again until it is answered.
+        It is repeated until there is a reply, because in a cluster the server that received it may
+        die, and its successor does not know of it.
         """
         return await self.api_request(call, body, again_seconds=API_RETRY_SECONDS, region=region)
 
@@ -270,7 +270,6 @@ class Link:
         return mailbox
 
     async def unsubscribe(self, mailbox: SubscriptionQueue) -> None:
-        """Ends one subscription."""
         if mailbox in self._queues:
             self._queues.remove(mailbox)
         if mailbox.subscription is not None:
@@ -278,7 +277,7 @@ class Link:
                 await mailbox.subscription.unsubscribe()
 
     def check_allowed(self, subject: str) -> None:
-        """Raises PermissionDenied if the server has refused this subject to us."""
+        """Raises PermissionDenied if the server has denied us this subject."""
         if subject.lower() in self._denied_messages:
             raise PermissionDenied(self._denied_messages[subject.lower()])
 
@@ -295,7 +294,7 @@ class Link:
             mailbox.end(NoAnswer(reason))
 
     async def close(self) -> None:
-        """Ends the link and closes its socket, however broken that is."""
+        """Closes the link and its socket, whatever their state."""
         self.end(self.reason or "the connection was closed")
         with suppress(Exception):
             async with asyncio.timeout(CLOSE_SECONDS):
@@ -307,12 +306,12 @@ class Link:
             asked[1].set_result(message)
 
     async def _on_error(self, error: Exception) -> None:
-        denied = _PERMISSION_ERROR.search(str(error).lower())
-        if denied is None:
+        match = _PERMISSION_ERROR.search(str(error).lower())
+        if match is None:
             self.reason = self.reason or describe_error(error)
             return
-        verb = "publish to" if denied[1] == "publish" else "subscribe to"
-        subject = denied[2]
+        verb = "publish to" if match[1] == "publish" else "subscribe to"
+        subject = match[2]
         text = self.endpoint.denied_message(self._name, f"{verb} {subject}")
         self._denied_messages[subject] = text
         for mailbox in self._queues:
@@ -328,7 +327,7 @@ class Link:
 
 
 def parse_api_reply(subject: str, reply: Msg) -> dict[str, Any]:
-    """The JSON in a reply of JetStream, or Declined; Silent while a cluster's server is away."""
+    """The JSON in a JetStream reply. Raises ApiError, or NoAnswer if a cluster's server is down."""
     try:
         answer = json.loads(reply.data)
     except ValueError:
@@ -341,7 +340,7 @@ def parse_api_reply(subject: str, reply: Msg) -> dict[str, Any]:
         if code in UNAVAILABLE_CODES or (
             code == INSUFFICIENT_RESOURCES and ".CONSUMER.CREATE." in subject
         ):
-            raise NoAnswer(f"a server of the cluster is away for {subject}: {description}")
+            raise NoAnswer(f"a server of the cluster is down for {subject}: {description}")
         raise ApiError(subject, code, description)
     return cast(dict[str, Any], answer)
 
@@ -353,7 +352,7 @@ def _describe_connect_error(error: Exception) -> str:
 
 
 def _tls_hint(error: Exception, why: str) -> str:
-    """What else to look at where a certificate is not trusted, or TLS was not expected."""
+    """What else to check if a certificate is not trusted, or TLS was not expected."""
     if isinstance(error, ssl.SSLError) or "ssl" in why.lower() or "tls" in why.lower():
         return "; its certificate must be signed by what here.nats_ca names, for this host name"
     return ""

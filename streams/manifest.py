@@ -1,4 +1,4 @@
-"""A stored blob, named by what it holds. A manifest never carries a place: keys are computed."""
+"""Describes a stored blob by its content. The location is not part of it: keys are computed."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ Digest = Annotated[bytes, Field(min_length=DIGEST_BYTES, max_length=DIGEST_BYTES
 
 
 class Manifest(BaseModel):
-    """Bytes that are durable: how many, their digest (blake3, 32 bytes) and how they are coded."""
+    """A durable blob: its size, its digest (blake3, 32 bytes) and its encoding."""
 
     model_config = ConfigDict(frozen=True, extra="forbid", strict=True)
 

@@ -1,6 +1,6 @@
-"""Tape, inbox, pulse and calls in memory: the reference bodies of the ports.
+"""Tape, inbox, heartbeats and calls in memory: the reference implementations of the ports.
 
-One object may be used from several threads and event loops at once, as a server is.
+One object can be used from several threads and event loops, like a server.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ _Waiter = tuple[asyncio.AbstractEventLoop, "asyncio.Future[None]"]
 
 
 class MemoryTape:
-    """A tape that lives as long as the process. Holds bytes, as every body does."""
+    """A tape in memory. Stores encoded records, like every implementation."""
 
     def __init__(self, run: str) -> None:
         self.run = check_name(run, "run")
@@ -61,12 +61,10 @@ class MemoryTape:
         return len(self._records)
 
     async def close(self) -> None:
-        """Nothing is held open."""
+        """Does nothing."""
 
 
 class MemoryInbox:
-    """An inbox that lives as long as the process."""
-
     def __init__(self, run: str, region: str = "home") -> None:
         self.run = check_name(run, "run")
         self.region = check_name(region, "region")
@@ -77,13 +75,13 @@ class MemoryInbox:
     async def inbox_id(self) -> str:
         return self._inbox_id
 
-    async def send(self, word: LearnerMessage) -> int:
-        return await self.send_raw(sender_of(word), word.kind, encode_event(word))
+    async def send(self, message: LearnerMessage) -> int:
+        return await self.send_raw(sender_of(message), message.kind, encode_event(message))
 
-    async def send_raw(self, speaker: str, kind: str, payload: bytes) -> int:
-        """Leaves any bytes under an id and a kind, as a broken or hostile speaker might."""
+    async def send_raw(self, sender: str, kind: str, payload: bytes) -> int:
+        """Stores any bytes under any sender and kind, as a faulty or hostile client could send."""
         with self._notifier.lock:
-            self._messages.append((speaker, kind, payload))
+            self._messages.append((sender, kind, payload))
             self._notifier.notify()
             return len(self._messages)
 
@@ -92,107 +90,104 @@ class MemoryInbox:
         while True:
             await self._notifier.wait_for_more(self._messages, sequence)
             while sequence < len(self._messages):
-                speaker, kind, payload = self._messages[sequence]
+                sender, kind, payload = self._messages[sequence]
                 sequence += 1
                 yield InboxMessage(
-                    Source(self.region, self._inbox_id, sequence), speaker, kind, payload
+                    Source(self.region, self._inbox_id, sequence), sender, kind, payload
                 )
 
     async def close(self) -> None:
-        """Nothing is held open."""
+        """Does nothing."""
 
 
 class MemoryHeartbeats:
-    """Heartbeats within the process."""
-
     def __init__(self, run: str) -> None:
         self.run = check_name(run, "run")
         self._listeners: list[deque[Heartbeat]] = []
         self._notifier = _Notifier()
 
-    async def send(self, beat: Heartbeat) -> None:
-        heard = decode_heartbeat(
-            beat.role, check_name(beat.sender, "speaker"), encode_heartbeat(beat)
+    async def send(self, heartbeat: Heartbeat) -> None:
+        decoded = decode_heartbeat(
+            heartbeat.role, check_name(heartbeat.sender, "sender"), encode_heartbeat(heartbeat)
         )
-        assert heard is not None
+        assert decoded is not None
         with self._notifier.lock:
-            for waiting in self._listeners:
-                waiting.append(heard)
+            for queue in self._listeners:
+                queue.append(decoded)
             self._notifier.notify()
 
     async def listen(self) -> AsyncGenerator[Heartbeat, None]:
-        waiting: deque[Heartbeat] = deque(maxlen=QUEUED_HEARTBEATS_MAX)
+        queue: deque[Heartbeat] = deque(maxlen=QUEUED_HEARTBEATS_MAX)
         with self._notifier.lock:
-            self._listeners.append(waiting)
+            self._listeners.append(queue)
         try:
             while True:
-                await self._notifier.wait_for_more(waiting, 0)
-                yield waiting.popleft()
+                await self._notifier.wait_for_more(queue, 0)
+                yield queue.popleft()
         finally:
             with self._notifier.lock:
-                self._listeners[:] = [one for one in self._listeners if one is not waiting]
+                self._listeners[:] = [other for other in self._listeners if other is not queue]
 
     async def close(self) -> None:
-        """Nothing is held open."""
+        """Does nothing."""
 
 
 class MemoryCalls:
-    """Questions and answers within the process."""
-
     def __init__(self, run: str) -> None:
         self.run = check_name(run, "run")
         self._handlers: dict[str, tuple[asyncio.AbstractEventLoop, CallHandler]] = {}
 
     async def call(self, name: str, request: bytes) -> bytes | None:
         assert len(request) <= CALL_BYTES_MAX
-        asked = self._handlers.get(check_name(name, "merger"))
-        if asked is None or asked[0].is_closed():
+        found = self._handlers.get(check_name(name, "merger"))
+        if found is None or found[0].is_closed():
             return None
 
-        async def answered() -> bytes:
-            return asked[1](request)
+        async def reply() -> bytes:
+            return found[1](request)
 
-        return await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(answered(), asked[0]))
+        return await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(reply(), found[0]))
 
     async def serve(self, name: str, handler: CallHandler) -> None:
-        mine = asyncio.get_running_loop(), handler
-        self._handlers[check_name(name, "merger")] = mine
+        registration = asyncio.get_running_loop(), handler
+        self._handlers[check_name(name, "merger")] = registration
         try:
             await asyncio.get_running_loop().create_future()  # until cancelled
         finally:
-            if self._handlers.get(name) is mine:
+            if self._handlers.get(name) is registration:
                 del self._handlers[name]
 
 
 class _Notifier:
-    """Wakes followers in whatever thread and event loop they wait. Rung under its lock."""
+    """Wakes tasks that wait for new items, in any thread and event loop."""
 
     def __init__(self) -> None:
         self.lock = threading.Lock()
         self._waiters: list[_Waiter] = []
 
     def notify(self) -> None:
-        sleepers, self._waiters = self._waiters, []
-        for loop, sleeper in sleepers:
-            with suppress(RuntimeError):  # a loop that has been closed: nobody waits there
-                loop.call_soon_threadsafe(_wake, sleeper)
+        """Wakes all waiters. Call it with the lock held."""
+        waiters, self._waiters = self._waiters, []
+        for loop, waiter in waiters:
+            with suppress(RuntimeError):  # the loop was closed
+                loop.call_soon_threadsafe(_wake, waiter)
 
-    async def wait_for_more(self, things: Sized, count: int) -> None:
-        """Returns when there are more than `count` things; they are counted after each ring."""
+    async def wait_for_more(self, items: Sized, count: int) -> None:
+        """Returns when there are more than `count` items."""
         while True:
             with self.lock:
-                if len(things) > count:
+                if len(items) > count:
                     return
                 loop = asyncio.get_running_loop()
-                sleeper: asyncio.Future[None] = loop.create_future()
-                self._waiters.append((loop, sleeper))
+                waiter: asyncio.Future[None] = loop.create_future()
+                self._waiters.append((loop, waiter))
             try:
-                await sleeper
+                await waiter
             finally:
                 with self.lock:
-                    self._waiters = [one for one in self._waiters if one[1] is not sleeper]
+                    self._waiters = [other for other in self._waiters if other[1] is not waiter]
 
 
-def _wake(sleeper: asyncio.Future[None]) -> None:
-    if not sleeper.done():
-        sleeper.set_result(None)
+def _wake(waiter: asyncio.Future[None]) -> None:
+    if not waiter.done():
+        waiter.set_result(None)

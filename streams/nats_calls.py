@@ -1,4 +1,4 @@
-"""Calls over NATS: plain requests and replies. Nothing is stored."""
+"""Remote calls as plain NATS requests and replies. Nothing is stored."""
 
 from __future__ import annotations
 
@@ -10,15 +10,15 @@ from streams.reconnecting_link import ReconnectingLink
 from streams.subjects import check_name, merge_subject
 from streams.times import CALL_SECONDS
 
-PENDING_CALLS_MAX = 1000  # questions that may wait for an answerer; the oldest give way
+PENDING_CALLS_MAX = 1000  # requests that wait for a handler; when full, the oldest are dropped
 
 
 class NatsCalls:
-    """What the processes of a run ask each other, on a subject for each name."""
+    """Remote calls among the processes of a run, with one subject per name."""
 
-    def __init__(self, wire: ReconnectingLink, run: str) -> None:
+    def __init__(self, link: ReconnectingLink, run: str) -> None:
         self.run = check_name(run, "run")
-        self._link = wire
+        self._link = link
 
     async def call(self, name: str, request: bytes) -> bytes | None:
         assert len(request) <= CALL_BYTES_MAX
@@ -40,13 +40,13 @@ class NatsCalls:
                 await asyncio.sleep(0.02)
 
     async def _serve_on(self, link: Link, subject: str, answerer: CallHandler) -> None:
-        """Answers on one link, until it ends: Silent."""
-        mailbox = await link.subscribe(subject, PENDING_CALLS_MAX)
+        """Replies to requests on one link until it closes, which raises NoAnswer."""
+        queue = await link.subscribe(subject, PENDING_CALLS_MAX)
         try:
             while True:
-                message = await mailbox.take(None)
+                message = await queue.take(None)
                 assert message is not None
                 if message.reply and len(message.data) <= CALL_BYTES_MAX:
                     await link.publish(Message(message.reply, answerer(message.data)))
         finally:
-            await link.unsubscribe(mailbox)
+            await link.unsubscribe(queue)

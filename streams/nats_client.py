@@ -1,7 +1,7 @@
-"""nats-py's client, made to outlive whatever a stranger may publish. Knows bytes, not streams.
+"""nats-py's client, made robust against malformed messages.
 
-Anybody may publish under any subject that a server takes, and a stream keeps it: a client that
-dies of one message would die of it again and again.
+Anyone may publish under any subject that the server accepts, and a stream stores the message. A
+client that fails on it would fail again and again.
 """
 
 from __future__ import annotations
@@ -11,8 +11,8 @@ import re
 from nats.aio.client import Client
 from nats.protocol import parser
 
-# nats-py splits a control line at any white space; the server does so at blanks and tabs only,
-# so that a subject may hold a form feed.
+# nats-py splits a control line at any white space, the server only at blanks and tabs, so a
+# subject may contain a form feed.
 _SUBJECT, _NUMBER, _GAP = rb"([^ \t\r\n]+)", rb"([0-9]+)", rb"[ \t]+"
 _HEAD = _SUBJECT + _GAP + _SUBJECT + _GAP + rb"(" + _SUBJECT + _GAP + rb")?"
 _STATUS = b"NATS/1.0 "
@@ -21,11 +21,11 @@ parser.HMSG_RE = re.compile(rb"\AHMSG" + _GAP + _HEAD + _NUMBER + _GAP + _NUMBER
 
 
 class TolerantClient(Client):
-    """The client, to which a subject or a header that is no UTF-8 is not the end."""
+    """A client that survives subjects and headers that are not UTF-8."""
 
     @property
     def domain(self) -> str:
-        """The JetStream domain that the server says it is in; empty if it is in none."""
+        """The server's JetStream domain; empty if it has none."""
         return str(self._server_info.get("domain") or "")
 
     async def _process_msg(
@@ -35,7 +35,7 @@ class TolerantClient(Client):
         await super()._process_msg(sid, readable, reply, data, headers)
 
     async def _process_headers(self, headers: bytes) -> dict[str, str] | None:
-        """Of a status only: a record's were for the server, and take long to parse."""
+        """Parses the headers of status messages only; records need none, and parsing is slow."""
         if not headers or not headers.startswith(_STATUS):
             return None
         try:

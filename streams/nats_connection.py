@@ -1,7 +1,4 @@
-"""What of a run can be reached over a NATS server: its tape, its inboxes, its pulse, its calls.
-
-The way in; the bodies of the ports are in the files beside it.
-"""
+"""Connects to a NATS server and gives access to a run's tape, inboxes, heartbeats and calls."""
 
 from __future__ import annotations
 
@@ -15,31 +12,28 @@ from streams.reconnecting_link import ReconnectingLink
 
 
 async def connect(url: str, name: str) -> Connection:
-    """Connects to a NATS server under a name that its operator will see.
+    """Connects to a NATS server. `name` is shown to its operator.
 
-    The address may name the file of our key, and of the server's CA (`streams.address`). Raises
-    AskedWrongly for no NATS address and for files that are none, ServerUnreachable after a few
-    seconds at most, and PermissionDenied. From then on the connection mends itself.
+    The address may name key and CA files (`streams.address`). Raises AskedWrongly for an invalid
+    address or file, ServerUnreachable after a few seconds at most, and PermissionDenied. The
+    connection is restored automatically whenever it is lost.
     """
-    wire = ReconnectingLink(url, name)
-    await wire.open()
-    return Connection(wire)
+    link = ReconnectingLink(url, name)
+    await link.open()
+    return Connection(link)
 
 
 class Connection:
-    """A connection to a NATS server, and what of a run can be reached over it.
+    """A connection to a NATS server. Belongs to the event loop in which it was created."""
 
-    Belongs to the event loop it was made in.
-    """
-
-    def __init__(self, wire: ReconnectingLink) -> None:
-        self.link = wire
-        self.address = wire.address
-        key = wire.endpoint.key
+    def __init__(self, link: ReconnectingLink) -> None:
+        self.link = link
+        self.address = link.address
+        key = link.endpoint.key
         self.identity: Identity | None = key.identity if key else None
 
     def tape(self, run: str) -> JetStreamTape:
-        """The tape of a run, read and written as far as our key allows."""
+        """The tape of a run; our key determines what we may read and write."""
         identity = self.identity
         if identity is None or not identity.has_own_account:
             return JetStreamTape(self.link, run)
@@ -57,9 +51,9 @@ class Connection:
         return NatsCalls(self.link, run)
 
     def is_healthy(self) -> bool:
-        """Whether the server has answered a ping just now: only then does silence mean much."""
+        """Whether the server answered a ping recently; otherwise silence proves nothing."""
         return self.link.is_healthy()
 
     async def close(self) -> None:
-        """Ends the connection; whatever still follows over it raises Trouble."""
+        """Closes the connection; its followers raise Trouble."""
         await self.link.close()

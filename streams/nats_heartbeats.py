@@ -1,4 +1,4 @@
-"""Heartbeats over NATS. Nothing is stored, nothing is acknowledged."""
+"""Heartbeats as plain NATS messages, neither stored nor acknowledged."""
 
 from __future__ import annotations
 
@@ -13,20 +13,18 @@ from streams.subjects import check_name, heartbeat_subject
 
 
 class NatsHeartbeats:
-    """A run's heartbeats as plain NATS messages."""
-
-    def __init__(self, wire: ReconnectingLink, run: str) -> None:
+    def __init__(self, link: ReconnectingLink, run: str) -> None:
         self.run = check_name(run, "run")
-        self._link = wire
+        self._link = link
 
-    async def send(self, beat: Heartbeat) -> None:
+    async def send(self, heartbeat: Heartbeat) -> None:
         link = self._link.live_link_now()
         if link is None:
             return
-        subject = heartbeat_subject(self.run, beat.role, beat.sender)
+        subject = heartbeat_subject(self.run, heartbeat.role, heartbeat.sender)
         link.check_allowed(subject)
         try:
-            await link.publish(Message(subject, encode_heartbeat(beat)))
+            await link.publish(Message(subject, encode_heartbeat(heartbeat)))
         except NoAnswer:
             return
 
@@ -36,21 +34,21 @@ class NatsHeartbeats:
         while True:
             link = await self._link.live_link(None)
             try:
-                mailbox = await link.subscribe(subject, QUEUED_HEARTBEATS_MAX)
+                queue = await link.subscribe(subject, QUEUED_HEARTBEATS_MAX)
             except NoAnswer:
                 await asyncio.sleep(0.02)
                 continue
             try:
                 while True:
-                    message = await mailbox.take(None)
+                    message = await queue.take(None)
                     assert message is not None
-                    role, speaker = message.subject.split(".")[-2:]
-                    if (beat := decode_heartbeat(role, speaker, message.data)) is not None:
-                        yield beat
+                    role, sender = message.subject.split(".")[-2:]
+                    if (heartbeat := decode_heartbeat(role, sender, message.data)) is not None:
+                        yield heartbeat
             except NoAnswer:
                 continue
             finally:
-                await link.unsubscribe(mailbox)
+                await link.unsubscribe(queue)
 
     async def close(self) -> None:
-        """Nothing of its own is held open: the connection is the caller's."""
+        """Does nothing: the caller owns the connection."""

@@ -1,7 +1,7 @@
-"""A nats-server of our own for one machine: started, awaited and stopped as a child process.
+"""Runs a local nats-server as a child process.
 
-It listens on 127.0.0.1 only, keeps everything in one folder, and syncs each write to disk before
-it acknowledges it. Knows processes and files; nothing of runs.
+It listens on 127.0.0.1 only, keeps its data in one folder, and syncs each write to disk before it
+acknowledges it.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from streams.times import PROBE_SECONDS, START_SECONDS_MAX, STOP_SECONDS_MAX
 _HOST = "127.0.0.1"
 
 _CONFIG = """\
-# Written by decodiloco at each start: changes made here are lost.
+# Written by decodiloco at each start; manual changes are overwritten.
 server_name: "decodiloco"
 listen: "{host}:{port}"
 pid_file: {pid_file}
@@ -46,8 +46,8 @@ feature_flags {{ js_ack_fc_v2: false }}
 class NatsServer:
     """A running nats-server: its `url` and its `pid`.
 
-    The folder is locked for as long as the object lives in this process. The server outlives a
-    killed parent; the next start in the folder finds it by its pid and stops it first.
+    The folder is locked while this object exists in the process. The server keeps running if the
+    parent is killed; the next start in the folder stops it first.
     """
 
     def __init__(self, folder: Path, process: subprocess.Popen[bytes], lock: IO[str]) -> None:
@@ -59,12 +59,12 @@ class NatsServer:
 
     @classmethod
     def start(cls, folder: Path, port: int | None = None, extra_config: str = "") -> NatsServer:
-        """Starts a server in a folder, on `port`, or that of its last start, or a free one.
+        """Starts a server in a folder, on `port`, or the port of its last start, or a free one.
 
-        `doors` are further lines of its configuration, such as `accounts { ... }` and
-        `tls { ... }`. Returns when JetStream answers, or the server asks who we are. Raises
-        AskedWrongly for a folder or port that cannot be used, Trouble when the server is not
-        installed or does not come up.
+        `extra_config` is appended to the configuration, such as `accounts { ... }` and `tls { ...
+        }`. Returns when JetStream answers, or when the server asks for credentials. Raises
+        AskedWrongly for an invalid folder or port, and Trouble if the server is not installed or
+        does not start.
         """
         binary = find_binary()
         folder = folder.resolve()
@@ -72,7 +72,7 @@ class NatsServer:
             folder.mkdir(parents=True, exist_ok=True)
             lock = (folder / "lock").open("w")
         except OSError as error:
-            raise AskedWrongly(f"cannot keep a NATS server in {folder}: {error.strerror}") from None
+            raise AskedWrongly(f"cannot run a NATS server in {folder}: {error.strerror}") from None
         try:
             fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
             _stop_orphan(folder)
@@ -80,7 +80,7 @@ class NatsServer:
         except BlockingIOError:
             lock.close()
             raise Trouble(
-                f"another process runs the NATS server in {folder}: stop that one first"
+                f"another process runs the NATS server in {folder}: stop it first"
             ) from None
         except BaseException:
             lock.close()
@@ -94,7 +94,7 @@ class NatsServer:
         return server
 
     def stop(self) -> None:
-        """Stops the server in good order; if it does not go, kills it. Twice is once."""
+        """Stops the server, and kills it after a time-out. May be called again."""
         with suppress(ProcessLookupError):
             if self._process.poll() is None:
                 self._process.send_signal(signal.SIGTERM)
@@ -106,7 +106,7 @@ class NatsServer:
         self._lock.close()
 
     def kill(self) -> None:
-        """Ends the server at once, as a crash would."""
+        """Kills the server at once, as a crash would."""
         if self._process.poll() is None:
             self._process.kill()
         self._process.wait()
@@ -140,11 +140,11 @@ class NatsServer:
             lines = (self.folder / "nats-server.log").read_text(errors="replace").splitlines()
         except OSError:
             lines = []
-        return lines[-1][-300:] if lines else "it says nothing; look at nats-server.err there"
+        return lines[-1][-300:] if lines else "its log is empty; see nats-server.err there"
 
 
 def find_binary() -> str:
-    """The nats-server beside this Python, else the one on the path."""
+    """The nats-server next to this Python, or else the one on the PATH."""
     beside = Path(sys.executable).parent / "nats-server"
     found = str(beside) if beside.is_file() else shutil.which("nats-server")
     if found is None:
@@ -153,12 +153,12 @@ def find_binary() -> str:
 
 
 def _choose_port(folder: Path, port: int | None) -> int:
-    """The port to listen on; -1 lets the server choose. A named one must be free."""
+    """The port to listen on; -1 lets the server choose. A requested port must be free."""
     if port is not None:
         if not 1 <= port <= 65535:
-            raise AskedWrongly(f"{port} is no port: choose one from 1 to 65535")
+            raise AskedWrongly(f"{port} is no valid port: choose one from 1 to 65535")
         if not _is_free(port):
-            raise AskedWrongly(f"port {port} on {_HOST} is taken: choose another, or free it")
+            raise AskedWrongly(f"port {port} on {_HOST} is in use: choose another, or free it")
         return port
     kept = folder / "port"
     try:
@@ -167,8 +167,8 @@ def _choose_port(folder: Path, port: int | None) -> int:
         return -1
     if not _is_free(port):
         raise Trouble(
-            f"port {port} on {_HOST}, where this NATS server was before, is taken: free it, or "
-            f"delete {kept} to let the server move"
+            f"port {port} on {_HOST}, which this NATS server used last, is in use: free it, or "
+            f"delete {kept} to use another port"
         )
     return port
 
@@ -183,7 +183,7 @@ def _is_free(port: int) -> bool:
     return True
 
 
-def _launch(binary: str, folder: Path, port: int, doors: str) -> subprocess.Popen[bytes]:
+def _launch(binary: str, folder: Path, port: int, extra_config: str) -> subprocess.Popen[bytes]:
     for stale in folder.glob("nats-server_*.ports"):
         stale.unlink()
     config = folder / "nats-server.conf"
@@ -196,7 +196,7 @@ def _launch(binary: str, folder: Path, port: int, doors: str) -> subprocess.Pope
             log_file=_quoted(folder / "nats-server.log"),
             store=_quoted(folder / "store"),
         )
-        + doors
+        + extra_config
     )
     with (folder / "nats-server.err").open("wb") as err:
         return subprocess.Popen(
@@ -205,7 +205,7 @@ def _launch(binary: str, folder: Path, port: int, doors: str) -> subprocess.Pope
             stdout=err,
             stderr=err,
             cwd=folder,
-            start_new_session=True,  # Ctrl-C is for the parent, which then stops us in order
+            start_new_session=True,  # Ctrl-C must reach only the parent, which stops the server
         )
 
 
@@ -214,7 +214,7 @@ def _quoted(path: Path) -> str:
 
 
 def _stop_orphan(folder: Path) -> None:
-    """Stops a server of this folder whose parent was killed; never a process that is not it."""
+    """Stops a server of this folder whose parent was killed; never another process."""
     try:
         pid = int((folder / "nats-server.pid").read_text())
         process = psutil.Process(pid)
@@ -229,7 +229,7 @@ def _stop_orphan(folder: Path) -> None:
 
 
 def _wait_until_gone(process: psutil.Process) -> bool:
-    """Whether a process that is not our child ends in time; a zombie has ended."""
+    """Whether a process, which is not our child, ends in time; a zombie has ended."""
     deadline = time.monotonic() + STOP_SECONDS_MAX
     while time.monotonic() < deadline:
         if not process.is_running() or process.status() == psutil.STATUS_ZOMBIE:
@@ -239,23 +239,23 @@ def _wait_until_gone(process: psutil.Process) -> bool:
 
 
 def _jetstream_answers(port: int) -> bool:
-    """One request to the JetStream API over a bare socket; any answer but an error will do.
+    """Sends one request to the JetStream API over a bare socket. Any reply but an error will do.
 
-    A server that wants a key or TLS says so in its first line; it has started JetStream by then.
+    A server that requires a key or TLS says so in its first line, after it has started JetStream.
     """
     inbox = f"_INBOX.ready.{os.getpid()}"
     hello = '{"verbose":false,"pedantic":false,"no_responders":true,"headers":true}'
-    ask = f"CONNECT {hello}\r\nSUB {inbox} 1\r\nPUB $JS.API.INFO {inbox} 0\r\n\r\nPING\r\n"
+    commands = f"CONNECT {hello}\r\nSUB {inbox} 1\r\nPUB $JS.API.INFO {inbox} 0\r\n\r\nPING\r\n"
     with socket.create_connection((_HOST, port), timeout=PROBE_SECONDS) as server:
-        server.sendall(ask.encode())
-        seen = b""
+        server.sendall(commands.encode())
+        received = b""
         deadline = time.monotonic() + PROBE_SECONDS
         while time.monotonic() < deadline and (chunk := server.recv(65536)):
-            seen += chunk
-            if b'_required":true' in seen:
+            received += chunk
+            if b'_required":true' in received:
                 return True
-            if b"account_info_response" in seen and b'"memory"' in seen:
-                return b'"error"' not in seen
-            if b"HMSG" in seen or b"-ERR" in seen:
+            if b"account_info_response" in received and b'"memory"' in received:
+                return b'"error"' not in received
+            if b"HMSG" in received or b"-ERR" in received:
                 return False
     return False

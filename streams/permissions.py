@@ -1,11 +1,9 @@
-"""Who may say and hear what on a run's NATS server: exactly what our own client needs.
+"""What each role may publish and subscribe to on a run's NATS server: only what our client needs.
 
-A learner, an evaluator and a viewer live *outside*: each in an account of its own, into which
-the run's account lets only what is listed here. Permissions on subjects would not be enough: a
-server sends its answer to whatever reply subject a request names, the tape's among them, and
-only the border of an account bends that reply back. Operator, syncers and mergers live inside.
-
-Knows subjects and API calls; neither keys nor how a server's configuration is written.
+Learners, evaluators and viewers have an account of their own, which imports from the run's account
+only what is listed here. Permissions on subjects would not be enough: a server publishes its answer
+to whatever reply subject a request names, even one of the tape, and only an account boundary
+rewrites that subject. Operators, syncers and mergers are users of the run's account.
 """
 
 from __future__ import annotations
@@ -49,7 +47,7 @@ MESSAGES_OF: dict[Role, tuple[type[EventBase], ...]] = {
 
 @dataclass(frozen=True, slots=True)
 class Identity:
-    """One who has a key: a role in one run under one id, with the regions it may speak to."""
+    """The owner of a key: a role in one run with an id, and the regions that it may send to."""
 
     run: str
     role: Role
@@ -70,7 +68,7 @@ class Identity:
 
     @property
     def name(self) -> str:
-        """Unlike any other of the run: neither a role nor an id holds an underscore."""
+        """Unique in the run, as neither a role nor an id contains an underscore."""
         return f"{self.role}_{self.id}"
 
     @property
@@ -79,14 +77,15 @@ class Identity:
 
     @property
     def inbox_prefix(self) -> str:
-        """Where its replies arrive; nobody else may listen there."""
+        """Prefix of its reply subjects, to which nobody else may subscribe."""
         return f"_INBOX_{self.name}"
 
     @property
     def api_prefix(self) -> str:
-        """What its JetStream requests begin with.
+        """Prefix of its JetStream requests.
 
-        Outside it is a name of our own: an account without JetStream answers `$JS.API` itself.
+        A separate account uses a name of our own, as an account without JetStream answers `$JS.API`
+        itself.
         """
         return f"api.{self.run}" if self.has_own_account else API
 
@@ -96,7 +95,7 @@ class Identity:
 
 @dataclass(frozen=True, slots=True)
 class Service:
-    """A subject of the run's account that may be asked, and what it is called outside."""
+    """A subject of the run's account that accepts requests, and its name in the other account."""
 
     run_subject: str
     own_subject: str
@@ -105,11 +104,10 @@ class Service:
 
 @dataclass(frozen=True, slots=True)
 class Rights:
-    """What a user may publish and subscribe to, in its own account; all else is refused.
+    """What a user may publish and subscribe to in its account; all else is refused.
 
-    `never`: what it may not publish, though `publish` allows it; `unheard`: what it may not
-    subscribe to, though `subscribe` allows it. With `answers` it may also publish, once each, to
-    the reply subjects of what it hears: whoever may speak to it chooses where to.
+    The denied subjects are exceptions to the allowed ones. With `may_reply` the user may also
+    publish one reply to each request that it receives, on whatever subject the request names.
     """
 
     publish: tuple[str, ...]
@@ -121,57 +119,57 @@ class Rights:
 
 @dataclass(frozen=True, slots=True)
 class ConsumerSpec:
-    """A consumer of the tape that is made for one learner: it names what it may read."""
+    """A consumer of the tape that is made for one learner, and the subjects that it may read."""
 
     name: str
     filters: tuple[str, ...]
 
 
 def domain_api_prefix(domain: str) -> str:
-    """What requests to the JetStream of another server begin with."""
+    """Prefix of requests to the JetStream of another domain."""
     return f"$JS.{domain}.API"
 
 
 def domains_of(identities: Iterable[Identity]) -> frozenset[str]:
-    """The regions whose inbox is in a JetStream domain of its own: those with a leaf server."""
+    """The regions with a JetStream domain of their own: those that have a leaf server."""
     return frozenset(each.id for each in identities if each.role == "leaf")
 
 
 def rights_of(identity: Identity, domains: Collection[str] = ()) -> Rights:
     """All that an identity may publish and subscribe to.
 
-    `domains`: the regions whose inbox is in a JetStream domain of its own.
+    `domains` are the regions whose inbox is in a JetStream domain of its own.
     """
-    listens = f"{identity.inbox_prefix}.>"
-    pulses = heartbeat_filter(identity.run, identity)
+    replies = f"{identity.inbox_prefix}.>"
+    heartbeats = heartbeat_filter(identity.run, identity)
     if identity.role == "operator":
         return Rights((EVERYTHING,), (EVERYTHING,))
     if identity.role == "syncer":
-        return Rights(_syncer_publishes(identity, domains), (listens, pulses))
+        return Rights(_syncer_publishes(identity, domains), (replies, heartbeats))
     if identity.role == "merger":
-        asked = merge_subject(identity.run, identity.id)
-        beats = heartbeat_subject(identity.run, identity.role, identity.id)
-        return Rights((beats,), (listens, asked, pulses), may_reply=True)
+        requests = merge_subject(identity.run, identity.id)
+        own_heartbeats = heartbeat_subject(identity.run, identity.role, identity.id)
+        return Rights((own_heartbeats,), (replies, requests, heartbeats), may_reply=True)
     if identity.role == "leaf":
         return _leaf_rights(identity)
-    asks = tuple(service.own_subject for service in services_of(identity))
-    hears = (pulses,) if heartbeat_subjects_of(identity) else ()
-    return Rights(asks, (listens, *hears))
+    services = tuple(service.own_subject for service in services_of(identity))
+    heard = (heartbeats,) if heartbeat_subjects_of(identity) else ()
+    return Rights(services, (replies, *heard))
 
 
 def services_of(identity: Identity, domains: Collection[str] = ()) -> tuple[Service, ...]:
-    """What an identity that lives outside may send into the run's account.
+    """What an identity with a separate account may send into the run's account.
 
-    A learner is on the server of its region, where that region's domain is the server's own.
+    A learner connects to the server of its region, so the region's domain is the server's own.
     """
     run, tape = identity.run, tape_stream(identity.run)
     calls = [f"STREAM.INFO.{tape}"]
     if identity.role == "learner":
-        for reader in consumers_of(identity):
+        for consumer in consumers_of(identity):
             calls += [
-                f"CONSUMER.INFO.{tape}.{reader.name}",
-                f"CONSUMER.RESET.{tape}.{reader.name}",
-                f"CONSUMER.MSG.NEXT.{tape}.{reader.name}",
+                f"CONSUMER.INFO.{tape}.{consumer.name}",
+                f"CONSUMER.RESET.{tape}.{consumer.name}",
+                f"CONSUMER.MSG.NEXT.{tape}.{consumer.name}",
             ]
     else:
         calls.append(f"STREAM.MSG.GET.{tape}")
@@ -179,30 +177,31 @@ def services_of(identity: Identity, domains: Collection[str] = ()) -> tuple[Serv
         Service(f"{API}.{call}", f"{identity.api_prefix}.{call}", "MSG.NEXT" in call)
         for call in calls
     ]
-    words = MESSAGES_OF.get(identity.role, ())
-    if words or identity.role == "viewer":  # a viewer tells how full they are
-        apart = () if identity.role == "learner" else domains
+    messages = MESSAGES_OF.get(identity.role, ())
+    if messages or identity.role == "viewer":  # a viewer shows how full they are
+        remote_domains = () if identity.role == "learner" else domains
         for region in identity.regions:
             call = f"STREAM.INFO.{inbox_stream(run, region)}"
             services.append(
                 Service(
-                    f"{_region_api_prefix(region, apart)}.{call}", f"{identity.api_prefix}.{call}"
+                    f"{_region_api_prefix(region, remote_domains)}.{call}",
+                    f"{identity.api_prefix}.{call}",
                 )
             )
     if identity.role == "viewer":
         services.append(Service(f"{API}.INFO", f"{identity.api_prefix}.INFO"))
-    says = [
-        inbox_subject(run, region, identity.id, word)
+    subjects = [
+        inbox_subject(run, region, identity.id, message)
         for region in identity.regions
-        for word in words
+        for message in messages
     ]
-    if words:
-        says.append(heartbeat_subject(run, identity.role, identity.id))
-    return (*services, *(Service(subject, subject) for subject in says))
+    if messages:
+        subjects.append(heartbeat_subject(run, identity.role, identity.id))
+    return (*services, *(Service(subject, subject) for subject in subjects))
 
 
 def heartbeat_subjects_of(identity: Identity) -> tuple[str, ...]:
-    """The heartbeats that the run's account lets out to an identity that lives outside."""
+    """The heartbeats that a separate account may import."""
     match identity.role:
         case "learner":
             return (f"pulse.{identity.run}.syncer.*",)
@@ -213,13 +212,13 @@ def heartbeat_subjects_of(identity: Identity) -> tuple[str, ...]:
 
 
 def heartbeat_filter(run: str, identity: Identity | None) -> str:
-    """What one listens to for heartbeats: a merger to syncers', else to all that it is let hear."""
-    heard = "syncer" if identity is not None and identity.role == "merger" else "*"
-    return f"pulse.{run}.{heard}.*"
+    """The heartbeats to subscribe to: a merger needs those of syncers, others take all they may."""
+    role = "syncer" if identity is not None and identity.role == "merger" else "*"
+    return f"pulse.{run}.{role}.*"
 
 
 def consumers_of(identity: Identity) -> tuple[ConsumerSpec, ...]:
-    """The consumers that are made for a learner: one to follow, one to look things up."""
+    """The consumers that are made for a learner: one to follow the tape, one to read ranges."""
     if identity.role != "learner":
         return ()
     filters = tuple(tape_filters(identity.run, identity.id))
@@ -227,33 +226,34 @@ def consumers_of(identity: Identity) -> tuple[ConsumerSpec, ...]:
 
 
 def check_roster(identities: Sequence[Identity]) -> None:
-    """Raises AskedWrongly for two that would speak under one id: each could pose as the other."""
-    speakers: dict[str, Identity] = {}
+    """Raises AskedWrongly if two roles share a sender id, as each could impersonate the other."""
+    senders: dict[str, Identity] = {}
     for identity in identities:
         if identity.role not in SENDING_ROLES:
             continue
-        other = speakers.setdefault(identity.id, identity)
+        other = senders.setdefault(identity.id, identity)
         if other.role != identity.role:
             raise AskedWrongly(
-                f"{identity} and {other} would speak under one id: choose another id for one"
+                f"{identity} and {other} would send under one id: choose another id for one of them"
             )
 
 
 def mirror_name(region: str) -> str:
-    """The consumer by which a region's server copies the tape."""
+    """The consumer that feeds a region's mirror of the tape."""
     return f"mirror_{check_name(region, 'region')}"
 
 
 def mirror_subject(run: str, region: str) -> str:
-    """Where the tape's records go to a region's server."""
+    """The subject on which the tape's records are sent to a region's mirror."""
     return f"mirror.{check_name(run, 'run')}.{check_name(region, 'region')}"
 
 
 def _syncer_publishes(identity: Identity, domains: Collection[str]) -> tuple[str, ...]:
-    """It writes the tape, reads it and inboxes by consumers that it makes, and asks mergers."""
+    """Writes the tape, reads it and the inboxes through its own consumers, and calls mergers."""
     run, tape = identity.run, tape_stream(identity.run)
     inboxes = [
-        (_region_api_prefix(each, domains), inbox_stream(run, each)) for each in identity.regions
+        (_region_api_prefix(region, domains), inbox_stream(run, region))
+        for region in identity.regions
     ]
     calls = [f"{API}.STREAM.MSG.GET.{tape}"]
     for api, stream in ((API, tape), *inboxes):
@@ -263,35 +263,34 @@ def _syncer_publishes(identity: Identity, domains: Collection[str]) -> tuple[str
             f"{api}.CONSUMER.MSG.NEXT.{stream}.*",
             f"{api}.CONSUMER.DELETE.{stream}.*",
         ]
-    beats = heartbeat_subject(run, identity.role, identity.id)
-    return (f"tape.{run}.>", beats, f"merge.{run}.*", *calls)
+    own_heartbeats = heartbeat_subject(run, identity.role, identity.id)
+    return (f"tape.{run}.>", own_heartbeats, f"merge.{run}.*", *calls)
 
 
 def _leaf_rights(identity: Identity) -> Rights:
-    """What passes between the hub and a region's server, which a thief may have taken over.
+    """What may pass between the hub and a region's server, which could be compromised.
 
-    Out of the region come answers to what it was asked, heartbeats of its learners, and what its
-    mirror asks. Never a fact, a word for another region, or a heartbeat of a syncer or a merger;
-    and the hub's streams and consumers are neither made nor removed from there. What a merger is
-    asked does not come by: it answers to wherever it is told, and who has read a question could
-    answer it first.
+    The region may send replies, heartbeats of its learners, and requests of its mirror. It may not
+    send events, messages for other regions, or heartbeats of syncers and mergers, nor create or
+    delete streams and consumers of the hub. Merge requests are not sent to the region: a merger
+    replies to any subject that a request names, and whoever reads a request could answer it first.
     """
     run = identity.run
-    merges = f"merge.{run}.>"
-    never = (
+    merge_requests = f"merge.{run}.>"
+    denied = (
         f"tape.{run}.>",
         f"in.{run}.>",
         f"mirror.{run}.>",
         f"pulse.{run}.syncer.*",
         f"pulse.{run}.merger.*",
-        merges,
+        merge_requests,
         f"{API}.>",
         f"{domain_api_prefix('*')}.STREAM.>",
         f"{domain_api_prefix('*')}.CONSUMER.CREATE.>",
         f"{domain_api_prefix('*')}.CONSUMER.DURABLE.>",
         f"{domain_api_prefix('*')}.CONSUMER.DELETE.>",
     )
-    return Rights((EVERYTHING,), (EVERYTHING,), never, subscribe_denied=(merges,))
+    return Rights((EVERYTHING,), (EVERYTHING,), denied, subscribe_denied=(merge_requests,))
 
 
 def _region_api_prefix(region: str, domains: Collection[str]) -> str:

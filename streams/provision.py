@@ -1,4 +1,4 @@
-"""The streams of a run: made, or checked to be what facts need. Knows settings, not facts."""
+"""Creates the streams of a run, or checks that their settings are fit for events."""
 
 from __future__ import annotations
 
@@ -39,10 +39,10 @@ _TAPE_PREFIX = "TAPE_"
 async def provision(
     connection: Connection, run: str, regions: Sequence[str], replicas: int = 1
 ) -> None:
-    """Makes the tape and the inboxes of a run, or checks those that are there.
+    """Creates the tape and the inboxes of a run, or checks existing ones.
 
-    May be called again at any time, and by several at once. Raises StreamUnfit, naming the
-    stream, the setting and what it must be.
+    May be called again at any time, also concurrently. Raises StreamUnfit, which names the stream,
+    the setting and its required value.
     """
     if not regions:
         raise AskedWrongly(f"run {run}: name at least one region")
@@ -52,34 +52,34 @@ async def provision(
 
 
 async def provision_inboxes(connection: Connection, run: str, regions: Sequence[str]) -> None:
-    """Makes the inboxes of a run, or checks those that are there; each made one has a new life."""
+    """Creates the inboxes of a run, each with a new id, or checks existing ones."""
     for region in regions:
         await _ensure(connection, inbox_settings(run, region), region)
 
 
 async def provision_consumers(connection: Connection, identity: Identity) -> None:
-    """Makes the consumers by which a learner reads its part of the tape, or leaves them be.
+    """Creates the consumers through which a learner reads its part of the tape, if missing.
 
-    On the tape, or on its mirror in the learner's region.
+    They belong to the tape, or to its mirror in the learner's region.
     """
     stream = tape_stream(identity.run)
-    for reader in consumers_of(identity):
+    for consumer in consumers_of(identity):
         config = {
-            "name": reader.name,
-            "durable_name": reader.name,
+            "name": consumer.name,
+            "durable_name": consumer.name,
             "ack_policy": "none",
-            "deliver_policy": "all",  # it may be set back to any position
+            "deliver_policy": "all",  # it can be reset to any position
             "replay_policy": "instant",
-            "filter_subjects": list(reader.filters),
+            "filter_subjects": list(consumer.filters),
             "max_waiting": WAITING_REQUESTS_MAX,
         }
         body = {"stream_name": stream, "config": config}
-        call = f"CONSUMER.CREATE.{stream}.{reader.name}"
+        call = f"CONSUMER.CREATE.{stream}.{consumer.name}"
         await connection.link.api_request(call, body, region=identity.regions[0])
 
 
 async def list_runs(connection: Connection) -> list[str]:
-    """The names of the runs that have a tape on this server, sorted."""
+    """Names of the runs that have a tape on this server, sorted."""
     names: list[str] = []
     while True:
         answer = await connection.link.api_request(
@@ -95,7 +95,7 @@ async def list_runs(connection: Connection) -> list[str]:
 
 
 def tape_settings(run: str, replicas: int = 1) -> dict[str, Any]:
-    """What a tape's stream must be: nothing in it is ever lost, altered or taken away."""
+    """Required settings of a tape's stream: no event is ever lost, altered or deleted."""
     return {
         **_settings(tape_stream(run), f"tape.{check_name(run, 'run')}.>"),
         "num_replicas": replicas,
@@ -108,9 +108,10 @@ def tape_settings(run: str, replicas: int = 1) -> dict[str, Any]:
 
 
 def inbox_settings(run: str, region: str) -> dict[str, Any]:
-    """What an inbox's stream must be. One replica, for learners write to it.
+    """Required settings of an inbox's stream. It has one replica, because learners write to it.
 
-    A header that a stranger may set stops a replicated stream of nats-server 2.14 to 2.15.1.
+    Certain headers, which any sender can set, stop a replicated stream of nats-server 2.14 to
+    2.15.1.
     """
     subject = f"in.{check_name(run, 'run')}.{check_name(region, 'region')}.*.*"
     return {
@@ -165,7 +166,7 @@ async def _ensure(connection: Connection, wanted: dict[str, Any], region: str = 
 
 
 async def _info(connection: Connection, name: str, region: str) -> dict[str, Any]:
-    """What the server says of a stream; a cluster that has just started may have no leader yet."""
+    """Info of a stream. Waits for a cluster that has just started and has no leader yet."""
     loop = asyncio.get_running_loop()
     deadline = loop.time() + ELECTION_SECONDS
     while True:
@@ -176,8 +177,8 @@ async def _info(connection: Connection, name: str, region: str) -> dict[str, Any
         except NoAnswer as error:
             if loop.time() > deadline:
                 raise ServerUnreachable(
-                    f"{error}; most of the servers of {connection.address} must run, reach each "
-                    "other and have chosen who leads them"
+                    f"{error}; most servers of {connection.address} must be running, connected "
+                    "to each other, and have elected a leader"
                 ) from None
         await asyncio.sleep(0.1)
 
@@ -185,9 +186,9 @@ async def _info(connection: Connection, name: str, region: str) -> dict[str, Any
 async def create_stream(
     connection: Connection, settings: dict[str, Any], region: str = ""
 ) -> dict[str, Any]:
-    """Makes a stream; what the server says of it, or of one of that name which is there already.
+    """Creates a stream; returns its info, or that of an existing stream of this name.
 
-    A cluster that has just started may not know all its servers yet: it is given some time.
+    Waits for a cluster that has just started and does not know all its servers yet.
     """
     loop = asyncio.get_running_loop()
     deadline = loop.time() + PEERS_SECONDS
@@ -199,9 +200,9 @@ async def create_stream(
                 raise
             if "offline" not in error.description or loop.time() > deadline:
                 raise StreamUnfit(
-                    f"{settings['name']} wants {settings['num_replicas']} replicas, and "
+                    f"{settings['name']} needs {settings['num_replicas']} replicas, but "
                     f"{connection.address} has too few servers ({error.description}); set "
-                    "run.tape_replicas to 1, or give it the addresses of a cluster that is whole"
+                    "run.tape_replicas to 1, or use a complete cluster"
                 ) from None
         await asyncio.sleep(0.1)
 
@@ -212,41 +213,43 @@ async def _create_now(
     name = settings["name"]
     try:
         link = await connection.link.live_link()
-        call = f"STREAM.CREATE.{name}"  # again it is the same stream, and a lost answer is told
+        call = f"STREAM.CREATE.{name}"  # idempotent, so it is safe to retry
         return await link.api_request(call, settings, STREAM_SECONDS, STREAM_RETRY_SECONDS, region)
     except ApiError as error:
-        if error.code == NAME_IN_USE:  # another was quicker
+        if error.code == NAME_IN_USE:  # another process created it first
             return await connection.link.api_request(f"STREAM.INFO.{name}", region=region)
         if error.code == SUBJECTS_OVERLAP:
             raise StreamUnfit(
-                f"{name} cannot be made: another stream already takes {settings['subjects'][0]}; "
-                "choose another run name, or remove that stream"
+                f"{name} cannot be created: another stream already uses {settings['subjects'][0]}; "
+                "choose another run name, or delete that stream"
             ) from None
         raise
 
 
 def _check(found: Mapping[str, Any], wanted: Mapping[str, Any]) -> None:
-    """Compares every setting that matters; one left out by the server is off or zero."""
+    """Compares every required setting; one that the server omits is off or zero."""
     name = wanted["name"]
-    for field, value in wanted.items():
+    for field, required in wanted.items():
         if field == "metadata":
             continue
-        there = found.get(field, type(value)())
-        if there != value:
-            raise StreamUnfit(_unfit_message(name, field, there, value))
+        value = found.get(field, type(required)())
+        if value != required:
+            raise StreamUnfit(_unfit_message(name, field, value, required))
     metadata = found.get("metadata") or {}
     if metadata.get(RESTORING) and RESTORING not in wanted["metadata"]:
-        raise StreamUnfit(f"stream {name} is being restored: end `decodiloco restore` first")
-    for field, value in wanted["metadata"].items():
-        if metadata.get(field) != value:
-            raise StreamUnfit(_unfit_message(name, f"metadata.{field}", metadata.get(field), value))
+        raise StreamUnfit(f"stream {name} is being restored: finish `decodiloco restore` first")
+    for field, required in wanted["metadata"].items():
+        if metadata.get(field) != required:
+            raise StreamUnfit(
+                _unfit_message(name, f"metadata.{field}", metadata.get(field), required)
+            )
     for field in ("mirror", "sources", "republish", "subject_transform", "template_owner"):
         if found.get(field):
             raise StreamUnfit(_unfit_message(name, field, found[field], "unset"))
 
 
-def _unfit_message(name: str, field: str, there: object, wanted: object) -> str:
+def _unfit_message(name: str, field: str, found: object, wanted: object) -> str:
     return (
-        f"stream {name} is not fit for facts: {field} is {there!r} and must be {wanted!r}; "
-        "use another run name, or have the stream's operator change it"
+        f"stream {name} is not fit for events: {field} is {found!r} and must be {wanted!r}; "
+        "use another run name, or ask the stream's operator to change it"
     )

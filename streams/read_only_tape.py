@@ -1,7 +1,7 @@
-"""The tape as those see it who live outside the run's account (`streams.permissions`).
+"""The tape for clients that have an account of their own (`streams.permissions`) and cannot write.
 
-A learner reads its own part by two consumers that were made for it: it can neither make one nor
-choose what one gives. An evaluator and a viewer read all records, one request each, and no more.
+A learner reads its part through two consumers that the operator made for it; it cannot create or
+change any. Evaluators and viewers may read all records, but only with one request each.
 """
 
 from __future__ import annotations
@@ -26,64 +26,66 @@ CONSUMER_NOT_FOUND = 10014
 
 
 class _ReadOnlyTape(JetStreamTape):
-    """What those outside have in common: nobody of them writes."""
+    """Refuses to append."""
 
-    def __init__(self, wire: ReconnectingLink, run: str, identity: Identity) -> None:
-        super().__init__(wire, run)
+    def __init__(self, link: ReconnectingLink, run: str, identity: Identity) -> None:
+        super().__init__(link, run)
         self._identity = identity
 
     async def append(self, batch: Sequence[Envelope]) -> AppendOutcome:
-        """Raises PermissionDenied: whoever lives outside has no way to the tape's subjects."""
+        """Raises PermissionDenied: the account has no access to the tape's subjects."""
         raise PermissionDenied(
             self._link.endpoint.denied_message(self._link.name, f"write the tape of run {self.run}")
         )
 
 
 class PolledTape(_ReadOnlyTape):
-    """All of the tape, asked for record by record: for an evaluator or a viewer."""
+    """The whole tape, requested record by record: for evaluators and viewers."""
 
     async def follow(
         self, after: int, learner: str | None = None
     ) -> AsyncGenerator[Envelope, None]:
-        """As the port says, a moment later. Never filtered: whoever may read all may leave out."""
-        assert learner is None, "a learner follows by its own reader"
-        end = LastKnownRecord(self.run, self._stream, after)
+        """See `Tape.follow`; records arrive slightly later. Cannot filter by learner."""
+        assert learner is None, "a learner follows with a LearnerTape"
+        last_known = LastKnownRecord(self.run, self._stream, after)
         while True:
             try:
-                records = await self.read(end.position)
+                records = await self.read(last_known.position)
                 if not records:
-                    await self.check_end(end)
-            except ServerUnreachable:  # it comes back, and the wire mends itself
+                    await self.check_end(last_known)
+            except ServerUnreachable:  # the link reconnects by itself
                 records = []
             for record in records:
-                yield end.advance(record)
+                yield last_known.advance(record)
             if not records:
                 await asyncio.sleep(POLL_SECONDS)
 
 
 class LearnerTape(_ReadOnlyTape):
-    """One learner's part of the tape, by the readers that were made for it."""
+    """One learner's part of the tape, read through the consumers that were made for it."""
 
-    def __init__(self, wire: ReconnectingLink, run: str, identity: Identity) -> None:
-        super().__init__(wire, run, identity)
-        follows, reads = consumers_of(identity)
-        self._follow_consumer = durable_consumer.DurableConsumer(wire, self._stream, follows.name)
-        self._read_consumer = durable_consumer.DurableConsumer(wire, self._stream, reads.name)
+    def __init__(self, link: ReconnectingLink, run: str, identity: Identity) -> None:
+        super().__init__(link, run, identity)
+        to_follow, to_read = consumers_of(identity)
+        self._follow_consumer = durable_consumer.DurableConsumer(link, self._stream, to_follow.name)
+        self._read_consumer = durable_consumer.DurableConsumer(link, self._stream, to_read.name)
         self._read_lock = asyncio.Lock()
 
     async def follow(
         self, after: int, learner: str | None = None
     ) -> AsyncGenerator[Envelope, None]:
-        """As the port says, whatever learner is named: its readers give this one's part only."""
-        end = LastKnownRecord(
+        """See `Tape.follow`. Yields this learner's part, whatever `learner` is."""
+        last_known = LastKnownRecord(
             self.run, self._stream, 0
-        )  # a reader gives everything from the first on
+        )  # the consumer starts at the first record
         try:
             async with aclosing(
                 durable_consumer.follow(self._follow_consumer, self.check_not_shorter)
-            ) as pulled:
-                async for message in pulled:
-                    record = end.advance(decode_envelope_at(message.payload, message.sequence))
+            ) as messages:
+                async for message in messages:
+                    record = last_known.advance(
+                        decode_envelope_at(message.payload, message.sequence)
+                    )
                     if record.position > after:
                         yield record
         except ApiError as error:
@@ -94,15 +96,15 @@ class LearnerTape(_ReadOnlyTape):
         assert limit >= 1
         try:
             async with self._read_lock:
-                found = await durable_consumer.read(self._read_consumer, after, limit)
+                messages = await durable_consumer.read(self._read_consumer, after, limit)
         except ApiError as error:
             self._raise_no_consumer(error)
-        return [decode_envelope_at(message.payload, message.sequence) for message in found]
+        return [decode_envelope_at(message.payload, message.sequence) for message in messages]
 
     def _raise_no_consumer(self, error: ApiError) -> NoReturn:
         if error.code != CONSUMER_NOT_FOUND:
             self._raise_missing(error)
         raise StreamMissing(
-            f"run {self.run} has no reader for learner {self._identity.id} at "
-            f"{self._link.address}: its operator makes one with `decodiloco keys --apply`"
+            f"run {self.run} has no consumer for learner {self._identity.id} at "
+            f"{self._link.address}: its operator creates one with `decodiloco keys --apply`"
         ) from None

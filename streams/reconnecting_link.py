@@ -1,7 +1,4 @@
-"""The live link to a NATS server: watched by pings, and opened anew whenever it dies.
-
-Knows links and their deaths; nothing of tapes or inboxes.
-"""
+"""Keeps a link to a NATS server open: checks it with pings and opens a new one when it fails."""
 
 from __future__ import annotations
 
@@ -26,10 +23,7 @@ from streams.times import (
 
 
 class ReconnectingLink:
-    """The live link to one server address, watched, and opened again when it dies.
-
-    Belongs to one event loop.
-    """
+    """A link to one address, opened again when it fails. Belongs to one event loop."""
 
     def __init__(self, url: str, name: str) -> None:
         self.endpoint = Endpoint.from_url(url)
@@ -46,15 +40,15 @@ class ReconnectingLink:
     async def open(self) -> None:
         """Connects for the first time. Raises ServerUnreachable after a few seconds at most.
 
-        Each server is the first once: of several, one may hang.
+        Each server is tried first once, because one of several may hang.
         """
         deadline = time.monotonic() + FIRST_CONNECT_SECONDS
-        for tries in itertools.count(1):
+        for attempts in itertools.count(1):
             try:
                 self._use_link(await self._open_link())
                 break
             except ServerUnreachable:
-                if tries >= len(self.endpoint.address.servers) and time.monotonic() > deadline:
+                if attempts >= len(self.endpoint.address.servers) and time.monotonic() > deadline:
                     raise
             await asyncio.sleep(0.1)
         self._reconnect_task = asyncio.create_task(
@@ -62,10 +56,10 @@ class ReconnectingLink:
         )
         self._reconnect_task.add_done_callback(
             lambda _: self._ready.set()
-        )  # whoever waits must look
+        )  # wakes `live_link` to report it
 
     async def close(self) -> None:
-        """Ends the link; followers on it raise Trouble."""
+        """Closes the link; its followers raise Trouble."""
         self._closed = True
         if self._reconnect_task is not None:
             self._reconnect_task.cancel()
@@ -75,29 +69,29 @@ class ReconnectingLink:
         self._ready.set()
 
     def is_healthy(self) -> bool:
-        """Whether the server has answered a ping just now."""
+        """Whether the server has answered a ping recently."""
         return (
             self.live_link_now() is not None
             and time.monotonic() - self._last_pong_seconds < HEALTHY_SECONDS
         )
 
     def live_link_now(self) -> Link | None:
-        """The live link, if there is one at this moment."""
+        """The live link, or None if there is none at the moment."""
         link = self._link
         return None if self._closed or link is None or link.ended.is_set() else link
 
     async def live_link(self, seconds: float | None = API_SECONDS) -> Link:
-        """The live link; waits for one, at most `seconds`, then raises ServerUnreachable.
+        """Waits for a live link, at most `seconds`, then raises ServerUnreachable.
 
-        Raises Trouble once the wire is closed.
+        Raises Trouble once the link is closed.
         """
         try:
             async with asyncio.timeout(seconds):
                 await self._ready.wait()
         except TimeoutError:
+            reason = self._last_error or "no connection"
             raise ServerUnreachable(
-                f"no NATS server answers at {self.address} ({self._last_error or 'no connection'}): "
-                "is it running?"
+                f"no NATS server answers at {self.address} ({reason}): is it running?"
             ) from None
         self._check_open()
         assert self._link is not None
@@ -105,9 +99,9 @@ class ReconnectingLink:
 
     def _check_open(self) -> None:
         if not self._closed and self._reconnect_task is not None and self._reconnect_task.done():
-            self._reconnect_task.result()  # a bug of ours: raises what it raised
+            self._reconnect_task.result()  # raises the bug that ended it
         if self._closed:
-            raise Trouble(f"this connection to {self.address} was closed")
+            raise Trouble(f"the connection to {self.address} was closed")
 
     async def api_request(
         self,
@@ -116,20 +110,20 @@ class ReconnectingLink:
         seconds: float = API_SECONDS,
         region: str = "",
     ) -> dict[str, Any]:
-        """A JetStream API request and its answer. Raises Declined, Silent, PermissionDenied."""
+        """See `Link.api_request`."""
         return await (await self.live_link(seconds)).api_request(call, body, seconds, region=region)
 
     async def idempotent_request(
         self, call: str, body: Mapping[str, Any] | None = None, region: str = ""
     ) -> dict[str, Any]:
-        """A question to the JetStream API, asked again until it is answered. As `Link.idempotent_request`."""
+        """See `Link.idempotent_request`."""
         return await (await self.live_link()).idempotent_request(call, body, region)
 
     async def _open_link(self) -> Link:
         servers = self.endpoint.address.servers
-        turn = self._server_index = (self._server_index + 1) % len(servers)
+        first = self._server_index = (self._server_index + 1) % len(servers)
         link = Link(self.name, self.endpoint, self._ready.clear)
-        await link.open([*servers[turn:], *servers[:turn]])
+        await link.open([*servers[first:], *servers[:first]])
         return link
 
     def _use_link(self, link: Link) -> None:
@@ -151,25 +145,25 @@ class ReconnectingLink:
                     self._use_link(await self._open_link())
                     break
                 except Trouble as error:
-                    self._last_error = (
-                        str(error) if isinstance(error, PermissionDenied) else self._last_error
-                    )
+                    if isinstance(error, PermissionDenied):
+                        self._last_error = str(error)
                 await asyncio.sleep(pause_seconds * random.uniform(0.5, 1.5))
                 pause_seconds = min(2 * pause_seconds, RECONNECT_PAUSE_SECONDS_MAX)
             if self._closed:
                 return
 
     async def _watch(self, link: Link) -> str:
-        """Pings until the link is dead; why it is."""
+        """Pings until the link fails; returns the reason."""
         ended = asyncio.create_task(link.ended.wait())
         ping: asyncio.Task[float] | None = None
         try:
             while True:
                 ping = asyncio.create_task(link.client.rtt(3600))
-                for patience_seconds in (PONG_SECONDS_MAX, 0.2):  # again: we may have been paused
+                # Waits twice, because this process may have been paused.
+                for timeout_seconds in (PONG_SECONDS_MAX, 0.2):
                     done, _ = await asyncio.wait(
                         {ping, ended},
-                        timeout=patience_seconds,
+                        timeout=timeout_seconds,
                         return_when=asyncio.FIRST_COMPLETED,
                     )
                     if done:
@@ -179,7 +173,7 @@ class ReconnectingLink:
                 if not ping.done():
                     return f"no answer to a ping in {PONG_SECONDS_MAX:.0f} s"
                 if ping.exception() is not None:
-                    return f"a ping failed: {ping.exception()}"
+                    return f"the ping failed: {ping.exception()}"
                 self._last_pong_seconds = time.monotonic()
                 await asyncio.wait({ended}, timeout=PING_SECONDS)
         finally:

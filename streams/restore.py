@@ -1,7 +1,7 @@
-"""A lost tape's stream made again: marked from its making until its last record is back.
+"""Recreates the stream of a lost tape, marked as incomplete until its last record is restored.
 
-While the mark is there nobody takes the part for the whole: whoever means to write or to join
-asks for the end of the tape first, and is told. Knows streams; what is put back comes from above.
+Writers and joining learners ask for the end of the tape first, which raises StreamUnfit while the
+mark is set.
 """
 
 from __future__ import annotations
@@ -19,10 +19,10 @@ from streams.times import STREAM_SECONDS
 
 
 async def begin_restore(connection: Connection, run: str, replicas: int) -> int:
-    """Makes the tape's stream, marked; how many records it holds already.
+    """Creates the tape's stream with the mark; returns how many records it already has.
 
-    None, but for what a restore that was stopped has put back. Raises StreamExists for a tape
-    that holds a fact and no mark: it is not lost, and is left as it is.
+    There are some only if an earlier restore was interrupted. Raises StreamExists for a tape that
+    has events but no mark: it is not lost, and stays unchanged.
     """
     settings = _marked_settings(run, replicas)
     name = tape_stream(run)
@@ -36,9 +36,9 @@ async def begin_restore(connection: Connection, run: str, replicas: int) -> int:
         last = int(info["state"]["last_seq"])
         if last:
             raise StreamExists(
-                f"run {run} has a tape of {last} facts at {connection.address}: nothing is "
-                "restored over it. If they are not worth keeping, stop the run's processes, "
-                f"delete the stream {name} there, and restore again"
+                f"run {run} already has a tape of {last} events at {connection.address}, which is "
+                "not overwritten. If you do not need it, stop the run's processes, delete the "
+                f"stream {name} there, and restore again"
             )
         info = await connection.link.api_request(f"STREAM.UPDATE.{name}", settings, STREAM_SECONDS)
     return int(info["state"]["last_seq"])
@@ -47,7 +47,7 @@ async def begin_restore(connection: Connection, run: str, replicas: int) -> int:
 async def end_restore(
     connection: Connection, run: str, regions: Sequence[str], replicas: int
 ) -> None:
-    """Makes the inboxes, or leaves them, and takes the mark away: the run may go on."""
+    """Creates the inboxes that are missing and removes the mark, so that the run can continue."""
     await provision_inboxes(connection, run, regions)
     settings = tape_settings(run, replicas)
     await connection.link.api_request(f"STREAM.UPDATE.{settings['name']}", settings, STREAM_SECONDS)

@@ -1,7 +1,6 @@
-"""Text of strangers, made fit for a terminal, a log and a fact's reason. Pure.
+"""Escapes untrusted text, so that it can be shown in a terminal, a log or an event's reason. Pure.
 
-A stranger's text may move a cursor, hide what follows or turn its direction. Nothing of that
-reaches a person: each such character is written as its escape.
+Control characters in it could move the cursor, hide text or reverse its direction.
 """
 
 from __future__ import annotations
@@ -10,32 +9,32 @@ SHOWN_LENGTH_MAX = 40
 
 
 def sanitize(text: str) -> str:
-    r"""The text, with an escape such as `\x1b` for each character that does more than print."""
+    r"""Replaces each non-printable character by its escape, such as `\x1b`."""
     if text.isprintable():
         return text
-    return "".join(one if one.isprintable() else _escape(one) for one in text)
+    return "".join(char if char.isprintable() else _escape(char) for char in text)
 
 
-def _escape(one: str) -> str:
-    return one.encode("unicode_escape").decode("ascii")
+def _escape(char: str) -> str:
+    return char.encode("unicode_escape").decode("ascii")
 
 
 def quote_short(value: object) -> str:
-    """A stranger's value, cut short and in quotes."""
+    """An untrusted value in quotes, shortened to SHOWN_LENGTH_MAX characters."""
     return repr(str(value)[:SHOWN_LENGTH_MAX])
 
 
 def describe_first_error(error: Exception) -> str:
-    """What was wrong with a stranger's values, in one line: of several faults the first."""
-    from pydantic import ValidationError  # late: a command's help wants none of it
+    """The first validation error of an untrusted value, in one line."""
+    from pydantic import ValidationError  # imported late to keep `--help` fast
 
     if not isinstance(error, ValidationError):
         return sanitize(str(error))
-    fault = error.errors(include_url=False, include_input=False, include_context=False)[0]
-    place = ".".join(str(part) for part in fault["loc"])
-    return sanitize(f"{place}: {fault['msg']}" if place else fault["msg"])
+    first = error.errors(include_url=False, include_input=False, include_context=False)[0]
+    field = ".".join(str(part) for part in first["loc"])
+    return sanitize(f"{field}: {first['msg']}" if field else first["msg"])
 
 
 def sanitize_lines(text: str) -> str:
-    """The same of a message that may have several lines."""
+    """Like `sanitize`, but keeps line breaks."""
     return "\n".join(map(sanitize, text.split("\n")))

@@ -1,10 +1,9 @@
-"""A finished stretch of a tape as one sealed blob: what an archive is made of. Pure.
+"""A segment: a range of a tape's records as one sealed blob of an archive. Pure.
 
-    segment = magic, version, header, record ..., seal      (streams.framing)
+    segment = header, record ..., seal      (streams.framing)
     header  = canonical msgpack [run, position before the first record, digest of that record]
 
-So segments chain as records do: each names the digest that its first fact follows. The digest
-before position 1 is the run's genesis.
+So segments form a chain, as records do. The digest at position 0 is the genesis digest of the run.
 """
 
 from __future__ import annotations
@@ -30,7 +29,7 @@ SEGMENT_BYTES_MAX = RECORDS_MAX * (LENGTH.size + ENVELOPE_BYTES_MAX) + SEAL_BYTE
 
 @dataclass(frozen=True, slots=True)
 class Segment:
-    """A stretch of a run's tape: what it follows (`before`), and at least one record."""
+    """At least one record of a run's tape; `before` is the end of the chain that they follow."""
 
     before: Chain
     records: tuple[Envelope, ...]
@@ -45,7 +44,7 @@ class Segment:
 
 
 def encode_segment(before: Chain, records: Sequence[Envelope]) -> bytes:
-    """The bytes of a segment. Raises ChainBroken for records that do not follow `before`."""
+    """Encodes a segment. Raises ChainBroken for records that do not follow `before`."""
     assert 1 <= len(records) <= RECORDS_MAX
     pieces = [encode_file_header(MAGIC, VERSION, pack([before.run, before.position, before.tip]))]
     chain = before
@@ -57,9 +56,9 @@ def encode_segment(before: Chain, records: Sequence[Envelope]) -> bytes:
 
 
 def decode_segment(payload: bytes, name: str) -> Segment:
-    """The segment in these bytes, every one of which is checked.
+    """Decodes a segment and checks every byte.
 
-    Raises SegmentCorrupt with `name` for anything else, whatever the bytes are.
+    Raises SegmentCorrupt, which mentions `name`, whatever the bytes are.
     """
     try:
         before, offset = _decode_header(payload)
@@ -69,41 +68,41 @@ def decode_segment(payload: bytes, name: str) -> Segment:
             length = LENGTH.unpack_from(payload, offset)[0]
             offset += LENGTH.size
             if not 0 < length <= min(ENVELOPE_BYTES_MAX, end - offset):
-                raise Unreadable(f"a record of {length} bytes cannot stand there")
+                raise Unreadable(f"invalid record length {length}")
             record = decode_envelope(payload[offset : offset + length])
             chain = chain.extend(record)
             records.append(record)
             offset += length
         if not 1 <= len(records) <= RECORDS_MAX:
-            raise Unreadable(f"it holds {len(records)} records")
+            raise Unreadable(f"it has {len(records)} records")
         seal = encode_seal(len(records), chain.tip, blake3(payload[:end]))
         if payload[end:] != seal:
-            raise Unreadable("the seal does not fit")
+            raise Unreadable("the seal does not match")
     except (Unreadable, ChainBroken, BadName) as error:
-        raise SegmentCorrupt(f"segment {name} is not what was archived: {error}") from None
+        raise SegmentCorrupt(f"segment {name} is corrupt: {error}") from None
     return Segment(before, tuple(records))
 
 
 def _decode_header(payload: bytes) -> tuple[Chain, int]:
     fixed = len(MAGIC) + 2 + LENGTH.size
     if len(payload) < fixed + SEAL_BYTES or payload[: len(MAGIC)] != MAGIC:
-        raise Unreadable("it does not begin as a segment does")
+        raise Unreadable("it does not start as a segment does")
     version = int.from_bytes(payload[len(MAGIC) : len(MAGIC) + 2], "big")
     if version != VERSION:
         raise Unreadable(f"segment version {version}; this build reads {VERSION}")
     length = LENGTH.unpack_from(payload, fixed - LENGTH.size)[0]
     if length > min(HEADER_BYTES_MAX, len(payload) - fixed - SEAL_BYTES):
-        raise Unreadable(f"a header of {length} bytes cannot stand there")
+        raise Unreadable(f"invalid header length {length}")
     header = payload[fixed : fixed + length]
     value = unpack(header, HEADER_BYTES_MAX)
     if not isinstance(value, tuple) or len(value) != 3:
-        raise Unreadable("its header is not [run, position, digest]")
+        raise Unreadable("the header is not [run, position, digest]")
     run, position, digest = value
     if not isinstance(run, str) or type(position) is not int or not isinstance(digest, bytes):
-        raise Unreadable("its header is not [run, position, digest]")
+        raise Unreadable("the header is not [run, position, digest]")
     if position < 0 or len(digest) != 32 or pack([run, position, digest]) != header:
-        raise Unreadable("its header is not in canonical form")
+        raise Unreadable("the header is not in canonical form")
     before = Chain(check_name(run, "run"), position, digest if position else b"")
     if before.tip != digest:
-        raise Unreadable("it does not begin with the run's genesis")
+        raise Unreadable("its first record does not follow the run's genesis digest")
     return before, fixed + length

@@ -1,4 +1,4 @@
-"""How full the streams of a run are, as the server tells. Knows sizes, not facts."""
+"""Reads how full the streams of a run are."""
 
 from __future__ import annotations
 
@@ -15,9 +15,9 @@ from streams.subjects import inbox_stream, tape_stream
 
 @dataclass(frozen=True, slots=True)
 class StreamSize:
-    """One stream. `region`: that of an inbox, None for the tape.
+    """The size of one stream. `region` is None for the tape.
 
-    `bytes_max`: what the stream, else its account, may hold; None where neither has a limit.
+    `bytes_max` is the limit of the stream, or else of its account; None if neither has one.
     """
 
     name: str
@@ -30,40 +30,43 @@ class StreamSize:
 
 
 async def read_stream_sizes(
-    wire: ReconnectingLink, run: str, regions: Sequence[str], untold: Callable[[str, Trouble], None]
+    link: ReconnectingLink,
+    run: str,
+    regions: Sequence[str],
+    on_unknown: Callable[[str, Trouble], None],
 ) -> tuple[StreamSize, ...]:
-    """The tape's and each inbox's size now, but of those that cannot be told.
+    """The sizes of the tape and of each inbox, without those that cannot be read.
 
-    An inbox is on one server: while that is away, nobody tells its size, and the tape's counts all
-    the more. `untold` hears which stream that is, and why. Raises ServerUnreachable where no server
+    An inbox is on size server, so its size is unknown while that server is down. `on_unknown` is
+    called with the name of such a stream and the error. Raises ServerUnreachable if no server
     answers at all, and PermissionDenied.
     """
-    account_max = await _account_bytes_max(wire)
+    account_max = await _account_bytes_max(link)
 
-    async def asked(stream: str, region: str | None) -> StreamSize | None:
+    async def read_size(stream: str, region: str | None) -> StreamSize | None:
         try:
-            info = await wire.api_request(f"STREAM.INFO.{stream}", region=region or "")
+            info = await link.api_request(f"STREAM.INFO.{stream}", region=region or "")
             return _size(info, region, account_max)
         except (ApiError, ServerUnreachable) as error:
-            untold(stream, error)
+            on_unknown(stream, error)
             return None
 
-    told = await asyncio.gather(
-        asked(tape_stream(run), None),
-        *(asked(inbox_stream(run, region), region) for region in regions),
+    sizes = await asyncio.gather(
+        read_size(tape_stream(run), None),
+        *(read_size(inbox_stream(run, region), region) for region in regions),
     )
-    return tuple(one for one in told if one is not None)
+    return tuple(size for size in sizes if size is not None)
 
 
-async def _account_bytes_max(wire: ReconnectingLink) -> int | None:
-    limits = (await wire.api_request("INFO")).get("limits") or {}
-    most = int(limits.get("max_storage", -1))
-    return most if most > 0 else None
+async def _account_bytes_max(link: ReconnectingLink) -> int | None:
+    limits = (await link.api_request("INFO")).get("limits") or {}
+    bytes_max = int(limits.get("max_storage", -1))
+    return bytes_max if bytes_max > 0 else None
 
 
 def _size(info: dict[str, Any], region: str | None, account_max: int | None) -> StreamSize:
     state, config = info["state"], info["config"]
-    most = int(config.get("max_bytes", -1))
+    bytes_max = int(config.get("max_bytes", -1))
     replicas = (info.get("cluster") or {}).get("replicas") or []
     return StreamSize(
         name=config["name"],
@@ -71,8 +74,8 @@ def _size(info: dict[str, Any], region: str | None, account_max: int | None) -> 
         messages=int(state["messages"]),
         bytes=int(state["bytes"]),
         last_sequence=int(state["last_seq"]),
-        bytes_max=most if most > 0 else account_max,
+        bytes_max=bytes_max if bytes_max > 0 else account_max,
         replicas_behind=sum(
-            1 for one in replicas if one.get("offline") or not one.get("current", False)
+            1 for replica in replicas if replica.get("offline") or not replica.get("current", False)
         ),
     )

@@ -1,4 +1,4 @@
-"""Names of the streams and subjects of a run, made from checked ids only."""
+"""Names of a run's streams and subjects, built from validated ids only."""
 
 from __future__ import annotations
 
@@ -8,16 +8,16 @@ from streams.errors import BadName
 from streams.events import Event, EventBase, learner_of
 
 NAME_RULE = "use 1 to 48 of a-z, 0-9 and -, beginning with a letter or digit"
-_NAME = re.compile(r"[a-z0-9][a-z0-9-]{0,47}")  # no _: it parts run and region
+_NAME = re.compile(r"[a-z0-9][a-z0-9-]{0,47}")  # no _, which separates run and region
 
 
 def is_name(name: str) -> bool:
-    """Whether this may stand in a subject and a key."""
+    """Whether this id is allowed in a subject and a key."""
     return _NAME.fullmatch(name) is not None
 
 
 def check_name(name: str, what: str) -> str:
-    """The name itself, if it may stand in a subject and a key; else BadName."""
+    """The name itself if it is allowed in a subject and a key. Raises BadName otherwise."""
     if not is_name(name):
         raise BadName(f"{what} {name!r}: {NAME_RULE}")
     return name
@@ -32,7 +32,7 @@ def inbox_stream(run: str, region: str) -> str:
 
 
 def tape_subject(run: str, event: Event) -> str:
-    """`tape.<run>.learner.<id>.<kind>` for one learner's facts, else `tape.<run>.run.<kind>`."""
+    """`tape.<run>.learner.<id>.<kind>` for one learner's events, else `tape.<run>.run.<kind>`."""
     learner = learner_of(event)
     if learner is None:
         return f"tape.{check_name(run, 'run')}.run.{event.kind}"
@@ -40,7 +40,7 @@ def tape_subject(run: str, event: Event) -> str:
 
 
 def tape_filters(run: str, learner: str | None) -> list[str]:
-    """What a follower reads: all of the tape, or what the run and this one learner need."""
+    """The subjects of the whole tape, or of what one learner needs: run events and its own."""
     if learner is None:
         return [f"tape.{check_name(run, 'run')}.>"]
     return [
@@ -49,18 +49,20 @@ def tape_filters(run: str, learner: str | None) -> list[str]:
     ]
 
 
-def inbox_subject(run: str, region: str, speaker: str, word: EventBase | type[EventBase]) -> str:
-    """Where a speaker says a word, or all words of a kind."""
+def inbox_subject(run: str, region: str, sender: str, event: EventBase | type[EventBase]) -> str:
+    """The subject on which a sender sends messages of a kind."""
     return (
         f"in.{check_name(run, 'run')}.{check_name(region, 'region')}"
-        f".{check_name(speaker, 'speaker')}.{word.kind}"
+        f".{check_name(sender, 'sender')}.{event.kind}"
     )
 
 
 def merge_subject(run: str, merger: str) -> str:
-    """Where a leading syncer asks a merger for a merge."""
+    """The subject on which the leader sends merge requests to a merger."""
     return f"merge.{check_name(run, 'run')}.{check_name(merger, 'merger')}"
 
 
-def heartbeat_subject(run: str, role: str, speaker: str) -> str:
-    return f"pulse.{check_name(run, 'run')}.{check_name(role, 'role')}.{check_name(speaker, 'speaker')}"
+def heartbeat_subject(run: str, role: str, sender: str) -> str:
+    return (
+        f"pulse.{check_name(run, 'run')}.{check_name(role, 'role')}.{check_name(sender, 'sender')}"
+    )

@@ -1,6 +1,6 @@
-"""The tape as a port: one total order of facts, one writer at a time, hash-chained.
+"""Port for the tape: an append-only event log in one total order, with one writer and a hash chain.
 
-Every body (memory, JetStream) obeys the same contract suite.
+Every implementation (memory, JetStream) passes the same contract tests.
 """
 
 from __future__ import annotations
@@ -21,21 +21,21 @@ END_CHECKS_MAX = 5
 
 @dataclass(frozen=True, slots=True)
 class Appended:
-    """The whole batch stands on the tape."""
+    """The whole batch is on the tape."""
 
     last: int
 
 
 @dataclass(frozen=True, slots=True)
 class AppendRefused:
-    """Nothing of the batch stands on the tape: somebody else wrote at its first position."""
+    """Nothing of the batch is on the tape: another writer used its first position."""
 
     why: str
 
 
 @dataclass(frozen=True, slots=True)
 class AppendUnknown:
-    """No answer came: the batch may stand on the tape or not."""
+    """No reply came: the batch may be on the tape or not."""
 
     why: str
 
@@ -44,25 +44,23 @@ AppendOutcome = Appended | AppendRefused | AppendUnknown
 
 
 class Tape(Protocol):
-    """One run's tape."""
-
     run: str
 
     async def append(self, batch: Sequence[Envelope]) -> AppendOutcome:
         """Stores all of `batch` at the positions it carries, or nothing.
 
-        The tape must end just before `batch[0].position`, else the answer is Refused.
+        Returns AppendRefused unless the tape ends just before `batch[0].position`.
         """
         ...
 
     async def read(self, after: int, limit: int = BATCH_MAX) -> list[Envelope]:
-        """At most `limit` records that follow position `after`, as the writer's server has them."""
+        """At most `limit` records after a position, as the writer's server has them."""
         ...
 
     def follow(self, after: int, learner: str | None = None) -> AsyncGenerator[Envelope, None]:
-        """Records after a position as they come, without end, in order and without a gap.
+        """Yields records after a position as they arrive, without end, in order and without a gap.
 
-        With `learner`, only what the run and that learner need. Rides over lost connections.
+        With `learner`, yields only what the run and that learner need. Survives lost connections.
         """
         ...
 
@@ -76,48 +74,49 @@ class Tape(Protocol):
 async def append_confirmed(
     tape: Tape, batch: Sequence[Envelope], patience_seconds: float = APPEND_CONFIRM_SECONDS
 ) -> Appended | AppendRefused:
-    """Appends a batch and finds out what became of it, also when the answer is lost.
+    """Appends a batch and determines the outcome even if the reply is lost.
 
-    Unknown is settled by reading the next position: my digest means stored, another's refused,
-    nothing means that the same bytes are sent again. Raises Trouble when the tape cannot be
-    reached for `patience_seconds`, and ChainBroken for one that has lost what the batch follows.
+    AppendUnknown is resolved by reading the batch's first position: our digest means it was
+    appended, another digest that it was refused, and no record that the same bytes are sent again.
+    Raises Trouble if the tape cannot be reached for `patience_seconds`, and ChainBroken if it has
+    lost the record that the batch follows.
     """
     assert 1 <= len(batch) <= BATCH_MAX
     loop = asyncio.get_running_loop()
     deadline = loop.time() + patience_seconds
-    pause_seconds, looks = 0.05, 0
+    pause_seconds, checks = 0.05, 0
     while True:
         outcome = await tape.append(batch)
         if isinstance(outcome, Appended):
             return outcome
         try:
-            there = await tape.read(batch[0].position - 1, 1)
-            if isinstance(outcome, AppendRefused) and not there:
-                await _check_not_shorter(tape, batch[0].position - 1, looks := looks + 1)
+            found = await tape.read(batch[0].position - 1, 1)
+            if isinstance(outcome, AppendRefused) and not found:
+                await _check_not_shorter(tape, batch[0].position - 1, checks := checks + 1)
         except Trouble as error:
-            there = []
+            found = []
             outcome = AppendUnknown(str(error))
-        if there:
-            if there[0].digest == batch[0].digest:
+        if found:
+            if found[0].digest == batch[0].digest:
                 return Appended(batch[-1].position)
-            return AppendRefused(f"position {there[0].position} holds another's record")
+            return AppendRefused(f"position {found[0].position} has another writer's record")
         if loop.time() > deadline:
             raise Trouble(
-                f"run {tape.run}: an append at position {batch[0].position} is unsettled after "
-                f"{patience_seconds:.0f} s ({outcome.why}); is the NATS server well?"
+                f"run {tape.run}: an append at position {batch[0].position} is still unconfirmed "
+                f"after {patience_seconds:.0f} s ({outcome.why}); check the NATS server"
             )
         await asyncio.sleep(pause_seconds)
         pause_seconds = min(2 * pause_seconds, 2.0)
 
 
 async def read_existing(tape: Tape, after: int, limit: int = BATCH_MAX) -> list[Envelope]:
-    """At least one record after a position at which one is known to stand; at most `limit`.
+    """Reads at least one record after a position at which one must exist; at most `limit`.
 
-    Looked at a few times: a leader that was deposed a moment ago may still answer, from its past.
-    Raises ChainBroken for a tape that has lost it.
+    Retries a few times, as a deposed leader may still answer for a moment with old data. Raises
+    ChainBroken if the tape has lost the record.
     """
-    for look in range(END_CHECKS_MAX):
-        if look:
+    for attempt in range(END_CHECKS_MAX):
+        if attempt:
             await asyncio.sleep(END_CHECK_PAUSE_SECONDS)
         records = await tape.read(after, limit)
         if records:
@@ -125,11 +124,12 @@ async def read_existing(tape: Tape, after: int, limit: int = BATCH_MAX) -> list[
     raise truncated_error(f"the tape of run {tape.run}", after + 1, await tape.last())
 
 
-async def _check_not_shorter(tape: Tape, position: int, looks: int) -> None:
-    """A batch was refused, yet nobody's record stands there: does the tape reach so far?
+async def _check_not_shorter(tape: Tape, position: int, checks: int) -> None:
+    """Raises ChainBroken if, after several checks, the tape still ends before a position.
 
-    Looked at a few times: a leader that was deposed a moment ago may still answer.
+    Called when a batch was refused although no record is at its position. A deposed leader may
+    still answer for a moment.
     """
-    found = await tape.last()
-    if found < position and looks >= END_CHECKS_MAX:
-        raise truncated_error(f"the tape of run {tape.run}", position, found)
+    last = await tape.last()
+    if last < position and checks >= END_CHECKS_MAX:
+        raise truncated_error(f"the tape of run {tape.run}", position, last)

@@ -1,7 +1,6 @@
-"""Every wait of the record in one table: how long, what for, and what comes when it is over. Pure.
+"""All time-outs of the log and of NATS, each with what it waits for and what happens next. Pure.
 
-The transport's own waits stand here; those of a run, which are derived from its heartbeat and
-takeover, stand in `decodiloco.config.times`. docs/reference/times.md is made from both.
+Time-outs of a run are in `decodiloco.config.times`. docs/reference/times.md is generated from all.
 """
 
 from __future__ import annotations
@@ -10,7 +9,7 @@ from collections.abc import Mapping
 
 
 class Timeout(float):
-    """A number of seconds that says what is waited for, and what happens when it is over."""
+    """A number of seconds, with what it waits for and what happens when it is over."""
 
     __slots__ = ("then", "waits_for")
 
@@ -18,101 +17,92 @@ class Timeout(float):
     then: str
 
     def __new__(cls, seconds: float, waits_for: str, then: str) -> Timeout:
-        """`waits_for` and `then` are parts of a sentence: no capital, no full stop."""
-        made = super().__new__(cls, seconds)
-        made.waits_for = waits_for
-        made.then = then
-        return made
+        """`waits_for` and `then` are parts of a sentence: no capital letter, no full stop."""
+        timeout = super().__new__(cls, seconds)
+        timeout.waits_for = waits_for
+        timeout.then = then
+        return timeout
 
     @property
     def nanoseconds(self) -> int:
-        """As JetStream counts."""
+        """The unit of JetStream."""
         return round(self * 1_000_000_000)
 
 
 def timeouts_in(names: Mapping[str, object]) -> dict[str, Timeout]:
-    """The waits among a module's names, in the order in which they are written."""
+    """The time-outs among a module's names, in the order of their definition."""
     return {name: value for name, value in names.items() if isinstance(value, Timeout)}
 
 
-# A link: one socket to a server.
+# Links.
 
-CONNECT_SECONDS = Timeout(
-    2.0, "a NATS server that takes a new link", "the next attempt, or no server"
-)
-FIRST_CONNECT_SECONDS = Timeout(
-    2.0, "a first link, tried again and again", "no server answers: exit 3"
-)
-CLOSE_SECONDS = Timeout(1.0, "a link that is being closed", "its socket is dropped")
-PING_SECONDS = Timeout(0.5, "the time to ask the server whether it is there", "a ping")
-HEALTHY_SECONDS = Timeout(1.5, "an answer to a ping", "silence of others means nothing any more")
-PONG_SECONDS_MAX = Timeout(3.0, "an answer to a ping", "the link is dead, and another is opened")
+CONNECT_SECONDS = Timeout(2.0, "a NATS server to accept a link", "the next attempt, or an error")
+FIRST_CONNECT_SECONDS = Timeout(2.0, "the first link, with retries", "server unreachable: exit 3")
+CLOSE_SECONDS = Timeout(1.0, "a link to close", "its socket is dropped")
+PING_SECONDS = Timeout(0.5, "the time between two pings", "the server is pinged")
+HEALTHY_SECONDS = Timeout(1.5, "the reply to a ping", "the silence of others is ignored")
+PONG_SECONDS_MAX = Timeout(3.0, "the reply to a ping", "the link is replaced")
 RECONNECT_PAUSE_SECONDS_MAX = Timeout(
-    1.0, "a server that may come back; doubled from 0.02 s", "the next attempt to open a link"
+    1.0, "a server that does not accept a link; doubled from 0.02 s", "the next attempt"
 )
 
 # Requests.
 
-API_SECONDS = Timeout(5.0, "an answer of JetStream, or a link to ask on", "server unreachable")
-API_RETRY_SECONDS = Timeout(0.5, "an answer to a read", "the same request is published anew")
+API_SECONDS = Timeout(5.0, "a reply of JetStream, or a live link", "server unreachable")
+API_RETRY_SECONDS = Timeout(0.5, "the reply to an idempotent request", "the request is repeated")
 APPEND_SECONDS = Timeout(
-    3.0,  # less than a cluster needs to elect: looking then costs no time
-    "an answer to an append; and the time that the slowest line needs for the bytes",
-    "its outcome is unknown, and is read from the tape",
+    3.0,  # less than a cluster needs to elect a leader, so reading the outcome costs no extra time
+    "the reply to an append, plus the time to send its bytes at 1 MB/s",
+    "the outcome is unknown, and is read from the tape",
 )
-LINK_SECONDS = Timeout(5.0, "a link to append on", "the outcome is unknown: nothing was sent")
-APPEND_CONFIRM_SECONDS = Timeout(
-    60.0, "an append whose outcome can be read", "trouble: is the server well?"
-)
+LINK_SECONDS = Timeout(5.0, "a live link to append on", "the outcome is unknown: nothing was sent")
+APPEND_CONFIRM_SECONDS = Timeout(60.0, "the outcome of an append", "trouble: check the server")
 END_CHECK_PAUSE_SECONDS = Timeout(
-    0.3, "a leader that knows the tape's end", "another look; after four the tape is shorter"
+    0.3, "a leader that knows the end of the tape", "another check; the last one raises an error"
 )
-STREAM_SECONDS = Timeout(10.0, "a stream that is made, or given back", "server unreachable")
-STREAM_RETRY_SECONDS = Timeout(2.0, "an answer that a stream was made", "it is asked for again")
-ELECTION_SECONDS = Timeout(
-    30.0, "servers that have just started to choose who leads them", "server unreachable"
-)
-PEERS_SECONDS = Timeout(
-    10.0, "enough servers that may keep a new stream", "trouble: too few servers"
-)
-
-CALL_SECONDS = Timeout(2.0, "the answer of another process to a call", "no answer came")
+STREAM_SECONDS = Timeout(10.0, "a stream to be created or deleted", "server unreachable")
+STREAM_RETRY_SECONDS = Timeout(2.0, "the reply to a stream's creation", "the request is repeated")
+ELECTION_SECONDS = Timeout(30.0, "a cluster that started to elect a leader", "server unreachable")
+PEERS_SECONDS = Timeout(10.0, "enough servers for a new stream", "trouble: too few servers")
+CALL_SECONDS = Timeout(2.0, "the reply of another process to a call", "the call returns no reply")
 
 # Inboxes.
 
-SEND_SECONDS = Timeout(10.0, "an inbox that takes a word", "trouble; the word may be said again")
-SEND_ATTEMPT_SECONDS = Timeout(3.0, "an answer to one attempt to say a word", "the next attempt")
-INBOX_SECONDS_MAX = Timeout(7 * 24 * 3600.0, "a syncer that reads a word", "the inbox forgets it")
+SEND_SECONDS = Timeout(10.0, "an inbox to store a message", "trouble; it may be sent again")
+SEND_ATTEMPT_SECONDS = Timeout(
+    3.0, "the reply to one attempt to send a message", "the next attempt"
+)
+INBOX_SECONDS_MAX = Timeout(7 * 24 * 3600.0, "a syncer to read a message", "the message is deleted")
 INBOX_DUPLICATE_WINDOW_SECONDS = Timeout(
-    600.0, "the same word said again", "it is stored again, and admitted once"
+    600.0, "the same message to arrive again", "it is stored again, but admitted only once"
 )
 TAPE_DUPLICATE_WINDOW_SECONDS = Timeout(
-    120.0, "nothing: the tape sends no message ids", "this is the server's own default"
+    120.0, "nothing, as the tape uses no message ids", "nothing; this is the server's default"
 )
 
 # Followers.
 
-PULL_EXPIRES_SECONDS = Timeout(
-    30.0, "records that one request may bring", "the request is made anew"
-)
-HEARTBEAT_SECONDS = Timeout(1.0, "a record", "the server says that the consumer lives")
+PULL_EXPIRES_SECONDS = Timeout(30.0, "the records of one pull request", "the request is repeated")
+HEARTBEAT_SECONDS = Timeout(1.0, "a record", "the server reports that the consumer exists")
 CONSUMER_SILENCE_SECONDS_MAX = Timeout(
-    3.5, "a record, or a sign of a consumer", "the consumer is made anew"
+    3.5, "a record or a heartbeat of a consumer", "the consumer is created again"
 )
-INACTIVE_SECONDS = Timeout(30.0, "a request on a consumer", "the server forgets the consumer")
+INACTIVE_SECONDS = Timeout(30.0, "a request on a consumer", "the server deletes the consumer")
 PULL_PAUSE_SECONDS_MAX = Timeout(
-    1.0, "a server that makes a consumer; doubled from 0.02 s", "the next attempt"
+    1.0, "a server that fails to create a consumer; doubled from 0.02 s", "the next attempt"
 )
-RESET_SECONDS = Timeout(1.0, "a reader that is set back", "silence: is there such a reader?")
-FOLLOW_SECONDS = Timeout(5.0, "records that a learner's request may bring", "it is made anew")
-READ_SECONDS = Timeout(2.0, "each record that a reader has said it has", "the read is tried again")
+RESET_SECONDS = Timeout(1.0, "a durable consumer to be reset", "a check whether it exists")
+FOLLOW_SECONDS = Timeout(5.0, "the records of a learner's request", "the request is repeated")
+READ_SECONDS = Timeout(2.0, "each record that a durable consumer has", "the read is repeated")
 SHARED_CONSUMER_PAUSE_SECONDS_MAX = Timeout(
-    0.3, "another life that reads by the same reader; drawn from 0 on", "the next request"
+    0.3, "another incarnation on the same consumer; random from 0 s", "the next request"
 )
-POLL_SECONDS = Timeout(0.2, "a record on a tape that is polled", "another look")
+POLL_SECONDS = Timeout(0.2, "a record on a polled tape", "the next poll")
 
-# A server of our own on this machine.
+# Local nats-server.
 
-START_SECONDS_MAX = Timeout(15.0, "a nats-server of our own to be ready", "trouble, with its log")
-STOP_SECONDS_MAX = Timeout(10.0, "a nats-server of our own to end", "it is killed")
-PROBE_SECONDS = Timeout(1.0, "a nats-server of our own to say its name", "it is not there")
+START_SECONDS_MAX = Timeout(
+    15.0, "a local nats-server to start", "trouble, with the end of its log"
+)
+STOP_SECONDS_MAX = Timeout(10.0, "a local nats-server to stop", "it is killed")
+PROBE_SECONDS = Timeout(1.0, "a local nats-server to answer a probe", "it is probed again")

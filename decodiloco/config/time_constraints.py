@@ -32,8 +32,11 @@ def _constraint(
     shorter: str | ConstraintSide, longer: str | ConstraintSide, why: str
 ) -> TimeConstraint:
     """A constraint whose sides are names of fixed time-outs, or computed."""
-    sides = [_fixed(side) if isinstance(side, str) else side for side in (shorter, longer)]
-    return TimeConstraint(*sides, why)
+    return TimeConstraint(
+        _fixed(shorter) if isinstance(shorter, str) else shorter,
+        _fixed(longer) if isinstance(longer, str) else longer,
+        why,
+    )
 
 
 _OWN_HEARTBEAT = ConstraintSide("own_heartbeat_seconds_max", own_heartbeat_seconds_max)

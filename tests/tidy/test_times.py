@@ -147,7 +147,7 @@ def test_every_wait_is_read_by_somebody() -> None:
 
 
 @pytest.mark.parametrize(
-    "order", FIXED_CONSTRAINTS, ids=lambda order: f"{order.shorter.name}-{order.more.name}"
+    "order", FIXED_CONSTRAINTS, ids=lambda order: f"{order.shorter.name}-{order.longer.name}"
 )
 @pytest.mark.parametrize(
     "times",
