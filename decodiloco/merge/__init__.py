@@ -1,7 +1,6 @@
-"""From deltas to the next version of a fragment: arithmetic that gives the same bits anywhere.
+"""Merges deltas into the next version of a fragment, with the same bits on any machine.
 
-The functions here take numpy arrays. Stored deltas are merged by `decodiloco.merge.fragment`.
-Nothing in this package knows rounds, inboxes or the tape.
+These functions take numpy arrays; `decodiloco.merge.fragment` merges stored deltas.
 """
 
 from decodiloco.merge.outer import outer_step

@@ -1,7 +1,6 @@
-"""Merge v1 in compiled loops: the bits of the numpy form, at the speed of memory.
+"""Merge v1 on tiles of any length, in compiled code: the same bits as `tensor_numpy`.
 
-Importing this compiles, or loads what was compiled before; so import it before there is a hurry.
-Pieces of a tensor go in here, of any length; no stores, no rules.
+Importing this module compiles the kernels or loads them from the cache; see `kernel_loading`.
 """
 
 from __future__ import annotations
@@ -16,34 +15,33 @@ from decodiloco.merge.exact import BLOCK_ELEMENTS, Doubles, Floats
 from decodiloco.merge.kernels import step_elements, sum_blocks
 
 EncodedElements = npt.NDArray[np.float32] | npt.NDArray[np.uint16]
+"""float32 values, or bf16 values as words."""
 
 
 def sum_tile(
     parts: Sequence[EncodedElements],
     scales: Doubles,
-    voices: Doubles,
-    history: Floats,
+    unit_scales: Doubles,
+    momentum: Floats,
     out: Floats,
-    sums: Doubles,
+    table: Doubles,
 ) -> None:
-    """Add up one piece of a tensor: what `rules.add_up` and `direction.Listener` do with a chunk.
+    """Write out = Σ scales_m x_m, and one row of sums per block to `table`.
 
-    `parts` are one delta's elements each, float32 or bf16 words. `voices` and `history` are empty
-    where they are not asked for. Writes the weighted sum to `out`, and to `sums` one row a block,
-    of columns as `Columns` has them.
+    `parts` are the x_m. The columns of `table` are ‖x_m‖² for each m and ‖out‖²; with
+    `unit_scales`, S = Σ unit_scales_m x_m: <S, S> and each <x_m, S>; with `momentum` h: <h, h> and
+    each <x_m, h>. `unit_scales` and `momentum` may be empty.
     """
     whole = len(out) // BLOCK_ELEMENTS * BLOCK_ELEMENTS
     if whole:
-        _sum_blocks(
-            [part[:whole] for part in parts], scales, voices, history[:whole], out[:whole], sums
-        )
+        blocks = [part[:whole] for part in parts]
+        _sum_blocks(blocks, scales, unit_scales, momentum[:whole], out[:whole], table)
     if whole < len(out):
-        last = slice(whole, len(out))
         total = np.empty(BLOCK_ELEMENTS, np.float32)
-        rest = [_pad_to_block(part[last]) for part in parts]
-        past = _pad_to_block(history[last]) if len(history) else history
-        _sum_blocks(rest, scales, voices, past, total, sums[-1:])
-        out[last] = total[: len(out) - whole]
+        rest = [_pad_to_block(part[whole:]) for part in parts]
+        moving = _pad_to_block(momentum[whole:]) if len(momentum) else momentum
+        _sum_blocks(rest, scales, unit_scales, moving, total, table[-1:])
+        out[whole:] = total[: len(out) - whole]
 
 
 def step_tile(
@@ -54,13 +52,13 @@ def step_tile(
     rates: tuple[float, float],
     stepped: Floats,
 ) -> bool:
-    """Take the outer step on one piece: what `outer.outer_chunk` does with `factor` x gradient.
+    """Take the outer step on `factor` x gradient; return whether all new parameters are finite.
 
-    The new momentum is written over the gradient, the new parameter to `stepped`; `rates` are lr
-    and mu as float32 values. Whether all is finite.
+    Writes the new parameter to `stepped` and the new momentum over `gradient`. `rates` are lr and
+    mu as float32 values. `decodiloco.merge.outer.outer_step_tile` is the definition.
     """
     if factor == 0.0:
-        gradient.fill(0.0)  # and not a product, whose zeros would have signs
+        gradient.fill(0.0)  # a product would keep the signs of zeros
         factor = 1.0
     before = np.full(len(gradient), -0.0, np.float32) if momentum is None else momentum
     return bool(step_elements(parameter, before, gradient, stepped, np.float32(factor), *rates))
@@ -69,17 +67,17 @@ def step_tile(
 def _sum_blocks(
     parts: Sequence[EncodedElements],
     scales: Doubles,
-    voices: Doubles,
-    history: Floats,
+    unit_scales: Doubles,
+    momentum: Floats,
     out: Floats,
-    sums: Doubles,
+    table: Doubles,
 ) -> None:
     addresses = np.array([part.ctypes.data for part in parts], np.uint64)
-    sum_blocks(addresses, parts[0].itemsize, scales, voices, history, out, sums)
+    sum_blocks(addresses, parts[0].itemsize, scales, unit_scales, momentum, out, table)
 
 
 def _pad_to_block(part: Any) -> Any:
-    """A last block filled up with zeros, which change no sum."""
+    """Fill the last block with zeros, which change no sum."""
     block = np.zeros(BLOCK_ELEMENTS, part.dtype)
     block[: len(part)] = part
     return block

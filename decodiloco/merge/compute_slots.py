@@ -1,4 +1,4 @@
-"""Room for merges: so many compute at once, and who waits for bytes gives its room to another."""
+"""Limits how many merges compute at once. A merge that waits for blobs frees its slot meanwhile."""
 
 from __future__ import annotations
 
@@ -6,12 +6,12 @@ import asyncio
 from threading import Event, Semaphore
 from types import TracebackType
 
-CONCURRENT_MERGES_MAX = 2  # that compute in one process, a syncer's or a merger's
-WAITING_JOBS_MAX = 64  # jobs that may wait for bytes at once
+CONCURRENT_MERGES_MAX = 2  # computing in one process, of a syncer or a merger
+WAITING_JOBS_MAX = 64  # jobs waiting for blobs in one process
 
 
 class ComputeSlots:
-    """Room for so many jobs that compute. Who waits inside gives its room to another meanwhile."""
+    """A semaphore for jobs that compute: hold it with `with`."""
 
     def __init__(self, jobs: int) -> None:
         self._free = Semaphore(jobs)
@@ -30,16 +30,16 @@ class ComputeSlots:
         self._free.release()
 
     def close(self) -> None:
-        """Nobody waits inside any more: whoever does is cancelled."""
+        """Cancel jobs that sleep or will sleep."""
         self._closed.set()
 
     def raise_if_closed(self) -> None:
-        """Raises CancelledError once the room is closed: for work that begins again and again."""
+        """Raise CancelledError after `close`: for long jobs that never sleep."""
         if self._closed.is_set():
             raise asyncio.CancelledError
 
     def sleep_without_slot(self, seconds: float) -> None:
-        """Waits outside. Raises CancelledError once the room is closed."""
+        """Sleep while another job uses the slot. Raises CancelledError after `close`."""
         self._free.release()
         closed = self._closed.wait(seconds)
         self._free.acquire()

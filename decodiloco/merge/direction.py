@@ -1,14 +1,17 @@
-"""Which delta points elsewhere than its cohort: cosines, and the verdict that follows from them.
+"""Which delta points elsewhere than the others: mean cosines, and the verdict from them.
 
-One learner has one voice here, whatever its weight: who claims many tokens would else set the
-direction that all are held against. Knows sums and chunks; no stores, no learners.
+Every learner counts once, whatever its weight: otherwise one that reports many tokens would set the
+direction that all are compared with. Over the whole fragment, for n deltas Δ_m:
 
-    u_k = 1 / ||Delta_k||, over the whole fragment; S = sum_k u_k Delta_k
-    cos_jk = u_j u_k <Delta_j, Delta_k>
-    own_k  = mean of cos_kj over the others j            = (u_k <Delta_k, S> - 1) / (n - 1)
-    rest_k = mean of cos_ij over pairs of the others i,j, from <S, S> in the same way
+    u_m = 1 / ‖Δ_m‖,  S = Σ u_m Δ_m,  cos_jm = u_j u_m <Δ_j, Δ_m>
+    own_m  = mean of cos_mj over the others j                = (u_m <Δ_m, S> - 1) / (n - 1)
+    rest_m = mean of cos_ij over pairs i, j of the others, from <S, S> in the same way
 
-Nothing but S and one product a delta is needed, so the pass that merges gives them.
+This takes only S and one dot product per delta, so it is part of the pass that merges. If there are
+only two deltas, the outer momentum takes part as a third vector.
+
+No threshold on a single merge separates random deltas from honest slow learners; `find_doubted`
+names them, and the syncer counts them over several merges (docs/explanation/gates.md).
 """
 
 from __future__ import annotations
@@ -28,22 +31,17 @@ from decodiloco.merge.exact import (
     ordered_sum,
     to_float32,
 )
+from decodiloco.merge.plan import COHORT_SIZE_MIN, NORM_MIN
 
-NORM_MIN = 2.0**-100  # a shorter delta has no voice, as it has no direction in the merge
-VOTES_MIN = 3  # two that differ do not tell who is right
-COHORT_COSINE_MIN = 0.1  # the others agree less than this: nobody knows where the cohort goes
-CHANCE_DEVIATIONS = (
-    4.0  # so many standard deviations of a random cosine, 1 / sqrt(elements), are no agreement
-)
-MOMENTUM_COSINE_MIN = (
-    0.5  # momentum overshoots, so it speaks up only where another agrees with it clearly
-)
-DOUBT_SHARE = 0.05  # who agrees less than this share of how the others do may as well be random
+COHORT_COSINE_MIN = 0.1  # if the others agree less, they show no common direction
+CHANCE_DEVIATIONS = 4.0  # the same below so many standard deviations (1 / √elements) of chance
+MOMENTUM_COSINE_MIN = 0.5  # the same with momentum among them, since momentum overshoots
+DOUBT_SHARE = 0.05  # a delta that agrees less than this share of `rest` may be random
 
 
 @dataclass(frozen=True, slots=True)
 class Agreement:
-    """How a voice agrees with the others (`own`), and they with each other (`rest`): cosines."""
+    """Mean cosines of a delta with the others (`own`), and of the others among them (`rest`)."""
 
     own: float
     rest: float
@@ -51,10 +49,9 @@ class Agreement:
 
 @dataclass(frozen=True, slots=True)
 class DirectionSums:
-    """The sums of one tensor, or of a fragment: <Delta_k, S>, <S, S>, and those with the history.
+    """Dot products over a tensor or a fragment, with the outer momentum h.
 
-    `histories` are <Delta_k, m>, and `history` is <m, m>, of the outer momentum m; empty and zero
-    where it has no voice.
+    <Δ_m, S> for each m, <S, S>, <h, Δ_m> for each m, and <h, h>; empty and zero without momentum.
     """
 
     delta_products: tuple[float, ...]
@@ -64,15 +61,15 @@ class DirectionSums:
 
 
 def unit_scales(norms: Sequence[float]) -> tuple[float, ...]:
-    """u_k as float32 values: a voice each, of length one; zero for a delta of no direction."""
+    """u_m as float32 values; zero for a delta that is too short to have a direction."""
     return tuple(to_float32(1.0 / norm) if norm >= NORM_MIN else 0.0 for norm in norms)
 
 
 class DirectionSummer:
-    """Hears one tensor's chunks on the way: S of each chunk, and its products with the deltas.
+    """Computes DirectionSums of one tensor, tile by tile.
 
     S is summed in float64 in the order of the contributions and rounded to float32, so that its
-    products are exact. Memory: three chunks.
+    products are exact.
     """
 
     __slots__ = (
@@ -85,128 +82,127 @@ class DirectionSummer:
         "_unit_scales",
     )
 
-    def __init__(self, voices: Sequence[float], elements: int, with_history: bool) -> None:
-        assert all(voice == to_float32(voice) for voice in voices)
-        self._unit_scales = tuple(voices)
-        blocks = min(-(-elements // BLOCK_ELEMENTS) * BLOCK_ELEMENTS, TILE_ELEMENTS)
-        self._sum, self._scratch = np.empty((2, blocks))
-        self._delta_products = [DotSum() for _ in voices]
+    def __init__(self, unit_scales: Sequence[float], elements: int, with_momentum: bool) -> None:
+        assert all(scale == to_float32(scale) for scale in unit_scales)
+        self._unit_scales = tuple(unit_scales)
+        size = min(-(-elements // BLOCK_ELEMENTS) * BLOCK_ELEMENTS, TILE_ELEMENTS)
+        self._sum, self._scratch = np.empty((2, size))
+        self._delta_products = [DotSum() for _ in unit_scales]
         self._sum_squares = SquareSum()
-        self._momentum_products = [DotSum() for _ in voices] if with_history else []
+        self._momentum_products = [DotSum() for _ in unit_scales] if with_momentum else []
         self._momentum_squares = SquareSum()
 
-    def add_tile(self, parts: Sequence[Floats], history: Floats | None) -> None:
-        """Count the same chunk of every delta, and of the momentum if it has a voice."""
+    def add_tile(self, parts: Sequence[Floats], momentum: Floats | None) -> None:
+        """Add the same tile of every delta, and of the momentum if it takes part."""
         size = len(parts[0])
         total, scratch = self._sum[:size], self._scratch
-        for place, (part, unit) in enumerate(zip(parts, self._unit_scales, strict=True)):
-            if place == 0:
-                np.multiply(part, unit, out=total, dtype=np.float64)
+        for index, (part, scale) in enumerate(zip(parts, self._unit_scales, strict=True)):
+            if index == 0:
+                np.multiply(part, scale, out=total, dtype=np.float64)
             else:
-                np.multiply(part, unit, out=scratch[:size], dtype=np.float64)
+                np.multiply(part, scale, out=scratch[:size], dtype=np.float64)
                 np.add(total, scratch[:size], out=total)
         total[...] = total.astype(np.float32)
         self._sum_squares.add(total, scratch)
-        for part, dot in zip(parts, self._delta_products, strict=True):
-            dot.add_products(part, total, scratch)
-        if history is not None:
-            self._momentum_squares.add(history, scratch)
-            for part, dot in zip(parts, self._momentum_products, strict=True):
-                dot.add_products(part, history, scratch)
+        for part, product in zip(parts, self._delta_products, strict=True):
+            product.add_products(part, total, scratch)
+        if momentum is not None:
+            self._momentum_squares.add(momentum, scratch)
+            for part, product in zip(parts, self._momentum_products, strict=True):
+                product.add_products(part, momentum, scratch)
 
     def total(self) -> DirectionSums:
-        """The sums over everything that was counted."""
+        """The sums over all tiles."""
         return DirectionSums(
-            tuple(dot.total() for dot in self._delta_products),
+            tuple(product.total() for product in self._delta_products),
             self._sum_squares.total(),
-            tuple(dot.total() for dot in self._momentum_products),
+            tuple(product.total() for product in self._momentum_products),
             self._momentum_squares.total(),
         )
 
 
 def add_tensors(tensors: Sequence[DirectionSums]) -> DirectionSums:
     """The sums of a fragment from those of its tensors, added in order."""
-    cohort = [0.0] * len(tensors[0].delta_products)
-    histories = [0.0] * len(tensors[0].momentum_products)
-    squares = history = 0.0
-    for heard in tensors:
-        cohort = [a + b for a, b in zip(cohort, heard.delta_products, strict=True)]
-        histories = [a + b for a, b in zip(histories, heard.momentum_products, strict=True)]
-        squares += heard.sum_squares
-        history += heard.momentum_squares
-    return DirectionSums(tuple(cohort), squares, tuple(histories), history)
+    return DirectionSums(
+        tuple(map(ordered_sum, zip(*(each.delta_products for each in tensors), strict=True))),
+        ordered_sum(each.sum_squares for each in tensors),
+        tuple(map(ordered_sum, zip(*(each.momentum_products for each in tensors), strict=True))),
+        ordered_sum(each.momentum_squares for each in tensors),
+    )
 
 
 def compute_agreements(
-    heard: DirectionSums, voices: Sequence[float], squares: Sequence[float]
+    sums: DirectionSums, unit_scales: Sequence[float], squares: Sequence[float]
 ) -> tuple[Agreement | None, ...]:
-    """One a delta, and one for the history behind them if it has a voice.
+    """One agreement per delta, followed by that of the momentum if it takes part.
 
-    `voices` are u_k and `squares` the deltas' sums of squares over the fragment. None for a delta
-    without direction, and for all where fewer than three have a voice.
+    `unit_scales` are u_m and `squares` ‖Δ_m‖² over the fragment. None for a vector without
+    direction, and for all if fewer than three have one.
     """
-    selves = [unit * unit * square for unit, square in zip(voices, squares, strict=True)]
+    selves = [scale * scale * square for scale, square in zip(unit_scales, squares, strict=True)]
     owns = [
-        unit * dot - itself
-        for unit, dot, itself in zip(voices, heard.delta_products, selves, strict=True)
+        scale * product - itself
+        for scale, product, itself in zip(unit_scales, sums.delta_products, selves, strict=True)
     ]
-    pairs = (heard.sum_squares - ordered_sum(selves)) / 2
-    has_voice = [unit > 0.0 for unit in voices]
-    if heard.momentum_products and heard.momentum_squares > 0.0:
-        length = math.sqrt(heard.momentum_squares)
-        told = [
-            unit * dot / length for unit, dot in zip(voices, heard.momentum_products, strict=True)
+    pairs = (sums.sum_squares - ordered_sum(selves)) / 2
+    has_direction = [scale > 0.0 for scale in unit_scales]
+    if sums.momentum_products and sums.momentum_squares > 0.0:
+        norm = math.sqrt(sums.momentum_squares)
+        cosines = [
+            scale * product / norm
+            for scale, product in zip(unit_scales, sums.momentum_products, strict=True)
         ]
-        owns = [own + cosine for own, cosine in zip(owns, told, strict=True)]
-        owns.append(ordered_sum(told))
+        owns = [own + cosine for own, cosine in zip(owns, cosines, strict=True)]
+        owns.append(ordered_sum(cosines))
         pairs += owns[-1]
-        has_voice.append(True)
-    count = sum(has_voice)
-    if count < VOTES_MIN:
+        has_direction.append(True)
+    count = sum(has_direction)
+    if count < COHORT_SIZE_MIN:
         return (None,) * len(owns)
-    others = (count - 1) * (count - 2) / 2
+    pairs_of_others = (count - 1) * (count - 2) / 2
     return tuple(
-        Agreement(own / (count - 1), (pairs - own) / others) if speaks else None
-        for own, speaks in zip(owns, has_voice, strict=True)
+        Agreement(own / (count - 1), (pairs - own) / pairs_of_others) if counts else None
+        for own, counts in zip(owns, has_direction, strict=True)
     )
 
 
 def find_outlier(
-    found: Sequence[Agreement | None], limits: Sequence[float], elements: int
+    agreements: Sequence[Agreement | None], limits: Sequence[float], elements: int
 ) -> int | None:
-    """The place of the delta that points elsewhere than the others, or None.
+    """The index of the delta that points elsewhere than the others, or None.
 
-    It agrees with them less than its limit (a share of how they agree with each other), and they
-    agree more than chance would have it in so many elements. Of several it is the one that agrees
-    least. Behind the deltas' agreements that of the history may stand: if it is the odd one,
-    nobody is left out.
+    An outlier has own < limit x rest, while the others agree more than by chance in a fragment of
+    `elements` numbers. Of several, the one with the least `own` is returned. `limits` has one value
+    per delta; if the momentum is the outlier, no delta is.
     """
-    least = _cohort_cosine_min(len(found) > len(limits), elements)
-    with_history = (*limits, max(limits))
-    odd = [
-        (one.own, place)
-        for place, (one, limit) in enumerate(zip(found, with_history, strict=False))
+    least = _cohort_cosine_min(len(agreements) > len(limits), elements)
+    with_momentum = (*limits, max(limits))
+    outliers = [
+        (one.own, index)
+        for index, (one, limit) in enumerate(zip(agreements, with_momentum, strict=False))
         if one is not None and one.rest >= least and one.own < limit * one.rest
     ]
-    place = min(odd)[1] if odd else len(limits)
-    return place if place < len(limits) else None
+    index = min(outliers)[1] if outliers else len(limits)
+    return index if index < len(limits) else None
 
 
-def find_doubted(found: Sequence[Agreement | None], deltas: int, elements: int) -> tuple[int, ...]:
-    """The places of deltas that agree no more with the others than random ones would."""
-    least = _cohort_cosine_min(len(found) > deltas, elements)
+def find_doubted(
+    agreements: Sequence[Agreement | None], deltas: int, elements: int
+) -> tuple[int, ...]:
+    """The indices of deltas that agree with the others no more than random ones would."""
+    least = _cohort_cosine_min(len(agreements) > deltas, elements)
     return tuple(
-        place
-        for place, one in enumerate(found[:deltas])
+        index
+        for index, one in enumerate(agreements[:deltas])
         if one is not None and one.rest >= least and one.own < DOUBT_SHARE * one.rest
     )
 
 
-def is_exclusion_allowed(deltas: int, left_out: int, with_history: bool) -> bool:
-    """Whether one more of these may go after so many: never half of the voices, or more."""
-    return left_out + 1 <= (deltas + left_out + with_history - 1) // 2
+def is_exclusion_allowed(deltas: int, left_out: int, with_momentum: bool) -> bool:
+    """Whether one more of `deltas` may be left out: those left out stay a minority."""
+    return left_out + 1 <= (deltas + left_out + with_momentum - 1) // 2
 
 
-def _cohort_cosine_min(with_history: bool, elements: int) -> float:
+def _cohort_cosine_min(with_momentum: bool, elements: int) -> float:
     least = max(COHORT_COSINE_MIN, CHANCE_DEVIATIONS / math.sqrt(elements))
-    return max(MOMENTUM_COSINE_MIN, least) if with_history else least
+    return max(MOMENTUM_COSINE_MIN, least) if with_momentum else least

@@ -1,10 +1,13 @@
 """Canonical arithmetic, "merge v1": the same bits on any CPU and with any number of threads.
 
-Three habits make it so. A product of two float32 values is taken in float64, where it is exact,
-so that a fused multiply-add cannot change it. A sum over contributions has one order. A sum
-over elements is a fixed tree of elementwise additions. Nothing here calls a reduction of numpy,
-whose order is its own affair. The numpy form is the definition; a faster body must give the
-same digests.
+- A product of two float32 values is computed in float64, where it is exact, so a fused
+  multiply-add gives the same bits.
+- A sum over contributions runs in the order of learner ids.
+- A sum over elements is a fixed tree of elementwise additions. numpy's reductions are not used:
+  their order is unspecified.
+
+This numpy code is the definition; the compiled kernels must give the same digests. A *block* is
+the unit of the tree, a *tile* is what is processed at once.
 """
 
 from __future__ import annotations
@@ -16,28 +19,28 @@ import numpy as np
 import numpy.typing as npt
 
 BLOCK_ELEMENTS = 16_384
-TILE_ELEMENTS = 16 * BLOCK_ELEMENTS  # buffers of this size stay in cache; measured
+TILE_ELEMENTS = 16 * BLOCK_ELEMENTS  # float64 buffers of this size stay in cache (measured)
 
 Floats = npt.NDArray[np.float32]
 Doubles = npt.NDArray[np.float64]
 
 
 def to_float32(value: float) -> float:
-    """The float32 nearest to a float64 (a tie goes to the even one), as a Python float."""
+    """Round to the nearest float32, ties to even; return it as a Python float."""
     return float(np.float32(value))
 
 
 def normalize_weights(weights: Sequence[Fraction]) -> tuple[float, ...]:
-    """Each weight's share of their sum: w_k / sum(w) as an exact ratio, to float64, to float32."""
+    """w_m / Σ w as an exact ratio, rounded to float64 and then to float32."""
     total = sum(weights, Fraction())
-    assert total > 0 and min(weights) >= 0, "weights are not negative, and not all zero"
+    assert total > 0 and min(weights) >= 0, "weights must be >= 0 and not all zero"
     return tuple(to_float32(float(weight / total)) for weight in weights)
 
 
 def ordered_sum(values: Iterable[float]) -> float:
-    """The sum of a few float64 values, one after the other, each sum rounded.
+    """Add float64 values one after another, rounding each time.
 
-    Python's own `sum` does so up to 3.11 only: from 3.12 on it makes up for rounding.
+    Python's `sum` does so only up to 3.11; from 3.12 on it compensates for rounding.
     """
     total = 0.0
     for value in values:
@@ -46,11 +49,10 @@ def ordered_sum(values: Iterable[float]) -> float:
 
 
 def tree_sum(values: Doubles) -> float:
-    """The sum of float64 values by halving.
+    """Sum float64 values by halving.
 
-    They are padded with zeros to the next power of two (n = 0 or 1: to one); then the upper half
-    is added to the lower half until one value is left. A zero changes no sum, so the padding is
-    only a way to say which pairs meet.
+    The values are padded with zeros to a power of two; then the upper half is added to the lower
+    half until one value is left.
     """
     level = np.zeros((1, _power_of_two(len(values))))
     level[0, : len(values)] = values
@@ -59,11 +61,10 @@ def tree_sum(values: Doubles) -> float:
 
 
 class DotSum:
-    """The sum of products of two float32 tensors, fed in chunks.
+    """The dot product Σ x_i y_i of two float32 tensors, accumulated tile by tile.
 
-    sum(x_i y_i): each product in float64 (exact), in blocks of 16,384 elements counted from the
-    tensor's start, the last one padded with zeros; a halving tree inside each block, then
-    `tree_sum` over the results of the blocks.
+    Products are exact in float64. Each block of 16,384 elements, counted from the tensor's start
+    and padded with zeros, is summed by a halving tree; `tree_sum` adds up the blocks.
     """
 
     __slots__ = ("_blocks", "_is_open")
@@ -75,16 +76,15 @@ class DotSum:
     def add_products(
         self, left: Floats | Doubles, right: Floats | Doubles, scratch: Doubles | None = None
     ) -> None:
-        """Count a chunk of both; all but the last hold a whole number of blocks.
+        """Add a tile of both tensors; every tile but the last holds whole blocks.
 
-        `scratch` is a float64 buffer of CHUNK_ELEMENTS that may be written over. What is wide
-        holds float32 values.
+        float64 arguments must hold float32 values. `scratch`: TILE_ELEMENTS to overwrite.
         """
-        assert self._is_open, "a chunk after one that ended within a block"
+        assert self._is_open, "a tile after one that ended within a block"
         size = len(left)
         blocks = -(-size // BLOCK_ELEMENTS)
         self._is_open = size == blocks * BLOCK_ELEMENTS
-        width = BLOCK_ELEMENTS if blocks > 1 else _power_of_two(size)  # less of it is zeros
+        width = BLOCK_ELEMENTS if blocks > 1 else _power_of_two(size)  # omits padding only
         products = np.empty(blocks * width) if scratch is None else scratch
         products = products[: blocks * width]
         np.multiply(left, right, out=products[:size], dtype=np.float64)
@@ -94,43 +94,42 @@ class DotSum:
         self._blocks.append(table[:, 0].copy())
 
     def total(self) -> float:
-        """The sum over everything that was added."""
+        """The sum over all tiles."""
         if len(self._blocks) == 1 and len(self._blocks[0]) == 1:
             return float(self._blocks[0][0])
         return tree_sum(np.concatenate(self._blocks) if self._blocks else np.empty(0))
 
 
 class SquareSum(DotSum):
-    """The sum of squares of a float32 tensor, fed in chunks: its product with itself.
+    """The sum of squares of a float32 tensor, accumulated tile by tile.
 
     It is finite if and only if every element is: the square of a float32 is below 2^256, and no
-    tensor has 2^700 of them.
+    tensor has 2^700 elements.
     """
 
     __slots__ = ()
 
-    def add(self, chunk: Floats | Doubles, scratch: Doubles | None = None) -> None:
-        """Count a chunk; see `add_products`."""
-        self.add_products(chunk, chunk, scratch)
+    def add(self, tile: Floats | Doubles, scratch: Doubles | None = None) -> None:
+        """Add a tile; see `add_products`."""
+        self.add_products(tile, tile, scratch)
 
 
 def square_sum(array: Floats) -> float:
     """The sum of squares of a whole tensor; see SquareSum."""
     flat = array.reshape(-1)
-    found = SquareSum()
-    with np.errstate(all="ignore"):  # what is not finite shows in the result
+    squares = SquareSum()
+    with np.errstate(all="ignore"):  # NaN and infinity show in the result
         scratch = np.empty(TILE_ELEMENTS) if len(flat) > BLOCK_ELEMENTS else None
         for start in range(0, len(flat), TILE_ELEMENTS):
-            found.add(flat[start : start + TILE_ELEMENTS], scratch)
-    return found.total()
+            squares.add(flat[start : start + TILE_ELEMENTS], scratch)
+    return squares.total()
 
 
 class WeightedSum:
-    """sum_k s_k x_k over contributions, one chunk of a tensor at a time.
+    """Σ s_m x_m over contributions, tile by tile.
 
-    s_k is a float32 value, x_k a float32 chunk of at most `elements`. Each product is exact in
-    float64, the float64 sum is taken in the order of the contributions, and it is rounded once,
-    to float32.
+    s_m are float32 values, x_m float32 tiles. Products are exact in float64, are added in float64
+    in the order of the contributions, and the sum is rounded once, to float32.
     """
 
     __slots__ = ("_doubles", "_scales", "_scratch", "_sum")
@@ -138,31 +137,30 @@ class WeightedSum:
     def __init__(self, scales: Sequence[float], elements: int = TILE_ELEMENTS) -> None:
         assert scales and all(scale == to_float32(scale) for scale in scales)
         self._scales = tuple(scales)
-        blocks = min(-(-elements // BLOCK_ELEMENTS) * BLOCK_ELEMENTS, TILE_ELEMENTS)
-        self._sum, self._doubles, self._scratch = np.empty((3, blocks))
+        size = min(-(-elements // BLOCK_ELEMENTS) * BLOCK_ELEMENTS, TILE_ELEMENTS)
+        self._sum, self._doubles, self._scratch = np.empty((3, size))
 
     def sum_tile(self, parts: Sequence[Floats], squares: Sequence[SquareSum], out: Floats) -> None:
-        """Write the weighted sum of `parts` to `out`; count each part in its sum of squares."""
-        total, wide = self._sum[: len(out)], self._doubles[: len(out)]
-        for place, (part, scale) in enumerate(zip(parts, self._scales, strict=True)):
-            wide[...] = part
-            if squares:
-                squares[place].add(wide, self._scratch)
-            if place == 0:
-                np.multiply(wide, scale, out=total)
+        """Write the weighted sum of `parts` to `out`; add each part to its sum of squares."""
+        total, doubles = self._sum[: len(out)], self._doubles[: len(out)]
+        for index, (part, scale) in enumerate(zip(parts, self._scales, strict=True)):
+            doubles[...] = part
+            squares[index].add(doubles, self._scratch)
+            if index == 0:
+                np.multiply(doubles, scale, out=total)
             else:
-                np.multiply(wide, scale, out=wide)
-                np.add(total, wide, out=total)
+                np.multiply(doubles, scale, out=doubles)
+                np.add(total, doubles, out=total)
         out[...] = total
 
 
 def _power_of_two(size: int) -> int:
-    """The least power of two that is not below `size`; 1 for nothing."""
+    """The smallest power of two >= `size`; 1 for zero."""
     return 1 << max(0, size - 1).bit_length()
 
 
 def _tree_reduce(table: Doubles) -> None:
-    """Sum each row into its first element, in place: upper half onto lower half, and again."""
+    """Sum each row into its first element, in place, by adding its upper half to its lower half."""
     half = table.shape[1] // 2
     while half:
         lower = table[:, :half]

@@ -1,8 +1,7 @@
-"""One fragment merged from stored deltas: a streaming pass, the byte gates, the outer step.
+"""Merges stored deltas into the next version of a fragment.
 
-No state but its inputs: the same order and the same bytes give the same bytes, on any machine
-and with any number of threads. Stores nothing, and must not know rounds, tapes or learners
-beyond what the order says.
+The result depends only on the order and the blobs that it names: it has the same bytes on any
+machine and with any number of threads. Nothing is stored here.
 """
 
 from __future__ import annotations
@@ -16,8 +15,8 @@ from decodiloco.merge.merge_pass import (
     MergePass,
     PreviousVersion,
     UnfitDeltas,
+    check_this_thread,
     read_failure_reason,
-    test_this_thread,
 )
 from decodiloco.merge.order import (
     AbandonedMerge,
@@ -51,63 +50,67 @@ def merge_fragment(
     threads: int = 1,
     sleep: Callable[[float], None] = time.sleep,
 ) -> MergedFragment | AbandonedMerge:
-    """Merge what passes the gates, if that is a quorum, and take the outer step.
+    """Merge the deltas that pass the checks, if they are a quorum, and take the outer step.
 
-    A delta that is absent after `fetch_seconds_max` of waiting, corrupt, of other tensors, not
-    finite, or whose header lies is left out with its reason. The header's sums of squares are
-    trusted at first and recomputed on the way; when one was a lie, the pass starts again
-    without the liar. So it does without a delta that is far too long or points elsewhere than the
-    others, as long as these are more than half. Memory: of each delta the chunk that is merged, and
-    those that are read meanwhile (`decodiloco.merge.read_ahead`); and the new version, if it is short: a
-    long one waits in a file (`decodiloco.store.byte_buffer`).
-    Raises BlobMissing, BlobCorrupt or StoreUnreachable when the fragment itself cannot be read,
-    StoreUnreachable when the new version finds no room, Disagreement when this thread's
-    arithmetic is not ours.
+    A delta is left out, with a reason, if it is missing after `fetch_seconds_max` of waiting,
+    corrupt, not finite, has other tensors, or sums of squares other than its header says. The
+    header is trusted at first and checked during the pass; if it was wrong, the pass starts again
+    without the delta. The same happens to a delta that is far too long or points elsewhere than
+    the others, as long as these are more than half.
+
+    Memory holds a few chunks of each delta (`decodiloco.merge.read_ahead`) and the new version,
+    unless it is so long that it goes to a file (`decodiloco.store.byte_buffer`).
+
+    Raises BlobMissing, BlobCorrupt or StoreUnreachable if the previous version cannot be read,
+    StoreUnreachable if there is no space for the file, and Disagreement if this thread's arithmetic
+    fails the self-test.
     """
     _check_order(order)
-    test_this_thread()
-    patient = RetryingStore(store, order.settings.fetch_seconds_max, sleep)
-    before = _open_previous(order, store, patient)
-    deltas, unfit = _open_deltas(order, patient)
-    astray: dict[int, str] = {}  # those that are left out for how they stand to the others
-    with ReadAheadPool(store) as readers:
-        while len(deltas) - len(astray) >= order.quorum:
-            attempt = MergePass(order, before, _without(deltas, astray), readers)
-            astray |= (strange := attempt.find_extreme_norms())
-            if strange:
+    check_this_thread()
+    retrying = RetryingStore(store, order.settings.fetch_seconds_max, sleep)
+    previous = _open_previous(order, store, retrying)
+    deltas, unfit = _open_deltas(order, retrying)
+    outliers: dict[int, str] = {}  # left out by comparison with the others
+    with ReadAheadPool(store) as read_pool:
+        while len(deltas) - len(outliers) >= order.quorum:
+            attempt = MergePass(order, previous, _without(deltas, outliers), read_pool)
+            outliers |= (found := attempt.find_extreme_norms())
+            if found:
                 continue
             try:
-                made = attempt.run(threads)
-            except UnfitDeltas as fault:
-                unfit |= fault.reasons
-                deltas = _without(deltas, fault.reasons)
-                astray = {}  # judged anew, as if the unfit one had never been there
+                tensors = attempt.run(threads)
+            except UnfitDeltas as error:
+                unfit |= error.reasons
+                deltas = _without(deltas, error.reasons)
+                outliers = {}  # compare again without the unfit delta
                 continue
-            astray |= (strange := attempt.find_misdirected(made, len(astray)))
-            if not strange:
-                return attempt.build_result(made, _left_out(unfit | astray))
-    return AbandonedMerge(_left_out(unfit | astray))
+            outliers |= (found := attempt.find_misdirected(tensors, len(outliers)))
+            if not found:
+                return attempt.build_result(tensors, _left_out(unfit | outliers))
+    return AbandonedMerge(_left_out(unfit | outliers))
 
 
 def _check_order(order: MergeOrder) -> None:
     learners = [one.learner for one in order.contributions]
-    assert learners == sorted(set(learners)), "contributions in learner-id order, one a learner"
+    assert learners == sorted(set(learners)), (
+        "contributions must be sorted by learner id, each once"
+    )
     names = [tensor.name for tensor in order.tensors]
-    assert names and names == sorted(set(names)), "tensors sorted by name, each once"
+    assert names and names == sorted(set(names)), "tensors must be sorted by name, each once"
     assert order.quorum >= 1 and order.version >= 1
     assert (order.momentum is None) == (order.version == 1), "momentum begins with version 1"
     assert (order.report is None) == (order.report_round is None)
 
 
-def _open_previous(order: MergeOrder, store: BlobStore, patient: RetryingStore) -> PreviousVersion:
+def _open_previous(order: MergeOrder, store: BlobStore, retrying: RetryingStore) -> PreviousVersion:
     run, fragment, version = order.run, order.fragment, order.version - 1
     parameters = open_tensors(
-        patient, global_key(run, fragment, version, order.parameters), order.parameters
+        retrying, global_key(run, fragment, version, order.parameters), order.parameters
     )
     momentum = None
     if order.momentum is not None:
         key = outer_key(run, fragment, version, order.momentum)
-        momentum = open_tensors(patient, key, order.momentum)
+        momentum = open_tensors(retrying, key, order.momentum)
     for blob in (parameters, momentum):
         shapes = None if blob is None else tuple((name, blob.shape(name)) for name in blob.names)
         if blob is not None and shapes != tuple((one.name, one.shape) for one in order.tensors):
@@ -120,16 +123,16 @@ def _open_previous(order: MergeOrder, store: BlobStore, patient: RetryingStore) 
 
 
 def _open_deltas(
-    order: MergeOrder, patient: RetryingStore
+    order: MergeOrder, retrying: RetryingStore
 ) -> tuple[dict[int, TensorBlob], dict[int, str]]:
-    """The deltas whose headers pass, and why others do not; both by position."""
+    """The deltas whose headers pass, and the reasons why others do not; both by position."""
     opened: dict[int, TensorBlob] = {}
     reasons: dict[int, str] = {}
     for one in order.contributions:
         reason = gates.check_codec(one.manifest.codec, order.settings.delta_codec)
         if reason is None:
             try:
-                blob = open_tensors(patient, one.key, one.manifest)
+                blob = open_tensors(retrying, one.key, one.manifest)
             except (BlobMissing, BlobCorrupt, StoreUnreachable) as error:
                 reason = read_failure_reason(error)
             else:

@@ -1,7 +1,7 @@
-"""The byte gates: what a stored delta must be to go into a merge. Reads headers and sums only.
+"""Checks on a stored delta, from its header and its sums, before it takes part in a merge.
 
-A gate answers with None, or with the reason for which the offer is left out. A reason begins with
-words that stay the same, since learners act on `not finite`.
+A check returns None, or the reason why the delta is left out. The first words of a reason are
+fixed: learners and syncers match them, as learners do `not finite`.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from typing import Protocol
 
 from decodiloco.fragments.layout import LayoutTensor
 from decodiloco.merge.direction import Agreement
-from decodiloco.merge.rules import NORM_MAX
+from decodiloco.merge.plan import NORM_MAX
 from streams.sanitize import sanitize
 
 REASON_MAX = 200
@@ -25,12 +25,10 @@ DIRECTION = "direction"
 EXTREME_NORM = "extreme norm"
 
 STORE_REASONS = (MISSING, UNREACHABLE, CORRUPT)
-"""Reasons that tell what the store gave, and nothing of who offered."""
+"""Reasons caused by the store, not by the learner."""
 
 
 class DeltaHeader(Protocol):
-    """What a header tells of a delta."""
-
     @property
     def names(self) -> tuple[str, ...]: ...
 
@@ -40,12 +38,12 @@ class DeltaHeader(Protocol):
 
 
 def check_codec(codec: str, wanted: str) -> str | None:
-    """A delta comes in the codec of the run."""
+    """The delta has the codec that the run's config sets."""
     return None if codec == wanted else format_reason("wrong codec", f"{codec}, not {wanted}")
 
 
 def check_header(delta: DeltaHeader, tensors: Sequence[LayoutTensor]) -> str | None:
-    """A delta has the fragment's tensors, in their shapes, with norms that can be."""
+    """The delta has the fragment's tensors in their shapes, with finite norms up to NORM_MAX."""
     wanted = tuple(tensor.name for tensor in tensors)
     if delta.names != wanted:
         return format_reason("wrong tensors", _describe_difference(delta.names, wanted))
@@ -63,35 +61,33 @@ def check_header(delta: DeltaHeader, tensors: Sequence[LayoutTensor]) -> str | N
     return None
 
 
-def check_squares(name: str, said: float, found: float) -> str | None:
-    """The header has told the truth about a tensor's elements."""
-    if not math.isfinite(found):
+def check_squares(name: str, in_header: float, computed: float) -> str | None:
+    """The tensor is finite, and its sum of squares is the one in the header."""
+    if not math.isfinite(computed):
         return format_reason(NOT_FINITE, name)
-    if said != found:
-        return format_reason(
-            "lying header", f"{name}: sum of squares {said.hex()}, found {found.hex()}"
-        )
+    if in_header != computed:
+        detail = f"{name}: sum of squares {in_header.hex()}, found {computed.hex()}"
+        return format_reason("lying header", detail)
     return None
 
 
-def check_norm(step_norm: float, middle: float, extreme: float) -> str | None:
-    """A delta's norm a step is no longer than so many times the middle one (zero: none known)."""
-    if middle == 0.0 or step_norm <= extreme * middle:
+def check_norm(step_norm: float, median: float, ratio_max: float) -> str | None:
+    """The delta's norm per inner step is at most `ratio_max` medians; median 0 is unknown."""
+    if median == 0.0 or step_norm <= ratio_max * median:
         return None
-    return format_reason(EXTREME_NORM, f"{step_norm:.3g} a step; the median is {middle:.3g}")
+    return format_reason(EXTREME_NORM, f"{step_norm:.3g} a step; the median is {median:.3g}")
 
 
 def direction_reason(one: Agreement) -> str:
     """Why a delta is left out that points elsewhere than the others."""
-    return format_reason(
-        DIRECTION, f"cosine {one.own:.3f} with the others, {one.rest:.3f} among them"
-    )
+    detail = f"cosine {one.own:.3f} with the others, {one.rest:.3f} among them"
+    return format_reason(DIRECTION, detail)
 
 
 def format_reason(kind: str, detail: str = "") -> str:
-    """A reason as it goes into a fact: ASCII that prints, for a stranger's names may be in it."""
-    told = sanitize(f"{kind}: {detail}" if detail else kind)
-    return told.encode("ascii", "backslashreplace").decode()[:REASON_MAX]
+    """The reason as events record it: printable ASCII, since a delta's tensor names may be in it."""
+    text = sanitize(f"{kind}: {detail}" if detail else kind)
+    return text.encode("ascii", "backslashreplace").decode()[:REASON_MAX]
 
 
 def _describe_difference(names: tuple[str, ...], wanted: tuple[str, ...]) -> str:

@@ -1,11 +1,10 @@
-"""Weighted geometric median: the point whose weighted distances to all deltas add up to least.
+"""Weighted geometric median: the point with the least weighted sum of distances to the deltas.
 
-    z = argmin sum_k w_k ||c_k Delta_k - z||
+    z = argmin Σ w_m ‖c_m Δ_m - z‖
 
-Half of the weight must lie to move it out of reach of the rest (Pillutla et al. 2022, "Robust
-Aggregation for Federated Learning"). Each step of Weiszfeld's is a weighted mean, z = sum a_k c_k
-Delta_k, so a pass for the products of all pairs tells everything: steps are taken on a few
-numbers, and a second pass adds up. Knows sums and chunks; no stores.
+To move it arbitrarily far takes half of the weight (Pillutla et al. 2022, "Robust Aggregation for
+Federated Learning"). Each step of Weiszfeld's algorithm is a weighted mean, z = Σ a_m c_m Δ_m. So
+one pass computes the dot products of all pairs, the steps need only those, and a second pass sums.
 """
 
 from __future__ import annotations
@@ -18,23 +17,21 @@ import numpy as np
 from decodiloco.merge.exact import TILE_ELEMENTS, DotSum, Doubles, Floats, to_float32, tree_sum
 
 WEISZFELD_STEPS = 32
-RELATIVE_DISTANCE_MIN = (
-    2.0**-20
-)  # of the longest delta: who is nearer to the median pulls no harder
+RELATIVE_DISTANCE_MIN = 2.0**-20  # of the longest norm; bounds the pull of a delta close to z
 
 Gram = tuple[tuple[float, ...], ...]
 
 
-def gram_matrix(streams: Sequence[Iterator[Floats]], elements: int) -> Gram:
-    """<Delta_j, Delta_k> for j >= k, a row a contribution.
+def gram_matrix(deltas: Sequence[Iterator[Floats]], elements: int) -> Gram:
+    """<Δ_j, Δ_m> for j >= m, one row per contribution.
 
-    Each stream gives one delta's elements in chunks of CHUNK_ELEMENTS, the last shorter.
+    Each iterator yields a delta in tiles of TILE_ELEMENTS, the last one shorter.
     """
-    sums = [[DotSum() for _ in range(row + 1)] for row in range(len(streams))]
+    sums = [[DotSum() for _ in range(row + 1)] for row in range(len(deltas))]
     scratch = np.empty(TILE_ELEMENTS)
-    with np.errstate(all="ignore"):  # what is not finite shows in the sums of squares
+    with np.errstate(all="ignore"):  # NaN and infinity show in the sums of squares
         for _ in range(0, elements, TILE_ELEMENTS):
-            parts = [next(stream) for stream in streams]
+            parts = [next(delta) for delta in deltas]
             for row, dots in enumerate(sums):
                 for column, dot in enumerate(dots):
                     dot.add_products(parts[row], parts[column], scratch)
@@ -44,11 +41,10 @@ def gram_matrix(streams: Sequence[Iterator[Floats]], elements: int) -> Gram:
 def median_scales(
     weights: Sequence[float], clips: Sequence[float], gram: Gram
 ) -> tuple[float, ...]:
-    """s_k of Merge = sum_k s_k Delta_k: f32(a_k c_k), with a_k from 32 of Weiszfeld's steps.
+    """The scales s_m = f32(a_m c_m) of the merge Σ s_m Δ_m, after 32 steps from a = w.
 
-    Each step takes a_k ~ w_k / ||c_k Delta_k - z||, with sum(a) = 1; the first a is w. All is in
-    float64, each sum a fixed tree. Where the products are not finite, the header's lie or the
-    delta's fault is found in the pass that follows.
+    Each step sets a_m ~ w_m / ‖c_m Δ_m - z‖ with Σ a = 1, in float64 with fixed sum trees. If a
+    product is not finite, a = w, and the pass that sums finds the faulty delta.
     """
     count = len(weights)
     products = np.zeros((count, count))
@@ -61,9 +57,8 @@ def median_scales(
     shares = np.array(weights)
     if np.isfinite(products).all() and longest > 0.0:
         for _ in range(WEISZFELD_STEPS):
-            shares = _weiszfeld_step(
-                shares, weights, products, squares, longest * RELATIVE_DISTANCE_MIN**2
-            )
+            least = longest * RELATIVE_DISTANCE_MIN**2
+            shares = _weiszfeld_step(shares, weights, products, squares, least)
     return tuple(to_float32(float(a) * clip) for a, clip in zip(shares, clips, strict=True))
 
 
@@ -72,14 +67,15 @@ def _weiszfeld_step(
     weights: Sequence[float],
     products: Doubles,
     squares: Sequence[float],
-    least: float,
+    squared_distance_min: float,
 ) -> Doubles:
-    along = np.array([tree_sum(row * shares) for row in products])
-    own = tree_sum(shares * along)
+    """The next a: ‖c_m Δ_m - z‖² = ‖c_m Δ_m‖² - 2 <c_m Δ_m, z> + ‖z‖²."""
+    with_z = np.array([tree_sum(row * shares) for row in products])
+    z_squares = tree_sum(shares * with_z)
     pulls = np.array(
         [
-            weight / math.sqrt(max(square - 2.0 * float(dot) + own, least))
-            for weight, square, dot in zip(weights, squares, along, strict=True)
+            weight / math.sqrt(max(square - 2.0 * float(dot) + z_squares, squared_distance_min))
+            for weight, square, dot in zip(weights, squares, with_z, strict=True)
         ]
     )
     return pulls / tree_sum(pulls)

@@ -1,8 +1,8 @@
-"""How the loops are compiled, and kept.
+"""How the kernels are compiled and cached.
 
-Nothing here is allowed what would change a bit: no fast-math, no reduction whose order is the
-compiler's. What is kept is known by the time and size of the file in which its loop lies: so all
-that a loop calls lies in that file, too.
+No option may change a bit: no fast-math, and no reductions in an order of the compiler's choice.
+numba finds a cached kernel by the time and size of its source file, so everything that a kernel
+calls must be in the same file.
 """
 
 from __future__ import annotations
@@ -15,10 +15,10 @@ JIT_OPTIONS = {"nogil": True, "error_model": "numpy", "fastmath": False}
 
 
 def compile_cached(signatures):
-    """Compiles for these signatures now, and keeps the result where this file or this user can.
+    """Compile for these signatures at import and cache the result.
 
-    Where neither can (a read-only system without a home), each start compiles again: seconds.
-    NUMBA_CACHE_DIR names another place.
+    The cache is beside the module or in the user's cache folder; NUMBA_CACHE_DIR names another
+    one. If neither can be written to, each start compiles again, which takes seconds.
     """
 
     def compile_now(function):
@@ -32,12 +32,12 @@ def compile_cached(signatures):
     return compile_now
 
 
-def input_array(of: Any) -> Any:
-    return types.Array(of, 1, "C", readonly=True)
+def input_array(item: Any) -> Any:
+    return types.Array(item, 1, "C", readonly=True)
 
 
-def output_array(of: Any, dimensions: int = 1) -> Any:
-    return types.Array(of, dimensions, "C")
+def output_array(item: Any, dimensions: int = 1) -> Any:
+    return types.Array(item, dimensions, "C")
 
 
 FLOAT32_INPUT = input_array(types.float32)

@@ -1,8 +1,8 @@
-"""Whether the compiled loops are there: loaded when first asked for, or beside the work.
+"""Loads the compiled kernels: on first use, or in a background thread.
 
-A machine that never compiled them takes seconds to, and any other half of one. The definition gives
-the same bits without them, so a process that is in a hurry need not wait: it defers them, and has
-them loaded by a thread once it has something to merge. Knows no tensors.
+Loading takes half a second, and several seconds on a machine that has not compiled them yet. The
+numpy definition gives the same bits, so a process that must not wait can defer the kernels and load
+them in the background once it merges.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from concurrent.futures import Future
 
 from streams.errors import Trouble
 
-_LOOPS = "decodiloco.merge.compiled"
+_KERNELS = "decodiloco.merge.compiled"
 
 _lock = threading.Lock()
 _loading: Future[None] | None = None
@@ -22,15 +22,15 @@ _is_deferred = False
 
 
 def defer() -> None:
-    """From now on nothing waits for the loops: until `load_beside` has them they are not ready."""
+    """Make `are_ready` return False instead of loading, until `load_beside` has loaded them."""
     global _is_deferred
     _is_deferred = True
 
 
 def load_beside(then: Callable[[], None]) -> None:
-    """Begins to load them, once in a process, and calls `then`, in that thread, when they are.
+    """Load the kernels in a thread, which then calls `then`; only the first call has an effect.
 
-    Whatever fails is told by the next `are_ready`.
+    The next `are_ready` raises what fails here.
     """
     global _loading
     with _lock:
@@ -41,35 +41,34 @@ def load_beside(then: Callable[[], None]) -> None:
 
 
 def are_ready() -> bool:
-    """Whether the loops can be used now. Loads them first, unless that is deferred.
+    """Whether the kernels can be used now. Loads them first, unless that is deferred.
 
-    Raises Trouble when they could not be loaded.
+    Raises Trouble if they could not be loaded.
     """
     if not _is_deferred:
         try:
-            importlib.import_module(_LOOPS)
-        except Exception as why:
-            raise _not_loaded(why) from why
+            importlib.import_module(_KERNELS)
+        except Exception as failure:
+            raise _loading_error(failure) from failure
         return True
     if _loading is None or not _loading.done():
         return False
     error = _loading.exception()
     if error is not None:
-        raise _not_loaded(error) from error
+        raise _loading_error(error) from error
     return True
 
 
-def _not_loaded(error: BaseException) -> Trouble:
+def _loading_error(error: BaseException) -> Trouble:
     return Trouble(
-        f"the merge's compiled loops could not be loaded: {type(error).__name__}: {error}; "
-        "let NUMBA_CACHE_DIR name a folder with room that this user may write to, or install "
-        "numba anew"
+        f"cannot load the compiled merge kernels: {type(error).__name__}: {error}; set "
+        "NUMBA_CACHE_DIR to a writable folder with free space, or reinstall numba"
     )
 
 
 def _load(loading: Future[None], then: Callable[[], None]) -> None:
     try:
-        importlib.import_module(_LOOPS)
+        importlib.import_module(_KERNELS)
         then()
     except BaseException as error:
         loading.set_exception(error)

@@ -1,9 +1,14 @@
-"""Deltas added up, block by block, and stepped, in compiled loops: the bits of the numpy form.
+"""Compiled kernels: sums over the blocks of several deltas, and the outer step.
 
-A block is a table of sixteen rows, whose columns the first four levels of its tree add up: lane by
-lane, so any vector width gives the same sums. What is done to a patch of that table, a line of
-the cache from each even row or from each odd one, is written as vectors, and its rows are unrolled
-by Python: so sums stay in registers. Each CPU takes the vectors apart as it needs to.
+A block is a table of 16 rows. The first four levels of its tree add up the columns, lane by lane,
+so any vector width gives the same sums. The unit of work is a patch: one cache line from each even
+row, or from each odd row. Its rows are unrolled here in Python and written as LLVM vectors, so sums
+stay in registers; LLVM splits the vectors as the CPU needs.
+
+Slower alternatives, as multiples of this code's time: no prefetch 2.8 (8 float32 deltas); a few
+lines per row prefetched 1.0 to 2.2; a whole block prefetched 1.1 to 1.25 (16 float32 deltas); eight
+lanes of all sixteen rows 1.0 to 1.5. Streaming stores were not tried: they need whole cache lines,
+and tensors begin anywhere in a blob.
 """
 
 from __future__ import annotations
@@ -24,195 +29,200 @@ from decodiloco.merge.jit import (
 )
 
 ROWS = 16
-ROW = BLOCK_ELEMENTS // ROWS  # the tree's first four levels meet elements this far apart
-LANES = 16  # of each row at a time: a cache line of float32, which is then not wanted again
-HALF = range(ROWS // 2)  # rows at a time: more sums than these do not fit into registers
-PATCH = len(HALF) * LANES
-PITCH = 2 * ROW  # from one even row to the next
+ROW_ELEMENTS = BLOCK_ELEMENTS // ROWS
+LANES = 16  # one cache line of float32
+PATCH_ROWS = range(ROWS // 2)  # the sums of more rows do not fit into registers
+PATCH_ELEMENTS = len(PATCH_ROWS) * LANES
+PATCH_STRIDE = 2 * ROW_ELEMENTS  # from one even row to the next
 LINE_BYTES = 64
-_TO_READ, _INTO_SECOND_CACHE, _DATA = 0, 2, 1  # what `llvm.prefetch` is told
+_PREFETCH_READ, _PREFETCH_L2, _PREFETCH_DATA = 0, 2, 1  # arguments of `llvm.prefetch`
 
-_ADDRESS, _FLAG = ir.IntType(64), ir.IntType(32)
-_ADDRESS_BYTES, _DOUBLE_BYTES, _SINGLE_BYTES = 8, 8, 4
+_INT64, _INT32 = ir.IntType(64), ir.IntType(32)
+_ADDRESS_BYTES, _FLOAT64_BYTES, _FLOAT32_BYTES = 8, 8, 4
 
 
-class _Vectors:
-    """Writes the code of vectors of so many lanes, of float64 or of what becomes such."""
+class _VectorBuilder:
+    """Emits LLVM code on vectors of `lanes` float32 or float64 values."""
 
     def __init__(self, context, builder, lanes):
         self.context, self.builder, self.lanes = context, builder, lanes
-        self.single = ir.VectorType(ir.FloatType(), lanes)
-        self.double = ir.VectorType(ir.DoubleType(), lanes)
+        self.float32 = ir.VectorType(ir.FloatType(), lanes)
+        self.float64 = ir.VectorType(ir.DoubleType(), lanes)
 
-    def start(self, kind, array):
-        """The address of an array's first element."""
+    def address_of(self, kind, array):
         data = self.context.make_array(kind)(self.context, self.builder, array).data
-        return self.builder.ptrtoint(data, _ADDRESS)
+        return self.builder.ptrtoint(data, _INT64)
 
-    def count(self, kind, array):
+    def length_of(self, kind, array):
         return self.context.make_array(kind)(self.context, self.builder, array).nitems
 
-    def at(self, address, count, size):
-        """The address `count` times `size` bytes further on."""
-        count = _ADDRESS(count) if isinstance(count, int) else count
-        return self.builder.add(address, self.builder.mul(count, _ADDRESS(size)))
+    def offset(self, address, count, size):
+        """The address plus `count` times `size` bytes."""
+        count = _INT64(count) if isinstance(count, int) else count
+        return self.builder.add(address, self.builder.mul(count, _INT64(size)))
 
     def load(self, address, kind, align):
         return self.builder.load(self.builder.inttoptr(address, kind.as_pointer()), align=align)
 
     def store(self, value, address, align):
-        to = self.builder.inttoptr(address, value.type.as_pointer())
-        self.builder.store(value, to, align=align)
+        pointer = self.builder.inttoptr(address, value.type.as_pointer())
+        self.builder.store(value, pointer, align=align)
 
-    def singles(self, address):
-        return self.load(address, self.single, _SINGLE_BYTES)
+    def load_float32(self, address):
+        return self.load(address, self.float32, _FLOAT32_BYTES)
 
-    def doubles(self, address):
-        return self.load(address, self.double, _DOUBLE_BYTES)
+    def load_float64(self, address):
+        return self.load(address, self.float64, _FLOAT64_BYTES)
 
-    def halves(self, address):
-        """The float32 values of bf16 words, which are the upper halves of such."""
+    def load_bf16(self, address):
+        """bf16 words as float32 values, whose upper halves they are."""
         words = self.load(address, ir.VectorType(ir.IntType(16), self.lanes), 2)
         wide = ir.VectorType(ir.IntType(32), self.lanes)
         upper = self.builder.shl(self.builder.zext(words, wide), wide([16] * self.lanes))
-        return self.builder.bitcast(upper, self.single)
+        return self.builder.bitcast(upper, self.float32)
 
-    def wide(self, singles):
-        return self.builder.fpext(singles, self.double)
+    def to_float64(self, vector):
+        return self.builder.fpext(vector, self.float64)
 
-    def rounded(self, doubles):
-        return self.builder.fptrunc(doubles, self.single)
+    def to_float32(self, vector):
+        return self.builder.fptrunc(vector, self.float32)
 
-    def all(self, scalar):
-        """A vector of this value in each lane."""
+    def broadcast(self, scalar):
         kind = ir.VectorType(scalar.type, self.lanes)
-        first = self.builder.insert_element(kind(ir.Undefined), scalar, _FLAG(0))
-        zeros = ir.VectorType(_FLAG, self.lanes)([0] * self.lanes)
+        first = self.builder.insert_element(kind(ir.Undefined), scalar, _INT32(0))
+        zeros = ir.VectorType(_INT32, self.lanes)([0] * self.lanes)
         return self.builder.shuffle_vector(first, kind(ir.Undefined), zeros)
 
-    def plus(self, x, y, total):
-        """x y + total. Of float32 values x y is exact: fused or not, the bits are the same."""
-        kind = ir.FunctionType(self.double, [self.double] * 3)
+    def multiply_add(self, x, y, total):
+        """x y + total. x y of float32 values is exact: fused or not, the bits are the same."""
+        kind = ir.FunctionType(self.float64, [self.float64] * 3)
         name = f"llvm.fmuladd.v{self.lanes}f64"
-        multiply_add = cgutils.get_or_insert_function(self.builder.module, kind, name)
-        return self.builder.call(multiply_add, [x, y, total])
+        function = cgutils.get_or_insert_function(self.builder.module, kind, name)
+        return self.builder.call(function, [x, y, total])
 
-    def folded(self, factors, rows=HALF):
-        """The sum of the products of each row's two factors, as the tree adds them up.
+    def sum_rows(self, factors, rows=PATCH_ROWS):
+        """Σ x y over the rows, in the order of the tree; `factors(row)` returns x and y.
 
-        Upper half onto lower half until one row is left: all even ones so, plus all odd ones so.
+        Halving rows until one is left adds the sum of the even rows to that of the odd ones.
         """
         if len(rows) == 2:
             x, y = factors(rows[0])
-            return self.plus(x, y, self.builder.fmul(*factors(rows[1])))
-        even = self.folded(factors, rows[::2])
-        return self.builder.fadd(even, self.folded(factors, rows[1::2]))
+            return self.multiply_add(x, y, self.builder.fmul(*factors(rows[1])))
+        even = self.sum_rows(factors, rows[::2])
+        return self.builder.fadd(even, self.sum_rows(factors, rows[1::2]))
 
-    def keep(self, value, address, odd):
-        """Keeps what the even rows came to, or adds to it what the odd ones did."""
+    def store_or_add(self, value, address, odd):
+        """Store the sum of the even rows, or add that of the odd rows to it."""
         with self.builder.if_else(self.builder.trunc(odd, ir.IntType(1))) as (then, otherwise):
             with then:
-                both = self.builder.fadd(self.doubles(address), value)
-                self.store(both, address, _DOUBLE_BYTES)
+                both = self.builder.fadd(self.load_float64(address), value)
+                self.store(both, address, _FLOAT64_BYTES)
             with otherwise:
-                self.store(value, address, _DOUBLE_BYTES)
+                self.store(value, address, _FLOAT64_BYTES)
 
     def prefetch(self, address, size):
-        """Asks for these bytes, which are needed soon. It does no harm where there are none."""
+        """Prefetch `size` bytes; addresses outside the array do no harm."""
         pointer = ir.IntType(8).as_pointer()
-        kind = ir.FunctionType(ir.VoidType(), [pointer, _FLAG, _FLAG, _FLAG])
+        kind = ir.FunctionType(ir.VoidType(), [pointer, _INT32, _INT32, _INT32])
         prefetch = self.builder.module.declare_intrinsic("llvm.prefetch", [pointer], kind)
+        hints = [_INT32(hint) for hint in (_PREFETCH_READ, _PREFETCH_L2, _PREFETCH_DATA)]
         for line in range(0, size, LINE_BYTES):
-            to = self.builder.inttoptr(self.at(address, line, 1), pointer)
-            self.builder.call(
-                prefetch, [to, _FLAG(_TO_READ), _FLAG(_INTO_SECOND_CACHE), _FLAG(_DATA)]
-            )
+            to = self.builder.inttoptr(self.offset(address, line, 1), pointer)
+            self.builder.call(prefetch, [to, *hints])
 
 
-class _Patches(_Vectors):
-    """The patches that lie at one place in several deltas of an item type, one after the other."""
+class _PatchBuilder(_VectorBuilder):
+    """Emits code on the patch that begins at element `first` of each of several deltas."""
 
     def __init__(self, context, builder, addresses, item, first):
         super().__init__(context, builder, LANES)
-        kind, array = addresses
-        self.addresses, self.number = self.start(kind, array), self.count(kind, array)
-        self.item, self.size, self.first = item, item.bitwidth // 8, first
+        self.addresses, self.count = self.address_of(*addresses), self.length_of(*addresses)
+        self.item, self.item_bytes, self.first = item, item.bitwidth // 8, first
 
-    def delta(self, k):
-        return self.load(self.at(self.addresses, k, _ADDRESS_BYTES), _ADDRESS, _ADDRESS_BYTES)
+    def delta_address(self, index):
+        at = self.offset(self.addresses, index, _ADDRESS_BYTES)
+        return self.load(at, _INT64, _ADDRESS_BYTES)
 
-    def row(self, delta, row):
-        """A row of a delta's patch."""
-        address = self.at(self.at(delta, self.first, self.size), row * PITCH, self.size)
-        return self.wide((self.halves if self.item == types.uint16 else self.singles)(address))
+    def load_row(self, delta, row):
+        """A row of a delta's patch, as float64."""
+        patch = self.offset(delta, self.first, self.item_bytes)
+        address = self.offset(patch, row * PATCH_STRIDE, self.item_bytes)
+        load = self.load_bf16 if self.item == types.uint16 else self.load_float32
+        return self.to_float64(load(address))
 
 
 @intrinsic
-def _weigh(typing, addresses, item, first, ahead, scales, out, own, lanes, odd):
-    """out = sum of scales x, rounded once; own, lanes: the squares of that, and of each x, folded.
+def _weighted_sum(typing, addresses, item, first, ahead, scales, out, own, lanes, odd):
+    """out = Σ scales_m x_m, rounded once; own, lanes: sums of out² and of each x_m² over the rows.
 
-    Without `lanes` (None) those of each x are left out, and nothing is fetched ahead.
+    With `lanes` None, the x_m² are left out and nothing is prefetched.
     """
     signature = types.none(addresses, item, first, ahead, scales, out, own, lanes, odd)
 
     def code(context, builder, signature, arguments):
         kinds, (_, _, first, ahead, *_, odd) = signature.args, arguments
-        v = _Patches(context, builder, (kinds[0], arguments[0]), item, first)
-        scales, out, own = (v.start(kinds[n], arguments[n]) for n in (4, 5, 6))
-        lanes = None if kinds[7] == types.none else v.start(kinds[7], arguments[7])
-        nothing = v.double([-0.0] * LANES)  # it changes nothing it is added to; 0.0 would a -0.0
-        totals = [cgutils.alloca_once_value(builder, nothing) for _ in HALF]
-        with cgutils.for_range(builder, v.number) as loop:
-            delta = v.delta(loop.index)
-            at_scale = v.at(scales, loop.index, _DOUBLE_BYTES)
-            scale = v.all(v.load(at_scale, ir.DoubleType(), _DOUBLE_BYTES))
+        v = _PatchBuilder(context, builder, (kinds[0], arguments[0]), item, first)
+        scales, out, own = (v.address_of(kinds[n], arguments[n]) for n in (4, 5, 6))
+        lanes = None if kinds[7] == types.none else v.address_of(kinds[7], arguments[7])
+        initial = v.float64([-0.0] * LANES)  # 0.0 would turn a sum of -0.0 into 0.0
+        totals = [cgutils.alloca_once_value(builder, initial) for _ in PATCH_ROWS]
+        with cgutils.for_range(builder, v.count) as loop:
+            delta = v.delta_address(loop.index)
+            at_scale = v.offset(scales, loop.index, _FLOAT64_BYTES)
+            scale = v.broadcast(v.load(at_scale, ir.DoubleType(), _FLOAT64_BYTES))
 
-            def weighed(row):
-                x = v.row(delta, row)
-                builder.store(v.plus(scale, x, builder.load(totals[row])), totals[row])
+            def add_row(row):
+                x = v.load_row(delta, row)
+                total = builder.load(totals[row])
+                builder.store(v.multiply_add(scale, x, total), totals[row])
                 return x, x
 
             if lanes is None:
-                for row in HALF:
-                    weighed(row)
+                for row in PATCH_ROWS:
+                    add_row(row)
             else:
-                v.prefetch(v.at(delta, ahead, v.size), PATCH * v.size)
-                v.keep(v.folded(weighed), v.at(lanes, loop.index, ROW * _DOUBLE_BYTES), odd)
+                v.prefetch(v.offset(delta, ahead, v.item_bytes), PATCH_ELEMENTS * v.item_bytes)
+                to = v.offset(lanes, loop.index, ROW_ELEMENTS * _FLOAT64_BYTES)
+                v.store_or_add(v.sum_rows(add_row), to, odd)
 
-        def placed(row):
-            total = v.rounded(builder.load(totals[row]))
-            v.store(total, v.at(out, row * PITCH, _SINGLE_BYTES), _SINGLE_BYTES)
-            return v.wide(total), v.wide(total)
+        def store_row(row):
+            total = v.to_float32(builder.load(totals[row]))
+            v.store(total, v.offset(out, row * PATCH_STRIDE, _FLOAT32_BYTES), _FLOAT32_BYTES)
+            return v.to_float64(total), v.to_float64(total)
 
-        v.keep(v.folded(placed), own, odd)
+        v.store_or_add(v.sum_rows(store_row), own, odd)
         return context.get_dummy_value()
 
     return signature, code
 
 
 @intrinsic
-def _multiply(typing, addresses, item, first, y, lanes, odd):
-    """lanes: the products of each x with y, folded."""
+def _dot_products(typing, addresses, item, first, y, lanes, odd):
+    """lanes: the sum of x_m y over the rows, for each m."""
     signature = types.none(addresses, item, first, y, lanes, odd)
 
     def code(context, builder, signature, arguments):
         kinds, (_, _, first, _, _, odd) = signature.args, arguments
-        v = _Patches(context, builder, (kinds[0], arguments[0]), item, first)
-        y, lanes = (v.start(kinds[n], arguments[n]) for n in (3, 4))
-        others = [v.wide(v.singles(v.at(y, row * PITCH, _SINGLE_BYTES))) for row in HALF]
-        with cgutils.for_range(builder, v.number) as loop:
-            delta = v.delta(loop.index)
-            found = v.folded(lambda row: (v.row(delta, row), others[row]))
-            v.keep(found, v.at(lanes, loop.index, ROW * _DOUBLE_BYTES), odd)
+        v = _PatchBuilder(context, builder, (kinds[0], arguments[0]), item, first)
+        y, lanes = (v.address_of(kinds[n], arguments[n]) for n in (3, 4))
+        y_rows = [
+            v.to_float64(v.load_float32(v.offset(y, row * PATCH_STRIDE, _FLOAT32_BYTES)))
+            for row in PATCH_ROWS
+        ]
+        with cgutils.for_range(builder, v.count) as loop:
+            delta = v.delta_address(loop.index)
+            products = v.sum_rows(lambda row: (v.load_row(delta, row), y_rows[row]))
+            to = v.offset(lanes, loop.index, ROW_ELEMENTS * _FLOAT64_BYTES)
+            v.store_or_add(products, to, odd)
         return context.get_dummy_value()
 
     return signature, code
 
 
 @njit(**JIT_OPTIONS)
-def _halved(lanes):
-    """The rest of the tree: what the lanes of one block come to."""
-    half = ROW // 2
+def _reduce_lanes(lanes):
+    """The remaining levels of a block's tree."""
+    half = ROW_ELEMENTS // 2
     while half:
         for i in range(half):
             lanes[i] += lanes[half + i]
@@ -221,57 +231,59 @@ def _halved(lanes):
 
 
 @njit(**JIT_OPTIONS)
-def _add(addresses, item, scales, voices, history, out, sums):
-    """The blocks of deltas of one item type.
+def _sum_typed_blocks(addresses, item, scales, unit_scales, momentum, out, table):
+    """`sum_blocks` for deltas of one item type.
 
-    While half the rows of a block are added up, the other half, and then half of the next block,
-    are fetched in order: rows read side by side, far apart, would come slowly.
+    While the even rows of a block are summed, its odd rows are prefetched in sequence, and then
+    the even rows of the next block: reading distant rows side by side is slow.
     """
-    count, single = len(addresses), np.float32(0)
-    heard, lanes = np.empty(BLOCK_ELEMENTS, np.float32), np.empty((sums.shape[1], ROW))
-    past = np.full(1, history.ctypes.data, np.uint64)
+    count, float32 = len(addresses), np.float32(0)
+    unit_sum, lanes = np.empty(BLOCK_ELEMENTS, np.float32), np.empty((table.shape[1], ROW_ELEMENTS))
+    momentum_address = np.full(1, momentum.ctypes.data, np.uint64)
     for block in range(len(out) // BLOCK_ELEMENTS):
         start = block * BLOCK_ELEMENTS
         for odd in range(2):
-            for at in range(0, ROW, LANES):
-                within = odd * ROW + at
-                first, done = start + within, at // LANES * PATCH
-                ahead = start + (BLOCK_ELEMENTS if odd else ROW) + done // ROW * PITCH + done % ROW
+            for at in range(0, ROW_ELEMENTS, LANES):
+                within = odd * ROW_ELEMENTS + at
+                first, done = start + within, at // LANES * PATCH_ELEMENTS
+                ahead = start + (BLOCK_ELEMENTS if odd else ROW_ELEMENTS)
+                ahead += done // ROW_ELEMENTS * PATCH_STRIDE + done % ROW_ELEMENTS
                 g, own = out[first:], lanes[count:, at:]
-                _weigh(addresses, item, first, ahead, scales, g, own, lanes[:, at:], odd)
-                if len(voices):  # the sum S by voices, <S, S> and <x, S>; see `direction.Listener`
-                    s, own = heard[within:], lanes[count + 1 :, at:]
-                    _weigh(addresses, item, first, 0, voices, s, own, None, odd)
-                    _multiply(addresses, item, first, s, own[1:], odd)
-                if len(history):
-                    h, own = history[first:], lanes[2 * count + 2 :, at:]
-                    _multiply(past, single, first, h, own, odd)
-                    _multiply(addresses, item, first, h, own[1:], odd)
-        for row in range(sums.shape[1]):
-            sums[block, row] = _halved(lanes[row])
+                _weighted_sum(addresses, item, first, ahead, scales, g, own, lanes[:, at:], odd)
+                if len(unit_scales):  # S, <S, S> and <x_m, S>: see `direction.DirectionSummer`
+                    s, own = unit_sum[within:], lanes[count + 1 :, at:]
+                    _weighted_sum(addresses, item, first, 0, unit_scales, s, own, None, odd)
+                    _dot_products(addresses, item, first, s, own[1:], odd)
+                if len(momentum):
+                    h, own = momentum[first:], lanes[2 * count + 2 :, at:]
+                    _dot_products(momentum_address, float32, first, h, own, odd)
+                    _dot_products(addresses, item, first, h, own[1:], odd)
+        for column in range(table.shape[1]):
+            table[block, column] = _reduce_lanes(lanes[column])
 
 
-_ADD = [
+_SUM_BLOCKS = [
     types.none(
-        input_array(types.uint64), types.int64, input_array(types.float64), input_array(types.float64), FLOAT32_INPUT,
-        output_array(types.float32), output_array(types.float64, 2),
+        input_array(types.uint64), types.int64, input_array(types.float64),
+        input_array(types.float64), FLOAT32_INPUT, output_array(types.float32),
+        output_array(types.float64, 2),
     )
 ]  # fmt: skip
 
 
-@compile_cached(_ADD)
-def sum_blocks(addresses, item_bytes, scales, voices, history, out, sums):
-    """Whole blocks of `compiled.add_piece`."""
+@compile_cached(_SUM_BLOCKS)
+def sum_blocks(addresses, item_bytes, scales, unit_scales, momentum, out, table):
+    """`compiled.sum_tile` for whole blocks."""
     if item_bytes == 2:
-        _add(addresses, np.uint16(0), scales, voices, history, out, sums)
+        _sum_typed_blocks(addresses, np.uint16(0), scales, unit_scales, momentum, out, table)
     else:
-        _add(addresses, np.float32(0), scales, voices, history, out, sums)
+        _sum_typed_blocks(addresses, np.float32(0), scales, unit_scales, momentum, out, table)
 
 
-def _stepping(lanes):
-    """The outer step on elements [first, last), so many at a time; 0, or NaN if not all is finite.
+def _make_step(lanes):
+    """The outer step on elements [first, last), `lanes` at a time; 0, or NaN if not all is finite.
 
-    b' = f32(mu b + g), d = f32(g + mu b'), p' = f32(p - lr d); see `outer.outer_chunk`.
+    b' = f32(μ b + g), d = f32(g + μ b'), θ' = f32(θ - η d); see `outer.outer_step_tile`.
     """
 
     @intrinsic
@@ -281,24 +293,26 @@ def _stepping(lanes):
         )
 
         def code(context, builder, signature, arguments):
-            v = _Vectors(context, builder, lanes)
+            v = _VectorBuilder(context, builder, lanes)
             first, last, *arrays, factor, rate, decay = arguments
-            starts = [v.start(*pair) for pair in zip(signature.args[2:6], arrays, strict=True)]
-            factor, mu, minus_lr = v.all(factor), v.all(decay), v.all(builder.fneg(rate))
-            lost = cgutils.alloca_once_value(builder, v.single([0.0] * lanes))
-            with cgutils.for_range_slice(builder, first, last, _ADDRESS(lanes)) as (i, _):
-                at_p, at_b, at_g, at_stepped = (v.at(one, i, _SINGLE_BYTES) for one in starts)
-                g = v.wide(builder.fmul(v.singles(at_g), factor))
-                b = v.rounded(v.plus(mu, v.wide(v.singles(at_b)), g))
-                d = v.rounded(v.plus(mu, v.wide(b), g))
-                p = v.rounded(v.plus(minus_lr, v.wide(d), v.wide(v.singles(at_p))))
-                v.store(b, at_g, _SINGLE_BYTES)
-                v.store(p, at_stepped, _SINGLE_BYTES)
-                nothing = builder.fmul(p, v.single([0.0] * lanes))  # NaN where p is not finite
-                builder.store(builder.fadd(builder.load(lost), nothing), lost)
+            starts = [v.address_of(*pair) for pair in zip(signature.args[2:6], arrays, strict=True)]
+            factor, mu = v.broadcast(factor), v.broadcast(decay)
+            minus_lr = v.broadcast(builder.fneg(rate))
+            check = cgutils.alloca_once_value(builder, v.float32([0.0] * lanes))
+            with cgutils.for_range_slice(builder, first, last, _INT64(lanes)) as (i, _):
+                at_p, at_b, at_g, at_stepped = (v.offset(at, i, _FLOAT32_BYTES) for at in starts)
+                g = v.to_float64(builder.fmul(v.load_float32(at_g), factor))
+                b = v.to_float32(v.multiply_add(mu, v.to_float64(v.load_float32(at_b)), g))
+                d = v.to_float32(v.multiply_add(mu, v.to_float64(b), g))
+                p = v.to_float64(v.load_float32(at_p))
+                p = v.to_float32(v.multiply_add(minus_lr, v.to_float64(d), p))
+                v.store(b, at_g, _FLOAT32_BYTES)
+                v.store(p, at_stepped, _FLOAT32_BYTES)
+                zero_or_nan = builder.fmul(p, v.float32([0.0] * lanes))
+                builder.store(builder.fadd(builder.load(check), zero_or_nan), check)
             total = ir.FloatType()(0.0)
             for lane in range(lanes):
-                one = builder.extract_element(builder.load(lost), _FLAG(lane))
+                one = builder.extract_element(builder.load(check), _INT32(lane))
                 total = builder.fadd(total, one)
             return total
 
@@ -307,9 +321,9 @@ def _stepping(lanes):
     return step
 
 
-_step_lanes, _step_one = _stepping(LANES), _stepping(1)
+_step_lanes, _step_one = _make_step(LANES), _make_step(1)
 
-_STEP = [
+_STEP_ELEMENTS = [
     types.boolean(
         FLOAT32_INPUT, FLOAT32_INPUT, output_array(types.float32), output_array(types.float32),
         types.float32, types.float64, types.float64,
@@ -317,12 +331,12 @@ _STEP = [
 ]  # fmt: skip
 
 
-@compile_cached(_STEP)
+@compile_cached(_STEP_ELEMENTS)
 def step_elements(parameter, momentum, gradient, stepped, factor, rate, decay):
-    """`compiled.step_piece`: whether all parameters are finite."""
+    """`compiled.step_tile`: whether all new parameters are finite."""
     count = len(parameter)
     whole = count - count % LANES
     arrays = parameter, momentum, gradient, stepped
-    lost = _step_lanes(0, whole, *arrays, factor, rate, decay)
-    lost += _step_one(whole, count, *arrays, factor, rate, decay)
-    return lost == 0.0
+    check = _step_lanes(0, whole, *arrays, factor, rate, decay)
+    check += _step_one(whole, count, *arrays, factor, rate, decay)
+    return check == 0.0

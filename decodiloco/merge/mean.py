@@ -1,4 +1,4 @@
-"""Weighted averaging, the rule of embeddings (paper section D.2). Knows norms, never elements."""
+"""Weighted averaging, the rule for embeddings (paper section D.2)."""
 
 from __future__ import annotations
 
@@ -8,9 +8,8 @@ from decodiloco.merge.exact import to_float32
 
 
 def mean_scales(weights: Sequence[float], clips: Sequence[float]) -> tuple[float, ...]:
-    """s_k of Merge = sum_k s_k Delta_k: s_k = float32(w_k c_k).
+    """The scales s_m = f32(w_m c_m) of the merge Σ s_m Δ_m.
 
-    `weights` are w_k, the shares as float32 values; `clips` are c_k = min(1, limit / ||Delta_k||).
-    Paper section D.2, "direct averaging", with sum(w) = 1 but for rounding.
+    `weights` are w_m, normalized to Σ w = 1; `clips` are c_m = min(1, limit / ‖Δ_m‖).
     """
     return tuple(to_float32(weight * clip) for weight, clip in zip(weights, clips, strict=True))

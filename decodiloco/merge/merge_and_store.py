@@ -1,4 +1,4 @@
-"""A merge from its order to its stored bytes: what a syncer does, and a merger for it."""
+"""A merge from its order to its stored blobs, as syncers and mergers run it."""
 
 from __future__ import annotations
 
@@ -16,9 +16,9 @@ def merge_and_store(
     threads: int = 1,
     sleep: Callable[[float], None] = time.sleep,
 ) -> StoredMerge | AbandonedMerge:
-    """Merges, and stores the new version before it returns. Raises what `merge_fragment` does.
+    """Merge a fragment and store its new version. Raises what `merge_fragment` raises.
 
-    Done twice, by whomever, it stores the same bytes under the same keys.
+    This is idempotent: every call, on any machine, stores the same bytes under the same keys.
     """
     result = merge_fragment(order, store, threads, sleep)
     if not isinstance(result, MergedFragment):

@@ -1,6 +1,6 @@
-"""One digest of a whole model as its learners hold it: in the dtypes of their live tensors.
+"""One digest of a whole model in the dtypes of its learners' live tensors.
 
-Knows arrays and the layout; no torch. Casts are those of torch's `.to()`: round half to even.
+Casts round half to even, like torch's `.to()`, which is not used here.
 """
 
 from __future__ import annotations
@@ -18,20 +18,20 @@ from streams.codec import pack
 
 
 def model_digest(layout: Layout, tensors: Iterable[tuple[str, npt.NDArray[np.float32]]]) -> bytes:
-    """Digest the model: equal digests mean equal live tensors, bit for bit.
+    """Equal digests mean equal live tensors, bit for bit.
 
-    blake3 over the tensors sorted by name, each as canonical msgpack of (name, dtype, shape,
-    blake3 of its elements cast to `dtype`, little-endian). `tensors` gives each of the layout's
-    tensors once, as float32, in any order; only one need be in memory.
+    The digest is the blake3 over the tensors sorted by name, each as canonical msgpack of (name,
+    dtype, shape, blake3 of its little-endian elements cast to `dtype`). `tensors` yields each of
+    the layout's tensors once, as float32, in any order; only one has to be in memory.
     """
     known = {tensor.name: tensor for tensor in layout.tensors}
     elements: dict[str, bytes] = {}
     for name, array in tensors:
         tensor = known[name]
         assert array.dtype == np.float32 and array.shape == tensor.shape, name
-        assert name not in elements, f"{name} came twice"
+        assert name not in elements, f"duplicate tensor {name}"
         elements[name] = blake3(live_bytes(array, tensor.dtype)).digest()
-    assert len(elements) == len(known), "a tensor of the layout did not come"
+    assert len(elements) == len(known), "a tensor of the layout is missing"
     hasher = blake3()
     for tensor in layout.tensors:
         hasher.update(pack([tensor.name, tensor.dtype, tensor.shape, elements[tensor.name]]))
@@ -39,7 +39,7 @@ def model_digest(layout: Layout, tensors: Iterable[tuple[str, npt.NDArray[np.flo
 
 
 def live_bytes(array: npt.NDArray[np.float32], dtype: Dtype) -> memoryview:
-    """The array's elements as they stand in a live tensor of this dtype."""
+    """The bytes of a live tensor of this dtype with the array's elements."""
     flat = np.ascontiguousarray(array).reshape(-1)
     live: npt.NDArray[Any]
     match dtype:
@@ -48,6 +48,6 @@ def live_bytes(array: npt.NDArray[np.float32], dtype: Dtype) -> memoryview:
         case "bfloat16":
             live = to_bf16(flat)
         case "float16":
-            with np.errstate(over="ignore"):  # beyond 65504 it is infinite, as in torch
+            with np.errstate(over="ignore"):  # above 65504 it becomes infinite, as in torch
                 live = flat.astype(np.float16)
     return live.view(np.uint8).data

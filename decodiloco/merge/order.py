@@ -1,7 +1,4 @@
-"""What a merge is asked to do, and what comes of it, as values.
-
-Knows positions, keys and manifests; must not know how anything is merged.
-"""
+"""The input and the results of a fragment's merge, as values."""
 
 from __future__ import annotations
 
@@ -19,9 +16,10 @@ from streams.manifest import Manifest
 
 @dataclass(frozen=True, slots=True)
 class Contribution:
-    """One admitted offer: its position on the tape, its counts, and where its delta lies.
+    """An admitted offer: its position on the tape, its counts, and the key of its delta.
 
-    `distrusted`: deltas of this life pointed elsewhere so often that one that does is left out.
+    If `distrusted`, the learner's incarnation has offered so many doubtful deltas that one with a
+    random direction is left out.
     """
 
     position: int
@@ -34,13 +32,12 @@ class Contribution:
 
     @property
     def weight(self) -> Fraction:
-        """tokens^2 / inner_steps, exactly."""
         return token_weight(self.tokens, self.inner_steps)
 
 
 @dataclass(frozen=True, slots=True)
 class MergeSettings:
-    """What the run's config says about merging."""
+    """The settings of the run's config that a merge depends on."""
 
     lr: float
     mu: float
@@ -54,12 +51,13 @@ class MergeSettings:
 
 @dataclass(frozen=True, slots=True)
 class MergeOrder:
-    """All that a merge depends on: who contributes, and the fragment as it was.
+    """Everything that a merge depends on.
 
-    `contributions` are in learner-id order, one a learner. `parameters` are those of version
-    `version - 1`; `momentum` is None where it is zero, at version 1. `report` is that of the
-    fragment's last merge, made in round `report_round`; both None at version 1. `settled`: who
-    contributes was decided before, so that nobody is held against the others again.
+    `version` is the version to make. `contributions` has one entry per learner, in the order of
+    learner ids. `parameters`, `momentum` and `report` name the blobs of the previous version; at
+    version 1 there is no momentum (it is zero) and no report. `report_round` is the round of the
+    fragment's last merge. If `settled`, the contributions are already decided, and deltas are not
+    compared with each other again.
     """
 
     run: str
@@ -78,15 +76,15 @@ class MergeOrder:
 
     @property
     def elements(self) -> int:
-        """How many numbers the fragment holds."""
         return sum(tensor.elements for tensor in self.tensors)
 
 
 @dataclass(frozen=True, slots=True)
 class MergedFragment:
-    """The next version of a fragment, ready to be stored, and who is in it (by position).
+    """The next version of a fragment, ready to be stored.
 
-    `doubted` are those of the contributions that point elsewhere than the others.
+    `contributions` are the positions of the merged offers, `doubted` those among them whose delta
+    may have a random direction.
     """
 
     contributions: tuple[int, ...]
@@ -98,7 +96,7 @@ class MergedFragment:
     doubted: tuple[int, ...] = ()
 
     def blobs(self, order: MergeOrder) -> list[tuple[str, Sequence[Part]]]:
-        """Keys and parts of parameters, momentum and report, in the order to store them."""
+        """Keys and parts of parameters, momentum and report, in the order in which to store them."""
         run, fragment, version = order.run, order.fragment, order.version
         return [
             (global_key(run, fragment, version, self.parameters.manifest), self.parameters.parts),
@@ -107,7 +105,7 @@ class MergedFragment:
         ]
 
     def to_stored(self) -> StoredMerge:
-        """The same once its blobs are stored: by their manifests."""
+        """The result with manifests in place of the blobs, for when these are stored."""
         return StoredMerge(
             contributions=self.contributions,
             left_out=self.left_out,
@@ -121,7 +119,7 @@ class MergedFragment:
 
 @dataclass(frozen=True, slots=True)
 class StoredMerge:
-    """A merge as the fact of it tells: its new version lies in the store, named by manifests."""
+    """A merge whose blobs are in the store; see MergedFragment."""
 
     contributions: tuple[int, ...]
     left_out: tuple[LeftOut, ...]
@@ -134,6 +132,6 @@ class StoredMerge:
 
 @dataclass(frozen=True, slots=True)
 class AbandonedMerge:
-    """Fewer than the quorum passed the byte gates."""
+    """Fewer deltas than the quorum passed the checks."""
 
     left_out: tuple[LeftOut, ...]

@@ -1,4 +1,10 @@
-"""The outer optimizer: SGD with Nesterov momentum on outer gradients (paper section 2)."""
+"""The outer optimizer: SGD with Nesterov momentum on outer gradients (paper section 2).
+
+    b' = μ b + Δ
+    θ' = θ - η (Δ + μ b')
+
+This is `torch.optim.SGD(nesterov=True)` without dampening; zeros are its initial momentum.
+"""
 
 from __future__ import annotations
 
@@ -11,24 +17,19 @@ from decodiloco.merge.exact import Floats, to_float32
 def outer_step(
     parameter: Floats, momentum: Floats, outer_gradient: Floats, lr: float, mu: float
 ) -> tuple[Floats, Floats]:
-    """Take one outer step and return the new parameter and momentum.
+    """Take one outer step and return the new parameter θ' and momentum b' as new arrays.
 
-        b' = mu b + g
-        p' = p - lr (g + mu b')
-
-    This is torch.optim.SGD(nesterov=True) without dampening; momentum zero is its first step.
-    All arrays are float32 and of one shape; none is written to.
-    Arithmetic as in `outer_step_tile`, by the compiled loops once they are there. Raises ValueError for
-    other dtypes or unequal shapes.
+    The arguments are float32 arrays θ, b and Δ of one shape, and the rates η (`lr`) and μ. The
+    arithmetic is that of `outer_step_tile`. Raises ValueError for other dtypes or unequal shapes.
     """
     arrays = (parameter, momentum, outer_gradient)
     if any(array.dtype != np.float32 or array.shape != parameter.shape for array in arrays):
-        raise ValueError("parameter, momentum and outer gradient are float32 and of one shape")
+        raise ValueError("parameter, momentum and outer gradient must be float32 and of one shape")
     p, b, g = (np.ascontiguousarray(array).reshape(-1) for array in arrays)
     if not kernel_loading.are_ready():
         stepped, moved = outer_step_tile(p, b, g, lr, mu)
         return stepped.reshape(parameter.shape), moved.reshape(parameter.shape)
-    from decodiloco.merge.compiled import step_tile  # with the loops
+    from decodiloco.merge.compiled import step_tile  # loads the kernels
 
     stepped, moved = np.empty_like(p), g.copy()
     step_tile(p, b, moved, 1.0, (to_float32(lr), to_float32(mu)), stepped)
@@ -38,19 +39,18 @@ def outer_step(
 def outer_step_tile(
     parameter: Floats, momentum: Floats | None, outer_gradient: Floats, lr: float, mu: float
 ) -> tuple[Floats, Floats]:
-    """The same step on 1-D chunks; momentum None is zeros.
+    """Take the outer step on 1-D arrays; `momentum` None is zeros.
 
-    lr and mu are rounded to float32; b', the look-ahead d and p' are rounded to float32 where
-    they are made, each from one product and one sum in float64:
+    lr and mu are rounded to float32, and so are the results of one product and one sum in float64:
 
-        b' = f32(mu b + g),  d = f32(g + mu b'),  p' = f32(p - lr d)
+        b' = f32(μ b + Δ),  d = f32(Δ + μ b'),  θ' = f32(θ - η d)
 
-    Every product is of two float32 values, hence exact: fused or not, the bits are the same.
+    Products of two float32 values are exact in float64, so fused or not, the bits are the same.
     """
     rate, decay = to_float32(lr), to_float32(mu)
     gradient = outer_gradient.astype(np.float64)
     if momentum is None:
-        new_momentum = outer_gradient.astype(np.float32)  # a copy: nothing is shared
+        new_momentum = outer_gradient.astype(np.float32)  # a copy
     else:
         wide = momentum.astype(np.float64)
         np.multiply(wide, decay, out=wide)
@@ -63,3 +63,11 @@ def outer_step_tile(
     np.multiply(wide, rate, out=wide)
     np.subtract(parameter.astype(np.float64), wide, out=wide)
     return wide.astype(np.float32), new_momentum
+
+
+def rescale(gradient: Floats, factor: float) -> Floats:
+    """Multiply by `factor` as float32, in place; 0 gives zeros without signs."""
+    if factor == 0.0:
+        gradient.fill(0.0)
+        return gradient
+    return np.multiply(gradient, np.float32(factor), out=gradient)

@@ -1,10 +1,9 @@
-"""Radial-directional averaging (paper section D.2). Knows norms, never elements.
+"""Radial-directional averaging (paper section D.2).
 
-    Merge = ( sum_k w_k ||Delta_k|| / sum_k w_k ) . phi( sum_k w_k phi(Delta_k) )
-    phi(x) = x / ||x||
+    Merge = ( Σ w_m ‖Δ_m‖ / Σ w_m ) · φ( Σ w_m φ(Δ_m) ),  φ(x) = x / ‖x‖
 
-The norm of the result is the mean of the norms, whatever angles lie between the deltas; a plain
-mean would shrink with the angle. (The print in the paper has lost the bars of the first norm.)
+The norm of the result is the mean of the norms, whatever the angles between the deltas; that of a
+plain mean shrinks with the angles. (The paper prints the first norm without its bars.)
 """
 
 from __future__ import annotations
@@ -17,10 +16,7 @@ CANCELLED_SHARE = 2.0**-20
 
 
 def directional_scales(weights: Sequence[float], norms: Sequence[float]) -> tuple[float, ...]:
-    """s_k of the direction D = sum_k s_k Delta_k: s_k = float32(w_k / ||Delta_k||).
-
-    A delta of norm zero has no direction and gets the scale zero.
-    """
+    """The scales s_m = f32(w_m / ‖Δ_m‖) of the direction D = Σ s_m Δ_m; zero for norm zero."""
     return tuple(
         to_float32(weight / norm) if norm else 0.0
         for weight, norm in zip(weights, norms, strict=True)
@@ -28,19 +24,15 @@ def directional_scales(weights: Sequence[float], norms: Sequence[float]) -> tupl
 
 
 def mean_norm(weights: Sequence[float], norms: Sequence[float], clips: Sequence[float]) -> float:
-    """The radial part, sum_k w_k c_k ||Delta_k|| / sum_k w_k, in float64 and in order.
-
-    A clip shortens a delta and leaves its direction alone, so it stands only here.
-    """
+    """Σ w_m c_m ‖Δ_m‖ / Σ w_m in float64: clips shorten a delta and leave its direction alone."""
     lengths = [w * (norm * clip) for w, norm, clip in zip(weights, norms, clips, strict=True)]
     return ordered_sum(lengths) / ordered_sum(weights)
 
 
 def radial_factor(radial: float, weights: Sequence[float], direction_norm: float) -> float:
-    """float32(radial / ||D||), by which D becomes the outer gradient; zero if D has cancelled.
+    """f32(radial / ‖D‖), which rescales D to the outer gradient; zero if D has cancelled.
 
-    Each s_k is rounded to 24 bits, so where ||D|| is below 2^-20 of sum(w) rounding, not the
-    learners, has chosen the direction. Opposed deltas thus give zeros, never noise at full length.
+    The s_m are rounded to 24 bits, so below ‖D‖ = 2^-20 Σ w_m the direction is rounding error.
     """
     if direction_norm <= CANCELLED_SHARE * ordered_sum(weights):
         return 0.0

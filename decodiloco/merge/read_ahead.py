@@ -1,8 +1,7 @@
-"""Blobs read ahead: while one chunk is merged, the next ones are fetched and checked by others.
+"""Reads the next chunks of a merge's blobs in other threads while one chunk is merged.
 
-So what is in memory is a few chunks of each blob, whatever their size: one that is merged, and a
-share of those that may be ahead. Waits for nothing: what a reader cannot get is left to the one
-who asks for it, and to his patience.
+Memory is bounded by a few chunks per blob, whatever its size. These threads do not retry: a failed
+chunk is read again by the merge itself, which may wait for it.
 """
 
 from __future__ import annotations
@@ -22,15 +21,14 @@ READ_THREADS = 4
 """Threads that read for one merge: enough to hide the round trips of an object store."""
 
 READ_AHEAD_CHUNKS = 24
-"""Chunks of 8 MiB that the blobs of a merge may have ahead together, or one each if that is more.
+"""Chunks of 8 MiB that all blobs of a merge together may have ahead, but at least one each.
 
-With only one each a step would wait for chunk after chunk of the parameters: none is asked for
-before the deltas of a whole tensor are added up.
+With only one each, the outer step would wait for every chunk of the parameters: these are not read
+while the deltas of a tensor are summed.
 """
 
 
 def chunks_ahead_per_blob(blobs: int) -> int:
-    """How many chunks each of so many blobs may have ahead."""
     return max(1, READ_AHEAD_CHUNKS // blobs)
 
 
@@ -53,53 +51,50 @@ class ReadAheadPool:
         self._pool.shutdown(wait=False, cancel_futures=True)
 
     def read_ahead(self, blob: TensorBlob, chunks: int = 1) -> TensorBlob:
-        """The same blob, opened once more, read front to back and so many chunks ahead.
+        """The same blob, to be read from start to end with so many chunks ahead.
 
-        One of a single chunk is read when it is asked for: there is nothing to overlap.
+        A blob of a single chunk is read on demand: there is nothing to overlap with.
         """
-        return (
-            blob.with_chunk_source(_ReadAhead(blob, self, chunks).read_chunk)
-            if blob.chunk_count > 1
-            else blob
-        )
+        if blob.chunk_count <= 1:
+            return blob
+        return blob.with_chunk_source(_ReadAhead(blob, self, chunks).read_chunk)
 
     def submit_chunk(self, blob: TensorBlob, index: int) -> Future[memoryview]:
-        """Begins to read one chunk."""
         return self._pool.submit(blob.read_chunk, index, self._store)
 
     def submit(self, work: Callable[[], T]) -> Future[T]:
-        """Has something done with what was made, beside whoever makes the rest."""
+        """Run other work of the merge in these threads."""
         return self._pool.submit(work)
 
 
 class _ReadAhead:
-    """The chunks of a blob that will be asked for next, and are read meanwhile."""
+    """The pending chunks of one blob."""
 
-    def __init__(self, blob: TensorBlob, readers: ReadAheadPool, chunks: int) -> None:
+    def __init__(self, blob: TensorBlob, pool: ReadAheadPool, chunks: int) -> None:
         assert chunks > 0
         self._blob = blob
-        self._read_pool = readers
+        self._pool = pool
         self._chunks = chunks
         self._pending: deque[tuple[int, Future[memoryview]]] = deque()
         self._submit_from(0)
 
     def read_chunk(self, index: int) -> memoryview:
-        """One checked chunk; those after it are begun."""
+        """Return one checked chunk and submit those after it."""
         while self._pending and self._pending[0][0] < index:
             self._pending.popleft()
-        if not self._pending or self._pending[0][0] > index:  # out of turn
+        if not self._pending or self._pending[0][0] > index:  # not read in sequence
             self._pending.clear()
             self._submit_from(index + 1)
             return self._blob.read_chunk(index)
-        _, began = self._pending.popleft()
+        _, chunk = self._pending.popleft()
         self._submit_from(index + 1)
         try:
-            return began.result()
+            return chunk.result()
         except Failure:
-            return self._blob.read_chunk(index)  # asked for once more, by who may wait for it
+            return self._blob.read_chunk(index)  # this store waits and retries
 
     def _submit_from(self, index: int) -> None:
-        """Begins what is still missing of the chunks from this one on."""
+        """Submit the chunks from `index` on that are not pending yet."""
         first = self._pending[-1][0] + 1 if self._pending else index
         for later in range(first, min(index + self._chunks, self._blob.chunk_count)):
-            self._pending.append((later, self._read_pool.submit_chunk(self._blob, later)))
+            self._pending.append((later, self._pool.submit_chunk(self._blob, later)))

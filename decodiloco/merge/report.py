@@ -1,6 +1,7 @@
-"""What a merge did, tensor by tensor, as one small blob; and what the next merge reads of it.
+"""The report of a merge: norms, clips and scales per tensor, as one small blob.
 
-Canonical msgpack, floats as float64. Knows no store.
+The next merge reads the norms of the last versions from it. The encoding is canonical msgpack with
+float64 values.
 """
 
 from __future__ import annotations
@@ -11,7 +12,7 @@ from typing import Any
 from blake3 import blake3
 
 from decodiloco.errors import BlobCorrupt
-from decodiloco.merge.rules import HISTORY_VERSIONS, MergePlan
+from decodiloco.merge.plan import HISTORY_VERSIONS, MergePlan
 from streams.codec import pack, unpack
 from streams.errors import Unreadable
 from streams.manifest import Manifest
@@ -23,10 +24,10 @@ REPORT_BYTES_MAX = 64 * 1024 * 1024
 
 @dataclass(frozen=True, slots=True)
 class Contributor:
-    """Whose delta went in: the offer's position, the learner, and its share as a float32 value.
+    """A merged delta: the offer's position, the learner, and the normalized weight.
 
-    `step_norm` is the delta's norm over its inner steps; `own` and `rest` are the mean cosines
-    of the delta with the others and of these with each other, None where fewer than three spoke.
+    `step_norm` is the delta's norm per inner step; for `own` and `rest` see
+    `decodiloco.merge.direction.Agreement` (None: not computed).
     """
 
     position: int
@@ -39,10 +40,10 @@ class Contributor:
 
 @dataclass(frozen=True, slots=True)
 class TensorReport:
-    """One tensor's merge; `norms`, `clips` and `scales` are in the order of the contributors.
+    """One tensor's merge; see `decodiloco.merge.plan.MergePlan`.
 
-    `norms` are as offered; a clip below 1 shortened one to `limit`. `medians` are the tensor's
-    median norms in its last 8 versions, this one the last: the history of the next clip.
+    `norms`, `clips` and `scales` are in the order of the contributors. `medians` are the tensor's
+    median norms in its last 8 versions, this one last: the history for the next clipping.
     """
 
     name: str
@@ -58,8 +59,8 @@ class TensorReport:
 
 @dataclass(frozen=True, slots=True)
 class Report:
-    """A merge, explained. `step_norms` are the medians of the contributors' in the last versions,
-    this one the last.
+    """The report of one merge. `step_norms` has the median of the contributors' `step_norm` in each
+    of the last versions, this one last.
     """
 
     round: int
@@ -70,25 +71,25 @@ class Report:
     step_norms: tuple[float, ...] = ()
 
     def median_norms(self, name: str) -> tuple[float, ...]:
-        """The medians of a tensor's last versions, oldest first."""
+        """The median norms of a tensor's last versions, oldest first."""
         return next((tensor.medians for tensor in self.tensors if tensor.name == name), ())
 
 
 def append_median(history: tuple[float, ...], plan: MergePlan) -> tuple[float, ...]:
-    """The history with this version's median added, of norms as they were merged.
+    """Add this version's median norm to the history.
 
-    Clipped ones count as clipped: else a stubborn outlier would raise its own limit at once.
+    Norms count as clipped: otherwise a persistent outlier would raise its own limit at once.
     """
     return append_version(history, plan.median)
 
 
 def append_version(history: tuple[float, ...], newest: float) -> tuple[float, ...]:
-    """The last versions' values with this version's behind them."""
+    """Append a value and keep those of the last 8 versions."""
     return (*history, newest)[-HISTORY_VERSIONS:]
 
 
 def encode_report(report: Report) -> tuple[bytes, Manifest]:
-    """The blob and its manifest (digest: blake3 of all bytes)."""
+    """The blob and its manifest, whose digest is the blake3 of all bytes."""
     payload = pack(
         {
             "schema": SCHEMA,
@@ -109,18 +110,18 @@ def encode_report(report: Report) -> tuple[bytes, Manifest]:
 
 
 def decode_report(payload: bytes) -> Report:
-    """The report in these bytes, whose digest was checked. Raises BlobCorrupt if it is none."""
+    """Decode bytes whose digest was checked. Raises BlobCorrupt if they are no report."""
     try:
         table = unpack(payload, REPORT_BYTES_MAX)
         if table.pop("schema") != SCHEMA:
-            raise ValueError(f"this build reads schema {SCHEMA}")
+            raise ValueError(f"this version of decodiloco reads schema {SCHEMA}")
         contributors = tuple(Contributor(**one) for one in table.pop("contributors"))
         tensors = tuple(TensorReport(**one) for one in table.pop("tensors"))
         step_norms = tuple(table.pop("step_norms", ()))
         return Report(**table, contributors=contributors, tensors=tensors, step_norms=step_norms)
     except (Unreadable, ValueError, TypeError, KeyError, AttributeError) as error:
         told = describe_first_error(error)
-        raise BlobCorrupt(f"a merge report that cannot be read: {told}"[:300]) from None
+        raise BlobCorrupt(f"the merge report cannot be read: {told}"[:300]) from None
 
 
 def _tensor_fields(tensor: TensorReport) -> dict[str, Any]:

@@ -1,7 +1,4 @@
-"""A store read with patience: what is not there yet is asked for again, within a limit.
-
-Knows ranges of bytes and how to wait, by a function that is handed in; nothing of tensors.
-"""
+"""Retries reads of blobs that are not in the store yet, or while it does not answer."""
 
 from __future__ import annotations
 
@@ -14,9 +11,9 @@ from decodiloco.store.tensors import Part, RangeReader
 
 
 class RetryingStore:
-    """Reads ranges for one merge; all of its waits together last at most `seconds_max`.
+    """Reads ranges for one merge and waits for at most `seconds_max` in total.
 
-    The limit is shared, so many absent blobs hold a merge no longer than one. When it is spent,
+    The limit is shared, so many missing blobs delay a merge no longer than one. Once it is used up,
     each read still gets one attempt.
     """
 
@@ -30,7 +27,7 @@ class RetryingStore:
         self._lock = threading.Lock()
 
     def read(self, key: str, start: int, stop: int, bypass_cache: bool = False) -> Part:
-        """Exactly `stop - start` bytes, or the store's last BlobMissing or StoreUnreachable."""
+        """Return `stop - start` bytes, or raise the last BlobMissing or StoreUnreachable."""
         pause_seconds: float = MERGE_FETCH_PAUSE_SECONDS
         while True:
             try:

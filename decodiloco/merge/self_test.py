@@ -1,4 +1,4 @@
-"""The known answer: a canned merge whose digest every merging thread must give, bit for bit."""
+"""A known-answer test of this thread's arithmetic, run by every thread before it merges."""
 
 from __future__ import annotations
 
@@ -17,18 +17,18 @@ EXPECTED_DIGEST = "22d1a656fdff62d9208a653cf0a6c2e6fa1e2b1f4c7b049f624b6aeea6c1b
 
 
 def self_test() -> bytes:
-    """Merge a canned fragment in this thread; return the digest of the result.
+    """Merge a fixed fragment in this thread; return the digest of the result.
 
-    Raises Disagreement when the digest is not the known one: a thread that flushes small numbers
-    to zero (`torch.set_flush_denormal`, libraries built with -ffast-math), another rounding mode,
-    a library that fuses or reorders. The mode belongs to a thread, so each merging thread asks.
+    Raises Disagreement if the digest is not the expected one: because the thread flushes subnormals
+    to zero (`torch.set_flush_denormal`, libraries built with -ffast-math), because of another
+    rounding mode, or a library that fuses or reorders operations. Such modes are set per thread.
     """
     digest = _test_merge_digest()
     if digest.hex() != EXPECTED_DIGEST:
         raise Disagreement(
-            "this thread's arithmetic is not merge v1: a canned merge gave "
-            f"{digest.hex()[:16]}, not {EXPECTED_DIGEST[:16]}. Something has set flush-to-zero "
-            "(torch.set_flush_denormal?) or another rounding mode in this process."
+            f"this thread's arithmetic is not merge v1: the self-test gave {digest.hex()[:16]}, "
+            f"expected {EXPECTED_DIGEST[:16]}. Look for code in this process that sets "
+            "flush-to-zero (torch.set_flush_denormal) or another rounding mode."
         )
     return digest
 
@@ -57,10 +57,9 @@ def _test_merge_digest() -> bytes:
 
 @functools.lru_cache(maxsize=16)
 def _test_values(size: int, seed: int, exponent: int) -> Floats:
-    """Float32 values of both signs whose biased exponent is `exponent` to `exponent + 3`.
+    """float32 values of both signs whose biased exponent is `exponent` to `exponent + 3`.
 
-    Made of integers by a linear congruence, so that they are the same everywhere; with exponent
-    0 all of them are subnormal.
+    They come from a linear congruential generator. With exponent 0 all are subnormal.
     """
     index = np.arange(size, dtype=np.uint64)
     bits = (index * np.uint64(6364136223846793005) + np.uint64(seed * 1442695040888963407)) >> (

@@ -1,4 +1,4 @@
-"""Where the elements of one tensor go, and from where they come, piece by piece."""
+"""Buffers for the elements of one tensor, written and read tile by tile."""
 
 from __future__ import annotations
 
@@ -14,25 +14,25 @@ Scalar = TypeVar("Scalar", np.float32, np.uint16)
 
 
 class TensorBuffer(Protocol):
-    """Where a tensor's elements go, piece by piece: memory, or something that holds more."""
+    """Storage for a tensor's elements, in memory or in a file."""
 
     elements: int
 
     def reserve(self, start: int, stop: int) -> Floats:
-        """Where these elements may be written; they count once they are kept."""
+        """An array to write these elements to; `commit` or `finalize` stores them."""
 
-    def commit(self, start: int, piece: Floats) -> None:
-        """Keeps what was lent, or was kept before, from `start` on, as it is now."""
+    def commit(self, start: int, tile: Floats) -> None:
+        """Store an array that `reserve` or `read` returned for `start`."""
 
     def read(self, start: int, stop: int) -> Floats:
-        """What was kept there. It may be written to, and kept or settled again."""
+        """The committed elements. They may be overwritten and committed or finalized again."""
 
-    def finalize(self, start: int, piece: Floats) -> None:
-        """Keeps it for the last time."""
+    def finalize(self, start: int, tile: Floats) -> None:
+        """Commit for the last time."""
 
 
 class ArrayBuffer:
-    """An array as a place: what is written to its parts is kept."""
+    """An array as a buffer: `reserve` and `read` return views of it."""
 
     def __init__(self, array: Floats) -> None:
         self._array = array
@@ -41,25 +41,14 @@ class ArrayBuffer:
     def reserve(self, start: int, stop: int) -> Floats:
         return self._array[start:stop]
 
-    def commit(self, start: int, piece: Floats) -> None:
-        """Done: `piece` is a part of the array."""
+    def commit(self, start: int, tile: Floats) -> None:
+        """`tile` is a view of the array already."""
 
-    def read(self, start: int, stop: int) -> Floats:
-        return self._array[start:stop]
-
-    def finalize(self, start: int, piece: Floats) -> None:
-        """Done, too."""
-
-
-def copy_into(flat: Floats, out: TensorBuffer) -> None:
-    """Keeps a whole array in a place."""
-    for start in range(0, len(flat), TILE_ELEMENTS):
-        piece = out.reserve(start, min(start + TILE_ELEMENTS, len(flat)))
-        piece[...] = flat[start : start + TILE_ELEMENTS]
-        out.commit(start, piece)
+    read = reserve
+    finalize = commit
 
 
 def split_tiles(flat: npt.NDArray[Scalar]) -> Iterator[npt.NDArray[Scalar]]:
-    """An array in pieces, as the streams give them."""
+    """Yield views of TILE_ELEMENTS, the last one shorter."""
     for start in range(0, len(flat), TILE_ELEMENTS):
         yield flat[start : start + TILE_ELEMENTS]

@@ -1,8 +1,7 @@
-"""A tensor's deltas added up, and stepped, piece by piece through the compiled loops.
+"""Sums the deltas of a tensor and takes the outer step, tile by tile through compiled kernels.
 
-Pieces may be done by several threads; each writes its own part of the result, and its own rows of
-the table of sums, so any number of them gives the same bits. Knows streams of pieces; no stores.
-The numpy form of all this is `rules.add_up`, `direction.Listener` and `outer.outer_chunk`.
+Any number of threads gives the same bits: each tile has its own part of the result and its own
+rows in the table of sums. `decodiloco.merge.tensor_numpy` defines the results.
 """
 
 from __future__ import annotations
@@ -22,98 +21,96 @@ from decodiloco.merge.exact import (
     to_float32,
     tree_sum,
 )
-from decodiloco.merge.rules import MergePlan, SquareSums
+from decodiloco.merge.plan import MergePlan, SquareSums
 from decodiloco.merge.tensor_buffer import TensorBuffer
 from decodiloco.merge.tile_executor import TileExecutor
 
-_NO_UNIT_SCALES = np.empty(0)
 _NO_MOMENTUM = np.empty(0, np.float32)
 
 
 def sum_deltas(
-    streams: Sequence[Iterator[EncodedElements]],
+    deltas: Sequence[Iterator[EncodedElements]],
     plan: MergePlan,
     out: TensorBuffer,
-    crew: TileExecutor,
-    voices: Sequence[float] = (),
-    history: Iterator[Floats] | None = None,
+    executor: TileExecutor,
+    unit_scales: Sequence[float] = (),
+    momentum: Iterator[Floats] | None = None,
 ) -> tuple[SquareSums, DirectionSums | None]:
-    """The weighted sum of deltas by their plan's scales, and how they agree if they have voices.
-
-    Each stream gives one delta's elements in pieces of CHUNK_ELEMENTS, the last shorter; so does
-    `history`. The sum is kept in `out`. Not for a plan that trims.
-    """
+    """Write Σ scales_m Δ_m to `out`; see `decodiloco.merge.tensor_numpy.sum_deltas`."""
     assert not plan.is_trimmed
-    count, elements = len(streams), out.elements
-    columns = (count + 1) * (1 + (len(voices) > 0) + (history is not None))
-    assert history is None or len(voices) > 0
-    sums = np.empty((-(-elements // BLOCK_ELEMENTS), columns))
-    scales, units = np.array(plan.scales), np.array(voices) if len(voices) else _NO_UNIT_SCALES
+    assert momentum is None or len(unit_scales) > 0
+    count, elements = len(deltas), out.elements
+    columns = (count + 1) * (1 + (len(unit_scales) > 0) + (momentum is not None))
+    table = np.empty((-(-elements // BLOCK_ELEMENTS), columns))
+    scales, units = np.array(plan.scales), np.array(unit_scales, np.float64)
     for start in range(0, elements, TILE_ELEMENTS):
-        stop, block = min(start + TILE_ELEMENTS, elements), start // BLOCK_ELEMENTS
-        rows = sums[block : block + TILE_ELEMENTS // BLOCK_ELEMENTS]
-        parts = [next(stream) for stream in streams]
-        past = _NO_MOMENTUM if history is None else next(history)
-        crew.submit(partial(_sum_tile, parts, scales, units, past, out, (start, stop), rows))
-    crew.wait()
-    with np.errstate(all="ignore"):  # what is not finite shows in the sums of squares
-        found = [tree_sum(column) + 0.0 for column in sums.T]  # the sign of a zero says nothing
-    total = SquareSums(found[count], tuple(found[:count]))
-    if not voices:
-        return total, None
-    heard, remembered = found[count + 1 : 2 * count + 2], found[2 * count + 2 :]
-    return total, DirectionSums(
-        tuple(heard[1:]), heard[0], tuple(remembered[1:]), remembered[0] if remembered else 0.0
+        span, block = (start, min(start + TILE_ELEMENTS, elements)), start // BLOCK_ELEMENTS
+        rows = table[block : block + TILE_ELEMENTS // BLOCK_ELEMENTS]
+        parts = [next(delta) for delta in deltas]
+        moving = _NO_MOMENTUM if momentum is None else next(momentum)
+        executor.submit(partial(_sum_tile, parts, scales, units, moving, out, span, rows))
+    executor.wait()
+    with np.errstate(all="ignore"):  # NaN and infinity show in the sums of squares
+        totals = [tree_sum(column) + 0.0 for column in table.T]  # + 0.0 turns -0.0 into 0.0
+    sums = SquareSums(totals[count], tuple(totals[:count]))
+    if not unit_scales:
+        return sums, None
+    with_sum, with_momentum = totals[count + 1 : 2 * count + 2], totals[2 * count + 2 :]
+    return sums, DirectionSums(
+        tuple(with_sum[1:]),
+        with_sum[0],
+        tuple(with_momentum[1:]),
+        with_momentum[0] if with_momentum else 0.0,
     )
 
 
 def apply_outer_step(
-    parameters: Iterator[Floats],
+    parameter: Iterator[Floats],
     momentum: Iterator[Floats] | None,
-    places: tuple[TensorBuffer, TensorBuffer],
+    buffers: tuple[TensorBuffer, TensorBuffer],
     factor: float,
     rates: tuple[float, float],
-    crew: TileExecutor,
+    executor: TileExecutor,
 ) -> None:
-    """The outer step on `factor` x gradient.
+    """Take the outer step with `factor` times the sum of the deltas as outer gradient.
 
-    `places` are those of the new parameter and of the gradient, whose place the new momentum
-    takes; both are settled. `rates` are lr and mu. Both streams give pieces of CHUNK_ELEMENTS. The
-    result is finite, or an assertion fails.
+    `parameter` and `momentum` yield the previous version in tiles of TILE_ELEMENTS (None: zeros).
+    `buffers` receive the new parameter and the new momentum; the second one holds the sum of the
+    deltas at first. `rates` are lr and mu. Asserts that the result is finite.
     """
     lr, mu = (to_float32(rate) for rate in rates)
-    elements = places[0].elements
+    elements = buffers[0].elements
     for start in range(0, elements, TILE_ELEMENTS):
-        stop = min(start + TILE_ELEMENTS, elements)
-        before = next(parameters), None if momentum is None else next(momentum)
-        crew.submit(partial(_step_tile, before, places, (start, stop), factor, (lr, mu)))
-    crew.wait()
+        span = start, min(start + TILE_ELEMENTS, elements)
+        before = next(parameter), None if momentum is None else next(momentum)
+        executor.submit(partial(_step_tile, before, buffers, span, factor, (lr, mu)))
+    executor.wait()
 
 
 def _sum_tile(
     parts: Sequence[EncodedElements],
     scales: Doubles,
-    voices: Doubles,
-    history: Floats,
+    unit_scales: Doubles,
+    momentum: Floats,
     out: TensorBuffer,
-    at: tuple[int, int],
+    span: tuple[int, int],
     rows: Doubles,
 ) -> None:
-    piece = out.reserve(*at)
-    sum_tile(parts, scales, voices, history, piece, rows)
-    out.commit(at[0], piece)
+    tile = out.reserve(*span)
+    sum_tile(parts, scales, unit_scales, momentum, tile, rows)
+    out.commit(span[0], tile)
 
 
 def _step_tile(
     before: tuple[Floats, Floats | None],
-    places: tuple[TensorBuffer, TensorBuffer],
-    at: tuple[int, int],
+    buffers: tuple[TensorBuffer, TensorBuffer],
+    span: tuple[int, int],
     factor: float,
     rates: tuple[float, float],
 ) -> None:
-    parameter, momentum = places
-    stepped, gradient = parameter.reserve(*at), momentum.read(*at)
-    finite = step_tile(*before, gradient, factor, rates, stepped)
-    assert finite, "not finite after the step"
-    parameter.finalize(at[0], stepped)
-    momentum.finalize(at[0], gradient)
+    parameter, momentum = buffers
+    stepped, gradient = parameter.reserve(*span), momentum.read(*span)
+    is_finite = step_tile(*before, gradient, factor, rates, stepped)
+    assert is_finite, "parameters are not finite after the outer step"
+    parameter.finalize(span[0], stepped)
+    momentum.finalize(span[0], gradient)

@@ -1,7 +1,7 @@
-"""A tensor's deltas added up, and stepped, in plain numpy: what the compiled loops must equal.
+"""Sums the deltas of a tensor and takes the outer step in numpy: the definition of merge v1.
 
-The same two functions as `decodiloco.merge.tensor_compiled` has, one thread, on decoded elements. A plan
-that trims has this form only. Knows streams of pieces; no stores.
+`decodiloco.merge.tensor_compiled` has the same functions in compiled code, with the same results
+bit for bit. The rule `trimmed` exists only here.
 """
 
 from __future__ import annotations
@@ -10,74 +10,65 @@ from collections.abc import Iterator, Sequence
 
 import numpy as np
 
-from decodiloco.merge import rules
 from decodiloco.merge.direction import DirectionSummer, DirectionSums
-from decodiloco.merge.exact import TILE_ELEMENTS, Floats
-from decodiloco.merge.outer import outer_step_tile
-from decodiloco.merge.rules import MergePlan, SummedDeltas
+from decodiloco.merge.exact import TILE_ELEMENTS, Floats, SquareSum, WeightedSum
+from decodiloco.merge.outer import outer_step_tile, rescale
+from decodiloco.merge.plan import MergePlan, SquareSums
 from decodiloco.merge.tensor_buffer import TensorBuffer
+from decodiloco.merge.trimmed import TrimmedSum
 
 
 def sum_deltas(
-    streams: Sequence[Iterator[Floats]],
+    deltas: Sequence[Iterator[Floats]],
     plan: MergePlan,
-    elements: int,
-    voices: Sequence[float] = (),
-    history: Iterator[Floats] | None = None,
-) -> tuple[SummedDeltas, DirectionSums | None]:
-    """The weighted sum of deltas by their plan's scales, and how they agree if they have voices.
+    out: TensorBuffer,
+    unit_scales: Sequence[float] = (),
+    momentum: Iterator[Floats] | None = None,
+) -> tuple[SquareSums, DirectionSums | None]:
+    """Write Σ scales_m Δ_m to `out`, in one pass.
 
-    Each stream gives one delta's elements in pieces of CHUNK_ELEMENTS, the last shorter; so does
-    `history`.
+    `deltas` and `momentum` yield tiles of TILE_ELEMENTS, the last one shorter. With `unit_scales`
+    (one per delta) the deltas' directions are compared, too: with each other and with `momentum`.
     """
-    if not voices:
-        return rules.sum_deltas(streams, plan, elements), None
-    listener = DirectionSummer(voices, elements, history is not None)
-
-    def hear(parts: Sequence[Floats]) -> None:
-        listener.add_tile(parts, None if history is None else next(history))
-
-    return rules.sum_deltas(streams, plan, elements, hear=hear), listener.total()
-
-
-def outer_step_tiles(
-    parameters: Iterator[Floats],
-    momentum: Iterator[Floats] | None,
-    gradient: Floats,
-    factor: float,
-    rates: tuple[float, float],
-) -> tuple[Floats, Floats]:
-    """The outer step on `factor` x gradient: the new parameter and momentum, 1-D.
-
-    `rates` are lr and mu. Both streams give pieces of CHUNK_ELEMENTS.
-    """
-    length = np.multiply(gradient, np.float32(factor))
-    if factor == 0.0:
-        length.fill(0.0)  # and not a product, whose zeros would have signs
-    stepped, moved = np.empty_like(gradient), np.empty_like(gradient)
-    for start in range(0, len(gradient), TILE_ELEMENTS):
-        part = slice(start, start + TILE_ELEMENTS)
-        before = None if momentum is None else next(momentum)
-        stepped[part], moved[part] = outer_step_tile(next(parameters), before, length[part], *rates)
-    return stepped, moved
+    elements = out.elements
+    weighted: WeightedSum | TrimmedSum = (
+        TrimmedSum(plan.scales, plan.clips)
+        if plan.is_trimmed
+        else WeightedSum(plan.scales, elements)
+    )
+    result_squares, delta_squares = SquareSum(), [SquareSum() for _ in deltas]
+    direction = None
+    if unit_scales:
+        direction = DirectionSummer(unit_scales, elements, momentum is not None)
+    with np.errstate(all="ignore"):  # NaN and infinity show in the sums of squares
+        for start in range(0, elements, TILE_ELEMENTS):
+            tile = out.reserve(start, min(start + TILE_ELEMENTS, elements))
+            parts = [next(delta) for delta in deltas]
+            weighted.sum_tile(parts, delta_squares, tile)
+            if direction is not None:
+                direction.add_tile(parts, None if momentum is None else next(momentum))
+            result_squares.add(tile)
+            out.commit(start, tile)
+    sums = SquareSums(result_squares.total(), tuple(each.total() for each in delta_squares))
+    return sums, None if direction is None else direction.total()
 
 
 def apply_outer_step(
-    parameters: Iterator[Floats],
+    parameter: Iterator[Floats],
     momentum: Iterator[Floats] | None,
-    places: tuple[TensorBuffer, TensorBuffer],
+    buffers: tuple[TensorBuffer, TensorBuffer],
     factor: float,
     rates: tuple[float, float],
 ) -> None:
-    """The same from and into places: see `decodiloco.merge.tensor_compiled.step`."""
-    parameter, moment = places
-    for start in range(0, parameter.elements, TILE_ELEMENTS):
-        stop = min(start + TILE_ELEMENTS, parameter.elements)
-        gradient, new = moment.read(start, stop), parameter.reserve(start, stop)
-        before = None if momentum is None else iter((next(momentum),))
-        new[...], gradient[...] = outer_step_tiles(
-            iter((next(parameters),)), before, gradient, factor, rates
+    """Take the outer step; see `decodiloco.merge.tensor_compiled.apply_outer_step`."""
+    new_parameter, new_momentum = buffers
+    for start in range(0, new_parameter.elements, TILE_ELEMENTS):
+        stop = min(start + TILE_ELEMENTS, new_parameter.elements)
+        gradient, stepped = new_momentum.read(start, stop), new_parameter.reserve(start, stop)
+        before = None if momentum is None else next(momentum)
+        stepped[...], gradient[...] = outer_step_tile(
+            next(parameter), before, rescale(gradient, factor), *rates
         )
-        assert np.isfinite(new).all(), "not finite after the step"
-        parameter.finalize(start, new)
-        moment.finalize(start, gradient)
+        assert np.isfinite(stepped).all(), "parameters are not finite after the outer step"
+        new_parameter.finalize(start, stepped)
+        new_momentum.finalize(start, gradient)

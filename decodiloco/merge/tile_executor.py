@@ -1,4 +1,4 @@
-"""Who does the pieces of a tensor: the thread that asks, or several others."""
+"""Runs the work on a tensor's tiles: in the calling thread or in a thread pool."""
 
 from __future__ import annotations
 
@@ -6,19 +6,19 @@ from collections import deque
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
 
-PENDING_PER_THREAD = 2  # pieces that wait for each thread
+PENDING_PER_THREAD = 2
 
 
 class TileExecutor:
-    """Who does the pieces: the calling thread, or a pool of others."""
+    """Without a pool, `submit` runs the work at once. With one, at most so many tiles wait."""
 
-    def __init__(self, pool: ThreadPoolExecutor | None = None, count: int = 0) -> None:
+    def __init__(self, pool: ThreadPoolExecutor | None = None, threads: int = 0) -> None:
         self._pool = pool
-        self._pending_max = PENDING_PER_THREAD * count
+        self._pending_max = PENDING_PER_THREAD * threads
         self._pending: deque[Future[None]] = deque()
 
     def submit(self, work: Callable[[], None]) -> None:
-        """Does it now, or has it done; what another thread raises is raised by a later call."""
+        """Run the work now or later. A later call raises what it raised in another thread."""
         if self._pool is None:
             work()
             return
@@ -27,6 +27,6 @@ class TileExecutor:
         self._pending.append(self._pool.submit(work))
 
     def wait(self) -> None:
-        """Waits until all is done."""
+        """Wait until all submitted work is done."""
         while self._pending:
             self._pending.popleft().result()

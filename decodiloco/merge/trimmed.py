@@ -1,9 +1,9 @@
-"""Coordinate-wise trimmed mean, weighted: the extremes of each number are left out of its mean.
+"""Coordinate-wise trimmed mean with weights (Yin et al. 2018, "Byzantine-Robust Distributed
+Learning").
 
-Of n deltas, t = (n + 1) // 4 smallest and t largest values of each coordinate go, whatever their
-weight, and the rest is averaged by weight. So with up to t arbitrary deltas each number lies
-between the smallest and the largest of the others (Yin et al. 2018, "Byzantine-Robust Distributed
-Learning", with weights on what remains). Knows chunks; no stores.
+Of n deltas, the t = (n + 1) // 4 smallest and the t largest values of each coordinate are left out,
+whatever their weight, and the rest is averaged by weight. So with up to t arbitrary deltas, each
+result lies between the smallest and the largest value of the others.
 """
 
 from __future__ import annotations
@@ -18,16 +18,16 @@ TABLE_ELEMENTS = 64 * BLOCK_ELEMENTS  # values that are sorted at once, over all
 
 
 def trimmed_count(deltas: int) -> int:
-    """How many values go from each end: none of one or two, one of three to six."""
+    """How many values are left out at each end: 0 for one or two deltas, 1 for three to six."""
     return (deltas + 1) // 4
 
 
 class TrimmedSum:
-    """The trimmed mean of contributions, one chunk of a tensor at a time.
+    """The trimmed mean of contributions, tile by tile.
 
-    v_k = f32(c_k x_k) are sorted for each coordinate, equal ones in the order of the
-    contributions; then f32( sum w_k v_k / sum w_k ) over the middle ones, in that order, each
-    product exact in float64. w_k and c_k are float32 values.
+    For each coordinate v_m = f32(c_m x_m) are sorted, ties in the order of the contributions; the
+    result is f32(Σ w_m v_m / Σ w_m) over the middle ones in that order, with exact products in
+    float64. w_m and c_m are float32 values.
     """
 
     __slots__ = ("_clips", "_columns", "_scratch", "_weights")
@@ -40,9 +40,9 @@ class TrimmedSum:
         self._scratch = np.empty(TILE_ELEMENTS)
 
     def sum_tile(self, parts: Sequence[Floats], squares: Sequence[SquareSum], out: Floats) -> None:
-        """Write the trimmed mean of `parts` to `out`; count each part in its sum of squares."""
-        for part, found in zip(parts, squares, strict=False):
-            found.add(part, self._scratch)
+        """Write the trimmed mean of `parts` to `out`; add each part to its sum of squares."""
+        for part, square_sum in zip(parts, squares, strict=True):
+            square_sum.add(part, self._scratch)
         for start in range(0, len(out), self._columns):
             columns = slice(start, start + self._columns)
             out[columns] = self._trimmed_mean([part[columns] for part in parts])
@@ -57,12 +57,12 @@ class TrimmedSum:
         )
         order = np.argsort(table, axis=0, kind="stable")
         values = np.take_along_axis(table, order, axis=0)
-        gone = trimmed_count(len(parts))
-        total, shares = np.zeros((2, table.shape[1]))
-        for place in range(gone, len(parts) - gone):
-            weights = self._weights[order[place]]
-            np.add(total, np.multiply(weights, values[place], dtype=np.float64), out=total)
-            np.add(shares, weights, out=shares)
-        some = shares > 0.0
-        np.divide(total, shares, out=total, where=some)
-        return np.where(some, total, 0.0).astype(np.float32)
+        trimmed = trimmed_count(len(parts))
+        total, total_weight = np.zeros((2, table.shape[1]))
+        for rank in range(trimmed, len(parts) - trimmed):
+            weights = self._weights[order[rank]]
+            np.add(total, np.multiply(weights, values[rank], dtype=np.float64), out=total)
+            np.add(total_weight, weights, out=total_weight)
+        is_weighted = total_weight > 0.0
+        np.divide(total, total_weight, out=total, where=is_weighted)
+        return np.where(is_weighted, total, 0.0).astype(np.float32)

@@ -21,7 +21,7 @@ import torch
 from decodiloco.merge import tensor_compiled
 from decodiloco.merge.compiled import EncodedElements
 from decodiloco.merge.exact import TILE_ELEMENTS, Floats, square_sum
-from decodiloco.merge.rules import Clipping, Rule, compute_factor_and_norm, plan_merge
+from decodiloco.merge.plan import Clipping, Rule, compute_factor_and_norm, plan_merge
 from decodiloco.merge.tensor_buffer import ArrayBuffer, split_tiles
 from decodiloco.merge.tile_executor import TileExecutor
 from decodiloco.store.byte_buffer import MEMORY_BYTES_MAX, MemoryBuffer

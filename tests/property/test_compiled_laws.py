@@ -17,7 +17,7 @@ from decodiloco.merge import tensor_compiled, tensor_numpy
 from decodiloco.merge.compiled import EncodedElements, step_tile
 from decodiloco.merge.direction import DirectionSums
 from decodiloco.merge.exact import BLOCK_ELEMENTS, TILE_ELEMENTS, Floats, to_float32
-from decodiloco.merge.rules import MergePlan, SquareSums
+from decodiloco.merge.plan import MergePlan, SquareSums
 from decodiloco.merge.self_test import EXPECTED_DIGEST
 from decodiloco.merge.tensor_buffer import ArrayBuffer, split_tiles
 from decodiloco.merge.tile_executor import TileExecutor

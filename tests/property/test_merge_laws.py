@@ -14,7 +14,7 @@ from hypothesis.extra.numpy import arrays
 
 from decodiloco.merge import merge_tensor, token_weight
 from decodiloco.merge.exact import normalize_weights, square_sum
-from decodiloco.merge.rules import NORM_MAX, Rule
+from decodiloco.merge.plan import NORM_MAX, Rule
 from decodiloco.store.codecs import decode, encode
 from tests.merge_orders import numbers
 

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from decodiloco.merge import merge_tensor
 from decodiloco.merge.exact import TILE_ELEMENTS, Floats
 from decodiloco.merge.fragment import MergedFragment, merge_fragment
-from decodiloco.merge.rules import Rule
+from decodiloco.merge.plan import Rule
 from decodiloco.merge.trimmed import trimmed_count
 from replay.invariants.outliers import geometric_median, trimmed_mean
 from tests.merge_orders import FragmentBench, digests, filled, tensor

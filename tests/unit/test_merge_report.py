@@ -8,6 +8,7 @@ import pytest
 from blake3 import blake3
 
 from decodiloco.errors import BlobCorrupt
+from decodiloco.merge.plan import Clipping, plan_merge
 from decodiloco.merge.report import (
     Contributor,
     Report,
@@ -16,7 +17,6 @@ from decodiloco.merge.report import (
     decode_report,
     encode_report,
 )
-from decodiloco.merge.rules import Clipping, plan_merge
 
 REPORT = Report(
     round=17,

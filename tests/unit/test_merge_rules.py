@@ -11,7 +11,7 @@ import pytest
 import decodiloco.merge
 from decodiloco.merge import merge_tensor, token_weight
 from decodiloco.merge.exact import square_sum
-from decodiloco.merge.rules import NORM_MIN, Clipping, MergePlan, median, plan_merge
+from decodiloco.merge.plan import NORM_MIN, Clipping, MergePlan, median, plan_merge
 from tests.merge_orders import numbers
 
 

@@ -1,0 +1,130 @@
+"""How the deltas of one tensor are weighted, clipped and scaled, decided before reading elements.
+
+Notation as in the paper: Δ_m is the delta of learner m, w_m its weight, ‖·‖ the Euclidean norm.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from dataclasses import dataclass
+from fractions import Fraction
+from typing import Literal
+
+from decodiloco.merge.exact import normalize_weights
+from decodiloco.merge.geometric import Gram, median_scales
+from decodiloco.merge.mean import mean_scales
+from decodiloco.merge.radial import directional_scales, mean_norm, radial_factor
+
+Rule = Literal["radial", "mean", "trimmed", "median"]
+
+NORM_MAX = 2.0**64  # longer deltas are left out, so that sums of the others stay finite in float32
+NORM_MIN = 2.0**-100  # shorter deltas count as zero: w / norm would exceed float32
+HISTORY_VERSIONS = 8
+COHORT_SIZE_MIN = 3  # the median of fewer norms does not identify an outlier
+
+
+@dataclass(frozen=True, slots=True)
+class Clipping:
+    """Norms are clipped to `norm_clip` times the median of this round and of the history.
+
+    `history` holds the tensor's median norm in each of its last versions, oldest first. It is used
+    once it is full: norms grow tenfold while a run warms up.
+    """
+
+    norm_clip: float | None
+    history: tuple[float, ...] = ()
+
+
+@dataclass(frozen=True, slots=True)
+class MergePlan:
+    """The merge of one tensor: Σ scales_m Δ_m, rescaled to `result_norm` if that is not None.
+
+    Tuples have one value per contribution. `norms` are as offered; `clips` are the factors that
+    bring them down to `limit` (None: no limit). If `is_trimmed`, the scales are weights, and the
+    extremes of each coordinate are left out.
+    """
+
+    weights: tuple[float, ...]
+    norms: tuple[float, ...]
+    limit: float | None
+    clips: tuple[float, ...]
+    scales: tuple[float, ...]
+    result_norm: float | None
+    is_trimmed: bool = False
+
+    @property
+    def median(self) -> float:
+        """The median of the clipped norms above zero; 0 if there are none."""
+        return median([norm * clip for norm, clip in zip(self.norms, self.clips, strict=True)])
+
+
+@dataclass(frozen=True, slots=True)
+class SquareSums:
+    """Sums of squares from one pass over a tensor: of the weighted sum, and of each delta."""
+
+    result_squares: float
+    delta_squares: tuple[float, ...]
+
+
+def plan_merge(
+    rule: Rule,
+    weights: Sequence[Fraction],
+    squares: Sequence[float],
+    clipping: Clipping,
+    gram: Gram | None = None,
+) -> MergePlan:
+    """Compute clips and scales from the weights w_m and the sums of squares ‖Δ_m‖².
+
+    The rule `median` also needs the deltas' dot products (`gram`) if there are several. A single
+    delta gets the scale of `mean` under any rule, so that it is returned unchanged to the bit.
+    """
+    w = normalize_weights(weights)
+    norms = tuple(_checked_norm(value) for value in squares)
+    limit = _norm_limit(norms, clipping)
+    clips = tuple(1.0 if limit is None or norm <= limit else limit / norm for norm in norms)
+    if rule == "mean" or len(norms) == 1:
+        return MergePlan(w, norms, limit, clips, mean_scales(w, clips), None)
+    if rule == "trimmed":
+        return MergePlan(w, norms, limit, clips, w, None, is_trimmed=True)
+    if rule == "median":
+        assert gram is not None, "the median of several deltas needs their dot products"
+        return MergePlan(w, norms, limit, clips, median_scales(w, clips, gram), None)
+    scales = directional_scales(w, norms)
+    return MergePlan(w, norms, limit, clips, scales, mean_norm(w, norms, clips))
+
+
+def compute_factor_and_norm(plan: MergePlan, sums: SquareSums) -> tuple[float, float]:
+    """The float32 factor that rescales the sum, and the norm of the outer gradient."""
+    norm = math.sqrt(sums.result_squares)
+    if plan.result_norm is None:
+        return 1.0, norm
+    factor = radial_factor(plan.result_norm, plan.weights, norm)
+    return factor, factor * norm
+
+
+def median(norms: Sequence[float]) -> float:
+    """The median of the norms above zero; 0 if there are none."""
+    positive = sorted(norm for norm in norms if norm > 0.0)
+    if not positive:
+        return 0.0
+    middle = len(positive) // 2
+    if len(positive) % 2:
+        return positive[middle]
+    return (positive[middle - 1] + positive[middle]) / 2
+
+
+def _norm_limit(norms: Sequence[float], clipping: Clipping) -> float | None:
+    history = clipping.history if len(clipping.history) == HISTORY_VERSIONS else ()
+    middle = median(history)
+    if len(norms) >= COHORT_SIZE_MIN:  # the history can raise this round's median, never lower it
+        middle = max(median(norms), median((*norms, *history)))
+    if clipping.norm_clip is None or middle == 0.0:
+        return None
+    return clipping.norm_clip * middle
+
+
+def _checked_norm(squares: float) -> float:
+    assert math.isfinite(squares) and 0.0 <= squares <= NORM_MAX**2, "must have passed the gates"
+    norm = math.sqrt(squares)
+    return norm if norm >= NORM_MIN else 0.0
