@@ -1,19 +1,19 @@
-"""A learner without threads, clocks or sockets: its state, its tensors, and its jobs.
+"""A learner without threads, clocks or sockets: its state, its tensors and its jobs.
 
-The session drives it with a training thread and a network thread; a test drives it by hand:
+The session drives it with a training thread and a network thread. A test can drive it by hand:
 
     core = LearnerCore(opening, "a", parameters, optimizer)
     for envelope in tape: core.fold(envelope)
     core.load(store, nonce)                     # newest fragments into the model
-    say(core.join_word("home", "", ZERO))       # until LearnerJoined is folded
+    send(core.join_message("home", "", ZERO))   # until LearnerJoined is folded
     while True:
         ...one optimizer step...
         core.step(tokens, loss)                 # count, copy, adopt
-        core.work(store)                        # deltas into the store, merged versions out of it
-        while (word := core.say()): ...         # one at a time, each folded before the next
-        core.adopt()                            # for a world without latency: adopt at once
+        core.run_jobs(store)                    # upload deltas, download merged versions
+        while (message := core.take_message()): ...  # one at a time, folded before the next
+        core.adopt()                            # only to simulate zero latency
 
-`step`, `adopt`, `checkpoint` and `digest` belong to the thread that trains; everything else may be
+`step`, `adopt`, `checkpoint` and `digest` belong to the training thread. Everything else may be
 called from any thread.
 """
 
@@ -25,6 +25,7 @@ from threading import Lock
 import torch
 
 from decodiloco.fragments.schedule import pace_steps, rounds_ahead
+from decodiloco.learner import local_events as local
 from decodiloco.learner import machine, residuals
 from decodiloco.learner.adopt import zero_moments
 from decodiloco.learner.anchors import Anchors
@@ -38,27 +39,6 @@ from decodiloco.learner.error_feedback import (
 )
 from decodiloco.learner.host_copies import Arrays, HostBuffers, HostCopy, copy_to_host
 from decodiloco.learner.jobs import CheckpointJob, FetchJob, Job, OfferJob, Result, StoredDelta
-from decodiloco.learner.local_events import (
-    CheckpointCaptured,
-    CheckpointFailed,
-    CheckpointSaved,
-    FetchCompleted,
-    FetchFailed,
-    FetchStarted,
-    FragmentsCopied,
-    InFlightReleased,
-    LeaveRequested,
-    LocalEvent,
-    MessageSent,
-    ModelLoaded,
-    OfferFailed,
-    OfferStarted,
-    OfferStored,
-    ResidualsRestored,
-    StepTrained,
-    VersionsAdopted,
-)
-from decodiloco.learner.local_reducer import apply_local
 from decodiloco.learner.outbox import join_message, next_message
 from decodiloco.learner.state import (
     AdoptVersions,
@@ -84,7 +64,7 @@ from streams.manifest import Manifest
 
 
 class LearnerCore:
-    """One life of a learner: what it knows, and the tensors that it trains.
+    """One incarnation of a learner: its state, and the tensors that it trains.
 
     `parameters` are the live tensors by their names in the layout.
     """
@@ -113,48 +93,46 @@ class LearnerCore:
         self._captured: list[CheckpointJob] = []
         self._residuals = ResidualStore()
 
-    # What the tape says, and what is said to the inbox.
-
-    def fold(self, envelope: Envelope) -> None:
-        """Takes in one record of the tape; one that was folded already changes nothing."""
+    def fold(self, event: Envelope | local.LocalEvent) -> LearnerState:
+        """Applies a record of the tape, or a local event; the state after it."""
         with self._lock:
-            self.state = machine.fold(self.state, envelope)
+            self.state = machine.fold(self.state, event)
+            return self.state
+
+    # Messages to the inbox.
 
     def join_message(self, region: str, fingerprint: str, moments: Moments) -> LearnerJoined:
-        """The word that begins this life, as of now."""
+        """The message that starts this incarnation, from the newest state."""
         return join_message(self.state, region, fingerprint, moments)
 
-    def take_message(self) -> LearnerMessage | None:
-        """The next word, which is in flight from now on until its fact or refusal is folded."""
-        with self._lock:
-            word = next_message(self.state)
-            if word is not None:
-                self.state = apply_local(self.state, MessageSent(word))
-            return word
-
-    def release_in_flight(self) -> None:
-        """The inbox has the word in flight; who leaves does not wait until the tape has it."""
-        self._apply_local(InFlightReleased())
-
     def has_message(self) -> bool:
-        """Whether `say` would give one."""
+        """Whether `take_message` would return one."""
         return next_message(self.state) is not None
 
-    def request_leave(self, reason: LeaveReason, digest: bytes = b"") -> None:
-        """This life ends: its last word will be said once those before it are.
+    def take_message(self) -> LearnerMessage | None:
+        """The next message, which is in flight until it, or its refusal, is folded."""
+        with self._lock:
+            message = next_message(self.state)
+            if message is not None:
+                self.state = machine.fold(self.state, local.MessageSent(message))
+            return message
 
-        And once the checkpoint that is being stored is said, too, or given up.
-        """
-        self._apply_local(LeaveRequested(Leaving(reason, digest)))
+    def release_in_flight(self) -> None:
+        """Lets a leaving learner send its next message before the tape has this one."""
+        self.fold(local.InFlightReleased())
+
+    def request_leave(self, reason: LeaveReason, digest: bytes = b"") -> None:
+        """Makes `LearnerLeft` the last message, after those queued and a checkpoint under way."""
+        self.fold(local.LeaveRequested(Leaving(reason, digest)))
 
     def give_up_checkpoint(self) -> None:
-        """Nobody waits any longer for the checkpoint that is being stored."""
-        self._apply_local(CheckpointFailed())
+        """Lets `LearnerLeft` be sent before the checkpoint under way is stored."""
+        self.fold(local.CheckpointFailed())
 
     # Before joining.
 
     def newest_fetch_jobs(self) -> list[FetchJob]:
-        """One job a fragment that fetches its newest version."""
+        """For each fragment, a job that downloads its newest version."""
         return [
             FetchJob(
                 self.run.name,
@@ -164,35 +142,35 @@ class LearnerCore:
         ]
 
     def load(self, store: BlobStore, nonce: bytes) -> None:
-        """Fetches the newest version of every fragment and writes it into the model."""
+        """Downloads the newest version of every fragment and writes it into the model."""
         jobs = self.newest_fetch_jobs()
         self.write_fetched(jobs, [job.run_on(store) for job in jobs], nonce)
 
     def write_fetched(self, jobs: list[FetchJob], results: list[Arrays], nonce: bytes) -> None:
-        """Writes fetched fragments, one each, into the model: the first anchors of this life."""
+        """Writes one version of each fragment into the model: the first anchors."""
         for job, arrays in zip(jobs, results, strict=True):
             self._anchors.load(self._parameters, job.command.fragment, arrays)
         versions = tuple(job.command.version for job in jobs)
-        self._apply_local(ModelLoaded(versions, nonce, _newest(job.command for job in jobs)))
+        self.fold(local.ModelLoaded(versions, nonce, _newest_clock(job.command for job in jobs)))
 
     def read_residuals(
         self, stored: CheckpointRecord, arrays: RawArrays
     ) -> dict[int, CodedResidual]:
-        """The residuals that a checkpoint of ours holds and no merge has made good, by position.
+        """The residuals in a checkpoint of this learner that are still to be added, by position.
 
-        Raises BlobCorrupt where it does not hold what its fact says.
+        Raises BlobCorrupt where one that the tape names is missing or invalid.
         """
         wanted = [one for one in self.state.residuals if one.position in stored.residuals]
         return residuals_from_arrays(arrays, wanted, self.layout, self.run.codecs.delta)
 
     def restore_residuals(self, found: Mapping[int, CodedResidual]) -> None:
-        """This life goes on with these residuals, of those that `read_residuals` gave."""
+        """Continues with these residuals, as returned by `read_residuals`."""
         for one in self.state.residuals:
             if one.position in found:
                 self._residuals.put(one.fragment, one.learner_step, found[one.position])
-        self._apply_local(ResidualsRestored(tuple(found)))
+        self.fold(local.ResidualsRestored(tuple(found)))
 
-    # On the thread that trains, between two steps.
+    # On the training thread, between two steps.
 
     def step(
         self,
@@ -202,46 +180,45 @@ class LearnerCore:
         step_seconds: float = 0.0,
         since_seconds: float = 0.0,
     ) -> None:
-        """One inner step was trained: counts it, copies what is due, adopts what is at hand.
+        """Counts one inner step, copies fragments that are due and adopts fetched versions.
 
-        `step_seconds` is what the step took, `since_seconds` what has passed since the newest
-        `RoundOpened` was folded. When the run is closed and its last versions stand in the model
-        afterwards, `state.final` is true and no further step may be trained.
+        `since_seconds` is the time since the newest `RoundOpened` was folded. If `state.final` is
+        true afterwards, the model holds the last versions of a closed run and must not be trained.
         """
-        assert not self.state.final, "the model stands at the run's last versions"
-        state = self._apply_local(StepTrained(tokens, loss, cursor, step_seconds))
+        assert not self.state.final, "the model holds the run's last versions"
+        state = self.fold(local.StepTrained(tokens, loss, cursor, step_seconds))
         mean_seconds = state.step_seconds or 0.0
         pace_seconds = state.pace_seconds
-        if not state.round:  # no round was opened yet: the pace is as configured
+        if not state.round:  # before the first round the pace is as configured
             pace_seconds = mean_seconds * pace_steps(self.run.inner_steps, self.run.fragments)
         ahead = rounds_ahead(
             state.round, pace_seconds, since_seconds, mean_seconds, self.run.fragments
         )
-        for ask in boundary_commands(state, ahead):
-            match ask:
+        for command in boundary_commands(state, ahead):
+            match command:
                 case CopyFragments():
-                    self._copy(ask.fragments)
+                    self._copy(command.fragments)
                 case AdoptVersions():
-                    self._adopt(ask)
+                    self._adopt(command)
                 case StoreCheckpoint():
-                    self._checkpoint(ask)
+                    self._capture_checkpoint()
                 case Leave():
-                    raise AssertionError("a final model is not stepped")
+                    raise AssertionError("a final model must not be trained")
 
     def adopt(self) -> None:
-        """Adopts what has come to hand since, at the same boundary."""
-        for ask in boundary_commands(self.state):
-            if isinstance(ask, AdoptVersions):
-                self._adopt(ask)
+        """Adopts versions that were fetched since `step`, at the same boundary."""
+        for command in boundary_commands(self.state):
+            if isinstance(command, AdoptVersions):
+                self._adopt(command)
 
     def checkpoint(self) -> None:
-        """The inner state as it stands becomes a job, unless that of this very step is one."""
+        """Queues a checkpoint of this step, unless there is one."""
         state = self.state
         if state.learner_step > state.checkpointed_step and not (state.closed or state.refresh):
-            self._checkpoint(StoreCheckpoint(state.learner_step))
+            self._capture_checkpoint()
 
     def digest(self) -> bytes:
-        """The digest of the live tensors, as `RunClosed` carries it."""
+        """The digest of the live tensors, to compare with that of `RunClosed`."""
         return model_digest(
             self.layout,
             (
@@ -251,31 +228,32 @@ class LearnerCore:
             ),
         )
 
-    # Beside the thread that trains.
+    # Jobs, beside the training thread.
 
     def take_jobs(self) -> list[Job]:
-        """What can be done now; each job is handed out once and must be told `done` or `failed`."""
+        """Hands out each job once; report it with `complete_job` or `fail_job`."""
         with self._lock:
             jobs: list[Job] = [] if self.state.ended_by else [*self._captured]
             self._captured.clear()
-            for ask in background_commands(self.state):
-                if isinstance(ask, FetchVersion):
-                    begun: LocalEvent = FetchStarted(ask.fragment, ask.version)
-                    jobs.append(FetchJob(self.run.name, ask))
+            for command in background_commands(self.state):
+                started: local.LocalEvent
+                if isinstance(command, FetchVersion):
+                    started = local.FetchStarted(command.fragment, command.version)
+                    jobs.append(FetchJob(self.run.name, command))
                 else:
-                    begun = OfferStarted(ask.round, ask.copy)
-                    jobs.append(self._offer_job(ask))
-                self.state = apply_local(self.state, begun)
+                    started = local.OfferStarted(command.round, command.copy)
+                    jobs.append(self._offer_job(command))
+                self.state = machine.fold(self.state, started)
             return jobs
 
     def has_jobs(self) -> bool:
-        """Whether `jobs` would hand something out."""
+        """Whether `take_jobs` would return any."""
         return bool((self._captured and not self.state.ended_by) or background_commands(self.state))
 
     def is_wanted(self, job: Job) -> bool:
         """Whether a job's result is still of use."""
         state = self.state
-        if state.ended_by:  # from there on this life writes nothing more
+        if state.ended_by:  # an ended incarnation must write nothing more
             return False
         if isinstance(job, OfferJob):
             return job.command.copy in state.making
@@ -284,44 +262,38 @@ class LearnerCore:
         return not state.closed
 
     def complete_job(self, job: Job, result: Result, seconds: float) -> None:
-        """A job was carried out, from start to durable end, in so many seconds."""
+        """Reports a job's result, and the seconds from its start until the result was durable."""
         if isinstance(job, FetchJob):
             assert isinstance(result, dict)
+            command = job.command
             with self._lock:
-                self._fetched[job.command.fragment] = job.command, result
-                self.state = apply_local(
-                    self.state, FetchCompleted(job.command.fragment, job.command.version, seconds)
-                )
-            return
-        if isinstance(job, OfferJob):
+                self._fetched[command.fragment] = command, result
+                fetched = local.FetchCompleted(command.fragment, command.version, seconds)
+                self.state = machine.fold(self.state, fetched)
+        elif isinstance(job, OfferJob):
             assert isinstance(result, StoredDelta)
-            self._keep(job.command.copy, result.residual)
-            self._apply_local(
-                OfferStored(job.command.round, job.command.copy, result.manifest, seconds)
+            self._keep_residual(job.command.copy, result.residual)
+            self.fold(
+                local.OfferStored(job.command.round, job.command.copy, result.manifest, seconds)
             )
         else:
             assert isinstance(result, Manifest)
-            self._apply_local(CheckpointSaved(job.learner_step, job.step, result, job.residuals))
+            self.fold(local.CheckpointSaved(job.learner_step, job.step, result, job.residuals))
 
     def fail_job(self, job: Job) -> None:
-        """A job was given up."""
+        """Reports that a job was given up."""
         if isinstance(job, FetchJob):
-            self._apply_local(FetchFailed(job.command.fragment, job.command.version))
+            self.fold(local.FetchFailed(job.command.fragment, job.command.version))
         elif isinstance(job, OfferJob):
-            self._apply_local(OfferFailed(job.command.round, job.command.copy))
+            self.fold(local.OfferFailed(job.command.round, job.command.copy))
         else:
-            self._apply_local(CheckpointFailed())
+            self.fold(local.CheckpointFailed())
 
     def run_jobs(self, store: BlobStore) -> None:
-        """Carries out all jobs there are, here and now, as if they took no time."""
+        """Runs all jobs in this thread, as if they took no time."""
         while jobs := self.take_jobs():
             for job in jobs:
                 self.complete_job(job, job.run_on(store), 0.0)
-
-    def _apply_local(self, happening: LocalEvent) -> LearnerState:
-        with self._lock:
-            self.state = apply_local(self.state, happening)
-            return self.state
 
     def _copy(self, fragments: tuple[int, ...]) -> None:
         step = self.state.learner_step
@@ -331,23 +303,23 @@ class LearnerCore:
         }
         with self._lock:
             self._copies = copies
-            self.state = apply_local(self.state, FragmentsCopied(fragments))
+            self.state = machine.fold(self.state, local.FragmentsCopied(fragments))
         if self.run.adoption.carry:
             for fragment, steps in enumerate(copies_in_use(self.state)):
                 self._anchors.retain_copies(fragment, steps)
 
-    def _adopt(self, ask: AdoptVersions) -> None:
+    def _adopt(self, command: AdoptVersions) -> None:
         with self._lock:
             state = self.state
-            fetched = [self._fetched[fragment] for fragment, _ in ask.versions]
+            fetched = [self._fetched[fragment] for fragment, _ in command.versions]
         for fetch, arrays in fetched:
             index = fetch.fragment
-            if ask.refresh:
+            if command.refresh:
                 self._anchors.load(self._parameters, index, arrays)
             else:
                 merged_step = state.fragments[index].merged_step_since_anchor(fetch.version)
                 self._anchors.adopt(self._parameters, index, arrays, merged_step)
-        if ask.refresh == "heal":
+        if command.refresh == "heal":
             zero_moments(self.optimizer)
         adopted = [fetch for fetch, _ in fetched]
         versions = tuple((fetch.fragment, fetch.version) for fetch in adopted)
@@ -355,47 +327,54 @@ class LearnerCore:
             for fetch in adopted:
                 if self._fetched[fetch.fragment][0] == fetch:
                     del self._fetched[fetch.fragment]
-            self.state = apply_local(
-                self.state, VersionsAdopted(versions, ask.refresh, _newest(adopted))
+            self.state = machine.fold(
+                self.state,
+                local.VersionsAdopted(versions, command.refresh, _newest_clock(adopted)),
             )
 
-    def _checkpoint(self, ask: StoreCheckpoint) -> None:
+    def _capture_checkpoint(self) -> None:
         arrays = capture(self.optimizer, self._parameters, self._buffers)
         with self._lock:
-            held = residuals.to_store(self.state)
-            at = tuple(one.position for one in held)
-            arrays |= residuals_to_arrays(dict(zip(at, self._residuals.get(held), strict=True)))
+            state = self.state
+            held = residuals.to_store(state)
+            positions = tuple(one.position for one in held)
+            coded = dict(zip(positions, self._residuals.get(held), strict=True))
+            arrays |= residuals_to_arrays(coded)
             self._captured.append(
                 CheckpointJob(
-                    self.run.name, self.state.learner, ask.learner_step, self.state.step, arrays, at
+                    run=self.run.name,
+                    learner=state.learner,
+                    learner_step=state.learner_step,
+                    step=state.step,
+                    arrays=arrays,
+                    residuals=positions,
                 )
             )
-            self.state = apply_local(self.state, CheckpointCaptured(ask.learner_step))
+            self.state = machine.fold(state, local.CheckpointCaptured(state.learner_step))
 
-    def _offer_job(self, ask: OfferDelta) -> OfferJob:
+    def _offer_job(self, command: OfferDelta) -> OfferJob:
+        copy, held = command.copy, None
+        if self.run.codecs.feeds_back:
+            held = self._residuals.get(residuals.at_positions(self.state, copy.residuals))
         return OfferJob(
             run=self.run.name,
             learner=self.state.learner,
             incarnation=self.state.incarnation,
             codec=self.run.codecs.delta,
-            command=ask,
-            copy=self._copies[ask.copy.fragment],
-            residuals=self._held(ask.copy) if self.run.codecs.feeds_back else None,
+            command=command,
+            copy=self._copies[copy.fragment],
+            residuals=held,
         )
 
-    def _held(self, copy: FragmentCopy) -> tuple[CodedResidual, ...]:
-        return self._residuals.get(residuals.at_positions(self.state, copy.residuals))
-
-    def _keep(self, copy: FragmentCopy, residual: CodedResidual | None) -> None:
-        """Keeps what was lost of an offer while it may be merged, and lets go of what cannot."""
+    def _keep_residual(self, copy: FragmentCopy, residual: CodedResidual | None) -> None:
+        """Keeps the residual of an offer, and drops those whose offers cannot be merged any more."""
         if residual is not None:
             with self._lock:
                 self._residuals.put(copy.fragment, copy.learner_step, residual)
                 self._residuals.retain(residuals.in_use(self.state))
 
 
-def _newest(fetches: Iterable[FetchVersion]) -> RunClock:
-    """The clock of the newest merge among these versions."""
+def _newest_clock(fetches: Iterable[FetchVersion]) -> RunClock:
     clock = RunClock()
     for fetch in fetches:
         clock = clock.later(fetch.clock)

@@ -1,4 +1,4 @@
-"""What happens to a learner off the tape, told to its machine as values."""
+"""Local events: inputs of a learner's state machine that are not on the tape. Pure."""
 
 from __future__ import annotations
 
@@ -11,10 +11,9 @@ from streams.manifest import Manifest
 
 @dataclass(frozen=True, slots=True)
 class ModelLoaded:
-    """Before joining: these versions (one a fragment) were written into the model.
+    """Before joining: one version of each fragment was written into the model.
 
-    `nonce` is what the learner's `LearnerJoined` will carry, `clock` that of the newest of the
-    merges that made these versions.
+    `nonce` identifies the `LearnerJoined` to come; `clock` is that of the newest version.
     """
 
     versions: tuple[int, ...]
@@ -24,14 +23,14 @@ class ModelLoaded:
 
 @dataclass(frozen=True, slots=True)
 class ResidualsRestored:
-    """Before joining: the residuals of these positions are at hand, from the last checkpoint."""
+    """Before joining: the residuals of these positions were read from the last checkpoint."""
 
     residuals: tuple[int, ...]
 
 
 @dataclass(frozen=True, slots=True)
 class StepTrained:
-    """One inner step was trained; it took so long."""
+    """The training loop made one inner step."""
 
     tokens: int
     loss: float
@@ -41,16 +40,16 @@ class StepTrained:
 
 @dataclass(frozen=True, slots=True)
 class FragmentsCopied:
-    """These fragments were copied to host memory; all earlier copies are gone."""
+    """These fragments were copied to host memory, and all earlier copies dropped."""
 
     fragments: tuple[int, ...]
 
 
 @dataclass(frozen=True, slots=True)
 class VersionsAdopted:
-    """These versions were put into the live parameters: pairs of fragment and version.
+    """These versions, as pairs of fragment and version, were written into the live parameters.
 
-    `clock` is that of the newest of the merges that made them.
+    `clock` is that of the newest of them.
     """
 
     versions: tuple[tuple[int, int], ...]
@@ -60,7 +59,7 @@ class VersionsAdopted:
 
 @dataclass(frozen=True, slots=True)
 class OfferStarted:
-    """A delta is being made from this copy, for this round."""
+    """The delta of this copy is being computed and uploaded for this round."""
 
     round: int
     copy: FragmentCopy
@@ -68,7 +67,7 @@ class OfferStarted:
 
 @dataclass(frozen=True, slots=True)
 class OfferStored:
-    """The delta of this copy is durable; making and storing it took so long."""
+    """The delta is durable; `upload_seconds` includes its computation."""
 
     round: int
     copy: FragmentCopy
@@ -78,7 +77,7 @@ class OfferStored:
 
 @dataclass(frozen=True, slots=True)
 class OfferFailed:
-    """The delta of this copy could not be stored."""
+    """The upload of this copy's delta was given up."""
 
     round: int
     copy: FragmentCopy
@@ -86,7 +85,7 @@ class OfferFailed:
 
 @dataclass(frozen=True, slots=True)
 class FetchStarted:
-    """A version is being fetched."""
+    """The download of a merged version started."""
 
     fragment: int
     version: int
@@ -94,7 +93,7 @@ class FetchStarted:
 
 @dataclass(frozen=True, slots=True)
 class FetchCompleted:
-    """A version lies at hand; fetching it took so long."""
+    """A merged version is in host memory."""
 
     fragment: int
     version: int
@@ -103,7 +102,7 @@ class FetchCompleted:
 
 @dataclass(frozen=True, slots=True)
 class FetchFailed:
-    """A version could not be fetched."""
+    """The download of a merged version was given up."""
 
     fragment: int
     version: int
@@ -111,7 +110,7 @@ class FetchFailed:
 
 @dataclass(frozen=True, slots=True)
 class CheckpointCaptured:
-    """The inner state was copied at this step; it is being stored."""
+    """The inner state of this step was copied and is being stored."""
 
     learner_step: int
 
@@ -128,24 +127,24 @@ class CheckpointSaved:
 
 @dataclass(frozen=True, slots=True)
 class CheckpointFailed:
-    """The inner state could not be stored; the next checkpoint is due in its time."""
+    """The checkpoint was given up; the next one is due at its usual step."""
 
 
 @dataclass(frozen=True, slots=True)
 class MessageSent:
-    """This word was given to the inbox; it waits for the tape."""
+    """This message is in flight to the inbox."""
 
     message: LearnerMessage
 
 
 @dataclass(frozen=True, slots=True)
 class InFlightReleased:
-    """The word in flight lies in the inbox, and a learner that leaves waits for it no longer."""
+    """The inbox has the message in flight, and a leaving learner does not wait for the tape."""
 
 
 @dataclass(frozen=True, slots=True)
 class LeaveRequested:
-    """The learner stops."""
+    """The learner stops training."""
 
     leaving: Leaving
 

@@ -1,7 +1,7 @@
-"""Which word a learner says next. Words go one at a time, numbered 1, 2, 3 ... in a life.
+"""Which message a learner sends next. Pure.
 
-A word is in flight until it, or its refusal, stands on the tape; whoever carries it says the
-same bytes again until then. Only what is durable is named.
+Messages of an incarnation are numbered 1, 2, 3 ... and sent one at a time: each is resent unchanged
+until it, or its refusal, is on the tape. A message names only durable blobs.
 """
 
 from __future__ import annotations
@@ -16,31 +16,36 @@ from streams.events import (
     LearnerLeft,
     LearnerMessage,
 )
+from streams.fast_dataclass import replace
 
 ADOPTIONS_MAX = 64
 
 
 def next_message(state: LearnerState) -> LearnerMessage | None:
-    """The word to say now; None while one is in flight or nothing is to be said.
+    """The message to send now; None while one is in flight or there is nothing to send.
 
-    A farewell waits for the checkpoint that is being stored: nothing may be said after it.
+    `LearnerLeft` is an incarnation's last message, so it waits for a checkpoint being stored.
     """
     if not state.incarnation or state.ended_by or state.left or state.in_flight is not None:
         return None
     if state.drafts:
         draft = state.drafts[0]
-        return _checkpoint(state, draft) if draft.copy is None else _offer(state, draft, draft.copy)
+        return (
+            _checkpoint_stored(state, draft)
+            if draft.copy is None
+            else _delta_offered(state, draft, draft.copy)
+        )
     if state.leaving is not None and (state.closed or not state.checkpointing):
-        return _farewell(state)
+        return _learner_left(state)
     return None
 
 
 def join_message(
     state: LearnerState, region: str, fingerprint: str, moments: Moments
 ) -> LearnerJoined:
-    """The first word of a life; it goes on where the tape says that the last one ended.
+    """The message that starts an incarnation, with the counters at which the tape has the last one.
 
-    Made anew for each attempt: a late word of the last life may have moved the counters.
+    Build a new one for each attempt: a late message of the last incarnation may move the counters.
     """
     return LearnerJoined(
         learner=state.learner,
@@ -58,8 +63,29 @@ def join_message(
     )
 
 
-def _offer(state: LearnerState, draft: DraftMessage, copy: FragmentCopy) -> DeltaOffered:
-    told = _tellable(state, draft, copy)
+def on_message_sent(state: LearnerState, message: LearnerMessage) -> LearnerState:
+    """The next message is in flight. The adoptions that it reports are not reported again."""
+    assert state.in_flight is None
+    assert isinstance(message, DeltaOffered | CheckpointStored | LearnerLeft)
+    assert message.said == state.said + 1, "messages are numbered without gaps"
+    reported = () if isinstance(message, CheckpointStored) else message.adopted
+    return replace(
+        state,
+        said=message.said,
+        in_flight=message,
+        drafts=state.drafts if isinstance(message, LearnerLeft) else state.drafts[1:],
+        adoptions=tuple(adoption for adoption in state.adoptions if adoption not in reported),
+    )
+
+
+def on_message_recorded(state: LearnerState, said: int) -> LearnerState:
+    """A message of this incarnation, or its refusal, is on the tape: the next may be sent."""
+    is_in_flight = state.in_flight is not None and getattr(state.in_flight, "said", 0) == said
+    return replace(state, in_flight=None if is_in_flight else state.in_flight, lost=False)
+
+
+def _delta_offered(state: LearnerState, draft: DraftMessage, copy: FragmentCopy) -> DeltaOffered:
+    adopted = _reportable_adoptions(state, draft, copy)
     return DeltaOffered(
         learner=state.learner,
         incarnation=state.incarnation,
@@ -76,14 +102,14 @@ def _offer(state: LearnerState, draft: DraftMessage, copy: FragmentCopy) -> Delt
         upload_seconds=state.upload_seconds or 0.0,
         loss=copy.loss,
         cursor=copy.cursor,
-        adopted=told,
-        held=tuple(one for one in state.adoptions if one not in told)[:ADOPTIONS_MAX],
+        adopted=adopted,
+        held=tuple(one for one in state.adoptions if one not in adopted)[:ADOPTIONS_MAX],
         residuals=copy.residuals,
         manifest=draft.manifest,
     )
 
 
-def _checkpoint(state: LearnerState, draft: DraftMessage) -> CheckpointStored:
+def _checkpoint_stored(state: LearnerState, draft: DraftMessage) -> CheckpointStored:
     return CheckpointStored(
         learner=state.learner,
         incarnation=state.incarnation,
@@ -95,7 +121,7 @@ def _checkpoint(state: LearnerState, draft: DraftMessage) -> CheckpointStored:
     )
 
 
-def _farewell(state: LearnerState) -> LearnerLeft:
+def _learner_left(state: LearnerState) -> LearnerLeft:
     assert state.leaving is not None
     return LearnerLeft(
         learner=state.learner,
@@ -111,27 +137,29 @@ def _farewell(state: LearnerState) -> LearnerLeft:
     )
 
 
-def _tellable(state: LearnerState, draft: DraftMessage, told: FragmentCopy) -> tuple[Adoption, ...]:
-    """Adoptions that this word may tell, as they were made; if too many, its own fragment's first.
+def _reportable_adoptions(
+    state: LearnerState, draft: DraftMessage, copy: FragmentCopy
+) -> tuple[Adoption, ...]:
+    """The adoptions that an offer reports, in order; if too many, those of its fragment first.
 
-    An adoption is held back while an offer of the same fragment that was copied before it is
-    still to be said, or may still be made: its work would be told overwritten, then offered. So
-    is one that came after this word's copy: a next life goes on at the cursor of the newest step
-    that was told, and no word may tell of a step without the cursor that belongs to it.
+    An adoption waits for offers of the same fragment that were copied before it, sent or not yet
+    made: otherwise the tape would have their steps overwritten before they are offered. It also
+    waits if it was made after this offer's copy: the next incarnation continues from the cursor of
+    the newest reported step, and this offer has the cursor of its copy.
     """
     waiting = [*state.making, *(d.copy for d in state.drafts if d.copy is not None and d != draft)]
-    for item in state.fragments:
-        if item.copy is not None and is_mergeable(state, item.copy):
-            waiting.append(item.copy)
+    for fragment in state.fragments:
+        if fragment.copy is not None and is_mergeable(state, fragment.copy):
+            waiting.append(fragment.copy)
     free = [
         adoption
         for adoption in state.adoptions
-        if adoption.learner_step <= told.learner_step
+        if adoption.learner_step <= copy.learner_step
         and not any(
-            copy.fragment == adoption.fragment and copy.learner_step <= adoption.learner_step
-            for copy in waiting
+            other.fragment == adoption.fragment and other.learner_step <= adoption.learner_step
+            for other in waiting
         )
     ]
-    free.sort(key=lambda adoption: adoption.fragment != told.fragment)
+    free.sort(key=lambda adoption: adoption.fragment != copy.fragment)
     chosen = free[:ADOPTIONS_MAX]
     return tuple(adoption for adoption in state.adoptions if adoption in chosen)

@@ -1,7 +1,6 @@
-"""What a learner knows of its run and of itself, as frozen values, and what it may be asked.
+"""A learner's state as frozen values, and the commands that it can ask for.
 
-Holds steps, versions and manifests only. The tensors themselves are the core's; clocks are the
-session's.
+Holds steps, versions and manifests only: `LearnerCore` has the tensors, the session the clocks.
 """
 
 from __future__ import annotations
@@ -13,6 +12,7 @@ from typing import Literal
 from decodiloco.store.opening import Opening
 from streams.event_parts import Adoption
 from streams.events import LearnerJoined, LearnerMessage, RunClosed
+from streams.fast_dataclass import replace
 from streams.manifest import Manifest
 
 LeaveReason = Literal["finished", "asked", "preempted", "failed"]
@@ -21,24 +21,29 @@ Refresh = Literal["", "heal", "close"]
 
 @dataclass(frozen=True, slots=True, order=True)
 class RunClock:
-    """How far the run was when a version was made: its merges, and the tokens of its round."""
+    """The run's progress when a version was merged: merges so far, and the tokens of its round."""
 
     step: int = 0
     tokens: int = 0
 
     def later(self, other: RunClock) -> RunClock:
-        """The later of two, in merges and in tokens each."""
+        """The maximum of both clocks, field by field."""
         return RunClock(max(self.step, other.step), max(self.tokens, other.tokens))
 
 
 RUN_START = RunClock()
 
 
+def moving_average(old: float | None, new: float) -> float:
+    """(old + new) / 2, or the first value itself."""
+    return new if old is None else (old + new) / 2
+
+
 @dataclass(frozen=True)
 class Anchor:
-    """The version that deltas are taken from, and this learner's counters where its work begins.
+    """The version that deltas are computed against, and the learner's counters at that point.
 
-    These are the counters at the adoption, except under *carry*: there at the copy of ours that
+    The counters are those of the adoption. Under *carry* they are those of the learner's copy that
     was merged last.
     """
 
@@ -49,9 +54,9 @@ class Anchor:
 
 @dataclass(frozen=True)
 class FragmentCopy:
-    """A fragment as it stood at a boundary, and the anchor that its delta is taken from.
+    """A fragment as copied at a step boundary, and the anchor of its delta.
 
-    Once its delta is made, `residuals` are the offers, by position, whose residuals are in it.
+    `residuals` names the offers, by position, whose residuals are added to the delta.
     """
 
     fragment: int
@@ -64,20 +69,20 @@ class FragmentCopy:
 
     @property
     def inner_steps(self) -> int:
-        """Steps of work that the delta holds."""
+        """Inner steps that the delta covers."""
         return self.learner_step - self.base.learner_step
 
     @property
     def tokens(self) -> int:
-        """Tokens of work that the delta holds."""
+        """Tokens that the delta covers."""
         return self.tokens_trained - self.base.tokens_trained
 
 
 @dataclass(frozen=True)
 class PendingRound:
-    """A fragment's round that is not merged yet. `collecting`: its window is still open.
+    """A fragment's round that is not merged yet.
 
-    `tokens` are those that the run had trained when it was opened.
+    `collecting`: offers are still accepted. `tokens`: trained by the run when the round opened.
     """
 
     number: int
@@ -88,7 +93,7 @@ class PendingRound:
 
 @dataclass(frozen=True)
 class SentOffer:
-    """An offer of ours on the tape whose end is not known yet."""
+    """An offer of this learner that is on the tape, neither merged nor dropped yet."""
 
     position: int
     fragment: int
@@ -100,7 +105,7 @@ class SentOffer:
 
 @dataclass(frozen=True, slots=True)
 class Residual:
-    """What coding lost of a merged offer of ours, until a merge has made it good."""
+    """The coding error of a merged offer, until a later merge includes it."""
 
     position: int
     fragment: int
@@ -109,13 +114,14 @@ class Residual:
 
 @dataclass(frozen=True)
 class FragmentState:
-    """One fragment as this learner sees it.
+    """One fragment as this learner sees it. A version of -1 means none.
 
-    `answered` is the round that was answered last, `refusals` counts those of the round at hand,
-    `offered_step` the step of the newest copy that was offered, and `wait_steps` after that the
-    next may be made; `merged_step`, `merged_tokens` and `merged_version` are those of our last
-    merged offer. `fetching` and `fetched` are versions on their way and at hand, -1 for none.
-    `clock` is that of the newest version.
+    - `newest`, `manifest`, `clock`: the newest merged version.
+    - `answered`: the last round that was answered; `refusals`: refused answers in this round.
+    - `offered_step`: step of the newest copy that was offered; the next copy may be made
+      `wait_steps` later.
+    - `merged_step`, `merged_tokens`, `merged_version`: this learner's last merged offer.
+    - `fetching`, `fetched`: the version being downloaded, and the one downloaded.
     """
 
     newest: int
@@ -136,17 +142,18 @@ class FragmentState:
     fetch_seconds: float = 0.0
 
     def merged_step_since_anchor(self, version: int) -> int | None:
-        """The step of our last copy since the anchor, if it is in a merge up to `version`."""
-        is_told = self.anchor.version < self.merged_version <= version
-        return self.merged_step if is_told and self.merged_step > self.anchor.learner_step else None
+        """The step of the last copy made since the anchor, if merged in a version up to this."""
+        is_merged = self.anchor.version < self.merged_version <= version
+        is_newer = self.merged_step > self.anchor.learner_step
+        return self.merged_step if is_merged and is_newer else None
 
 
 @dataclass(frozen=True)
 class DraftMessage:
-    """What is to be said once its turn comes, already durable.
+    """A message to send once its turn comes; its blob is durable.
 
-    An offer carries its round and its copy; a checkpoint its own and the run's step, and the
-    residuals that are in it.
+    An offer has `round` and `copy`; a checkpoint has `learner_step`, the run's `step`, and the
+    positions of the residuals that it contains.
     """
 
     manifest: Manifest
@@ -159,7 +166,7 @@ class DraftMessage:
 
 @dataclass(frozen=True, slots=True)
 class Leaving:
-    """The learner stops: why, and the digest of its live tensors when it has finished."""
+    """Why the learner leaves, and the digest of its live tensors if the run is finished."""
 
     reason: LeaveReason
     digest: bytes = b""
@@ -167,7 +174,7 @@ class Leaving:
 
 @dataclass(frozen=True, slots=True)
 class CheckpointRecord:
-    """A stored checkpoint of some learner, as the tape names it."""
+    """A stored checkpoint of any learner, as recorded on the tape."""
 
     learner: str
     learner_step: int
@@ -178,18 +185,20 @@ class CheckpointRecord:
 
 @dataclass(frozen=True)
 class LearnerState:
-    """A learner between two happenings.
+    """Everything that decides what a learner does next.
 
-    `incarnation` is 0 until its `LearnerJoined` stands on the tape; `lost` says that the tape
-    calls it silent, and has no word of it since; `ended_by` is the fact that ended this life, and
-    `quarantined_for` why the run did so. `making` are offers on their
-    way to the store, `drafts` what waits to be said, `in_flight` the word that was said and is
-    not on the tape yet, `adoptions` those that no word has told. `refresh` asks for every
-    fragment anew, overwritten at once: to heal what is not finite, or to close; `final` is true
-    when the run's last versions stand in the model. `complaint` is why words of ours could not
-    be read, as the tape last told. `step` is the newest merge that was heard of, `clock` that of
-    the newest merge in the model: it moves at adoptions only. `residuals` are kept where the run
-    feeds them back, `earlier` are offers of lives before this one whose end is not known yet.
+    - `incarnation`: position of its `LearnerJoined`, 0 before; `ended_by`: position of the event
+      that ended this incarnation, `quarantined_for`: the reason if that was a quarantine.
+    - `lost`: the tape declares the learner silent and has no message of it since.
+    - `making`: offers being uploaded; `drafts`: messages to send; `in_flight`: the message that was
+      sent and is not on the tape yet; `sent`: offers on the tape; `adoptions`: not reported yet.
+    - `step`: the newest merge on the tape; `clock`: that of the newest merge in the model, which
+      changes at adoptions only.
+    - `refresh`: every fragment is to be fetched and overwritten at once, to *heal* parameters that
+      are not finite or to *close*; `final`: the model holds the run's last versions.
+    - `complaint`: why the syncer could not read messages of this learner.
+    - `residuals`, `restored`, `earlier`: error feedback. `earlier` are offers of previous
+      incarnations that may still be merged.
     """
 
     opening: Opening
@@ -240,23 +249,27 @@ class LearnerState:
 
     @property
     def is_active(self) -> bool:
-        """Joined, and neither leaving nor replaced by a newer life."""
+        """Joined, not leaving, and not ended by the tape."""
         return bool(self.incarnation) and not self.ended_by and self.leaving is None
+
+    def with_fragment(self, index: int, fragment: FragmentState) -> LearnerState:
+        """The state with one fragment replaced."""
+        fragments = (*self.fragments[:index], fragment, *self.fragments[index + 1 :])
+        return replace(self, fragments=fragments)
 
 
 @dataclass(frozen=True, slots=True)
 class CopyFragments:
-    """Copy these fragments to host memory; copies made earlier are dropped."""
+    """Copy these fragments to host memory and drop all earlier copies."""
 
     fragments: tuple[int, ...]
 
 
 @dataclass(frozen=True, slots=True)
 class AdoptVersions:
-    """Put fetched versions into the live parameters: pairs of fragment and version.
+    """Write fetched versions, as pairs of fragment and version, into the live parameters.
 
-    A refresh overwrites whatever the settings are; to heal also zeroes the inner optimizer's
-    moments.
+    A refresh overwrites them whatever `run.adoption` says; *heal* also zeroes the moments.
     """
 
     versions: tuple[tuple[int, int], ...]
@@ -265,7 +278,7 @@ class AdoptVersions:
 
 @dataclass(frozen=True, slots=True)
 class OfferDelta:
-    """Make the delta of a copy, store it, and say so for this round."""
+    """Compute the delta of a copy, store it, and offer it for this round."""
 
     round: int
     copy: FragmentCopy
@@ -273,7 +286,7 @@ class OfferDelta:
 
 @dataclass(frozen=True, slots=True)
 class FetchVersion:
-    """Fetch a merged version of a fragment; `clock` is the run's when it was made."""
+    """Download a merged version of a fragment; `clock` is the run's at that merge."""
 
     fragment: int
     version: int
@@ -283,14 +296,14 @@ class FetchVersion:
 
 @dataclass(frozen=True, slots=True)
 class StoreCheckpoint:
-    """Store the inner optimizer's moments and the random states as of this step."""
+    """Store the optimizer's state and the random states as of this step."""
 
     learner_step: int
 
 
 @dataclass(frozen=True, slots=True)
 class Leave:
-    """Every fragment stands at the run's last version: take the digest and say farewell."""
+    """The model holds the run's last versions: report its digest and leave."""
 
 
 BoundaryCommand = CopyFragments | AdoptVersions | StoreCheckpoint | Leave

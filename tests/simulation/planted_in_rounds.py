@@ -35,7 +35,9 @@ def _no_grace() -> list[Change]:
 
 
 def _late_offers_count() -> list[Change]:
-    return [(quorum, "offers_for_round", lambda state, round_: state.waiting_offers(round_.fragment))]
+    return [
+        (quorum, "offers_for_round", lambda state, round_: state.waiting_offers(round_.fragment))
+    ]
 
 
 def _refused_counts() -> list[Change]:

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from decodiloco.learner import local_events as told_of
 from decodiloco.learner.commands import background_commands, boundary_commands
-from decodiloco.learner.machine import REFUSALS_PER_ROUND_MAX
 from decodiloco.learner.outbox import next_message
+from decodiloco.learner.rounds import REFUSALS_PER_ROUND_MAX
 from decodiloco.learner.state import CopyFragments, OfferDelta, StoreCheckpoint
 from streams import events as facts
 from tests.builders import manifest

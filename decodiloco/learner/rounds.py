@@ -1,0 +1,196 @@
+"""How a learner's state follows the rounds of the run and its own offers in them. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from decodiloco.learner import outbox, residuals
+from decodiloco.learner.local_events import FragmentsCopied, OfferFailed, OfferStarted, OfferStored
+from decodiloco.learner.state import (
+    DraftMessage,
+    FragmentCopy,
+    LearnerState,
+    PendingRound,
+    RunClock,
+    moving_average,
+)
+from decodiloco.learner.versions import start_healing, unreported_adoptions
+from streams.events import (
+    DeltaOffered,
+    DeltaRefused,
+    FragmentMerged,
+    MergeAbandoned,
+    RoundOpened,
+    WindowClosed,
+)
+from streams.fast_dataclass import replace
+
+NOT_FINITE = "not finite"
+REFUSALS_PER_ROUND_MAX = 3  # then the learner waits H steps before it offers the fragment again
+
+
+def on_fragments_copied(state: LearnerState, event: FragmentsCopied) -> LearnerState:
+    """Replaces all earlier copies."""
+    copies = {
+        index: FragmentCopy(
+            fragment=index,
+            base=state.fragments[index].anchor,
+            learner_step=state.learner_step,
+            tokens_trained=state.tokens_trained,
+            loss=state.loss,
+            cursor=state.cursor,
+        )
+        for index in event.fragments
+    }
+    fragments = tuple(
+        replace(fragment, copy=copies.get(index)) for index, fragment in enumerate(state.fragments)
+    )
+    return replace(state, fragments=fragments)
+
+
+def on_upload(state: LearnerState, event: OfferStarted | OfferStored | OfferFailed) -> LearnerState:
+    """The end of an upload that was given up changes nothing."""
+    copy = event.copy
+    fragment = state.fragments[copy.fragment]
+    if isinstance(event, OfferStarted):
+        state = replace(state, making=(*state.making, copy))
+        fragment = replace(fragment, answered=event.round, offered_step=copy.learner_step)
+        return state.with_fragment(copy.fragment, fragment)
+    if copy not in state.making:
+        return state
+    state = replace(state, making=tuple(other for other in state.making if other != copy))
+    if isinstance(event, OfferStored):
+        return replace(
+            state,
+            upload_seconds=moving_average(state.upload_seconds, event.upload_seconds),
+            drafts=(*state.drafts, DraftMessage(event.manifest, round=event.round, copy=copy)),
+        )
+    if fragment.answered == event.round:
+        return state.with_fragment(copy.fragment, replace(fragment, answered=0))
+    return state
+
+
+def on_delta_refused(state: LearnerState, event: DeltaRefused) -> LearnerState:
+    """The round is unanswered again, and adoptions that the message carried are unreported."""
+    if not state.incarnation or event.incarnation != state.incarnation:
+        return state
+    message = state.in_flight
+    if isinstance(message, DeltaOffered) and message.said == event.said:
+        unreported = () if event.reason.startswith("adopted") else message.adopted
+        adoptions = sorted((*unreported, *state.adoptions), key=lambda each: each.learner_step)
+        state = replace(state, adoptions=tuple(adoptions))
+        state = replace(state, adoptions=unreported_adoptions(state))
+    state = outbox.on_message_recorded(state, event.said)
+    if event.fragment < len(state.fragments):
+        fragment = state.fragments[event.fragment]
+        if fragment.answered == event.round:
+            fragment = replace(fragment, answered=0, refusals=fragment.refusals + 1)
+            if fragment.refusals >= REFUSALS_PER_ROUND_MAX:
+                fragment = replace(fragment, copy=None, wait_steps=state.opening.run.inner_steps)
+            state = state.with_fragment(event.fragment, fragment)
+    return _heal_if_not_finite(state, event.reason, event.learner_step)
+
+
+def on_round_opened(state: LearnerState, event: RoundOpened) -> LearnerState:
+    """The fragment's new round asks for an offer."""
+    fragment = replace(
+        state.fragments[event.fragment],
+        round=PendingRound(event.round, event.version, True, event.tokens),
+        refusals=0,
+        wait_steps=1,
+    )
+    state = replace(state, round=event.round, pace_seconds=event.pace_seconds)
+    return state.with_fragment(event.fragment, fragment)
+
+
+def on_window_closed(state: LearnerState, event: WindowClosed) -> LearnerState:
+    """Drops queued offers that overlap an offer being merged, as happens under *carry*.
+
+    Should the merge be abandoned, the round is answered again from a newer copy.
+    """
+    fragment = state.fragments[event.fragment]
+    assert fragment.round is not None and fragment.round.number == event.round
+    fragment = replace(fragment, round=replace(fragment.round, collecting=False))
+    sent = tuple(offer for offer in state.sent if offer.position not in event.superseded)
+    state = residuals.release_offers(replace(state, sent=sent), event.superseded)
+    merging = [offer.learner_step for offer in sent if offer.position in event.offers]
+    kept = _drop_overlapping(state, event.fragment, max(merging, default=0))
+    if (kept.making, kept.drafts) != (state.making, state.drafts):
+        fragment = replace(fragment, answered=0)
+    return kept.with_fragment(event.fragment, fragment)
+
+
+def on_fragment_merged(state: LearnerState, event: FragmentMerged) -> LearnerState:
+    """A fragment has a new version. Steps that it contains must not be offered again."""
+    fragment = state.fragments[event.fragment]
+    assert fragment.round is not None and fragment.round.number == event.round
+    fragment = replace(
+        fragment,
+        newest=event.version,
+        manifest=event.parameters,
+        clock=RunClock(event.step, fragment.round.tokens),
+        round=None,
+    )
+    for offer in state.sent:
+        if offer.position in event.contributions:
+            fragment = replace(fragment, merged_version=event.version)
+            if offer.learner_step > fragment.merged_step:
+                fragment = replace(
+                    fragment, merged_step=offer.learner_step, merged_tokens=offer.tokens_trained
+                )
+    state = replace(state.with_fragment(event.fragment, fragment), step=event.step)
+    state = _drop_overlapping(state, event.fragment, fragment.merged_step)
+    state = _drop_left_out(state, {each.position: each.reason for each in event.left_out})
+    state = residuals.apply_merge(state, event.contributions)
+    sent = tuple(offer for offer in state.sent if offer.position not in event.contributions)
+    return replace(state, sent=sent)
+
+
+def on_merge_abandoned(state: LearnerState, event: MergeAbandoned) -> LearnerState:
+    """The round collects offers again; a learner that was left out may answer it again."""
+    for index, fragment in enumerate(state.fragments):
+        if fragment.round is not None and fragment.round.number == event.round:
+            reopened = replace(fragment.round, collecting=True)
+            state = state.with_fragment(index, replace(fragment, round=reopened))
+    reasons = {each.position: each.reason for each in event.left_out}
+    return _drop_left_out(state, reasons, reopened_round=event.round)
+
+
+def _drop_overlapping(state: LearnerState, index: int, merged_step: int) -> LearnerState:
+    """Drops queued offers of a fragment that would be refused for steps merged already."""
+    return replace(
+        state,
+        making=tuple(copy for copy in state.making if not _overlaps(copy, index, merged_step)),
+        drafts=tuple(
+            draft
+            for draft in state.drafts
+            if draft.copy is None or not _overlaps(draft.copy, index, merged_step)
+        ),
+    )
+
+
+def _overlaps(copy: FragmentCopy, index: int, merged_step: int) -> bool:
+    return copy.fragment == index and copy.base.learner_step < merged_step
+
+
+def _drop_left_out(
+    state: LearnerState, reasons: Mapping[int, str], reopened_round: int = 0
+) -> LearnerState:
+    """Forgets offers that a merge left out, by position, and answers a reopened round again."""
+    left_out = [offer for offer in state.sent if offer.position in reasons]
+    state = residuals.release_offers(state, reasons)
+    sent = tuple(offer for offer in state.sent if offer.position not in reasons)
+    state = replace(state, sent=sent)
+    for offer in left_out:
+        fragment = state.fragments[offer.fragment]
+        if reopened_round and fragment.answered == offer.round == reopened_round:
+            state = state.with_fragment(offer.fragment, replace(fragment, answered=0))
+        state = _heal_if_not_finite(state, reasons[offer.position], offer.learner_step)
+    return state
+
+
+def _heal_if_not_finite(state: LearnerState, reason: str, learner_step: int) -> LearnerState:
+    """Offers from before the last healing are ignored."""
+    if reason.startswith(NOT_FINITE) and learner_step > state.healed_step:
+        return start_healing(state)
+    return state
