@@ -1,7 +1,8 @@
-"""Words into facts, or refusals: the word gates. Pure: a verdict from the state and a letter.
+"""Decides which event an inbox message becomes. Pure.
 
-A refusal is recorded, so that whoever spoke can settle it. What cannot be read, or is said under
-another's name, is counted instead (`Unreadable`). A word that was folded already is ignored.
+A refused offer is recorded as DeltaRefused, so that its learner can settle it. Messages that are
+unreadable, inconsistent or sent under another id are only counted (`InvalidMessage`). Messages
+that are already on the tape are ignored.
 """
 
 from __future__ import annotations
@@ -30,27 +31,27 @@ from streams.events import (
 from streams.inbox import InboxMessage
 from streams.sanitize import sanitize
 
-LEARNERS_MAX = 1024  # ids in a run's life: all of them may stand in one fact
+LEARNERS_MAX = 1024  # learner ids per run: one event may have to name all of them
 SENDERS_MAX = 1024
 
 
 @dataclass(frozen=True, slots=True)
 class Admitted:
-    """The fact that this letter becomes (a refusal is a fact too)."""
+    """The message becomes this event, which may be a DeltaRefused."""
 
     event: Event
 
 
 @dataclass(frozen=True, slots=True)
 class Ignored:
-    """Nothing becomes of it: the tape holds this word already, or does not need it."""
+    """The message is a duplicate or no longer relevant."""
 
     reason: str
 
 
 @dataclass(frozen=True, slots=True)
 class InvalidMessage:
-    """No word, or one that its speaker may not say: counted under the inbox subject."""
+    """The message cannot be accepted; it is counted under its inbox subject."""
 
     subject: str
     reason: str
@@ -59,67 +60,71 @@ class InvalidMessage:
 AdmissionResult = Admitted | Ignored | InvalidMessage
 
 
-def admit(state: RunState, letter: InboxMessage) -> AdmissionResult:
-    """What becomes of a letter, given everything that the tape says so far."""
-    subject = f"in.{state.run}.{letter.source.inbox}.{sanitize(letter.sender)}"[:300]
-    life, sequence = state.inboxes.get(letter.source.inbox, ("", 0))
-    if life == letter.source.life and letter.source.sequence <= sequence:
-        return Ignored("this letter is behind the cursor")
+def admit(state: RunState, received: InboxMessage) -> AdmissionResult:
+    """Validates an inbox message against the state of the run."""
+    subject = f"in.{state.run}.{received.source.inbox}.{sanitize(received.sender)}"[:300]
+    inbox_id, sequence = state.inboxes.get(received.source.inbox, ("", 0))
+    if inbox_id == received.source.life and received.source.sequence <= sequence:
+        return Ignored("already read from this inbox")
     try:
-        word = decode_message(letter.payload)
+        message = decode_message(received.payload)
     except CannotRead as error:
         return InvalidMessage(subject, str(error)[:200])
-    if sender_of(word) != letter.sender or word.kind != letter.kind:
+    if sender_of(message) != received.sender or message.kind != received.kind:
         return InvalidMessage(subject, "said under another's id or kind")
-    return _admit_decoded(state, word, letter, subject)
+    return _admit_decoded(state, message, received, subject)
 
 
 def _admit_decoded(
-    state: RunState, word: LearnerMessage, letter: InboxMessage, subject: str
+    state: RunState, message: LearnerMessage, received: InboxMessage, subject: str
 ) -> AdmissionResult:
-    if isinstance(word, (LearnerJoined, LearnerLeft, DeltaOffered)) and word.seen > state.position:
-        # It lived through the loss of a tape that was restored to an earlier end.
+    if (
+        isinstance(message, (LearnerJoined, LearnerLeft, DeltaOffered))
+        and message.seen > state.position
+    ):
+        # The tape was restored to an earlier position while the sender was running.
         return InvalidMessage(subject, "it has seen facts that this tape does not hold")
-    match word:
+    match message:
         case LearnerJoined():
-            return _admit_join(state, word, letter, subject)
+            return _admit_join(state, message, received, subject)
         case EvaluationReported() | HardshipInjected() | RetentionAsked() | RunClosing():
-            return _admit_non_learner_message(state, word, subject)
+            return _admit_non_learner_message(state, message, subject)
         case LearnerLeft() | DeltaOffered() | CheckpointStored():
-            learner = state.learners.get(word.learner)
+            learner = state.learners.get(message.learner)
             if learner is None:
                 return InvalidMessage(subject, "this learner has not joined")
-            if word.incarnation == learner.incarnation and word.said <= learner.said:
-                return Ignored("this word is on the tape already")
-            if isinstance(word, DeltaOffered):
-                return _admit_offer(state, learner, word)
-            return _admit_learner_message(state, learner, word, subject)
+            if message.incarnation == learner.incarnation and message.said <= learner.said:
+                return Ignored("already on the tape")
+            if isinstance(message, DeltaOffered):
+                return _admit_offer(state, learner, message)
+            return _admit_learner_message(state, learner, message, subject)
         case _:
-            assert_never(word)
+            assert_never(message)
 
 
 def _admit_join(
-    state: RunState, word: LearnerJoined, letter: InboxMessage, subject: str
+    state: RunState, message: LearnerJoined, received: InboxMessage, subject: str
 ) -> AdmissionResult:
-    """A new life goes on where the last admitted word of this id was.
+    """A new incarnation continues from the last admitted message of this learner id.
 
-    What the joiner itself says of that is not asked: a life that still speaks would be ahead of
-    each of its words, and could never be succeeded. Only a joiner that has seen the newest life
-    may succeed it: a late copy of an old life's word would end a life that is well.
+    Step, tokens and cursor come from the state, not from the message: an incarnation that is still
+    running is always ahead of its admitted messages, and could never be replaced otherwise. Only a
+    joiner that has seen the newest incarnation may replace it, so that a late duplicate of an old
+    LearnerJoined cannot end a healthy incarnation.
     """
-    known = state.learners.get(word.learner)
-    if known is not None and known.nonce == word.nonce:
-        return Ignored("this life has joined already")
-    if known is not None and word.seen < known.incarnation:
-        return Ignored("said before the newest life of this learner began")
+    known = state.learners.get(message.learner)
+    if known is not None and known.nonce == message.nonce:
+        return Ignored("this incarnation has already joined")
+    if known is not None and message.seen < known.incarnation:
+        return Ignored("sent before the newest incarnation joined")
     if state.closed is not None:
         return InvalidMessage(subject, "the run is closed")
-    if word.layout_digest != state.layout.digest:
+    if message.layout_digest != state.layout.digest:
         return InvalidMessage(subject, "the model's layout is not the run's")
-    if word.region != letter.source.inbox:
-        return InvalidMessage(subject, f"joins region {word.region} in another's inbox")
-    if len(word.versions) != len(state.fragments) or any(
-        said > real for said, real in zip(word.versions, state.versions, strict=True)
+    if message.region != received.source.inbox:
+        return InvalidMessage(subject, f"joins region {message.region} in another's inbox")
+    if len(message.versions) != len(state.fragments) or any(
+        claimed > newest for claimed, newest in zip(message.versions, state.versions, strict=True)
     ):
         return InvalidMessage(subject, "joins at versions that do not exist")
     if known is None and len(state.learners) >= LEARNERS_MAX:
@@ -130,70 +135,73 @@ def _admit_join(
         "tokens_trained": known.tokens_trained if known else 0,
         "cursor": known.cursor if known else b"",
     }
-    return Admitted(word.model_copy(update=filled))
+    return Admitted(message.model_copy(update=filled))
 
 
 def _admit_non_learner_message(
     state: RunState,
-    word: EvaluationReported | HardshipInjected | RetentionAsked | RunClosing,
+    message: EvaluationReported | HardshipInjected | RetentionAsked | RunClosing,
     subject: str,
 ) -> AdmissionResult:
-    life, said = state.speakers.get(word.speaker, (0, 0))
-    if word.said < 1 or word.life < 1:
+    incarnation, number = state.speakers.get(message.speaker, (0, 0))
+    if message.said < 1 or message.life < 1:
         return InvalidMessage(subject, "life and said begin at 1")
-    if life == word.life and word.said <= said:
-        return Ignored("this word is on the tape already")
-    if word.speaker not in state.speakers and len(state.speakers) >= SENDERS_MAX:
+    if incarnation == message.life and message.said <= number:
+        return Ignored("already on the tape")
+    if message.speaker not in state.speakers and len(state.speakers) >= SENDERS_MAX:
         return InvalidMessage(subject, f"this run has heard {SENDERS_MAX} speakers")
-    if isinstance(word, RunClosing) and state.closing is not None:
-        return Ignored("the run is closing already")
-    if isinstance(word, RetentionAsked) and state.closing is not None:
+    if isinstance(message, RunClosing) and state.closing is not None:
+        return Ignored("the run is already closing")
+    if isinstance(message, RetentionAsked) and state.closing is not None:
         return InvalidMessage(subject, "a run that closes keeps what it has")
-    if isinstance(word, EvaluationReported) and not _could_have_existed(state, word):
+    if isinstance(message, EvaluationReported) and not _could_have_existed(state, message):
         return InvalidMessage(subject, "evaluates versions that never stood")
-    return Admitted(word)
+    return Admitted(message)
 
 
-def _could_have_existed(state: RunState, word: EvaluationReported) -> bool:
-    """Whether these versions may have stood at that step: each merge makes one version."""
+def _could_have_existed(state: RunState, message: EvaluationReported) -> bool:
+    """Whether these versions can have been the newest at that step: a merge adds one version."""
     return (
-        len(word.versions) == len(state.fragments)
-        and all(said <= now for said, now in zip(word.versions, state.versions, strict=True))
-        and sum(word.versions) == word.step <= state.step
-        and word.tokens <= state.tokens
+        len(message.versions) == len(state.fragments)
+        and all(
+            claimed <= newest
+            for claimed, newest in zip(message.versions, state.versions, strict=True)
+        )
+        and sum(message.versions) == message.step <= state.step
+        and message.tokens <= state.tokens
     )
 
 
 def _admit_learner_message(
-    state: RunState, learner: Learner, word: LearnerLeft | CheckpointStored, subject: str
+    state: RunState, learner: Learner, message: LearnerLeft | CheckpointStored, subject: str
 ) -> AdmissionResult:
     is_over = learner.status in ("left", "quarantined")
-    if word.incarnation != learner.incarnation or is_over:
-        return Ignored("said by a life that has ended")
-    if isinstance(word, LearnerLeft):
-        fault = offer_gates.leave_error(state, learner, word)
-        if fault is not None:
-            return InvalidMessage(subject, fault)
-    elif word.step > state.step or word.learner_step < learner.joined_step:
+    if message.incarnation != learner.incarnation or is_over:
+        return Ignored("sent by an incarnation that has ended")
+    if isinstance(message, LearnerLeft):
+        error = offer_gates.leave_error(state, learner, message)
+        if error is not None:
+            return InvalidMessage(subject, error)
+    elif message.step > state.step or message.learner_step < learner.joined_step:
         return InvalidMessage(subject, "a checkpoint of a step that was not")
-    return Admitted(word)
+    return Admitted(message)
 
 
-def _admit_offer(state: RunState, learner: Learner, word: DeltaOffered) -> AdmissionResult:
-    reason = offer_gates.refusal_reason(state, learner, word)
+def _admit_offer(state: RunState, learner: Learner, message: DeltaOffered) -> AdmissionResult:
+    reason = offer_gates.refusal_reason(state, learner, message)
     if reason is None:
-        return Admitted(word)
+        return Admitted(message)
     return Admitted(
         DeltaRefused(
-            learner=word.learner,
-            incarnation=word.incarnation,
-            said=word.said,
-            round=word.round,
-            fragment=word.fragment,
-            learner_step=word.learner_step,
-            inner_steps=word.inner_steps,
-            tokens=word.tokens,
-            tokens_trained=word.tokens_trained,
+            learner=message.learner,
+            incarnation=message.incarnation,
+            said=message.said,
+            round=message.round,
+            fragment=message.fragment,
+            learner_step=message.learner_step,
+            inner_steps=message.inner_steps,
+            tokens=message.tokens,
+            tokens_trained=message.tokens_trained,
             reason=reason[:200],
         )
     )

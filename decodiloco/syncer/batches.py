@@ -1,7 +1,8 @@
-"""Drafts into a batch of records that follows the tape's end, folding on the way. Pure.
+"""Turns drafts into a batch of records for the end of the tape. Pure.
 
-A draft is decided only here, against the state as it will stand at its place in the batch, so a
-batch is as good as one fact by one.
+Each draft is decided against the state after the previous record of the batch, so the result is
+the same as with one append per event. The leader keeps the state after each record until the record
+is read back with the expected digest, and folds it again only if the digest differs.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ DecideEvent = Callable[[RunState], Event | None]
 
 @dataclass(frozen=True, slots=True)
 class EventDraft:
-    """A fact still to be decided, and the inbox message it comes from, if any."""
+    """An event that is decided when it is its turn, and the inbox message it comes from, if any."""
 
     decide: DecideEvent
     source: Source | None = None
@@ -31,7 +32,7 @@ class EventDraft:
 
 @dataclass(frozen=True, slots=True)
 class TapeWriter:
-    """Who writes: a syncer's name and its fence."""
+    """The syncer that writes, and its fence."""
 
     writer: str
     fence: int
@@ -39,7 +40,7 @@ class TapeWriter:
 
 @dataclass(frozen=True, slots=True)
 class PlannedRecord:
-    """A record that is to be written, and the state that its fold gives."""
+    """A record to append, and the state after it."""
 
     envelope: Envelope
     state: RunState
@@ -48,14 +49,14 @@ class PlannedRecord:
 def compose_batch(
     state: RunState, drafts: Sequence[EventDraft], pen: TapeWriter, time_seconds: float
 ) -> list[Envelope]:
-    """The records that these drafts become, at most BATCH_MAX; a draft may become none."""
+    """The records for these drafts, at most BATCH_MAX; a draft may give no record."""
     return [one.envelope for one in plan_batch(state, drafts, pen, time_seconds)]
 
 
 def plan_batch(
     state: RunState, drafts: Sequence[EventDraft], pen: TapeWriter, time_seconds: float
 ) -> list[PlannedRecord]:
-    """The same records, each with the state behind it."""
+    """Like `compose_batch`, with the state after each record."""
     batch: list[PlannedRecord] = []
     for draft in drafts[:BATCH_MAX]:
         event = draft.decide(state)
@@ -72,5 +73,5 @@ def plan_batch(
 
 
 def state_after(state: RunState, event: Event) -> RunState:
-    """The state as if this fact stood next on the tape (no chain, no source)."""
+    """The state if this event were next on the tape, without checking chain and source."""
     return apply_event(replace(state, position=state.position + 1), event)

@@ -1,7 +1,7 @@
-"""What a state still owes the world: asks, each with a stable key. Only the leader looks.
+"""The commands that follow from a state: what the leader has to do next. Pure.
 
-An ask may wait: `after_seconds` since the record at position `since`, on the clock of whoever
-carries it out. A new syncer starts such a wait afresh.
+A command has a stable key. It is due `after_seconds` after the record at position `since`, on the
+leader's clock; a new leader starts the wait again.
 """
 
 from __future__ import annotations
@@ -35,12 +35,12 @@ __all__ = [
     "pending_commands",
 ]
 
-INCARNATIONS_CACHED_MAX = 4096  # at most 1,024 learners are live at once
+INCARNATIONS_CACHED_MAX = 4096  # at most 1,024 learners are live at the same time
 
 
 @dataclass(frozen=True, slots=True)
 class OpenRound:
-    """Open the next round, when its pace has passed."""
+    """Open the next round."""
 
     round: int
     fragment: int
@@ -57,7 +57,7 @@ class OpenRound:
 
 @dataclass(frozen=True, slots=True)
 class CloseWindow:
-    """Close a window: who is in is what the tape says at that moment."""
+    """Close a round's window with the offers that are on the tape by then."""
 
     round: int
     reason: str
@@ -86,7 +86,7 @@ class MergeFragment:
 
 @dataclass(frozen=True, slots=True)
 class DeclareLost:
-    """Declare a learner lost when its pulse was not heard for so long, or quarantined at once."""
+    """Declare a learner lost after `after_seconds` without a heartbeat, or quarantine it now."""
 
     learner: str
     incarnation: int
@@ -102,7 +102,7 @@ class DeclareLost:
 
 @dataclass(frozen=True, slots=True)
 class StoreSnapshot:
-    """Store the state as it stands; the last snapshot was recorded at this step."""
+    """Store a snapshot of the state; the last one was recorded at `last_step`."""
 
     last_step: int
     since: int = 0
@@ -115,7 +115,7 @@ class StoreSnapshot:
 
 @dataclass(frozen=True, slots=True)
 class RaiseHorizon:
-    """Say that bytes up to the snapshot of this position may go, and which are kept."""
+    """Raise the retention horizon to the snapshot of this position."""
 
     position: int
     since: int = 0
@@ -128,7 +128,7 @@ class RaiseHorizon:
 
 @dataclass(frozen=True, slots=True)
 class SweepStore:
-    """Delete what the horizon at this position let go of."""
+    """Delete the blobs below the horizon at this position."""
 
     position: int
     since: int = 0
@@ -141,7 +141,7 @@ class SweepStore:
 
 @dataclass(frozen=True, slots=True)
 class BeginClosing:
-    """Say that the run closes: its end is reached."""
+    """Begin to close the run: its configured end is reached."""
 
     reason: Literal["steps", "tokens"]
     since: int = 0
@@ -154,7 +154,7 @@ class BeginClosing:
 
 @dataclass(frozen=True, slots=True)
 class CloseRun:
-    """Close the run at the versions of this step."""
+    """Close the run with the versions of this step."""
 
     step: int
     since: int
@@ -179,18 +179,16 @@ Command = (
 
 
 def pending_commands(state: RunState) -> tuple[Command, ...]:
-    """All asks of a state, in a fixed order. Asked of the same state again, it does not look."""
-    for held, asks in tuple(_last_result):
-        if held is state:
-            return asks
-    asks = tuple(_find_commands(state))
-    _last_result.append((state, asks))
-    return asks
+    """All commands that follow from a state, in a fixed order. Caches the last result."""
+    for known, commands in tuple(_last_result):
+        if known is state:
+            return commands
+    commands = tuple(_find_commands(state))
+    _last_result.append((state, commands))
+    return commands
 
 
-_last_result: deque[tuple[RunState, tuple[Command, ...]]] = deque(
-    maxlen=1
-)  # a leader asks at every turn
+_last_result: deque[tuple[RunState, tuple[Command, ...]]] = deque(maxlen=1)
 
 
 def _find_commands(state: RunState) -> Iterator[Command]:
@@ -211,7 +209,7 @@ def _find_commands(state: RunState) -> Iterator[Command]:
 
 
 def _retention_commands(state: RunState) -> Iterator[Command]:
-    """One horizon is raised and swept after the other. A run that closes keeps what it has."""
+    """The next horizon is raised after the last one was swept, and not while the run closes."""
     found = state.retention
     if found.horizon is not None and not found.horizon.swept:
         yield SweepStore(found.horizon.position)
@@ -220,23 +218,24 @@ def _retention_commands(state: RunState) -> Iterator[Command]:
 
 
 def _learner_commands(state: RunState) -> Iterator[Command]:
-    """Nobody waits for who is silent; who has had its strikes is not even heard any more."""
+    """Silent learners are declared lost, and learners with too many strikes are quarantined."""
     lost_seconds = state.config.times.lost_seconds
     for name in sorted(state.learners):
         learner = state.learners[name]
-        life = learner.incarnation
+        incarnation = learner.incarnation
         if learner.status not in ("live", "lost"):
             continue
         if learner.marks and state.closed is None and is_due_for_quarantine(state, learner):
-            yield DeclareLost(name, life, life, 0.0, "quarantined", learner.marked_for)
+            why = learner.marked_for
+            yield DeclareLost(name, incarnation, incarnation, 0.0, "quarantined", why)
         elif learner.status == "live":
-            yield _declare_lost_when_silent(name, life, lost_seconds)
+            yield _declare_lost_when_silent(name, incarnation, lost_seconds)
 
 
 @lru_cache(INCARNATIONS_CACHED_MAX)
-def _declare_lost_when_silent(name: str, life: int, lost_seconds: float) -> DeclareLost:
-    """Owed for every live learner in every state, and always the same: made once a life."""
-    return DeclareLost(name, life, life, lost_seconds)
+def _declare_lost_when_silent(name: str, incarnation: int, lost_seconds: float) -> DeclareLost:
+    """Cached, because every state has the same command for every live learner."""
+    return DeclareLost(name, incarnation, incarnation, lost_seconds)
 
 
 def _round_commands(state: RunState, number: int) -> Iterator[Command]:
@@ -272,10 +271,10 @@ def _pace_commands(state: RunState) -> Iterator[Command]:
 
 
 def _closing_commands(state: RunState) -> Iterator[Command]:
-    """One last pass opens each fragment once, as soon as it is free; then the run is closed.
+    """A last pass opens one round per fragment; then the run is closed.
 
-    With too few learners there for another merge it is closed when the others were given up and
-    what is in hand is merged.
+    With fewer live learners than the quorum, the run is closed after `lost_seconds`, once every
+    round that has its quorum is merged.
     """
     more = state.next_round <= state.closing_rounds[-1]
     if not more and not state.rounds:
@@ -289,7 +288,7 @@ def _closing_commands(state: RunState) -> Iterator[Command]:
 
 
 def _needs_no_more_offers(state: RunState, round_: Round) -> bool:
-    """Whether a round needs nobody any more: it is being merged, or has its quorum."""
+    """Whether a round is being merged or has its quorum."""
     return not round_.is_open or decide_window(state, round_).action != "wait"
 
 

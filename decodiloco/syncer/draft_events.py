@@ -1,6 +1,7 @@
-"""Asks and letters into drafts: the facts a leader writes, decided at their place in the batch.
+"""Creates event drafts from commands, their results and inbox messages. Pure.
 
-Pure: durations that a fact carries are handed in by whoever measured them.
+A draft is decided when it is its turn in the batch, and gives no event if the state has changed so
+that the event no longer applies.
 """
 
 from __future__ import annotations
@@ -41,7 +42,7 @@ from streams.events import (
 from streams.inbox import InboxMessage
 from streams.manifest import Manifest
 
-LEFT_OUT_MAX = 24  # with their reasons and a thousand contributions this fills a fact
+LEFT_OUT_MAX = 24  # with reasons and a thousand contributions they fill an event
 SUPERSEDED_MAX = 512
 
 TimedCommand = OpenRound | CloseWindow | DeclareLost | BeginClosing
@@ -49,63 +50,63 @@ TimedCommand = OpenRound | CloseWindow | DeclareLost | BeginClosing
 
 @dataclass(frozen=True, slots=True)
 class MeasuredWaits:
-    """Seconds from a round's opening to its quorum and to now; of a learner's silence."""
+    """Measured durations: from a round's opening to its quorum, and how long a command waited."""
 
     quorum_seconds: float = 0.0
     waited_seconds: float = 0.0
 
 
 def from_message(
-    letter: InboxMessage, unreadable: Callable[[InboxMessage, InvalidMessage], None]
+    message: InboxMessage, on_invalid: Callable[[InboxMessage, InvalidMessage], None]
 ) -> EventDraft:
-    """What an inbox letter becomes. What cannot be read is handed to `unreadable`."""
+    """Admits an inbox message. `on_invalid` is called for one that cannot be accepted."""
 
     def decide(state: RunState) -> Event | None:
-        verdict = admit(state, letter)
-        if isinstance(verdict, InvalidMessage):
-            unreadable(letter, verdict)
-        return verdict.event if isinstance(verdict, Admitted) else None
+        result = admit(state, message)
+        if isinstance(result, InvalidMessage):
+            on_invalid(message, result)
+        return result.event if isinstance(result, Admitted) else None
 
-    return EventDraft(decide, letter.source)
+    return EventDraft(decide, message.source)
 
 
 def from_invalid_messages(
-    letter: InboxMessage, reason: str, count: int, subject: str
+    message: InboxMessage, reason: str, count: int, subject: str
 ) -> EventDraft:
-    """Letters of one subject that could not be read, counted up to this one."""
+    """Records the number of invalid messages on one subject, up to this message."""
     event = MessageRefused(source=subject, reason=reason, count=count)
-    return EventDraft(lambda state: event, letter.source)
+    return EventDraft(lambda state: event, message.source)
 
 
-def from_timed_command(ask: TimedCommand, waited: MeasuredWaits, syncer: str) -> EventDraft:
-    """What a due ask becomes, if the state still owes it when its turn comes."""
+def from_timed_command(command: TimedCommand, waited: MeasuredWaits, syncer: str) -> EventDraft:
+    """The event of a due command, if it is still pending."""
 
     def decide(state: RunState) -> Event | None:
-        for still in pending_commands(state):
-            if still.key == ask.key and isinstance(still, type(ask)):
-                return _timed_event(state, still, waited, syncer)
+        for pending in pending_commands(state):
+            if pending.key == command.key and isinstance(pending, type(command)):
+                return _timed_event(state, pending, waited, syncer)
         return None
 
     return EventDraft(decide)
 
 
 def from_merge(
-    ask: MergeFragment, result: StoredMerge | AbandonedMerge, merge_seconds: float
+    command: MergeFragment, result: StoredMerge | AbandonedMerge, merge_seconds: float
 ) -> EventDraft:
-    """A merge that was carried out, if its window is still the one that it was made for.
+    """The result of a merge, if the round's window has not been reopened since.
 
-    When more offers are unfit than one fact can tell, the first of them are told, and the round
-    goes on without these.
+    If more offers were left out than fit into one event, the merge is abandoned: the event names
+    the first of them, and the round continues without these.
     """
 
     def decide(state: RunState) -> Event | None:
-        round_ = state.rounds.get(ask.round)
-        if round_ is None or round_.closed_at != ask.closed_at or state.closed is not None:
+        round_ = state.rounds.get(command.round)
+        if round_ is None or round_.closed_at != command.closed_at or state.closed is not None:
             return None
         if isinstance(result, AbandonedMerge) or len(result.left_out) > LEFT_OUT_MAX:
-            return MergeAbandoned(round=ask.round, left_out=result.left_out[:LEFT_OUT_MAX])
+            return MergeAbandoned(round=command.round, left_out=result.left_out[:LEFT_OUT_MAX])
         return FragmentMerged(
-            round=ask.round,
+            round=command.round,
             fragment=round_.fragment,
             version=round_.version,
             step=state.step + 1,
@@ -124,25 +125,25 @@ def from_merge(
 
 
 def from_snapshot(position: int, manifest: Manifest) -> EventDraft:
-    """A snapshot that is stored: the state as it stood at `position`."""
+    """A stored snapshot of the state at `position`."""
     event = SnapshotStored(position=position, manifest=manifest)
     return EventDraft(lambda state: event if state.closed is None else None)
 
 
-def from_horizon(ask: RaiseHorizon, snapshot: Manifest, kept: tuple[int, ...]) -> EventDraft:
-    """A horizon whose kept facts were counted. What is new by then stands above it."""
-    event = HorizonRaised(position=ask.position, snapshot=snapshot, kept=kept)
-    return while_pending(ask, EventDraft(lambda _: event))
+def from_horizon(command: RaiseHorizon, snapshot: Manifest, kept: tuple[int, ...]) -> EventDraft:
+    """A new horizon and the events below it that are kept."""
+    event = HorizonRaised(position=command.position, snapshot=snapshot, kept=kept)
+    return while_pending(command, EventDraft(lambda _: event))
 
 
-def from_sweep(ask: SweepStore, blobs: int, size_bytes: int) -> EventDraft:
-    """A sweep that is done."""
-    event = StoreSwept(position=ask.position, blobs=blobs, bytes=size_bytes)
-    return while_pending(ask, EventDraft(lambda _: event))
+def from_sweep(command: SweepStore, blobs: int, size_bytes: int) -> EventDraft:
+    """A finished sweep: how many blobs it deleted, and their size."""
+    event = StoreSwept(position=command.position, blobs=blobs, bytes=size_bytes)
+    return while_pending(command, EventDraft(lambda _: event))
 
 
 def from_close(versions: tuple[int, ...], digest: bytes) -> EventDraft:
-    """The run's last fact of its own, if the versions are still those of the digest."""
+    """The end of the run, if the versions are still those of the digest."""
 
     def decide(state: RunState) -> Event | None:
         if state.closed is not None or state.closing is None or state.versions != versions:
@@ -158,51 +159,54 @@ def from_close(versions: tuple[int, ...], digest: bytes) -> EventDraft:
     return EventDraft(decide)
 
 
-def while_pending(ask: Command, draft: EventDraft) -> EventDraft:
-    """The same draft, if just this is still owed when its turn comes."""
+def while_pending(command: Command, draft: EventDraft) -> EventDraft:
+    """The same draft, if exactly this command is still pending."""
     return EventDraft(
-        lambda state: draft.decide(state) if ask in pending_commands(state) else None, draft.source
+        lambda state: draft.decide(state) if command in pending_commands(state) else None,
+        draft.source,
     )
 
 
-def _timed_event(state: RunState, ask: object, waited: MeasuredWaits, syncer: str) -> Event | None:
-    match ask:
+def _timed_event(
+    state: RunState, command: object, waited: MeasuredWaits, syncer: str
+) -> Event | None:
+    match command:
         case OpenRound():
             return RoundOpened(
-                round=ask.round,
-                fragment=ask.fragment,
-                version=ask.version,
-                pace_seconds=ask.pace_seconds,
-                grace_seconds_max=ask.grace_seconds_max,
+                round=command.round,
+                fragment=command.fragment,
+                version=command.version,
+                pace_seconds=command.pace_seconds,
+                grace_seconds_max=command.grace_seconds_max,
                 tokens=state.tokens,
             )
         case CloseWindow():
-            return _window_closed(state, ask, waited)
+            return _window_closed(state, command, waited)
         case DeclareLost():
             return LearnerLost(
-                learner=ask.learner,
-                incarnation=ask.incarnation,
-                reason=ask.reason,
-                silent_seconds=waited.waited_seconds if ask.reason == "silent" else 0.0,
-                why=ask.why,
+                learner=command.learner,
+                incarnation=command.incarnation,
+                reason=command.reason,
+                silent_seconds=waited.waited_seconds if command.reason == "silent" else 0.0,
+                why=command.why,
             )
         case BeginClosing():
-            return RunClosing(speaker=syncer, life=0, said=0, reason=ask.reason)
+            return RunClosing(speaker=syncer, life=0, said=0, reason=command.reason)
         case _:
-            raise AssertionError(f"{ask} is carried out otherwise")
+            raise AssertionError(f"{command} is not a timed command")
 
 
-def _window_closed(state: RunState, ask: CloseWindow, waited: MeasuredWaits) -> WindowClosed:
-    round_ = state.rounds[ask.round]
+def _window_closed(state: RunState, command: CloseWindow, waited: MeasuredWaits) -> WindowClosed:
+    round_ = state.rounds[command.round]
     return WindowClosed(
-        round=ask.round,
+        round=command.round,
         fragment=round_.fragment,
         version=round_.version,
         offers=tuple(offer.position for offer in state.waiting_offers(round_.fragment)),
         superseded=tuple(
             position for position, fragment in state.superseded if fragment == round_.fragment
         )[-SUPERSEDED_MAX:],
-        reason=ask.reason,
+        reason=command.reason,
         quorum_seconds=waited.quorum_seconds,
         waited_seconds=waited.waited_seconds,
     )

@@ -1,6 +1,7 @@
-"""The horizon in the syncer's state: which snapshot is next, what was let go of, what was asked.
+"""Event handlers for snapshots and the retention horizon. Pure.
 
-Knows positions; must not know blobs. Which facts are kept is said by the leader, in the fact.
+The state knows positions only. The leader decides which events are kept and names them in
+HorizonRaised.
 """
 
 from __future__ import annotations
@@ -11,7 +12,7 @@ from streams.fast_dataclass import replace
 
 
 def on_snapshot_stored(state: RunState, event: SnapshotStored) -> RunState:
-    """A snapshot is stored. The first one behind the horizon is the next horizon, in time."""
+    """Records a snapshot. The first one after the horizon becomes the next horizon later."""
     state = replace(state, snapshot_step=state.step)
     found, before = state.retention, horizon_position(state)
     if not state.keep_merges or found.next is not None or event.position <= before:
@@ -21,7 +22,7 @@ def on_snapshot_stored(state: RunState, event: SnapshotStored) -> RunState:
 
 
 def on_horizon_raised(state: RunState, event: HorizonRaised) -> RunState:
-    """Bytes up to a snapshot's position may go, but those of the kept facts."""
+    """Raises the horizon: older blobs may be deleted, except those of the kept events."""
     found = state.retention
     assert found.next is not None, "a horizon is a snapshot"
     assert (event.position, event.snapshot) == (found.next.position, found.next.manifest)
@@ -40,7 +41,7 @@ def on_horizon_raised(state: RunState, event: HorizonRaised) -> RunState:
 
 
 def on_store_swept(state: RunState, event: StoreSwept) -> RunState:
-    """What the horizon let go of is deleted."""
+    """Records that the blobs below the horizon are deleted."""
     horizon = state.retention.horizon
     assert horizon is not None and not horizon.swept, "a horizon is swept once"
     assert horizon.position == event.position
@@ -49,18 +50,18 @@ def on_store_swept(state: RunState, event: StoreSwept) -> RunState:
 
 
 def on_retention_asked(state: RunState, event: RetentionAsked) -> RunState:
-    """An operator says how many merges to keep from now on."""
+    """Sets how many merges to keep, as requested by an operator."""
     found = replace(state.retention, asked=event.keep_merges)
     return replace(state, retention=found if event.keep_merges else replace(found, next=None))
 
 
 def horizon_position(state: RunState) -> int:
-    """Facts up to here may have lost their bytes; 0: none has."""
+    """Blobs of events up to this position may be deleted; 0 if none."""
     horizon = state.retention.horizon
     return horizon.position if horizon else 0
 
 
 def can_raise_horizon(state: RunState) -> bool:
-    """Whether enough merges stand behind the next horizon."""
+    """Whether enough merges follow the next horizon's snapshot."""
     following = state.retention.next
     return following is not None and state.step - following.step >= state.keep_merges

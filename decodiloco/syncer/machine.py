@@ -1,8 +1,8 @@
-"""The syncer's state from the tape's facts, in order. Knows no clock, no store and no network.
+"""Folds the events of the tape into a `RunState`. Pure.
 
-`fold` is run alike by the leader, by standbys, by `replay` and by the simulator. It trusts the
-chain, which it checks, and the gates, which admission applied before a fact was written. What
-each fact does stands in one table, at the end.
+Leader, standbys, `replay` and the simulator use the same `fold`. It checks the hash chain and
+fences, and relies on admission having validated every message before it was recorded. `TRANSITIONS`
+maps each event type to its handler.
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ NonLearnerMessage = EvaluationReported | HardshipInjected | RetentionAsked | Run
 
 
 def initial_state(opening: Opening) -> RunState:
-    """The state before the first fact: version 0 of every fragment, nobody there."""
+    """The state before the first event: version 0 of every fragment, no learners."""
     return RunState(
         opening=opening,
         run=opening.run.name,
@@ -58,7 +58,7 @@ def initial_state(opening: Opening) -> RunState:
 
 
 def fold(state: RunState, envelope: Envelope) -> RunState:
-    """The state one fact later. Raises ChainBroken where the tape does not follow from itself."""
+    """The state after this record. Raises ChainBroken if it does not follow the previous one."""
     tip = state.digest if state.position else genesis_digest(state.run)
     check_follows(envelope, state.position, tip)
     _check_fence(state, envelope)
@@ -70,7 +70,7 @@ def fold(state: RunState, envelope: Envelope) -> RunState:
 
 
 def apply_event(state: RunState, event: Event) -> RunState:
-    """The state with this fact, which stands at `state.position`."""
+    """The state after this event, whose position is `state.position`."""
     return TRANSITIONS[type(event)](state, event)
 
 
@@ -78,14 +78,14 @@ def _check_fence(state: RunState, envelope: Envelope) -> None:
     event = envelope.event
     kind = type(event)
     if (kind is RunOpened) != (envelope.position == 1):
-        raise ChainBroken(envelope.position, "RunOpened is the first fact, and only the first")
+        raise ChainBroken(envelope.position, "RunOpened must be the first event and only the first")
     if kind is RunOpened and envelope.fence != 0:
-        raise ChainBroken(envelope.position, "RunOpened has fence 0")
+        raise ChainBroken(envelope.position, "RunOpened must have fence 0")
     if kind is SyncerTookOver:
         assert isinstance(event, SyncerTookOver)
         if not event.fence == envelope.fence == state.fence + 1:
             raise ChainBroken(
-                envelope.position, f"a takeover under fence {event.fence} after {state.fence}"
+                envelope.position, f"takeover with fence {event.fence} after {state.fence}"
             )
         if event.rules != RULES_VERSION:
             raise ChainBroken(
@@ -94,13 +94,13 @@ def _check_fence(state: RunState, envelope: Envelope) -> None:
     elif envelope.fence != state.fence:
         raise ChainBroken(
             envelope.position,
-            f"written under fence {envelope.fence}, but {state.fence} is in force",
+            f"written with fence {envelope.fence}, but the current fence is {state.fence}",
         )
 
 
 def _advance_inbox(state: RunState, source: Source) -> Mapping[str, tuple[str, int]]:
-    life, sequence = state.inboxes.get(source.inbox, (source.life, 0))
-    sequence = max(sequence, source.sequence) if life == source.life else source.sequence
+    inbox_id, sequence = state.inboxes.get(source.inbox, (source.life, 0))
+    sequence = max(sequence, source.sequence) if inbox_id == source.life else source.sequence
     return {**state.inboxes, source.inbox: (source.life, sequence)}
 
 
@@ -150,7 +150,8 @@ def _on_learner_joined(state: RunState, event: LearnerJoined) -> RunState:
 
 def _on_learner_left(state: RunState, event: LearnerLeft) -> RunState:
     learner = state.learners[event.learner]
-    carry = state.config.adoption.carry and event.reason != "finished"  # the end overwrites
+    # A learner that finishes overwrites its parameters, also with adoption.carry.
+    carry = state.config.adoption.carry and event.reason != "finished"
     learner = offers.with_adoptions(learner, event.adopted, carry)
     learner = replace(
         learner,
@@ -164,9 +165,9 @@ def _on_learner_left(state: RunState, event: LearnerLeft) -> RunState:
 
 
 def _on_learner_lost(state: RunState, event: LearnerLost) -> RunState:
-    """Nobody waits for it any more; its next word makes it live again, so nothing is settled.
+    """Marks a learner as lost; its next message makes it live again, so no tokens are settled.
 
-    A quarantined life is over instead, and what it offered is in no further window.
+    Quarantine ends the incarnation instead, and removes its offers from later windows.
     """
     if event.reason == "quarantined":
         return offers.drop_quarantined_offers(_end_incarnation(state, event.learner, "quarantined"))
@@ -181,7 +182,7 @@ def _on_learner_lost(state: RunState, event: LearnerLost) -> RunState:
 def _end_incarnation(
     state: RunState, name: str, status: Literal["left", "quarantined"] = "left"
 ) -> RunState:
-    """A life is over: what it held in its live parameters only is lost."""
+    """Ends an incarnation: work that exists only in its live parameters is lost."""
     learner = state.learners.get(name)
     if learner is None:
         return state
@@ -228,7 +229,7 @@ def _on_run_closing(state: RunState, event: RunClosing) -> RunState:
 
 
 def _on_run_closed(state: RunState, event: RunClosed) -> RunState:
-    """Offers that still wait came too late for the last merge of their fragment."""
+    """Settles the waiting offers, which were too late for the last merge of their fragment."""
     state = offers.settle_offers(state, ((position, "left_out") for position in state.offers))
     return replace(state, closed=event, rounds={})
 
@@ -256,4 +257,4 @@ TRANSITIONS: dict[type[EventBase], Callable[[RunState, Any], RunState]] = {
     RunClosed: _on_run_closed,
     MessageRefused: _on_message_refused,
 }
-"""What each fact does to the state; a fact of no kind in here cannot be folded."""
+"""The handler of each event type."""

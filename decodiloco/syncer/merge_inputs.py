@@ -1,4 +1,4 @@
-"""Who contributes to a merge with what weight, in learner-id order (paper section 3.2)."""
+"""Builds the order for a merge: offers in learner-id order, and the previous version. Pure."""
 
 from __future__ import annotations
 
@@ -14,10 +14,10 @@ from decodiloco.syncer.state import Round, RunState
 def merge_order(
     state: RunState, round_number: int, contributions: Sequence[int] | None = None
 ) -> MergeOrder:
-    """All that the merge of a closed round needs; no state beside it.
+    """Everything that the merge of a closed round depends on.
 
-    With `contributions` (positions, as a FragmentMerged names them) only these take part, as
-    when a merge is made again. Weight of a contribution: tokens^2 / steps.
+    With `contributions` (positions, as in FragmentMerged) only these offers take part; this is how
+    a recorded merge is recomputed. An offer's weight is tokens² / steps (paper section 3.2).
     """
     round_ = state.rounds[round_number]
     assert not round_.is_open, f"round {round_number} is not closed"
@@ -43,7 +43,7 @@ def merge_order(
 
 
 def merge_settings(run: RunConfig) -> MergeSettings:
-    """What a run's config says about merging."""
+    """The settings of the run that affect a merge."""
     return MergeSettings(
         lr=run.outer.lr,
         mu=run.outer.momentum,

@@ -1,4 +1,4 @@
-"""Offers in the syncer's state: admitted, refused, adopted from, settled."""
+"""Event handlers for offers, and how offers and adoptions are settled in the state. Pure."""
 
 from __future__ import annotations
 
@@ -14,27 +14,29 @@ from streams.event_parts import Adoption
 from streams.events import DeltaOffered, DeltaRefused
 from streams.fast_dataclass import construct, replace
 
-UNREPORTED_MAX = 4096  # superseded offers that still have to be told; beyond, the oldest are not
-# Refusals that say nothing about tokens: their counters cannot be believed.
+UNREPORTED_MAX = 4096  # superseded offers not yet in a WindowClosed event; older ones are dropped
+# Reasons of DeltaRefused events whose token counters are not reliable.
 UNTRUSTED_COUNTER_REASONS = ("counters", "old incarnation", "adopted")
 
 
 def on_delta_offered(state: RunState, event: DeltaOffered) -> RunState:
-    """An admitted offer: it waits for the next window of its fragment.
+    """Adds an admitted offer, which waits for the next window of its fragment.
 
-    Adoptions made before the copy come before the offer, later ones after it. An older offer of
-    this learner that still waits for the same fragment is superseded.
+    Adoptions made before the offer's step are applied before the offer, later ones after it. An
+    older waiting offer of the same learner and fragment is superseded.
     """
     before, carry = state.learners[event.learner], state.config.adoption.carry
-    told = _sort_adoptions(event.adopted)
-    versions, anchor_steps = _adopted_versions(before, told)
+    adoptions = _sort_adoptions(event.adopted)
+    versions, anchor_steps = _adopted_versions(before, adoptions)
     step = event.learner_step
     learner = replace(
         before,
         status="live",
         said=event.said,
-        learner_step=max(before.learner_step, step, _last_step(told)),
-        tokens_trained=max(before.tokens_trained, event.tokens_trained, _tokens_trained_max(told)),
+        learner_step=max(before.learner_step, step, _last_step(adoptions)),
+        tokens_trained=max(
+            before.tokens_trained, event.tokens_trained, _tokens_trained_max(adoptions)
+        ),
         cursor=event.cursor if step >= before.learner_step else before.cursor,
         loss=event.loss,
         step_seconds=moving_average(before.step_seconds, event.step_seconds),
@@ -42,7 +44,7 @@ def on_delta_offered(state: RunState, event: DeltaOffered) -> RunState:
         fetch_seconds=_fetch_average(before.fetch_seconds, event.adopted),
         adopted=versions,
         anchor_steps=anchor_steps,
-        accounts=_updated_accounts(before, event, told, state.position, carry),
+        accounts=_updated_accounts(before, event, adoptions, state.position, carry),
     )
     older = _older_offers(state, event)
     state = replace(
@@ -55,28 +57,28 @@ def on_delta_offered(state: RunState, event: DeltaOffered) -> RunState:
 
 
 def _updated_accounts(
-    learner: Learner, event: DeltaOffered, told: Sequence[Adoption], position: int, carry: bool
+    learner: Learner, event: DeltaOffered, adoptions: Sequence[Adoption], position: int, carry: bool
 ) -> tuple[FragmentAccount, ...]:
-    """The accounts once this offer covers its tokens, and adoptions overwrote theirs."""
+    """The accounts after this offer and the adoptions reported with it."""
     accounts, fragment, end = list(learner.accounts), event.fragment, event.tokens_trained
     begin, since = end - event.tokens, 0
-    if told and not carry:
-        since = bisect_left(told, event.learner_step, key=_learner_step)
-        _apply_adoptions(accounts, told[:since])
+    if adoptions and not carry:
+        since = bisect_left(adoptions, event.learner_step, key=_learner_step)
+        _apply_adoptions(accounts, adoptions[:since])
     account = accounts[fragment]
-    if carry:  # an offer holds all that its learner has: what is from before it was overwritten
+    if carry:  # an offer contains all work of its learner, so earlier work was overwritten
         account = account.with_adoption(begin)
     accounts[fragment] = account.with_offer(begin, end, position)
     if not carry:
-        _apply_adoptions(accounts, told[since:])
+        _apply_adoptions(accounts, adoptions[since:])
     return tuple(accounts)
 
 
 def _older_offers(state: RunState, event: DeltaOffered) -> list[int]:
-    """What this learner has offered for the fragment before, and waits for a window still."""
+    """Positions of this learner's earlier offers for the fragment that still wait."""
     held = state.offers.of_fragment(event.fragment).values()
     ours = [offer.position for offer in held if offer.learner == event.learner]
-    if not ours:  # as mostly
+    if not ours:  # the common case
         return ours
     waiting = [offer.position for offer in state.waiting_offers(event.fragment)]
     return [position for position in ours if position in waiting]
@@ -99,9 +101,9 @@ def _pending_offer(event: DeltaOffered, position: int) -> PendingOffer:
 
 
 def on_delta_refused(state: RunState, event: DeltaRefused) -> RunState:
-    """A refused offer: its word is spent; its tokens were covered by an offer all the same.
+    """Records a refused offer: its message number is used, and its tokens count as offered.
 
-    A refused word is a sign of life, too.
+    It is a sign of life as well.
     """
     before = state.learners.get(event.learner)
     if before is None or event.incarnation != before.incarnation:
@@ -112,15 +114,13 @@ def on_delta_refused(state: RunState, event: DeltaRefused) -> RunState:
         said=max(before.said, event.said),
         status="live" if revived else before.status,
     )
-    if not event.reason.startswith(UNTRUSTED_COUNTER_REASONS) and event.fragment < len(
-        learner.accounts
-    ):
+    is_trusted = not event.reason.startswith(UNTRUSTED_COUNTER_REASONS)
+    if is_trusted and event.fragment < len(learner.accounts):
         account = learner.accounts[event.fragment].with_refusal(
             event.tokens_trained - event.tokens, event.tokens_trained, state.position
         )
-        learner = replace(
-            learner, accounts=_replace_account(learner.accounts, event.fragment, account)
-        )
+        accounts = _replace_account(learner.accounts, event.fragment, account)
+        learner = replace(learner, accounts=accounts)
     return replace(
         state,
         learners={**state.learners, event.learner: learner},
@@ -129,7 +129,7 @@ def on_delta_refused(state: RunState, event: DeltaRefused) -> RunState:
 
 
 def record_message_number(state: RunState, name: str, number: int) -> RunState:
-    """A learner's word that changes nothing else: it is heard, so it lives."""
+    """Records the number of a learner's message, which is also a sign of life."""
     before = state.learners[name]
     learner = replace(before, said=number, status="live")
     return replace(
@@ -140,54 +140,54 @@ def record_message_number(state: RunState, name: str, number: int) -> RunState:
 
 
 def with_adoptions(learner: Learner, adoptions: Iterable[Adoption], carry: bool) -> Learner:
-    """The learner after it put merged versions into its live parameters.
+    """The learner after it adopted merged versions.
 
-    Under *carry* work that is in no merge yet is not overwritten: its next offer holds it.
+    With `carry` unmerged work is not overwritten; the next offer contains it.
     """
-    told = _sort_adoptions(tuple(adoptions))
-    versions, anchor_steps = _adopted_versions(learner, told)
+    adoptions = _sort_adoptions(tuple(adoptions))
+    versions, anchor_steps = _adopted_versions(learner, adoptions)
     accounts = list(learner.accounts)
     if not carry:
-        _apply_adoptions(accounts, told)
+        _apply_adoptions(accounts, adoptions)
     return replace(
         learner,
         adopted=versions,
         anchor_steps=anchor_steps,
         accounts=tuple(accounts),
-        learner_step=max(learner.learner_step, _last_step(told)),
-        tokens_trained=max(learner.tokens_trained, _tokens_trained_max(told)),
+        learner_step=max(learner.learner_step, _last_step(adoptions)),
+        tokens_trained=max(learner.tokens_trained, _tokens_trained_max(adoptions)),
     )
 
 
 def _adopted_versions(
-    learner: Learner, told: Sequence[Adoption]
+    learner: Learner, adoptions: Sequence[Adoption]
 ) -> tuple[tuple[int, ...], tuple[int, ...]]:
-    """For each fragment the version in the live parameters, and the step of its adoption."""
-    if not told:
+    """Per fragment, the version in the live parameters and the step of its adoption."""
+    if not adoptions:
         return learner.adopted, learner.anchor_steps
     versions, steps = list(learner.adopted), list(learner.anchor_steps)
-    for one in told:
+    for one in adoptions:
         versions[one.fragment], steps[one.fragment] = one.version, one.learner_step
     return tuple(versions), tuple(steps)
 
 
-def _apply_adoptions(accounts: list[FragmentAccount], told: Sequence[Adoption]) -> None:
-    """Puts into their places the accounts whose live work these adoptions overwrote."""
-    for one in told:
+def _apply_adoptions(accounts: list[FragmentAccount], adoptions: Sequence[Adoption]) -> None:
+    """Updates the accounts of the fragments whose live work was overwritten."""
+    for one in adoptions:
         accounts[one.fragment] = accounts[one.fragment].with_adoption(one.tokens_trained)
 
 
 def _sort_adoptions(adoptions: Sequence[Adoption]) -> Sequence[Adoption]:
-    """As they were made; one or none, as mostly, is in order."""
+    """Adoptions in the order in which they were made."""
     return adoptions if len(adoptions) < 2 else sorted(adoptions, key=_adoption_order)
 
 
-def _last_step(told: Sequence[Adoption]) -> int:
-    return told[-1].learner_step if told else 0  # they are in order
+def _last_step(adoptions: Sequence[Adoption]) -> int:
+    return adoptions[-1].learner_step if adoptions else 0  # adoptions are sorted by step
 
 
-def _tokens_trained_max(told: Sequence[Adoption]) -> int:
-    return max([one.tokens_trained for one in told]) if told else 0
+def _tokens_trained_max(adoptions: Sequence[Adoption]) -> int:
+    return max([one.tokens_trained for one in adoptions]) if adoptions else 0
 
 
 _learner_step = attrgetter("learner_step")
@@ -195,26 +195,26 @@ _adoption_order = attrgetter("learner_step", "fragment", "version")
 
 
 def supersede_offers(state: RunState, fragment: int, positions: Iterable[int]) -> RunState:
-    """These waiting offers fall away; the fragment's next window tells it."""
-    gone = tuple(positions)
-    state = settle_offers(state, ((position, "superseded") for position in gone))
-    told = (*state.superseded, *((position, fragment) for position in gone))
-    return replace(state, superseded=told[-UNREPORTED_MAX:])
+    """Discards waiting offers; the fragment's next WindowClosed event reports them."""
+    removed = tuple(positions)
+    state = settle_offers(state, ((position, "superseded") for position in removed))
+    unreported = (*state.superseded, *((position, fragment) for position in removed))
+    return replace(state, superseded=unreported[-UNREPORTED_MAX:])
 
 
 def drop_quarantined_offers(state: RunState) -> RunState:
-    """What quarantined learners have offered and waits for a window is left out of all of them."""
+    """Leaves out the waiting offers of quarantined learners."""
     inside = frozenset(position for one in state.rounds.values() for position in one.offers)
-    gone = [
+    removed = [
         position
         for position, offer in state.offers.items()
         if position not in inside and state.learners[offer.learner].status == "quarantined"
     ]
-    return settle_offers(state, ((position, "left_out") for position in gone))
+    return settle_offers(state, ((position, "left_out") for position in removed))
 
 
 def keep_newest_offers(state: RunState, fragment: int) -> RunState:
-    """One waiting offer a learner, the newest: a window holds no two of one learner."""
+    """Keeps only the newest waiting offer of each learner, as a window requires."""
     waiting = state.waiting_offers(fragment)
     newest: dict[str, int] = {}
     for offer in waiting:
@@ -224,16 +224,16 @@ def keep_newest_offers(state: RunState, fragment: int) -> RunState:
 
 
 def settle_offers(state: RunState, ends: Iterable[tuple[int, TokenFate]]) -> RunState:
-    """Offers, by their positions, come to their ends."""
-    learners, gone = dict(state.learners), []
+    """Removes pending offers, given with their fates, and settles their tokens."""
+    learners, removed = dict(state.learners), []
     for position, fate in ends:
         offer = state.offers[position]
         learner = learners[offer.learner]
         account = learner.accounts[offer.fragment].settle(position, fate, offer.learner_step)
         accounts = _replace_account(learner.accounts, offer.fragment, account)
         learners[offer.learner] = replace(learner, accounts=accounts)
-        gone.append(offer)
-    return replace(state, learners=learners, offers=state.offers.without(gone))
+        removed.append(offer)
+    return replace(state, learners=learners, offers=state.offers.without(removed))
 
 
 def _replace_account(

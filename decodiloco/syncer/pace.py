@@ -1,6 +1,6 @@
-"""How long rounds wait: pace, overlap and the grace window (paper section 3.2, Eq. 3).
+"""Pace of the rounds, their overlap, and the grace window (paper section 3.2, Eq. 3). Pure.
 
-All durations are in seconds and come from facts; nothing here reads a clock.
+All durations are in seconds and come from events.
 """
 
 from __future__ import annotations
@@ -15,8 +15,8 @@ from decodiloco.syncer.state import RunState
 class Pace:
     """The durations that decide when the next round opens and how long its window lasts.
 
-    `step`, `upload`, `fetch`: of the live learners; `quorum`: from the opening to the K-th
-    offer; `overlap`: rounds that may be open and unmerged.
+    Step, upload and fetch times are those of the live learners, the quorum time is from opening to
+    the K-th offer, and `overlap` is the maximum number of unmerged rounds.
     """
 
     pace_seconds: float
@@ -31,12 +31,12 @@ class Pace:
 
 
 def moving_average(old: float | None, new: float) -> float:
-    """Exponential moving average of factor 0.5; the first value is taken as it is."""
+    """Exponential moving average with factor 0.5, starting with the first value."""
     return new if old is None else 0.5 * old + 0.5 * new
 
 
 def quantile(values: list[float], share: float) -> float:
-    """The value below which `share` of the values lie, between neighbours by line."""
+    """The quantile at `share` (0 to 1), with linear interpolation."""
     assert values and 0 <= share <= 1
     ordered = sorted(values)
     place = share * (len(ordered) - 1)
@@ -47,11 +47,11 @@ def quantile(values: list[float], share: float) -> float:
 
 
 def pace_of(state: RunState) -> Pace:
-    """What the facts so far say about durations, and what follows for the next round.
+    """The pace of the next round, from the durations measured so far.
 
     slack = overlap * pace - (quorum + merge + fetch)                  (Eq. 3)
-    grace = min(gamma * slack, one step), never below zero
-    window = max(quorum + grace, step + 1.1 * upload): a healthy learner can always answer
+    grace = min(gamma * slack, one step), at least 0
+    window = max(quorum + grace, step + 1.1 * upload): enough for a healthy learner to offer
     """
     config = state.config
     live = state.live_learners
@@ -85,11 +85,11 @@ def pace_of(state: RunState) -> Pace:
 
 
 def _rounds_in_flight_max(state: RunState, needed_seconds: float, pace_seconds: float) -> int:
-    """The configured overlap, or the least that leaves one step of slack, at most P - 1."""
+    """The configured overlap, or the smallest that leaves one step of slack, at most P - 1."""
     most = max(1, state.config.fragments - 1)
     if state.config.window.overlap != "auto":
         return min(state.config.window.overlap, state.config.fragments)
-    if needed_seconds >= most * pace_seconds:  # also where the pace is next to nothing
+    if needed_seconds >= most * pace_seconds:  # also avoids dividing by a pace close to 0
         return most
     return max(1, math.ceil(needed_seconds / pace_seconds))
 

@@ -1,9 +1,10 @@
-"""How a life stands with the byte gates, as one number: marks, from facts alone. Pure.
+"""Penalty points of a learner's incarnation, computed from merge results. Pure.
 
-A delta that was left out for what its learner made it gives four marks, one that was merged and
-pointed elsewhere than the others gives one, and any other that was merged takes one away. From
-eight marks on what points elsewhere is left out, and at so many strikes of four the life is
-quarantined. A new life begins without marks.
+- A delta that was left out because of its contents adds 4 points, which are one strike.
+- A merged delta whose direction was doubted adds 1 point; any other merged delta removes 1.
+- From 8 points on, deltas with a doubtful direction are left out.
+- After `gates.strikes` strikes the incarnation is quarantined.
+- A new incarnation starts without points.
 """
 
 from __future__ import annotations
@@ -24,10 +25,10 @@ PENALTY_POINTS_MAX = 1000
 def apply_penalties(
     state: RunState, merged: Iterable[int], doubted: Iterable[int], left_out: Iterable[LeftOut]
 ) -> RunState:
-    """The state once these waiting offers were judged; they are not settled yet."""
+    """Updates the points after a merge of these offers, which are not settled yet."""
     doubts, left_out = frozenset(doubted), tuple(left_out)
     if not (doubts or left_out or any(one.marks for one in state.learners.values())):
-        return state  # as mostly: nobody has a mark to lose
+        return state  # the common case: nobody has points
     for position in merged:
         if position in doubts:
             state = _add_points(state, position, 1, "direction: doubted")
@@ -40,19 +41,19 @@ def apply_penalties(
 
 
 def is_distrusted(state: RunState, offer: PendingOffer) -> bool:
-    """Whether a delta of this life is left out if it points elsewhere than the others."""
+    """Whether this delta is left out if its direction is doubtful."""
     learner = state.learners[offer.learner]
     return learner.incarnation == offer.incarnation and learner.marks >= DISTRUST_POINTS
 
 
 def is_due_for_quarantine(state: RunState, learner: Learner) -> bool:
-    """Whether a life has had all the strikes that the run allows."""
+    """Whether the incarnation has as many strikes as the run allows."""
     strikes = state.config.gates.strikes
     return strikes > 0 and learner.marks >= STRIKE_POINTS * strikes
 
 
 def _add_points(state: RunState, position: int, marks: int, why: str) -> RunState:
-    """Marks count for the life that made the offer, if it is the newest still."""
+    """Adds points if the offer is from the learner's newest incarnation."""
     offer = state.offers[position]
     learner = state.learners[offer.learner]
     if learner.incarnation != offer.incarnation or not (marks > 0 or learner.marks):

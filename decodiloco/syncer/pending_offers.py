@@ -1,7 +1,7 @@
-"""Offers that are admitted and not settled yet: a frozen map that is cheap to change. Pure.
+"""Admitted offers that are not settled yet, as an immutable map by position. Pure.
 
-There may be a thousand of them, and each fact makes a new map. They are kept apart by fragment, so
-that one offer more or less costs a copy of its fragment's offers and not of all.
+There can be a thousand offers, and each event creates a new map. Offers are grouped by fragment, so
+that adding or removing one copies only the offers of its fragment.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from streams.manifest import Manifest
 
 @dataclass(frozen=True)
 class PendingOffer:
-    """An admitted offer that is not settled yet."""
+    """An admitted offer that is neither merged nor discarded yet."""
 
     position: int
     learner: str
@@ -37,7 +37,7 @@ NO_OFFERS: Mapping[int, PendingOffer] = MappingProxyType({})
 
 
 class PendingOffers(Mapping[int, PendingOffer]):
-    """Offers by position; whoever goes through them meets them in the order of the tape."""
+    """Offers by position, iterated in the order of the tape."""
 
     __slots__ = ("_by_fragment",)
 
@@ -63,16 +63,16 @@ class PendingOffers(Mapping[int, PendingOffer]):
         return f"Offers({dict(self)})"
 
     def of_fragment(self, fragment: int) -> Mapping[int, PendingOffer]:
-        """Those of one fragment, in the order of the tape. Not to be changed."""
+        """The offers of one fragment, in the order of the tape. Must not be modified."""
         return self._by_fragment.get(fragment, NO_OFFERS)
 
     def with_offer(self, offer: PendingOffer) -> PendingOffers:
-        """These and one more, which is the newest."""
+        """A copy with one more offer, which must be the newest."""
         held = {**self.of_fragment(offer.fragment), offer.position: offer}
         return _from_fragments({**self._by_fragment, offer.fragment: held})
 
     def without(self, gone: Iterable[PendingOffer]) -> PendingOffers:
-        """These but for some of them. Raises KeyError where one is not there, or named twice."""
+        """A copy without these offers. Raises KeyError if one is missing or given twice."""
         left = dict(self._by_fragment)
         for offer in gone:
             held = left[offer.fragment]
@@ -83,7 +83,7 @@ class PendingOffers(Mapping[int, PendingOffer]):
 
     @classmethod
     def __get_pydantic_core_schema__(cls, _: Any, handler: GetCoreSchemaHandler) -> CoreSchema:
-        """How a snapshot's offers are read: as any map, then put in order."""
+        """Validates a snapshot's offers as a plain map, then builds this class from it."""
         return core_schema.no_info_after_validator_function(cls, handler(dict[int, PendingOffer]))
 
 

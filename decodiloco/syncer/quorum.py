@@ -1,4 +1,4 @@
-"""Whether a round's window may close, and why: a pure verdict with its reason."""
+"""Decides whether the window of a round may close. Pure."""
 
 from __future__ import annotations
 
@@ -10,10 +10,10 @@ from decodiloco.syncer.state import Round, RunState
 
 @dataclass(frozen=True, slots=True)
 class WindowDecision:
-    """What may happen to a window: `wait`, `close` at once, or close `later` at its end.
+    """`wait` for the quorum, `close` now, or close `later` when the grace window ends.
 
-    `quorum_at`: position of the K-th learner's offer, 0 below the quorum. `missed`: live
-    learners that have not answered.
+    `quorum_at` is the position of the K-th learner's offer, or 0 below the quorum. `missed` are
+    live learners without an offer.
     """
 
     action: str
@@ -23,7 +23,7 @@ class WindowDecision:
 
 
 def decide_window(state: RunState, round_: Round) -> WindowDecision:
-    """Looks at the offers made for this round; late ones of earlier rounds do not count."""
+    """Counts the offers made for this round; late offers for earlier rounds do not count."""
     found = offers_for_round(state, round_)
     positions = sorted(offer.position for offer in found)
     answered = {offer.learner for offer in found}

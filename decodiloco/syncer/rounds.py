@@ -1,4 +1,4 @@
-"""Rounds in the syncer's state: opened, closed, merged, abandoned."""
+"""Event handlers for rounds: opened, closed, merged or abandoned. Pure."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from streams.fast_dataclass import replace
 
 
 def on_round_opened(state: RunState, event: RoundOpened) -> RunState:
-    """A round begins to collect offers."""
+    """Starts collecting offers for a round."""
     assert event.round == state.next_round, "rounds open in order"
     assert state.round_of(event.fragment) is None, "a fragment has one round at a time"
     assert event.version == state.fragments[event.fragment].version + 1
@@ -35,15 +35,15 @@ def on_round_opened(state: RunState, event: RoundOpened) -> RunState:
 
 
 def on_window_closed(state: RunState, event: WindowClosed) -> RunState:
-    """The offers of a round are fixed. Which older ones fell away is now told."""
+    """Fixes the offers of a round. The event also reports superseded offers."""
     round_ = state.rounds[event.round]
     assert round_.is_open, "a window closes once"
     held = state.offers.of_fragment(round_.fragment)
-    assert all(position in held for position in event.offers), "each waits for this fragment"
+    assert all(position in held for position in event.offers), "offers are of this fragment"
     distrusted = tuple(
         position for position in event.offers if penalties.is_distrusted(state, held[position])
     )
-    told = frozenset(event.superseded)
+    reported = frozenset(event.superseded)
     return replace(
         state,
         rounds={
@@ -52,7 +52,7 @@ def on_window_closed(state: RunState, event: WindowClosed) -> RunState:
                 round_, offers=event.offers, distrusted=distrusted, closed_at=state.position
             ),
         },
-        superseded=tuple(pair for pair in state.superseded if pair[0] not in told),
+        superseded=tuple(pair for pair in state.superseded if pair[0] not in reported),
         timings=replace(
             state.timings,
             quorum_seconds=moving_average(state.timings.quorum_seconds, event.quorum_seconds),
@@ -61,7 +61,7 @@ def on_window_closed(state: RunState, event: WindowClosed) -> RunState:
 
 
 def on_fragment_merged(state: RunState, event: FragmentMerged) -> RunState:
-    """A fragment has a new version; the offers in it are settled."""
+    """Sets the new version of a fragment and settles the round's offers."""
     round_ = state.rounds[event.round]
     assert not round_.is_open, "only a closed round is merged"
     assert event.version == state.fragments[event.fragment].version + 1
@@ -90,9 +90,9 @@ def on_fragment_merged(state: RunState, event: FragmentMerged) -> RunState:
 
 
 def on_merge_abandoned(state: RunState, event: MergeAbandoned) -> RunState:
-    """Too few offers passed: the round is open again, those that passed still count.
+    """Reopens a round in which too few offers passed the checks.
 
-    Such an offer falls away where its learner has made another one since.
+    Offers that passed still count, unless their learner has made a newer one.
     """
     round_ = state.rounds[event.round]
     assert not round_.is_open, "only a closed round is abandoned"
@@ -104,7 +104,7 @@ def on_merge_abandoned(state: RunState, event: MergeAbandoned) -> RunState:
 
 
 def offers_for_round(state: RunState, round_: Round) -> tuple[PendingOffer, ...]:
-    """The waiting offers that were made for this round: these count for its quorum."""
+    """The waiting offers made for this round; they count for its quorum."""
     return tuple(
         offer for offer in state.waiting_offers(round_.fragment) if offer.round == round_.number
     )
@@ -113,7 +113,7 @@ def offers_for_round(state: RunState, round_: Round) -> tuple[PendingOffer, ...]
 def _offer_fates(
     merged: Iterable[int], left_out: Iterable[LeftOut]
 ) -> Iterator[tuple[int, TokenFate]]:
-    """What becomes of the offers of a merge."""
+    """The fate of each offer of a merge."""
     for position in merged:
         yield position, "merged"
     for one in left_out:

@@ -1,4 +1,7 @@
-"""The syncer's state as bytes: its digest (v1), and snapshots that a fold can go on from. Pure."""
+"""Encodes a `RunState` as a snapshot, and computes its digest. Pure.
+
+Snapshots contain the Python field names of the state's dataclasses.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +21,7 @@ from streams.errors import Unreadable
 from streams.sanitize import describe_first_error, sanitize
 
 SCHEMA = 1
-SNAPSHOT_BYTES_MAX = 64 * 1024 * 1024  # of small blobs, which it is
+SNAPSHOT_BYTES_MAX = 64 * 1024 * 1024  # the limit of small blobs
 SNAPSHOT_DEPTH_MAX = 12
 
 _OPTIONAL_FIELDS = {"retention": RetentionState()}
@@ -31,9 +34,11 @@ _STATE = TypeAdapter(RunState)
 def state_digest(state: RunState) -> bytes:
     """State digest v1: blake3 of canonical msgpack of integers, strings and bytes only.
 
-    Run, next position, fence, step, versions, parameter and momentum digests, open rounds with
-    the offers in them, for each learner its life, words, marks, last merged steps and token fates,
-    and the inbox cursors. Taken before the fact that carries it.
+    It covers run, next position, fence, step, versions, digests of parameters and momentum, open
+    rounds with their offers, inbox cursors, and for each learner the incarnation, message number,
+    penalty points, last merged steps and token fates. FragmentMerged carries the digest of the
+    state before it. Caching the encoded rows of unchanged accounts costs more than it saves (205
+    instead of 127 µs per merge).
     """
     plain = (
         1,
@@ -52,7 +57,7 @@ def state_digest(state: RunState) -> bytes:
 
 
 def _round_values(state: RunState, round_: Round) -> tuple[Any, ...]:
-    """Where no window is closed, all offers of its fragment wait: by learner id, as in a window."""
+    """An open round has all offers of its fragment, in learner-id order as in a closed window."""
     positions: Sequence[int] = round_.offers
     if not positions:
         held = state.offers.of_fragment(round_.fragment).values()
@@ -64,7 +69,7 @@ _by_learner = attrgetter("learner")
 
 
 def _learner_values(learner: Learner) -> tuple[Any, ...]:
-    """Open is what no settled fate has; of those who are lost it is lost."""
+    """Unsettled tokens are open, or lost if the learner is lost."""
     trained = learner.tokens_trained
     accounts: list[tuple[int, ...]] = [
         (account.merged_step, *account.counts, trained - account.settled_tokens)
@@ -73,14 +78,15 @@ def _learner_values(learner: Learner) -> tuple[Any, ...]:
         for account in learner.accounts
     ]
     if learner.status == "lost":
-        accounts = [(*told[:-2], told[-2] + told[-1], 0) for told in accounts]
+        accounts = [(*counts[:-2], counts[-2] + counts[-1], 0) for counts in accounts]
     return learner.id, learner.incarnation, learner.said, learner.marks, accounts
 
 
 def encode_state(state: RunState) -> bytes:
-    """A snapshot: all of the state but its opening, as canonical msgpack.
+    """Encodes all of the state except its opening as canonical msgpack.
 
-    A field that came later takes no bytes at its default: older snapshots stay what they are.
+    Fields that were added later are omitted at their default, so that older snapshots keep their
+    bytes.
     """
     plain = {
         field.name: _to_plain(value)
@@ -94,7 +100,7 @@ def encode_state(state: RunState) -> bytes:
 
 
 def decode_state(opening: Opening, payload: bytes) -> RunState:
-    """The state in a snapshot's bytes; folding goes on from it. Raises BlobCorrupt."""
+    """Decodes a snapshot. Raises BlobCorrupt."""
     try:
         schema, plain = unpack(payload, SNAPSHOT_BYTES_MAX, SNAPSHOT_DEPTH_MAX)
         if schema != SCHEMA:

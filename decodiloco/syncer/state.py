@@ -1,4 +1,9 @@
-"""What a syncer knows: everything that the tape says so far, and nothing else. Knows no clock."""
+"""The state of a run, computed from the events on its tape and nothing else. Pure.
+
+Snapshots store the field names of these classes, so a field must not be renamed. As msgspec
+structs the states would save 3 to 4 µs per event; snapshots, `replay diff` and the tests rely on
+dataclasses.
+"""
 
 from __future__ import annotations
 
@@ -15,17 +20,17 @@ from decodiloco.syncer.token_accounts import FragmentAccount
 from streams.events import RunClosed
 from streams.manifest import Manifest
 
-RULES_VERSION = 1  # the version of fold, merge and digest that this build follows
-TOKENS_MAX = 2**53  # what a fact can carry; a sum of lies stays there
+RULES_VERSION = 1  # version of the rules for fold, merge and digest
+TOKENS_MAX = 2**53  # the largest count in an event; sums of false counts are capped to it
 
 
 @dataclass(frozen=True)
 class Learner:
-    """One learner id: its newest life, how far it came, and the fates of its tokens.
+    """A learner id: its newest incarnation, progress, and what became of its tokens.
 
-    `adopted` and `anchor_steps` hold, for each fragment, the version in the live parameters and
-    the learner step at which it was put there. `marks` and what the life was `marked_for` last:
-    see `decodiloco.syncer.penalties`.
+    `said` is the number of its last message. `adopted` and `anchor_steps` hold, per fragment, the
+    version in the live parameters and the learner step at which it was adopted. `marks` are
+    penalty points, `marked_for` the last reason (see `decodiloco.syncer.penalties`).
     """
 
     id: str
@@ -51,21 +56,21 @@ class Learner:
     marked_for: str = ""
 
     def token_fates(self, fragment: int) -> dict[str, int]:
-        """Tokens of each fate for one fragment, open ones among them: together all trained."""
+        """Tokens of one fragment by fate, including `open`; they add up to all trained tokens."""
         totals = cast(dict[str, int], self.accounts[fragment].totals())
         unsettled = self.tokens_trained - sum(totals.values())
-        gone = self.status == "lost"
-        totals["lost"] += unsettled if gone else 0
-        totals["open"] = 0 if gone else unsettled
+        is_lost = self.status == "lost"
+        totals["lost"] += unsettled if is_lost else 0
+        totals["open"] = 0 if is_lost else unsettled
         return totals
 
 
 @dataclass(frozen=True)
 class Round:
-    """A round that is not merged yet. `since`: the position at which it was opened last.
+    """A round that is not merged yet. `since` is the position at which it was last opened.
 
-    `offers` and `closed_at` are set while its window is closed, and `distrusted`: those of the
-    offers whose life had too many marks by then.
+    `offers`, `distrusted` and `closed_at` are set while its window is closed. `distrusted` are the
+    offers whose learner had too many penalty points when the window closed.
     """
 
     number: int
@@ -79,13 +84,13 @@ class Round:
 
     @property
     def is_open(self) -> bool:
-        """Whether offers for it still count."""
+        """Whether the round still accepts offers."""
         return self.closed_at == 0
 
 
 @dataclass(frozen=True)
 class FragmentVersion:
-    """The newest version of a fragment. Version 0 has neither momentum nor report."""
+    """The newest version of a fragment. Version 0 has no momentum and no merge report."""
 
     version: int
     parameters: Manifest
@@ -96,7 +101,7 @@ class FragmentVersion:
 
 @dataclass(frozen=True)
 class SnapshotReference:
-    """A stored state: of which position, and at least so many merges are in it."""
+    """A stored state: its position and manifest, and a lower bound of the merges in it."""
 
     position: int
     step: int
@@ -105,10 +110,11 @@ class SnapshotReference:
 
 @dataclass(frozen=True)
 class Horizon:
-    """Facts up to `position` may have lost their bytes, but for the `kept` ones.
+    """Blobs of events up to `position` may be deleted, except those of the `kept` events.
 
-    `raised_at` is the position of the fact that says so. Until it is swept, `after` and
-    `kept_before` are position and kept facts of the horizon before: what these held may go, too.
+    `raised_at` is the position of its HorizonRaised event. Until the store is swept, `after` and
+    `kept_before` are position and kept events of the previous horizon, whose blobs may be deleted
+    now as well.
     """
 
     position: int
@@ -121,9 +127,9 @@ class Horizon:
 
 @dataclass(frozen=True)
 class RetentionState:
-    """How bytes are let go of. `asked`: merges to keep as an operator said; None: as configured.
+    """Retention of blobs. `asked` is the operator's number of merges to keep; None: as configured.
 
-    `next` is the snapshot that becomes the horizon once enough merges stand behind it.
+    `next` is the snapshot that becomes the horizon when enough merges follow it.
     """
 
     asked: int | None = None
@@ -133,7 +139,7 @@ class RetentionState:
 
 @dataclass(frozen=True)
 class Timings:
-    """Exponential averages (factor 0.5) of measured durations, in seconds; None: not yet known."""
+    """Exponential moving averages (factor 0.5) of durations; None before the first measurement."""
 
     quorum_seconds: float | None = None
     merge_seconds: float | None = None
@@ -141,9 +147,11 @@ class Timings:
 
 @dataclass(frozen=True)
 class RunState:
-    """A run up to `position`. `digest` is that of the last record: the tip of the chain.
+    """A run up to `position`. `digest` is that of the last record, the tip of the hash chain.
 
-    `superseded`: offers (position, fragment) that fell away and were not yet told.
+    `speakers` maps other senders to the incarnation and number of their last message, `inboxes`
+    each inbox to its id and the last sequence read. `superseded` are offers (position, fragment)
+    that were replaced and are not yet reported in a WindowClosed event.
     """
 
     opening: Opening
@@ -175,23 +183,23 @@ class RunState:
 
     @property
     def config(self) -> RunConfig:
-        """The run's settings, from its opening."""
+        """The run's settings."""
         return self.opening.run
 
     @property
     def keep_merges(self) -> int:
-        """The bytes of at least so many newest merges are kept; 0: all bytes."""
+        """Number of newest merges whose blobs are kept; 0 keeps all blobs."""
         asked = self.retention.asked
         return (self.config.retention.keep_merges or 0) if asked is None else asked
 
     @property
     def layout(self) -> Layout:
-        """The run's tensors, from its opening."""
+        """The run's tensors and their fragments."""
         return self.opening.layout
 
     @property
     def versions(self) -> tuple[int, ...]:
-        """How many merges each fragment has had."""
+        """The newest version of each fragment."""
         return tuple(fragment.version for fragment in self.fragments)
 
     @property
@@ -201,17 +209,17 @@ class RunState:
 
     @property
     def momentum(self) -> tuple[Manifest | None, ...]:
-        """The newest outer momentum of each fragment; None where there is none yet."""
+        """The newest outer momentum of each fragment; None before its first merge."""
         return tuple(fragment.momentum for fragment in self.fragments)
 
     @property
     def tokens(self) -> int:
-        """Tokens trained by all learners, as far as their words tell."""
+        """Tokens trained by all learners, as of their last messages."""
         return min(TOKENS_MAX, sum(each.tokens_trained for each in self.learners.values()))
 
     @property
     def live_learners(self) -> tuple[Learner, ...]:
-        """The learners that have joined and neither left nor were lost, by id."""
+        """Learners that have joined and neither left nor were lost, in id order."""
         return tuple(
             self.learners[name]
             for name in sorted(self.learners)
@@ -219,7 +227,7 @@ class RunState:
         )
 
     def waiting_offers(self, fragment: int) -> tuple[PendingOffer, ...]:
-        """Offers of a fragment that are in no closed window, by learner id (one each)."""
+        """Offers of a fragment that are in no closed window, one per learner, in id order."""
         round_ = self.round_of(fragment)
         closed = round_.offers if round_ else ()
         found = [
@@ -230,7 +238,7 @@ class RunState:
         return tuple(sorted(found, key=attrgetter("learner")))
 
     def round_of(self, fragment: int) -> Round | None:
-        """The fragment's round that is not merged yet, if there is one."""
+        """The fragment's unmerged round, if there is one."""
         for round_ in self.rounds.values():
             if round_.fragment == fragment:
                 return round_

@@ -1,9 +1,12 @@
-"""What became of a learner's tokens, for one fragment. Knows tokens and offers, not parameters.
+"""Accounts for every token that a learner trained, per fragment. Pure.
 
-A token is a number in the learner's own count, 1, 2, 3 ... An account keeps the tokens that are
-not yet settled as spans, and the settled ones as totals. A token's fate is its last: merged if a
-merged offer covers it; else, once its work was overwritten, that of the last offer that covered
-it, or dropped if none did; else lost, when the life that trained it ended; else open.
+Tokens are numbered by the learner: 1, 2, 3 ... An account keeps unsettled tokens as spans and
+settled ones as totals. The fate of a token is, in this order:
+
+- merged, if a merged offer covers it;
+- once its work was overwritten, the fate of the last offer that covered it, or dropped if none did;
+- lost, if the incarnation that trained it ended;
+- open.
 """
 
 from __future__ import annotations
@@ -29,12 +32,11 @@ _FATE_INDEX = {fate: place for place, fate in enumerate(TOKEN_FATES)}
 
 @dataclass(frozen=True)
 class TokenSpan:
-    """Tokens `begin + 1 .. end`, all with the same history.
+    """Tokens `begin + 1 .. end`, which share the same history.
 
-    `offer`: position of the offer in flight that covers them, 0 for none. `fate`: that of the
-    last settled offer that covered them; `by`: its position, if it came after the one in flight.
-    `gone`: how their work left the live parameters: not at all, merged, overwritten, or with the
-    learner's life.
+    `offer` is the position of the pending offer that covers them, or 0. `fate` is that of the last
+    settled offer that covered them, and `by` its position if it is newer than the pending one.
+    `gone` says how their work left the live parameters; empty if it did not.
     """
 
     begin: int
@@ -46,7 +48,7 @@ class TokenSpan:
 
     @property
     def settled_fate(self) -> TokenFate | None:
-        """The fate that can no longer change, or None."""
+        """The final fate, or None if it can still change."""
         if self.gone == "merged":
             return "merged"
         if self.gone == "" or self.offer:
@@ -58,7 +60,7 @@ class TokenSpan:
 
 @dataclass(frozen=True)
 class FragmentAccount:
-    """One learner's tokens for one fragment; `merged_step`: its step at the last merged offer."""
+    """A learner's tokens for one fragment. `merged_step`: its step in the last merged offer."""
 
     merged_step: int = 0
     settled_tokens: int = 0
@@ -66,10 +68,8 @@ class FragmentAccount:
     spans: tuple[TokenSpan, ...] = ()
 
     def with_offer(self, begin: int, end: int, position: int) -> FragmentAccount:
-        """An admitted offer at `position` covers tokens begin + 1 .. end."""
-        if (
-            begin == self._last_known_token and begin < end
-        ):  # as mostly: tokens of which nothing is said yet
+        """Records an admitted offer at `position` that covers tokens begin + 1 .. end."""
+        if begin == self._last_known_token and begin < end:  # the common case: only new tokens
             span = construct(
                 TokenSpan, begin=begin, end=end, offer=position, fate=None, by=0, gone=""
             )
@@ -77,7 +77,7 @@ class FragmentAccount:
         return self._update_spans(begin, end, lambda span: replace(span, offer=position))
 
     def with_refusal(self, begin: int, end: int, position: int) -> FragmentAccount:
-        """A refused offer covered these tokens; one in flight keeps its chance to be merged."""
+        """Records a refused offer; a pending offer for the same tokens can still be merged."""
         return self._update_spans(
             begin,
             end,
@@ -85,15 +85,15 @@ class FragmentAccount:
         )
 
     def settle(self, offer: int, fate: TokenFate, learner_step: int = 0) -> FragmentAccount:
-        """An offer in flight came to its end: merged, left out or superseded."""
+        """Settles a pending offer as merged, left out or superseded."""
         step = max(self.merged_step, learner_step) if fate == "merged" else self.merged_step
         if fate == "merged" and len(self.spans) == 1 and self.spans[0].offer == offer:
             return self._settle_up_to("merged", self.spans[0].end, step)
         return self._compact([_settle_span(span, offer, fate) for span in self.spans], step)
 
     def with_adoption(self, tokens: int) -> FragmentAccount:
-        """A merged version overwrote all work up to this token."""
-        if not self.spans and tokens > self.settled_tokens:  # as mostly: none of it was offered
+        """Records that a merged version overwrote all work up to this token."""
+        if not self.spans and tokens > self.settled_tokens:  # the common case: nothing was offered
             return self._settle_up_to("dropped", tokens, self.merged_step)
         return self._update_spans(
             self.settled_tokens,
@@ -102,7 +102,7 @@ class FragmentAccount:
         )
 
     def with_incarnation_ended(self, trained: int) -> FragmentAccount:
-        """The learner's life ended after this many tokens; what it held is gone with it."""
+        """Records that the incarnation ended after `trained` tokens; its open work is lost."""
         account = self._update_spans(
             self.settled_tokens,
             trained,
@@ -112,21 +112,21 @@ class FragmentAccount:
         return account._compact(kept, account.merged_step)
 
     def last_taken_token(self, merging: Collection[int]) -> int:
-        """The last token that is settled, merged, or in one of these offers.
+        """The last token that is settled, merged, or in one of the `merging` offers.
 
-        An honest offer begins behind it: no token is merged twice.
+        A valid offer begins after it, so that no token is merged twice.
         """
         ends = [span.end for span in self.spans if span.gone == "merged" or span.offer in merging]
         return max(self.settled_tokens, *ends) if ends else self.settled_tokens
 
     def totals(self) -> dict[TokenFate, int]:
-        """Tokens of each settled fate; trained minus their sum is open."""
+        """Settled tokens by fate; all other trained tokens are open."""
         return dict(zip(TOKEN_FATES, self.settled_counts, strict=True))
 
     @property
     def settled_counts(self) -> tuple[int, ...]:
-        """Tokens of each settled fate, in the order of FATES."""
-        if len(self.spans) < 2:  # the first is never settled, else it would be counted
+        """Settled tokens by fate, in the order of TOKEN_FATES."""
+        if len(self.spans) < 2:  # the first span is never settled: it would have been counted
             return self.counts
         return _add_counts(
             self.counts, [span for span in self.spans if span.settled_fate is not None]
@@ -134,7 +134,7 @@ class FragmentAccount:
 
     @property
     def _last_known_token(self) -> int:
-        """The last token of which anything is said."""
+        """The last token that is settled or in a span."""
         return self.spans[-1].end if self.spans else self.settled_tokens
 
     def _with_spans(self, spans: tuple[TokenSpan, ...]) -> FragmentAccount:
@@ -147,7 +147,7 @@ class FragmentAccount:
         )
 
     def _settle_up_to(self, fate: TokenFate, end: int, merged_step: int) -> FragmentAccount:
-        """With all tokens up to `end` settled, those that were not in this fate."""
+        """Settles all unsettled tokens up to `end` with this fate."""
         counts = list(self.counts)
         counts[_FATE_INDEX[fate]] += end - self.settled_tokens
         return construct(
@@ -172,7 +172,7 @@ class FragmentAccount:
         )
 
     def _split_at(self, begin: int, end: int) -> Iterator[TokenSpan]:
-        """The spans, with a border at begin and at end, and reaching to end."""
+        """The spans up to at least `end`, split at `begin` and `end`."""
         reach = self._last_known_token
         borders = (begin, end)
         for span in self.spans:
@@ -181,7 +181,7 @@ class FragmentAccount:
             yield from _split_span(TokenSpan(reach, end), borders)
 
     def _compact(self, spans: list[TokenSpan], merged_step: int) -> FragmentAccount:
-        """With these spans: those settled at the front are counted, like ones become one."""
+        """The account with these spans: counts settled ones at the front and joins equal ones."""
         done = 0
         while done < len(spans) and spans[done].settled_fate is not None:
             done += 1
@@ -200,7 +200,7 @@ class FragmentAccount:
 
 
 def _add_counts(counts: Iterable[int], settled: Iterable[TokenSpan]) -> tuple[int, ...]:
-    """The counts with the tokens of these settled spans."""
+    """Adds the tokens of settled spans to the counts."""
     sums = list(counts)
     for span in settled:
         assert span.settled_fate is not None
@@ -237,7 +237,7 @@ def _join_equal_spans(spans: list[TokenSpan]) -> tuple[TokenSpan, ...]:
 
 
 def _have_same_history(span: TokenSpan, next_: TokenSpan) -> bool:
-    """Whether two spans, one behind the other, have the same history."""
+    """Whether two adjacent spans can be joined."""
     return (
         span.offer == next_.offer
         and span.fate == next_.fate
