@@ -1,7 +1,6 @@
-"""How many extra learners there are at which time, and when each of them is there. Pure.
+"""How many extra (spot) learners are available at which time. Pure.
 
-One availability drives `replay goodput --scavenge` and `decodiloco up --spot`. It must not know
-processes, nor what learners do.
+Both `replay goodput --scavenge` and `decodiloco up --spot` use it.
 """
 
 from __future__ import annotations
@@ -13,35 +12,34 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True, slots=True)
 class Availability:
-    """Extra learners as a step function that repeats: `spans` of (seconds, learners)."""
+    """A repeating step function: `spans` are pairs of a length in seconds and a learner count."""
 
     spans: tuple[tuple[float, float], ...]
 
     def repeated_spans(self) -> Iterator[tuple[float, float]]:
-        """The spans, again and again."""
+        """The spans, repeated forever."""
         assert sum(length for length, _ in self.spans) > 0.0
         while True:
             yield from self.spans
 
     @property
     def learners_max(self) -> int:
-        """The most learners of any span, parts of a learner rounded."""
+        """The largest learner count, rounded."""
         return max(round(learners) for _, learners in self.spans)
 
-    def presence(self, seat: int) -> Iterator[tuple[float, float]]:
-        """From when to when the learner of this seat (0 is the first) is there, in seconds.
+    def presence(self, slot: int) -> Iterator[tuple[float, float]]:
+        """Start and end in seconds of each time that slot `slot` (from 0) has a learner.
 
-        Of several, those that came last leave first. A span that goes on in the next one is one
-        stay; whoever is in all of them stays for ever.
+        The last slot to be filled is emptied first. A slot that is never empty yields (0, inf).
         """
-        there = [round(learners) > seat for _, learners in self.spans]
-        if all(there) or not any(there):
-            if all(there):
-                yield 0.0, math.inf
+        is_filled = [round(learners) > slot for _, learners in self.spans]
+        if all(is_filled):
+            yield 0.0, math.inf
+        if all(is_filled) or not any(is_filled):
             return
         now, begun = 0.0, None
         for length, learners in self.repeated_spans():
-            if round(learners) > seat:
+            if round(learners) > slot:
                 begun = now if begun is None else begun
             elif begun is not None:
                 yield begun, now

@@ -1,7 +1,6 @@
-"""A whole cluster on one machine: server, syncers, mergers, learners and the rest as processes.
+"""A whole cluster on one machine: NATS server, syncers, mergers, learners and the rest.
 
-Knows the order in which they start and stop, and follows the tape to tell what happens. What
-a run is made of and when it is hurt is handed in.
+Starts and stops the processes in order, and follows the tape to show progress.
 """
 
 from __future__ import annotations
@@ -22,7 +21,6 @@ from decodiloco.config.times import (
     LEARNERS_LEAVE_SECONDS_MAX,
     SUPERVISOR_POLL_SECONDS,
     TAPE_IDLE_SECONDS_MAX,
-    faded_seconds,
 )
 from decodiloco.local.availability import Availability
 from decodiloco.local.display import Display
@@ -38,7 +36,6 @@ from decodiloco.local.plan import (
     pending_kills,
     recorder_process,
     spot_processes,
-    syncer_ids,
     syncer_processes,
 )
 from decodiloco.local.progress import RunProgress
@@ -51,16 +48,17 @@ from decodiloco.local.run_folder import (
 from decodiloco.local.settings import explicit_settings
 from decodiloco.local.spot_learners import run_spot_learners
 from decodiloco.local.supervisor import Supervisor, stop_leftover_processes
+from decodiloco.store.stored_opening import read_opening
 from streams.envelope import Envelope
 from streams.errors import StreamMissing, Trouble
-from streams.events import RoundOpened, RunClosing
+from streams.events import RoundOpened, RunClosing, RunOpened
 from streams.inbox import Inbox
 from streams.nats_server import NatsServer
 
 
 @dataclass(frozen=True, slots=True)
 class ClusterSize:
-    """How many of each role a cluster has, and learners beyond these that come and go."""
+    """The number of processes of each role; `spot` learners come and go beside the others."""
 
     learners: int
     syncers: int
@@ -69,45 +67,43 @@ class ClusterSize:
 
 
 class LocalCluster:
-    """The processes of one run in one folder, from the first to the last."""
+    """The processes of one run in one folder. `progress` is None until the run is open."""
 
     def __init__(self, folder: Path, config: Config, size: ClusterSize, display: Display) -> None:
-        self.progress = RunProgress(silent_seconds=faded_seconds(config.run.times))
+        self.progress: RunProgress | None = None
         self._folder = folder
         self._config = config
-        self._size = size
         self._display = display
         self._supervisor = Supervisor(folder, display.note)
         self._last_event_seconds = 0.0
         self._evaluator_heard = asyncio.Event()
         self._learners_joined = asyncio.Event()
         self._round_opened = asyncio.Event()
-        self._inbox_position: tuple[str, int] = (
-            "",
-            0,
-        )  # of our inbox: its life, and how far syncers came
         self._is_new_folder = existing_config(folder) is None
+        self._spot = size.spot
+        self._syncers = syncer_processes(str(folder), size.syncers)
+        self._mergers = merger_processes(str(folder), size.mergers)
+        self._learners = learner_processes(str(folder), size.learners)
+        self._spot_learners = spot_processes(
+            str(folder), size.spot.learners_max if size.spot else 0
+        )
 
     async def run(self, kills: Sequence[Kill]) -> RunProgress:
-        """Starts or continues the run and stays with it to its end.
-
-        Stops everything in order on the way out, whatever happened.
-        """
+        """Start or continue the run and follow it to its end; always stop all processes."""
         for name in await asyncio.to_thread(stop_leftover_processes, self._folder):
-            self._display.note(f"{name} was left by an earlier start and is ended")
+            self._display.note(f"stopped {name}, left over from an earlier start")
         try:
             async with self._server():
                 try:
-                    await self._run_processes(kills)
+                    return await self._run_processes(kills)
                 finally:
                     await asyncio.shield(self._stop())
         finally:
             self._supervisor.delete_pid_file()
-        return self.progress
 
     @asynccontextmanager
     async def _server(self) -> AsyncIterator[None]:
-        """An embedded server while it is needed; run.toml then holds its address."""
+        """Start an embedded NATS server if one is needed, and write its address to run.toml."""
         server = None
         nats = self._config.here.nats
         if needs_embedded_server(nats):
@@ -115,7 +111,7 @@ class LocalCluster:
             here = self._config.here.model_copy(update={"nats": server.url})
             self._config = self._config.model_copy(update={"here": here})
             self._supervisor.register_external("nats-server", server.pid)
-            self._display.note(f"nats-server answers at {server.url}")
+            self._display.note(f"nats-server is ready at {server.url}")
         try:
             write_config(self._folder, explicit_settings(self._config))
             yield
@@ -123,214 +119,192 @@ class LocalCluster:
             if server is not None:
                 await asyncio.to_thread(server.stop)
 
-    async def _run_processes(self, kills: Sequence[Kill]) -> None:
+    async def _run_processes(self, kills: Sequence[Kill]) -> RunProgress:
         folder = str(self._folder)
-        places = await open_backends(self._config, "demo")
+        backends = await open_backends(self._config, "demo")
         try:
-            await self._open(places)
-            await self._catch_up(places)
-            if not self.progress.is_finished():
-                await self._supervise(places, kills)
+            progress = self.progress = await self._open(backends)
+            await self._catch_up(backends, progress)
+            if not progress.is_finished():
+                await self._supervise(backends, progress, kills)
                 await self._stop()
-            # A recorder that follows may have found the tape quiet before its last fact.
+            # A following recorder may have stopped before the last event.
             await self._supervisor.run_once(recorder_process(folder, follow=False))
             await self._supervisor.run_once(archive_process(folder, follow=False))
+            return progress
         finally:
-            await places.close()
+            await backends.close()
 
-    async def _open(self, places: Backends) -> None:
-        """Opens the run, if that has not been done; a folder binds nobody to one that failed."""
+    async def _open(self, backends: Backends) -> RunProgress:
+        """Open the run unless it is open. A new folder does not keep the config of a failed run."""
         try:
-            if not await _is_open(places):
+            if not await _is_open(backends):
                 await self._supervisor.run_once(opener_process(str(self._folder)))
         except Trouble:
             if self._is_new_folder:
                 delete_config(self._folder)
             raise
+        (first,) = await backends.tape.read(0, 1)
+        assert isinstance(first.event, RunOpened)
+        return RunProgress(await asyncio.to_thread(read_opening, backends.store, first.event))
 
-    async def _catch_up(self, places: Backends) -> None:
-        """Reads what an earlier start left on the tape, so that it is not done again."""
-        last = await places.tape.last()
+    async def _catch_up(self, backends: Backends, progress: RunProgress) -> None:
+        """Apply the events of earlier starts."""
         now = asyncio.get_running_loop().time()
-        async for envelope in read_events(places.tape, last, self.progress.position):
-            self.progress.apply(envelope, now)
-            self._note_first_round(envelope)
-            source = envelope.source
-            if source is not None and source.inbox == self._config.here.region:
-                self._inbox_position = source.life, source.sequence
-        if self.progress.position > 1:
+        async for envelope in read_events(backends.tape, await backends.tape.last()):
+            self._apply(progress, envelope, now)
+        state = progress.state
+        if state.position > 1:
             self._display.note(
-                f"continuing run {self.progress.run} at step {self.progress.step} "
-                f"(position {self.progress.position})"
+                f"continuing run {state.run} at step {state.step} (position {state.position})"
             )
-        self.progress.leader = None
+        progress.leader = None
 
-    async def _supervise(self, places: Backends, kills: Sequence[Kill]) -> None:
-        folder = str(self._folder)
-        if self.progress.closed is not None:
-            kills = ()  # what follows is only a farewell
-        coming = pending_kills(kills, self.progress.injected_faults, syncer_ids(self._size.syncers))
-        roles = [
-            *syncer_processes(folder, self._size.syncers),
-            *(self._merger_processes() if self.progress.closed is None else ()),
-            *(
-                role
-                for role in learner_processes(folder, self._size.learners)
-                if self._is_expected(role.id)
-            ),
-            evaluator_process(folder),
+    async def _supervise(
+        self, backends: Backends, progress: RunProgress, kills: Sequence[Kill]
+    ) -> None:
+        folder, is_closed = str(self._folder), progress.state.closed is not None
+        syncers = [process.id for process in self._syncers]
+        processes = [
+            *self._syncers,
+            *(() if is_closed else self._mergers),
+            *(each for each in self._learners if not progress.has_finished(each.id)),
+            evaluator_process(folder),  # started late, it would miss a short run's last merge
             recorder_process(folder),
             archive_process(folder),
         ]
-        inbox = places.inboxes[self._config.here.region]
-        injector = KillInjector(self.progress, self._supervisor, inbox, self._display.note)
+        inbox = backends.inboxes[self._config.here.region]
+        injector = KillInjector(progress, self._supervisor, inbox, self._display.note)
+        coming = () if is_closed else pending_kills(kills, progress.injected_faults, syncers)
         self._display.begin()
         try:
             async with asyncio.TaskGroup() as group:
-                keepers = [group.create_task(self._keep_running(role)) for role in roles]
-                others = [
-                    group.create_task(self._follow_tape(places)),
-                    group.create_task(self._follow_heartbeats(places)),
-                    group.create_task(self._wait_for_learners(inbox)),
+                tasks = [
+                    *(group.create_task(self._keep_running(process)) for process in processes),
+                    group.create_task(self._follow_tape(backends, progress)),
+                    group.create_task(self._follow_heartbeats(backends, progress)),
+                    group.create_task(self._wait_for_learners(inbox, progress)),
                     group.create_task(injector.run(coming)),
-                    group.create_task(self._run_spot_learners()),
+                    group.create_task(self._run_spot_learners(progress)),
                 ]
-                await self._wait_until_finished()
-                for task in (*others, *keepers):
+                await self._wait_until_finished(progress)
+                for task in tasks:
                     task.cancel()
         finally:
             self._display.end()
 
-    async def _keep_running(self, role: ProcessSpec) -> None:
-        """Keeps a process. A syncer ends with its run: one is needed again by a late evaluator."""
-        if role.name in syncer_ids(self._size.syncers):
+    async def _keep_running(self, process: ProcessSpec) -> None:
+        """Keep a process running. A syncer exits with its run; a late evaluator restarts it."""
+        is_syncer = process in self._syncers
+        if is_syncer:
             await self._learners_joined.wait()
-        if self._starts_after_first_round(role):
-            await self._round_opened.wait()
-        await self._supervisor.keep_running(role)
-        while role.name in syncer_ids(self._size.syncers):
+        if process in (*self._syncers[1:], *self._mergers) or process.name == "archive":
+            await self._round_opened.wait()  # the first round does not need them: learners first
+        await self._supervisor.keep_running(process)
+        while is_syncer:
             await self._evaluator_heard.wait()
             self._evaluator_heard.clear()
-            await self._supervisor.keep_running(role)
+            await self._supervisor.keep_running(process)
 
-    def _starts_after_first_round(self, role: ProcessSpec) -> bool:
-        """Whether the first round does without it: its start would slow that of the learners."""
-        standbys = syncer_ids(self._size.syncers)[1:]
-        mergers = (merger.name for merger in self._merger_processes())
-        return role.name in (*standbys, *mergers, "archive")
+    async def _wait_for_learners(self, inbox: Inbox, progress: RunProgress) -> None:
+        """Let the syncers start; if the run is closing, wait until its learners have rejoined.
 
-    def _note_first_round(self, envelope: Envelope) -> None:
-        if isinstance(envelope.event, RoundOpened | RunClosing):
-            self._round_opened.set()
-
-    async def _wait_for_learners(self, inbox: Inbox) -> None:
-        """Until syncers may start: in the middle of a closing, not before learners are back.
-
-        A syncer alone would soon close the run without those who take longer to start.
+        Syncers start faster than learners and would close the run without them.
         """
-        if self.progress.closing and self.progress.closed is None:
-            roles = learner_processes(str(self._folder), self._size.learners)
-            missed = {role.id for role in roles if self._is_expected(role.id)}
+        state = progress.state
+        if state.closing and state.closed is None:
+            missing = {each.id for each in self._learners if not progress.has_finished(each.id)}
+            read_to = state.inboxes.get(self._config.here.region, ("", 0))
             with suppress(TimeoutError):
                 async with (
                     asyncio.timeout(LEARNERS_JOIN_SECONDS_MAX),
-                    aclosing(inbox.follow(0)) as said,
+                    aclosing(inbox.follow(0)) as messages,
                 ):
-                    async for letter in said:
-                        life, sequence = self._inbox_position
-                        is_new = letter.source.life != life or letter.source.sequence > sequence
-                        if is_new and letter.kind == "learner_joined":
-                            missed.discard(letter.sender)
-                        if not missed:
+                    async for message in messages:
+                        source = message.source
+                        is_new = source.life != read_to[0] or source.sequence > read_to[1]
+                        if is_new and message.kind == "learner_joined":
+                            missing.discard(message.sender)
+                        if not missing:
                             break
         self._learners_joined.set()
 
-    async def _run_spot_learners(self) -> None:
-        """Spot learners, from now on as the trace says. Into a run that is closing none comes."""
+    async def _run_spot_learners(self, progress: RunProgress) -> None:
+        """Start and stop spot learners by their trace; none joins a run that is closing."""
 
-        async def come(role: ProcessSpec) -> None:
-            if not self.progress.closing:
-                await self._supervisor.keep_running(role)
+        async def start(process: ProcessSpec) -> None:
+            if not progress.state.closing:
+                await self._supervisor.keep_running(process)
 
-        async def go(role: ProcessSpec) -> None:
-            await self._supervisor.stop([role.name])
+        async def stop(process: ProcessSpec) -> None:
+            await self._supervisor.stop([process.name])
 
-        if self._size.spot is not None:
+        if self._spot is not None:
             now = asyncio.get_running_loop().time()
-            await run_spot_learners(self._size.spot, self._spot_processes(), come, go, now)
+            await run_spot_learners(self._spot, self._spot_learners, start, stop, now)
 
-    def _spot_processes(self) -> tuple[ProcessSpec, ...]:
-        return spot_processes(
-            str(self._folder), self._size.spot.learners_max if self._size.spot else 0
-        )
+    def _apply(self, progress: RunProgress, envelope: Envelope, now: float) -> str | None:
+        if isinstance(envelope.event, RoundOpened | RunClosing):
+            self._round_opened.set()
+        return progress.apply(envelope, now)
 
-    def _merger_processes(self) -> tuple[ProcessSpec, ...]:
-        return merger_processes(str(self._folder), self._size.mergers)
-
-    def _is_expected(self, learner: str) -> bool:
-        lane = self.progress.learners.get(learner)
-        return lane is None or lane.state != "finished"
-
-    async def _follow_tape(self, places: Backends) -> None:
+    async def _follow_tape(self, backends: Backends, progress: RunProgress) -> None:
         loop = asyncio.get_running_loop()
-        async with aclosing(places.tape.follow(self.progress.position)) as facts:
-            async for envelope in facts:
+        async with aclosing(backends.tape.follow(progress.state.position)) as envelopes:
+            async for envelope in envelopes:
                 self._last_event_seconds = loop.time()
-                line = self.progress.apply(envelope, loop.time())
-                self._note_first_round(envelope)
-                if line is not None:
-                    self._display.note(line)
+                text = self._apply(progress, envelope, loop.time())
+                if text is not None:
+                    self._display.note(text)
 
-    async def _follow_heartbeats(self, places: Backends) -> None:
+    async def _follow_heartbeats(self, backends: Backends, progress: RunProgress) -> None:
         loop = asyncio.get_running_loop()
-        async with aclosing(places.heartbeats.listen()) as beats:
-            async for beat in beats:
-                self.progress.apply_heartbeat(beat, loop.time())
-                if beat.role == "evaluator":
+        async with aclosing(backends.heartbeats.listen()) as heartbeats:
+            async for heartbeat in heartbeats:
+                progress.apply_heartbeat(heartbeat, loop.time())
+                if heartbeat.role == "evaluator":
                     self._evaluator_heard.set()
 
-    async def _wait_until_finished(self) -> None:
-        """Ticks the display until the run is over; Trouble when nothing happens for too long."""
+    async def _wait_until_finished(self, progress: RunProgress) -> None:
+        """Update the display until the run is over. Raises Trouble when the tape stands still."""
         loop = asyncio.get_running_loop()
         self._last_event_seconds = loop.time()
-        while not self.progress.is_finished():
-            self._display.tick(self.progress)
-            patience = (
-                TAPE_IDLE_SECONDS_MAX
-                if self.progress.closed is None
-                else LEARNERS_LEAVE_SECONDS_MAX
-            )
-            if loop.time() - self._last_event_seconds > patience:
-                waits = f" ({self.progress.waiting_text})" if self.progress.waiting_text else ""
+        while not progress.is_finished():
+            self._display.tick(progress)
+            is_closed = progress.state.closed is not None
+            limit_seconds = LEARNERS_LEAVE_SECONDS_MAX if is_closed else TAPE_IDLE_SECONDS_MAX
+            if loop.time() - self._last_event_seconds > limit_seconds:
+                waiting = progress.waiting_text(loop.time())
                 raise Trouble(
-                    f"nothing was written to the tape for {patience:.0f} s at position "
-                    f"{self.progress.position}{waits}; look into {self._folder}/logs"
+                    f"no new event on the tape for {limit_seconds:.0f} s at position "
+                    f"{progress.state.position}{waiting}; see {self._folder}/logs"
                 )
             await asyncio.sleep(SUPERVISOR_POLL_SECONDS)
-        self._display.tick(self.progress)
+        self._display.tick(progress)
 
     async def _stop(self) -> None:
-        """Learners first, so that a syncer still hears them leave; the recorder last.
+        """Stop learners first, so that a syncer records that they leave, and the recorder last.
 
-        In the middle of a closing the syncers go first: they would close the run without the
-        learners. Of a closed run learners take leave by themselves, in a moment. Mergers go after
-        the syncers: one that leads would wait for an answer.
+
+        While the run is closing, syncers stop first, or they would close it without the learners.
+        Learners of a closed run exit by themselves. Mergers stop after the syncers, because a
+        leader waits for their answers.
         """
-        folder = str(self._folder)
-        roles = (*learner_processes(folder, self._size.learners), *self._spot_processes())
-        learners = [role.name for role in roles]
-        if self.progress.closed is not None:
+        learners = [process.name for process in (*self._learners, *self._spot_learners)]
+        syncers = [process.name for process in self._syncers]
+        state = self.progress.state if self.progress else None
+        if state and state.closed is not None:
             await self._supervisor.wait_ended(learners, LEARNER_EXIT_SECONDS_MAX)
-        elif self.progress.closing:
-            await self._supervisor.stop(syncer_ids(self._size.syncers))
+        elif state and state.closing:
+            await self._supervisor.stop(syncers)
         await self._supervisor.stop([*learners, "evaluator", "open"])
-        await self._supervisor.stop(syncer_ids(self._size.syncers))
-        await self._supervisor.stop([role.name for role in self._merger_processes()])
+        await self._supervisor.stop(syncers)
+        await self._supervisor.stop([process.name for process in self._mergers])
         await self._supervisor.stop(["recorder", "archive"])
 
 
 async def _start_server(folder: Path, port: int | None) -> NatsServer:
-    """An embedded server; one that a Ctrl-C overtakes while it starts is stopped again."""
+    """Start an embedded server. If cancelled while it starts, stop it again."""
     starting = asyncio.ensure_future(asyncio.to_thread(NatsServer.start, folder, port))
     try:
         return await asyncio.shield(starting)
@@ -340,8 +314,8 @@ async def _start_server(folder: Path, port: int | None) -> NatsServer:
         raise
 
 
-async def _is_open(places: Backends) -> bool:
+async def _is_open(backends: Backends) -> bool:
     try:
-        return await places.tape.last() > 0
+        return await backends.tape.last() > 0
     except StreamMissing:
         return False

@@ -1,7 +1,4 @@
-"""The commands `demo` and `up`: options in, one call, an exit code out.
-
-Each imports what it needs, so that --help answers at once.
-"""
+"""The commands `demo` and `up`. They import their code when they run, so that `--help` is fast."""
 
 from __future__ import annotations
 
@@ -14,49 +11,50 @@ from decodiloco.commands.options import AsJson, ConfigFile, Settings, StoreEndpo
 
 
 def demo(
-    learners: Annotated[int, typer.Option(help="How many learners train.")] = 3,
+    learners: Annotated[int, typer.Option(help="Number of learners.")] = 3,
     kill: Annotated[
         list[str] | None,
         typer.Option(
-            help="kill -9 at a syncer step: learner@40, syncer@60 or an id, b@40; `none` for "
-            "no kill. Default: a learner at a quarter, the leading syncer at a half."
+            help="kill -9 at a syncer step: learner@40, syncer@60 or an id, b@40; or `none`. "
+            "Default: a learner after a quarter of the steps, the leading syncer after a half."
         ),
     ] = None,
     store: Annotated[str | None, typer.Option(help="Object store; default DIR/store.")] = None,
     store_endpoint: StoreEndpoint = None,
     nats: Annotated[
-        str | None, typer.Option(help="A NATS server that runs; default one of the demo's own.")
+        str | None, typer.Option(help="A running NATS server; default an embedded one.")
     ] = None,
     folder: Annotated[Path, typer.Option("--dir", help="The run folder.")] = Path("runs/demo"),
-    steps: Annotated[int, typer.Option(min=4, help="The run ends after so many merges.")] = 150,
+    steps: Annotated[int, typer.Option(min=4, help="Number of merges in the run.")] = 150,
     data: Annotated[
-        str | None, typer.Option(help="Text to train on: a glob; default Python's own library.")
+        str | None,
+        typer.Option(help="Text to train on, a glob; default Python's standard library."),
     ] = None,
     as_json: AsJson = False,
 ) -> None:
-    """Train a small model on this machine, kill parts of it, and sum up what happened.
+    """Train a small model on this machine, kill some of its processes, and print a summary.
 
-    The same command again continues a run that was stopped, or tells a finished one's summary.
+    Run the command again to continue an interrupted run or to see the summary of a finished one.
     """
-    from decodiloco.local import demo as room
+    from decodiloco.local import demo as local_demo
 
-    asked = room.DemoOptions(
+    options = local_demo.DemoOptions(
         folder, learners, steps, tuple(kill or ()), data, store, store_endpoint, nats
     )
-    raise typer.Exit(room.demo(asked, as_json))
+    raise typer.Exit(local_demo.demo(options, as_json))
 
 
 def up(
     config: ConfigFile,
-    learners: Annotated[int, typer.Option(help="How many learners train.")] = 3,
-    syncers: Annotated[int, typer.Option(help="One leads, the others stand by.")] = 2,
+    learners: Annotated[int, typer.Option(help="Number of learners.")] = 3,
+    syncers: Annotated[int, typer.Option(help="Number of syncers: a leader and standbys.")] = 2,
     mergers: Annotated[
-        int, typer.Option(help="How many carry out merges for the syncer; 0: it merges itself.")
+        int, typer.Option(help="Number of mergers; with 0 the leading syncer merges.")
     ] = 0,
     spot: Annotated[
         Path | None,
         typer.Option(
-            metavar="TRACE", help="A file that says how many more learners there are, and when."
+            metavar="TRACE", help="A trace file with the number of extra learners over time."
         ),
     ] = None,
     folder: Annotated[
@@ -67,12 +65,12 @@ def up(
 ) -> None:
     """Run a whole cluster for your own config on this machine, to the end of its run.
 
-    With --spot, learners spot-1, spot-2 ... come and go beside the others: SIGTERM when the trace
-    says that their machine is gone. It begins anew with each start, and repeats.
+    --spot adds learners spot-1, spot-2 ... that start and get SIGTERM as the trace says. The trace
+    begins with each start of this command, and repeats.
     """
-    from decodiloco.local import demo as room
+    from decodiloco.local import demo as local_demo
     from decodiloco.local.cluster import ClusterSize
     from decodiloco.local.spot_trace import read_trace
 
     size = ClusterSize(learners, syncers, mergers, read_trace(spot) if spot else None)
-    raise typer.Exit(room.up(config, settings or (), folder, size, as_json))
+    raise typer.Exit(local_demo.up(config, settings or (), folder, size, as_json))

@@ -1,4 +1,4 @@
-"""`decodiloco demo` and `up`: a run in a folder, begun or continued, watched, and summed up."""
+"""`decodiloco demo` and `up`: start or continue a run in a folder, and print its summary."""
 
 from __future__ import annotations
 
@@ -33,12 +33,12 @@ from streams.address import redacted_address
 from streams.errors import ServerUnreachable
 
 EXIT_INTERRUPTED = 130
-EMBEDDED_NATS_URL = "nats://127.0.0.1:0"  # port 0: whichever an embedded server gets
+EMBEDDED_NATS_URL = "nats://127.0.0.1:0"  # port 0: the embedded server chooses one
 
 
 @dataclass(frozen=True, slots=True)
 class DemoOptions:
-    """What somebody asked a demo for; None where the settings' own value is meant."""
+    """The options of `decodiloco demo`; None stands for the default in `settings`."""
 
     folder: Path
     learners: int = settings.LEARNERS
@@ -50,23 +50,23 @@ class DemoOptions:
     nats: str | None = None
 
 
-def demo(asked: DemoOptions, as_json: bool) -> int:
-    """Runs a demo to its end, or tells the summary of the one that ended here; an exit code."""
-    config = demo_config(asked)
+def demo(options: DemoOptions, as_json: bool) -> int:
+    """Run a demo to its end, or print the summary of a finished one. Returns an exit code."""
+    config = demo_config(options)
     check_backends(config)
-    if asked.nats is not None and not is_reachable(asked.nats):
+    if options.nats is not None and not is_reachable(options.nats):
         raise ServerUnreachable(
-            f"nats {redacted_address(asked.nats)}: nobody answers there; start a server, or leave --nats "
-            "out to get one of the demo's own"
+            f"nats {redacted_address(options.nats)}: no server answers there; start one, or omit "
+            "--nats to use an embedded server"
         )
-    with lock_folder(asked.folder):
-        check_same_run(asked.folder, config)
-        ids = (*learner_ids(asked.learners), *syncer_ids(settings.SYNCERS))
-        kills = plan_kills(asked.kills, asked.steps, ids)
-        summary = existing_summary(asked.folder)
+    with lock_folder(options.folder):
+        check_same_run(options.folder, config)
+        ids = (*learner_ids(options.learners), *syncer_ids(settings.SYNCERS))
+        kills = plan_kills(options.kills, options.steps, ids)
+        summary = existing_summary(options.folder)
         if summary is None:
-            size = ClusterSize(asked.learners, settings.SYNCERS)
-            summary = run_cluster(asked.folder, config, size, kills, as_json)
+            size = ClusterSize(options.learners, settings.SYNCERS)
+            summary = run_cluster(options.folder, config, size, kills, as_json)
         if summary is None:
             return EXIT_INTERRUPTED
     return print_summary(summary, as_json)
@@ -79,7 +79,7 @@ def up(
     size: ClusterSize,
     as_json: bool,
 ) -> int:
-    """Runs a cluster for somebody's own config to its end; an exit code."""
+    """Run a cluster for a user's config to its end. Returns an exit code."""
     config = load_config(config_path, overrides)
     check_backends(config)
     learner_ids(size.learners + (size.spot.learners_max if size.spot else 0))
@@ -94,66 +94,67 @@ def up(
     return print_summary(summary, as_json)
 
 
-def demo_config(asked: DemoOptions) -> Config:
-    """The config that a demo's options mean."""
-    places = {
-        "nats": asked.nats or EMBEDDED_NATS_URL,
-        "store": asked.store or (asked.folder.resolve() / "store").as_uri(),
+def demo_config(options: DemoOptions) -> Config:
+    """The config for these options."""
+    here = {
+        "nats": options.nats or EMBEDDED_NATS_URL,
+        "store": options.store or (options.folder.resolve() / "store").as_uri(),
     }
-    if asked.store_endpoint is not None:
-        places["store_endpoint"] = asked.store_endpoint
-    tables = settings.demo_tables(
-        run_name(asked.folder), asked.learners, asked.steps, asked.data, places
-    )
+    if options.store_endpoint is not None:
+        here["store_endpoint"] = options.store_endpoint
+    name = run_name(options.folder)
+    tables = settings.demo_tables(name, options.learners, options.steps, options.data, here)
     return parse_config(tables, "demo")
 
 
 def run_name(folder: Path) -> str:
-    """The name of the run in a folder: the one it has, else the folder's own made fit."""
-    there = existing_config(folder)
-    if there is not None:
-        return there.run.name
-    kept = [letter if letter.isalnum() and letter.isascii() else "-" for letter in folder.name]
-    return "".join(kept).lower().strip("-")[:48] or "demo"
+    """The name of the run in the folder, or a valid name made from the folder's own."""
+    config = existing_config(folder)
+    if config is not None:
+        return config.run.name
+    valid = [letter if letter.isalnum() and letter.isascii() else "-" for letter in folder.name]
+    return "".join(valid).lower().strip("-")[:48] or "demo"
 
 
 def run_cluster(
-    folder: Path, config: Config, size: ClusterSize, kills: Sequence[Kill], quietly: bool
+    folder: Path, config: Config, size: ClusterSize, kills: Sequence[Kill], as_json: bool
 ) -> dict[str, Any] | None:
-    """Runs a cluster to the end of its run and keeps the summary; None when interrupted."""
-    stream = sys.stderr if quietly else sys.stdout
-    display = Display(stream, time.monotonic, config.run.end.steps)
+    """Run a cluster to the end of its run and store the summary. Returns None if interrupted."""
+    display = Display(sys.stderr if as_json else sys.stdout, time.monotonic)
     cluster = LocalCluster(folder, config, size, display)
 
-    def stopping() -> None:
-        print("stopping everything in order ...", file=sys.stderr)
+    def on_stop() -> None:
+        print("stopping all processes ...", file=sys.stderr)
 
-    if not run_until_stopped(cluster.run(kills), stopping):
-        again = "the same command continues the run"
+    is_complete = run_until_stopped(cluster.run(kills), on_stop)
+    progress = cluster.progress
+    if not is_complete or progress is None:
+        step = progress.state.step if progress else 0
         with suppress(OSError):  # the terminal may be gone
-            print(f"stopped at step {cluster.progress.step}; {again}", file=sys.stderr)
+            print(f"stopped at step {step}; run the same command to continue", file=sys.stderr)
         return None
-    summary = summarize(cluster.progress, str(folder))
+    summary = summarize(progress, str(folder))
     write_summary(folder, summary)
     return summary
 
 
 def _replay_command() -> str:
-    """How `replay` is called from here: by its name when it is on the path, else by its place."""
+    """`replay` if it is on the PATH, else its path."""
     if shutil.which("replay") is not None:
         return "replay"
-    beside = Path(sys.executable).with_name("replay")
-    return str(beside.relative_to(Path.cwd()) if beside.is_relative_to(Path.cwd()) else beside)
+    path = Path(sys.executable).with_name("replay")
+    return str(path.relative_to(Path.cwd()) if path.is_relative_to(Path.cwd()) else path)
 
 
 def print_summary(summary: dict[str, Any], as_json: bool) -> int:
-    """Prints a summary; the exit code is 1 when the learners' models differ at the end."""
+    """Print a summary. Raises Disagreement if the learners ended with different models."""
     if as_json:
         print(json.dumps(summary))
     else:
         print("\n" + "\n".join(summary_lines(summary)))
-        print("\nThe run lies in " + summary["dir"] + ". Now look into it:")
+        print(f"\nThe run is in {summary['dir']}. To inspect it:")
         print("\n".join(f"  {command}" for command in next_commands(summary, _replay_command())))
     if summary["digests_equal"] is False:
-        raise Disagreement(f"run {summary['run']}: the learners' models differ at the end")
+        raise Disagreement(f"run {summary['run']}: the learners ended with different models")
+
     return 0

@@ -1,7 +1,6 @@
-"""How the story of a run looks: one screen on a terminal, plain lines elsewhere.
+"""How the demo shows a run: one screen on a terminal, plain lines elsewhere.
 
-Knows the story and rich; it must not know where facts come from. A state is always told by a
-word or a letter, never by colour alone.
+Knows the progress report and rich. States are shown in words, never by colour alone.
 """
 
 from __future__ import annotations
@@ -17,12 +16,14 @@ from rich.table import Table
 from rich.text import Text
 
 from decodiloco.config.times import PROGRESS_LOG_SECONDS
-from decodiloco.local.progress import LearnerProgress, RunProgress
+from decodiloco.local.progress import RunProgress
+from decodiloco.status.report import StatusReport
 
-COLOURS = ("cyan", "magenta", "yellow", "green", "blue", "red")
+LEARNER_COLOURS = ("cyan", "magenta", "yellow", "green", "blue", "red")
+STATE_STYLES = {"training": "green", "finished": "green", "waiting": "yellow", "silent": "red"}
 STEP_BAR_CELLS = 14
 PROGRESS_BAR_CELLS = 24
-LEARNER_COLUMNS = (  # headings and least widths: columns that stand still can be read
+LEARNER_COLUMNS = (  # headings and minimum widths, so that the columns do not move
     ("learner", 8),
     ("", STEP_BAR_CELLS),
     ("state", 13),
@@ -33,140 +34,97 @@ LEARNER_COLUMNS = (  # headings and least widths: columns that stand still can b
     ("silent", 7),
 )
 EVENTS_SHOWN_MIN, EVENTS_SHOWN_MAX = 3, 12
-FIXED_ROWS = 11  # rows of the screen that are neither lanes nor events
+FIXED_ROWS = 11  # rows of the screen that are neither learners nor events
 
 
-def headline(story: RunProgress, end_steps: int | None) -> str:
-    """Step, tokens, rate and loss in one line."""
-    loss = f" | loss {_loss_text(story)}" if story.evaluations else ""
-    return f"{_step_text(story, end_steps)} | {_tokens_text(story)}{loss}"
+def progress_line(report: StatusReport) -> str:
+    """Step, tokens, rate and loss of the run, then the step of each learner."""
+    learners = ", ".join(_learner_text(learner) for learner in report["learners"])
+    parts = [_step_text(report), _tokens_text(report), learners or "no learner yet"]
+    if report["loss_last"] is not None:
+        parts.insert(2, f"loss {_loss_text(report)}")
+    if not report["leader"]:
+        parts.append(_leader_text(report))
+    return " | ".join(parts)
 
 
-def progress_line(story: RunProgress, end_steps: int | None) -> str:
-    """The headline, and each learner's own step."""
-    lanes = ", ".join(_learner_text(story.learners[id_]) for id_ in sorted(story.learners))
-    led = "" if story.leader else f" | syncer: {_no_leader_text(story)}"
-    return f"{headline(story, end_steps)} | {lanes or 'no learner yet'}{led}"
-
-
-def versions_text(story: RunProgress) -> str:
-    """Each fragment's version in order; + marks an open round, * one that is being merged."""
-    marks = {around.fragment: "*" if around.closed else "+" for around in story.rounds.values()}
+def versions_text(report: StatusReport) -> str:
+    """The version of each fragment; + marks an open round, * one that is being merged."""
+    marks = {each["fragment"]: "+" if each["phase"] == "open" else "*" for each in report["rounds"]}
     return " ".join(
-        f"{version}{marks.get(fragment, '')}"
-        for fragment, version in sorted(story.versions.items())
+        f"{version}{marks.get(fragment, '')}" for fragment, version in enumerate(report["versions"])
     )
 
 
-def render_screen(
-    story: RunProgress, events: Sequence[str], end_steps: int | None, now_seconds: float
-) -> Group:
-    """Everything at one look: headline, learners as lanes, fragments, rounds, events of note."""
-    led = f"{story.leader} leads (fence {story.fence})" if story.leader else _no_leader_text(story)
-    is_alarm = story.leader is None and story.fence > 0 and story.closed is None
+def render_screen(report: StatusReport, events: Sequence[str]) -> Group:
+    """The run, its learners, fragments and rounds, and the newest events."""
+    is_alarm = not report["leader"] and report["fence"] and report["phase"] != "closed"
+    rounds = (
+        f"{each['round']} (fragment {each['fragment']}): {', '.join(each['answered']) or 'none'}"
+        for each in report["rounds"]
+    )
     return Group(
-        Text(_progress_text(story, end_steps), style="bold"),
-        Text(f"loss      {_loss_text(story)}"),
-        Text(f"syncer    {led}", style="bold red" if is_alarm else ""),
+        Text(f"{_step_text(report)}{_progress_bar(report)}{_tokens_text(report)}", style="bold"),
+        Text(f"loss      {_loss_text(report)}"),
+        Text(f"syncer    {_leader_text(report)}", style="bold red" if is_alarm else ""),
         Text(""),
-        _learner_table(story, now_seconds) if story.learners else Text("no learner has joined yet"),
+        _learner_table(report) if report["learners"] else Text("no learner has joined yet"),
         Text(""),
-        Text(f"versions  {versions_text(story) or '-'}"),
-        Text(f"rounds    {_rounds_text(story)}"),
+        Text(f"versions  {versions_text(report)}"),
+        Text(f"answers   {'; '.join(rounds) or 'no open round'}"),
         Text(""),
         *(Text(event, style="dim", no_wrap=True, overflow="ellipsis") for event in events),
     )
 
 
-def _progress_text(story: RunProgress, end_steps: int | None) -> str:
-    done = min(1.0, story.step / end_steps) if end_steps else 0.0
-    filled = round(PROGRESS_BAR_CELLS * done)
-    bar = f"  {'█' * filled}{'░' * (PROGRESS_BAR_CELLS - filled)}  " if end_steps else "  "
-    return f"{_step_text(story, end_steps)}{bar}{_tokens_text(story)}"
-
-
-def _learner_table(story: RunProgress, now_seconds: float) -> Table:
-    lanes = Table(box=None, pad_edge=False, padding=(0, 1, 0, 0), header_style="bold")
-    for heading, width in LEARNER_COLUMNS:
-        is_word = heading in ("learner", "", "state")
-        lanes.add_column(heading, justify="left" if is_word else "right", min_width=width)
-    for number, id_ in enumerate(sorted(story.learners)):
-        lane = story.learners[id_]
-        colour = COLOURS[number % len(COLOURS)]
-        lanes.add_row(
-            Text(id_, style=colour),
-            Text(_step_bar(lane, story), style=colour),
-            _learner_state(lane, now_seconds, story.silent_seconds),
-            f"{lane.learner_step}",
-            f"{lane.tokens_trained:,}",
-            f"{lane.tokens_per_second:,.0f}",
-            "-" if lane.loss is None else f"{lane.loss:.3f}",
-            _silence_text(lane, now_seconds),
-        )
-    return lanes
-
-
-def _rounds_text(story: RunProgress) -> str:
-    """The open rounds, and who has answered each."""
-    told = []
-    for number, around in sorted(story.rounds.items()):
-        answered = ", ".join(sorted(around.answered)) or "nobody yet"
-        told.append(f"{number} (fragment {around.fragment}): {answered}")
-    return "; ".join(told) or "none is open"
-
-
 class PipeSafeConsole(Console):
-    """A console whose reader may go away: then it is quiet, where rich would end the process."""
+    """A console that goes quiet when its reader is gone, where rich would end the process."""
 
     def on_broken_pipe(self) -> None:
         self.quiet = True
 
 
 class Display:
-    """Tells the story while it happens: `note` for what is of note, `tick` some times a second.
+    """Shows a run while it runs; a closed terminal or pipe never ends the run."""
 
-    A terminal or reader that goes away ends the telling, never the run.
-    """
-
-    def __init__(self, stream: TextIO, clock: Callable[[], float], end_steps: int | None) -> None:
+    def __init__(self, stream: TextIO, clock: Callable[[], float]) -> None:
         self._console = PipeSafeConsole(file=stream, highlight=False)
         self._clock = clock
         self._began_seconds = clock()
-        self._end_steps = end_steps
         self._events: deque[str] = deque(maxlen=EVENTS_SHOWN_MAX)
         self._live: Live | None = None
         self._printed_seconds = self._began_seconds
 
-    def note(self, line: str) -> None:
-        """One line of note, with the seconds since the start."""
-        told = f"{self._clock() - self._began_seconds:6.1f} s  {line}"
+    def note(self, text: str) -> None:
+        """Show an event, with the seconds since the start."""
+        line = f"{self._clock() - self._began_seconds:6.1f} s  {text}"
         if self._live is None:
-            self._print(told)
+            self._print(line)
         else:
-            self._events.append(told)
+            self._events.append(line)
 
     def begin(self) -> None:
-        """From here on a terminal shows the screen."""
+        """Switch a terminal to the screen."""
         if self._console.is_terminal and not self._console.is_dumb_terminal:
             self._live = Live(console=self._console, auto_refresh=False, transient=True)
             with suppress(OSError):
                 self._live.start()
 
-    def tick(self, story: RunProgress) -> None:
-        """Draws the screen; without a terminal, a progress line every few seconds."""
+    def tick(self, progress: RunProgress) -> None:
+        """Redraw the screen; without a terminal, print a progress line every few seconds."""
         now = self._clock()
         if self._live is not None:
-            room = self._console.height - FIXED_ROWS - len(story.learners)
-            shown = list(self._events)[-max(EVENTS_SHOWN_MIN, room) :]
+            report = progress.report(now)
+            rows_left = self._console.height - FIXED_ROWS - len(report["learners"])
+            events = list(self._events)[-max(EVENTS_SHOWN_MIN, rows_left) :]
             with suppress(OSError):
-                self._live.update(render_screen(story, shown, self._end_steps, now), refresh=True)
+                self._live.update(render_screen(report, events), refresh=True)
         elif now - self._printed_seconds >= PROGRESS_LOG_SECONDS:
             self._printed_seconds = now
-            elapsed = f"{now - self._began_seconds:6.1f} s  "
-            self._print(elapsed + progress_line(story, self._end_steps))
+            self.note(progress_line(progress.report(now)))
 
     def end(self) -> None:
-        """Takes the screen down and leaves the last events standing."""
+        """Close the screen and leave the last events on the terminal."""
         if self._live is not None:
             with suppress(OSError):
                 self._live.stop()
@@ -180,51 +138,62 @@ class Display:
             self._console.print(line, soft_wrap=True, markup=False)
 
 
-def _step_text(story: RunProgress, end_steps: int | None) -> str:
-    of = f" of {end_steps}" if end_steps else ""
-    of = " (closing)" if story.closing else of
-    of = " (closed)" if story.closed else of
-    return f"step {story.step}{of}"
+def _learner_table(report: StatusReport) -> Table:
+    table = Table(box=None, pad_edge=False, padding=(0, 1, 0, 0), header_style="bold")
+    for heading, width in LEARNER_COLUMNS:
+        is_text = heading in ("learner", "", "state")
+        table.add_column(heading, justify="left" if is_text else "right", min_width=width)
+    steps_max = max(learner["step"] for learner in report["learners"]) or 1
+    for number, learner in enumerate(report["learners"]):
+        colour = LEARNER_COLOURS[number % len(LEARNER_COLOURS)]
+        loss, silent_seconds = learner["loss"], learner["silent_seconds"]
+        table.add_row(
+            Text(learner["learner"], style=colour),
+            Text("━" * round(STEP_BAR_CELLS * learner["step"] / steps_max), style=colour),
+            Text(_state_text(learner), style=STATE_STYLES.get(learner["state"], "bold red")),
+            f"{learner['step']}",
+            f"{learner['tokens']:,}",
+            f"{learner['tokens_per_second']:,.0f}",
+            "-" if loss is None else f"{loss:.3f}",
+            "-" if silent_seconds is None else f"{silent_seconds:.1f} s",
+        )
+    return table
 
 
-def _tokens_text(story: RunProgress) -> str:
-    return f"{story.tokens:,} tokens, {story.tokens_per_second:,.0f} a second"
+def _step_text(report: StatusReport) -> str:
+    if report["phase"] != "open":
+        return f"step {report['step']} ({report['phase']})"
+    return f"step {report['step']}" + (f" of {report['end_steps']}" if report["end_steps"] else "")
 
 
-def _loss_text(story: RunProgress) -> str:
-    """Of the merged model on held-out text, first and last."""
-    if not story.evaluations:
+def _progress_bar(report: StatusReport) -> str:
+    if not report["end_steps"]:
+        return "  "
+    filled = round(PROGRESS_BAR_CELLS * min(1.0, report["step"] / report["end_steps"]))
+    return f"  {'█' * filled}{'░' * (PROGRESS_BAR_CELLS - filled)}  "
+
+
+def _tokens_text(report: StatusReport) -> str:
+    return f"{report['tokens']:,} tokens, {report['tokens_per_second']:,.0f} per second"
+
+
+def _loss_text(report: StatusReport) -> str:
+    if report["loss_last"] is None:
         return "not evaluated yet"
-    first, last = story.evaluations[0], story.evaluations[-1]
-    return f"{first.loss:.3f} -> {last.loss:.3f}"
+    return f"{report['loss_first']:.3f} -> {report['loss_last']:.3f}"
 
 
-def _no_leader_text(story: RunProgress) -> str:
-    return "NOBODY LEADS; learners go on" if story.fence else "none leads yet"
+def _leader_text(report: StatusReport) -> str:
+    if report["leader"]:
+        return f"{report['leader']} leads (fence {report['fence']})"
+    return "no leader; learners keep training" if report["fence"] else "no leader yet"
 
 
-def _learner_text(lane: LearnerProgress) -> str:
-    told = "" if lane.state == "training" else f" ({lane.state})"
-    if lane.state == "training" and lane.waiting:
-        told = f" (waits for the {lane.waiting})"
-    return f"{lane.id} {lane.learner_step}{told}"
+def _learner_text(learner: StatusReport) -> str:
+    state = "" if learner["state"] == "training" else f" ({_state_text(learner)})"
+    return f"{learner['learner']} {learner['step']}{state}"
 
 
-def _step_bar(lane: LearnerProgress, story: RunProgress) -> str:
-    most = max((other.learner_step for other in story.learners.values()), default=0)
-    return "━" * (round(STEP_BAR_CELLS * lane.learner_step / most) if most else 0)
-
-
-def _learner_state(lane: LearnerProgress, now_seconds: float, faded_seconds: float) -> Text:
-    if lane.state == "training":
-        silent = lane.heard_seconds is None or now_seconds - lane.heard_seconds > faded_seconds
-        if lane.waiting and not silent:
-            return Text(f"waits: {lane.waiting}", style="yellow")
-        return Text("silent", style="red") if silent else Text("training", style="green")
-    return Text(lane.state, style="green" if lane.state == "finished" else "bold red")
-
-
-def _silence_text(lane: LearnerProgress, now_seconds: float) -> str:
-    if lane.heard_seconds is None:
-        return "-"
-    return f"{now_seconds - lane.heard_seconds:.1f} s"
+def _state_text(learner: StatusReport) -> str:
+    is_waiting = learner["state"] == "waiting"
+    return f"waits: {learner['waiting']}" if is_waiting else str(learner["state"])

@@ -1,7 +1,4 @@
-"""What a local cluster runs and when it is hurt: roles with their commands, and kills.
-
-Pure: names and numbers in, names and numbers out. It must not know processes or servers.
-"""
+"""The processes of a local cluster, with their commands, and the kills planned for them. Pure."""
 
 from __future__ import annotations
 
@@ -20,9 +17,9 @@ _KILL_PATTERN = re.compile(r"([a-z0-9][a-z0-9-]{0,47})@([0-9]{1,9})")
 
 @dataclass(frozen=True, slots=True)
 class Kill:
-    """A `kill -9` of `target` (learner, syncer, or one id) once the run is at syncer step `step`.
+    """A `kill -9` at syncer step `step`. `target` is an id, or
 
-    `learner` is the living learner with the last id, `syncer` the one that leads.
+    `learner` for the live learner with the last id, or `syncer` for the leading one.
     """
 
     target: str
@@ -31,7 +28,7 @@ class Kill:
 
 @dataclass(frozen=True, slots=True)
 class ProcessSpec:
-    """One process of a cluster: its name (also of its log), its id, the module and arguments."""
+    """One process: `name` is also that of its log file, `module` is run with these arguments."""
 
     name: str
     id: str
@@ -40,38 +37,40 @@ class ProcessSpec:
 
 
 def parse_kill(text: str, end_steps: int) -> Kill:
-    """`learner@40`, `syncer@60` or `b@40`; ConfigInvalid when it cannot be meant."""
+    """Parse `learner@40`, `syncer@60` or `b@40`."""
     match = _KILL_PATTERN.fullmatch(text)
     if match is None:
         raise ConfigInvalid(f"--kill {text!r}: write it as learner@40, syncer@60 or an id, b@40")
     kill = Kill(match[1], int(match[2]))
     if kill.step >= end_steps:
-        raise ConfigInvalid(f"--kill {text}: the run ends at step {end_steps}; strike before that")
+        raise ConfigInvalid(f"--kill {text}: the run ends at step {end_steps}; use an earlier step")
     return kill
 
 
-def plan_kills(asked: Sequence[str], end_steps: int, ids: Sequence[str]) -> tuple[Kill, ...]:
-    """The kills asked for, by step; by default a learner at a quarter, the syncer at a half.
+def plan_kills(options: Sequence[str], end_steps: int, ids: Sequence[str]) -> tuple[Kill, ...]:
+    """The kills for the options `--kill`, by step; `none` alone stands for no kill.
 
-    `none` alone asks for none. A target that is no role and none of `ids` is refused.
+    Default: a learner after a quarter of the steps, the leading syncer after a half.
     """
-    if list(asked) == ["none"]:
+    if list(options) == ["none"]:
         return ()
-    if not asked:
+    if not options:
         return (Kill("learner", max(1, end_steps // 4)), Kill("syncer", max(1, end_steps // 2)))
-    kills = [parse_kill(text, end_steps) for text in asked]
+    kills = [parse_kill(text, end_steps) for text in options]
     for kill in kills:
         if kill.target not in ("learner", "syncer", *ids):
-            known = ", ".join(ids)
-            raise ConfigInvalid(f"--kill {kill.target}@{kill.step}: no such target; {known}")
+            known = ", ".join(("learner", "syncer", *ids))
+            raise ConfigInvalid(
+                f"--kill {kill.target}@{kill.step}: no such target; choose one of {known}"
+            )
     return tuple(sorted(kills, key=lambda kill: (kill.step, kill.target)))
 
 
 def pending_kills(
-    kills: Sequence[Kill], struck: Sequence[HardshipInjected], syncers: Sequence[str]
+    kills: Sequence[Kill], injected: Sequence[HardshipInjected], syncers: Sequence[str]
 ) -> tuple[Kill, ...]:
-    """The kills that do not stand on the tape yet; a hardship's seed is the step it was due at."""
-    done = [(hardship.target, hardship.seed) for hardship in struck]
+    """The kills that the tape does not have yet; `seed` of a recorded one is its planned step."""
+    done = [(fault.target, fault.seed) for fault in injected]
     return tuple(
         kill
         for kill in kills
@@ -82,17 +81,17 @@ def pending_kills(
     )
 
 
-def find_target(kill: Kill, living: Sequence[str], leader: str | None) -> str | None:
-    """The id that a kill strikes now, or None while there is no such process."""
+def find_target(kill: Kill, learners: Sequence[str], leader: str | None) -> str | None:
+    """The id of the process to kill now; None while there is none."""
     if kill.target == "syncer":
         return leader
     if kill.target == "learner":
-        return max(living, default=None)
-    return kill.target if kill.target in (*living, leader) else None
+        return max(learners, default=None)
+    return kill.target if kill.target in (*learners, leader) else None
 
 
 def learner_ids(count: int) -> tuple[str, ...]:
-    """a, b, c ...; past 26 they are l001, l002 ..."""
+    """a, b, c ...; for more than 26 learners l001, l002 ..."""
     if not 1 <= count <= LEARNERS_MAX:
         raise ConfigInvalid(f"{count} learners: one machine runs 1 to {LEARNERS_MAX}")
     if count <= len(string.ascii_lowercase):
@@ -101,14 +100,14 @@ def learner_ids(count: int) -> tuple[str, ...]:
 
 
 def syncer_ids(count: int) -> tuple[str, ...]:
-    """syncer-1, syncer-2 ...: one leads, the others stand by."""
+    """syncer-1, syncer-2 ..."""
     if not 1 <= count <= 16:
         raise ConfigInvalid(f"--syncers {count}: a run has 1 to 16")
     return tuple(f"syncer-{number}" for number in range(1, count + 1))
 
 
 def merger_ids(count: int) -> tuple[str, ...]:
-    """m1, m2 ...; none where the leading syncer merges itself."""
+    """m1, m2 ..."""
     if not 0 <= count <= MERGERS_MAX:
         raise ConfigInvalid(f"--mergers {count}: one machine runs 0 to {MERGERS_MAX}")
     return tuple(f"m{number}" for number in range(1, count + 1))
@@ -131,7 +130,7 @@ def learner_processes(folder: str, count: int) -> tuple[ProcessSpec, ...]:
 
 
 def spot_processes(folder: str, count: int) -> tuple[ProcessSpec, ...]:
-    """Learners spot-1, spot-2 ... whose machines come and go."""
+    """Learners spot-1, spot-2 ..."""
     ids = [f"spot-{number}" for number in range(1, count + 1)]
     return tuple(_command_process("learner", folder, f"learner-{id_}", id_) for id_ in ids)
 
@@ -141,7 +140,7 @@ def evaluator_process(folder: str) -> ProcessSpec:
 
 
 def recorder_process(folder: str, follow: bool = True) -> ProcessSpec:
-    """The one that writes the tape file, following the tape or once: `replay record`."""
+    """`replay record`: write the tape to a file, once or as it grows."""
     arguments: tuple[str, ...] = ("record", folder, "-o", f"{folder}/run.tape")
     if follow:
         arguments = (*arguments, "--follow")
@@ -149,7 +148,7 @@ def recorder_process(folder: str, follow: bool = True) -> ProcessSpec:
 
 
 def archive_process(folder: str, follow: bool = True) -> ProcessSpec:
-    """The one that keeps the tape in the store, too, as it grows or once."""
+    """`decodiloco archive`: copy the tape to the store, once or as it grows."""
     arguments: tuple[str, ...] = ("archive", folder)
     if not follow:
         arguments = (*arguments, "--once")

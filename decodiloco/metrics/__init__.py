@@ -1,1 +1,1 @@
-"""A run told as Prometheus metrics, by a follower of its tape in a process of its own."""
+"""Prometheus metrics of a run, served by a process that follows its tape."""

@@ -1,4 +1,4 @@
-"""The command that serves metrics: options in, one call, nothing loaded before."""
+"""The command `exporter`. It imports its code when it runs, so that `--help` is fast."""
 
 from __future__ import annotations
 
@@ -16,7 +16,8 @@ def exporter(
     ] = "127.0.0.1:9464",
     store_endpoint: StoreEndpoint = None,
 ) -> None:
-    """Serve a run's metrics to Prometheus, from its tape, until stopped."""
+    """Serve a run's metrics to Prometheus until stopped."""
+
     from decodiloco.commands.run_connection import resolve_run
     from decodiloco.metrics.exporter import serve_metrics
     from decodiloco.process.logs import configure_logging

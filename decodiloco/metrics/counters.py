@@ -1,7 +1,7 @@
-"""A run counted fact by fact: what its metrics need beside the syncer's own state.
+"""Counters and histograms of a run, from its tape. Pure; metric names are in families.py.
 
-Pure. Counters are of the run, not of this process: whoever folds the same tape counts the same,
-so that a restart of the exporter resets nothing. Names stand in families.py.
+Counters belong to the run, not to the exporter: the same tape gives the same counts, so a restart
+of the exporter resets nothing.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ import re
 
 from decodiloco.metrics.families import FAMILY_BY_NAME
 from decodiloco.metrics.tally import Tally
-from decodiloco.status.report import RunView, empty_view
+from decodiloco.status.run_view import RunView, empty_view
 from decodiloco.store.opening import Opening
 from decodiloco.syncer.state import RunState
 from streams.envelope import Envelope
@@ -18,26 +18,23 @@ from streams.events import (
     CheckpointStored,
     DeltaOffered,
     DeltaRefused,
-    EvaluationReported,
     FragmentMerged,
     HardshipInjected,
     LearnerJoined,
-    LearnerLeft,
     LearnerLost,
     MergeAbandoned,
     MessageRefused,
-    RunClosed,
     SyncerTookOver,
     WindowClosed,
     learner_of,
 )
 
-REASONS_MAX = 64  # of one metric: a stranger may make up as many as he likes; the rest is one
+REASONS_MAX = 64  # label values of one metric: learners choose some reasons; the rest is "other"
 _REASON_WORDS = re.compile(r"[a-zA-Z]+(?: [a-zA-Z]+){0,4}")
 
 
 class RunCounters:
-    """A run folded and counted. Moments are Unix time, as the record has them."""
+    """The view of a run, and what its metrics count. Times are Unix time, from the tape."""
 
     def __init__(self, opening: Opening) -> None:
         self.view: RunView = empty_view(opening)
@@ -46,29 +43,17 @@ class RunCounters:
         self.last_merge_seconds: float | None = None
         self.gradient_norms: dict[int, float] = {}
         self.participation: float | None = None
-        self.loss_newest: float | None = None
-        self.loss_best: float | None = None
         self._offered_seconds: dict[int, float] = {}
-        self._final_digests: dict[str, bytes] = {}
-        self._closed: RunClosed | None = None
         self._reasons: dict[str, set[str]] = {}
         for name in ("syncer_takeovers", "merges_abandoned"):
             self.tally.add(name, by=0)
 
     @property
     def state(self) -> RunState:
-        """The syncer's state as far as it is folded."""
         return self.view.state
 
-    @property
-    def digest_mismatches(self) -> dict[str, bool]:
-        """For each learner that finished: whether its model is not the one the run closed with."""
-        if self._closed is None:
-            return {}
-        return {name: digest != self._closed.digest for name, digest in self._final_digests.items()}
-
     def apply(self, envelope: Envelope) -> None:
-        """Folds and counts one fact."""
+        """Apply and count the next event."""
         live = len(self.view.state.live_learners)
         self.view.apply(envelope)
         event, now = envelope.event, envelope.time_seconds
@@ -85,13 +70,6 @@ class RunCounters:
                 self.tally.add("windows_closed", self._reason_label("windows_closed", event.reason))
                 self._observe("quorum_wait_seconds", event.quorum_seconds)
                 self._observe("window_seconds", event.waited_seconds)
-            case EvaluationReported(loss=loss):
-                self.loss_newest = loss
-                self.loss_best = loss if self.loss_best is None else min(loss, self.loss_best)
-            case LearnerLeft(reason="finished", digest=digest) if digest:
-                self._final_digests[event.learner] = digest
-            case RunClosed():
-                self._closed = event
             case _:
                 self._count(event)
 
@@ -145,22 +123,22 @@ class RunCounters:
         self.participation = min(1.0, len(merge.contributions) / max(1, live))
 
     def _count_left_out(self, merge: FragmentMerged | MergeAbandoned) -> None:
-        for one in merge.left_out:
-            self.tally.add("offers_left_out", self._reason_label("offers_left_out", one.reason))
+        for each in merge.left_out:
+            self.tally.add("offers_left_out", self._reason_label("offers_left_out", each.reason))
 
     def _observe(self, name: str, value: float) -> None:
         self.tally.observe(name, value, FAMILY_BY_NAME[name].bounds)
 
     def _reason_label(self, name: str, text: str) -> str:
-        """A reason without its particulars, as a label of this metric that has few values."""
-        words, known = reason_class(text), self._reasons.setdefault(name, set())
-        if words not in known and len(known) >= REASONS_MAX:
+        """The class of a reason as a label, with a limit on the number of classes per metric."""
+        label, known = reason_class(text), self._reasons.setdefault(name, set())
+        if label not in known and len(known) >= REASONS_MAX:
             return "other"
-        known.add(words)
-        return words
+        known.add(label)
+        return label
 
 
 def reason_class(reason: str) -> str:
     """The first words of a reason, up to a number or a name."""
-    found = _REASON_WORDS.match(reason.replace("_", " ").replace("-", " "))
-    return found.group(0).lower() if found else "other"
+    words = _REASON_WORDS.match(reason.replace("_", " ").replace("-", " "))
+    return words.group(0).lower() if words else "other"

@@ -1,7 +1,4 @@
-"""`decodiloco exporter`: follows a run's tape and serves its metrics over HTTP. Thin shell.
-
-The figures are made once a second beside the fold, so that a scrape never sees half a fact.
-"""
+"""`decodiloco exporter`: follow a run's tape and serve its metrics over HTTP."""
 
 from __future__ import annotations
 
@@ -35,18 +32,18 @@ from streams.stream_sizes import StreamSize, read_stream_sizes
 
 
 class MetricsPage(Collector):
-    """The figures of the last second, as Prometheus collects them. Knows the table of families."""
+    """The newest metrics. They change all at once, so that a scrape sees one moment."""
 
     def __init__(self, run: str) -> None:
         self._run = run
         self._metrics: tuple[Metric, ...] = ()
 
     def collect(self) -> Iterator[Metric]:
-        """What a scrape is given: whole figures of one moment."""
+        """Called by Prometheus for each scrape."""
         yield from self._metrics
 
     def update(self, values: Values, histograms: Mapping[str, Histogram]) -> None:
-        """Puts new figures on the page. A name that the table lacks is a fault of ours."""
+        """Replace the metrics. Every name must be in FAMILIES."""
         unknown = {*values, *histograms} - {family.name for family in FAMILIES}
         assert not unknown, f"not in families.py: {sorted(unknown)}"
         self._metrics = tuple(
@@ -71,29 +68,34 @@ class MetricsPage(Collector):
 
 
 async def serve_metrics(address: RunAddress, listen: str) -> None:
-    """Serves the metrics of a run on `listen`, HOST:PORT, until cancelled.
+    """Serve the metrics of a run on `listen` (HOST:PORT) until cancelled.
 
-    Raises AskedWrongly where nothing can listen, and whatever ends the tape.
+    Raises AskedWrongly if the address cannot be used, and any error that ends the tape.
     """
-    place = parse_listen_address(listen)
-    async with connect_run(address, "exporter") as visit:
-        counted, heard = RunCounters(visit.opening), HeartbeatMonitor(visit.opening.run.times)
-        last = await visit.tape.last()
-        async with aclosing(visit.tape.follow(0)) as records:
-            while counted.state.position < last:
-                counted.apply(await anext(records))
+    host, port = parse_listen_address(listen)
+    async with connect_run(address, "exporter") as connection:
+        counters, monitor = (
+            RunCounters(connection.opening),
+            HeartbeatMonitor(connection.opening.run.times),
+        )
+        last = await connection.tape.last()
+        async with aclosing(connection.tape.follow(0)) as envelopes:
+            while counters.state.position < last:
+                counters.apply(await anext(envelopes))
             page = MetricsPage(address.run)
-            with _http_server(page, place) as shown:
-                get_logger("exporter").info("serves metrics", at=shown, position=last)
+            with _http_server(page, host, port) as url:
+                get_logger("exporter").info("serving metrics", at=url, position=last)
                 async with asyncio.TaskGroup() as group:
-                    group.create_task(heard.listen(visit), name="hear heartbeats")
-                    group.create_task(_refresh_page(visit, counted, heard, page), name="figures")
-                    async for envelope in records:
-                        counted.apply(envelope)
+                    group.create_task(monitor.listen(connection), name="heartbeats")
+                    group.create_task(
+                        _refresh_page(connection, counters, monitor, page), name="metrics page"
+                    )
+                    async for envelope in envelopes:
+                        counters.apply(envelope)
 
 
 def parse_listen_address(text: str) -> tuple[str, int]:
-    """Host and port of HOST:PORT or [HOST]:PORT. Port 0 lets the system choose."""
+    """Host and port from HOST:PORT or [HOST]:PORT. With port 0 the system chooses one."""
     host, colon, port = text.rpartition(":")
     if not colon or not host or not port.isdecimal() or int(port) > 65535:
         raise AskedWrongly(f"--listen {text!r}: write it as HOST:PORT, such as 0.0.0.0:9464")
@@ -101,8 +103,7 @@ def parse_listen_address(text: str) -> tuple[str, int]:
 
 
 @contextmanager
-def _http_server(page: MetricsPage, place: tuple[str, int]) -> Iterator[str]:
-    host, port = place
+def _http_server(page: MetricsPage, host: str, port: int) -> Iterator[str]:
     registry = CollectorRegistry(auto_describe=False)
     registry.register(page)
     try:
@@ -120,34 +121,34 @@ def _http_server(page: MetricsPage, place: tuple[str, int]) -> Iterator[str]:
 
 
 async def _refresh_page(
-    visit: RunConnection, counted: RunCounters, heard: HeartbeatMonitor, page: MetricsPage
+    connection: RunConnection, counters: RunCounters, monitor: HeartbeatMonitor, page: MetricsPage
 ) -> None:
     sizes: tuple[StreamSize, ...] = ()
     measured_seconds = float("-inf")
     while True:
         if time.monotonic() - measured_seconds >= METRICS_SIZES_REFRESH_SECONDS:
-            sizes = await _stream_sizes(visit)
+            sizes = await _stream_sizes(connection)
             measured_seconds = time.monotonic()
-        outlook = Observations(
+        observed = Observations(
             now_seconds=time.time(),
-            connected=visit.connection.is_healthy(),
-            heartbeats=heard.recent(),
+            connected=connection.connection.is_healthy(),
+            heartbeats=monitor.recent(),
             streams=sizes,
             build=(version("decodiloco"), platform.python_version()),
         )
-        page.update(metric_values(counted, outlook), counted.tally.histograms)
+        page.update(metric_values(counters, observed), counters.tally.histograms)
         await asyncio.sleep(METRICS_REFRESH_SECONDS)
 
 
-async def _stream_sizes(visit: RunConnection) -> tuple[StreamSize, ...]:
-    """The sizes of the streams that answer; an old size of another would look like a new one."""
-    wire, run = visit.connection.link, visit.opening.run
+async def _stream_sizes(connection: RunConnection) -> tuple[StreamSize, ...]:
+    """The sizes of the streams that answer now; an old size would be misread as the current one."""
+    link, run = connection.connection.link, connection.opening.run
     try:
-        return await read_stream_sizes(wire, run.name, run.regions, _log_missing_size)
+        return await read_stream_sizes(link, run.name, run.regions, _log_missing_size)
     except (ApiError, ServerUnreachable) as error:
-        get_logger("exporter").warning("the streams' sizes are not told", error=str(error))
+        get_logger("exporter").warning("cannot read the sizes of streams", error=str(error))
         return ()
 
 
 def _log_missing_size(stream: str, error: Trouble) -> None:
-    get_logger("exporter").warning("a stream's size is not told", stream=stream, error=str(error))
+    get_logger("exporter").warning("cannot read a stream's size", stream=stream, error=str(error))

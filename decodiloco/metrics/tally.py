@@ -1,4 +1,4 @@
-"""Counts and histograms by name and labels, as they grow. Pure; knows no metric by name."""
+"""Counters and histograms by name and labels. Pure; knows no metric by name."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ Values = dict[str, dict[Labels, float]]
 
 @dataclass(slots=True)
 class Histogram:
-    """How often a value fell below each bound; values above the last count in `sum` and `count`."""
+    """The number of values up to each bound; the last count is of those above all bounds."""
 
     bounds: tuple[float, ...]
     counts: list[int]
@@ -31,7 +31,7 @@ class Histogram:
         return sum(self.counts)
 
     def cumulative(self) -> Iterator[tuple[str, int]]:
-        """Pairs of a bound, as text, and the number of values at most as large."""
+        """Each bound as text, with the number of values up to it."""
         total = 0
         for bound, count in zip((*self.bounds, None), self.counts, strict=True):
             total += count
@@ -40,18 +40,17 @@ class Histogram:
 
 @dataclass(slots=True)
 class Tally:
-    """Counters that only grow."""
-
     counts: Values = field(default_factory=dict)
     histograms: dict[str, Histogram] = field(default_factory=dict)
 
     def add(self, name: str, *labels: str, by: float = 1) -> None:
-        """Counts something under its labels."""
+        """Increase a counter."""
         counts = self.counts.setdefault(name, {})
         counts[labels] = counts.get(labels, 0) + by
 
     def observe(self, name: str, value: float, bounds: tuple[float, ...]) -> None:
-        """Puts a value into the histogram of this name."""
+        """Add a value to a histogram."""
+
         if name not in self.histograms:
             self.histograms[name] = Histogram.empty(bounds)
         self.histograms[name].observe(value)

@@ -1,7 +1,4 @@
-"""What a run's metrics are now: of its counts, its heartbeats and the sizes of its streams.
-
-Pure. Knows values; the names stand in families.py.
-"""
+"""The current values of a run's metrics, from its counters, heartbeats and stream sizes. Pure."""
 
 from __future__ import annotations
 
@@ -21,9 +18,9 @@ LEARNER_STATES = ("live", "left", "lost", "quarantined")
 
 @dataclass(frozen=True, slots=True)
 class Observations:
-    """What is seen of a run beside its facts, at one moment (Unix time).
+    """What the exporter sees beside the tape, at one moment (Unix time).
 
-    `beats` are the newest by `role/speaker`; `build` is our version and Python's.
+    `heartbeats` are the newest by `role/id`; `build` has the versions of decodiloco and Python.
     """
 
     now_seconds: float
@@ -33,98 +30,101 @@ class Observations:
     build: tuple[str, str]
 
 
-def metric_values(counted: RunCounters, outlook: Observations) -> Values:
-    """Every counter and gauge that has a value, by name and labels (without `run`)."""
-    report = status_report(counted.view, outlook.heartbeats, outlook.now_seconds)
-    found: Values = {name: dict(counts) for name, counts in counted.tally.counts.items()}
-    found["build_info"] = {outlook.build: 1.0}
-    for name, value in _run_values(counted, report, outlook).items():
+def metric_values(counters: RunCounters, observed: Observations) -> Values:
+    """Every counter and gauge that has a value, by name and labels without `run`."""
+    report = status_report(counters.view, observed.heartbeats, observed.now_seconds)
+    values: Values = {name: dict(counts) for name, counts in counters.tally.counts.items()}
+    values["build_info"] = {observed.build: 1.0}
+    for name, value in _run_values(counters, report, observed).items():
         if value is not None:
-            found[name] = {(): float(value)}
-    found.update(_fragment_values(counted))
-    found.update(_learner_values(counted, report, outlook))
-    found.update(_syncer_values(counted, outlook))
-    found.update(_merger_values(report))
-    found.update(_stream_values(counted, outlook))
-    return found
+            values[name] = {(): float(value)}
+    values.update(_fragment_values(counters))
+    values.update(_learner_values(counters, report, observed))
+    values.update(_syncer_values(counters, observed))
+    values.update(_merger_values(report))
+    values.update(_stream_values(counters, observed))
+    return values
 
 
 def _run_values(
-    counted: RunCounters, report: StatusReport, outlook: Observations
+    counters: RunCounters, report: StatusReport, observed: Observations
 ) -> dict[str, int | float | bool | None]:
-    """What the run has one of; None where there is nothing to tell yet."""
-    state, opened = counted.state, counted.view.opened_seconds
-    below = [
-        around
-        for around in state.rounds.values()
-        if around.is_open and not decide_window(state, around).quorum_at
-    ]
+    """Values without labels; None for those that have no value yet."""
+    state, opened = counters.state, counters.view.opened_seconds
+    losses = [evaluation.loss for evaluation in counters.view.evaluations]
     return {
         "closed": state.closed is not None,
-        "connected": outlook.connected,
-        "evaluation_loss": counted.loss_newest,
-        "evaluation_loss_best": counted.loss_best,
+        "connected": observed.connected,
+        "evaluation_loss": report["loss_last"],
+        "evaluation_loss_best": min(losses, default=None),
         "goodput_ratio": report["goodput"],
-        "last_merge_timestamp_seconds": counted.last_merge_seconds,
+        "last_merge_timestamp_seconds": counters.last_merge_seconds,
         "learners_needed": report["learners_needed"],
         "merged_ratio": report["share_merged"],
         "mergers": len(report["mergers"]),
         "oldest_round_timestamp_seconds": min(
             (opened[number] for number in state.rounds if number in opened), default=None
         ),
-        "participation_ratio": counted.participation,
+        "participation_ratio": counters.participation,
         "quorum_size": state.config.quorum,
-        "rounds_below_quorum": len(below),
+        "rounds_below_quorum": sum(
+            round_.is_open and not decide_window(state, round_).quorum_at
+            for round_ in state.rounds.values()
+        ),
         "rounds_open": len(state.rounds),
         "step": state.step,
         "tape_fence": state.fence,
-        "tape_last_fact_timestamp_seconds": counted.view.time_seconds,
+        "tape_last_fact_timestamp_seconds": counters.view.time_seconds,
         "tape_position": state.position,
     }
 
 
-def _fragment_values(counted: RunCounters) -> Values:
+def _fragment_values(counters: RunCounters) -> Values:
     return {
         "fragment_version": {
-            (str(fragment),): version for fragment, version in enumerate(counted.state.versions)
+            (str(fragment),): version for fragment, version in enumerate(counters.state.versions)
         },
         "outer_gradient_norm": {
-            (str(fragment),): norm for fragment, norm in sorted(counted.gradient_norms.items())
+            (str(fragment),): norm for fragment, norm in sorted(counters.gradient_norms.items())
         },
     }
 
 
-def _learner_values(counted: RunCounters, report: StatusReport, outlook: Observations) -> Values:
-    learners = counted.state.learners
-    told = {one["learner"]: one for one in report["learners"]}
+def _learner_values(counters: RunCounters, report: StatusReport, observed: Observations) -> Values:
+    learners = counters.state.learners
+    reports = {one["learner"]: one for one in report["learners"]}
     each: dict[str, dict[str, float | None]] = {
         "inner_steps": {id_: one.learner_step for id_, one in learners.items()},
-        "learner_heard": {id_: f"learner/{id_}" in outlook.heartbeats for id_ in learners},
-        "learner_lag_versions": {id_: one["lag_versions"] for id_, one in told.items()},
-        "learner_last_fact_timestamp_seconds": {**counted.last_event_seconds},
+        "learner_heard": {id_: f"learner/{id_}" in observed.heartbeats for id_ in learners},
+        "learner_lag_versions": {id_: one["lag_versions"] for id_, one in reports.items()},
+        "learner_last_fact_timestamp_seconds": {**counters.last_event_seconds},
         "learner_step_seconds": {id_: one.step_seconds for id_, one in learners.items()},
         "learner_upload_seconds": {id_: one.upload_seconds for id_, one in learners.items()},
-        "learner_waiting": {id_: bool(one["waiting"]) for id_, one in told.items()},
-        "loss": {id_: one["loss"] for id_, one in told.items()},
+        "learner_waiting": {id_: bool(one["waiting"]) for id_, one in reports.items()},
+        "loss": {id_: one["loss"] for id_, one in reports.items()},
         "tokens_trained": {id_: one.tokens_trained for id_, one in learners.items()},
-        "digests_differ": {**counted.digest_mismatches},
+        "digests_differ": {
+            id_: not is_equal for id_, is_equal in counters.view.finished_digests().items()
+        },
     }
-    found: Values = {
-        name: {(id_,): float(value) for id_, value in sorted(values.items()) if value is not None}
-        for name, values in each.items()
+    values: Values = {
+        name: {
+            (id_,): float(value) for id_, value in sorted(by_learner.items()) if value is not None
+        }
+        for name, by_learner in each.items()
     }
-    found["tokens_settled"] = {
+    values["tokens_settled"] = {
         (id_, fate): tokens
         for id_ in sorted(learners)
         for fate, tokens in _settled_tokens(learners[id_]).items()
     }
     statuses: list[str] = [learner.status for learner in learners.values()]
-    found["learners"] = {(state,): statuses.count(state) for state in LEARNER_STATES}
-    return found
+    values["learners"] = {(state,): statuses.count(state) for state in LEARNER_STATES}
+    return values
 
 
 def _settled_tokens(learner: Learner) -> dict[str, float]:
-    """Tokens by fate, as a mean over the fragments: each fragment settles each token once."""
+    """Tokens by fate, as a mean over the fragments: every fragment settles every token once."""
     sums: dict[str, float] = {}
     for account in learner.accounts:
         for fate, tokens in account.totals().items():
@@ -132,9 +132,13 @@ def _settled_tokens(learner: Learner) -> dict[str, float]:
     return {fate: tokens / len(learner.accounts) for fate, tokens in sums.items()}
 
 
-def _syncer_values(counted: RunCounters, outlook: Observations) -> Values:
-    heard = {beat.sender: beat for beat in outlook.heartbeats.values() if beat.role == "syncer"}
-    leader = counted.state.leader
+def _syncer_values(counters: RunCounters, observed: Observations) -> Values:
+    heard = {
+        heartbeat.sender: heartbeat
+        for heartbeat in observed.heartbeats.values()
+        if heartbeat.role == "syncer"
+    }
+    leader = counters.state.leader
     names = sorted({*heard, leader} - {""})
     return {
         "syncer_heard": {(name,): float(name in heard) for name in names},
@@ -152,10 +156,10 @@ def _merger_values(report: StatusReport) -> Values:
     }
 
 
-def _stream_values(counted: RunCounters, outlook: Observations) -> Values:
-    streams = outlook.streams
-    inboxes = counted.state.inboxes
-    found: Values = {
+def _stream_values(counters: RunCounters, observed: Observations) -> Values:
+    streams = observed.streams
+    inboxes = counters.state.inboxes
+    values: Values = {
         "stream_bytes": {(one.name,): one.bytes for one in streams},
         "stream_bytes_max": {
             (one.name,): one.bytes_max for one in streams if one.bytes_max is not None
@@ -171,15 +175,16 @@ def _stream_values(counted: RunCounters, outlook: Observations) -> Values:
     }
     for one in streams:
         if one.region is None:
-            found["tape_lag_facts"] = _tape_lags(counted, outlook, one.last_sequence)
-    return found
+            values["tape_lag_facts"] = _tape_lags(counters, observed, one.last_sequence)
+    return values
 
 
-def _tape_lags(counted: RunCounters, outlook: Observations, last: int) -> dict[Labels, float]:
-    """How far behind the tape's end its followers are: us, the syncers, the evaluator."""
-    lags: dict[Labels, float] = {("exporter",): max(0, last - counted.state.position)}
-    for key, beat in sorted(outlook.heartbeats.items()):
-        position = beat.values.get("position")
-        if beat.role != "learner" and isinstance(position, int):
+def _tape_lags(counters: RunCounters, observed: Observations, last: int) -> dict[Labels, float]:
+    """How many events the exporter, the syncers and the evaluator are behind the tape."""
+
+    lags: dict[Labels, float] = {("exporter",): max(0, last - counters.state.position)}
+    for key, heartbeat in sorted(observed.heartbeats.items()):
+        position = heartbeat.values.get("position")
+        if heartbeat.role != "learner" and isinstance(position, int):
             lags[(key,)] = max(0, last - position)
     return lags

@@ -154,7 +154,7 @@ def _describe_membership(event: LearnerJoined | LearnerLeft | LearnerLost) -> De
         case LearnerLost(reason="quarantined"):
             return Description(f"QUARANTINED: {event.why}", "alarm", event.learner)
         case LearnerLost():
-            text = f"lost: silent for {event.silent_seconds:.1f} s"
+            text = f"lost after {event.silent_seconds:.1f} s of silence"
             return Description(text, "alarm", event.learner)
 
 
@@ -177,7 +177,7 @@ def _describe_round(
             )
             if not event.left_out:
                 return Description(text)
-            return Description(f"{text}; {len(event.left_out)} deltas left out", "alarm")
+            return Description(f"{text}; left out: {len(event.left_out)}", "alarm")
 
 
 def _retention_text(event: SnapshotStored | HorizonRaised | StoreSwept | RetentionAsked) -> str:

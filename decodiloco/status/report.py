@@ -1,116 +1,38 @@
-"""What `status` shows, made from the syncer's own state and from heartbeats.
-
-Pure. Record times are used for shares and ages that people read; no decision reads them.
-"""
+"""The report that `status` prints, from a run's view and the newest heartbeats. Pure."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass, field
 from itertools import pairwise
 from statistics import median
 from typing import Any
 
-from decodiloco.store.opening import Opening
-from decodiloco.syncer.machine import fold, initial_state
+from decodiloco.status.run_view import RECENT_ROUNDS, RunView
+from decodiloco.status.run_view import empty_view as empty_view
 from decodiloco.syncer.quorum import decide_window
 from decodiloco.syncer.rounds import offers_for_round
 from decodiloco.syncer.state import Learner, Round, RunState
-from streams.envelope import Envelope
-from streams.events import (
-    DeltaOffered,
-    EvaluationReported,
-    LearnerJoined,
-    LearnerLeft,
-    LearnerLost,
-    RoundOpened,
-)
 from streams.heartbeats import Heartbeat
 
 StatusReport = dict[str, Any]
 
 VERSIONS_SHOWN_MAX = 32
-RECENT_ROUNDS = 8
-SLOW_PACE_RATIO = 1.25  # rounds that come later than so many paces are told
-
-
-@dataclass(slots=True)
-class ActivePeriod:
-    """One life of a learner: since when, from which step, and its end if it had one."""
-
-    began_seconds: float
-    began_step: int
-    ended_seconds: float | None = None
-    ended_step: int = 0
-
-
-@dataclass(slots=True)
-class RunView:
-    """The syncer's state, and beside it what people want to know that decides nothing."""
-
-    state: RunState
-    opened_seconds: dict[int, float] = field(default_factory=dict)
-    pace_seconds: float = 0.0
-    last_answers: dict[str, tuple[int, int]] = field(default_factory=dict)
-    active_periods: dict[str, list[ActivePeriod]] = field(default_factory=dict)
-    evaluations: list[EvaluationReported] = field(default_factory=list)
-    time_seconds: float = 0.0
-
-    def apply(self, envelope: Envelope) -> None:
-        """Folds one fact."""
-        before = self.state
-        self.state = fold(before, envelope)
-        self.time_seconds = envelope.time_seconds
-        match envelope.event:
-            case RoundOpened(round=number, pace_seconds=pace_seconds):
-                self.opened_seconds[number] = envelope.time_seconds
-                self._forget_rounds()
-                self.pace_seconds = pace_seconds
-            case DeltaOffered(learner=learner, round=number, fragment=fragment):
-                self.last_answers[learner] = (number, fragment)
-            case EvaluationReported() as report:
-                self.evaluations.append(report)
-            case LearnerJoined() as joined:
-                self._end_active_period(joined.learner)
-                life = ActivePeriod(envelope.time_seconds, joined.learner_step)
-                self.active_periods.setdefault(joined.learner, []).append(life)
-            case LearnerLeft(learner=learner) | LearnerLost(learner=learner):
-                if self.state.learners[learner].status != "live":
-                    self._end_active_period(learner)
-            case _:
-                pass
-
-    def _forget_rounds(self) -> None:
-        """Of the rounds that are over only the newest are told of; a run may have millions."""
-        for number in list(self.opened_seconds)[: -RECENT_ROUNDS - 1]:
-            if number not in self.state.rounds:
-                del self.opened_seconds[number]
-
-    def _end_active_period(self, learner: str) -> None:
-        lives = self.active_periods.get(learner, [])
-        if lives and lives[-1].ended_seconds is None:
-            lives[-1].ended_seconds = self.time_seconds
-            lives[-1].ended_step = self.state.learners[learner].learner_step
-
-
-def empty_view(opening: Opening) -> RunView:
-    """A run before its first fact."""
-    return RunView(initial_state(opening))
+SLOW_PACE_RATIO = 1.25  # rounds this much slower than their pace are reported
 
 
 def status_report(
-    followed: RunView, beats: Mapping[str, Heartbeat], now_seconds: float
+    view: RunView, heartbeats: Mapping[str, Heartbeat], now_seconds: float
 ) -> StatusReport:
-    """The whole status as plain values; `beats` are the newest by `role/speaker`.
+    """The status as plain values, with the keys that `--json` prints.
 
-    `now_seconds` is Unix time, as the record's own times are.
+    `heartbeats` are the newest by `role/id`; `now_seconds` is Unix time, like the tape's times.
     """
-    state = followed.state
+    state = view.state
     learners = [
-        _learner_report(followed, state.learners[id_], beats.get(f"learner/{id_}"))
+        _learner_report(view, state.learners[id_], heartbeats.get(f"learner/{id_}"))
         for id_ in sorted(state.learners)
     ]
-    losses = followed.evaluations
+    losses = view.evaluations
     merged, settled = _merged_and_settled(state)
     share = merged / settled if settled else None
     return {
@@ -123,45 +45,44 @@ def status_report(
         "tokens_per_second": sum(learner["tokens_per_second"] for learner in learners),
         "leader": state.leader or None,
         "fence": state.fence,
-        "leader_waits": _leader_waits_for(state, beats),
-        "syncers_heard": sorted(b.sender for b in beats.values() if b.role == "syncer"),
-        "mergers": _merger_reports(beats),
+        "leader_waits": _leader_waits_for(state, heartbeats),
+        "syncers_heard": sorted(b.sender for b in heartbeats.values() if b.role == "syncer"),
+        "mergers": _merger_reports(heartbeats),
         "versions": list(state.versions),
         "keep_merges": state.keep_merges or None,
         "horizon": state.retention.horizon.position if state.retention.horizon else 0,
-        "pace_seconds": followed.pace_seconds or None,
-        "round_seconds": _round_seconds(followed),
+        "pace_seconds": view.pace_seconds or None,
+        "round_seconds": _round_seconds(view),
         "rounds": [
-            _round_report(followed, state.rounds[number], now_seconds)
+            _round_report(view, state.rounds[number], now_seconds)
             for number in sorted(state.rounds)
         ],
         "learners": learners,
         "learners_needed": max(state.config.quorum, state.config.learners_min),
         "share_merged": share,
-        "goodput": _goodput(followed, share, now_seconds),
+        "goodput": _goodput(view, share, now_seconds),
         "loss_first": losses[0].loss if losses else None,
         "loss_last": losses[-1].loss if losses else None,
         "loss_step": losses[-1].step if losses else None,
     }
 
 
-def _leader_waits_for(state: RunState, beats: Mapping[str, Heartbeat]) -> str:
-    """What the leader's heartbeat says that it waits for; empty for nothing."""
-    beat = beats.get(f"syncer/{state.leader}")
-    return beat.text("waiting") if beat else ""
+def _leader_waits_for(state: RunState, heartbeats: Mapping[str, Heartbeat]) -> str:
+    heartbeat = heartbeats.get(f"syncer/{state.leader}")
+    return heartbeat.text("waiting") if heartbeat else ""
 
 
-def _merger_reports(beats: Mapping[str, Heartbeat]) -> list[StatusReport]:
-    """Those that are heard; their merges are counted from their start."""
-    heard = sorted((b for b in beats.values() if b.role == "merger"), key=lambda b: b.sender)
+def _merger_reports(heartbeats: Mapping[str, Heartbeat]) -> list[StatusReport]:
+    """The mergers that send heartbeats; `merges` counts from the start of the process."""
+    active = sorted((b for b in heartbeats.values() if b.role == "merger"), key=lambda b: b.sender)
     return [
         {"merger": b.sender, "merges": b.count("merges"), "working": b.count("working")}
-        for b in heard
+        for b in active
     ]
 
 
 def format_report(report: StatusReport) -> list[str]:
-    """The report for people, without colours, to fit 80 columns."""
+    """The report as plain text, at most 80 columns wide."""
     is_open = report["phase"] == "open"
     of = f" of {report['end_steps']}" if report["end_steps"] and is_open else ""
     return [
@@ -170,7 +91,8 @@ def format_report(report: StatusReport) -> list[str]:
         f"syncer     {_syncer_text(report)}",
         *_merger_lines(report),
         f"tokens     {report['tokens']:,}, {report['tokens_per_second']:,.0f} a second; "
-        f"merged {_format_percent(report['share_merged'])}; goodput {_format_percent(report['goodput'])}",
+        f"merged {_format_percent(report['share_merged'])}; "
+        f"goodput {_format_percent(report['goodput'])}",
         f"loss       {_loss_text(report)}",
         f"versions   {_versions_text(report['versions'])}",
         *_retention_lines(report),
@@ -178,31 +100,30 @@ def format_report(report: StatusReport) -> list[str]:
         "",
         *_learner_lines(report),
         *([""] if report["rounds"] else []),
-        *(_round_line(around) for around in report["rounds"]),
+        *(_round_line(round_) for round_ in report["rounds"]),
     ]
 
 
 def _syncer_text(report: StatusReport) -> str:
     leader, heard = report["leader"], report["syncers_heard"]
     if report["phase"] == "closed":
-        return f"{leader} led to the end (fence {report['fence']})"
+        return f"run closed by {leader} (fence {report['fence']})"
     others = ", ".join(syncer for syncer in heard if syncer != leader)
     if leader in heard:
         waits = f", waits for the {report['leader_waits']}" if report["leader_waits"] else ""
-        return f"{leader} leads (fence {report['fence']}){waits}; stands by: {others or 'nobody'}"
-    who = f"{leader} led last (fence {report['fence']}) and is SILENT" if leader else "nobody leads"
+        return f"{leader} leads (fence {report['fence']}){waits}; standby: {others or 'none'}"
+    lost = f"leader {leader} (fence {report['fence']}) is SILENT" if leader else "no leader"
     if others:
-        return f"{who}; {others} will take over"
-    return f"{who}; start one with `decodiloco syncer`"
+        return f"{lost}; {others} will take over"
+    return f"{lost}; start a syncer with `decodiloco syncer`"
 
 
 def _merger_lines(report: StatusReport) -> list[str]:
-    """Said where there are mergers: most runs have none."""
-    told = [
-        f"{one['merger']} has done {one['merges']:,}, {one['working']} under way"
+    lines = [
+        f"{one['merger']}: {one['merges']:,} merges done, {one['working']} in progress"
         for one in report["mergers"]
     ]
-    return [f"{'' if number else 'mergers':<11}{line}" for number, line in enumerate(told)]
+    return [f"{'' if number else 'mergers':<11}{line}" for number, line in enumerate(lines)]
 
 
 def _versions_text(versions: list[int]) -> str:
@@ -212,22 +133,22 @@ def _versions_text(versions: list[int]) -> str:
 
 
 def _retention_lines(report: StatusReport) -> list[str]:
-    """Said where bytes are let go of, or will be."""
     if not (report["horizon"] or report["keep_merges"]):
         return []
-    exact = f"exact from position {report['horizon']} on" if report["horizon"] else "all are here"
-    keeps = f"at least {report['keep_merges']} merges" if report["keep_merges"] else "all from now"
-    return [f"bytes      {exact}; kept: {keeps}"]
+    horizon = report["horizon"]
+    exact = f"complete from position {horizon} on" if horizon else "complete"
+    keeps = f"at least {report['keep_merges']} merges" if report["keep_merges"] else "everything"
+    return [f"blobs      {exact}; retention keeps {keeps}"]
 
 
 def _slow_pace_lines(report: StatusReport) -> list[str]:
-    """Said where rounds open more slowly than their pace: as many as may be open are."""
+    """Shown when rounds open more slowly than their pace because older ones are still open."""
     pace, each = report["pace_seconds"], report["round_seconds"]
     if pace is None or each is None or each <= SLOW_PACE_RATIO * pace:
         return []
     return [
-        f"pace       a round each {each:.2f} s, not each {pace:.2f} s: see below whom they miss;",
-        "           `decodiloco doctor` tells what the network takes",
+        f"pace       a round every {each:.2f} s instead of {pace:.2f} s: see below who is missing;",
+        "           `decodiloco doctor` measures the network",
     ]
 
 
@@ -242,21 +163,20 @@ def _learner_lines(report: StatusReport) -> list[str]:
         )
         lines.extend(_learner_line(learner, width) for learner in learners)
         lines.extend(
-            f"{learner['learner']} is quarantined for {learner['quarantined_for']}; start it again "
-            "once it is mended"
+            f"{learner['learner']} is quarantined: {learner['quarantined_for']}; fix the cause, "
+            "then restart it"
             for learner in learners
             if learner["quarantined_for"]
         )
     if len(learners) < needed:
-        are = "has" if len(learners) == 1 else "have"
-        lines.append(f"rounds begin when {needed} learners have joined; {len(learners)} {are}")
+        lines.append(f"waiting for learners: {len(learners)} of {needed} have joined")
     return lines
 
 
 def _learner_line(learner: StatusReport, width: int) -> str:
     state = f"waits: {learner['waiting']}" if learner["waiting"] else learner["state"]
     loss = "-" if learner["loss"] is None else f"{learner['loss']:.3f}"
-    answer = "none yet"
+    answer = "none"
     if learner["last_round"] is not None:
         answer = f"round {learner['last_round']}, fragment {learner['last_fragment']}"
     return (
@@ -265,29 +185,31 @@ def _learner_line(learner: StatusReport, width: int) -> str:
     )
 
 
-def _round_line(around: StatusReport) -> str:
-    missed = ", ".join(around["missed"])
-    long = f" for {around['seconds']:.0f} s" if around["seconds"] >= 1 else ""
-    whom = f"missed{long}: {missed}" if missed else "all answered"
+def _round_line(round_: StatusReport) -> str:
+    missing = ", ".join(round_["missed"])
+    age = f" for {round_['seconds']:.0f} s" if round_["seconds"] >= 1 else ""
+    answers = f"missing{age}: {missing}" if missing else "all answered"
     return (
-        f"round {around['round']}: fragment {around['fragment']} towards version "
-        f"{around['version']}, {around['phase']}; {whom}"
+        f"round {round_['round']}: fragment {round_['fragment']}, version {round_['version']}, "
+        f"{round_['phase']}; {answers}"
     )
 
 
-def _learner_report(followed: RunView, learner: Learner, beat: Heartbeat | None) -> StatusReport:
-    step = max(learner.learner_step, beat.count("learner_step") if beat else 0)
-    step_seconds = (beat.seconds("step_seconds") if beat else 0.0) or learner.step_seconds or 0.0
-    tokens = max(learner.tokens_trained, beat.count("tokens_trained") if beat else 0)
+def _learner_report(view: RunView, learner: Learner, heartbeat: Heartbeat | None) -> StatusReport:
+    step = max(learner.learner_step, heartbeat.count("learner_step") if heartbeat else 0)
+    step_seconds = (
+        (heartbeat.seconds("step_seconds") if heartbeat else 0.0) or learner.step_seconds or 0.0
+    )
+    tokens = max(learner.tokens_trained, heartbeat.count("tokens_trained") if heartbeat else 0)
     live = learner.status == "live"
     rate = tokens / step / step_seconds if live and step and step_seconds else 0.0
-    waiting = beat.text("waiting") if beat else ""
-    loss = beat.number("loss") if beat else None
-    answered = followed.last_answers.get(learner.id)
-    newest = followed.state.versions
+    waiting = heartbeat.text("waiting") if heartbeat else ""
+    loss = heartbeat.number("loss") if heartbeat else None
+    answered = view.last_answers.get(learner.id)
+    newest = view.state.versions
     return {
         "learner": learner.id,
-        "state": _learner_state(learner, beat, waiting),
+        "state": _learner_state(learner, heartbeat, waiting),
         "incarnation": learner.incarnation,
         "step": step,
         "tokens": tokens,
@@ -303,35 +225,35 @@ def _learner_report(followed: RunView, learner: Learner, beat: Heartbeat | None)
     }
 
 
-def _learner_state(learner: Learner, beat: Heartbeat | None, waiting: str) -> str:
+def _learner_state(learner: Learner, heartbeat: Heartbeat | None, waiting: str) -> str:
     if learner.status != "live":
         return learner.status
-    if beat is None:
+    if heartbeat is None:
         return "silent"
     return "waiting" if waiting else "training"
 
 
-def _round_report(followed: RunView, around: Round, now_seconds: float) -> StatusReport:
-    state = followed.state
-    opened = followed.opened_seconds.get(around.number, now_seconds)
-    if around.is_open:
-        answered = [offer.learner for offer in offers_for_round(state, around)]
+def _round_report(view: RunView, round_: Round, now_seconds: float) -> StatusReport:
+    state = view.state
+    opened = view.opened_seconds.get(round_.number, now_seconds)
+    if round_.is_open:
+        answered = [offer.learner for offer in offers_for_round(state, round_)]
     else:
-        answered = sorted(state.offers[p].learner for p in around.offers if p in state.offers)
+        answered = sorted(state.offers[p].learner for p in round_.offers if p in state.offers)
     return {
-        "round": around.number,
-        "fragment": around.fragment,
-        "version": around.version,
-        "phase": "open" if around.is_open else "merging",
+        "round": round_.number,
+        "fragment": round_.fragment,
+        "version": round_.version,
+        "phase": "open" if round_.is_open else "merging",
         "answered": answered,
-        "missed": list(decide_window(state, around).missed) if around.is_open else [],
+        "missed": list(decide_window(state, round_).missed) if round_.is_open else [],
         "seconds": max(0.0, now_seconds - opened),
     }
 
 
-def _round_seconds(followed: RunView) -> float | None:
-    """The median time between the newest openings; None before a second one."""
-    newest = list(followed.opened_seconds.values())[-RECENT_ROUNDS - 1 :]
+def _round_seconds(view: RunView) -> float | None:
+    """The median time between the newest rounds; None before the second round."""
+    newest = list(view.opened_seconds.values())[-RECENT_ROUNDS - 1 :]
     gaps = [after - before for before, after in pairwise(newest)]
     return median(gaps) if gaps else None
 
@@ -346,17 +268,18 @@ def _merged_and_settled(state: RunState) -> tuple[int, int]:
     return merged, settled
 
 
-def _goodput(followed: RunView, share: float | None, now_seconds: float) -> float | None:
-    """Time in steps whose work was merged, over all the time that learners were there."""
+def _goodput(view: RunView, share: float | None, now_seconds: float) -> float | None:
+    """The share of all learner time that went into steps whose work was merged."""
     useful = allocated = 0.0
-    end = followed.time_seconds if followed.state.closed else now_seconds
-    for id_ in sorted(followed.active_periods):
-        learner = followed.state.learners[id_]
-        for life in followed.active_periods[id_]:
-            last_step = learner.learner_step if life.ended_seconds is None else life.ended_step
-            last_seconds = end if life.ended_seconds is None else life.ended_seconds
-            useful += max(0, last_step - life.began_step) * (learner.step_seconds or 0.0)
-            allocated += last_seconds - life.began_seconds
+    end = view.time_seconds if view.state.closed else now_seconds
+    for id_ in sorted(view.active_periods):
+        learner = view.state.learners[id_]
+        for period in view.active_periods[id_]:
+            is_active = period.ended_seconds is None
+            last_step = learner.learner_step if is_active else period.ended_step
+            last_seconds = end if period.ended_seconds is None else period.ended_seconds
+            useful += max(0, last_step - period.began_step) * (learner.step_seconds or 0.0)
+            allocated += last_seconds - period.began_seconds
     if share is None or allocated <= 0:
         return None
     return min(1.0, useful / allocated) * share
@@ -368,6 +291,6 @@ def _format_percent(share: float | None) -> str:
 
 def _loss_text(report: StatusReport) -> str:
     if report["loss_last"] is None:
-        return "no evaluation yet"
+        return "not evaluated yet"
     first, last, step = report["loss_first"], report["loss_last"], report["loss_step"]
-    return f"{first:.3f} -> {last:.3f} at step {step}, on held-out text"
+    return f"{first:.3f} -> {last:.3f} at step {step} (held-out)"

@@ -1,4 +1,4 @@
-"""The story of a demo: folded from facts and beats, then shown and summed up."""
+"""The progress of a local run: kills and outages, the display, and the summary."""
 
 from __future__ import annotations
 
@@ -6,129 +6,116 @@ import io
 import os
 from contextlib import suppress
 
+import pytest
 from rich.console import Console
 
-from decodiloco.local.display import Display, progress_line, render_screen, versions_text
+from decodiloco.local.display import Display, progress_line, render_screen
 from decodiloco.local.progress import RunProgress
 from decodiloco.local.summary import next_commands, summarize, summary_lines
-from streams.events import Event
 from streams.heartbeats import Heartbeat
-from tests import builders as told
+from tests.builders import closed, closing, digest, evaluated, hardship, left, lost, took_over
+from tests.desk import Desk
 
 
-def story_of(*events: Event) -> RunProgress:
-    story = RunProgress()
-    for envelope in told.tape_of(events):
-        story.apply(envelope, envelope.time_seconds)
-    return story
+def advance(progress: RunProgress, desk: Desk, now_seconds: float = 0.0) -> str | None:
+    """Apply the new events; returns the text of the last one."""
+    text = None
+    for envelope in desk.tape[progress.state.position :]:
+        text = progress.apply(envelope, now_seconds)
+    return text
 
 
-def beat(story: RunProgress, learner: str, step: int, now_seconds: float) -> None:
+def run_of_two() -> tuple[Desk, RunProgress]:
+    desk = Desk(fragments=2, inner_steps=4, end={"steps": 90})
+    desk.join("a")
+    desk.join("b")
+    progress = RunProgress(desk.opening)
+    advance(progress, desk)
+    return desk, progress
+
+
+def beat(progress: RunProgress, learner: str, step: int, now_seconds: float) -> None:
     values = {"learner_step": step, "tokens_trained": 100 * step, "step_seconds": 0.5}
-    story.apply_heartbeat(Heartbeat("learner", learner, values), now_seconds)
+    progress.apply_heartbeat(Heartbeat("learner", learner, values), now_seconds)
 
 
-def begun() -> tuple[Event, ...]:
-    return (told.opened(), told.took_over("syncer-1", 1), told.joined("a"), told.joined("b"))
+def leave(desk: Desk, learner: str, **fields: object) -> None:
+    desk.write(left(learner, incarnation=desk.state.learners[learner].incarnation, **fields))
 
 
-def test_a_round_is_shown_until_it_is_merged() -> None:
-    story = story_of(*begun(), told.round_opened(round=1, fragment=1))
-    assert versions_text(story) == "0+"
-    story = story_of(*begun(), told.round_opened(1, 1), told.merged(1, 1, 1, step=1))
-    assert (versions_text(story), story.rounds, story.step) == ("1", {}, 1)
+def finish(desk: Desk, *digests: bytes) -> RunProgress:
+    """Close the run; learners a, b ... finish with these models, and the last one is evaluated."""
+    versions = desk.state.versions
+    desk.write(evaluated(loss=5.0, step=0, versions=(9, 9), said=1))
+    desk.write(hardship("kill", "b", seed=22))
+    desk.write(closing())
+    desk.write(closed(step=0, versions=versions, digest=digest("model")))
+    for learner, model in zip("ab", digests, strict=False):
+        leave(desk, learner, digest=model, learner_step=180, tokens_trained=18_000)
+    desk.write(evaluated(loss=3.0, step=4, versions=versions, said=2))
+    progress = RunProgress(desk.opening)
+    advance(progress, desk)
+    return progress
 
 
-def test_steps_during_an_outage_are_those_between_its_first_and_last_beat() -> None:
-    facts = (*begun(), told.hardship("kill", "syncer-1", seed=45))
-    story = story_of(*facts)
-    beat(story, "a", 10, 4.0)
-    story.record_kill("syncer-1", 5.0)
-    beat(story, "a", 12, 5.5)
-    beat(story, "b", 11, 5.5)
-    beat(story, "a", 15, 7.0)
-    beat(story, "b", 11, 7.0)
-    assert "NOBODY LEADS" in progress_line(story, 90)
-    taken = told.tape_of((*facts, told.took_over("syncer-2", 2)))[-1]
-    line = story.apply(taken, 7.5)
-    beat(story, "a", 99, 8.0)
-    assert line == "syncer-2 leads (fence 2), 2.5 s after syncer-1 was killed"
-    (outage,) = story.outages
+def test_an_outage_counts_the_steps_between_its_first_and_last_heartbeat() -> None:
+    desk, progress = run_of_two()
+    beat(progress, "a", 10, 4.0)
+    progress.record_kill("syncer-1", 5.0)
+    for learner, step, now_seconds in (("a", 12, 5.5), ("b", 11, 5.5), ("a", 15, 7), ("b", 11, 7)):
+        beat(progress, learner, step, now_seconds)
+    assert "no leader; learners keep training" in progress_line(progress.report(7.0))
+    desk.write(hardship("kill", "syncer-1", seed=45))
+    desk.write(took_over("syncer-2", 2), fence=2)
+    text = advance(progress, desk, 7.5)
+    beat(progress, "a", 99, 8.0)
+    assert text == "syncer-2 leads (fence 2), 2.5 s after syncer-1 was killed"
+    (outage,) = progress.outages
     assert (outage.seconds, outage.steps_made()) == (2.5, {"a": 3, "b": 0})
-    assert "WAITED: b" in "\n".join(summary_lines(summarize(story, "runs/demo")))
+    assert "STALLED: b" in "\n".join(summary_lines(summarize(progress, "runs/demo")))
 
 
-def test_a_killed_learner_comes_back_with_a_new_life() -> None:
-    story = story_of(*begun())
-    story.record_kill("b", 5.0)
-    assert story.live_learners == ("a",)
-    again = told.joined("b", nonce=b"1" * 16, learner_step=7, tokens_trained=700)
-    story.apply(told.tape_of((*begun(), again))[-1], 9.0)
-    assert (story.learners["b"].incarnations, story.learners["b"].learner_step) == (2, 7)
-    assert story.live_learners == ("a", "b")
+def test_a_killed_learner_is_live_again_once_it_has_rejoined() -> None:
+    desk, progress = run_of_two()
+    beat(progress, "b", 9, 4.0)
+    progress.record_kill("b", 5.0)
+    assert progress.live_learners == ("a",)
+    assert [each["state"] for each in progress.report(5.0)["learners"]] == ["silent", "killed"]
+    desk.join("b", learner_step=7, tokens_trained=700)
+    assert advance(progress, desk) == "learner b: joined at step 0, fresh optimizer state"
+    assert progress.live_learners == ("a", "b")
+    assert summarize(progress, "runs/demo")["lives"] == {"a": 1, "b": 2}
 
 
-def test_a_whole_stop_is_no_gap_between_merges() -> None:
-    merge = told.merged(1, fragment=0, version=1, step=1)
-    later = told.merged(2, fragment=1, version=1, step=2)
-    busy = story_of(*begun(), merge, told.closing(), told.closing(), later)
-    stopped = story_of(
-        *begun(),
-        merge,
-        told.left("a", incarnation=3, reason="preempted"),
-        told.left("b", incarnation=4, reason="preempted"),
-        later,
-    )
-    assert (busy.merge_gap_seconds, stopped.merge_gap_seconds) == (3.0, 0.0)
+@pytest.mark.parametrize("leaves", [False, True])
+def test_the_time_in_which_no_learner_runs_is_no_gap_between_merges(leaves: bool) -> None:
+    desk = Desk(fragments=2, inner_steps=4)
+    for _ in range(2):
+        desk.join("a")
+        number = desk.open_round()
+        desk.answer("a", number)
+        desk.close_window(number)
+        desk.merge(number)
+        if leaves:
+            leave(desk, "a", reason="preempted", learner_step=4, tokens_trained=400)
+    progress = RunProgress(desk.opening)
+    advance(progress, desk)
+    assert (progress.merge_gap_seconds == 0) is leaves
 
 
-def finished(*digests: bytes) -> RunProgress:
-    leavers = [
-        told.left(
-            learner,
-            incarnation=3 + number,
-            digest=digest,
-            learner_step=180,
-            tokens_trained=18_000,
-        )
-        for number, (learner, digest) in enumerate(zip("ab", digests, strict=True))
-    ]
-    return story_of(
-        *begun(),
-        told.evaluated(loss=5.0, step=0, said=1),
-        told.hardship("kill", "b", seed=22),
-        told.closed(step=4, tokens=36_000, digest=told.digest("model")),
-        *leavers,
-        told.evaluated(loss=3.0, step=4, versions=(1, 1, 1, 1), said=2),
-    )
+def test_a_run_is_finished_once_it_is_closed_left_and_evaluated() -> None:
+    desk, _ = run_of_two()
+    progress = finish(desk, digest("model"))
+    assert not progress.is_finished()  # b is still there
+    desk.write(lost("b", incarnation=desk.state.learners["b"].incarnation))
+    advance(progress, desk)
+    assert progress.is_finished() and progress.has_finished("a") and not progress.has_finished("b")
+    assert "left before the end: b" in summary_lines(summarize(progress, "runs/demo"))
 
 
-def test_a_run_is_finished_when_all_left_and_the_last_evaluation_is_there() -> None:
-    story = finished(told.digest("model"), told.digest("model"))
-    assert story.is_finished()
-
-
-def test_a_run_is_not_finished_before_its_last_evaluation_and_the_last_farewell() -> None:
-    end = told.closed(step=4, digest=told.digest("model"))
-    gone = (told.left("a", incarnation=3), told.left("b", incarnation=4))
-    last = told.evaluated(loss=3.0, step=4, versions=(1, 1, 1, 1))
-    assert not story_of(*begun(), end, *gone).is_finished()
-    assert not story_of(*begun(), end, gone[0], last).is_finished()
-    assert not story_of(*begun(), *gone, last).is_finished()
-    assert story_of(*begun(), end, *gone, last).is_finished()
-
-
-def test_one_that_was_dead_when_the_run_closed_is_told_and_not_waited_for() -> None:
-    end = told.closed(step=4, digest=told.digest("model"))
-    last = told.evaluated(loss=3.0, step=4, versions=(1, 1, 1, 1))
-    gone = (told.left("a", incarnation=3), told.lost("b", incarnation=4))
-    story = story_of(*begun(), end, *gone, last)
-    assert story.is_finished()
-    assert "left before the end: b" in summary_lines(summarize(story, "runs/demo"))
-
-
-def test_the_summary_has_the_fields_that_a_machine_reads() -> None:
-    summary = summarize(finished(told.digest("model"), told.digest("model")), "runs/demo")
+def test_the_summary_has_the_fields_that_programs_read() -> None:
+    progress = finish(run_of_two()[0], digest("model"), digest("model"))
+    summary = summarize(progress, "runs/demo")
     expected = {
         "dir": "runs/demo",
         "tape": "runs/demo/run.tape",
@@ -144,67 +131,59 @@ def test_the_summary_has_the_fields_that_a_machine_reads() -> None:
     }
     assert {name: summary[name] for name in expected} == expected
     assert {"merges", "longest_merge_gap_seconds"} <= summary.keys()
-    assert "5.000 -> 3.000 (40 % less)" in "\n".join(summary_lines(summary))
-    assert [line.split()[:2] for line in next_commands(summary)] == [
-        ["replay", "verify"],
-        ["replay", "show"],
-        ["replay", "state"],
-    ]
+    assert "5.000 -> 3.000 (40 % lower)" in "\n".join(summary_lines(summary))
+    assert [line.split()[1] for line in next_commands(summary)] == ["verify", "show", "state"]
 
 
-def test_models_that_differ_at_the_end_are_an_alarm() -> None:
-    summary = summarize(finished(told.digest("model"), told.digest("other")), "runs/demo")
+def test_different_final_models_are_an_alarm() -> None:
+    progress = finish(run_of_two()[0], digest("model"), digest("other"))
+    summary = summarize(progress, "runs/demo")
     assert summary["digests_equal"] is False
     assert "ALARM" in "\n".join(summary_lines(summary))
 
 
-def test_off_a_terminal_the_display_writes_plain_lines() -> None:
+def test_without_a_terminal_the_display_prints_plain_lines() -> None:
     out, now = io.StringIO(), [0.0]
-    display = Display(out, lambda: now[0], 90)
+    display = Display(out, lambda: now[0])
     display.begin()
-    story = story_of(*begun())
+    _, progress = run_of_two()
     display.note("learner a joins [sic]")
-    display.tick(story)
+    display.tick(progress)
     now[0] = 4.5
-    display.tick(story)
+    display.tick(progress)
     display.end()
     lines = out.getvalue().splitlines()
     assert lines[0] == "   0.0 s  learner a joins [sic]"
     assert lines[1].startswith("   4.5 s  step 0 of 90") and len(lines) == 2
 
 
-def test_the_screen_fits_a_small_terminal() -> None:
-    story = story_of(*begun(), told.round_opened(round=1, fragment=1))
-    beat(story, "a", 123_456, 100.0)
+def test_a_closed_pipe_does_not_stop_the_display() -> None:
+    reading, writing = os.pipe()
+    out = os.fdopen(writing, "w")
+    display = Display(out, lambda: 0.0)
+    os.close(reading)
+    display.note("one")
+    display.note("two")
+    with suppress(BrokenPipeError):  # closing writes what is left
+        out.close()
+
+
+def test_the_screen_fits_a_small_terminal_and_names_every_state() -> None:
+    desk, progress = run_of_two()
+    desk.open_round()
+    advance(progress, desk)
+    beat(progress, "a", 123_456, 100.0)
+    progress.record_kill("b", 100.0)
     console = Console(file=io.StringIO(), width=80, record=True)
-    console.print(render_screen(story, ["an event " * 20], 90_000, 100.5))
-    lines = [line.rstrip() for line in console.export_text().splitlines()]
+    console.print(render_screen(progress.report(100.5), ["an event " * 20]))
+    text = console.export_text()
+    lines = [line.rstrip() for line in text.splitlines()]
     first_words = [line.split()[0] for line in lines if line]
     assert first_words == [
         *("step", "loss", "syncer"),
         *("learner", "a", "b"),
-        *("versions", "rounds", "an"),
+        *("versions", "answers", "an"),
     ]  # nothing is wrapped, and the long event is cut
     assert max(map(len, lines)) <= 80
-
-
-def test_the_story_is_told_on_when_its_reader_has_gone() -> None:
-    reading, writing = os.pipe()
-    gone = os.fdopen(writing, "w")
-    display = Display(gone, lambda: 0.0, 90)
-    os.close(reading)
-    display.note("nobody reads this")
-    display.note("nor this")
-    with suppress(BrokenPipeError):  # what was not written is written at closing
-        gone.close()
-
-
-def test_the_screen_tells_states_by_words() -> None:
-    story = story_of(*begun(), told.round_opened(round=1, fragment=1))
-    beat(story, "a", 10, 100.0)
-    story.record_kill("b", 100.0)
-    console = Console(file=io.StringIO(), width=120, record=True)
-    console.print(render_screen(story, ["an event"], 90, 100.5))
-    text = console.export_text()
-    for word in ("training", "killed", "syncer-1 leads", "nobody yet", "an event"):
-        assert word in text
+    for part in ("training", "killed", "syncer-1 leads", "versions  0+ 0", "(fragment 0): none"):
+        assert part in text
