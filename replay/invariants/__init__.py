@@ -1,4 +1,4 @@
-"""What holds for every run: one list of invariants for worlds, live runs and `replay verify`."""
+"""Invariants of every run, checked by `replay simulate`, `replay verify` and the soak test."""
 
 from replay.invariants.checker import InvariantChecker
 from replay.invariants.invariant import Invariant

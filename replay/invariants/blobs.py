@@ -1,7 +1,7 @@
-"""What must hold of the bytes that facts name: they are there, finite, and what they should be.
+"""Invariants of the blobs that events name: present, finite, and the result of their inputs.
 
-Merges are made again in plain float64 formulas, from the stored deltas and nothing of the
-production arithmetic, and compared within rounding. (`replay verify` compares them to the bit.)
+Merges are recomputed in float64 from the stored deltas, independently of `decodiloco.merge`, and
+compared within rounding. (`replay verify` compares them bit for bit.)
 """
 
 from __future__ import annotations
@@ -34,50 +34,52 @@ Wide = npt.NDArray[np.float64]
 HISTORY_VERSIONS = 8
 DIRECTION_NORM_MIN = 2.0**-20
 NORM_MIN = 2.0**-100
-TOLERANCE = 1e-4  # of a tensor's largest number: float32 rounding, some hundred times over
+TOLERANCE = 1e-4  # relative to a tensor's largest value: some hundred times the float32 rounding
 
 
 class BlobsBeforeEvents(Invariant):
-    """Whatever a fact names is durable in the store when the fact is written."""
+    """Every blob that an event names is in the store when the event is written."""
 
     name = "bytes before words"
 
     def __init__(
-        self, store: BlobStore, is_excused: Callable[[str], bool], reach: BlobHorizon = NO_HORIZON
+        self, store: BlobStore, is_excused: Callable[[str], bool], horizon: BlobHorizon = NO_HORIZON
     ) -> None:
         super().__init__()
-        self._store, self._is_excused, self._reach = store, is_excused, reach
+        self._store, self._is_excused, self._horizon = store, is_excused, horizon
 
     def check(self, ledger: Ledger, envelope: Envelope) -> None:
-        if not self._reach.has_blobs_at(envelope.position):
+        if not self._horizon.has_blobs_at(envelope.position):
             return
         opening = ledger.opening
         for key, manifest in blobs_named_by(opening.run.name, envelope.event, opening.fragments):
             if self._is_excused(key):
                 continue
             size = self._store.size(key)
-            told = f"{key} has {size} bytes in the store; {manifest.bytes} are named"
-            self.require(size == manifest.bytes, told, envelope.position)
+            fault = f"{key} has {size} bytes in the store; the event names {manifest.bytes}"
+            self.require(size == manifest.bytes, fault, envelope.position)
 
 
 class MergeMatchesDeltas(Invariant):
-    """Weights, merge and outer step come from the tape's counts and the stored deltas, and none
-    of these is far too long or points elsewhere than the others.
+    """Weights, merge and outer step follow from the tape's counts and the stored deltas, and no
+    merged delta is an outlier.
     """
 
     name = "merged from these bytes"
 
-    def __init__(self, store: BlobStore, reach: BlobHorizon = NO_HORIZON) -> None:
+    def __init__(self, store: BlobStore, horizon: BlobHorizon = NO_HORIZON) -> None:
         super().__init__()
-        self._store, self._reach = store, reach
+        self._store, self._horizon = store, horizon
         self._medians: dict[str, list[float]] = {}
-        self._skipped: dict[int, FragmentMerged] = {}  # by fragment: the last one
+        self._skipped: dict[
+            int, FragmentMerged
+        ] = {}  # by fragment: the last merge below the horizon
 
     def check(self, ledger: Ledger, envelope: Envelope) -> None:
         event, position = envelope.event, envelope.position
         if not isinstance(event, FragmentMerged):
             return
-        if not self._reach.is_complete_at(position):
+        if not self._horizon.is_complete_at(position):
             self._skipped[event.fragment] = event
             return
         offers = [ledger.offers[each] for each in event.contributions]
@@ -92,21 +94,22 @@ class MergeMatchesDeltas(Invariant):
             key = outer_key(run, event.fragment, event.version, event.momentum)
             momentum = self._read(key, event.momentum)
         except Corrupt as error:
-            self.require(False, f"bytes of a merge cannot be read: {error}", position)
+            self.require(False, f"a blob of the merge is unreadable: {error}", position)
             return
         weights = [Fraction(offer.tokens**2, offer.inner_steps) for offer in offers]
         shares = [float(weight / sum(weights)) for weight in weights]
-        told = [each.weight for each in report.contributors]
+        found = [each.weight for each in report.contributors]
         exact = [float(np.float32(share)) for share in shares]
-        self.require(told == exact, f"weights {told}; the counts give {exact}", position)
+        fault = f"the report has the weights {found}; the token counts give {exact}"
+        self.require(found == exact, fault, position)
         steps, gates = [offer.inner_steps for offer in offers], ledger.opening.run.gates
-        strange = find_outlier(deltas, steps, gates, event.left_out)
-        self.require(not strange, strange, position)
+        fault = find_outlier(deltas, steps, gates, event.left_out)
+        self.require(not fault, fault, position)
         for tensor in ledger.opening.layout.tensors_of(event.fragment):
             name = tensor.name
-            made = [parameters[name], momentum[name]]
-            finite = all(bool(np.isfinite(array).all()) for array in made)
-            self.require(finite, f"{name} is not finite", position)
+            merged = [parameters[name], momentum[name]]
+            is_finite = all(bool(np.isfinite(array).all()) for array in merged)
+            self.require(is_finite, f"{name} is not finite", position)
             gradient = self._outer_gradient(
                 ledger, tensor, shares, [delta[name] for delta in deltas]
             )
@@ -114,17 +117,16 @@ class MergeMatchesDeltas(Invariant):
             velocity = outer.momentum * before[1][name].astype(np.float64) + gradient
             step = gradient + outer.momentum * velocity
             expected = [before[0][name].astype(np.float64) - outer.lr * step, velocity]
-            for array, other, what in zip(made, expected, ("value", "momentum"), strict=True):
-                self.require(
-                    _is_close(array, other), f"{name}: {what} is not that merge's", position
-                )
+            for array, other, what in zip(merged, expected, ("values", "momentum"), strict=True):
+                fault = f"{name}: {what} differ from the recomputed merge"
+                self.require(_is_close(array, other), fault, position)
 
     def _read_report(self, run: str, event: FragmentMerged) -> Report:
         key = report_key(run, event.round, event.report)
         return decode_report(read_small(self._store, key, event.report))
 
     def _load_medians(self, run: str, event: FragmentMerged | None) -> None:
-        """Above the horizon the medians go on as the last report below it tells them."""
+        """Continues the medians from the report of the last merge below the horizon."""
         if event is not None:
             for tensor in self._read_report(run, event).tensors:
                 self._medians[tensor.name] = list(tensor.medians)
@@ -135,14 +137,14 @@ class MergeMatchesDeltas(Invariant):
     def _read_fragment(
         self, ledger: Ledger, event: FragmentMerged
     ) -> tuple[dict[str, npt.NDArray[np.float32]], dict[str, npt.NDArray[np.float32]]]:
-        """The fragment as it was: parameters, and momentum that is zero at first."""
+        """The fragment before the merge: parameters, and momentum, which starts at zero."""
         run, index, version = ledger.opening.run.name, event.fragment, event.version - 1
         manifest = ledger.parameters[index]
         parameters = self._read(global_key(run, index, version, manifest), manifest)
-        held = ledger.momentum[index]
-        if held is None:
+        stored = ledger.momentum[index]
+        if stored is None:
             return parameters, {name: np.zeros_like(one) for name, one in parameters.items()}
-        return parameters, self._read(outer_key(run, index, version, held), held)
+        return parameters, self._read(outer_key(run, index, version, stored), stored)
 
     def _outer_gradient(
         self,
@@ -151,7 +153,7 @@ class MergeMatchesDeltas(Invariant):
         shares: list[float],
         deltas: list[npt.NDArray[np.float32]],
     ) -> Wide:
-        """sum w c Delta, or that direction at the mean of the clipped norms (paper D.2)."""
+        """sum w c Delta, or its direction with the mean clipped norm as its length (paper D.2)."""
         wide = [delta.astype(np.float64) for delta in deltas]
         lengths = [math.sqrt(float(np.square(delta).sum())) for delta in wide]
         norms = [length if length >= NORM_MIN else 0.0 for length in lengths]
@@ -175,7 +177,7 @@ class MergeMatchesDeltas(Invariant):
         return direction * (radial / length)
 
     def _clip_factors(self, ledger: Ledger, name: str, norms: list[float]) -> list[float]:
-        """No norm above so many medians of this round and of the tensor's last versions."""
+        """Factors that limit norms to `norm_clip` medians of this round and the last versions."""
         history = self._medians.setdefault(name, [])
         full = history if len(history) == HISTORY_VERSIONS else []
         middle = _median(full)

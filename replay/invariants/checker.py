@@ -1,4 +1,4 @@
-"""All invariants, told one fact after another; the first that breaks is raised."""
+"""Checks all invariants over the events of one run."""
 
 from __future__ import annotations
 
@@ -20,31 +20,29 @@ from streams.envelope import Envelope
 from streams.errors import ChainBroken
 from streams.events import FragmentMerged, RunClosed, SnapshotStored
 
-CLOCK_CHECK_EVENTS = 16  # facts between two checks that cost a fold of their own
-SNAPSHOT_CHECK_INTERVAL = (
-    4  # of so many snapshots one is read back: it costs as much as fifty facts
-)
+CLOCK_CHECK_EVENTS = 16  # events between two checks, each of which folds an event again
+SNAPSHOT_CHECK_INTERVAL = 4  # a check costs as much as fifty events
 
 
 def is_delta(key: str) -> bool:
-    """Whether a blob is a learner's: it may say that it stored one, and be left out for it."""
+    """Whether a blob is a delta: a learner may name one it did not store, and is left out then."""
     return "/delta/" in key
 
 
 @cache
 def expected_self_test() -> bytes:
-    """The digest that each syncer's arithmetic must give, as this process computes it."""
+    """The digest of the merge self-test, as this process computes it."""
     return self_test()
 
 
 class EventsApply(Invariant):
-    """Every fact can be folded where it stands."""
+    """Every event can be folded at its position."""
 
     name = "facts follow"
 
 
 class NoInternalErrors(Invariant):
-    """No assertion of a machine fails, and none ends of what it is told."""
+    """No assertion fails in syncers, mergers and learners, and no message stops them."""
 
     name = "no machine stumbles"
 
@@ -75,7 +73,7 @@ _EVENT_INVARIANTS: tuple[type[Invariant], ...] = (
 
 
 def invariant_classes() -> tuple[type[Invariant], ...]:
-    """All invariants, by class, in the order in which `InvariantChecker.all` has them."""
+    """The classes of all invariants, in the order of `InvariantChecker.all`."""
     return (
         *_EVENT_INVARIANTS,
         run_end.SelfTestPassed,
@@ -98,11 +96,11 @@ def invariant_classes() -> tuple[type[Invariant], ...]:
 
 
 class InvariantChecker:
-    """The invariants over one run. `tell` each record in order, then `end`.
+    """Checks one run: call `check` for each record in order, then `finish`.
 
-    `store` is looked into for the bytes that facts name; None leaves bytes out. A key that
-    `is_excused` may be absent. `second` is another fold, held against the production one. `reach`
-    is how far back the store has bytes by now.
+    `store` holds the blobs that events name; None skips their checks. A blob whose key
+    `is_excused` may be missing. `reference` is another implementation of the fold to compare
+    with. `horizon` says which blobs the store still has.
     """
 
     def __init__(
@@ -110,8 +108,8 @@ class InvariantChecker:
         opening: Opening,
         store: BlobStore | None = None,
         is_excused: Callable[[str], bool] = is_delta,
-        second: state.ReferenceFold | None = None,
-        reach: BlobHorizon = NO_HORIZON,
+        reference: state.ReferenceFold | None = None,
+        horizon: BlobHorizon = NO_HORIZON,
     ) -> None:
         self.ledger = Ledger(opening)
         self.state: RunState = initial_state(opening)
@@ -120,15 +118,15 @@ class InvariantChecker:
         self.same_bytes = run_end.MergesAreReproducible()
         self.deletions = retention.DeletesOnlyBelowHorizon()
         self.internal_errors = NoInternalErrors()
-        self._reference_fold = second
+        self._reference_fold = reference
         self._digests: list[bytes] = []
         self._event_invariants: list[Invariant] = [
             *(kind() for kind in _EVENT_INVARIANTS),
             run_end.SelfTestPassed(expected_self_test()),
         ]
         if store is not None:
-            self._event_invariants.append(blobs.BlobsBeforeEvents(store, is_excused, reach))
-            self._event_invariants.append(blobs.MergeMatchesDeltas(store, reach))
+            self._event_invariants.append(blobs.BlobsBeforeEvents(store, is_excused, horizon))
+            self._event_invariants.append(blobs.MergeMatchesDeltas(store, horizon))
         self._events_apply = EventsApply()
         self.state_digest = state.StateDigestMatches()
         self._bounded_state = state.BoundedState()
@@ -140,7 +138,7 @@ class InvariantChecker:
 
     @property
     def all(self) -> tuple[Invariant, ...]:
-        """All of them, in the order in which they are told."""
+        """All invariants, in the order of `invariant_classes`."""
         return (
             *self._event_invariants,
             self._events_apply,
@@ -159,11 +157,11 @@ class InvariantChecker:
         )
 
     def counts(self) -> Counter[str]:
-        """How often each was checked."""
+        """The number of checks by name."""
         return Counter({one.name: one.checked for one in self.all})
 
     def check(self, envelope: Envelope) -> None:
-        """One record. Raises InvariantBroken at the first that does not hold."""
+        """Checks one record. Raises InvariantBroken for the first invariant that does not hold."""
         for one in self._event_invariants:
             one.check(self.ledger, envelope)
         before, event = self.state, envelope.event
@@ -188,7 +186,7 @@ class InvariantChecker:
         attempted: Mapping[bytes, int] | None = None,
         acknowledged: Mapping[bytes, int] | None = None,
     ) -> None:
-        """The last facts, and what the writers kept in mind of what they wrote, where they did."""
+        """Checks the final state and, if given, the writers' own logs (digest: position)."""
         self._tokens_add_up.check_state(self.ledger, self.state)
         self._snapshot_round_trip.check_state(self.state.opening, self.state)
         if attempted is not None and acknowledged is not None:

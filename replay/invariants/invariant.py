@@ -1,4 +1,4 @@
-"""What an invariant is: a name, a sentence, and a count of how often it was checked. Pure."""
+"""The base class of all invariants. Pure."""
 
 from __future__ import annotations
 
@@ -8,9 +8,9 @@ from streams.envelope import Envelope
 
 
 class Invariant:
-    """Something that holds for every run, told one fact after another.
+    """A condition that holds for every run; the docstring of a subclass states it.
 
-    A subclass says in its docstring what holds. `tell` sees a fact before the ledger does.
+    `name` identifies it in `--json` output. `checked` counts its checks.
     """
 
     name = ""
@@ -20,14 +20,14 @@ class Invariant:
 
     @classmethod
     def description(cls) -> str:
-        """The sentence that holds."""
+        """The condition in words."""
         return cls.__doc__ or ""
 
     def check(self, ledger: Ledger, envelope: Envelope) -> None:
-        """Checks one fact against all facts before it."""
+        """Checks one event against the ledger of all events before it."""
 
-    def require(self, holds: bool, what: str, position: int | None) -> None:
-        """Counts one check; raises InvariantBroken when it does not hold."""
+    def require(self, holds: bool, fault: str, position: int | None) -> None:
+        """Counts one check. Raises InvariantBroken with `fault` unless `holds`."""
         self.checked += 1
         if not holds:
-            raise InvariantBroken(self.name, what, position)
+            raise InvariantBroken(self.name, fault, position)

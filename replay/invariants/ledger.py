@@ -1,7 +1,6 @@
-"""The tape read plainly: who lives, which offers wait, which windows are closed. Pure.
+"""What the events of a tape say so far: learners, waiting offers, rounds. Pure.
 
-An account of its own, in the words of the design and with nothing of the syncer's machine, so
-that a fault of that machine does not excuse itself here.
+Written independently of the syncer's fold, so that a bug there cannot hide itself here.
 """
 
 from __future__ import annotations
@@ -30,16 +29,14 @@ from streams.events import (
 from streams.manifest import Manifest
 
 STORE_REASONS = ("missing", "unreachable", "corrupt")
-STRIKE_POINTS = (
-    4  # marks for a delta that its learner made unfit; a doubted one is worth 1, a sound -1
-)
+STRIKE_POINTS = 4  # penalty points for an unusable delta; a doubted one adds 1, a sound one -1
 
 
 @dataclass(slots=True)
 class LearnerRecord:
-    """The newest life of a learner, and how far the learner came in all of its lives.
+    """A learner's newest incarnation, and the steps and tokens of all its incarnations.
 
-    `cursor` is that of the word with the newest step of its own, `cursor_step`.
+    `cursor` is the data cursor of the message with the newest step, `cursor_step`.
     """
 
     incarnation: int
@@ -59,25 +56,25 @@ class LearnerRecord:
     penalty_points: int = 0
 
     def adopt(self, adoptions: Iterable[Adoption]) -> None:
-        """Merged versions were put into the live parameters."""
+        """Records adopted versions."""
         for one in sorted(adoptions, key=lambda each: each.learner_step):
             self.adopted[one.fragment] = one.version
             self.anchors[one.fragment] = one.learner_step
             self.advance(one.learner_step, one.tokens_trained)
 
     def update_cursor(self, cursor: bytes, step: int) -> None:
-        """A word tells where the data go on after its step."""
+        """Records the data cursor after `step`, unless a newer one is known."""
         if step >= self.cursor_step:
             self.cursor, self.cursor_step = cursor, step
 
     def advance(self, step: int, tokens: int) -> None:
-        """The learner came at least so far."""
+        """Raises the learner's counters to these values."""
         self.step, self.tokens = max(self.step, step), max(self.tokens, tokens)
 
 
 @dataclass(slots=True)
 class UnmergedRound:
-    """A round that is not merged: `window` holds its offers while it is closed."""
+    """An open round, or one with a closed window: the offers in `window`."""
 
     fragment: int
     version: int
@@ -88,7 +85,7 @@ class UnmergedRound:
 
 @dataclass(slots=True)
 class Ledger:
-    """Everything that the invariants look up of the facts so far."""
+    """Everything that invariants look up about the events so far."""
 
     opening: Opening
     position: int = 0
@@ -117,22 +114,22 @@ class Ledger:
 
     @property
     def tokens(self) -> int:
-        """Trained by all, as far as they have told."""
-        return sum(life.tokens for life in self.learners.values())
+        """Tokens trained by all learners, as reported."""
+        return sum(learner.tokens for learner in self.learners.values())
 
     def live_learners(self) -> list[str]:
-        """Who is there now, by id."""
+        """Ids of the live learners, sorted."""
         return [name for name in sorted(self.learners) if self.learners[name].is_live]
 
     def unmerged_round(self, fragment: int) -> tuple[int, UnmergedRound] | None:
-        """The fragment's round that is not merged yet."""
+        """The fragment's unmerged round and its number."""
         for number, one in self.rounds.items():
             if one.fragment == fragment:
                 return number, one
         return None
 
     def waiting_offers(self, fragment: int) -> list[int]:
-        """Offers of a fragment that stand in no closed window, in learner-id order."""
+        """Positions of a fragment's offers outside closed windows, by learner id."""
         found = self.unmerged_round(fragment)
         inside = found[1].window or () if found else ()
         positions = [
@@ -143,7 +140,7 @@ class Ledger:
         return sorted(positions, key=lambda position: self.offers[position].learner)
 
     def apply(self, envelope: Envelope) -> None:
-        """Takes one fact in."""
+        """Records one event."""
         self.position, self.digest = envelope.position, envelope.digest
         event = envelope.event
         match event:
@@ -152,25 +149,25 @@ class Ledger:
             case LearnerJoined():
                 self._join(event)
             case LearnerLeft():
-                life = self.learners[event.learner]
-                life.adopt(event.adopted)
-                life.advance(event.learner_step, event.tokens_trained)
-                life.update_cursor(event.cursor, event.learner_step)
-                life.message_number, life.is_live, life.has_left = event.said, False, True
+                learner = self.learners[event.learner]
+                learner.adopt(event.adopted)
+                learner.advance(event.learner_step, event.tokens_trained)
+                learner.update_cursor(event.cursor, event.learner_step)
+                learner.message_number, learner.is_live, learner.has_left = event.said, False, True
             case LearnerLost():
                 self.learners[event.learner].is_live = False
                 if event.reason == "quarantined":
                     self._quarantine(event.learner)
             case CheckpointStored():
-                life = self.learners[event.learner]
-                life.message_number, life.is_live = event.said, True
+                learner = self.learners[event.learner]
+                learner.message_number, learner.is_live = event.said, True
             case DeltaOffered():
                 self._offer(event)
             case DeltaRefused():
                 if event.incarnation == self.learners[event.learner].incarnation:
-                    life = self.learners[event.learner]
-                    life.message_number = max(life.message_number, event.said)
-                    life.is_live = not life.has_left
+                    learner = self.learners[event.learner]
+                    learner.message_number = max(learner.message_number, event.said)
+                    learner.is_live = not learner.has_left
             case RunClosing():
                 self.closing_at = self.closing_at or self.position
             case RunClosed():
@@ -182,9 +179,9 @@ class Ledger:
                 pass
 
     def _quarantine(self, name: str) -> None:
-        """A life is over; what it has offered comes into no further window."""
-        life = self.learners[name]
-        life.has_left = life.is_quarantined = True
+        """Ends an incarnation and drops its waiting offers."""
+        learner = self.learners[name]
+        learner.has_left = learner.is_quarantined = True
         for fragment in range(len(self.versions)):
             self._drop_quarantined_offers(fragment)
 
@@ -193,12 +190,12 @@ class Ledger:
             if self.learners[self.offers[position].learner].is_quarantined:
                 del self.offers[position]
 
-    def _add_points(self, position: int, marks: int) -> None:
-        """For and against the life that offered, as long as it is the newest."""
+    def _add_points(self, position: int, points: int) -> None:
+        """Adds penalty points to the incarnation that made an offer, if it is still the newest."""
         offer = self.offers[position]
-        life = self.learners[offer.learner]
-        if life.incarnation == offer.incarnation:
-            life.penalty_points = max(0, life.penalty_points + marks)
+        learner = self.learners[offer.learner]
+        if learner.incarnation == offer.incarnation:
+            learner.penalty_points = max(0, learner.penalty_points + points)
 
     def _add_strikes(self, left_out: Iterable[LeftOut]) -> None:
         for each in left_out:
@@ -220,11 +217,11 @@ class Ledger:
         )
 
     def _offer(self, event: DeltaOffered) -> None:
-        life = self.learners[event.learner]
-        life.adopt(event.adopted)
-        life.advance(event.learner_step, event.tokens_trained)
-        life.update_cursor(event.cursor, event.learner_step)
-        life.message_number, life.is_live = event.said, True
+        learner = self.learners[event.learner]
+        learner.adopt(event.adopted)
+        learner.advance(event.learner_step, event.tokens_trained)
+        learner.update_cursor(event.cursor, event.learner_step)
+        learner.message_number, learner.is_live = event.said, True
         for position in self.waiting_offers(event.fragment):
             if self.offers[position].learner == event.learner:
                 self.unreported_superseded[position] = event.fragment
@@ -256,7 +253,7 @@ class Ledger:
                 self._merge(event)
 
     def _keep_newest_offers(self, fragment: int) -> None:
-        """A round is open again: of two offers of one learner the older one falls away."""
+        """Keeps the newest waiting offer of each learner, once a round is open again."""
         newest: dict[str, int] = {}
         for position in sorted(self.waiting_offers(fragment)):
             learner = self.offers[position].learner

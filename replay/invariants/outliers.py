@@ -1,6 +1,6 @@
-"""Whether merged deltas belong together, and the robust rules, plainly from all numbers. Pure.
+"""Reference versions of the outlier gates and the robust merge rules, in float64. Pure.
 
-An account of its own of the gates that hold deltas against each other, for three and more.
+They are independent of `decodiloco.merge`; the gates apply to three deltas or more.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ import numpy.typing as npt
 from decodiloco.config import GatesConfig
 from streams.event_parts import LeftOut
 
-TOLERANCE = 1e-3  # of a cosine, and a share of a norm: what is so close to a limit proves nothing
+TOLERANCE = 1e-3  # absolute for cosines, relative for norms: closer to a limit is rounding
 COHORT_MIN = 3
 
 Wide = npt.NDArray[np.float64]
@@ -26,7 +26,7 @@ Deltas = Sequence[dict[str, npt.NDArray[np.float32]]]
 def find_outlier(
     deltas: Deltas, steps: Sequence[int], gates: GatesConfig, left_out: Sequence[LeftOut]
 ) -> str:
-    """Why one of these merged deltas should have been left out; empty if none should."""
+    """Returns why one of these merged deltas should have been left out, or ""."""
     if len(deltas) < COHORT_MIN:
         return ""
     vectors = [
@@ -35,35 +35,33 @@ def find_outlier(
     ]
     norms = [float(np.linalg.norm(vector)) for vector in vectors]
     if gates.norm_extreme != "none":
-        paces = [norm / count for norm, count in zip(norms, steps, strict=True)]
-        known = [pace for pace in paces if pace > 0.0]
-        if known and max(known) > gates.norm_extreme * median(known) * (1 + TOLERANCE):
-            return (
-                f"a delta of norm {max(known):.3g} a step is merged; {median(known):.3g} is usual"
-            )
-    gone = sum(each.reason.startswith(("direction", "extreme norm")) for each in left_out)
-    if gates.direction == "none" or gone + 1 > (len(deltas) + gone - 1) // 2:
+        per_step = [norm / count for norm, count in zip(norms, steps, strict=True) if norm > 0.0]
+        if per_step and max(per_step) > gates.norm_extreme * median(per_step) * (1 + TOLERANCE):
+            largest, middle = max(per_step), median(per_step)
+            return f"merges a delta of norm {largest:.3g} per step; the median is {middle:.3g}"
+    removed = sum(each.reason.startswith(("direction", "extreme norm")) for each in left_out)
+    if gates.direction == "none" or removed + 1 > (len(deltas) + removed - 1) // 2:
         return ""
     units = [vector / norm for vector, norm in zip(vectors, norms, strict=True) if norm > 0.0]
     if len(units) < COHORT_MIN:
         return ""
     cosines = np.array([[one @ other for other in units] for one in units])
-    least = max(0.1, 4.0 / math.sqrt(vectors[0].size)) + TOLERANCE
-    for place in range(len(units)):
-        others = np.delete(np.delete(cosines, place, 0), place, 1)
+    agreement_min = max(0.1, 4.0 / math.sqrt(vectors[0].size)) + TOLERANCE
+    for index in range(len(units)):
+        others = np.delete(np.delete(cosines, index, 0), index, 1)
         rest = float(np.mean(others[np.triu_indices(len(others), 1)]))
-        own = float(np.mean(np.delete(cosines[place], place)))
-        if rest >= least and own < -gates.direction * rest - TOLERANCE:
-            return f"a delta of cosine {own:.3f} with the others is merged, {rest:.3f} among them"
+        own = float(np.mean(np.delete(cosines[index], index)))
+        if rest >= agreement_min and own < -gates.direction * rest - TOLERANCE:
+            return f"merges a delta of mean cosine {own:.3f} to the others, which have {rest:.3f}"
     return ""
 
 
 def trimmed_mean(deltas: Sequence[Wide], shares: Sequence[float]) -> Wide:
-    """For each number the weighted mean without as many of the least and of the greatest."""
+    """The weighted mean per element, without the (n + 1) // 4 smallest and largest values."""
     table = np.stack(deltas)
     order = np.argsort(table, axis=0, kind="stable")
-    gone = (len(deltas) + 1) // 4
-    kept = slice(gone, len(deltas) - gone)
+    cut = (len(deltas) + 1) // 4
+    kept = slice(cut, len(deltas) - cut)
     values = np.take_along_axis(table, order, axis=0)[kept]
     weights = np.array(shares)[order][kept]
     mean: Wide = (weights * values).sum(axis=0) / weights.sum(axis=0)
@@ -71,16 +69,16 @@ def trimmed_mean(deltas: Sequence[Wide], shares: Sequence[float]) -> Wide:
 
 
 def geometric_median(deltas: Sequence[Wide], shares: Sequence[float]) -> Wide:
-    """Weiszfeld's steps as they are written, on the deltas themselves."""
-    least = 2.0**-20 * max(float(np.linalg.norm(delta)) for delta in deltas)
+    """The geometric median by 32 steps of Weiszfeld's algorithm."""
+    distance_min = 2.0**-20 * max(float(np.linalg.norm(delta)) for delta in deltas)
     middle: Wide = np.sum([w * delta for w, delta in zip(shares, deltas, strict=True)], axis=0)
-    for _ in range(32 if least > 0.0 else 0):
-        pulls = [
-            w / max(float(np.linalg.norm(delta - middle)), least)
+    for _ in range(32 if distance_min > 0.0 else 0):
+        weights = [
+            w / max(float(np.linalg.norm(delta - middle)), distance_min)
             for w, delta in zip(shares, deltas, strict=True)
         ]
-        middle = np.sum([p * delta for p, delta in zip(pulls, deltas, strict=True)], axis=0)
-        middle = middle / sum(pulls)
+        middle = np.sum([w * delta for w, delta in zip(weights, deltas, strict=True)], axis=0)
+        middle = middle / sum(weights)
     return middle
 
 

@@ -1,4 +1,4 @@
-"""What must hold of strikes and quarantine, by the facts alone. Pure."""
+"""The invariant of strikes and quarantine. Pure."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from streams.events import DeltaOffered, LearnerLost, WindowClosed
 
 
 class QuarantinedForStrikes(Invariant):
-    """A life is quarantined for as many strikes as the run allows and no fewer, and that is all."""
+    """Only a learner's newest incarnation with enough strikes is quarantined, and then for good."""
 
     name = "quarantined for strikes"
 
@@ -17,18 +17,23 @@ class QuarantinedForStrikes(Invariant):
         event, position = envelope.event, envelope.position
         match event:
             case LearnerLost(reason="quarantined"):
-                life, strikes = ledger.learners[event.learner], ledger.opening.run.gates.strikes
-                told = f"{event.learner} is quarantined with {life.penalty_points} marks"
-                self.require(0 < strikes * STRIKE_POINTS <= life.penalty_points, told, position)
-                told = f"life {event.incarnation} is quarantined, {life.incarnation} is the newest"
-                self.require(event.incarnation == life.incarnation, told, position)
+                learner, strikes = ledger.learners[event.learner], ledger.opening.run.gates.strikes
+                points = learner.penalty_points
+                fault = f"{event.learner} is quarantined with {points} penalty points"
+                self.require(0 < strikes * STRIKE_POINTS <= points, fault, position)
+                fault = (
+                    f"incarnation {event.incarnation} of {event.learner} is quarantined; "
+                    f"{learner.incarnation} is the newest"
+                )
+                self.require(event.incarnation == learner.incarnation, fault, position)
             case DeltaOffered() | LearnerLost():
                 is_over = ledger.learners[event.learner].is_quarantined
-                told = f"{event.kind} of {event.learner}, which is quarantined"
-                self.require(not is_over, told, position)
+                fault = f"{event.kind} of {event.learner}, which is quarantined"
+                self.require(not is_over, fault, position)
             case WindowClosed():
                 names = [ledger.offers[each].learner for each in event.offers]
                 inside = [name for name in names if ledger.learners[name].is_quarantined]
-                self.require(not inside, f"offers of {inside}, which are quarantined", position)
+                fault = f"the window has offers of {inside}, which are quarantined"
+                self.require(not inside, fault, position)
             case _:
                 return

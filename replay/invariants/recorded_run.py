@@ -1,4 +1,4 @@
-"""The invariants over a run that was recorded: its tape read again, its store looked into."""
+"""Checks the invariants over a recorded run: its tape and the blobs in its store."""
 
 from __future__ import annotations
 
@@ -11,33 +11,31 @@ from replay.tape.source import TapeSource
 
 
 def check_recorded_run(
-    place: TapeSource, tell: ReportProgress, with_bytes: bool = True
+    source: TapeSource, report: ReportProgress, with_bytes: bool = True
 ) -> tuple[InvariantChecker, InvariantBroken | None]:
-    """Every invariant over a run's facts and bytes, and the first that broke.
+    """Checks every invariant; returns the counts and the first that broke.
 
-    A synthetic run has no bytes to look into.
-
-    Raises Corrupt for a tape or an opening that cannot be read at all, and Trouble when tape or
-    store cannot be reached.
+    `with_bytes` False leaves out the blobs, which a synthetic run does not have. Raises Corrupt
+    for a tape or an opening that cannot be read, and Trouble when tape or store are unreachable.
     """
-    invariants: InvariantChecker | None = None
-    reach = horizon_of(place.envelopes())
-    for envelope in place.envelopes():
-        if invariants is None:
-            opened = opening_event(envelope, place)
-            store = place.open_store(opened)
+    checker: InvariantChecker | None = None
+    horizon = horizon_of(source.envelopes())
+    for envelope in source.envelopes():
+        if checker is None:
+            opened = opening_event(envelope, source)
+            store = source.open_store(opened)
             opening = read_opening(store, opened)
-            invariants = InvariantChecker(opening, store if with_bytes else None, reach=reach)
+            checker = InvariantChecker(opening, store if with_bytes else None, horizon=horizon)
         try:
-            invariants.check(envelope)
+            checker.check(envelope)
         except InvariantBroken as broken:
-            return invariants, broken
-        tell(envelope.position, 0)
-    if invariants is None:
-        opening_event(None, place)
-    assert invariants is not None
+            return checker, broken
+        report(envelope.position, 0)
+    if checker is None:
+        opening_event(None, source)  # raises: the tape is empty
+    assert checker is not None
     try:
-        invariants.finish()
+        checker.finish()
     except InvariantBroken as broken:
-        return invariants, broken
-    return invariants, None
+        return checker, broken
+    return checker, None

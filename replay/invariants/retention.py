@@ -1,6 +1,6 @@
-"""What must hold of letting go: nothing that is needed, and nothing before the fact. Pure.
+"""Invariants of retention: needed blobs are kept, and blobs are deleted only after the event. Pure.
 
-Counted again from the facts alone, with nothing of the syncer's state and its snapshots.
+They read events alone, not the syncer's state or snapshots.
 """
 
 from __future__ import annotations
@@ -15,7 +15,6 @@ from replay.tape.horizon import BlobHorizon
 from streams.envelope import Envelope
 from streams.events import (
     CheckpointStored,
-    Event,
     FragmentMerged,
     HorizonRaised,
     RetentionAsked,
@@ -24,23 +23,23 @@ from streams.events import (
 )
 from streams.manifest import Manifest
 
-VERSIONS_KEPT = 2  # of each fragment the newest so many
+VERSIONS_KEPT = 2  # the newest ones of each fragment
 
 
 class HorizonKeepsNeededBlobs(Invariant):
-    """A horizon is a stored snapshot; it keeps open offers, versions and checkpoints in use."""
+    """A horizon is a stored snapshot; it keeps offers, versions and checkpoints still in use."""
 
     name = "horizon keeps what is needed"
 
     def __init__(self) -> None:
         super().__init__()
         self._keep_merges: int | None = None
-        self._snapshots: dict[int, tuple[Manifest, int]] = {}  # by position: and merges by then
-        self._merges: dict[int, list[int]] = {}  # by fragment: where its last versions were made
-        self._checkpoints: dict[str, list[int]] = {}
-        self._ended_offers: dict[int, int] = {}  # offers, and after which position they had ended
+        self._snapshots: dict[int, tuple[Manifest, int]] = {}  # position: manifest, merges by then
+        self._merges: dict[int, list[int]] = {}  # fragment: positions of its last merges
+        self._checkpoints: dict[str, list[int]] = {}  # learner: positions
+        self._ended_offers: dict[int, int] = {}  # offer: position after which it had ended
         self._waiting_offers: frozenset[int] = frozenset()
-        self._reach = BlobHorizon()
+        self._horizon = BlobHorizon()
         self._swept = 0
 
     def check(self, ledger: Ledger, envelope: Envelope) -> None:
@@ -59,72 +58,71 @@ class HorizonKeepsNeededBlobs(Invariant):
                 self._snapshots.setdefault(event.position, (event.manifest, ledger.step))
             case HorizonRaised():
                 self._check_raised(ledger, event, position)
-                self._reach = self._reach.after(envelope)
+                self._horizon = self._horizon.after(envelope)
             case StoreSwept():
-                told = f"swept below {event.position}, the horizon is {self._reach.position}"
-                is_next = self._swept < event.position == self._reach.position
-                self.require(is_next, told, position)
+                fault = f"swept below {event.position}; the horizon is {self._horizon.position}"
+                is_next = self._swept < event.position == self._horizon.position
+                self.require(is_next, fault, position)
                 self._swept = event.position
             case _:
                 pass
         self._prune()
 
     def _record_ended_offers(self, ledger: Ledger) -> None:
-        """Offers that the last fact brought to their end."""
-        if len(ledger.offers) == len(self._waiting_offers) and all(
-            each in self._waiting_offers for each in ledger.offers
-        ):
+        """Notes the offers that the previous event settled."""
+        waiting = self._waiting_offers
+        if len(ledger.offers) == len(waiting) and all(each in waiting for each in ledger.offers):
             return
-        now = frozenset(ledger.offers)
-        self._ended_offers.update(
-            (each, ledger.position) for each in sorted(self._waiting_offers - now)
-        )
-        self._waiting_offers = now
+        self._waiting_offers = frozenset(ledger.offers)
+        ended = sorted(waiting - self._waiting_offers)
+        self._ended_offers.update((each, ledger.position) for each in ended)
 
     def _check_raised(self, ledger: Ledger, event: HorizonRaised, position: int) -> None:
         manifest, step = self._snapshots.get(event.position, (None, 0))
-        told = f"the horizon {event.position} is no stored snapshot"
-        self.require(manifest == event.snapshot, told, position)
-        told = f"the horizon went from {self._reach.position} to {event.position}"
-        self.require(self._reach.position < event.position < position, told, position)
-        self.require(self._swept == self._reach.position, "the last horizon is not swept", position)
-        behind = ledger.step - step
-        told = f"{behind} merges stand behind the horizon; {self._keep_merges} are to be kept"
-        self.require(0 < (self._keep_merges or 0) <= behind, told, position)
+        fault = f"the horizon {event.position} is not a stored snapshot"
+        self.require(manifest == event.snapshot, fault, position)
+        last = self._horizon.position
+        fault = f"the horizon moves from {last} to {event.position}"
+        self.require(last < event.position < position, fault, position)
+        self.require(self._swept == last, f"the horizon {last} is not swept yet", position)
+        after = ledger.step - step
+        fault = f"{after} merges follow the horizon; {self._keep_merges} must be kept"
+        self.require(0 < (self._keep_merges or 0) <= after, fault, position)
         kept = frozenset(event.kept)
         for what, needed in self._needed(event.position):
-            told = f"the horizon {event.position} lets go of {needed}, {what}"
-            self.require(needed in kept, told, position)
+            fault = f"the horizon {event.position} does not keep {needed}: {what}"
+            self.require(needed in kept, fault, position)
 
     def _needed(self, horizon: int) -> Iterator[tuple[str, int]]:
-        """What is needed below a horizon, and why."""
+        """What is needed up to a horizon: the reason and the position."""
         for fragment in sorted(self._merges):
-            made = self._merges[fragment]
-            below = [each for each in made if each <= horizon]
-            for each in (*below[-1:], *(each for each in made[-VERSIONS_KEPT:] if each in below)):
+            merges = self._merges[fragment]
+            below = [each for each in merges if each <= horizon]
+            newest = [each for each in merges[-VERSIONS_KEPT:] if each in below]
+            for each in (*below[-1:], *newest):
                 yield f"a version of fragment {fragment} in use", each
         for learner in sorted(self._checkpoints):
-            told = [each for each in self._checkpoints[learner] if each <= horizon]
-            yield from ((f"the newest checkpoint of {learner}", each) for each in told[-1:])
+            below = [each for each in self._checkpoints[learner] if each <= horizon]
+            yield from ((f"the newest checkpoint of {learner}", each) for each in below[-1:])
         for each in sorted(self._waiting_offers):
             if each <= horizon:
-                yield "an offer that waits", each
+                yield "a waiting offer", each
         for each in sorted(self._ended_offers):
             if each <= horizon < self._ended_offers[each]:
-                yield "an offer that waited there", each
+                yield "an offer that was waiting at the horizon", each
 
     def _prune(self) -> None:
-        """Forgets what no horizon to come can need: all but the last, where none is to come."""
-        is_on, horizon = bool(self._keep_merges), self._reach.position
+        """Forgets positions that no later horizon needs; without retention, all but the last."""
+        is_on, horizon = bool(self._keep_merges), self._horizon.position
         if not is_on:
             self._snapshots.clear()
             self._ended_offers.clear()
-        for made in self._merges.values():
-            while len(made) > VERSIONS_KEPT and (not is_on or made[1] <= horizon):
-                del made[0]
-        for told in self._checkpoints.values():
-            while len(told) > 1 and (not is_on or told[1] <= horizon):
-                del told[0]
+        for merges in self._merges.values():
+            while len(merges) > VERSIONS_KEPT and (not is_on or merges[1] <= horizon):
+                del merges[0]
+        for checkpoints in self._checkpoints.values():
+            while len(checkpoints) > 1 and (not is_on or checkpoints[1] <= horizon):
+                del checkpoints[0]
         while self._ended_offers and is_on:
             first = next(iter(self._ended_offers))
             if self._ended_offers[first] > horizon:
@@ -133,28 +131,28 @@ class HorizonKeepsNeededBlobs(Invariant):
 
 
 class DeletesOnlyBelowHorizon(Invariant):
-    """A blob goes only if a fact on the tape lets go of all that names it; all else is there."""
+    """A blob is deleted only when the horizon has passed every event that names it."""
 
     name = "only below the horizon"
 
     def __init__(self) -> None:
         super().__init__()
-        self._reach = BlobHorizon()
+        self._horizon = BlobHorizon()
         self._named: dict[str, list[int]] = {}
         self._read = 0
 
     def check_delete(self, records: Sequence[Envelope], run: str, key: str) -> None:
-        """A blob is about to be deleted, while so many records stand."""
+        """Checks a blob about to be deleted against the records so far."""
         for envelope in records[self._read :]:
-            self._reach = self._reach.after(envelope)
+            self._horizon = self._horizon.after(envelope)
             for name, _ in blobs_named_by(run, envelope.event):
                 self._named.setdefault(name, []).append(envelope.position)
         self._read = len(records)
-        naming = self._named.get(key, [])
-        self.require(bool(naming), f"{key} is deleted, and no fact names it", len(records))
-        stays = [position for position in naming if self._reach.has_blobs_at(position)]
-        told = f"{key} is deleted; the facts at {stays} still need it"
-        self.require(not stays, told, len(records))
+        positions = self._named.get(key, [])
+        self.require(bool(positions), f"{key} is deleted, but no event names it", len(records))
+        needing = [position for position in positions if self._horizon.has_blobs_at(position)]
+        fault = f"{key} is deleted, but the events at {needing} need it"
+        self.require(not needing, fault, len(records))
 
     def check_store(
         self,
@@ -163,22 +161,16 @@ class DeletesOnlyBelowHorizon(Invariant):
         size: Callable[[str], int | None],
         is_excused: Callable[[str], bool],
     ) -> None:
-        """Whatever was not let go of is in the store when all is over."""
-        reach = BlobHorizon()
+        """Checks at the end that the store still has every blob that the horizon keeps."""
+        horizon = BlobHorizon()
         for envelope in records:
-            reach = reach.after(envelope)
+            horizon = horizon.after(envelope)
         for envelope in records:
-            if reach.position and reach.has_blobs_at(envelope.position):
-                self._check_blobs(opening, envelope.event, envelope.position, size, is_excused)
-
-    def _check_blobs(
-        self,
-        opening: Opening,
-        event: Event,
-        position: int,
-        size: Callable[[str], int | None],
-        is_excused: Callable[[str], bool],
-    ) -> None:
-        for key, manifest in blobs_named_by(opening.run.name, event, opening.fragments):
-            if not is_excused(key):
-                self.require(size(key) == manifest.bytes, f"{key} is gone too early", position)
+            position = envelope.position
+            if not horizon.position or not horizon.has_blobs_at(position):
+                continue
+            blobs = blobs_named_by(opening.run.name, envelope.event, opening.fragments)
+            for key, manifest in blobs:
+                if not is_excused(key):
+                    is_there = size(key) == manifest.bytes
+                    self.require(is_there, f"{key} was deleted too early", position)

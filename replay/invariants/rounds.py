@@ -1,12 +1,12 @@
-"""What must hold of rounds and merges, by the facts alone. Pure."""
+"""Invariants of rounds and merges, checked on events alone. Pure."""
 
 from __future__ import annotations
 
 from decodiloco.fragments.schedule import fragment_of_round
 from replay.invariants.invariant import Invariant
 from replay.invariants.ledger import Ledger
+from replay.rules import abandon_fault, merge_fault, version_fault, window_fault
 from streams.envelope import Envelope
-from streams.event_parts import LeftOut
 from streams.events import (
     DeltaOffered,
     FragmentMerged,
@@ -20,7 +20,7 @@ CLOCK_ERROR_SECONDS = 1e-6  # a wait is measured as a difference of two floats
 
 
 class RoundsInOrder(Invariant):
-    """Rounds open in order, one a fragment, once enough learners have joined."""
+    """Rounds open in order, one at a time per fragment, once enough learners have joined."""
 
     name = "rounds in order"
 
@@ -28,46 +28,43 @@ class RoundsInOrder(Invariant):
         event, position = envelope.event, envelope.position
         if not isinstance(event, RoundOpened):
             return
-        run = ledger.opening.run
-        next_round = ledger.rounds_opened + 1
-        self.require(event.round == next_round, f"round {event.round} opens", position)
-        fragment = fragment_of_round(event.round, run.fragments)
-        self.require(event.fragment == fragment, f"fragment {event.fragment}", position)
-        self.require(
-            ledger.unmerged_round(fragment) is None, "a second round of a fragment", position
-        )
-        needed = max(run.quorum, run.learners_min)
-        enough = len(ledger.learners) >= needed
-        self.require(enough, f"{len(ledger.learners)} learners of {needed} have joined", position)
-        self.require(ledger.closed is None, "a round of a closed run", position)
-        if ledger.closing_at:
-            last = event.round - run.fragments
-            self.require(last < next_round, f"round {event.round} after the last pass", position)
-        self.require(event.tokens == ledger.tokens, f"{event.tokens} tokens told", position)
+        run, number = ledger.opening.run, event.round
+        expected = ledger.rounds_opened + 1
+        self.require(number == expected, f"round {number} opens; expected {expected}", position)
+        fragment = fragment_of_round(number, run.fragments)
+        fault = f"round {number} is for fragment {event.fragment}; expected {fragment}"
+        self.require(event.fragment == fragment, fault, position)
+        is_free = ledger.unmerged_round(fragment) is None
+        self.require(is_free, f"fragment {fragment} has an unmerged round already", position)
+        needed, joined = max(run.quorum, run.learners_min), len(ledger.learners)
+        self.require(joined >= needed, f"{joined} of {needed} learners have joined", position)
+        self.require(ledger.closed is None, "a round opens in a closed run", position)
+        fault = f"round {number} has {event.tokens} tokens; learners trained {ledger.tokens}"
+        self.require(event.tokens == ledger.tokens, fault, position)
 
 
 class VersionsIncreaseByOne(Invariant):
-    """A merge raises its fragment's version by one and the run's step by one, never back."""
+    """A merge increments its fragment's version and the run's step by one."""
 
     name = "versions by one"
 
     def check(self, ledger: Ledger, envelope: Envelope) -> None:
         event, position = envelope.event, envelope.position
         match event:
-            case RoundOpened() | WindowClosed() | FragmentMerged():
+            case RoundOpened() | WindowClosed():
                 version = ledger.versions[event.fragment] + 1
-                told = f"{event.kind} towards version {event.version}; {version} is next"
-                self.require(event.version == version, told, position)
+                fault = f"{event.kind} names version {event.version}; expected {version}"
+                self.require(event.version == version, fault, position)
+            case FragmentMerged():
+                fault = version_fault(event, ledger.versions[event.fragment], ledger.step)
+                self.require(not fault, fault, position)
+                self.require(ledger.closed is None, "a merge in a closed run", position)
             case _:
                 return
-        if isinstance(event, FragmentMerged):
-            told = f"step {event.step} after step {ledger.step}"
-            self.require(event.step == ledger.step + 1, told, position)
-            self.require(ledger.closed is None, "a merge of a closed run", position)
 
 
 class WindowHoldsWaitingOffers(Invariant):
-    """A window holds exactly the offers that waited at its position, one a learner, by id."""
+    """A window holds exactly the offers waiting at its position, one per learner, by id."""
 
     name = "window by position"
 
@@ -79,90 +76,63 @@ class WindowHoldsWaitingOffers(Invariant):
         is_open = round_ is not None and round_.window is None
         self.require(is_open, f"round {event.round} is not open", position)
         waiting = ledger.waiting_offers(event.fragment)
-        told = f"the window holds {list(event.offers)}; waiting are {waiting}"
-        self.require(list(event.offers) == waiting, told, position)
+        fault = f"the window holds the offers {list(event.offers)}; waiting are {waiting}"
+        self.require(list(event.offers) == waiting, fault, position)
         learners = [ledger.offers[each].learner for each in event.offers]
-        self.require(learners == sorted(set(learners)), f"offers of {learners}", position)
-        known = all(
-            ledger.unreported_superseded.get(each) == event.fragment for each in event.superseded
-        )
-        self.require(known, f"superseded {event.superseded}", position)
+        fault = f"the window holds offers of {learners}; expected each learner once, by id"
+        self.require(learners == sorted(set(learners)), fault, position)
+        unreported = ledger.unreported_superseded
+        is_known = all(unreported.get(each) == event.fragment for each in event.superseded)
+        fault = f"not all of {event.superseded} are superseded offers that were not yet reported"
+        self.require(is_known, fault, position)
 
 
 class QuorumReached(Invariant):
-    """A window closes when K learners have answered its round, and K deltas are merged."""
+    """A window closes when K learners have answered its round, and not before its grace ends."""
 
     name = "at least K"
 
     def check(self, ledger: Ledger, envelope: Envelope) -> None:
         event, position = envelope.event, envelope.position
-        quorum = ledger.opening.run.quorum
-        match event:
-            case WindowClosed():
-                answered = sorted(
-                    {
-                        ledger.offers[each].learner
-                        for each in event.offers
-                        if each in ledger.offers and ledger.offers[each].round == event.round
-                    }
-                )
-                told = f"{len(answered)} have answered round {event.round}; the quorum is {quorum}"
-                self.require(len(answered) >= quorum, told, position)
-                self._check_close_reason(ledger, event, answered, position)
-            case FragmentMerged():
-                merged = {
-                    ledger.offers[each].learner
-                    for each in event.contributions
-                    if each in ledger.offers
-                }
-                told = f"{len(merged)} learners are merged; the quorum is {quorum}"
-                self.require(len(merged) >= quorum, told, position)
-            case MergeAbandoned():
-                window = ledger.rounds[event.round].window or ()
-                passed = len(window) - len(event.left_out)
-                self.require(passed < quorum, f"abandoned though {passed} passed", position)
-            case _:
-                pass
-
-    def _check_close_reason(
-        self, ledger: Ledger, event: WindowClosed, answered: list[str], position: int
-    ) -> None:
-        """Nobody is waited for in vain, and nobody who still may answer is left behind."""
-        missed = [name for name in ledger.live_learners() if name not in answered]
-        if event.reason == "all answered":
-            self.require(not missed, f"closed as answered by all; {missed} did not", position)
+        if not isinstance(event, WindowClosed):
             return
-        wait = ledger.rounds[event.round].grace_seconds - CLOCK_ERROR_SECONDS
-        told = f"closed after {event.waited_seconds:.3f} s of {wait:.3f} s; {missed} were missed"
-        self.require(event.waited_seconds >= wait, told, position)
+        fault = window_fault(event, ledger.offers, ledger.opening.run.quorum)
+        self.require(not fault, fault, position)
+        offers = [ledger.offers[each] for each in event.offers]
+        answered = {offer.learner for offer in offers if offer.round == event.round}
+        missing = [name for name in ledger.live_learners() if name not in answered]
+        if event.reason == "all answered":
+            self.require(not missing, f"{missing} did not answer round {event.round}", position)
+            return
+        grace_seconds = ledger.rounds[event.round].grace_seconds
+        fault = (
+            f"round {event.round} closed after {event.waited_seconds:.3f} s without {missing}; "
+            f"the grace window is {grace_seconds:.3f} s"
+        )
+        has_waited = event.waited_seconds >= grace_seconds - CLOCK_ERROR_SECONDS
+        self.require(has_waited, fault, position)
 
 
 class OffersJudgedOnce(Invariant):
-    """A merge takes or leaves out each offer of its window, once, and says why."""
+    """A merge takes or leaves out each offer of its window once, and takes at least K."""
 
     name = "judged once"
 
     def check(self, ledger: Ledger, envelope: Envelope) -> None:
         event, position = envelope.event, envelope.position
-        left_out: tuple[LeftOut, ...]
-        match event:
-            case FragmentMerged():
-                taken, left_out = event.contributions, event.left_out
-            case MergeAbandoned():
-                taken, left_out = (), event.left_out
-            case _:
-                return
-        round_ = ledger.rounds.get(event.round)
+        if not isinstance(event, FragmentMerged | MergeAbandoned):
+            return
+        round_, quorum = ledger.rounds.get(event.round), ledger.opening.run.quorum
         window = () if round_ is None else round_.window or ()
-        judged = sorted([*taken, *(each.position for each in left_out)])
-        told = f"judged {judged} of {sorted(window)}"
-        if isinstance(event, FragmentMerged):
-            self.require(judged == sorted(window) and bool(window), told, position)
-            learners = [ledger.offers[each].learner for each in taken]
-            self.require(learners == sorted(set(learners)), f"deltas of {learners}", position)
-        else:
-            inside = set(judged) <= set(window) and len(set(judged)) == len(judged)
-            self.require(inside and bool(window), told, position)
+        if isinstance(event, MergeAbandoned):
+            fault = abandon_fault(event, window, quorum)
+            self.require(not fault, fault, position)
+            return
+        fault = merge_fault(event, window, quorum)
+        self.require(not fault, fault, position)
+        learners = [ledger.offers[each].learner for each in event.contributions]
+        fault = f"merges deltas of {learners}; expected each learner once, by id"
+        self.require(learners == sorted(set(learners)), fault, position)
 
 
 class StepsMergedOnce(Invariant):
@@ -176,16 +146,16 @@ class StepsMergedOnce(Invariant):
             return
         for each in event.contributions:
             offer = ledger.offers.get(each)
-            self.require(offer is not None, f"offer {each} is merged, and has ended", position)
+            self.require(offer is not None, f"merges {each}, which is no pending offer", position)
             assert offer is not None
-            begin = offer.learner_step - offer.inner_steps
+            first = offer.learner_step - offer.inner_steps
             merged = ledger.merged_steps.get((offer.learner, offer.fragment), 0)
-            told = f"{offer.learner} from step {begin} on is merged; up to {merged} it was already"
-            self.require(begin >= merged, told, position)
+            fault = f"merges {offer.learner} from step {first} on; merged already up to {merged}"
+            self.require(first >= merged, fault, position)
 
 
 class BaseVersionWasAdopted(Invariant):
-    """An offer starts from a version that its life adopted; merged ones are fresh enough."""
+    """An offer starts from the version its learner adopted; a merged one is fresh enough."""
 
     name = "base is real"
 
@@ -195,28 +165,28 @@ class BaseVersionWasAdopted(Invariant):
             self._check_offer(ledger, event, position)
         if not isinstance(event, FragmentMerged):
             return
-        oldest = ledger.opening.run.merge.staleness_versions_max
+        limit = ledger.opening.run.merge.staleness_versions_max
         for each in event.contributions:
             stale = event.version - 1 - ledger.offers[each].base_version
-            told = f"offer {each} is {stale} versions behind; {oldest} are allowed"
-            self.require(0 <= stale <= oldest, told, position)
+            fault = f"merges offer {each}, {stale} versions behind; the limit is {limit}"
+            self.require(0 <= stale <= limit, fault, position)
 
     def _check_offer(self, ledger: Ledger, event: DeltaOffered, position: int) -> None:
-        life = ledger.learners[event.learner]
-        version, anchor = life.adopted[event.fragment], life.anchors[event.fragment]
+        learner = ledger.learners[event.learner]
+        version, anchor = learner.adopted[event.fragment], learner.anchors[event.fragment]
         for one in sorted(event.adopted, key=lambda each: each.learner_step):
             if one.fragment == event.fragment and one.learner_step < event.learner_step:
                 version, anchor = one.version, one.learner_step
-        told = f"{event.learner} offers on version {event.base_version}, and holds {version}"
-        self.require(event.base_version == version, told, position)
-        begin = event.learner_step - event.inner_steps
-        told = f"{event.learner} offers from step {begin} on, and adopted at {anchor}"
-        carries = ledger.opening.run.adoption.carry  # older work then goes on to be offered
-        self.require(begin >= anchor or carries, told, position)
+        fault = f"{event.learner} offers on version {event.base_version}, but adopted {version}"
+        self.require(event.base_version == version, fault, position)
+        first = event.learner_step - event.inner_steps
+        fault = f"{event.learner} offers from step {first} on, but adopted at step {anchor}"
+        carries = ledger.opening.run.adoption.carry  # steps before the adoption are offered again
+        self.require(first >= anchor or carries, fault, position)
 
 
 class VersionsNeverDecrease(Invariant):
-    """Within a life, the versions in the live parameters never go back, and were all made."""
+    """Within an incarnation, adopted versions exist and never decrease."""
 
     name = "no version back"
 
@@ -224,9 +194,12 @@ class VersionsNeverDecrease(Invariant):
         event = envelope.event
         if not isinstance(event, DeltaOffered | LearnerLeft) or not event.adopted:
             return
-        held = list(ledger.learners[event.learner].adopted)
+        adopted = list(ledger.learners[event.learner].adopted)
         for one in event.adopted:
-            made = ledger.versions[one.fragment]
-            told = f"version {one.version} of fragment {one.fragment} after {held[one.fragment]}"
-            self.require(held[one.fragment] <= one.version <= made, told, envelope.position)
-            held[one.fragment] = one.version
+            newest, previous = ledger.versions[one.fragment], adopted[one.fragment]
+            fault = (
+                f"{event.learner} adopts version {one.version} of fragment {one.fragment} after "
+                f"{previous}; the newest is {newest}"
+            )
+            self.require(previous <= one.version <= newest, fault, envelope.position)
+            adopted[one.fragment] = one.version

@@ -1,4 +1,4 @@
-"""What must hold of a run's end, and of a world as a whole. Pure."""
+"""Invariants of a run's end, and of a simulated world as a whole. Pure."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ from collections.abc import Mapping, Sequence
 
 from replay.invariants.invariant import Invariant
 from replay.invariants.ledger import Ledger
+from replay.rules import close_fault, final_model_fault, self_test_fault
 from streams.envelope import Envelope
 from streams.events import (
     DeltaOffered,
@@ -19,61 +20,56 @@ from streams.events import (
     WindowClosed,
 )
 
+_TRAINING = DeltaOffered | FragmentMerged | LearnerJoined | RoundOpened | RunClosing | WindowClosed
+
 
 class ClosedWithCurrentState(Invariant):
-    """RunClosed names the versions, step and tokens of that moment, and nothing is added."""
+    """RunClosed names the current versions, step and tokens; no training event follows it."""
 
     name = "closed as it stood"
 
     def check(self, ledger: Ledger, envelope: Envelope) -> None:
         event, position = envelope.event, envelope.position
         if isinstance(event, RunClosed):
-            told = (event.step, event.tokens, list(event.versions))
-            found = (ledger.step, ledger.tokens, ledger.versions)
-            self.require(told == found, f"closed at {told}; the facts come to {found}", position)
+            fault = close_fault(event, ledger.step, ledger.versions, ledger.tokens)
+            self.require(not fault, fault, position)
             self.require(bool(ledger.closing_at), "closed without RunClosing", position)
         elif ledger.closed is not None:
-            added = isinstance(
-                event,
-                DeltaOffered | FragmentMerged | LearnerJoined | RoundOpened | RunClosing
-                | WindowClosed,
-            )  # fmt: skip
-            self.require(not added, f"{event.kind} after RunClosed", position)
+            self.require(
+                not isinstance(event, _TRAINING), f"{event.kind} after RunClosed", position
+            )
 
 
 class FinishedWithFinalModel(Invariant):
-    """A learner that has finished holds exactly the model that the run closed with."""
+    """A learner that finishes holds exactly the model that the run closed with."""
 
     name = "finished with the model"
 
     def check(self, ledger: Ledger, envelope: Envelope) -> None:
-        event, position = envelope.event, envelope.position
+        event = envelope.event
         if isinstance(event, LearnerLeft) and event.reason == "finished":
-            closed = ledger.closed
-            self.require(closed is not None, f"{event.learner} finished an open run", position)
-            assert closed is not None
-            told = f"{event.learner} finished with another model"
-            self.require(event.digest == closed.digest, told, position)
+            fault = final_model_fault(event, ledger.closed)
+            self.require(not fault, fault, envelope.position)
 
 
 class SelfTestPassed(Invariant):
-    """Each syncer proved its arithmetic by the known answer before it wrote."""
+    """Each syncer's merge arithmetic gives the known answer before the syncer leads."""
 
     name = "known answer"
 
-    def __init__(self, answer: bytes) -> None:
+    def __init__(self, expected: bytes) -> None:
         super().__init__()
-        self._expected = answer
+        self._expected = expected
 
     def check(self, ledger: Ledger, envelope: Envelope) -> None:
         event = envelope.event
         if isinstance(event, SyncerTookOver):
-            same = event.self_test == self._expected
-            self.require(same, f"{event.syncer} computes otherwise", envelope.position)
+            fault = self_test_fault(event, self._expected)
+            self.require(not fault, fault, envelope.position)
 
 
 class AcknowledgedIsRecorded(Invariant):
-    """All that a writer was told is stored stands on the tape, and nothing nobody sent."""
+    """Every acknowledged record is on the tape, and every record on the tape was sent."""
 
     name = "acknowledged stands"
 
@@ -83,29 +79,28 @@ class AcknowledgedIsRecorded(Invariant):
         attempted: Mapping[bytes, int],
         acknowledged: Mapping[bytes, int],
     ) -> None:
-        """The tape (digests in order) against the journals of those who wrote it."""
-        standing = set(records)
+        """Compares the tape's digests, in order, with the writers' own logs (digest: position)."""
+        recorded = set(records)
         for digest, position in acknowledged.items():
-            told = "a record was acknowledged, and does not stand on the tape"
-            self.require(digest in standing, told, position)
-        for position, digest in enumerate(records, 1):
-            if position > 1:
-                self.require(digest in attempted, "a record that nobody sent", position)
+            fault = "an acknowledged record is missing from the tape"
+            self.require(digest in recorded, fault, position)
+        for position, digest in enumerate(records[1:], 2):
+            self.require(digest in attempted, "a record that no syncer sent", position)
 
 
 class TornRecordingContinues(Invariant):
-    """A recording whose file was torn goes on behind its last whole record, and is the tape."""
+    """A recorder continues a truncated tape file after its last complete record."""
 
     name = "recording goes on"
 
 
 class MergesAreReproducible(Invariant):
-    """Whoever carries a merge out, and however often: the bytes are the same."""
+    """Repeated merges of one round give the same bytes, on any process."""
 
     name = "same bytes from all"
 
 
 class RunRecovers(Invariant):
-    """Once all is healed, the run goes on, closes and comes to rest within a bound."""
+    """After all faults end, the run makes progress and closes within a bounded time."""
 
     name = "goes on"

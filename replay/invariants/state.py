@@ -1,4 +1,4 @@
-"""What must hold of the folded state: its digest, its size, and that no clock moves it. Pure."""
+"""Invariants of the folded state: digest, size, snapshots, and independence of time. Pure."""
 
 from __future__ import annotations
 
@@ -16,104 +16,110 @@ from streams.envelope import Envelope
 from streams.events import FragmentMerged
 
 OTHER_TIME_SECONDS = 1.0
-SPANS_MAX = 512  # of unsettled tokens of one learner and fragment
+SPANS_MAX = 512  # of unsettled tokens, per learner and fragment
 
 
 class ReferenceFold(Protocol):
-    """Another implementation of the fold, told the same facts."""
+    """Another implementation of the fold, given the same events."""
 
     def apply(self, envelope: Envelope) -> None:
-        """One fact more."""
+        """Folds one event."""
         ...
 
     def digest(self) -> bytes:
-        """State digest v1 of the facts so far."""
+        """State digest v1 of the events so far."""
         ...
 
 
 class StateDigestMatches(Invariant):
-    """The state digest in each merge is that of a fold of its own, from the first fact on."""
+    """The state digest in each merge is that of the state folded from the first event on."""
 
     name = "digest of the state"
 
     def check_merge(
-        self, state: RunState, second: ReferenceFold | None, event: FragmentMerged, position: int
+        self, state: RunState, reference: ReferenceFold | None, event: FragmentMerged, position: int
     ) -> None:
-        """The state before a merge against what the merge says of it."""
-        told = "this merge was written from another state"
-        self.require(event.state_digest == state_digest(state), told, position)
-        if second is not None:
-            told = "a plain fold of the same facts comes to another state"
-            self.require(event.state_digest == second.digest(), told, position)
+        """Compares the event's digest with that of the state before it."""
+        fault = "the merge's state digest differs from that of the folded state"
+        self.require(event.state_digest == state_digest(state), fault, position)
+        if reference is not None:
+            fault = "the merge's state digest differs from that of the reference fold"
+            self.require(event.state_digest == reference.digest(), fault, position)
 
 
 class BoundedState(Invariant):
-    """What a syncer keeps in mind grows with learners and fragments, not with time."""
+    """The size of a syncer's state depends on learners and fragments, not on time."""
 
     name = "bounded state"
 
     def check_state(self, state: RunState) -> None:
-        """Counts what might pile up."""
+        """Counts everything that could accumulate."""
         learners, fragments = len(state.learners), len(state.fragments)
-        for what, count, most in (
+        for what, count, limit in (
             ("offers", len(state.offers), 2 * learners * fragments),
             ("rounds", len(state.rounds), fragments),
             ("inboxes", len(state.inboxes), len(state.config.regions)),
-            ("untold superseded offers", len(state.superseded), 64 + 8 * learners * fragments),
+            ("unreported superseded offers", len(state.superseded), 64 + 8 * learners * fragments),
         ):
-            self.require(count <= most, f"{count} {what}; at most {most}", state.position)
+            self.require(count <= limit, f"{count} {what}; the limit is {limit}", state.position)
         for learner in state.learners.values():
             spans = max(len(account.spans) for account in learner.accounts)
-            told = "" if spans <= SPANS_MAX else f"{learner.id} has {spans} spans of open tokens"
-            self.require(spans <= SPANS_MAX, told, state.position)
+            fault = f"{learner.id} has {spans} spans of unsettled tokens; the limit is {SPANS_MAX}"
+            self.require(spans <= SPANS_MAX, fault, state.position)
 
 
 class FoldIgnoresTime(Invariant):
-    """Other times and other writers' names on the same facts give the same state."""
+    """An event's time and its writer's name do not change the state."""
 
     name = "no clock"
 
     def check_fold(self, before: RunState, envelope: Envelope, after: RunState) -> None:
-        """The same fact, written at another time."""
+        """Folds the same event with another time and writer."""
         other = replace(envelope, time_seconds=OTHER_TIME_SECONDS, writer="another")
-        same = fold(before, replace(other, digest=envelope.digest)) == after
-        self.require(same, "the state depends on the time of a fact", envelope.position)
+        is_same = fold(before, replace(other, digest=envelope.digest)) == after
+        self.require(is_same, "the state depends on an event's time or writer", envelope.position)
 
 
 class SnapshotRoundTrip(Invariant):
-    """A state read back from a snapshot is the state, to the last field."""
+    """A state decoded from its snapshot equals the state."""
 
     name = "snapshot is the state"
 
     def check_state(self, opening: Opening, state: RunState) -> None:
-        """There and back."""
+        """Encodes and decodes the state."""
         try:
-            again = decode_state(opening, encode_state(state))
+            decoded = decode_state(opening, encode_state(state))
         except BlobCorrupt as error:
             self.require(False, str(error), state.position)
             return
-        self.require(again == state, "a snapshot decodes to another state", state.position)
+        self.require(decoded == state, "a snapshot decodes to another state", state.position)
 
 
 class StateMatchesLedger(Invariant):
-    """Versions, step, fence, lives and their marks in the state are those that the facts tell."""
+    """Versions, fence, incarnations, penalty points and offers match an independent ledger."""
 
     name = "state as told"
 
     def check_state(self, ledger: Ledger, state: RunState) -> None:
-        """The state against the ledger, after the same facts."""
-        ours = (ledger.position, ledger.digest, ledger.fence, ledger.step, tuple(ledger.versions))
-        theirs = (state.position, state.digest, state.fence, state.step, state.versions)
-        same = ours == theirs
-        told = "" if same else f"state {theirs[2:]}, facts {ours[2:]}"
-        self.require(same, told, state.position)
-        lives = {
-            n: (one.incarnation, one.message_number, one.penalty_points)
-            for n, one in ledger.learners.items()
-        }
-        known = {n: (one.incarnation, one.said, one.marks) for n, one in state.learners.items()}
-        same = lives == known
-        self.require(same, "" if same else f"lives {known}, facts {lives}", state.position)
-        same = ledger.offers.keys() == state.offers.keys()
-        told = "" if same else f"offers {sorted(state.offers)}, facts {sorted(ledger.offers)}"
-        self.require(same, told, state.position)
+        """Compares state and ledger after the same events."""
+        for what, found, expected in (
+            (
+                "position, digest, fence, step and versions",
+                (state.position, state.digest, state.fence, state.step, state.versions),
+                (
+                    ledger.position, ledger.digest, ledger.fence, ledger.step,
+                    tuple(ledger.versions),
+                ),
+            ),
+            (
+                "incarnations, message numbers and penalty points",
+                {id_: (one.incarnation, one.said, one.marks)
+                 for id_, one in state.learners.items()},
+                {id_: (one.incarnation, one.message_number, one.penalty_points)
+                 for id_, one in ledger.learners.items()},
+            ),
+            ("offers", state.offers.keys(), ledger.offers.keys()),
+        ):  # fmt: skip
+            is_same = found == expected
+            fault = "" if is_same else f"{what} in the state: {found}; in the ledger: {expected}"
+            self.require(is_same, fault, state.position)

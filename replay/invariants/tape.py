@@ -1,4 +1,4 @@
-"""What must hold of the record itself: chain, fences, words, lives. Pure."""
+"""Invariants of the tape itself: digest chain, fences, messages and incarnations. Pure."""
 
 from __future__ import annotations
 
@@ -24,41 +24,45 @@ from streams.events import (
 
 
 class OneChain(Invariant):
-    """The tape is one chain of digests from RunOpened on, without a gap, a fork or a change."""
+    """The tape is one chain of digests that starts with RunOpened and has no gap or fork."""
 
     name = "one chain"
 
     def check(self, ledger: Ledger, envelope: Envelope) -> None:
-        run = ledger.opening.run.name
-        tip = ledger.digest if ledger.position else genesis_digest(run)
         position = envelope.position
-        follows = position == ledger.position + 1 and envelope.previous == tip
+        previous = ledger.digest if ledger.position else genesis_digest(ledger.opening.run.name)
+        follows = position == ledger.position + 1 and envelope.previous == previous
         self.require(follows, f"record {position} does not follow {ledger.position}", position)
-        own = digest_of(encode_envelope(envelope)) == envelope.digest
-        self.require(own, "a record's digest is not that of its bytes", position)
+        is_intact = digest_of(encode_envelope(envelope)) == envelope.digest
+        self.require(is_intact, "a record's digest is not that of its bytes", position)
         is_opening = isinstance(envelope.event, RunOpened)
-        self.require(is_opening == (position == 1), "RunOpened is the first fact alone", position)
+        fault = "RunOpened must be the first event and occur once"
+        self.require(is_opening == (position == 1), fault, position)
 
 
 class FencesIncrease(Invariant):
-    """Each takeover raises the fence by one; nothing is written under another, or by another."""
+    """Each takeover raises the fence by one; only the leader writes, under its own fence."""
 
     name = "fences grow"
 
     def check(self, ledger: Ledger, envelope: Envelope) -> None:
         position, event = envelope.position, envelope.event
         if isinstance(event, SyncerTookOver):
-            grows = event.fence == envelope.fence == ledger.fence + 1
-            self.require(grows, f"fence {event.fence} after {ledger.fence}", position)
-            self.require(event.syncer == envelope.writer, "taken over in another's name", position)
+            is_next = event.fence == envelope.fence == ledger.fence + 1
+            self.require(is_next, f"fence {event.fence} after {ledger.fence}", position)
+            fault = f"{envelope.writer} writes a takeover of {event.syncer}"
+            self.require(event.syncer == envelope.writer, fault, position)
         elif position > 1:
-            own = (envelope.fence, envelope.writer) == (ledger.fence, ledger.writer)
-            told = f"written by {envelope.writer} under fence {envelope.fence}"
-            self.require(own, f"{told}; {ledger.writer} leads under {ledger.fence}", position)
+            is_leader = (envelope.fence, envelope.writer) == (ledger.fence, ledger.writer)
+            fault = (
+                f"written by {envelope.writer} under fence {envelope.fence}; the leader is "
+                f"{ledger.writer} under fence {ledger.fence}"
+            )
+            self.require(is_leader, fault, position)
 
 
 class InboxMessagesOnce(Invariant):
-    """An inbox is read in order, and each of its letters becomes one fact at most."""
+    """Each inbox is read in order, and each of its messages becomes at most one event."""
 
     name = "letters once"
 
@@ -70,18 +74,18 @@ class InboxMessagesOnce(Invariant):
         source = envelope.source
         if source is None:
             return
-        life, sequence = self._cursors.get(source.inbox, ("", 0))
-        last = sequence if life == source.life else 0
-        if isinstance(envelope.event, MessageRefused):  # counted by then, and told later
+        inbox_id, sequence = self._cursors.get(source.inbox, ("", 0))
+        last = sequence if inbox_id == source.life else 0
+        if isinstance(envelope.event, MessageRefused):  # sums up refusals, after later messages
             self._cursors[source.inbox] = source.life, max(last, source.sequence)
             return
-        told = f"letter {source.sequence} of {source.inbox} after letter {last}"
-        self.require(source.sequence > last, told, envelope.position)
+        fault = f"message {source.sequence} of inbox {source.inbox} after {last}"
+        self.require(source.sequence > last, fault, envelope.position)
         self._cursors[source.inbox] = source.life, source.sequence
 
 
 class LearnerMessagesOnce(Invariant):
-    """Within a life each word stands on the tape once, in the order in which it was said."""
+    """Each message of an incarnation is recorded once, in the order of its numbers."""
 
     name = "words once"
 
@@ -93,49 +97,51 @@ class LearnerMessagesOnce(Invariant):
         event = envelope.event
         match event:
             case DeltaRefused() if event.reason.startswith("old incarnation"):
-                return  # nobody counts the words of a life that is over
+                return  # its messages are no longer numbered
             case LearnerLeft() | DeltaOffered() | DeltaRefused() | CheckpointStored():
-                key, said = (event.learner, event.incarnation), event.said
+                sender, number = (event.learner, event.incarnation), event.said
             case EvaluationReported() | HardshipInjected() | RunClosing() if event.said:
-                key, said = (event.speaker, event.life), event.said
+                sender, number = (event.speaker, event.life), event.said
             case _:
                 return
-        last = self._last_numbers.get(key, 0)
-        self.require(said > last, f"{key[0]} says word {said} after {last}", envelope.position)
-        self._last_numbers[key] = said
+        last = self._last_numbers.get(sender, 0)
+        fault = f"message {number} of {sender[0]} after {last}"
+        self.require(number > last, fault, envelope.position)
+        self._last_numbers[sender] = number
 
 
 class MessagesFromOwnLearner(Invariant):
-    """A word comes from an inbox, of its learner's own region, and from its newest life."""
+    """A learner's messages come from its newest incarnation; its join from its region's inbox."""
 
     name = "own words"
 
     def check(self, ledger: Ledger, envelope: Envelope) -> None:
-        position, event = envelope.position, envelope.event
+        position, event, source = envelope.position, envelope.event, envelope.source
         match event:
             case LearnerJoined():
-                source = envelope.source
-                at_home = source is not None and source.inbox == event.region
-                self.require(at_home, f"{event.learner} joins {event.region} elsewhere", position)
+                is_own = source is not None and source.inbox == event.region
+                fault = f"{event.learner} joins {event.region} through another inbox"
+                self.require(is_own, fault, position)
             case LearnerLeft() | DeltaOffered() | CheckpointStored():
                 self._check_sender(ledger, event, position)
-                self.require(envelope.source is not None, f"{event.kind} of no inbox", position)
+                self.require(source is not None, f"{event.kind} without an inbox", position)
             case _:
                 pass
 
     def _check_sender(
         self, ledger: Ledger, event: LearnerLeft | DeltaOffered | CheckpointStored, position: int
     ) -> None:
-        life = ledger.learners.get(event.learner)
-        told = f"{event.learner} speaks as life {event.incarnation}"
-        newest = life is not None and life.incarnation == event.incarnation
-        self.require(newest, f"{told}, which is not its newest", position)
-        self.require(life is not None and not life.has_left, f"{told}, which has left", position)
-        self.require(sender_of(event) == event.learner, told, position)
+        learner = ledger.learners.get(event.learner)
+        sender = f"incarnation {event.incarnation} of {event.learner}"
+        is_newest = learner is not None and learner.incarnation == event.incarnation
+        self.require(is_newest, f"{sender} sends, but is not the newest", position)
+        is_there = learner is not None and not learner.has_left
+        self.require(is_there, f"{sender} sends after it left", position)
+        self.require(sender_of(event) == event.learner, f"{sender} is not the sender", position)
 
 
 class IncarnationsInOrder(Invariant):
-    """A life joins once, and goes on where the last one ended; slots are given once."""
+    """An incarnation joins once and continues the learner's counters; each learner has a slot."""
 
     name = "lives in order"
 
@@ -147,34 +153,37 @@ class IncarnationsInOrder(Invariant):
     def check(self, ledger: Ledger, envelope: Envelope) -> None:
         position, event = envelope.position, envelope.event
         if isinstance(event, LearnerLost):
-            life = ledger.learners.get(event.learner)
-            is_silent = event.reason == "silent"
-            is_newest = life is not None and life.incarnation == event.incarnation
-            is_there = life is not None and (life.is_live if is_silent else not life.has_left)
-            told = f"{event.learner} is lost, and was not there"
-            self.require(is_newest and is_there, told, position)
-            patience = ledger.opening.run.times.lost_seconds if is_silent else 0.0
-            told = f"{event.learner} is lost after {event.silent_seconds:.1f} s"
-            self.require(event.silent_seconds >= patience, told, position)
+            self._check_lost(ledger, event, position)
         if not isinstance(event, LearnerJoined):
             return
-        before = ledger.learners.get(event.learner)
-        reached = (before.step, before.tokens) if before else (0, 0)
-        begins = (event.learner_step, event.tokens_trained)
-        self.require(begins == reached, f"a life begins at {begins}, after {reached}", position)
-        slot = self._slots.setdefault(event.learner, len(self._slots))
-        self.require(event.slot == slot, f"{event.learner} gets slot {event.slot}", position)
-        nonces = self._nonces.setdefault(event.learner, [])
-        self.require(
-            event.nonce not in nonces, f"{event.learner} joins twice in one life", position
-        )
+        name, before = event.learner, ledger.learners.get(event.learner)
+        expected = (before.step, before.tokens) if before else (0, 0)
+        found = (event.learner_step, event.tokens_trained)
+        fault = f"{name} joins at (step, tokens) {found}; expected {expected}"
+        self.require(found == expected, fault, position)
+        slot = self._slots.setdefault(name, len(self._slots))
+        self.require(event.slot == slot, f"{name} gets slot {event.slot}, not {slot}", position)
+        nonces = self._nonces.setdefault(name, [])
+        self.require(event.nonce not in nonces, f"an incarnation of {name} joins twice", position)
         nonces.append(event.nonce)
-        real = all(said <= made for said, made in zip(event.versions, ledger.versions, strict=True))
-        self.require(real, f"{event.learner} joins at versions that are not made", position)
+        versions = zip(event.versions, ledger.versions, strict=True)
+        exist = all(version <= newest for version, newest in versions)
+        self.require(exist, f"{name} joins with versions that do not exist", position)
+
+    def _check_lost(self, ledger: Ledger, event: LearnerLost, position: int) -> None:
+        learner = ledger.learners.get(event.learner)
+        is_silent = event.reason == "silent"
+        is_newest = learner is not None and learner.incarnation == event.incarnation
+        is_there = learner is not None and (learner.is_live if is_silent else not learner.has_left)
+        fault = f"{event.learner} is declared lost, but was not live"
+        self.require(is_newest and is_there, fault, position)
+        limit = ledger.opening.run.times.lost_seconds if is_silent else 0.0
+        fault = f"{event.learner} is lost after {event.silent_seconds:.1f} s; expected {limit:g} s"
+        self.require(event.silent_seconds >= limit, fault, position)
 
 
 class DataCursorContinues(Invariant):
-    """A life goes on in its data behind the newest step that was told: no merged step is again."""
+    """A new incarnation reads data after the newest reported step, so no merged step repeats."""
 
     name = "data go on"
 
@@ -184,5 +193,8 @@ class DataCursorContinues(Invariant):
             return
         before = ledger.learners.get(event.learner)
         cursor, step = (before.cursor, before.cursor_step) if before else (b"", 0)
-        told = f"{event.learner} goes on at {event.cursor!r:.60}; step {step} left {cursor!r:.60}"
-        self.require(event.cursor == cursor, told, envelope.position)
+        fault = (
+            f"{event.learner} continues its data at {event.cursor!r:.60}; expected {cursor!r:.60} "
+            f"of step {step}"
+        )
+        self.require(event.cursor == cursor, fault, envelope.position)

@@ -1,41 +1,42 @@
-"""What must hold of counters and of the fates of tokens. Pure."""
+"""Invariants of learners' step and token counts. Pure."""
 
 from __future__ import annotations
 
 from decodiloco.syncer.state import RunState
 from replay.invariants.invariant import Invariant
 from replay.invariants.ledger import Ledger
+from replay.rules import token_fault
 from streams.envelope import Envelope
 from streams.events import DeltaOffered, DeltaRefused, LearnerLeft
 
-UNBELIEVED = ("counters", "old incarnation", "adopted")
-
 
 class CountersIncrease(Invariant):
-    """What a learner counts fits its life: steps, tokens, and so many tokens a step at most."""
+    """Steps and tokens in a message fit what its learner has trained, and the limit per step."""
 
     name = "counters grow"
 
     def check(self, ledger: Ledger, envelope: Envelope) -> None:
         event, position = envelope.event, envelope.position
         if isinstance(event, LearnerLeft):
-            life = ledger.learners[event.learner]
-            grown = event.learner_step >= life.step and event.tokens_trained >= life.tokens
-            self.require(grown, f"{event.learner} leaves at step {event.learner_step}", position)
+            learner = ledger.learners[event.learner]
+            is_ahead = event.learner_step >= learner.step and event.tokens_trained >= learner.tokens
+            fault = f"{event.learner} leaves at step {event.learner_step}, after {learner.step}"
+            self.require(is_ahead, fault, position)
         if not isinstance(event, DeltaOffered):
             return
-        life = ledger.learners[event.learner]
-        lived = event.learner_step - life.joined_step
-        trained = event.tokens_trained - life.joined_tokens
-        told = f"{event.learner}: {event.inner_steps} steps, {event.tokens} tokens"
-        self.require(1 <= event.inner_steps <= lived, f"{told}, in a life of {lived}", position)
-        self.require(1 <= event.tokens <= trained, f"{told}, of {trained} trained", position)
-        most = ledger.opening.run.merge.tokens_per_step_max
-        self.require(event.tokens <= most * event.inner_steps, told, position)
+        learner = ledger.learners[event.learner]
+        steps = event.learner_step - learner.joined_step
+        trained = event.tokens_trained - learner.joined_tokens
+        fault = f"{event.learner} offers {event.inner_steps} steps, {event.tokens} tokens"
+        self.require(1 <= event.inner_steps <= steps, f"{fault}; it trained {steps}", position)
+        self.require(1 <= event.tokens <= trained, f"{fault}; it trained {trained}", position)
+        limit = ledger.opening.run.merge.tokens_per_step_max
+        is_below = event.tokens <= limit * event.inner_steps
+        self.require(is_below, f"{fault}; the limit is {limit} per step", position)
 
 
 class RefusalsHaveReasons(Invariant):
-    """A refused offer says why, and comes from a learner that has joined."""
+    """A refused offer has a reason and comes from a learner that has joined."""
 
     name = "refusals tell why"
 
@@ -43,27 +44,23 @@ class RefusalsHaveReasons(Invariant):
         event = envelope.event
         if isinstance(event, DeltaRefused):
             self.require(bool(event.reason), "a refusal without a reason", envelope.position)
-            known = event.learner in ledger.learners
-            self.require(known, f"{event.learner} never joined", envelope.position)
+            has_joined = event.learner in ledger.learners
+            self.require(has_joined, f"{event.learner} never joined", envelope.position)
 
 
 class TokensAddUp(Invariant):
-    """Of each learner and fragment: the tokens of all fates together are those trained."""
+    """For each learner and fragment, tokens by outcome add up to the tokens trained."""
 
     name = "fates add up"
 
     def check_state(self, ledger: Ledger, state: RunState) -> None:
-        """The state's accounts against the ledger."""
+        """Compares the state's token counts with the ledger."""
         for name, learner in state.learners.items():
             trained = ledger.learners[name].tokens
-            told = f"{name}: {learner.tokens_trained} tokens in the state, {trained} told"
-            self.require(learner.tokens_trained == trained, told, state.position)
+            fault = f"{name}: the state has {learner.tokens_trained} tokens, the ledger {trained}"
+            self.require(learner.tokens_trained == trained, fault, state.position)
             for fragment in range(len(state.fragments)):
-                fates = learner.token_fates(fragment)
-                adds = sum(fates.values()) == trained and min(fates.values()) >= 0
-                told = "" if adds else f"{name}, fragment {fragment}: {fates} of {trained}"
-                self.require(adds, told, state.position)
-                merged, found = ledger.merged_tokens.get((name, fragment), 0), fates["merged"]
-                same = found == merged
-                told = "" if same else f"{name}, fragment {fragment}: {found}, {merged} were merged"
-                self.require(same, told, state.position)
+                merged = ledger.merged_tokens.get((name, fragment), 0)
+                outcomes = learner.token_fates(fragment)
+                fault = token_fault(name, fragment, outcomes, trained, merged)
+                self.require(not fault, fault, state.position)

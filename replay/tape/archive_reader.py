@@ -1,11 +1,12 @@
-"""An archive read from any position on: the segments that are asked for, each checked whole."""
+"""Reads a run's archive, segment by segment."""
 
 from __future__ import annotations
 
 from bisect import bisect_right
 from collections.abc import Iterator
+from functools import cached_property
 
-from decodiloco.archive.segments import SegmentName, list_segments, read_segment
+from decodiloco.archive.segments import SegmentName, list_segments, read_archive, read_segment
 from decodiloco.store.blobs import BlobStore
 from streams.envelope import Envelope
 from streams.errors import SegmentCorrupt
@@ -13,24 +14,35 @@ from streams.segment import RECORDS_MAX, Segment
 
 
 class ArchiveReader:
-    """The archive of a run by position; see `TapeReader`."""
+    """A `TapeReader` of an archive. Raises SegmentCorrupt for a changed segment and for a gap.
+
+    Segments overlap where two archivers cut the tape differently.
+    """
 
     def __init__(self, store: BlobStore, run: str) -> None:
         self._store = store
         self._run = run
-        self._segments = list_segments(store, run)
         self._cached: tuple[SegmentName, Segment] | None = None
-        self.last = self._find_last()
+
+    @cached_property
+    def last(self) -> int:
+        last = 0
+        for name in reversed(self._names):
+            if name.first_position + RECORDS_MAX - 1 <= last:
+                break
+            last = max(last, self._load(name).last)
+        return last
+
+    def read_all(self) -> Iterator[Envelope]:
+        return read_archive(self._store, self._run)
 
     def read(self, after: int) -> Iterator[Envelope]:
-        """As `TapeReader` says. Raises SegmentCorrupt for a gap."""
         while after < self.last:
             segment = self._segment_with(after + 1)
             yield from segment.records[after + 1 - segment.first :]
             after = segment.last
 
     def read_backwards(self, kind: str, upto: int) -> Iterator[Envelope]:
-        """As `TapeReader` says."""
         upto = min(upto, self.last)
         while upto > 0:
             segment = self._segment_with(upto)
@@ -40,25 +52,18 @@ class ArchiveReader:
             upto = segment.first - 1
 
     def close(self) -> None:
-        """Lets go of the store."""
         self._store.close()
 
-    def _find_last(self) -> int:
-        """The last position of any segment; one that begins earlier may reach farther."""
-        last = 0
-        for named in reversed(self._segments):
-            if named.first_position + RECORDS_MAX - 1 <= last:
-                break
-            last = max(last, self._load(named).last)
-        return last
+    @cached_property
+    def _names(self) -> list[SegmentName]:
+        return list_segments(self._store, self._run)
 
     def _segment_with(self, position: int) -> Segment:
-        """A segment that holds a position. Two archivers may have cut one stretch differently."""
-        begun = bisect_right(self._segments, position, key=lambda named: named.first_position)
-        for named in reversed(self._segments[:begun]):
-            if named.first_position + RECORDS_MAX <= position:
+        count = bisect_right(self._names, position, key=lambda name: name.first_position)
+        for name in reversed(self._names[:count]):
+            if name.first_position + RECORDS_MAX <= position:
                 break
-            segment = self._load(named)
+            segment = self._load(name)
             if segment.last >= position:
                 return segment
         raise SegmentCorrupt(
@@ -66,7 +71,7 @@ class ArchiveReader:
             "segments"
         )
 
-    def _load(self, named: SegmentName) -> Segment:
-        if self._cached is None or self._cached[0] != named:
-            self._cached = named, read_segment(self._store, self._run, named)
+    def _load(self, name: SegmentName) -> Segment:
+        if self._cached is None or self._cached[0] != name:
+            self._cached = name, read_segment(self._store, self._run, name)
         return self._cached[1]

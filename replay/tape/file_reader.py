@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterator
+from functools import cached_property
 from pathlib import Path
 from typing import BinaryIO
 
@@ -29,21 +30,26 @@ LENGTH_BYTES = LENGTH.size
 
 
 class TapeFileReader:
-    """The records of a sealed tape file by position. `last` is the position of the newest.
+    """A `TapeReader` of a sealed tape file. Raises what `read_tape_file` raises.
 
-    Opening it reads every byte and holds them against the seal, and hops from length to length;
-    no record is decoded before it is asked for. Raises what `read_tape_file` raises.
+    The first access by position reads the whole file once, to check its seal and to find where each
+    record begins. Records are decoded when they are read.
     """
 
     def __init__(self, path: Path) -> None:
         self._path = path
         self._file = open_tape_file(path)
-        try:
-            self._starts = _checked_offsets(self._file, path)
-        except BaseException:
-            self._file.close()
-            raise
-        self.last = len(self._starts) - 1
+
+    @cached_property
+    def _starts(self) -> Positions:
+        return _checked_offsets(self._file, self._path)
+
+    @property
+    def last(self) -> int:
+        return len(self._starts) - 1
+
+    def read_all(self) -> Iterator[Envelope]:
+        return read_tape_file(self._path)
 
     def read(self, after: int) -> Iterator[Envelope]:
         """The records that follow position `after`, to the last."""

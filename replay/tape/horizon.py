@@ -1,6 +1,6 @@
-"""How far back the bytes of a run are kept: its newest horizon, and what is kept below. Pure.
+"""Which blobs of a run are still stored: those above its newest horizon, and some below. Pure.
 
-Facts are never let go of: chain, fold and every count go back to the first fact all the same.
+Events are never deleted: the chain and the fold always go back to the first event.
 """
 
 from __future__ import annotations
@@ -15,9 +15,9 @@ from streams.events import HorizonRaised
 
 @dataclass(frozen=True, slots=True)
 class BlobHorizon:
-    """Facts up to `position` have no bytes any more, but for the first one and the `kept` ones.
+    """Blobs of events up to `position` are deleted, except those of the first and `kept` events.
 
-    `raised_at` is the position of the fact that says so; 0 where all bytes are kept.
+    `raised_at` is the position of the HorizonRaised event; 0 when nothing was deleted.
     """
 
     position: int = 0
@@ -25,25 +25,25 @@ class BlobHorizon:
     kept: frozenset[int] = frozenset()
 
     def after(self, envelope: Envelope) -> BlobHorizon:
-        """The reach after one more fact."""
+        """The horizon after one more event."""
         event = envelope.event
-        if type(event) is not HorizonRaised:  # asked of every fact: pydantic's isinstance is slow
+        if type(event) is not HorizonRaised:  # called per event; pydantic's isinstance is slow
             return self
         return BlobHorizon(event.position, envelope.position, frozenset(event.kept))
 
     def is_complete_at(self, position: int) -> bool:
-        """Whether all that a fact there needs is kept: its bytes, and those it was made from."""
+        """Whether an event's blobs are stored, and also those from which they were computed."""
         return position > self.position or position == 1
 
     def has_blobs_at(self, position: int) -> bool:
-        """Whether the bytes are kept that a fact there names."""
+        """Whether the blobs that an event names are stored."""
         return self.is_complete_at(position) or position in self.kept
 
     def beyond_horizon(self, run: str, what: str) -> BeyondHorizon:
-        """The failure of asking for bytes that were let go of."""
+        """The error for a request that needs deleted blobs."""
         return BeyondHorizon(
-            f"run {run}: {what} lies beyond the horizon: bytes up to position {self.position} were "
-            f"let go of at position {self.raised_at}. Ask for position {self.position} or later, "
+            f"run {run}: {what} is beyond the horizon: blobs up to position {self.position} were "
+            f"deleted at position {self.raised_at}. Ask for position {self.position} or later, "
             "or name a store that still has them with --store"
         )
 
@@ -52,8 +52,8 @@ NO_HORIZON = BlobHorizon()
 
 
 def horizon_of(envelopes: Iterable[Envelope]) -> BlobHorizon:
-    """How far back bytes are kept at the end of a tape."""
-    reach = NO_HORIZON
+    """The horizon at the end of a tape."""
+    horizon = NO_HORIZON
     for envelope in envelopes:
-        reach = reach.after(envelope)
-    return reach
+        horizon = horizon.after(envelope)
+    return horizon

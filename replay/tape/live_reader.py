@@ -1,4 +1,4 @@
-"""A run's tape read from its server, by callers that know nothing of event loops."""
+"""Reads a live run's tape from its server, from synchronous code."""
 
 from __future__ import annotations
 
@@ -22,10 +22,7 @@ CLIENT = "replay"
 
 
 class LoopThread:
-    """An event loop in a thread of its own, so that plain code can wait for coroutines.
-
-    It works the same in a script, in a notebook and under a loop that runs already.
-    """
+    """An event loop in its own thread, so that it also works under a running loop (notebooks)."""
 
     def __init__(self) -> None:
         self._loop = asyncio.new_event_loop()
@@ -42,71 +39,57 @@ class LoopThread:
             self._loop.close()
 
     def can_wait(self) -> bool:
-        """Whether waiting for the loop would end.
+        """Whether `wait_for` would return.
 
-        A reader that was left half read is closed by the garbage collector: on any thread, this
-        loop's own among them, or when the interpreter ends and its daemon threads stand still.
+        The garbage collector closes an abandoned iterator in any thread, also in this loop's, and
+        at exit, when daemon threads no longer run.
         """
         return not sys.is_finalizing() and threading.current_thread() is not self._thread
 
     def wait_for(self, coroutine: Coroutine[Any, Any, T]) -> T:
-        """The coroutine's result; what it raises is raised here."""
+        """The coroutine's result, or its exception."""
         return asyncio.run_coroutine_threadsafe(coroutine, self._loop).result()
 
 
-def read_first(url: str, run: str) -> Envelope:
-    """The first record of a run's tape on this server.
-
-    Raises ServerUnreachable, PermissionDenied or StreamMissing: the reasons why it cannot be
-    read from there.
-    """
-
-    async def first() -> Envelope:
-        connection = await connect(url, CLIENT)
-        try:
-            return await _read_first(connection.tape(run), url)
-        finally:
-            await connection.close()
-
-    with LoopThread() as loop:
-        return loop.wait_for(first())
-
-
-def read_live(url: str, run: str) -> Iterator[Envelope]:
-    """Every record that the run's tape holds at this moment, in order and chained."""
-    with LoopThread() as loop:
-        connection = loop.wait_for(connect(url, CLIENT))
-        try:
-            tape = connection.tape(run)
-            loop.wait_for(_read_first(tape, url))
-            yield from _read_chained(loop, tape)
-        finally:
-            if loop.can_wait():
-                loop.wait_for(connection.close())
-
-
 class LiveReader:
-    """A run's tape on its server by position, up to what is its end now; see `TapeReader`."""
+    """A `TapeReader` of a live run, up to its last record when it is opened.
+
+    Raises ServerUnreachable, PermissionDenied or StreamMissing when the tape cannot be read.
+    """
 
     def __init__(self, url: str, run: str) -> None:
         with ExitStack() as stack:
             self._loop = stack.enter_context(LoopThread())
             connection = self._loop.wait_for(connect(url, CLIENT))
-            stack.callback(lambda: self._loop.wait_for(connection.close()))
+
+            def disconnect() -> None:
+                if self._loop.can_wait():
+                    self._loop.wait_for(connection.close())
+
+            stack.callback(disconnect)
             self._tape: Tape = connection.tape(run)
-            self._loop.wait_for(_read_first(self._tape, url))
+            records = self._loop.wait_for(self._tape.read(0, 1))
+            if not records:
+                raise StreamMissing(
+                    f"run {run}: the server at {redacted_address(url)} has no record of it"
+                )
+            self.first = records[0]
             self.last = self._loop.wait_for(self._tape.last())
             self._open = stack.pop_all()
 
+    def read_all(self) -> Iterator[Envelope]:
+        chain = Chain(self._tape.run)
+        for envelope in self.read(0):
+            chain = chain.extend(envelope)
+            yield envelope
+
     def read(self, after: int) -> Iterator[Envelope]:
-        """As `TapeReader` says."""
         while after < self.last:
             for envelope in self._batch(after, BATCH_MAX):
                 yield envelope
                 after = envelope.position
 
     def read_backwards(self, kind: str, upto: int) -> Iterator[Envelope]:
-        """As `TapeReader` says."""
         stop = min(upto, self.last)
         while stop > 0:
             start = max(0, stop - BATCH_MAX)
@@ -115,44 +98,17 @@ class LiveReader:
             stop = start
 
     def close(self) -> None:
-        """Lets go of the connection."""
         self._open.close()
 
     def _batch(self, after: int, limit: int) -> list[Envelope]:
-        """At least one record, in order, none beyond the end."""
-        found = self._loop.wait_for(self._tape.read(after, min(limit, self.last - after)))
-        if not found:
-            raise _missing_records(self._tape.run, after, self.last)
-        for position, envelope in enumerate(found, after + 1):
+        """At least one record, in order, none after `last`."""
+        records = self._loop.wait_for(self._tape.read(after, min(limit, self.last - after)))
+        if not records:
+            raise Trouble(
+                f"run {self._tape.run}: the server returned nothing after position {after}, though "
+                f"the tape ends at {self.last}; is the stream being deleted?"
+            )
+        for position, envelope in enumerate(records, after + 1):
             if envelope.position != position:
-                raise ChainBroken(position, f"a record numbered {envelope.position} stands there")
-        return found
-
-
-def _read_chained(loop: LoopThread, tape: Tape) -> Iterator[Envelope]:
-    last = loop.wait_for(tape.last())
-    chain = Chain(tape.run)
-    while chain.position < last:
-        batch = loop.wait_for(tape.read(chain.position))
-        if not batch:
-            raise _missing_records(tape.run, chain.position, last)
-        for envelope in batch:
-            chain = chain.extend(envelope)
-            yield envelope
-            if chain.position == last:
-                return
-
-
-def _missing_records(run: str, position: int, last: int) -> Trouble:
-    return Trouble(
-        f"run {run}: the server gave nothing after position {position}, though the tape ends at "
-        f"{last}; is the stream being deleted?"
-    )
-
-
-async def _read_first(tape: Tape, url: str) -> Envelope:
-    found = await tape.read(0, 1)
-    if not found:
-        shown = redacted_address(url)
-        raise StreamMissing(f"run {tape.run}: the server at {shown} holds no record of it")
-    return found[0]
+                raise ChainBroken(position, f"the record there has position {envelope.position}")
+        return records

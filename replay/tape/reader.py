@@ -1,8 +1,4 @@
-"""A tape read from any position on, wherever it lies: the port, for who needs a stretch of it.
-
-What is read here is not chained to what stands before it: the reader checks that. The bodies are a
-tape file (`tape_index`), an archive (`archived_records`) and a live run (`live`).
-"""
+"""The interface of tape readers. Each source of a tape has one: file, archive, live run. Pure."""
 
 from __future__ import annotations
 
@@ -13,18 +9,23 @@ from streams.envelope import Envelope
 
 
 class TapeReader(Protocol):
-    """One tape as it is now. `last` is the position of its newest record, 0 for an empty one."""
+    """One recorded tape, as it is when it is opened."""
 
-    last: int
+    @property
+    def last(self) -> int:
+        """The position of the newest record; 0 for an empty tape."""
+        ...
+
+    def read_all(self) -> Iterator[Envelope]:
+        """All records from the first on, each checked against the chain before it is yielded."""
+        ...
 
     def read(self, after: int) -> Iterator[Envelope]:
-        """The records that follow position `after`, to the last."""
+        """The records after a position. The caller checks how they are chained to earlier ones."""
         ...
 
     def read_backwards(self, kind: str, upto: int) -> Iterator[Envelope]:
-        """The facts of one kind, backwards from position `upto` on."""
+        """The events of one kind from position `upto` back to the first."""
         ...
 
-    def close(self) -> None:
-        """Lets go of what it reads."""
-        ...
+    def close(self) -> None: ...

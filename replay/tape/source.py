@@ -68,29 +68,22 @@ class TapeSource:
         return f"{redacted_address(self.url)}/{self.run}" if self.url else str(self.path)
 
     def envelopes(self) -> Iterator[Envelope]:
-        """The tape's records as they are now, chained; strict as the readers of each body are."""
-        if self.url is not None:
-            from replay.tape.live_reader import (
-                read_live,  # the NATS client loads only where it is used
-            )
-
-            return read_live(self.url, self.run)
-        if self.archive is not None:
-            from decodiloco.archive.segments import read_archive  # nor does the archive's
-
-            return read_archive(self.open_archive(), self.run)
-        assert self.path is not None
-        return read_tape_file(self.path)
+        """All records as they are now, each checked against the chain before it is yielded."""
+        reader = self.open_reader()
+        try:
+            yield from reader.read_all()
+        finally:
+            reader.close()
 
     def open_reader(self) -> TapeReader:
-        """The same records from any position on; the chain is for the reader to check."""
+        """A reader of any part of the tape."""
         if self.url is not None:
-            from replay.tape.live_reader import LiveReader
+            from replay.tape.live_reader import LiveReader  # loads the NATS client
 
             return LiveReader(self.url, self.run)
         if self.archive is not None:
             return ArchiveReader(self.open_archive(), self.run)
-        from replay.tape.file_reader import TapeFileReader  # with numpy
+        from replay.tape.file_reader import TapeFileReader  # loads numpy
 
         assert self.path is not None
         return TapeFileReader(self.path)
@@ -282,16 +275,17 @@ def _store_candidates(
 
 def _why_not_live(url: str, run: str, tape: Path) -> str | None:
     """Why the run is not read from its server, or None when it is."""
-    from replay.tape.live_reader import read_first
+    from replay.tape.live_reader import LiveReader
 
     try:
-        live = read_first(url, run)
+        reader = LiveReader(url, run)
+        reader.close()
     except ServerUnreachable:
         return f"no server answers at {redacted_address(url)}"
     except Trouble as error:
         return str(error)
     recorded = _first_in_file(tape)
-    if recorded is not None and recorded.digest != live.digest:
+    if recorded is not None and recorded.digest != reader.first.digest:
         return f"the server at {redacted_address(url)} holds another run named {run}"
     return None
 

@@ -8,7 +8,7 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass
 from typing import Self
 
-from decodiloco.merge.merge_pass import test_this_thread
+from decodiloco.merge.merge_pass import check_this_thread
 from replay.errors import Differs, TapeCorrupt
 from replay.verify.event_blobs import BlobCheck
 from streams.errors import ChainBroken, Corrupt
@@ -48,7 +48,7 @@ class CheckPool:
         self.merges_checked = 0
         self.bytes_checked = 0
         self._queued_max = QUEUED_CHECKS_PER_THREAD_MAX * threads
-        self._pool = ThreadPoolExecutor(threads, "verify", initializer=test_this_thread)
+        self._pool = ThreadPoolExecutor(threads, "verify", initializer=check_this_thread)
         self._pending: deque[tuple[BlobCheck, Future[int]]] = deque()
         self._deferred: dict[int, Callable[[], int]] = {}
 

@@ -1,4 +1,4 @@
-"""Invariants over a recorded run: all hold for a sound one, one is named for a spoilt one."""
+"""Invariants hold on a recorded run, and each impossible event breaks the one that is named."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def run(tmp_path_factory: pytest.TempPathFactory) -> tuple[RealRun, Path]:
     return real, real.save_tape(folder / "run.tape")
 
 
-def test_every_invariant_of_facts_and_bytes_is_checked_on_a_recorded_run(
+def test_every_invariant_of_events_and_blobs_is_checked_on_a_recorded_run(
     run: tuple[RealRun, Path],
 ) -> None:
     invariants, broken = check_recorded_run(find_source(run[1]), ignore_progress)
@@ -45,63 +45,60 @@ def test_every_invariant_of_facts_and_bytes_is_checked_on_a_recorded_run(
     }  # fmt: skip
 
 
-def test_the_command_names_each_invariant_and_how_often_it_was_checked(
-    run: tuple[RealRun, Path],
-) -> None:
-    told = CliRunner().invoke(cli.app, ["verify", str(run[1]), "--invariants", "--json"])
-    assert told.exit_code == 0, told.output
-    last = json.loads(told.stdout.splitlines()[-1])
+def test_verify_prints_each_invariant_with_its_number_of_checks(run: tuple[RealRun, Path]) -> None:
+    printed = CliRunner().invoke(cli.app, ["verify", str(run[1]), "--invariants", "--json"])
+    assert printed.exit_code == 0, printed.output
+    last = json.loads(printed.stdout.splitlines()[-1])
     assert last["ok"] and last["invariants"]["one chain"] == 3 * last["events"]
-    assert "at least K: A window closes when K learners have answered" in told.stdout
+    assert "at least K: A window closes when K learners have answered" in printed.stdout
 
 
-SPOILT = {
-    "versions by one": (FragmentMerged, {"version": 9}),
-    "window by position": (WindowClosed, {"offers": ()}),
-    "lives in order": (LearnerJoined, {"slot": 5}),
-    "judged once": (FragmentMerged, {"contributions": ()}),
-}
-
-
-@pytest.mark.parametrize("name", SPOILT)
-def test_a_fact_that_cannot_be_is_told_by_the_invariant_that_it_breaks(
-    run: tuple[RealRun, Path], name: str
+@pytest.mark.parametrize(
+    ("name", "kind", "changes"),
+    [
+        ("versions by one", FragmentMerged, {"version": 9}),
+        ("window by position", WindowClosed, {"offers": ()}),
+        ("lives in order", LearnerJoined, {"slot": 5}),
+        ("judged once", FragmentMerged, {"contributions": ()}),
+    ],
+)
+def test_an_impossible_event_breaks_its_invariant(
+    run: tuple[RealRun, Path], name: str, kind: type, changes: dict[str, object]
 ) -> None:
-    real, (kind, changes) = run[0], SPOILT[name]
-    spoilt = next(e for e in real.tape if isinstance(e.event, kind))
-    invariants = InvariantChecker(real.opening)
-    for envelope in real.tape[: spoilt.position - 1]:
+    tape = run[0].tape
+    changed = next(each for each in tape if isinstance(each.event, kind))
+    invariants = InvariantChecker(run[0].opening)
+    for envelope in tape[: changed.position - 1]:
         invariants.check(envelope)
     one = next(one for one in invariants.all if one.name == name)
+    event = changed.event.model_copy(update=changes)
     with pytest.raises(InvariantBroken) as broken:
-        one.check(invariants.ledger, replace(spoilt, event=spoilt.event.model_copy(update=changes)))
-    assert (broken.value.invariant, broken.value.position) == (name, spoilt.position)
+        one.check(invariants.ledger, replace(changed, event=event))
+    assert (broken.value.invariant, broken.value.position) == (name, changed.position)
 
 
-def test_a_refusal_of_one_that_never_joined_is_told(run: tuple[RealRun, Path]) -> None:
-    invariants, one = (
-        InvariantChecker(run[0].opening),
-        replace(run[0].tape[1], event=refused("stranger")),
-    )
+def test_a_refusal_of_a_learner_that_never_joined_breaks_an_invariant(
+    run: tuple[RealRun, Path],
+) -> None:
+    refusal = replace(run[0].tape[1], event=refused("stranger"))
     with pytest.raises(InvariantBroken, match="stranger never joined"):
-        RefusalsHaveReasons().check(invariants.ledger, one)
+        RefusalsHaveReasons().check(InvariantChecker(run[0].opening).ledger, refusal)
 
 
-def test_a_state_in_which_something_piles_up_is_told(run: tuple[RealRun, Path]) -> None:
+def test_a_state_that_accumulates_offers_breaks_an_invariant(run: tuple[RealRun, Path]) -> None:
     state = InvariantChecker(run[0].opening).state
     BoundedState().check_state(state)
-    with pytest.raises(InvariantBroken, match="1000 untold superseded offers; at most 64"):
+    with pytest.raises(InvariantBroken, match="1000 unreported superseded offers; the limit is 64"):
         BoundedState().check_state(replace(state, superseded=tuple(range(1000))))
 
 
-def test_a_fact_that_the_fold_cannot_take_is_told_with_its_kind(
+def test_an_event_that_cannot_be_folded_is_reported_with_its_kind(
     run: tuple[RealRun, Path], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def stumbles(*_: object) -> RunState:
+    def fails(*_: object) -> RunState:
         raise LookupError("no such round")
 
-    invariants = InvariantChecker(run[0].opening)
-    monkeypatch.setattr(checker, "fold", stumbles)
+    monkeypatch.setattr(checker, "fold", fails)
     with pytest.raises(InvariantBroken, match="run_opened: LookupError: no such round") as broken:
-        invariants.check(run[0].tape[0])
+        InvariantChecker(run[0].opening).check(run[0].tape[0])
     assert broken.value.invariant == "facts follow"
