@@ -23,7 +23,7 @@ from decodiloco.learner.session import Session
 from decodiloco.training.gpt import Gpt, build_gpt
 from decodiloco.training.trainer import build_adamw, train_one_step
 from tests.bench.figures import Figure, at_most
-from tests.real_cluster import RealCluster
+from tests.support.process_cluster import ProcessCluster
 
 FRAGMENTS = 24
 BLOCK_STEPS = 12
@@ -57,7 +57,7 @@ def figures(quick: bool) -> Iterator[Figure]:
             "model": MODEL,
             "training": {},  # a checkpoint of the 200 MB of moments each H steps, as by default
         }
-        with RealCluster(Path(place), **settings) as cluster:
+        with ProcessCluster(Path(place), **settings) as cluster:
             cluster.start("syncer", "syncer")
             run = cluster.config.run
             torch.set_num_threads(1)

@@ -15,7 +15,7 @@ from replay.goodput.bandwidth import Traffic
 from streams.events import CheckpointStored, DeltaOffered, FragmentMerged
 from tests.bench.figures import Figure, at_least
 from tests.bench.lines import by_model, by_utilisation, gradients_reduced, ours, streamed
-from tests.trained_run import TrainedRun, small_run
+from tests.support.trained_run import TrainedRun, small_run
 
 CODECS = ("fp32", "bf16", "int8", "int4")
 LEARNERS = 8

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from replay.goodput.experiments import simulate_rounds
 from replay.goodput.settings import DAY_SECONDS
 from tests.bench.figures import Figure, rate_of
-from tests.goodput_lives import outcome, scenario
+from tests.support.goodput_scenarios import outcome, scenario
 
 DAYS = 28
 

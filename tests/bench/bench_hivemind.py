@@ -20,7 +20,7 @@ from typing import Any
 
 from tests.bench.beside import Line, Plan, Told, environment, gaps, groups, watched
 from tests.bench.figures import Figure, at_least, at_most
-from tests.real_cluster import RealCluster
+from tests.support.process_cluster import ProcessCluster
 
 FIRST, OTHER = "a", "b"
 STEP_SECONDS = 0.05
@@ -88,7 +88,7 @@ def _ours() -> Told:
     }
     with (
         tempfile.TemporaryDirectory() as place,
-        RealCluster(Path(place), **settings) as cluster,
+        ProcessCluster(Path(place), **settings) as cluster,
     ):
         cluster.start("syncer", "syncer")
 

@@ -20,7 +20,7 @@ from streams.codec import decode_envelope, encode_envelope, encode_event
 from streams.events import Event
 from tests.bench.figures import Figure, Target, at_least, seconds_of
 from tests.bench.steady_tape import SteadyTape, write
-from tests.builders import RUN, offered, opened, tape_of
+from tests.support.builders import RUN, offered, opened, tape_of
 
 FACTS = 2000
 MIXED = 3000  # of a steady run: 70 % offers, 9 % each of rounds, windows and merges

@@ -30,7 +30,7 @@ from replay.verify.verification import verify_run
 from streams.events import FragmentMerged
 from tests.bench.figures import Figure, Target, Times, at_most, interleaved, seconds_of
 from tests.bench.long_tape import LongTape
-from tests.real_run import RealRun
+from tests.support.sample_run import SampleRun
 
 FACTS = 1_000_000
 FACTS_QUICK = 20_000
@@ -39,7 +39,7 @@ STEPS_QUICK = 12
 GOES = 3
 
 
-class SmoothRun(RealRun):
+class SmoothRun(SampleRun):
     """A run in which nothing goes wrong, of fragments that take a while to merge."""
 
     rows = 1 << 20
@@ -140,7 +140,7 @@ def _proof(
         )  # fmt: skip
 
 
-def _orders(run: RealRun) -> Iterator[MergeOrder]:
+def _orders(run: SampleRun) -> Iterator[MergeOrder]:
     """The merges of a run, as they were asked for."""
     state = initial_state(run.opening)
     for envelope in run.tape:

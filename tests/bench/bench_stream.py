@@ -26,7 +26,7 @@ from decodiloco.store.tensors import open_tensors
 from tests.bench.bench_merge import Arrays
 from tests.bench.figures import Figure, at_least, at_most, interleaved
 from tests.bench.stored import MEGABYTE, order_of, put_all
-from tests.merge_orders import RUN
+from tests.support.merge_orders import RUN
 
 GOES = 3
 

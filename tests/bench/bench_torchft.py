@@ -15,7 +15,7 @@ from statistics import median
 
 from tests.bench.beside import Plan, Told, environment, gaps, groups, watched
 from tests.bench.figures import Figure, at_least, at_most
-from tests.real_cluster import RealCluster
+from tests.support.process_cluster import ProcessCluster
 
 FAST = ("a", "b", "c")
 STEP_SECONDS = {"a": 0.05, "b": 0.05, "c": 0.05, "d": 0.5}
@@ -68,7 +68,9 @@ def _ours() -> Told:
     window = {"step_seconds": STEP_SECONDS["a"], "upload_seconds": 0.05, "overlap": 3}
     with (
         tempfile.TemporaryDirectory() as place,
-        RealCluster(Path(place), model=MODEL, inner_steps=STEPS_PER_SYNC, window=window) as cluster,
+        ProcessCluster(
+            Path(place), model=MODEL, inner_steps=STEPS_PER_SYNC, window=window
+        ) as cluster,
     ):
         cluster.start("syncer", "syncer")
 

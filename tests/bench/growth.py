@@ -42,8 +42,8 @@ from tests.bench.figures import seconds_of
 from tests.bench.growth_laws import Point
 from tests.bench.growth_page import pictures_of, tables_of
 from tests.bench.stored import order_of, put_all
-from tests.desk import opening_of
 from tests.study.page import fill_tables
+from tests.support.syncer_driver import opening_of
 from tests.tidy.house import ROOT
 
 PAGE = ROOT / "docs" / "explanation" / "growth.md"

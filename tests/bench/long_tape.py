@@ -28,7 +28,7 @@ from streams.envelope import Envelope, genesis_digest
 from streams.events import CheckpointStored, Event, SnapshotStored
 from streams.framing import encode_record, encode_seal
 from streams.manifest import Manifest
-from tests.builders import (
+from tests.support.builders import (
     adopted,
     digest,
     joined,

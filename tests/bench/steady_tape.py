@@ -24,7 +24,7 @@ from streams.codec import make_envelope
 from streams.envelope import Envelope, Source, genesis_digest
 from streams.event_parts import Adoption
 from streams.events import Event
-from tests.builders import (
+from tests.support.builders import (
     checkpointed,
     joined,
     manifest,
@@ -34,7 +34,7 @@ from tests.builders import (
     took_over,
     window_closed,
 )
-from tests.desk import opening_of
+from tests.support.syncer_driver import opening_of
 
 FRAGMENTS = 24
 OVERLAP = 4  # rounds that are open, or closed and not merged, at once

@@ -12,7 +12,7 @@ from decodiloco.store.keys import delta_key, global_key
 from decodiloco.store.local import LocalStore
 from decodiloco.store.tensors import PreparedBlob, encode_tensors
 from streams.manifest import Manifest
-from tests.merge_orders import RUN, SETTINGS, filled, tensor
+from tests.support.merge_orders import RUN, SETTINGS, filled, tensor
 
 MEGABYTE = 1_000_000
 TENSORS = 4

@@ -26,8 +26,8 @@ from decodiloco.training.corpus import Corpus, read_corpus
 from decodiloco.training.evaluation import held_out_loss, load_parameters
 from decodiloco.training.gpt import build_gpt
 from streams.events import FragmentMerged, LearnerLost, MergeAbandoned
-from tests.hand_run import NOW
-from tests.trained_run import TrainedRun
+from tests.support.stepped_run import NOW
+from tests.support.trained_run import TrainedRun
 
 LEARNERS, BAD = "abcd", "d"
 WAYS = ("1000x", "flipped", "random")
@@ -74,7 +74,7 @@ class PoisonedRun(TrainedRun):
     def merge(self) -> None:
         """Merges, and turns away whoever has had its strikes."""
         super().merge()
-        for ask in self.asks(DeclareLost):
+        for ask in self.commands(DeclareLost):
             if isinstance(ask, DeclareLost) and ask.reason == "quarantined":
                 assert self.draft(draft_events.from_timed_command(ask, NOW, "s"))
                 self.kill(ask.learner)

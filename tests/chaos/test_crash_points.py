@@ -32,7 +32,7 @@ from streams.events import (
 )
 from streams.inbox import Inbox, InboxMessage
 from streams.tape import AppendOutcome, AppendUnknown, Tape
-from tests.scripted import Story, config_of, memory_places, open_story
+from tests.support.scripted_run import ScriptedRun, config_of, memory_backends, open_scripted_run
 
 
 class Killed(Exception):
@@ -178,7 +178,7 @@ class TrappedStore:
         self.store.close()
 
 
-def trapped(story: Story, trap: Trap) -> Backends:
+def trapped(story: ScriptedRun, trap: Trap) -> Backends:
     """The story's places as one syncer's process sees them."""
     places = story.places
     return replace(
@@ -205,12 +205,12 @@ def forgetful(name: str) -> Config:
     return config_of(name, **keeps, end={"steps": 15})
 
 
-async def tell(name: str, trap: Trap) -> Told:
+async def apply(name: str, trap: Trap) -> Told:
     """Serves the story to its end; whoever dies is followed by another syncer.
 
     Old bytes are let go of on the way, and those that are needed must be there.
     """
-    story = await open_story(forgetful(name), memory_places(name))
+    story = await open_scripted_run(forgetful(name), memory_backends(name))
     talk = asyncio.create_task(story.learners())
     served = False
     for life in range(4):
@@ -225,7 +225,7 @@ async def tell(name: str, trap: Trap) -> Told:
     return await told(story)
 
 
-async def check_the_store(story: Story) -> None:
+async def check_the_store(story: ScriptedRun) -> None:
     """What was swept is gone, and what no horizon let go of is there."""
     records = await story.places.tape.read(0, 10_000)
     swept = [each.event for each in records if isinstance(each.event, StoreSwept)]
@@ -243,7 +243,7 @@ async def check_the_store(story: Story) -> None:
                 assert store.size(key) is None, (envelope.position, key)
 
 
-async def told(story: Story) -> Told:
+async def told(story: ScriptedRun) -> Told:
     offers: dict[int, tuple[str, int]] = {}
     members: dict[int, list[tuple[str, int]]] = {}
     blobs: dict[int, tuple[bytes, bytes]] = {}
@@ -289,7 +289,7 @@ POINTS = [
 @pytest.fixture(scope="module")
 def undisturbed() -> Told:
     """The story as it goes when nobody dies."""
-    return asyncio.run(tell("quiet", Trap("never")))
+    return asyncio.run(apply("quiet", Trap("never")))
 
 
 def test_the_undisturbed_story_is_a_whole_run(undisturbed: Told) -> None:
@@ -308,7 +308,7 @@ def test_a_syncer_may_die_at_any_point(undisturbed: Told, point: str, nth: int) 
     trap = Trap(point, nth)
     if point.startswith("takeover") and nth > 1:
         trap = TwoTraps(point, 2)  # a second takeover needs a death before it
-    story = asyncio.run(tell(name, trap))
+    story = asyncio.run(apply(name, trap))
     assert trap.sprung, f"the point {point!r} was never reached {nth} times"
     deaths = 2 if isinstance(trap, TwoTraps) else 1
     without_fence = point == "takeover sent" or (point == "batch sent" and nth == 1)
@@ -329,7 +329,7 @@ class TwoTraps(Trap):
 
 def test_answers_may_be_lost_without_a_death(undisturbed: Told) -> None:
     async def tell_deaf() -> Told:
-        story = await open_story(forgetful("deaf"), memory_places("deaf"))
+        story = await open_scripted_run(forgetful("deaf"), memory_backends("deaf"))
         talk = asyncio.create_task(story.learners())
         places = trapped(story, Trap("never"))
         deaf = TrappedTape(story.places.tape, Trap("never"), loses=lambda batch: True)

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
-from tests.real_cluster import RealCluster, until
+from tests.support.process_cluster import ProcessCluster, until
 
 pytestmark = pytest.mark.timeout(180)
 
@@ -21,7 +21,7 @@ pytestmark = pytest.mark.timeout(180)
 class Scraped:
     """An exporter process of a cluster's run, and its page."""
 
-    def __init__(self, cluster: RealCluster, name: str) -> None:
+    def __init__(self, cluster: ProcessCluster, name: str) -> None:
         self._log = cluster.folder / f"{name}.log"
         place = str(cluster.folder / "run.toml")
         command = (sys.executable, "-m", "decodiloco.cli", "exporter", place)
@@ -60,7 +60,7 @@ def test_the_exporter_tells_merges_a_dead_syncer_and_a_dead_server(tmp_path: Pat
 
 
 async def story(tmp_path: Path) -> None:
-    with RealCluster(tmp_path) as cluster:
+    with ProcessCluster(tmp_path) as cluster:
         cluster.start("syncer", "one")
         cluster.start("learner", "a")
         cluster.start("learner", "b")
@@ -95,7 +95,7 @@ async def story(tmp_path: Path) -> None:
 
 
 def test_an_exporter_that_cannot_listen_says_so_in_one_line(tmp_path: Path) -> None:
-    with RealCluster(tmp_path) as cluster:
+    with ProcessCluster(tmp_path) as cluster:
         taken = cluster.server.url.removeprefix("nats://")
         done = subprocess.run(
             [sys.executable, "-m", "decodiloco.cli", "exporter", str(tmp_path), "--listen", taken],

@@ -23,12 +23,12 @@ from streams.events import (
     SyncerTookOver,
 )
 from streams.link import Message
-from tests.builders import closing
 from tests.chaos.test_hostile_words import assert_rate_of_refusals, counted, watched
 from tests.fuzz.bending import Bender
 from tests.fuzz.messages import bent, sound_words
-from tests.hostile import Follower
-from tests.real_cluster import RealCluster, until
+from tests.support.builders import closing
+from tests.support.hostile_learner import Follower
+from tests.support.process_cluster import ProcessCluster, until
 
 SEED = 3
 SPEAKERS = tuple(f"fuzz-{number}" for number in range(20))
@@ -49,13 +49,13 @@ def test_a_cluster_trains_on_through_ten_thousand_bent_messages(
     tmp_path: Path, request: pytest.FixtureRequest
 ) -> None:
     count = 10_000 if request.config.getoption("--long") else 1_000
-    with RealCluster(tmp_path) as cluster:
+    with ProcessCluster(tmp_path) as cluster:
         asyncio.run(play(cluster, count))
         proof = cluster.verified()
     assert proof["ok"] and proof["merges_checked"] == proof["merges"]
 
 
-async def play(cluster: RealCluster, count: int) -> None:
+async def play(cluster: ProcessCluster, count: int) -> None:
     cluster.start("syncer", "one"), cluster.start("learner", "a"), cluster.start("learner", "b")
     async with watched(cluster) as follower:
         await until(lambda: len(follower.state.learners) == 2, "both learners join", 120)
@@ -72,14 +72,14 @@ async def play(cluster: RealCluster, count: int) -> None:
         print(f"{len(meanwhile)} merges meanwhile")
         assert meanwhile and no_words > count / 2
         await follower.merges(4)
-        assert len(follower.facts(SyncerTookOver)) == 1
+        assert len(follower.events_of(SyncerTookOver)) == 1
         await follower.places.inboxes["home"].send(closing())
         for name in ("a", "b", "one"):
             assert await cluster.ended(name, 90) == 0, cluster.log(name)[-2000:]
             assert "Traceback" not in cluster.log(name)
-        assert len(follower.facts(RunClosed)) == 1
+        assert len(follower.events_of(RunClosed)) == 1
         assert_rate_of_refusals(follower)
-        recorded = [each.reason for each in follower.facts(MessageRefused)]
+        recorded = [each.reason for each in follower.events_of(MessageRefused)]
         assert all(reason.isprintable() for reason in recorded)
 
 

@@ -39,10 +39,10 @@ from streams.events import (
     WindowClosed,
 )
 from streams.link import Message
-from tests.builders import closing, evaluated, hardship, joined
-from tests.hostile import STEPS, TOKENS, End, Follower, Liar, following
-from tests.lies import LEFT_OUT, REFUSED
-from tests.real_cluster import RealCluster, until
+from tests.support.builders import closing, evaluated, fault_injected, joined
+from tests.support.hostile_learner import STEPS, TOKENS, End, Follower, HostileLearner, following
+from tests.support.invalid_offers import LEFT_OUT, REFUSED
+from tests.support.process_cluster import ProcessCluster, until
 
 NOISE, MUTATIONS, FLOOD = 1000, 300, 5000
 
@@ -50,7 +50,7 @@ pytestmark = pytest.mark.timeout(290)
 
 
 @asynccontextmanager
-async def watched(cluster: RealCluster) -> AsyncGenerator[Follower, None]:
+async def watched(cluster: ProcessCluster) -> AsyncGenerator[Follower, None]:
     """The run's places and its tape, from outside."""
     places = await open_backends(cluster.config, "liar")
     try:
@@ -65,14 +65,14 @@ async def watched(cluster: RealCluster) -> AsyncGenerator[Follower, None]:
 @pytest.mark.long
 def test_every_lie_is_refused_left_out_or_counted_and_training_goes_on(tmp_path: Path) -> None:
     gates = {"strikes": 0, "norm_extreme": "none"}  # else the liar is soon not heard any more
-    with RealCluster(tmp_path, gates=gates) as cluster:
+    with ProcessCluster(tmp_path, gates=gates) as cluster:
         asyncio.run(play(cluster))
 
 
-async def play(cluster: RealCluster) -> None:
+async def play(cluster: ProcessCluster) -> None:
     cluster.start("syncer", "one"), cluster.start("syncer", "two")
     async with watched(cluster) as follower:
-        liar = Liar(follower, "mallory")
+        liar = HostileLearner(follower, "mallory")
         await liar.join()
         await nothing_but_a_missing_blob(liar)
         cluster.start("learner", "a"), cluster.start("learner", "b")
@@ -94,7 +94,7 @@ async def play(cluster: RealCluster) -> None:
     print(f"verified: {proof['events']} facts, {proof['merges']} merges")
 
 
-async def nothing_but_a_missing_blob(liar: Liar) -> None:
+async def nothing_but_a_missing_blob(liar: HostileLearner) -> None:
     """The only contribution is missing: the round is open again, and is answered again."""
     await liar.follower.first(lambda e: e if liar.follower.state.rounds else None)
     end = await liar.offer(stored=False)
@@ -105,7 +105,7 @@ async def nothing_but_a_missing_blob(liar: Liar) -> None:
     assert liar.follower.state.step == 1
 
 
-async def lies_about_bytes(liar: Liar) -> None:
+async def lies_about_bytes(liar: HostileLearner) -> None:
     for reason, made in LEFT_OUT.items():
         end = await liar.offer(made(liar))
         assert end.kind in ("left_out", "abandoned"), (reason, end)
@@ -113,7 +113,7 @@ async def lies_about_bytes(liar: Liar) -> None:
         print(f"left out: {end.reason[:90]}")
 
 
-async def lies_about_words(liar: Liar) -> None:
+async def lies_about_words(liar: HostileLearner) -> None:
     for reason, fields in REFUSED.items():
         refused(reason, await liar.offer(**fields))
     await overlapping_work(liar)
@@ -123,7 +123,7 @@ async def lies_about_words(liar: Liar) -> None:
     assert (await liar.offer()).kind == "merged"
 
 
-async def overlapping_work(liar: Liar) -> None:
+async def overlapping_work(liar: HostileLearner) -> None:
     """Steps that are merged are offered once more, from the base that they were made on."""
     assert (await liar.offer()).kind == "merged"
     state = liar.follower.state
@@ -151,7 +151,7 @@ def refused(reason: str, end: End) -> None:
     print(f"refused: {end.reason[:90]}")
 
 
-async def a_clone(cluster: RealCluster, follower: Follower) -> None:
+async def a_clone(cluster: ProcessCluster, follower: Follower) -> None:
     """A second process takes a learner's id: the first one ends, the run goes on with the new."""
     before = follower.state.learners["b"].incarnation
     cluster.start("learner", "b", "clone of b")
@@ -161,7 +161,7 @@ async def a_clone(cluster: RealCluster, follower: Follower) -> None:
     await follower.merges(2)
 
 
-async def a_missing_blob_holds_up_no_other_fragment(liar: Liar) -> None:
+async def a_missing_blob_holds_up_no_other_fragment(liar: HostileLearner) -> None:
     end = await liar.offer(stored=False)
     assert (end.kind, end.reason) == ("left_out", "missing")
     tape, closed = liar.follower.tape, 0
@@ -179,7 +179,7 @@ async def a_missing_blob_holds_up_no_other_fragment(liar: Liar) -> None:
     assert between, "no other fragment was merged meanwhile"
 
 
-async def a_thousand_fold_delta_is_clipped(liar: Liar) -> None:
+async def a_thousand_fold_delta_is_clipped(liar: HostileLearner) -> None:
     await until(lambda: min(liar.follower.state.versions) > 8, "the history of clips is full")
     end = await liar.offer(liar.encoded(liar.arrays(liar.fragment, scale=1e3)))
     event = end.envelope.event
@@ -195,7 +195,7 @@ async def a_thousand_fold_delta_is_clipped(liar: Liar) -> None:
     print(f"clipped to {report.tensors[0].clips[ours]:.2g} of itself")
 
 
-async def noise(cluster: RealCluster, liar: Liar) -> None:
+async def noise(cluster: ProcessCluster, liar: HostileLearner) -> None:
     """Random bytes, each counted once; and subjects that are no text."""
     chance = random.Random(7)
     for _ in range(NOISE // 50):
@@ -214,7 +214,7 @@ async def noise(cluster: RealCluster, liar: Liar) -> None:
     print(f"noise: {counted(liar.follower, 'noise-')} of {NOISE} counted")
 
 
-def publish_raw(cluster: RealCluster, subject: bytes) -> None:
+def publish_raw(cluster: ProcessCluster, subject: bytes) -> None:
     """Over a bare socket: no client would send this."""
     host, port = cluster.server.url.removeprefix("nats://").split(":")
     with socket.create_connection((host, int(port)), timeout=5) as server:
@@ -227,12 +227,12 @@ def counted(follower: Follower, speaker: str) -> int:
     """How many messages of speakers that begin so were counted."""
     return sum(
         fact.count
-        for fact in follower.facts(MessageRefused)
+        for fact in follower.events_of(MessageRefused)
         if fact.source.startswith(f"in.tiny.home.{speaker}")
     )
 
 
-async def words_of_others(liar: Liar) -> None:
+async def words_of_others(liar: HostileLearner) -> None:
     """A word in another's name, a joiner from nowhere: counted, and no fact comes of it."""
     sound = liar.word(liar.encoded(liar.arrays(liar.fragment)))
     before = len(liar.follower.tape)
@@ -240,7 +240,7 @@ async def words_of_others(liar: Liar) -> None:
     in_anothers_name = sound.model_copy(update={"learner": "a"})
     await liar.inbox.send_raw("thief", sound.kind, encode_event(in_anothers_name))
     await liar.inbox.send_raw("ghost", "learner_joined", encode_event(joined("ghost")))
-    await liar.inbox.say(evaluated(speaker="gossip", step=2**53))
+    await liar.inbox.send(evaluated(speaker="gossip", step=2**53))
     for speaker in ("a", "thief", "ghost", "gossip"):
         await until(lambda s=speaker: counted(liar.follower, s) >= 1, f"{speaker} is counted")
     later = liar.follower.tape[before:]
@@ -248,14 +248,14 @@ async def words_of_others(liar: Liar) -> None:
     assert "ghost" not in liar.follower.state.learners
 
 
-async def mutations(liar: Liar) -> None:
+async def mutations(liar: HostileLearner) -> None:
     """Sound words with a few bytes changed, unless they would name bytes that are not there."""
     chance = random.Random(11)
     delta = liar.encoded(liar.arrays(liar.fragment))
     sound = liar.word(delta)
     key = key_of_offer(liar.follower.state.run, sound)
     await asyncio.to_thread(liar.follower.places.store.put, key, delta.parts)
-    words = [sound, hardship(speaker="mallory"), evaluated(speaker="mallory")]
+    words = [sound, fault_injected(speaker="mallory"), evaluated(speaker="mallory")]
     outcomes: Counter[str] = Counter()
     for number in range(MUTATIONS):
         word = words[number % len(words)]
@@ -280,7 +280,7 @@ async def flood(follower: Follower) -> None:
     """Five thousand letters as fast as they go: the leader is not taken for dead."""
     beats: list[float] = []
     listening = asyncio.create_task(leading(follower, beats))
-    fences = len(follower.facts(SyncerTookOver))
+    fences = len(follower.events_of(SyncerTookOver))
     at, began = len(follower.tape), time.monotonic()
     wire = follower.places.connections[0].wire
     costly = encode_event(joined("flood", versions=tuple(range(256))))
@@ -295,7 +295,7 @@ async def flood(follower: Follower) -> None:
     silence = max(later - earlier for earlier, later in pairwise(beats))
     print(f"flood: {FLOOD} letters in {seconds:.1f} s, {len(merges)} merges meanwhile")
     print(f"flood: the leader's longest silence was {silence:.2f} s")
-    assert len(follower.facts(SyncerTookOver)) == fences
+    assert len(follower.events_of(SyncerTookOver)) == fences
     assert merges
 
 
@@ -307,7 +307,7 @@ async def leading(follower: Follower, beats: list[float]) -> None:
                 beats.append(time.monotonic())
 
 
-async def close(cluster: RealCluster, follower: Follower) -> None:
+async def close(cluster: ProcessCluster, follower: Follower) -> None:
     """The run ends in good order, and both learners hold the run's model."""
     await follower.merges(2)
     await follower.places.inboxes["home"].send(closing())
@@ -315,10 +315,10 @@ async def close(cluster: RealCluster, follower: Follower) -> None:
         assert await cluster.ended(name, 90) == 0, cluster.log(name)[-2000:]
         assert "Traceback" not in cluster.log(name)
     state = follower.state
-    (closed,) = follower.facts(RunClosed)
-    ends = {left.learner: left.digest for left in follower.facts(LearnerLeft)}
+    (closed,) = follower.events_of(RunClosed)
+    ends = {left.learner: left.digest for left in follower.events_of(LearnerLeft)}
     assert ends["a"] == ends["b"] == closed.digest
-    assert len(follower.facts(RunClosing)) == 1 and state.closed is not None
+    assert len(follower.events_of(RunClosing)) == 1 and state.closed is not None
     for learner in state.learners.values():
         for fragment in range(len(state.fragments)):
             assert sum(learner.token_fates(fragment).values()) == learner.tokens_trained

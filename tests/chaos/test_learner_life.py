@@ -26,8 +26,8 @@ from streams.events import (
 from streams.nats_server import NatsServer
 from tests.chaos.dying_learner import POINTS
 from tests.chaos.test_takeover import watched
-from tests.data_positions import check_data
-from tests.real_cluster import RealCluster, tiny, until
+from tests.support.data_positions import check_data
+from tests.support.process_cluster import ProcessCluster, tiny, until
 
 START_SECONDS = 300.0  # on a machine with much else to do
 TRAINING = {**tiny()["training"], "checkpoint_steps": 200}
@@ -35,7 +35,7 @@ TRAINING = {**tiny()["training"], "checkpoint_steps": 200}
 pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
 
 
-def start_dying(cluster: RealCluster) -> None:
+def start_dying(cluster: ProcessCluster) -> None:
     """Learner `a`, which dies at each point of its life before it lives on."""
     command = [sys.executable, "-m", "tests.chaos.dying_learner", "learner"]
     config = str(cluster.folder / "run.toml")
@@ -48,7 +48,7 @@ def start_dying(cluster: RealCluster) -> None:
         )
 
 
-def per_pass(cluster: RealCluster, slots: dict[str, int]) -> dict[str, int]:
+def per_pass(cluster: ProcessCluster, slots: dict[str, int]) -> dict[str, int]:
     """Batches in a pass of each learner's shard."""
     run = cluster.config.run
     corpus = read_corpus(run.training, run.model.context)
@@ -59,7 +59,7 @@ def per_pass(cluster: RealCluster, slots: dict[str, int]) -> dict[str, int]:
 
 
 def test_killed_at_any_point_a_learner_goes_on_where_its_last_word_stands(tmp_path: Path) -> None:
-    with RealCluster(tmp_path, training=TRAINING) as cluster:
+    with ProcessCluster(tmp_path, training=TRAINING) as cluster:
         asyncio.run(die_at_every_point(cluster))
         assert cluster.verified()["ok"]
         tape = str(tmp_path / "exported.tape")
@@ -69,14 +69,14 @@ def test_killed_at_any_point_a_learner_goes_on_where_its_last_word_stands(tmp_pa
         assert checked.returncode == 0, checked.stdout + checked.stderr
 
 
-async def die_at_every_point(cluster: RealCluster) -> None:
+async def die_at_every_point(cluster: ProcessCluster) -> None:
     async with watched(cluster) as (follower, _):
         cluster.start("syncer", "one")
         cluster.start("learner", "b")
         start_dying(cluster)
         last = f"died: {list(POINTS)[-1]}"
         await until(lambda: last in cluster.log("a"), "it died at every point", START_SECONDS)
-        lives = len(follower.facts(LearnerJoined))
+        lives = len(follower.events_of(LearnerJoined))
         assert lives >= len(POINTS) + 1
         at = len(follower.tape)
         await follower.first(lambda envelope: offer_of("a", envelope), at, START_SECONDS)
@@ -85,7 +85,7 @@ async def die_at_every_point(cluster: RealCluster) -> None:
             cluster.processes[name].terminate()
         assert [await cluster.ended(name) for name in ("a", "b")] == [0, 0]
         await follower.first(lambda envelope: farewell_of("b", envelope))
-        slots = {one.learner: one.slot for one in follower.facts(LearnerJoined)}
+        slots = {one.learner: one.slot for one in follower.events_of(LearnerJoined)}
         counts = check_data(follower.tape, per_pass(cluster, slots))
         assert counts["a"] > 0 and counts["b"] > 0
         print(f"{lives} lives, {len(follower.tape)} facts, batches merged: {counts}")
@@ -102,11 +102,11 @@ def farewell_of(name: str, envelope: Envelope) -> LearnerLeft | None:
 
 
 def test_a_notice_is_met_in_time_whether_anybody_answers_or_not(tmp_path: Path) -> None:
-    with RealCluster(tmp_path, training=TRAINING) as cluster:
+    with ProcessCluster(tmp_path, training=TRAINING) as cluster:
         asyncio.run(be_preempted(cluster))
 
 
-async def be_preempted(cluster: RealCluster) -> None:
+async def be_preempted(cluster: ProcessCluster) -> None:
     async with watched(cluster) as (follower, _):
         cluster.start("syncer", "one")
         for name in ("a", "b", "c", "d"):
@@ -118,7 +118,7 @@ async def be_preempted(cluster: RealCluster) -> None:
         await follower.merges(4)
         assert await ends_within(cluster, "a", 30.0) == 0
         left = await follower.first(lambda envelope: farewell_of("a", envelope))
-        stored = [one for one in follower.facts(CheckpointStored) if one.learner == "a"]
+        stored = [one for one in follower.events_of(CheckpointStored) if one.learner == "a"]
         assert (left.reason, left.learner_step) == ("preempted", stored[-1].learner_step)
 
         cluster.start("learner", "b", "b again")
@@ -144,14 +144,14 @@ async def be_preempted(cluster: RealCluster) -> None:
         assert await ends_within(cluster, "b again", 30.0) == 0
 
 
-def ended_or_asked_again(cluster: RealCluster, name: str) -> bool:
+def ended_or_asked_again(cluster: ProcessCluster, name: str) -> bool:
     process = cluster.processes[name]
     if process.poll() is None:
         process.terminate()
     return process.returncode is not None
 
 
-async def ends_within(cluster: RealCluster, name: str, seconds: float) -> int:
+async def ends_within(cluster: ProcessCluster, name: str, seconds: float) -> int:
     """Asks a process to stop as a spot machine is; its exit code."""
     cluster.processes[name].terminate()
     asked = time.monotonic()
@@ -162,12 +162,12 @@ async def ends_within(cluster: RealCluster, name: str, seconds: float) -> int:
 
 def test_cut_off_a_learner_trains_on_within_bounds_and_comes_back(tmp_path: Path) -> None:
     times = {**tiny()["times"], "orphan_seconds_max": 20.0}
-    with RealCluster(tmp_path, training=TRAINING, times=times) as cluster:
+    with ProcessCluster(tmp_path, training=TRAINING, times=times) as cluster:
         asyncio.run(be_cut_off(cluster))
         assert cluster.verified()["ok"]
 
 
-async def be_cut_off(cluster: RealCluster) -> None:
+async def be_cut_off(cluster: ProcessCluster) -> None:
     async with watched(cluster) as (follower, steps):
         cluster.start("syncer", "one")
         for name in ("a", "b"):
@@ -189,7 +189,7 @@ async def be_cut_off(cluster: RealCluster) -> None:
         cluster.server = await asyncio.to_thread(NatsServer.start, cluster.folder / "nats")
         offer = await follower.first(lambda envelope: offer_of("a", envelope), at)
         await follower.merges(4, offer.position)
-        assert len(follower.facts(LearnerJoined)) == 2, "nobody had to join again"
+        assert len(follower.events_of(LearnerJoined)) == 2, "nobody had to join again"
 
         await asyncio.to_thread(cluster.server.kill)
         codes = [await cluster.ended(name, 90) for name in ("a", "b")]
@@ -207,6 +207,6 @@ async def be_cut_off(cluster: RealCluster) -> None:
         for name in ("a again", "b again"):
             assert await ends_within(cluster, name, 30.0) == 0
         await follower.first(lambda envelope: farewell_of("b", envelope), at)
-        slots = {one.learner: one.slot for one in follower.facts(LearnerJoined)}
+        slots = {one.learner: one.slot for one in follower.events_of(LearnerJoined)}
         counts = check_data(follower.tape, per_pass(cluster, slots))
-        print(f"{len(follower.facts(FragmentMerged))} merges, batches merged: {counts}")
+        print(f"{len(follower.events_of(FragmentMerged))} merges, batches merged: {counts}")

@@ -17,14 +17,14 @@ import pytest
 
 from decodiloco.backends import open_backends
 from decodiloco.local.settings import to_toml
-from tests.real_cluster import RealCluster, tiny, until
+from tests.support.process_cluster import ProcessCluster, tiny, until
 
 pytestmark = pytest.mark.timeout(280)
 
 STEPS = 20
 
 
-async def merges_of(cluster: RealCluster, merger: str, merges: int) -> None:
+async def merges_of(cluster: ProcessCluster, merger: str, merges: int) -> None:
     """Waits until this merger says that it has done so many merges."""
     places = await open_backends(cluster.config, "watcher")
     try:
@@ -38,7 +38,7 @@ async def merges_of(cluster: RealCluster, merger: str, merges: int) -> None:
 
 
 def test_mergers_merge_and_one_that_is_killed_is_not_missed(tmp_path: Path) -> None:
-    async def story(cluster: RealCluster) -> None:
+    async def story(cluster: ProcessCluster) -> None:
         for name in ("m1", "m2"):
             cluster.start("merger", name)
             await merges_of(cluster, name, 0)
@@ -52,7 +52,7 @@ def test_mergers_merge_and_one_that_is_killed_is_not_missed(tmp_path: Path) -> N
         for name in ("a", "b", "syncer", "m2"):
             assert await cluster.ended(name) == 0, cluster.log(name)
 
-    with RealCluster(tmp_path, end={"steps": STEPS}) as cluster:
+    with ProcessCluster(tmp_path, end={"steps": STEPS}) as cluster:
         asyncio.run(story(cluster))
         proof = cluster.verified()
     assert proof["ok"] and proof["merges"] == proof["merges_checked"] >= STEPS

@@ -23,7 +23,7 @@ from streams.nats_server import NatsServer
 from streams.provision import provision
 from tests.chaos.power import CutDisk
 from tests.contract.witnesses import Witnesses, nothing_is_lost, witnesses
-from tests.trio import Trio
+from tests.support.nats_cluster import NatsCluster
 
 CUTS = 10
 SYNC = "sync_interval: always"
@@ -58,7 +58,7 @@ class Three:
     replicas = 3
 
     def __init__(self, disk: CutDisk) -> None:
-        self._trio = Trio(disk.place.parent, stores=disk.place)
+        self._trio = NatsCluster(disk.place.parent, stores=disk.place)
         self.url = self._trio.url
 
     @property

@@ -17,7 +17,7 @@ import pytest
 from decodiloco.store.open_store import open_store
 from replay.tape.file import MAGIC
 from tests.chaos.tampering import Pieces
-from tests.real_run import RealRun
+from tests.support.sample_run import SampleRun
 
 MEMORY_BYTES_MAX = 2 * 1024**3
 SECONDS_MAX = 30.0
@@ -27,7 +27,9 @@ NOBODY = "nats://127.0.0.1:9"
 @pytest.fixture(scope="module")
 def sound(tmp_path_factory: pytest.TempPathFactory) -> Path:
     folder = tmp_path_factory.mktemp("attacked")
-    RealRun(open_store((folder / "store").as_uri()), steps=3).play().save_tape(folder / "run.tape")
+    SampleRun(open_store((folder / "store").as_uri()), steps=3).play().save_tape(
+        folder / "run.tape"
+    )
     return folder
 
 

@@ -18,37 +18,37 @@ from decodiloco.store.open_store import open_store
 from replay.tape.source import open_tape
 from streams.events import FragmentMerged, LearnerJoined, SyncerTookOver
 from streams.nats_server import NatsServer
-from tests.real_cluster import RealCluster, until
+from tests.support.process_cluster import ProcessCluster, until
 
 STEPS = 28
 LEARNERS = ("a", "b")
 
 
 @contextmanager
-def cluster(folder: Path) -> Iterator[RealCluster]:
-    with RealCluster(folder, end={"steps": STEPS}, learners_min=2) as made:
+def cluster(folder: Path) -> Iterator[ProcessCluster]:
+    with ProcessCluster(folder, end={"steps": STEPS}, learners_min=2) as made:
         yield made
 
 
-def start_all(run: RealCluster, life: int) -> None:
+def start_all(run: ProcessCluster, life: int) -> None:
     run.start("syncer", "s1", f"s1-{life}")
     for learner in LEARNERS:
         run.start("learner", learner, f"{learner}-{life}")
 
 
-def start_archive(run: RealCluster) -> None:
+def start_archive(run: ProcessCluster) -> None:
     command = [sys.executable, "-m", "decodiloco.cli", "archive", str(run.folder)]
     with (run.folder / "archive.log").open("ab") as log:
         process = subprocess.Popen([*command, "--seconds", "0.2"], stdout=log, stderr=log)
     run.processes["archive"] = process
 
 
-def archived_position(run: RealCluster) -> int:
+def archived_position(run: ProcessCluster) -> int:
     store = open_store(f"file://{run.folder}/store")
     return find_archive_end(store, run.config.run.name).position
 
 
-async def merged(run: RealCluster, count: int) -> None:
+async def merged(run: ProcessCluster, count: int) -> None:
     """Until so many more merges stand on the tape."""
     places = await open_backends(run.config, "watcher")
     try:
@@ -62,14 +62,14 @@ async def merged(run: RealCluster, count: int) -> None:
         await places.close()
 
 
-def kill(run: RealCluster, *names: str) -> None:
+def kill(run: ProcessCluster, *names: str) -> None:
     for name in names:
         if run.processes[name].poll() is None:
             run.processes[name].kill()
         run.processes[name].wait()
 
 
-def lose_the_server(run: RealCluster) -> None:
+def lose_the_server(run: ProcessCluster) -> None:
     """It and all it had on its disk are gone; another starts, empty, at the same address."""
     port = int(run.server.url.rpartition(":")[2])
     run.server.kill()
@@ -77,7 +77,7 @@ def lose_the_server(run: RealCluster) -> None:
     run.server = NatsServer.start(run.folder / "nats", port)
 
 
-def command(run: RealCluster, name: str, *options: str) -> subprocess.CompletedProcess[str]:
+def command(run: ProcessCluster, name: str, *options: str) -> subprocess.CompletedProcess[str]:
     words = [sys.executable, "-m", "decodiloco.cli", name, "--config", f"{run.folder}/run.toml"]
     return subprocess.run([*words, *options], capture_output=True, text=True, timeout=60)
 

@@ -33,7 +33,7 @@ from streams.events import (
     SyncerTookOver,
 )
 from streams.nats_connection import connect
-from tests.real_cluster import RealCluster, until
+from tests.support.process_cluster import ProcessCluster, until
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(500)]
 
@@ -53,7 +53,7 @@ class Watcher:
     def __init__(self) -> None:
         self.records: list[Envelope] = []
 
-    async def follow(self, cluster: RealCluster) -> None:
+    async def follow(self, cluster: ProcessCluster) -> None:
         connection = await connect(cluster.server.url, "watcher")
         try:
             async for envelope in connection.tape(cluster.config.run.name).follow(0):
@@ -82,12 +82,12 @@ async def decodiloco(*words: str) -> subprocess.CompletedProcess[str]:
 def swept(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
     """The folder of a closed run: swept often, joined late, led by two, asked to keep less."""
     folder = tmp_path_factory.mktemp("swept")
-    with RealCluster(folder, **SETTINGS) as cluster:
+    with ProcessCluster(folder, **SETTINGS) as cluster:
         asyncio.run(_story(cluster))
         yield folder
 
 
-async def _story(cluster: RealCluster) -> None:
+async def _story(cluster: ProcessCluster) -> None:
     watcher = Watcher()
     watching = asyncio.create_task(watcher.follow(cluster))
     try:
@@ -97,7 +97,7 @@ async def _story(cluster: RealCluster) -> None:
         await asyncio.gather(watching, return_exceptions=True)
 
 
-async def _told_to_its_end(cluster: RealCluster, watcher: Watcher) -> None:
+async def _told_to_its_end(cluster: ProcessCluster, watcher: Watcher) -> None:
     folder = str(cluster.folder)
     for role, name in (("syncer", "one"), ("syncer", "two"), ("learner", "a"), ("learner", "b")):
         cluster.start(role, name)

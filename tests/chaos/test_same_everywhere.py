@@ -15,8 +15,8 @@ import pytest
 
 from decodiloco.store.open_store import open_store
 from tests.chaos.tampering import replay, told_by
-from tests.real_run import RealRun
-from tests.unit.test_merge_is_portable import hideable
+from tests.support.sample_run import SampleRun
+from tests.unit.merge.test_merge_is_portable import hideable
 
 AT_ONCE = 2
 
@@ -64,7 +64,7 @@ def check_same(everywhere: list[Place], folder: Path, steps: Iterable[int], asid
 
 @pytest.mark.long
 def test_a_run_with_hardships_gives_the_same_proof_and_states_everywhere(tmp_path: Path) -> None:
-    run = RealRun(open_store((tmp_path / "store").as_uri())).play()
+    run = SampleRun(open_store((tmp_path / "store").as_uri())).play()
     run.save_tape(tmp_path / "run.tape")
 
     check_same(places(), tmp_path, (0, 5, run.state.step), tmp_path)

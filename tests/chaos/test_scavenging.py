@@ -16,7 +16,7 @@ from decodiloco.local.settings import to_toml
 from streams.events import LearnerJoined, LearnerLeft
 from tests.chaos.scavenging.__main__ import WITHIN
 from tests.chaos.scavenging.trial import Asked, Scavenged, scavenge
-from tests.real_cluster import tiny, until
+from tests.support.process_cluster import tiny, until
 
 LIMIT_SECONDS = 240.0
 NOTICE_SECONDS = 30.0

@@ -19,7 +19,7 @@ from decodiloco.backends import open_backends
 from decodiloco.commands.close import close_run
 from decodiloco.commands.run_connection import resolve_run
 from streams.nats_server import NatsServer
-from tests.real_cluster import RealCluster, until
+from tests.support.process_cluster import ProcessCluster, until
 
 LIMIT_SECONDS = 120.0
 ALARM_SECONDS_MAX = 15.0  # some tenths of a second on a quiet machine; this one may be full
@@ -30,7 +30,7 @@ pytestmark = pytest.mark.timeout(280)
 class ShadowProcess:
     """One `replay follow`, its streams in files."""
 
-    def __init__(self, cluster: RealCluster, *options: str, name: str = "shadow") -> None:
+    def __init__(self, cluster: ProcessCluster, *options: str, name: str = "shadow") -> None:
         self.folder = cluster.folder
         self.alarm = self.folder / f"{name}.alarm"
         self._out, self._err = self.folder / f"{name}.out", self.folder / f"{name}.err"
@@ -54,7 +54,7 @@ class ShadowProcess:
 
 
 @contextmanager
-def beside(cluster: RealCluster, *options: str, name: str = "shadow") -> Iterator[ShadowProcess]:
+def beside(cluster: ProcessCluster, *options: str, name: str = "shadow") -> Iterator[ShadowProcess]:
     """A shadow of the cluster's run; killed if a test fails."""
     shadow = ShadowProcess(cluster, *options, name=name)
     try:
@@ -65,7 +65,7 @@ def beside(cluster: RealCluster, *options: str, name: str = "shadow") -> Iterato
             shadow.process.wait()
 
 
-async def steps(cluster: RealCluster, at_least: int, from_now: bool = False) -> None:
+async def steps(cluster: ProcessCluster, at_least: int, from_now: bool = False) -> None:
     """Waits until the run has had so many merges, or has so many more."""
     places = await open_backends(cluster.config, "watcher")
     try:
@@ -79,14 +79,14 @@ async def steps(cluster: RealCluster, at_least: int, from_now: bool = False) -> 
         await places.close()
 
 
-def kill(cluster: RealCluster, name: str) -> None:
+def kill(cluster: ProcessCluster, name: str) -> None:
     cluster.processes[name].send_signal(signal.SIGKILL)
     cluster.processes[name].wait()
 
 
 @pytest.mark.long
 def test_through_kills_of_syncer_learner_and_server_it_agrees_to_the_close(tmp_path: Path) -> None:
-    with RealCluster(tmp_path) as cluster:
+    with ProcessCluster(tmp_path) as cluster:
         for name in ("s1", "s2"):
             cluster.start("syncer", name)
         for name in ("a", "b"):
@@ -127,7 +127,7 @@ def test_through_kills_of_syncer_learner_and_server_it_agrees_to_the_close(tmp_p
     ["parameters", *(pytest.param(lie, marks=pytest.mark.long) for lie in ("state", "store"))],
 )
 def test_silent_corruption_in_the_syncer_is_named_within_seconds(tmp_path: Path, lie: str) -> None:
-    with RealCluster(tmp_path) as cluster:
+    with ProcessCluster(tmp_path) as cluster:
         liar = (sys.executable, "-m", "tests.chaos.lying_syncer", lie)
         cluster.spawn("liar", *liar, "syncer", "--config", str(tmp_path / "run.toml"), "--id", "s1")
         for name in ("a", "b"):
@@ -154,7 +154,7 @@ def test_silent_corruption_in_the_syncer_is_named_within_seconds(tmp_path: Path,
 
 
 def test_told_to_stop_it_ends_in_good_order(tmp_path: Path) -> None:
-    with RealCluster(tmp_path) as cluster:
+    with ProcessCluster(tmp_path) as cluster:
         cluster.start("syncer", "s1")
         cluster.start("learner", "a")
         with beside(cluster) as shadow:

@@ -64,7 +64,7 @@ class Screen:
     def types(self, keys: str) -> None:
         os.write(self._master, keys.encode())
 
-    def tell(self, number: signal.Signals) -> None:
+    def apply(self, number: signal.Signals) -> None:
         self._demo.send_signal(number)
 
     def close(self) -> None:
@@ -111,7 +111,7 @@ def test_a_demo_stopped_at_every_stage_leaves_nothing_and_is_continued(tmp_path:
         lambda screen: screen.types("\x03"),
         lambda screen: screen.close(),
         lambda screen: screen.types("\x03\x03"),  # impatient
-        lambda screen: screen.tell(signal.SIGTERM),
+        lambda screen: screen.apply(signal.SIGTERM),
     )
     for (shown, stage), stop in zip(stages, stops, strict=True):
         screen = Screen(folder)
@@ -144,7 +144,7 @@ def test_a_demo_stopped_while_it_loads_leaves_nothing(tmp_path: Path) -> None:
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
         screen = Screen(folder)
         try:
-            screen.tell(number)
+            screen.apply(number)
             assert screen.ends() != 0
         finally:
             screen.stop()

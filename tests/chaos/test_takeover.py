@@ -28,9 +28,9 @@ from streams.events import (
 )
 from streams.heartbeats import Heartbeats
 from streams.nats_server import NatsServer
-from tests.builders import closing, hardship
-from tests.hostile import Follower, following
-from tests.real_cluster import RealCluster, until
+from tests.support.builders import closing, fault_injected
+from tests.support.hostile_learner import Follower, following
+from tests.support.process_cluster import ProcessCluster, until
 
 LEARNERS = ("a", "b")
 
@@ -57,7 +57,7 @@ class Steps:
 
 
 @asynccontextmanager
-async def watched(cluster: RealCluster) -> AsyncGenerator[tuple[Follower, Steps], None]:
+async def watched(cluster: ProcessCluster) -> AsyncGenerator[tuple[Follower, Steps], None]:
     """The run's tape and the learners' pulse, from outside."""
     places = await open_backends(cluster.config, "watcher")
     steps = Steps()
@@ -76,7 +76,7 @@ def takeover_in(envelope: Envelope) -> Envelope | None:
     return envelope if isinstance(envelope.event, SyncerTookOver) else None
 
 
-async def begun(cluster: RealCluster, follower: Follower, steps: Steps) -> None:
+async def begun(cluster: ProcessCluster, follower: Follower, steps: Steps) -> None:
     """Two syncers, two learners, and the first merges."""
     for name in ("one", "two"):
         cluster.start("syncer", name)
@@ -86,27 +86,27 @@ async def begun(cluster: RealCluster, follower: Follower, steps: Steps) -> None:
     await until(lambda: {who for _, who, _ in steps.heard} == set(LEARNERS), "both are heard")
 
 
-async def ended(cluster: RealCluster, follower: Follower, *names: str) -> None:
+async def ended(cluster: ProcessCluster, follower: Follower, *names: str) -> None:
     """The run is closed and proved; the two learners hold its model."""
     await follower.places.inboxes["home"].send(closing())
     for name in names:
         assert await cluster.ended(name, 90) == 0, cluster.log(name)[-2000:]
-    (closed,) = follower.facts(RunClosed)
-    left = {fact.learner: fact.digest for fact in follower.facts(LearnerLeft)}
+    (closed,) = follower.events_of(RunClosed)
+    left = {fact.learner: fact.digest for fact in follower.events_of(LearnerLeft)}
     assert left == {"a": closed.digest, "b": closed.digest}
-    merges = [(fact.fragment, fact.version) for fact in follower.facts(FragmentMerged)]
+    merges = [(fact.fragment, fact.version) for fact in follower.events_of(FragmentMerged)]
     for fragment, newest in enumerate(follower.state.versions):
         made = [version for one, version in merges if one == fragment]
         assert made == list(range(1, newest + 1)), "every version once, in order"
 
 
 def test_a_killed_leader_is_succeeded_while_all_learners_step_on(tmp_path: Path) -> None:
-    with RealCluster(tmp_path) as cluster:
+    with ProcessCluster(tmp_path) as cluster:
         asyncio.run(kill_the_leader(cluster))
         assert cluster.verified()["ok"]
 
 
-async def kill_the_leader(cluster: RealCluster) -> None:
+async def kill_the_leader(cluster: ProcessCluster) -> None:
     async with watched(cluster) as (follower, steps):
         await begun(cluster, follower, steps)
         leader = follower.state.leader
@@ -129,7 +129,7 @@ async def kill_the_leader(cluster: RealCluster) -> None:
         assert merge.writer == standby
         assert cluster.processes[leader].wait() == -signal.SIGKILL
         await follower.merges(4, taken.position)
-        assert [fact.fence for fact in follower.facts(SyncerTookOver)] == [1, 2]
+        assert [fact.fence for fact in follower.events_of(SyncerTookOver)] == [1, 2]
         assert {n: one.incarnation for n, one in follower.state.learners.items()} == lives
         cluster.start("syncer", leader, f"{leader} again")
         await ended(cluster, follower, "a", "b", standby, f"{leader} again")
@@ -137,18 +137,18 @@ async def kill_the_leader(cluster: RealCluster) -> None:
 
 @pytest.mark.long
 def test_a_killed_nats_server_stops_no_learner_and_loses_no_word(tmp_path: Path) -> None:
-    with RealCluster(tmp_path) as cluster:
+    with ProcessCluster(tmp_path) as cluster:
         asyncio.run(kill_the_server(cluster))
         assert cluster.verified()["ok"]
 
 
-async def kill_the_server(cluster: RealCluster) -> None:
+async def kill_the_server(cluster: ProcessCluster) -> None:
     async with watched(cluster) as (follower, steps):
         await begun(cluster, follower, steps)
         inbox = follower.places.inboxes["home"]
         acknowledged = []
         for number in range(1, 31):
-            word = hardship("words before a kill", "nats", speaker="watcher", said=number)
+            word = fault_injected("words before a kill", "nats", speaker="watcher", said=number)
             acknowledged.append((await inbox.send(word), word))
         before = len(follower.tape)
         await asyncio.to_thread(cluster.server.kill)

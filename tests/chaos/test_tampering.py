@@ -37,8 +37,8 @@ from tests.chaos.tampering import (
     replay,
     told_by,
 )
-from tests.real_run import RealRun
-from tests.unit.test_replay_verify import rewritten, with_fields
+from tests.support.sample_run import SampleRun
+from tests.unit.replay.test_replay_verify import rewritten, with_fields
 
 SEED = 20261129
 PLACES_IN_EACH_KIND = 4
@@ -52,19 +52,19 @@ pytestmark = pytest.mark.timeout(280)
 
 
 @pytest.fixture(scope="module")
-def run(tmp_path_factory: pytest.TempPathFactory) -> RealRun:
+def run(tmp_path_factory: pytest.TempPathFactory) -> SampleRun:
     """A run that nobody touched; tests change copies of its folder."""
     folder = tmp_path_factory.mktemp("tampering")
-    run = RealRun(open_store((folder / "store").as_uri())).play()
+    run = SampleRun(open_store((folder / "store").as_uri())).play()
     run.save_tape(folder / "run.tape")
     return run
 
 
-def folder_of(run: RealRun) -> Path:
+def folder_of(run: SampleRun) -> Path:
     return Path(run.store.url.removeprefix("file://")).parent
 
 
-def pieces_of(run: RealRun) -> Pieces:
+def pieces_of(run: SampleRun) -> Pieces:
     return Pieces.of((folder_of(run) / "run.tape").read_bytes())
 
 
@@ -110,7 +110,7 @@ def changed_tapes(folder: Path, aside: Path, places: Iterable[int]) -> Iterable[
 
 
 def test_a_run_that_nobody_touched_exits_with_zero_and_every_merge_is_made_again(
-    run: RealRun,
+    run: SampleRun,
 ) -> None:
     done = replay("verify", folder_of(run), "--json")
 
@@ -122,14 +122,14 @@ def test_a_run_that_nobody_touched_exits_with_zero_and_every_merge_is_made_again
 
 @pytest.mark.long
 def test_a_changed_byte_in_any_kind_of_blob_is_named_by_its_key(
-    run: RealRun, tmp_path: Path
+    run: SampleRun, tmp_path: Path
 ) -> None:
     check_found_out(changed_blobs(folder_of(run), tmp_path, KINDS, PLACES_IN_EACH_KIND))
 
 
 @pytest.mark.long
 def test_a_changed_byte_anywhere_in_the_tape_is_named_by_its_position(
-    run: RealRun, tmp_path: Path
+    run: SampleRun, tmp_path: Path
 ) -> None:
     pieces = pieces_of(run)
     size, header = len(pieces.joined()), len(pieces.header)
@@ -184,7 +184,7 @@ EDITS: dict[str, Edit] = {
 
 
 def test_records_removed_swapped_or_added_are_found_out_with_the_old_seal_and_a_new_one(
-    run: RealRun, tmp_path: Path
+    run: SampleRun, tmp_path: Path
 ) -> None:
     whole = pieces_of(run)
     files = {f"{what}, old seal": edit(whole).joined() for what, edit in EDITS.items()}
@@ -212,7 +212,7 @@ def test_records_removed_swapped_or_added_are_found_out_with_the_old_seal_and_a_
 Forgery = Callable[[Envelope], Event]
 
 
-def of_a_merged_offer(run: RealRun, **fields: object) -> Forgery:
+def of_a_merged_offer(run: SampleRun, **fields: object) -> Forgery:
     """Changes these fields of the last offer that is in a merge."""
     merges = [each.event for each in run.tape if isinstance(each.event, FragmentMerged)]
     position = max(place for merge in merges for place in merge.contributions)
@@ -226,7 +226,7 @@ def of_a_merged_offer(run: RealRun, **fields: object) -> Forgery:
 
 
 def test_facts_that_were_altered_and_chained_and_sealed_anew_are_found_out(
-    run: RealRun, tmp_path: Path
+    run: SampleRun, tmp_path: Path
 ) -> None:
     forgeries: dict[str, Forgery] = {
         "a weight's tokens": of_a_merged_offer(run, tokens=599),
@@ -256,13 +256,13 @@ def test_facts_that_were_altered_and_chained_and_sealed_anew_are_found_out(
     check_found_out(cases())
 
 
-def first_members(run: RealRun) -> tuple[int, ...]:
+def first_members(run: SampleRun) -> tuple[int, ...]:
     return next(
         each.event.contributions for each in run.tape if isinstance(each.event, FragmentMerged)
     )
 
 
-def left_out_because(run: RealRun, reason: str) -> Forgery:
+def left_out_because(run: SampleRun, reason: str) -> Forgery:
     """Changes the reason of the first offer that a merge left out for its own bytes."""
 
     def change(envelope: Envelope) -> Event:

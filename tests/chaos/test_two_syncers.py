@@ -26,7 +26,7 @@ from streams.events import FragmentMerged, RunClosing, SyncerTookOver
 from streams.nats_connection import connect
 from streams.nats_server import NatsServer
 from streams.provision import provision
-from tests.scripted import Story, config_of, open_story
+from tests.support.scripted_run import ScriptedRun, config_of, open_scripted_run
 
 TAKEOVER_SECONDS = 1.0
 T = TypeVar("T")
@@ -104,13 +104,13 @@ async def next_merge(places: Backends, after: int) -> tuple[str, int]:
     raise AssertionError
 
 
-async def duel(config: Config, syncers: TwoSyncers, seconds: float) -> tuple[Story, int]:
+async def duel(config: Config, syncers: TwoSyncers, seconds: float) -> tuple[ScriptedRun, int]:
     """Pauses whoever leads for `seconds`; the story and how often the lead changed."""
     connection = await connect(config.here.nats, "test")
     await provision(connection, config.run.name, config.run.regions)
     await connection.close()
     places = await open_backends(config, "test")
-    story = await open_story(config, places)
+    story = await open_scripted_run(config, places)
     talk = asyncio.create_task(story.learners())
     for name in ("one", "two"):
         syncers.start(name)
@@ -133,7 +133,7 @@ async def duel(config: Config, syncers: TwoSyncers, seconds: float) -> tuple[Sto
     return story, changes
 
 
-async def check(story: Story, syncers: TwoSyncers, changes: int) -> None:
+async def check(story: ScriptedRun, syncers: TwoSyncers, changes: int) -> None:
     state, merges, fences = initial_state(story.opening), [], []
     while records := await story.places.tape.read(state.position):
         for envelope in records:

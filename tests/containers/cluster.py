@@ -90,10 +90,10 @@ class Cluster:
             seed=0,
         )
 
-        async def say(connection: Connection) -> None:
+        async def send(connection: Connection) -> None:
             await connection.inbox(RUN, "home").send(word)
 
-        self._at_last(say, TOLD_SECONDS_MAX)
+        self._at_last(send, TOLD_SECONDS_MAX)
 
     def merge(self, more: int, seconds: float) -> None:
         """Waits for so many more merges on the tape. The run must not end meanwhile."""

@@ -10,7 +10,7 @@ from decodiloco.local.s3_server import S3Server
 from streams.nats_server import NatsServer
 from tests.contract.containers import running_s3
 from tests.contract.records import Ground, nats_in_a_container
-from tests.trio import Trio
+from tests.support.nats_cluster import NatsCluster
 
 
 @pytest.fixture(scope="session")
@@ -46,10 +46,10 @@ def nats_server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[NatsServer
 
 
 @pytest.fixture(scope="session")
-def trio(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Trio]:
+def nats_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[NatsCluster]:
     """A cluster of three NATS servers, shared by all tests: whoever kills one starts it again."""
-    with Trio(tmp_path_factory.mktemp("trio")) as trio:
-        yield trio
+    with NatsCluster(tmp_path_factory.mktemp("nats_cluster")) as nats_cluster:
+        yield nats_cluster
 
 
 @pytest.fixture(scope="session", params=["memory", "nats", "nats-of-three", "nats-container"])
@@ -60,7 +60,7 @@ def ground(request: pytest.FixtureRequest) -> Iterator[Ground]:
     elif request.param == "nats":
         yield Ground(request.getfixturevalue("nats_server").url)
     elif request.param == "nats-of-three":
-        yield Ground(request.getfixturevalue("trio").url, replicas=3)
+        yield Ground(request.getfixturevalue("nats_cluster").url, replicas=3)
     else:
         with nats_in_a_container() as url:
             yield Ground(url)

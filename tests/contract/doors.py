@@ -14,7 +14,7 @@ from streams.address import add_key_files
 from streams.nats_connection import Connection, connect
 from streams.nats_server import NatsServer
 from streams.provision import provision
-from tests.trio import Trio
+from tests.support.nats_cluster import NatsCluster
 
 LEARNERS = ("a", "b")
 INCLUDED = f'accounts {{ include "./{ACCOUNTS_FILE}" }}\n'
@@ -25,7 +25,7 @@ class Doors:
     """A server that knows the keys of one run, and where they lie."""
 
     config: Config
-    server: NatsServer | Trio
+    server: NatsServer | NatsCluster
     keys: Path
 
     @property
@@ -84,8 +84,8 @@ def shut(
 def three_shut(folder: Path) -> Iterator[Doors]:
     """Three servers that let in who has a key, for a tape with a replica on each."""
     config, keys = _made(folder, {"name": "shut", "tape_replicas": 3}, LEARNERS)
-    with Trio(folder / "nats", INCLUDED) as trio:
-        yield Doors(config, trio, keys)
+    with NatsCluster(folder / "nats", INCLUDED) as nats_cluster:
+        yield Doors(config, nats_cluster, keys)
 
 
 def _made(

@@ -18,7 +18,7 @@ from streams.envelope import Envelope, genesis_digest
 from streams.nats_connection import Connection, connect
 from streams.provision import provision
 from streams.tape import Appended, Tape, append_confirmed
-from tests.builders import opened, round_opened
+from tests.support.builders import opened, round_opened
 
 
 class Line:

@@ -36,7 +36,7 @@ class Proxy:
 
     def __init__(self, endpoint: str) -> None:
         self.turn_to(endpoint)
-        self.hardship: Hardship = unharmed
+        self.fault: Hardship = unharmed
         self.refusal: Refusal = let_through
         self.closed = threading.Event()
         self._listener = socket.create_server(("127.0.0.1", 0))
@@ -84,7 +84,7 @@ class Proxy:
     def _replies(self, near: socket.socket, far: socket.socket, heads: list[bytes]) -> None:
         try:
             while piece := far.recv(CHUNK_BYTES):
-                passed = self.hardship(heads[0], piece)
+                passed = self.fault(heads[0], piece)
                 if passed is None:
                     break
                 near.sendall(passed)

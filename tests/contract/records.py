@@ -64,7 +64,7 @@ class Ground:
         finally:
             await connection.close()
 
-    def tell(self, story: Callable[[Record], Awaitable[None]]) -> None:
+    def apply(self, story: Callable[[Record], Awaitable[None]]) -> None:
         """Runs a test's story on an empty record, within a limit of time."""
 
         async def whole() -> None:

@@ -36,7 +36,7 @@ def test_whoever_is_named_answers(ground: Ground) -> None:
             many = [record.calls.call("m1", str(number).encode()) for number in range(50)]
             assert await asyncio.gather(*many) == [f"one: {n}".encode() for n in range(50)]
 
-    ground.tell(story)
+    ground.apply(story)
 
 
 def test_where_nobody_answers_there_is_no_answer(ground: Ground) -> None:
@@ -46,7 +46,7 @@ def test_where_nobody_answers_there_is_no_answer(ground: Ground) -> None:
             assert await record.calls.call("m1", b"x") == b"x"
         assert await record.calls.call("m1", b"x") is None
 
-    ground.tell(story)
+    ground.apply(story)
 
 
 def test_a_long_question_and_a_long_answer_pass(ground: Ground) -> None:
@@ -55,4 +55,4 @@ def test_a_long_question_and_a_long_answer_pass(ground: Ground) -> None:
         async with answering(record.calls, "m1", lambda asked: asked):
             assert await record.calls.call("m1", question) == question
 
-    ground.tell(story)
+    ground.apply(story)

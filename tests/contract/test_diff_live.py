@@ -18,7 +18,7 @@ from streams.events import FragmentMerged
 from streams.nats_connection import connect
 from streams.nats_server import NatsServer
 from tests.contract.records import new_run, write_live
-from tests.real_run import RealRun
+from tests.support.sample_run import SampleRun
 
 
 def recorded(url: str, run: str, path: Path) -> Path:
@@ -69,7 +69,7 @@ def with_a_lie(tape: list[Envelope], at: int) -> list[Envelope]:
 def test_a_live_run_agrees_with_its_recording_also_when_that_is_behind(
     nats_server: NatsServer, tmp_path: Path
 ) -> None:
-    run = RealRun(open_store((tmp_path / "store").as_uri()), steps=4, name=new_run()).play()
+    run = SampleRun(open_store((tmp_path / "store").as_uri()), steps=4, name=new_run()).play()
     live, path = f"{nats_server.url}/{run.name}", tmp_path / "run.tape"
     write_live(nats_server.url, run.name, run.tape[:20])
     recorded(nats_server.url, run.name, path)
@@ -94,7 +94,7 @@ def test_a_live_run_agrees_with_its_recording_also_when_that_is_behind(
 def test_a_recording_that_lies_is_found_out_by_the_live_run(
     nats_server: NatsServer, tmp_path: Path
 ) -> None:
-    run = RealRun(open_store((tmp_path / "store").as_uri()), steps=4, name=new_run()).play()
+    run = SampleRun(open_store((tmp_path / "store").as_uri()), steps=4, name=new_run()).play()
     write_live(nats_server.url, run.name, run.tape)
     honest = recorded(nats_server.url, run.name, tmp_path / "honest.tape")
     tape = list(read_tape_file(honest))

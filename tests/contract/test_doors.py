@@ -15,9 +15,9 @@ from streams.key_file import make_key
 from streams.link import Message
 from streams.nats_connection import Connection, connect
 from streams.permissions import Identity
-from tests.builders import closing, joined, offered, opened, tape_of
 from tests.contract.doors import Doors, shut
 from tests.contract.nats_faults import raises_within
+from tests.support.builders import closing, joined, offered, opened, tape_of
 
 AT_ONCE_SECONDS = 1.0
 TAPE, INBOX = "TAPE_shut", "IN_shut_home"

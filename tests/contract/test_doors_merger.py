@@ -14,9 +14,9 @@ from streams.heartbeats import Heartbeat
 from streams.link import Link, Message, SubscriptionQueue
 from streams.nats_connection import Connection
 from streams.subjects import merge_subject
-from tests.builders import joined, opened, tape_of
 from tests.contract.doors import Doors, shut
 from tests.contract.nats_faults import raises_within
+from tests.support.builders import joined, opened, tape_of
 
 AT_ONCE_SECONDS = 1.0
 WAIT_SECONDS = 5.0

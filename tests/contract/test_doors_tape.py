@@ -21,8 +21,8 @@ from streams.nats_connection import Connection
 from streams.nats_server import NatsServer
 from streams.provision import provision
 from streams.tape import Appended, Tape, append_confirmed
-from tests.builders import joined, opened, round_opened, tape_of
 from tests.contract.doors import INCLUDED, Doors, shut
+from tests.support.builders import joined, opened, round_opened, tape_of
 
 
 def test_a_learner_without_a_reader_is_told_how_to_get_one(tmp_path: Path) -> None:

@@ -15,8 +15,8 @@ from streams.errors import AskedWrongly, ServerUnreachable
 from streams.nats_connection import connect
 from streams.permissions import Identity
 from streams.provision import provision, provision_consumers
-from tests.builders import joined
 from tests.contract.doors import Doors, shut
+from tests.support.builders import joined
 from tests.tidy.house import text_of
 
 LINES = re.compile(r"```sh\n(.*?openssl.*?)```", re.DOTALL)

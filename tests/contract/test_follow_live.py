@@ -19,8 +19,8 @@ from streams.nats_server import NatsServer
 from streams.tape import BATCH_MAX
 from tests.contract.doors import Doors, shut
 from tests.contract.records import new_run, write_live
-from tests.real_cluster import until
-from tests.real_run import RealRun
+from tests.support.process_cluster import until
+from tests.support.sample_run import SampleRun
 
 LIMIT_SECONDS = 60.0
 
@@ -43,15 +43,15 @@ def merges_of(tape: Sequence[Envelope]) -> list[int]:
 
 
 @pytest.fixture
-def played(nats_server: NatsServer, tmp_path: Path) -> RealRun:
+def played(nats_server: NatsServer, tmp_path: Path) -> SampleRun:
     """A closed run whose tape stands on the server."""
-    run = RealRun(open_store((tmp_path / "store").as_uri()), steps=4, name=new_run()).play()
+    run = SampleRun(open_store((tmp_path / "store").as_uri()), steps=4, name=new_run()).play()
     write_live(nats_server.url, run.name, run.tape)
     return run
 
 
 def test_facts_are_shown_to_the_close_under_a_heading_of_all_learners(
-    nats_server: NatsServer, played: RealRun
+    nats_server: NatsServer, played: SampleRun
 ) -> None:
     code, lines, told = follow(f"{nats_server.url}/{played.name}", "--json")
 
@@ -69,7 +69,7 @@ def test_facts_are_shown_to_the_close_under_a_heading_of_all_learners(
 
 
 def test_facts_are_shown_from_a_position_with_the_offers_that_they_name(
-    nats_server: NatsServer, played: RealRun
+    nats_server: NatsServer, played: SampleRun
 ) -> None:
     merged = merges_of(played.tape)[2]
 
@@ -81,7 +81,7 @@ def test_facts_are_shown_from_a_position_with_the_offers_that_they_name(
 
 
 def test_it_is_proved_by_a_viewer_who_may_only_read(tmp_path: Path) -> None:
-    run = RealRun(open_store((tmp_path / "store").as_uri()), steps=4, name="shut").play()
+    run = SampleRun(open_store((tmp_path / "store").as_uri()), steps=4, name="shut").play()
     with shut(tmp_path) as doors:
         asyncio.run(written(doors, run.tape))
         place = doors.url("viewer").replace("?", "/shut?")
@@ -106,7 +106,7 @@ async def written(doors: Doors, tape: Sequence[Envelope]) -> None:
 
 
 def test_shown_facts_stop_at_a_signal(nats_server: NatsServer, tmp_path: Path) -> None:
-    run = RealRun(open_store((tmp_path / "store").as_uri()), steps=4, name=new_run()).play()
+    run = SampleRun(open_store((tmp_path / "store").as_uri()), steps=4, name=new_run()).play()
     write_live(nats_server.url, run.name, run.tape[:9])
     out = tmp_path / "out"
     with out.open("wb") as stream:
@@ -136,7 +136,7 @@ def test_shown_facts_stop_at_a_signal(nats_server: NatsServer, tmp_path: Path) -
     ],
 )
 def test_what_is_asked_wrongly_is_told_in_a_line(
-    nats_server: NatsServer, played: RealRun, arguments: tuple[str, ...], code: int, says: str
+    nats_server: NatsServer, played: SampleRun, arguments: tuple[str, ...], code: int, says: str
 ) -> None:
     found, _, told = follow(f"{nats_server.url}/{played.name}", *arguments)
 
@@ -152,7 +152,7 @@ def test_a_run_that_is_nowhere_is_trouble(nats_server: NatsServer, tmp_path: Pat
 
 
 def test_an_alarm_is_an_exit_code_a_line_an_object_and_a_file(
-    nats_server: NatsServer, played: RealRun, tmp_path: Path
+    nats_server: NatsServer, played: SampleRun, tmp_path: Path
 ) -> None:
     blob = next((tmp_path / "store" / played.name / "global" / "f1").glob("1-*"))
     whole = blob.read_bytes()

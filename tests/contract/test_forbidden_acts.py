@@ -21,9 +21,9 @@ from streams.errors import BadName, Failure, PermissionDenied
 from streams.heartbeats import Heartbeat
 from streams.link import Message
 from streams.nats_connection import Connection
-from tests.builders import closing, joined, manifest, offered, opened, round_opened, tape_of
 from tests.contract.doors import Doors, shut
 from tests.contract.test_doors import standing
+from tests.support.builders import closing, joined, manifest, offered, opened, round_opened, tape_of
 
 AT_ONCE_SECONDS = 1.0
 RUN, TAPE, INBOX = "shut", "TAPE_shut", "IN_shut_home"

@@ -13,8 +13,8 @@ from streams.events import LearnerMessage
 from streams.inbox import InboxMessage
 from streams.jetstream_inbox import JetStreamInbox
 from streams.memory import MemoryInbox
-from tests.builders import closing, joined, left, offered
 from tests.contract.records import Ground, Record
+from tests.support.builders import closing, joined, left, offered
 
 
 async def take(following: AsyncGenerator[InboxMessage, None], count: int) -> list[InboxMessage]:
@@ -47,7 +47,7 @@ def test_words_come_in_the_order_in_which_they_were_said(ground: Ground) -> None
         ]
         assert [decode_message(letter.payload) for letter in letters] == words
 
-    ground.tell(story)
+    ground.apply(story)
 
 
 def test_an_inbox_is_followed_from_a_cursor_and_as_it_grows(ground: Ground) -> None:
@@ -62,7 +62,7 @@ def test_an_inbox_is_followed_from_a_cursor_and_as_it_grows(ground: Ground) -> N
                 await record.inbox.send(word)
             assert [decode_message(one.payload) for one in await coming] == words[6:]
 
-    ground.tell(story)
+    ground.apply(story)
 
 
 def test_any_bytes_may_be_left_and_come_as_they_are(ground: Ground) -> None:
@@ -79,7 +79,7 @@ def test_any_bytes_may_be_left_and_come_as_they_are(ground: Ground) -> None:
             ("mallory", "delta_offered")
         }
 
-    ground.tell(story)
+    ground.apply(story)
 
 
 def test_the_life_stays_and_another_inbox_has_another(ground: Ground) -> None:
@@ -88,8 +88,8 @@ def test_the_life_stays_and_another_inbox_has_another(ground: Ground) -> None:
         assert lives[-1] == await record.inbox.inbox_id()
 
     lives: list[str] = []
-    ground.tell(story)
-    ground.tell(story)
+    ground.apply(story)
+    ground.apply(story)
     assert len(set(lives)) == 2
     assert all(8 <= len(life) <= 64 for life in lives)
 
@@ -104,7 +104,7 @@ def test_many_speak_at_once_and_nothing_is_lost(ground: Ground) -> None:
         assert [letter.source.sequence for letter in letters] == sorted(said)
         assert {letter.payload for letter in letters} == {encode_event(word) for word in words}
 
-    ground.tell(story)
+    ground.apply(story)
 
 
 def test_speakers_in_other_threads_are_heard() -> None:
@@ -132,4 +132,4 @@ def test_speakers_in_other_threads_are_heard() -> None:
             said = [decode_message(one.payload).said for one in letters if one.sender == speaker]
             assert said == list(range(1, 51))
 
-    Ground(None).tell(story)
+    Ground(None).apply(story)

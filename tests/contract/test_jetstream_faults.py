@@ -22,9 +22,9 @@ from streams.nats_connection import Connection, connect
 from streams.nats_server import NatsServer
 from streams.provision import provision
 from streams.tape import Appended, AppendRefused, AppendUnknown, append_confirmed
-from tests.builders import offered, opened, round_opened, tape_of, took_over
 from tests.contract.nats_faults import Line, Writer, opened_run, port_of
 from tests.contract.records import new_run, until
+from tests.support.builders import offered, opened, round_opened, tape_of, took_over
 
 
 @pytest.fixture

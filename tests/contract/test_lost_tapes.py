@@ -27,9 +27,9 @@ from streams.permissions import Identity
 from streams.provision import provision, tape_settings
 from streams.read_only_tape import PolledTape
 from streams.tape import Appended, AppendRefused, append_confirmed
-from tests.builders import opened, round_opened, tape_of
 from tests.contract.nats_faults import Line, opened_run, port_of
 from tests.contract.records import new_run
+from tests.support.builders import opened, round_opened, tape_of
 
 END = 8
 HARMS = {

@@ -15,9 +15,9 @@ from streams.errors import AskedWrongly, Trouble
 from streams.nats_connection import connect
 from streams.nats_server import NatsServer
 from streams.provision import list_runs
-from tests.builders import opened, tape_of
 from tests.contract.nats_faults import opened_run, port_of
 from tests.contract.records import new_run
+from tests.support.builders import opened, tape_of
 
 
 def test_a_started_server_answers_at_once_on_loopback_only(tmp_path: Path) -> None:

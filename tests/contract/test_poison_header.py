@@ -20,10 +20,10 @@ from streams.nats_connection import Connection, connect
 from streams.provision import provision
 from streams.subjects import inbox_stream, inbox_subject, tape_stream, tape_subject
 from streams.tape import Appended, AppendOutcome, AppendUnknown
-from tests.builders import joined, offered, opened, round_opened, tape_of
 from tests.contract.doors import Doors, three_shut
 from tests.contract.records import until
-from tests.trio import Trio
+from tests.support.builders import joined, offered, opened, round_opened, tape_of
+from tests.support.nats_cluster import NatsCluster
 
 RUN = "shut"
 POISON = {"Nats-Expected-Last-Msg-Id": "nope"}
@@ -33,14 +33,14 @@ FACTS = tape_of([opened(RUN), joined("a"), joined("b"), round_opened()], RUN)
 
 
 @pytest.fixture
-def own_trio(tmp_path: Path) -> Iterator[Trio]:
+def own_trio(tmp_path: Path) -> Iterator[NatsCluster]:
     """Its streams do not outlive the test."""
-    with Trio(tmp_path) as trio:
-        yield trio
+    with NatsCluster(tmp_path) as nats_cluster:
+        yield nats_cluster
 
 
 def test_the_pinned_server_still_has_the_bug_for_which_inboxes_have_one_replica(
-    own_trio: Trio,
+    own_trio: NatsCluster,
 ) -> None:
     """When this fails, the server was mended: inboxes may have three replicas (`provision`)."""
 
@@ -65,9 +65,9 @@ def test_the_pinned_server_still_has_the_bug_for_which_inboxes_have_one_replica(
     )
 
 
-async def _have_frozen(trio: Trio, lives: int) -> bool:
+async def _have_frozen(nats_cluster: NatsCluster, lives: int) -> bool:
     """Whether a majority has met the header in so many lives; a third may wait for a leader."""
-    return sum(trio.log(number).count(FROZEN) >= lives for number in range(3)) >= 2
+    return sum(nats_cluster.log(number).count(FROZEN) >= lives for number in range(3)) >= 2
 
 
 def test_a_learner_can_send_the_header_to_its_inbox_only_and_harms_nobody(tmp_path: Path) -> None:

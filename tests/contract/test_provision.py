@@ -19,9 +19,9 @@ from streams.errors import (
 from streams.nats_connection import connect
 from streams.nats_server import NatsServer
 from streams.provision import inbox_settings, list_runs, provision, tape_settings
-from tests.builders import joined, offered, opened, tape_of
 from tests.contract.nats_faults import opened_run, raises_within, server_with_users
 from tests.contract.records import new_run
+from tests.support.builders import joined, offered, opened, tape_of
 
 
 def test_provisioning_again_changes_nothing(nats_server: NatsServer) -> None:

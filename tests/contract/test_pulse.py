@@ -36,7 +36,7 @@ def test_a_listener_hears_the_beats_of_its_run(ground: Ground) -> None:
                 pass
             assert beat == SYNCER
 
-    ground.tell(story)
+    ground.apply(story)
 
 
 def test_every_listener_hears_every_beat(ground: Ground) -> None:
@@ -48,7 +48,7 @@ def test_every_listener_hears_every_beat(ground: Ground) -> None:
             assert await heard(record.pulse, one, SYNCER) == SYNCER
             assert await heard(record.pulse, other, SYNCER) == SYNCER
 
-    ground.tell(story)
+    ground.apply(story)
 
 
 def test_a_beat_that_nobody_hears_is_no_trouble(ground: Ground) -> None:
@@ -56,7 +56,7 @@ def test_a_beat_that_nobody_hears_is_no_trouble(ground: Ground) -> None:
         for _ in range(100):
             await record.pulse.send(LEARNER)
 
-    ground.tell(story)
+    ground.apply(story)
 
 
 def test_a_listener_that_sleeps_keeps_the_newest_beats(ground: Ground) -> None:
@@ -69,7 +69,7 @@ def test_a_listener_that_sleeps_keeps_the_newest_beats(ground: Ground) -> None:
                 if beat.values.get("position") == 2999:
                     break
 
-    ground.tell(story)
+    ground.apply(story)
 
 
 def test_bytes_that_are_no_beat_are_none() -> None:
@@ -99,4 +99,4 @@ def test_beats_cross_threads() -> None:
             stop.set()
             await asyncio.to_thread(thread.join)
 
-    Ground(None).tell(story)
+    Ground(None).apply(story)

@@ -24,9 +24,9 @@ from streams.mirror import find_mirror
 from streams.nats_connection import Connection, connect
 from streams.provision import provision
 from streams.tape import Appended
-from tests.builders import joined
 from tests.contract.test_doors_tls import certify
 from tests.geo.servers import GEO, GeoServer, free_ports
+from tests.support.builders import joined
 
 RUN = "geo"
 REGIONS = ("hub", "east")

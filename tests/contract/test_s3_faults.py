@@ -50,7 +50,7 @@ def impatient(proxy: Proxy, url: str) -> Iterator[S3Store]:
     store.close()
 
 
-def times(count: int, hardship: Hardship) -> Hardship:
+def times(count: int, fault: Hardship) -> Hardship:
     """The hardship for as many pieces as it changes; after these, none."""
     left = itertools.count(count, -1)
     seen = [next(left)]
@@ -58,7 +58,7 @@ def times(count: int, hardship: Hardship) -> Hardship:
     def limited(head: bytes, piece: bytes) -> bytes | None:
         if seen[0] == 0:
             return piece
-        spoiled = hardship(head, piece)
+        spoiled = fault(head, piece)
         if spoiled != piece:
             seen[0] = next(left)
         return spoiled
@@ -98,7 +98,7 @@ def test_an_empty_blob_that_a_cut_put_has_left_is_replaced(store: S3Store) -> No
 def test_a_body_cut_midway_is_fetched_again(store: S3Store, proxy: Proxy) -> None:
     blob = secrets.token_bytes(3 * MIB)
     store.put("run/blob", [blob])
-    proxy.hardship = times(2, cut_body)
+    proxy.fault = times(2, cut_body)
 
     assert store.read("run/blob", 0, len(blob)) == blob
 
@@ -107,7 +107,7 @@ def test_a_body_that_is_always_cut_is_trouble_within_the_limit(
     store: S3Store, impatient: S3Store, proxy: Proxy
 ) -> None:
     store.put("run/blob", [bytes(MIB)])
-    proxy.hardship = cut_body
+    proxy.fault = cut_body
 
     with pytest.raises(StoreUnreachable, match="run/blob"):
         impatient.read("run/blob", 0, MIB)
@@ -116,7 +116,7 @@ def test_a_body_that_is_always_cut_is_trouble_within_the_limit(
 def test_a_put_whose_answer_is_lost_has_happened_once(
     store: S3Store, proxy: Proxy, s3_server: S3Server, url: str
 ) -> None:
-    proxy.hardship = times(1, drop_answer(b"PUT"))
+    proxy.fault = times(1, drop_answer(b"PUT"))
 
     store.put("run/blob", [b"ours"])
 
@@ -138,7 +138,7 @@ def test_a_completed_upload_whose_answer_is_lost_has_happened_once(
             return None
         return piece
 
-    proxy.hardship = drop_completion
+    proxy.fault = drop_completion
     store.put("run/blob", [blob])
 
     assert lost
@@ -151,7 +151,7 @@ def test_an_upload_that_fails_is_taken_back_and_nothing_of_it_is_seen(
     def refuse_second_part(head: bytes, piece: bytes) -> bytes | None:
         return None if b"partNumber=2" in head else piece
 
-    proxy.hardship = refuse_second_part
+    proxy.fault = refuse_second_part
     with pytest.raises(StoreUnreachable, match="run/blob"):
         impatient.put("run/blob", [bytes(s3.SINGLE_PUT_BYTES_MAX + 5)])
 
@@ -166,7 +166,7 @@ def test_a_server_that_never_answers_is_trouble_within_the_limit(
         proxy.closed.wait(60.0)
         return None
 
-    proxy.hardship = keep_silent
+    proxy.fault = keep_silent
     begun = time.monotonic()
 
     with pytest.raises(StoreUnreachable, match="no answer in time"):
@@ -180,7 +180,7 @@ def test_a_slow_server_is_waited_for(store: S3Store, proxy: Proxy) -> None:
         proxy.closed.wait(0.3)
         return piece
 
-    proxy.hardship = delay
+    proxy.fault = delay
     store.put("run/blob", [b"slow"])
 
     assert store.read("run/blob", 0, 4) == b"slow"
@@ -226,7 +226,7 @@ def test_wrong_keys_are_denied_at_once_and_the_secret_is_not_told(
 def test_bytes_altered_on_the_way_are_noticed(store: S3Store, proxy: Proxy) -> None:
     manifest = put_small(store, small_key, b"a true report")
     key = small_key(manifest)
-    proxy.hardship = lambda head, piece: piece.replace(b"a true report", b"a tale report")
+    proxy.fault = lambda head, piece: piece.replace(b"a true report", b"a tale report")
 
     with pytest.raises(BlobCorrupt, match=key):
         read_small(store, key, manifest)
@@ -241,7 +241,7 @@ def test_a_server_without_conditional_requests_is_still_written_to(
     def know_no_conditions(head: bytes, piece: bytes) -> bytes | None:
         return answer % (len(refusal), refusal) if head.startswith(b"PUT") else piece
 
-    proxy.hardship = times(1, know_no_conditions)
+    proxy.fault = times(1, know_no_conditions)
     store.put("run/blob", [b"kept"])
 
     assert store.read("run/blob", 0, 4) == b"kept"

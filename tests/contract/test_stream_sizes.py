@@ -10,8 +10,8 @@ from streams.nats_server import NatsServer
 from streams.provision import provision
 from streams.stream_sizes import read_stream_sizes
 from streams.subjects import inbox_stream
-from tests.builders import joined, opened, tape_of
 from tests.contract.records import new_run
+from tests.support.builders import joined, opened, tape_of
 
 
 def test_a_stream_that_cannot_be_told_hides_no_other(nats_server: NatsServer) -> None:
@@ -19,19 +19,19 @@ def test_a_stream_that_cannot_be_told_hides_no_other(nats_server: NatsServer) ->
         run = new_run()
         untold: list[str] = []
 
-        def hear(stream: str, error: Trouble) -> None:
+        def read_tape(stream: str, error: Trouble) -> None:
             untold.append(f"{stream}: {error}")
 
         connection = await connect(nats_server.url, "test")
         try:
             await provision(connection, run, ["home", "far"])
             await connection.tape(run).append(tape_of([opened(run), joined("a")], run))
-            whole = await read_stream_sizes(connection.link, run, ["home", "far"], hear)
+            whole = await read_stream_sizes(connection.link, run, ["home", "far"], read_tape)
             assert [one.region for one in whole] == [None, "home", "far"] and untold == []
             assert whole[0].messages == whole[0].last_sequence == 2 and whole[0].bytes > 0
             gone = inbox_stream(run, "home")
             await connection.link.api_request(f"STREAM.DELETE.{gone}")
-            rest = await read_stream_sizes(connection.link, run, ["home", "far"], hear)
+            rest = await read_stream_sizes(connection.link, run, ["home", "far"], read_tape)
             assert rest == (whole[0], whole[2])
             assert len(untold) == 1 and untold[0].startswith(f"{gone}: ")
         finally:

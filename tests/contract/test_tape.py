@@ -15,8 +15,16 @@ from streams.codec import make_envelope
 from streams.envelope import Envelope
 from streams.events import Event
 from streams.tape import BATCH_MAX, Appended, AppendRefused, append_confirmed
-from tests.builders import joined, offered, one_of_each, opened, round_opened, tape_of, took_over
 from tests.contract.records import Ground, Record
+from tests.support.builders import (
+    joined,
+    offered,
+    one_of_each,
+    opened,
+    round_opened,
+    tape_of,
+    took_over,
+)
 
 
 async def take(following: AsyncGenerator[Envelope, None], count: int) -> list[Envelope]:
@@ -35,7 +43,7 @@ def test_an_empty_tape_ends_at_nothing(ground: Ground) -> None:
         assert await record.tape.last() == 0
         assert await record.tape.read(0) == []
 
-    ground.tell(story)
+    ground.apply(story)
 
 
 def test_every_kind_of_fact_comes_back_as_it_was_written(ground: Ground) -> None:
@@ -46,7 +54,7 @@ def test_every_kind_of_fact_comes_back_as_it_was_written(ground: Ground) -> None
         assert read == list(written)
         assert [one.digest for one in read] == [one.digest for one in written]
 
-    ground.tell(story)
+    ground.apply(story)
 
 
 def test_what_is_read_follows_in_the_chain(ground: Ground) -> None:
@@ -57,7 +65,7 @@ def test_what_is_read_follows_in_the_chain(ground: Ground) -> None:
             chain = chain.extend(envelope)
         assert chain.position == await record.tape.last()
 
-    ground.tell(story)
+    ground.apply(story)
 
 
 def test_single_facts_and_whole_batches_follow_each_other(ground: Ground) -> None:
@@ -68,7 +76,7 @@ def test_single_facts_and_whole_batches_follow_each_other(ground: Ground) -> Non
         assert await record.tape.append(written[1 + BATCH_MAX :]) == Appended(len(written))
         assert await record.tape.last() == len(written)
 
-    ground.tell(story)
+    ground.apply(story)
 
 
 @pytest.mark.parametrize("size", [1, 3])
@@ -81,7 +89,7 @@ def test_a_batch_at_a_taken_position_is_refused_whole(ground: Ground, size: int)
         assert isinstance(outcome, AppendRefused)
         assert await record.tape.read(0) == list(written[:3])
 
-    ground.tell(story)
+    ground.apply(story)
 
 
 @pytest.mark.parametrize("size", [1, 3])
@@ -92,7 +100,7 @@ def test_a_batch_that_leaves_a_gap_is_refused(ground: Ground, size: int) -> None
         assert isinstance(await record.tape.append(written[2 : 2 + size]), AppendRefused)
         assert await record.tape.last() == 1
 
-    ground.tell(story)
+    ground.apply(story)
 
 
 @pytest.mark.parametrize("size", [1, 4])
@@ -105,7 +113,7 @@ def test_the_same_batch_sent_again_is_found_stored_and_not_stored_twice(
         assert await append_confirmed(record.tape, written) == Appended(size)
         assert await record.tape.last() == size
 
-    ground.tell(story)
+    ground.apply(story)
 
 
 def test_of_two_who_want_to_take_over_one_wins(ground: Ground) -> None:
@@ -121,7 +129,7 @@ def test_of_two_who_want_to_take_over_one_wins(ground: Ground) -> None:
         assert (await record.tape.read(1))[0] in claims
         assert await record.tape.last() == 2
 
-    ground.tell(story)
+    ground.apply(story)
 
 
 def test_reading_begins_after_a_position_and_stops_at_a_limit(ground: Ground) -> None:
@@ -134,7 +142,7 @@ def test_reading_begins_after_a_position_and_stops_at_a_limit(ground: Ground) ->
         assert await record.tape.read(120) == []
         assert await record.tape.read(500, 1) == []
 
-    ground.tell(story)
+    ground.apply(story)
 
 
 def test_a_follower_gets_what_was_there_and_what_comes(ground: Ground) -> None:
@@ -148,7 +156,7 @@ def test_a_follower_gets_what_was_there_and_what_comes(ground: Ground) -> None:
             await record.tape.append(written[11:])
             assert await coming == list(written[10:])
 
-    ground.tell(story)
+    ground.apply(story)
 
 
 def test_a_follower_may_begin_before_the_first_fact(ground: Ground) -> None:
@@ -159,7 +167,7 @@ def test_a_follower_may_begin_before_the_first_fact(ground: Ground) -> None:
             await record.tape.append(written)
             assert await coming == list(written)
 
-    ground.tell(story)
+    ground.apply(story)
 
 
 def test_a_long_tape_is_followed_without_a_gap(ground: Ground) -> None:
@@ -170,7 +178,7 @@ def test_a_long_tape_is_followed_without_a_gap(ground: Ground) -> None:
         async with aclosing(record.tape.follow(0)) as following:
             assert await take(following, len(written)) == list(written)
 
-    ground.tell(story)
+    ground.apply(story)
 
 
 def test_a_learner_reads_what_the_run_and_it_need(ground: Ground) -> None:
@@ -190,7 +198,7 @@ def test_a_learner_reads_what_the_run_and_it_need(ground: Ground) -> None:
             seen = await take(following, 5)
         assert [one.position for one in seen] == [3, 4, 5, 7, 8]
 
-    ground.tell(story)
+    ground.apply(story)
 
 
 def test_several_followers_read_the_same(ground: Ground) -> None:
@@ -206,7 +214,7 @@ def test_several_followers_read_the_same(ground: Ground) -> None:
             await record.tape.append([envelope])
         assert await asyncio.gather(*readers) == [list(written)] * 4
 
-    ground.tell(story)
+    ground.apply(story)
 
 
 def test_a_cancelled_follower_goes_at_once(ground: Ground) -> None:
@@ -222,7 +230,7 @@ def test_a_cancelled_follower_goes_at_once(ground: Ground) -> None:
             await waiting
         await following.aclose()
 
-    ground.tell(story)
+    ground.apply(story)
 
 
 def test_followers_in_other_threads_hear_of_an_append() -> None:
@@ -247,4 +255,4 @@ def test_followers_in_other_threads_hear_of_an_append() -> None:
             await asyncio.to_thread(thread.join)
         assert seen == {number: list(written) for number in range(3)}
 
-    Ground(None).tell(story)
+    Ground(None).apply(story)

@@ -30,9 +30,9 @@ from streams.errors import Corrupt, StreamMissing
 from streams.events import FragmentMerged
 from streams.nats_server import NatsServer
 from streams.tape import BATCH_MAX
-from tests.builders import one_of_each, opened, round_opened, tape_of
 from tests.contract.records import Ground, Record, new_run, write_live
-from tests.real_run import RealRun
+from tests.support.builders import one_of_each, opened, round_opened, tape_of
+from tests.support.sample_run import SampleRun
 
 LIMIT_SECONDS = 30.0
 
@@ -88,7 +88,7 @@ def test_a_recorded_tape_is_the_tape(ground: Ground, tmp_path: Path) -> None:
         assert (recorded.events, recorded.added) == (len(tape), len(tape) - 5)
         assert tuple(read_tape_file(tmp_path / "run.tape")) == tape
 
-    ground.tell(story)
+    ground.apply(story)
 
 
 def test_a_long_tape_is_recorded_while_it_grows(ground: Ground, tmp_path: Path) -> None:
@@ -104,7 +104,7 @@ def test_a_long_tape_is_recorded_while_it_grows(ground: Ground, tmp_path: Path) 
         assert (await follower).events == len(tape)
         assert tuple(read_tape_file(tmp_path / "run.tape")) == tape
 
-    ground.tell(story)
+    ground.apply(story)
 
 
 def test_a_killed_recorder_loses_only_its_tail_and_is_continued(
@@ -147,7 +147,7 @@ def test_a_recorder_ends_by_itself_after_the_run_is_closed(
 def test_a_live_run_is_shown_and_proved_like_its_file(
     nats_server: NatsServer, tmp_path: Path
 ) -> None:
-    run = RealRun(open_store((tmp_path / "store").as_uri()), steps=2, name=new_run()).play()
+    run = SampleRun(open_store((tmp_path / "store").as_uri()), steps=2, name=new_run()).play()
     write_live(nats_server.url, run.name, run.tape)
     (tmp_path / "run.toml").write_text(
         f'[run]\nname = "{run.name}"\n'
@@ -166,7 +166,7 @@ def test_a_live_run_is_shown_and_proved_like_its_file(
         _check_by_position(place.open_reader(), run)
 
 
-def _check_by_position(records: TapeReader, run: RealRun) -> None:
+def _check_by_position(records: TapeReader, run: SampleRun) -> None:
     """The tape is read from anywhere, and its states are folded from snapshots."""
     merges = [each for each in run.tape if isinstance(each.event, FragmentMerged)]
     assert records.last == len(run.tape)
@@ -178,7 +178,7 @@ def _check_by_position(records: TapeReader, run: RealRun) -> None:
 def test_a_server_that_holds_another_run_of_this_name_is_passed_over(
     nats_server: NatsServer, tmp_path: Path
 ) -> None:
-    run = RealRun(open_store((tmp_path / "store").as_uri()), steps=1, name=new_run()).play()
+    run = SampleRun(open_store((tmp_path / "store").as_uri()), steps=1, name=new_run()).play()
     run.save_tape(tmp_path / "run.tape")
     write_live(nats_server.url, run.name, list(tape_of((opened(run.name),), run.name)))
     (tmp_path / "run.toml").write_text(

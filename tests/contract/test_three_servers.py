@@ -20,10 +20,10 @@ from streams.nats_connection import Connection, connect
 from streams.nats_server import NatsServer
 from streams.provision import provision
 from streams.times import API_SECONDS
-from tests.builders import hardship
 from tests.contract.records import new_run
 from tests.contract.witnesses import Witnesses, nothing_is_lost, witnesses
-from tests.trio import Trio, leader_of, whole
+from tests.support.builders import fault_injected
+from tests.support.nats_cluster import NatsCluster, leader_of, whole
 
 DEAD_SECONDS = 12.0  # longer than any election
 
@@ -32,7 +32,7 @@ DEAD_SECONDS = 12.0  # longer than any election
 class Scene:
     """A run that is written to while servers die."""
 
-    trio: Trio
+    nats_cluster: NatsCluster
     connection: Connection
     seen: Witnesses
 
@@ -53,24 +53,24 @@ class Scene:
 
 async def lose_a_minority(scene: Scene) -> None:
     other = (await leader_of(scene.connection, scene.tape) + 1) % 3
-    scene.trio.kill(other)
+    scene.nats_cluster.kill(other)
     await scene.facts_go_on()
-    scene.trio.start(other)
+    scene.nats_cluster.start(other)
     await scene.heals()
 
 
 async def lose_the_leader(scene: Scene) -> None:
     leader = await leader_of(scene.connection, scene.tape)
-    scene.trio.kill(leader)
+    scene.nats_cluster.kill(leader)
     await scene.facts_go_on()
-    scene.trio.start(leader)
+    scene.nats_cluster.start(leader)
     await scene.heals()
 
 
 async def pause_the_leader(scene: Scene) -> None:
     """It sleeps, with appends in its hands, until another leads, and wakes."""
     leader = await leader_of(scene.connection, scene.tape)
-    sleeper = scene.trio.processes[leader]
+    sleeper = scene.nats_cluster.processes[leader]
     sleeper.send_signal(signal.SIGSTOP)
     try:
         await scene.facts_go_on()
@@ -81,9 +81,9 @@ async def pause_the_leader(scene: Scene) -> None:
 
 async def restart_one_after_the_other(scene: Scene) -> None:
     for number in range(3):
-        await asyncio.to_thread(scene.trio.terminate, number)
+        await asyncio.to_thread(scene.nats_cluster.terminate, number)
         await scene.facts_go_on()
-        scene.trio.start(number)
+        scene.nats_cluster.start(number)
         await scene.heals()
 
 
@@ -91,27 +91,27 @@ async def lose_a_majority(scene: Scene) -> None:
     leader = await leader_of(scene.connection, scene.tape)
     lost = (leader, (leader + 1) % 3)
     for number in lost:
-        scene.trio.kill(number)
+        scene.nats_cluster.kill(number)
     written = len(scene.seen.writer.acknowledged)
     with pytest.raises(TimeoutError):
         async with asyncio.timeout(DEAD_SECONDS):
             await scene.seen.see(lambda: len(scene.seen.writer.acknowledged) > written)
     for number in lost:
-        scene.trio.start(number)
+        scene.nats_cluster.start(number)
     await scene.heals()
 
 
 async def lose_all(scene: Scene) -> None:
     for number in range(3):
-        scene.trio.kill(number)
+        scene.nats_cluster.kill(number)
     for number in range(3):
-        scene.trio.start(number)
+        scene.nats_cluster.start(number)
     await scene.heals()
 
 
 @pytest.mark.parametrize("size", [pytest.param(1, marks=pytest.mark.long), 20])
 @pytest.mark.parametrize(
-    "hardship",
+    "fault",
     [
         lose_a_minority,
         lose_the_leader,
@@ -122,17 +122,17 @@ async def lose_all(scene: Scene) -> None:
     ],
 )
 def test_what_was_acknowledged_outlives_servers_that_die_while_it_is_written(
-    trio: Trio, hardship: Callable[[Scene], Awaitable[None]], size: int
+    nats_cluster: NatsCluster, fault: Callable[[Scene], Awaitable[None]], size: int
 ) -> None:
     async def play() -> None:
         run = new_run()
-        connection = await connect(trio.url, "test")
+        connection = await connect(nats_cluster.url, "test")
         await provision(connection, run, ["home"], replicas=3)
         async with witnesses(connection, run, size) as seen:
             await seen.go_on()
-            await hardship(Scene(trio, connection, seen))
+            await fault(Scene(nats_cluster, connection, seen))
         await connection.close()
-        await nothing_is_lost(trio.url, seen)
+        await nothing_is_lost(nats_cluster.url, seen)
 
     asyncio.run(play())
 
@@ -153,35 +153,35 @@ def test_three_replicas_on_one_server_are_refused_with_the_way_out(nats_server: 
 def test_a_run_may_be_opened_while_its_servers_still_choose_their_leader(tmp_path: Path) -> None:
     """One server by itself chooses nobody: whoever asks waits until the others are there."""
 
-    async def story(trio: Trio) -> None:
+    async def story(nats_cluster: NatsCluster) -> None:
         for number in range(3):
-            trio.kill(number)
-        trio.start(0)
-        connection = await connect(trio.url, "test")
+            nats_cluster.kill(number)
+        nats_cluster.start(0)
+        connection = await connect(nats_cluster.url, "test")
         with pytest.raises(ServerUnreachable):
             await connection.link.idempotent_request("STREAM.INFO.none")
         opening = asyncio.create_task(provision(connection, new_run(), ["home"], replicas=3))
         _, pending = await asyncio.wait({opening}, timeout=API_SECONDS + 1)
         assert pending, "it waits longer than for any other answer"
-        trio.start(1)
-        trio.start(2)
+        nats_cluster.start(1)
+        nats_cluster.start(2)
         await opening
         await connection.close()
 
-    with Trio(tmp_path) as trio:
-        asyncio.run(story(trio))
+    with NatsCluster(tmp_path) as nats_cluster:
+        asyncio.run(story(nats_cluster))
 
 
 @pytest.mark.long
 def test_whoever_follows_an_inbox_waits_for_a_server_that_was_stopped(tmp_path: Path) -> None:
     """The others call it offline, and find no server for a new reader: neither is a refusal."""
 
-    async def story(trio: Trio) -> None:
-        connection = await connect(trio.url, "test")
+    async def story(nats_cluster: NatsCluster) -> None:
+        connection = await connect(nats_cluster.url, "test")
         run = new_run()
         await provision(connection, run, ["home"], replicas=3)
         home = await leader_of(connection, f"IN_{run}_home")
-        trio.terminate(home)
+        nats_cluster.terminate(home)
         inbox, letters = connection.inbox(run, "home"), []
 
         async def follow() -> None:
@@ -192,11 +192,11 @@ def test_whoever_follows_an_inbox_waits_for_a_server_that_was_stopped(tmp_path: 
         following = asyncio.create_task(follow())
         ended, _ = await asyncio.wait({following}, timeout=DEAD_SECONDS)
         assert not ended, following
-        trio.start(home)
-        await inbox.send(hardship())
+        nats_cluster.start(home)
+        await inbox.send(fault_injected())
         await following
         assert len(letters) == 1
         await connection.close()
 
-    with Trio(tmp_path) as trio:
-        asyncio.run(story(trio))
+    with NatsCluster(tmp_path) as nats_cluster:
+        asyncio.run(story(nats_cluster))

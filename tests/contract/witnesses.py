@@ -15,9 +15,9 @@ from streams.errors import Trouble
 from streams.inbox import Inbox
 from streams.nats_connection import Connection, connect
 from streams.tape import BATCH_MAX
-from tests.builders import offered
 from tests.contract.nats_faults import Writer
 from tests.contract.records import until
+from tests.support.builders import offered
 
 LIMIT_SECONDS = 60.0
 T = TypeVar("T")

@@ -44,7 +44,7 @@ from streams.manifest import Manifest
 from streams.segment import decode_segment, encode_segment
 from tests.fuzz.bending import TEXTS, Bender, as_json, as_msgpack
 from tests.fuzz.messages import desks
-from tests.merge_orders import FragmentBench, filled, tensor
+from tests.support.merge_orders import FragmentBench, filled, tensor
 
 ENOUGH_BYTES, ENOUGH_DEPTH = 2**26, 20
 TENSORS = (tensor("bias", ()), tensor("embedding", (4, 8), rule="mean"), tensor("weight", (9, 7)))
@@ -236,17 +236,17 @@ class Small:
 
 def _small_kinds() -> list[tuple[str, bytes, Callable[[bytes], object]]]:
     """Name, sound bytes and reader of each."""
-    desk = desks()[-1]
-    opening = encode_opening(desk.opening)[0]
+    driver = desks()[-1]
+    opening = encode_opening(driver.opening)[0]
     bench = FragmentBench("fuzz-report", TENSORS)
     merged = merge_fragment(bench.order({"a": filled(1, tensors=TENSORS)}), bench.store)
     assert not isinstance(merged, AbandonedMerge)
-    before = Chain(desk.state.run, 0, b"")
-    segment = encode_segment(before, desk.tape)
+    before = Chain(driver.state.run, 0, b"")
+    segment = encode_segment(before, driver.tape)
     return [
         ("opening", opening, lambda bent: decode_opening(bent, _named(bent))),
         ("report", b"".join(merged.report.parts), decode_report),
-        ("snapshot", encode_state(desk.state), lambda bent: decode_state(desk.opening, bent)),
+        ("snapshot", encode_state(driver.state), lambda bent: decode_state(driver.opening, bent)),
         ("segment", segment, lambda bent: decode_segment(bent, "1")),
     ]
 

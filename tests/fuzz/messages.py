@@ -23,7 +23,8 @@ from streams.errors import Failure
 from streams.events import LEARNER_MESSAGES, DeltaRefused, LearnerMessage, MessageRefused, sender_of
 from streams.heartbeats import HEARTBEAT_ROLES, Heartbeat, decode_heartbeat, encode_heartbeat
 from streams.inbox import InboxMessage
-from tests.builders import (
+from tests.fuzz.bending import TEXTS, Bender, as_msgpack
+from tests.support.builders import (
     adopted,
     checkpointed,
     closing,
@@ -33,8 +34,7 @@ from tests.builders import (
     left,
     one_of_each,
 )
-from tests.desk import Desk
-from tests.fuzz.bending import TEXTS, Bender, as_msgpack
+from tests.support.syncer_driver import SyncerDriver
 
 ENOUGH_BYTES = 2**20
 
@@ -131,7 +131,7 @@ class Beats:
         self._desk = desks()[-1]
 
     def read(self, bender: Bender) -> str:
-        desk = self._desk
+        driver = self._desk
         values = {"learner_step": 4, "tokens_trained": 400, "step_seconds": 0.5, "loss": 3.25,
                   "waiting": "", "fence": 1, "leading": 1, "position": 9}  # fmt: skip
         role = bender.chance.choice((*HEARTBEAT_ROLES, "learner", "syncer", "stranger"))
@@ -140,14 +140,14 @@ class Beats:
         beat = decode_heartbeat(role, speaker, payload)
         if beat is None:
             return "no beat"
-        hearts = Liveness("syncer-1", desk.opening.run.times, lambda: 1.0)
+        hearts = Liveness("syncer-1", driver.opening.run.times, lambda: 1.0)
         hearts.add(beat)
-        hearts.leader_silent_seconds(desk.state)
+        hearts.leader_silent_seconds(driver.state)
         story = RunProgress(learners={"a": LearnerProgress("a", 3), "b": LearnerProgress("b", 4)})
         story.apply_heartbeat(beat, 1.0)
         assert all(lane.tokens_per_second >= 0 for lane in story.learners.values())
-        view = empty_view(desk.opening)
-        for envelope in desk.tape:
+        view = empty_view(driver.opening)
+        for envelope in driver.tape:
             view.apply(envelope)
         told = "\n".join(
             format_report(status_report(view, {f"{beat.role}/{beat.sender}": beat}, 1.0))
@@ -157,54 +157,56 @@ class Beats:
 
 
 @cache
-def desks() -> tuple[Desk, ...]:
+def desks() -> tuple[SyncerDriver, ...]:
     """Runs at several moments of their lives; the last one has learners that are well."""
     return tuple(_desk(stage, carry) for stage in range(7) for carry in (False, True))
 
 
-def _desk(stage: int, carry: bool) -> Desk:
+def _desk(stage: int, carry: bool) -> SyncerDriver:
     """One more thing has happened at each stage: joined, open, merging, merged, closing, over."""
-    desk = Desk(fragments=3, learners_min=2, adoption={"carry": carry},
+    driver = SyncerDriver(fragments=3, learners_min=2, adoption={"carry": carry},
                 merge={"staleness_versions_max": 4}, regions=("home", "far"))  # fmt: skip
     if stage >= 1:
-        desk.join("a"), desk.join("b"), desk.join("c")
-        desk.open_round()
+        driver.join("a"), driver.join("b"), driver.join("c")
+        driver.open_round()
     if stage >= 2:
-        desk.answer("a", 1), desk.answer("b", 1)
-        desk.close_window(1)
+        driver.answer("a", 1), driver.answer("b", 1)
+        driver.close_window(1)
     if stage >= 3:
-        desk.merge(1)
+        driver.merge(1)
         for number in (2, 3):
-            desk.open_round()
-            desk.answer("a", number)
-            desk.close_window(number), desk.merge(number)
-        desk.open_round()
-        desk.say(checkpointed("b", incarnation=desk.state.learners["b"].incarnation, said=9,
+            driver.open_round()
+            driver.answer("a", number)
+            driver.close_window(number), driver.merge(number)
+        driver.open_round()
+        driver.send(checkpointed("b", incarnation=driver.state.learners["b"].incarnation, said=9,
                               learner_step=4, step=1))  # fmt: skip
     if stage >= 4:
-        desk.say(left("c", incarnation=desk.state.learners["c"].incarnation, said=1,
+        driver.send(left("c", incarnation=driver.state.learners["c"].incarnation, said=1,
                       reason="asked", learner_step=0, tokens_trained=0))  # fmt: skip
-        desk.join("a", seen=desk.state.position)
-        desk.train("a")
+        driver.join("a", seen=driver.state.position)
+        driver.train("a")
     if stage >= 5:
-        desk.say(closing())
+        driver.send(closing())
     if stage >= 6:
-        desk.say(evaluated(said=1, versions=desk.state.versions, step=desk.state.step,
-                           tokens=desk.state.tokens))  # fmt: skip
-    return desk
+        driver.send(evaluated(said=1, versions=driver.state.versions, step=driver.state.step,
+                           tokens=driver.state.tokens))  # fmt: skip
+    return driver
 
 
 @cache
 def sound_words() -> tuple[Sound, ...]:
     """Words of every kind, for each of the runs."""
     return tuple(
-        Sound(desk.state, word, encode_event(word)) for desk in desks() for word in _words(desk)
+        Sound(driver.state, word, encode_event(word))
+        for driver in desks()
+        for word in _words(driver)
     )
 
 
-def _words(desk: Desk) -> Iterator[LearnerMessage]:
-    state = desk.state
-    known = {"layout_digest": desk.opening.layout.digest, "seen": state.position,
+def _words(driver: SyncerDriver) -> Iterator[LearnerMessage]:
+    state = driver.state
+    known = {"layout_digest": driver.opening.layout.digest, "seen": state.position,
              "versions": state.versions}  # fmt: skip
     for name in ("a", "d"):
         yield joined(name, nonce=digest(f"new {name}")[:16], **known)
@@ -214,7 +216,7 @@ def _words(desk: Desk) -> Iterator[LearnerMessage]:
     yield closing(said=4)
     for name in sorted(state.learners):
         learner = state.learners[name]
-        step = max(desk.steps[name], learner.learner_step)
+        step = max(driver.steps[name], learner.learner_step)
         life = {"incarnation": learner.incarnation, "said": learner.said + 1}
         yield checkpointed(name, **life, learner_step=step, step=state.step)
         yield left(name, **life, reason="asked", learner_step=step, tokens_trained=100 * step)
@@ -223,8 +225,8 @@ def _words(desk: Desk) -> Iterator[LearnerMessage]:
                 fragment_of_round(number, 3),
                 state.versions[fragment_of_round(number, 3)],
             )
-            desk.train(name)
-            yield desk.offer(name, number)
+            driver.train(name)
+            yield driver.offer(name, number)
             seen = adopted(fragment, newest, learner_step=step, tokens_trained=100 * step)
-            yield desk.offer(name, number, base_version=newest, adopted=(seen,), held=(seen,),
+            yield driver.offer(name, number, base_version=newest, adopted=(seen,), held=(seen,),
                              inner_steps=4, tokens=400)  # fmt: skip

@@ -30,7 +30,7 @@ from replay.verify.verification import verify_run
 from replay.world.campaign import create_world, save_record
 from streams.envelope import Envelope
 from streams.events import FragmentMerged, LearnerJoined, SyncerTookOver
-from tests.real_cluster import RealCluster, until
+from tests.support.process_cluster import ProcessCluster, until
 
 FOLDER = Path(__file__).with_name("tapes")
 NUMBERS = FOLDER / "tapes.json"
@@ -58,11 +58,11 @@ def make_live(folder: Path) -> None:
             "checkpoint_steps": 1500,
         },
     }
-    with RealCluster(folder, **settings) as cluster:
+    with ProcessCluster(folder, **settings) as cluster:
         asyncio.run(_story(cluster))
 
 
-async def _story(cluster: RealCluster) -> None:
+async def _story(cluster: ProcessCluster) -> None:
     for syncer in ("one", "two"):
         cluster.start("syncer", syncer)
     for learner in ("a", "b"):
@@ -136,16 +136,16 @@ def numbers_of(place: TapeSource) -> dict[str, Any]:
     }
 
 
-def _told(cluster: RealCluster, kind: type) -> list[Envelope]:
+def _told(cluster: ProcessCluster, kind: type) -> list[Envelope]:
     place = TapeSource(cluster.config.run.name, url=cluster.server.url)
     return [each for each in place.envelopes() if isinstance(each.event, kind)]
 
 
-async def _until_told(cluster: RealCluster, kind: type, count: int) -> None:
+async def _until_told(cluster: ProcessCluster, kind: type, count: int) -> None:
     await until(lambda: len(_told(cluster, kind)) >= count, f"{count} {kind.__name__}")
 
 
-async def _until_merges_more(cluster: RealCluster, more: int) -> None:
+async def _until_merges_more(cluster: ProcessCluster, more: int) -> None:
     await _until_told(cluster, FragmentMerged, len(_told(cluster, FragmentMerged)) + more)
 
 

@@ -15,7 +15,7 @@ from decodiloco.merge.exact import square_sum
 from decodiloco.merge.fragment import MergedFragment, MergeOrder, merge_fragment
 from decodiloco.merge.report import decode_report
 from decodiloco.store.tensors import encode_tensors
-from tests.merge_orders import FragmentBench, digests, filled, numbers, tensor
+from tests.support.merge_orders import FragmentBench, digests, filled, numbers, tensor
 
 NUMBERS = Path(__file__).with_name("merge_v1.json")
 

@@ -17,7 +17,7 @@ from streams.codec import (
 from streams.envelope import Envelope
 from streams.errors import Unreadable
 from streams.events import LearnerMessage
-from tests import strategies
+from tests.support import strategies
 
 
 @given(strategies.envelopes)

@@ -18,9 +18,9 @@ from streams.codec import SCHEMA, decode_envelope, encode_envelope, pack, pack_p
 from streams.envelope import Envelope, Source
 from streams.errors import Unreadable
 from streams.events import EVENTS, Event, EventBase
-from tests import strategies
-from tests.builders import lost, offered, one_of_each, sealed
-from tests.plain_codec import plainly_read
+from tests.support import strategies
+from tests.support.builders import lost, offered, one_of_each, sealed
+from tests.support.reference_codec import reference_decode
 
 ODD = (
     True, False, None, 0, -1, 1, 2**53, 2**53 + 1, 2**63 - 1, 2**63, -(2**63), 1.0, 0.0, -0.0, 1.5,
@@ -54,7 +54,7 @@ def seen(envelope: Envelope) -> str:
 
 def agree(payload: bytes) -> None:
     """The three ways to read give the same fact, or refuse it with the same words."""
-    ours, plain = told(payload), plainly_read(payload)
+    ours, plain = told(payload), reference_decode(payload)
     assert ours == told_by_definition(payload)
     assert ours.startswith("unreadable") == (plain is None)
     if plain is not None:

@@ -27,10 +27,10 @@ from replay.goodput.paper import TABLE_13, UTILISATIONS
 from replay.goodput.rounds import run_rounds
 from replay.goodput.settings import YEAR_SECONDS, Scenario
 from replay.progress import ignore_progress
-from tests.goodput_lives import SAFE, digest, lives, outcome, scenario
+from tests.support.goodput_scenarios import SAFE, digest, lives, outcome, scenario
 
 DAY = 86_400.0
-DIGEST = "from tests.goodput_lives import digest; print(digest())"
+DIGEST = "from tests.support.goodput_scenarios import digest; print(digest())"
 
 
 def test_v1_one_set_of_parameters_gives_all_sixty_figures_of_the_paper() -> None:

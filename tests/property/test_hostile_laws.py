@@ -21,8 +21,8 @@ from replay.verify.event_checks import EventChecker
 from streams.codec import decode_envelope, decode_message, encode_envelope, encode_event
 from streams.errors import Unreadable
 from streams.events import LearnerMessage
-from tests.builders import adopted, closing, digest, evaluated, joined, left, left_out
-from tests.desk import Desk
+from tests.support.builders import adopted, closing, digest, evaluated, joined, left, left_out
+from tests.support.syncer_driver import SyncerDriver
 
 FRAGMENTS = 3
 STEPS_MAX = 2**40  # of the sound words that are bent
@@ -80,82 +80,82 @@ turns = st.lists(
 
 
 class Attack:
-    """A desk with an honest learner `a` and a liar `h`, which speaks as its fields say."""
+    """A driver with an honest learner `a` and a liar `h`, which speaks as its fields say."""
 
     def __init__(self, carry: bool) -> None:
-        self.desk = Desk(FRAGMENTS, learners_min=2, adoption={"carry": carry})
-        self.desk.join("a"), self.desk.join("h")
+        self.driver = SyncerDriver(FRAGMENTS, learners_min=2, adoption={"carry": carry})
+        self.driver.join("a"), self.driver.join("h")
 
     def speak(self, kind: str, fields: dict[str, Any]) -> None:
         if kind == "honest":
             return self.honest()
         word = self.word(kind, fields)
         if word is not None:
-            self.desk.say(word)
+            self.driver.send(word)
         return None
 
     def honest(self) -> None:
         """Learner a answers what is open."""
-        for number in sorted(self.desk.state.rounds):
-            if self.desk.state.rounds[number].is_open:
-                self.desk.say(self.offer("a", number))
+        for number in sorted(self.driver.state.rounds):
+            if self.driver.state.rounds[number].is_open:
+                self.driver.send(self.offer("a", number))
 
     def offer(self, name: str, number: int) -> Any:
         """A sound offer: the newest version of its fragment is adopted, then four steps made."""
-        desk, learner = self.desk, self.desk.state.learners[name]
-        fragment, step = fragment_of_round(number, FRAGMENTS), desk.steps[name]
-        newest = desk.state.versions[fragment]
-        desk.train(name)
+        driver, learner = self.driver, self.driver.state.learners[name]
+        fragment, step = fragment_of_round(number, FRAGMENTS), driver.steps[name]
+        newest = driver.state.versions[fragment]
+        driver.train(name)
         if newest == learner.adopted[fragment]:
-            return desk.offer(name, number)
+            return driver.offer(name, number)
         seen = adopted(fragment, newest, learner_step=step, tokens_trained=100 * step)
-        return desk.offer(
+        return driver.offer(
             name, number, adopted=(seen,), base_version=newest, inner_steps=4, tokens=400
         )
 
     def word(self, kind: str, fields: dict[str, Any]) -> LearnerMessage | None:
         """A sound word with odd fields; None where no model takes them."""
-        desk, learner = self.desk, self.desk.state.learners["h"]
+        driver, learner = self.driver, self.driver.state.learners["h"]
         if kind == "offer":
-            rounds = sorted(desk.state.rounds) or [max(1, desk.state.next_round - 1)]
-            desk.steps["h"] = min(desk.steps["h"], STEPS_MAX)
+            rounds = sorted(driver.state.rounds) or [max(1, driver.state.next_round - 1)]
+            driver.steps["h"] = min(driver.steps["h"], STEPS_MAX)
             sound: Any = self.offer("h", rounds[-1])
         elif kind == "left":
-            desk.said["h"] += 1
-            sound = left("h", incarnation=learner.incarnation, said=desk.said["h"],
-                         learner_step=desk.steps["h"], tokens_trained=100 * desk.steps["h"],
+            driver.said["h"] += 1
+            sound = left("h", incarnation=learner.incarnation, said=driver.said["h"],
+                         learner_step=driver.steps["h"], tokens_trained=100 * driver.steps["h"],
                          reason="asked")  # fmt: skip
         elif kind == "joined":
-            sound = joined("h", layout_digest=desk.opening.layout.digest,
-                           nonce=encode_event(closing(said=desk.sequence))[-16:],
-                           seen=desk.state.position,
-                           versions=desk.state.versions, learner_step=learner.learner_step,
+            sound = joined("h", layout_digest=driver.opening.layout.digest,
+                           nonce=encode_event(closing(said=driver.sequence))[-16:],
+                           seen=driver.state.position,
+                           versions=driver.state.versions, learner_step=learner.learner_step,
                            tokens_trained=learner.tokens_trained)  # fmt: skip
-            desk.said["h"], desk.steps["h"] = 0, min(learner.learner_step, STEPS_MAX)
+            driver.said["h"], driver.steps["h"] = 0, min(learner.learner_step, STEPS_MAX)
         else:
-            sound = evaluated(said=desk.sequence + 1, versions=desk.state.versions,
-                              step=desk.state.step, tokens=desk.state.tokens)  # fmt: skip
+            sound = evaluated(said=driver.sequence + 1, versions=driver.state.versions,
+                              step=driver.state.step, tokens=driver.state.tokens)  # fmt: skip
         return bent(sound, fields)
 
     def carry_out(self, is_sound: bool) -> None:
         """Everything that is owed now, but for the end: rounds, windows, merges."""
-        desk = self.desk
-        for ask in pending_commands(desk.state):
+        driver = self.driver
+        for ask in pending_commands(driver.state):
             if isinstance(ask, (OpenRound, CloseWindow)):
                 self.write_timed(ask)
             elif isinstance(ask, MergeFragment):
-                offers = desk.state.rounds[ask.round].offers
-                liars = [p for p in offers if desk.state.offers[p].learner == "h"]
+                offers = driver.state.rounds[ask.round].offers
+                liars = [p for p in offers if driver.state.offers[p].learner == "h"]
                 out = () if is_sound else tuple(left_out(p, "not finite: t000") for p in liars)
                 if len(out) < len(offers):
-                    desk.merge(ask.round, out)
+                    driver.merge(ask.round, out)
                 else:
-                    desk.abandon(ask.round, out)
+                    driver.abandon(ask.round, out)
 
     def write_timed(self, ask: OpenRound | CloseWindow) -> None:
         draft = from_timed_command(ask, MeasuredWaits(0.25, 0.5), "syncer-1")
-        if draft.decide(self.desk.state) is not None:
-            self.desk.put(draft)
+        if draft.decide(self.driver.state) is not None:
+            self.driver.put(draft)
 
 
 def bent(word: Any, fields: dict[str, Any]) -> Any:
@@ -181,14 +181,14 @@ def test_no_word_stops_the_machine_or_breaks_the_proof(
         attack.speak(kind, fields)
         attack.honest()
         attack.carry_out(is_sound)
-    desk = attack.desk
-    for envelope in desk.tape:
+    driver = attack.driver
+    for envelope in driver.tape:
         assert decode_envelope(encode_envelope(envelope)) == envelope
-    again = decode_state(desk.opening, encode_state(desk.state))
-    assert state_digest(again) == state_digest(desk.state)
-    facts, state = EventChecker(digest("merge v1")), initial_state(desk.opening)
-    for envelope in desk.tape:
+    again = decode_state(driver.opening, encode_state(driver.state))
+    assert state_digest(again) == state_digest(driver.state)
+    facts, state = EventChecker(digest("merge v1")), initial_state(driver.opening)
+    for envelope in driver.tape:
         facts.check(state, envelope)
         state = fold(state, envelope)
-    assert state == desk.state
+    assert state == driver.state
     facts.token_accounts(state)

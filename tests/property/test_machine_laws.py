@@ -16,10 +16,10 @@ from decodiloco.syncer.pending_offers import PendingOffers
 from decodiloco.syncer.snapshot import decode_state, encode_state, state_digest
 from decodiloco.syncer.state import RunState
 from streams.errors import ChainBroken
-from tests.builders import closed
-from tests.desk import Desk
 from tests.property.test_protocol_laws import wild
-from tests.wild_run import WildRun
+from tests.support.builders import closed
+from tests.support.random_run import RandomRun
+from tests.support.syncer_driver import SyncerDriver
 
 SEEDS = range(7)  # one of each kind of run
 IN_THE_DIGEST = {
@@ -28,11 +28,11 @@ IN_THE_DIGEST = {
 
 
 @pytest.fixture(scope="module", params=SEEDS)
-def run(request: pytest.FixtureRequest) -> WildRun:
+def run(request: pytest.FixtureRequest) -> RandomRun:
     return wild(request.param, 1500)
 
 
-def test_folding_from_any_snapshot_is_folding_from_the_start(run: WildRun) -> None:
+def test_folding_from_any_snapshot_is_folding_from_the_start(run: RandomRun) -> None:
     tape = run.syncer.tape
     state = initial_state(run.opening)
     for number, envelope in enumerate(tape):
@@ -46,12 +46,12 @@ def test_folding_from_any_snapshot_is_folding_from_the_start(run: WildRun) -> No
     assert state == run.syncer.state
 
 
-def test_a_record_that_comes_twice_is_no_successor_of_itself(run: WildRun) -> None:
+def test_a_record_that_comes_twice_is_no_successor_of_itself(run: RandomRun) -> None:
     with pytest.raises(ChainBroken):
         fold(run.syncer.state, run.syncer.tape[-1])
 
 
-def test_a_learner_folds_a_record_once_and_needs_no_other_learner_s(run: WildRun) -> None:
+def test_a_learner_folds_a_record_once_and_needs_no_other_learner_s(run: RandomRun) -> None:
     for name in "abc":
         once = learner_machine.begin(run.opening, name)
         twice = once
@@ -63,7 +63,7 @@ def test_a_learner_folds_a_record_once_and_needs_no_other_learner_s(run: WildRun
         assert replace(once, **theirs) == twice
 
 
-def test_what_is_kept_stays_small(run: WildRun) -> None:
+def test_what_is_kept_stays_small(run: RandomRun) -> None:
     state, fragments = run.syncer.state, len(run.opening.fragments)
     assert len(state.rounds) <= fragments
     assert len(state.offers) <= 2 * fragments * len(state.learners), "one waits, one is merged"
@@ -79,11 +79,11 @@ def test_what_is_kept_stays_small(run: WildRun) -> None:
 
 
 def desk_state() -> RunState:
-    desk = Desk(quorum=2)
-    desk.join("a"), desk.join("b")
-    desk.open_round()
-    desk.answer("a", 1)
-    return desk.state
+    driver = SyncerDriver(quorum=2)
+    driver.join("a"), driver.join("b")
+    driver.open_round()
+    driver.answer("a", 1)
+    return driver.state
 
 
 def _another(value: object) -> object:

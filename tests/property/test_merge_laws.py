@@ -16,7 +16,7 @@ from decodiloco.merge import merge_tensor, token_weight
 from decodiloco.merge.exact import normalize_weights, square_sum
 from decodiloco.merge.plan import NORM_MAX, Rule
 from decodiloco.store.codecs import decode, encode
-from tests.merge_orders import numbers
+from tests.support.merge_orders import numbers
 
 BOTH = pytest.mark.parametrize("rule", ["radial", "mean"])
 Vector = np.ndarray[tuple[int, ...], np.dtype[np.float32]]

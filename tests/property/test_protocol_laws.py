@@ -8,9 +8,9 @@ from hypothesis import strategies as st
 from decodiloco.store.opening import Opening
 from decodiloco.syncer.commands import pending_commands
 from streams.events import DeltaOffered, FragmentMerged, LearnerLeft, RoundOpened
-from tests.builders import closing
-from tests.desk import opening_of
-from tests.wild_run import Life, WildRun
+from tests.support.builders import closing
+from tests.support.random_run import Life, RandomRun
+from tests.support.syncer_driver import opening_of
 
 # What a sound learner may be told, and nothing else.
 EXPECTED = {"old incarnation", "not finite", "overlaps", "too old", "the run is closed"}
@@ -47,8 +47,8 @@ def wild_opening(seed: int) -> Opening:
     return opening_of(chosen.pop("fragments"), **chosen)
 
 
-def wild(seed: int, happenings: int = 3000) -> WildRun:
-    run = WildRun(wild_opening(seed), seed)
+def wild(seed: int, happenings: int = 3000) -> RandomRun:
+    run = RandomRun(wild_opening(seed), seed)
     for name in "abc":
         run.begin_life(name)
     for _ in range(happenings):
@@ -56,7 +56,7 @@ def wild(seed: int, happenings: int = 3000) -> WildRun:
     return run
 
 
-def no_step_is_merged_twice(run: WildRun) -> None:
+def no_step_is_merged_twice(run: RandomRun) -> None:
     """By what the deltas really held, whatever the words said."""
     offers = {e.position: e.event for e in run.syncer.tape if isinstance(e.event, DeltaOffered)}
     merged: set[tuple[int, object]] = set()
@@ -130,7 +130,7 @@ def test_after_any_history_a_run_can_be_closed(seed: int) -> None:
 Write = tuple[int, int, int]  # fragment, version, learner step
 
 
-def told_by(run: WildRun, life: Life) -> list[tuple[DeltaOffered | LearnerLeft, list[Write]]]:
+def told_by(run: RandomRun, life: Life) -> list[tuple[DeltaOffered | LearnerLeft, list[Write]]]:
     """The words of a life that were admitted, each with the adoptions that it tells."""
     return [
         (word, [(each.fragment, each.version, each.learner_step) for each in word.adopted])

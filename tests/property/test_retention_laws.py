@@ -12,7 +12,7 @@ from decodiloco.store.retention import (
     deletable_blobs,
     positions_kept,
 )
-from tests.builders import RUN, checkpointed, merged, offered, snapshot_stored
+from tests.support.builders import RUN, checkpointed, merged, offered, snapshot_stored
 
 FRAGMENTS = 2
 LEARNERS = st.sampled_from("ab")

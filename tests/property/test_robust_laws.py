@@ -13,7 +13,7 @@ from decodiloco.merge.fragment import MergedFragment, merge_fragment
 from decodiloco.merge.plan import Rule
 from decodiloco.merge.trimmed import trimmed_count
 from replay.invariants.outliers import geometric_median, trimmed_mean
-from tests.merge_orders import FragmentBench, digests, filled, tensor
+from tests.support.merge_orders import FragmentBench, digests, filled, tensor
 
 ROBUST: tuple[Rule, ...] = ("trimmed", "median")
 ELEMENTS = 300

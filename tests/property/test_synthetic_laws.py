@@ -11,7 +11,7 @@ from replay.goodput.settings import YEAR_SECONDS, Scenario, parse_scenario
 from replay.synthetic.cluster import SyntheticCluster
 from replay.synthetic.records import synthetic_records
 from streams.events import LearnerLeft, RunClosed
-from tests.unit.test_synthetic_records import BATCH, CONTEXT, opening, proved
+from tests.unit.goodput.test_synthetic_records import BATCH, CONTEXT, opening, proved
 
 STEPS = 12
 SECONDS = st.sampled_from((0.0, 0.3, 1.0, 4.0))

@@ -14,7 +14,7 @@ from replay.tape.file import TapeFileHeader, read_tape_file
 from replay.tape.file_writer import open_writer
 from streams.envelope import Envelope
 from streams.errors import Corrupt
-from tests.builders import RUN, one_of_each, tape_of
+from tests.support.builders import RUN, one_of_each, tape_of
 
 TAPE = tape_of(one_of_each())
 

@@ -9,8 +9,8 @@ import sys
 from pathlib import Path
 
 from replay.world.world import World
-from tests.plain_fold import PlainFold
 from tests.simulation.planted_bugs import BUGS, planted
+from tests.support.reference_fold import ReferenceFold
 
 MERGES = 40
 CAUGHT = Path(__file__).with_name("caught.json")
@@ -22,7 +22,7 @@ def catch(name: str, likely: int = 1) -> tuple[str, int]:
     The likely one is played first, then all others in order.
     """
     bug = BUGS[name]
-    second = PlainFold if bug.plain_fold else None
+    second = ReferenceFold if bug.plain_fold else None
     broken = ""
     for number in sorted(range(bug.seeds_max), key=lambda each: each + 1 != likely):
         with planted(bug):

@@ -40,8 +40,8 @@ from streams.envelope import Envelope, Source
 from streams.event_parts import Moments
 from streams.events import CheckpointStored, LearnerMessage, sender_of
 from streams.inbox import InboxMessage
-from tests.builders import manifest
-from tests.desk import Desk, delta_manifest
+from tests.support.builders import manifest
+from tests.support.syncer_driver import SyncerDriver, delta_manifest
 
 TAPE_SECONDS, MERGE_SECONDS, JITTER = 0.05, 0.1, 0.05
 
@@ -63,7 +63,7 @@ class Syncer:
 
     def __init__(self, world: World, case: Case) -> None:
         window = {"overlap": case.overlap, "upload_seconds": case.transfer_seconds}
-        self.desk = Desk(
+        self.driver = SyncerDriver(
             case.fragments,
             inner_steps=case.inner_steps,
             quorum=case.quorum,
@@ -86,18 +86,18 @@ class Syncer:
         self.write(from_message(letter, lambda _, verdict: refuse(verdict)))
 
     def write(self, draft: EventDraft) -> None:
-        batch = compose_batch(self.desk.state, [draft], TapeWriter("syncer-1", 1), 0.0)
+        batch = compose_batch(self.driver.state, [draft], TapeWriter("syncer-1", 1), 0.0)
         for envelope in batch:
-            self.desk.state = fold(self.desk.state, envelope)
+            self.driver.state = fold(self.driver.state, envelope)
             self.folded_at[envelope.position] = self.world.now
             for learner in self.world.learners:
-                self.world.later(TAPE_SECONDS, lambda le=learner, e=envelope: le.hear(e))
+                self.world.later(TAPE_SECONDS, lambda le=learner, e=envelope: le.read_tape(e))
         if batch:
             self.look()
 
     def look(self) -> None:
         """Carries out what is due; comes back when the next wait ends."""
-        for ask in syncer_owed.pending_commands(self.desk.state):
+        for ask in syncer_owed.pending_commands(self.driver.state):
             if isinstance(ask, syncer_owed.MergeFragment):
                 if ask.key not in self.merging:
                     self.merging.add(ask.key)
@@ -121,7 +121,7 @@ class Syncer:
 
     def merged(self, ask: syncer_owed.MergeFragment) -> EventDraft:
         blob = manifest(f"round {ask.round}")
-        offers = self.desk.state.rounds[ask.round].offers
+        offers = self.driver.state.rounds[ask.round].offers
         return from_merge(ask, StoredMerge(offers, (), blob, blob, blob, 0.0, ()), MERGE_SECONDS)
 
 
@@ -130,18 +130,18 @@ class Learner:
 
     def __init__(self, world: World, name: str, step_seconds: float, case: Case) -> None:
         self.world, self.step_seconds, self.case = world, step_seconds, case
-        self.state = machine.begin(world.syncer.desk.opening, name)
+        self.state = machine.begin(world.syncer.driver.opening, name)
         self.opened_at = 0.0
         loaded = ModelLoaded((0,) * case.fragments, name.encode().ljust(16, b"."))
-        self.tell(loaded)
+        self.apply(loaded)
         moments = Moments(source="zero", age_steps=0)
         world.later(0.0, lambda: world.syncer.receive(
             outbox.join_message(self.state, "home", "test", moments)))  # fmt: skip
 
-    def tell(self, happening: object) -> None:
+    def apply(self, happening: object) -> None:
         self.state = local_reducer.apply_local(self.state, happening)
 
-    def hear(self, envelope: Envelope) -> None:
+    def read_tape(self, envelope: Envelope) -> None:
         joined = self.state.incarnation
         if envelope.event.kind == "round_opened":
             self.opened_at = self.world.now
@@ -151,7 +151,7 @@ class Learner:
         self.beside()
 
     def boundary(self) -> None:
-        self.tell(StepTrained(1, 1.0, b"", self.step_seconds))
+        self.apply(StepTrained(1, 1.0, b"", self.step_seconds))
         since = self.world.now - self.opened_at
         state = self.state
         ahead = rounds_ahead(
@@ -159,9 +159,9 @@ class Learner:
         )
         for ask in commands.boundary_commands(state, ahead):
             if isinstance(ask, asks.CopyFragments):
-                self.tell(FragmentsCopied(ask.fragments))
+                self.apply(FragmentsCopied(ask.fragments))
             elif isinstance(ask, asks.AdoptVersions):
-                self.tell(VersionsAdopted(ask.versions, ask.refresh))
+                self.apply(VersionsAdopted(ask.versions, ask.refresh))
         self.beside()
         jitter = 1 + JITTER * (2 * self.world.random.random() - 1)
         self.world.later(self.step_seconds * jitter, self.boundary)
@@ -170,22 +170,22 @@ class Learner:
         takes = self.case.transfer_seconds * (1 + 0.2 * (2 * self.world.random.random() - 1))
         for ask in commands.background_commands(self.state):
             if isinstance(ask, asks.OfferDelta):
-                self.tell(OfferStarted(ask.round, ask.copy))
+                self.apply(OfferStarted(ask.round, ask.copy))
                 blob = delta_manifest(f"{self.state.learner} {ask.round}")
                 stored = OfferStored(ask.round, ask.copy, blob, takes)
                 self.world.later(takes, lambda s=stored: self.then(s))
             else:
-                self.tell(FetchStarted(ask.fragment, ask.version))
+                self.apply(FetchStarted(ask.fragment, ask.version))
                 fetched = FetchCompleted(ask.fragment, ask.version, takes)
                 self.world.later(takes, lambda f=fetched: self.then(f))
         word = outbox.next_message(self.state)
         if word is not None:
             assert not isinstance(word, CheckpointStored)
-            self.tell(MessageSent(word))
+            self.apply(MessageSent(word))
             self.world.later(TAPE_SECONDS, lambda: self.world.syncer.receive(word))
 
     def then(self, happening: object) -> None:
-        self.tell(happening)
+        self.apply(happening)
         self.beside()
 
 

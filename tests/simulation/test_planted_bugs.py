@@ -14,7 +14,7 @@ from tests.simulation.catching import catch, measured
 from tests.simulation.planted_bugs import BUGS, planted
 
 # Tripped by no planted fault: what they look at is asserted in the machine before it is written.
-# tests/unit/test_invariants_of_a_run.py trips them by hand.
+# tests/unit/replay/test_invariants_of_a_run.py trips them by hand.
 UNTRIPPED = {"versions by one", "facts follow", "bounded state", "refusals tell why"}
 
 

@@ -53,9 +53,9 @@ def test_the_rule_of_rounds_holds_its_figures(name: str) -> None:
     until = 240.0 if case.fragments > 1 else 480.0
     world = World(case, seed=1)
     world.run(until / 5)
-    early, early_counts = world.syncer.desk.state, counts(world.syncer.desk.state)
+    early, early_counts = world.syncer.driver.state, counts(world.syncer.driver.state)
     world.run(until)
-    late = world.syncer.desk.state
+    late = world.syncer.driver.state
     rate = (late.step - early.step) / (until * 4 / 5)
     assert rate == pytest.approx(rounds_per_second, rel=0.05)
     versions = (late.step - early.step) / case.fragments

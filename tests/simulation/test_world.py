@@ -19,7 +19,7 @@ from replay.world import branches
 from replay.world.campaign import create_world, play_seed, run_campaign, save_record
 from replay.world.fault_plan import FAULT_KINDS
 from replay.world.world import World
-from tests.plain_fold import PlainFold
+from tests.support.reference_fold import ReferenceFold
 
 MERGES = 40
 HARD = (1, 5, 7, 10, 13, 19, 22, 25, 35, 93)  # seeds that between them draw every kind
@@ -27,12 +27,12 @@ HARD = (1, 5, 7, 10, 13, 19, 22, 25, 35, 93)  # seeds that between them draw eve
 
 @pytest.mark.parametrize("seed", HARD)
 def test_a_hard_world_holds_every_invariant_and_comes_to_rest(seed: int) -> None:
-    told = World(seed, MERGES, second=PlainFold).play()
+    told = World(seed, MERGES, second=ReferenceFold).play()
     assert told.broken is None
 
 
 def test_a_world_without_hardships_is_quiet_and_merges_most_of_what_is_trained() -> None:
-    world = World(9, MERGES, lambda _: False, second=PlainFold)
+    world = World(9, MERGES, lambda _: False, second=ReferenceFold)
     told = world.play()
     assert told.broken is None and told.faults == ()
     assert not [name for name in told.branches if "killed" in name or "lost" in name]
@@ -44,7 +44,7 @@ def test_a_world_without_hardships_is_quiet_and_merges_most_of_what_is_trained()
 
 def test_a_world_with_mergers_comes_to_what_they_are_there_to_try() -> None:
     world = World(
-        57, MERGES, lambda hardship: FAULT_KINDS[hardship.kind].needs_mergers, second=PlainFold
+        57, MERGES, lambda hardship: FAULT_KINDS[hardship.kind].needs_mergers, second=ReferenceFold
     )
     told = world.play()
     assert told.broken is None and len(world.config.mergers) == 2

@@ -129,7 +129,7 @@ class Play:
                 self._count(envelope.event)
                 whose = learner_of(envelope.event)
                 for name in self.players if whose is None else {whose} & self.players.keys():
-                    self.players[name].hear(envelope)
+                    self.players[name].read_tape(envelope)
                 self._position = envelope.position
                 self._changes.notify()
 

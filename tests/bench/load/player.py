@@ -75,7 +75,7 @@ class Player:
         """Whether the tape has this life's first word."""
         return self.state.incarnation > 0
 
-    def hear(self, envelope: Envelope) -> None:
+    def read_tape(self, envelope: Envelope) -> None:
         """A fact has arrived that is for this learner."""
         before = self.state.in_flight
         self.state = machine.fold(self.state, envelope)

@@ -21,9 +21,9 @@ from streams.events import FragmentMerged, LearnerJoined, RoundOpened, SyncerToo
 from streams.nats_connection import Connection
 from tests.chaos.soak.journal import entries
 from tests.chaos.soak.stepping import gaps_of, lives_of
-from tests.hostile import Follower, following
-from tests.real_cluster import RealCluster, until
-from tests.trio import Trio
+from tests.support.hostile_learner import Follower, following
+from tests.support.nats_cluster import NatsCluster
+from tests.support.process_cluster import ProcessCluster, until
 
 PACE_SECONDS = 0.1
 WATCH_SECONDS = 8.0  # for as long before a kill as after it
@@ -44,9 +44,9 @@ SETTINGS = {
 class Stage:
     """A run with learners and two syncers, and what happens on it."""
 
-    cluster: RealCluster
+    cluster: ProcessCluster
     follower: Follower
-    trio: Trio | None
+    nats_cluster: NatsCluster | None
     connection: Connection
     lives: dict[str, int] = field(default_factory=dict)
 
@@ -159,9 +159,9 @@ async def _at(moment: float) -> None:
 async def staged(folder: Path, with_trio: bool = False) -> AsyncIterator[Stage]:
     """A cluster in this folder at work: everybody is there, and merges are made."""
     await asyncio.to_thread(folder.mkdir, parents=True)
-    trio = await asyncio.to_thread(Trio, folder) if with_trio else None
+    nats_cluster = await asyncio.to_thread(NatsCluster, folder) if with_trio else None
     settings = {**SETTINGS, "tape_replicas": 3 if with_trio else 1}
-    cluster = await asyncio.to_thread(lambda: RealCluster(folder, trio, **settings))
+    cluster = await asyncio.to_thread(lambda: ProcessCluster(folder, nats_cluster, **settings))
     with cluster:
         places = await open_backends(cluster.config, "watcher")
         try:
@@ -170,13 +170,13 @@ async def staged(folder: Path, with_trio: bool = False) -> AsyncIterator[Stage]:
             async with following(places, opening) as follower:
                 (connection,) = places.connections
                 assert isinstance(connection, Connection)
-                stage = Stage(cluster, follower, trio, connection)
+                stage = Stage(cluster, follower, nats_cluster, connection)
                 for name in SYNCERS:
                     stage.start_syncer(name)
                 for name in LEARNERS:
                     stage.start_learner(name)
                 await until(
-                    lambda: len(follower.facts(FragmentMerged)) >= 4, "merges", LIMIT_SECONDS
+                    lambda: len(follower.events_of(FragmentMerged)) >= 4, "merges", LIMIT_SECONDS
                 )
                 yield stage
         finally:

@@ -16,8 +16,8 @@ from pathlib import Path
 
 from streams.events import SyncerTookOver
 from tests.chaos.failover.stage import LEARNERS, SYNCERS, Stage, staged
-from tests.real_cluster import until
-from tests.trio import leader_of, whole
+from tests.support.nats_cluster import leader_of, whole
+from tests.support.process_cluster import until
 
 ONE_SERVER_SECONDS_MAX = 4.0
 THREE_SERVERS_SECONDS_MAX = 10.0
@@ -80,11 +80,11 @@ async def kill_syncer_and_server(folder: Path, tries: int) -> list[Figure]:
             server = await lead_apart(stage)
             leader, fence = stage.leader, stage.follower.state.fence
             killed = stage.signal(leader, signal.SIGKILL)
-            await asyncio.to_thread(stage.trio.kill, server)
+            await asyncio.to_thread(stage.nats_cluster.kill, server)
             await stage.merge_under(fence + 1)
             seconds.append(time.monotonic() - killed)
             stage.start_syncer(leader)
-            stage.trio.start(server)
+            stage.nats_cluster.start(server)
             growths.append(await stage.growth_steps(LEARNERS, killed))
             await stage.stands_by(leader)
             await whole(stage.connection, "TAPE_tiny")
@@ -117,8 +117,8 @@ async def kill_the_inbox(folder: Path, tries: int) -> list[Figure]:
             await stage.calm()
             home = await leader_of(stage.connection, "IN_tiny_home")
             killed = time.monotonic()
-            await asyncio.to_thread(stage.trio.kill, home)
-            stage.trio.start(home)
+            await asyncio.to_thread(stage.nats_cluster.kill, home)
+            stage.nats_cluster.start(home)
             opened = await stage.next_round()
             await stage.merge_of(opened)
             seconds.append(time.monotonic() - killed)
@@ -174,7 +174,7 @@ async def pause_the_syncer(folder: Path, tries: int) -> list[Figure]:
             stale.append(sum(envelope.fence <= fence for envelope in later))
         fences = [envelope.fence for envelope in stage.follower.tape]
         assert fences == sorted(fences), "an older fence wrote after a newer one"
-        assert len(stage.follower.facts(SyncerTookOver)) >= tries
+        assert len(stage.follower.events_of(SyncerTookOver)) >= tries
     assert stood_down == tries
     return [Figure("syncer stopped past its succession: stale facts", "", stale, 0.0, worst=True)]
 

@@ -17,7 +17,7 @@ from decodiloco.local.plan import ProcessSpec, spot_processes
 from decodiloco.local.supervisor import Supervisor
 from tests.chaos.soak.journal import entries
 from tests.chaos.soak.stepping import lives_of
-from tests.real_cluster import until
+from tests.support.process_cluster import until
 
 STEP_SECONDS_MAX = 240.0
 

@@ -25,8 +25,8 @@ from streams.events import LearnerLeft, RunClosed, RunClosing
 from tests.chaos.scavenging.machines import Machines, lives_there, trainee
 from tests.chaos.soak.stepping import gaps_of, stepping
 from tests.chaos.test_takeover import watched
-from tests.hostile import Follower
-from tests.real_cluster import RealCluster, until
+from tests.support.hostile_learner import Follower
+from tests.support.process_cluster import ProcessCluster, until
 
 START_SECONDS_MAX = 240.0
 END_SECONDS_MAX = 120.0
@@ -92,7 +92,7 @@ async def scavenge(folder: Path, asked: Asked, extra: int, proved: bool = False)
     """Runs to the budget; `proved`: its tape is held against every stored byte, too."""
     told = Scavenged(asked, extra)
     await asyncio.to_thread(folder.mkdir, parents=True)
-    cluster = await asyncio.to_thread(lambda: RealCluster(folder, **settings(asked)))
+    cluster = await asyncio.to_thread(lambda: ProcessCluster(folder, **settings(asked)))
     with cluster:
         async with watched(cluster) as (follower, _):
             cluster.start("syncer", "one")
@@ -105,7 +105,9 @@ async def scavenge(folder: Path, asked: Asked, extra: int, proved: bool = False)
             await accompany(folder, follower, told, begun)
             for name in base:
                 assert await cluster.ended(name, END_SECONDS_MAX) == 0, cluster.log(name)
-            told.preempted = sum(left.reason == "preempted" for left in follower.facts(LearnerLeft))
+            told.preempted = sum(
+                left.reason == "preempted" for left in follower.events_of(LearnerLeft)
+            )
         if proved:
             assert (await asyncio.to_thread(cluster.verified))["ok"]
     told.stepping_share = share_of_stepping(folder, base, asked.pace_seconds)

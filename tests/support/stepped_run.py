@@ -1,0 +1,265 @@
+"""A run by hand: real learner cores, the real syncer's machine, real merges, no clock or thread.
+
+`run.join("a")`, `run.open_round()`, `run.merge()` read as the history of a run. Every word goes
+through admission and every fact through both folds.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from itertools import count
+from pathlib import Path
+
+import torch
+from torch import nn
+
+from decodiloco.config import RunConfig
+from decodiloco.fragments.trained_tensors import trained_tensors
+from decodiloco.learner.core import LearnerCore
+from decodiloco.learner.host_copies import copy_to_host
+from decodiloco.merge.merge_and_store import merge_and_store
+from decodiloco.merge.model_digest import model_digest
+from decodiloco.merge.self_test import self_test
+from decodiloco.store.blobs import BlobStore
+from decodiloco.store.keys import global_key, opening_key
+from decodiloco.store.memory import MemoryStore
+from decodiloco.store.opening import Opening, encode_opening
+from decodiloco.store.tensors import encode_tensors, read_tensors
+from decodiloco.syncer import draft_events
+from decodiloco.syncer.admission import InvalidMessage
+from decodiloco.syncer.batches import EventDraft, TapeWriter, compose_batch
+from decodiloco.syncer.commands import (
+    CloseWindow,
+    Command,
+    MergeFragment,
+    OpenRound,
+    merge_order,
+    pending_commands,
+)
+from decodiloco.syncer.machine import fold, initial_state
+from decodiloco.syncer.state import RunState
+from replay.tape.file import TapeFileHeader
+from replay.tape.file_writer import open_writer
+from streams.codec import encode_event, pack
+from streams.envelope import Envelope, Source
+from streams.event_parts import Moments
+from streams.events import (
+    Event,
+    LearnerMessage,
+    RunClosed,
+    RunClosing,
+    RunOpened,
+    learner_of,
+    sender_of,
+)
+from streams.inbox import InboxMessage
+from tests.support.builders import took_over
+
+NOW = draft_events.MeasuredWaits()
+
+
+def small_model(seed: int = 0, dtype: torch.dtype = torch.float32) -> nn.Module:
+    """Three layers, five tensors, an embedding among them."""
+    torch.manual_seed(seed)
+    model = nn.Sequential(nn.Embedding(7, 4), nn.Linear(4, 5), nn.Linear(5, 3))
+    return model.to(dtype)
+
+
+def plain_run(**settings: object) -> RunConfig:
+    """One learner's rounds: every step may open one, and nothing distorts what is merged."""
+    return RunConfig.model_validate(
+        {
+            "name": "trial",
+            "fragments": 2,
+            "inner_steps": 2,
+            "merge": {"rule": "mean", "embedding_rule": "mean", "norm_clip": "none"},
+            "outer": {"lr": 1.0, "momentum": 0.0},
+            "codecs": {"delta": "fp32"},
+            "training": {"checkpoint_steps": 1000},
+            **settings,
+        }
+    )
+
+
+class SteppedRun:
+    """A run of one model; who joins gets a copy of it.
+
+    `unknown` is a setting, such as "adoption.carry", that the build which opened the run did not
+    know.
+    """
+
+    def __init__(
+        self, run: RunConfig, model: nn.Module, store: BlobStore | None = None, unknown: str = ""
+    ) -> None:
+        self.store = store or MemoryStore("hand")
+        ours = trained_tensors(model)
+        layout = ours.layout(run)
+        manifests = []
+        for fragment in range(layout.fragments):
+            names = [tensor.name for tensor in layout.tensors_of(fragment)]
+            encoded = encode_tensors(copy_to_host(ours.tensors, names), "fp32")
+            key = global_key(run.name, fragment, 0, encoded.manifest)
+            self.store.put(key, encoded.parts)
+            manifests.append(encoded.manifest)
+        self.opening = Opening(run, layout, tuple(manifests), stored_without(run, unknown))
+        payload, manifest = encode_opening(self.opening)
+        self.store.put(opening_key(run.name, manifest), [payload])
+        self.state: RunState = initial_state(self.opening)
+        self.tape: list[Envelope] = []
+        self.cores: list[LearnerCore] = []
+        self.complaints: list[str] = []
+        self._sequence = count(1)
+        self._nonces = count(1)
+        opened = RunOpened(
+            run=run.name,
+            config_digest=self.opening.config_digest,
+            layout_digest=layout.digest,
+            store=self.store.url,
+            opening=manifest,
+            rules=1,
+        )
+        self.write(opened)
+        self.write(took_over(fence=1, self_test=self_test()))
+
+    def write(self, event: Event) -> None:
+        """Puts a fact on the tape as the leading syncer would."""
+        self.draft(EventDraft(lambda state: event))
+
+    def draft(self, draft: EventDraft) -> bool:
+        """Puts what a draft becomes on the tape, and into everybody; whether it became a fact."""
+        batch = compose_batch(self.state, [draft], TapeWriter("s", self.state.fence), 0.0)
+        for envelope in batch:
+            self.state = fold(self.state, envelope)
+            self.tape.append(envelope)
+            for core in self.cores:
+                self.give(core, envelope)
+        return bool(batch)
+
+    def save_tape(self, path: Path) -> Path:
+        """The record as a sealed tape file."""
+        writer = open_writer(path, TapeFileHeader(self.opening.run.name, self.store.url))
+        writer.append(self.tape)
+        writer.seal()
+        return path
+
+    def give(self, core: LearnerCore, envelope: Envelope) -> None:
+        """What a filtered follower would give to this learner."""
+        if learner_of(envelope.event) in (None, core.state.learner):
+            core.fold(envelope)
+
+    def read_tape(self, word: LearnerMessage) -> bool:
+        """A word as it goes through admission; whether it became a fact."""
+        source = Source("home", "life", next(self._sequence))
+        letter = InboxMessage(source, sender_of(word), word.kind, encode_event(word))
+        return self.draft(draft_events.from_message(letter, self._complain))
+
+    def join(self, learner: str, model: nn.Module, rate: float = 0.1) -> LearnerCore:
+        """A new life of a learner, in the run and up to date."""
+        optimizer = torch.optim.SGD(model.parameters(), lr=rate, momentum=0.9)
+        core = LearnerCore(self.opening, learner, trained_tensors(model).tensors, optimizer)
+        for envelope in self.tape:
+            self.give(core, envelope)
+        core.load(self.store, next(self._nonces).to_bytes(16, "big"))
+        self.cores.append(core)
+        moments = Moments(source="zero", age_steps=0)
+        assert self.read_tape(core.join_message("home", "test", moments)), self.complaints
+        return core
+
+    def exchange(self) -> None:
+        """Everybody's deltas go up, their words are heard, merged versions come down."""
+        for core in self.cores:
+            self.work(core)
+            while (word := core.take_message()) is not None:
+                self.read_tape(word)
+            self.work(core)
+
+    def work(self, core: LearnerCore) -> None:
+        """A learner's transfers, as if they took no time."""
+        core.run_jobs(self.store)
+
+    def commands(self, kind: type[Command]) -> Iterator[Command]:
+        """What the syncer owes of one kind, by when it may be done at the latest."""
+        return iter([ask for ask in pending_commands(self.state) if isinstance(ask, kind)])
+
+    def can_open(self) -> bool:
+        """Whether a round may be opened now."""
+        return any(True for _ in self.commands(OpenRound))
+
+    def open_round(self) -> int:
+        """Opens the next round, whatever its pace; its number."""
+        number = self.state.next_round
+        for ask in self.commands(OpenRound):
+            assert isinstance(ask, OpenRound) and self.draft(
+                draft_events.from_timed_command(ask, NOW, "s")
+            )
+        assert self.state.next_round == number + 1, "no round may be opened now"
+        return number
+
+    def close_windows(self) -> None:
+        """Closes every window whose quorum is in, as at the end of its grace."""
+        for ask in self.commands(CloseWindow):
+            assert isinstance(ask, CloseWindow) and self.draft(
+                draft_events.from_timed_command(ask, NOW, "s")
+            )
+
+    def merge(self) -> None:
+        """Closes what can be closed, and merges what is closed."""
+        self.close_windows()
+        for ask in self.commands(MergeFragment):
+            assert isinstance(ask, MergeFragment)
+            merged = merge_and_store(merge_order(self.state, ask.round), self.store)
+            self.draft(draft_events.from_merge(ask, merged, 0.0))
+
+    def close(self) -> RunClosed:
+        """The run is closed at its versions as they stand."""
+        self.write(RunClosing(speaker="operator", life=1, said=1, reason="asked"))
+        self.draft(draft_events.from_close(self.state.versions, self.digest()))
+        assert self.state.closed is not None
+        return self.state.closed
+
+    def digest(self) -> bytes:
+        """The digest of the merged model."""
+        tensors: dict[str, object] = {}
+        for fragment in range(len(self.state.fragments)):
+            tensors.update(self.merged(fragment))
+        return model_digest(self.opening.layout, tensors.items())
+
+    def merged(self, fragment: int) -> dict[str, object]:
+        """The newest version of a fragment."""
+        newest = self.state.fragments[fragment]
+        key = global_key("trial", fragment, newest.version, newest.parameters)
+        return dict(read_tensors(self.store, key, newest.parameters))
+
+    def events_of(self, kind: type[Event]) -> list[Event]:
+        """All facts of one kind so far."""
+        return [envelope.event for envelope in self.tape if isinstance(envelope.event, kind)]
+
+    def _complain(self, letter: InboxMessage, verdict: InvalidMessage) -> None:
+        self.complaints.append(verdict.reason)
+
+
+def stored_without(run: RunConfig, unknown: str) -> bytes:
+    """A run's settings as they are stored, but for one."""
+    settings = run.model_dump(mode="json")
+    if unknown:
+        table, _, name = unknown.partition(".")
+        del settings[table][name]
+    return pack(settings)
+
+
+def train(model: nn.Module, core: LearnerCore, seed: int, cursor: bytes = b"") -> None:
+    """One step on words that follow from the seed, and the boundary after it."""
+    loss = train_plainly(model, core.optimizer, seed)
+    core.step(tokens=8, loss=loss, cursor=cursor, step_seconds=1.0)
+
+
+def train_plainly(model: nn.Module, optimizer: torch.optim.Optimizer, seed: int) -> float:
+    """One step of the inner optimizer; the loss before it."""
+    generator = torch.Generator().manual_seed(seed)
+    words = torch.randint(0, 7, (8,), generator=generator)
+    wanted = torch.randint(0, 3, (8,), generator=generator)
+    loss = nn.functional.cross_entropy(model(words).float(), wanted)
+    optimizer.zero_grad()
+    loss.backward()
+    optimizer.step()
+    return float(loss.detach())

@@ -1,0 +1,62 @@
+"""The text of each event, as the demo and `replay show` print it."""
+
+from __future__ import annotations
+
+import pytest
+
+from decodiloco.status.describe import describe, describe_offers, format_bytes, format_count
+from streams.events import Event
+from tests.support.builders import (
+    abandoned,
+    fault_injected,
+    joined,
+    left_out,
+    lost,
+    merged,
+    offered,
+    one_of_each,
+    window_closed,
+)
+
+
+def test_every_event_has_a_short_text() -> None:
+    for event in one_of_each():
+        description = describe(event)
+        assert 0 < len(description.text) <= 100, event
+        assert description.learner == getattr(event, "learner", None)
+
+
+@pytest.mark.parametrize(
+    ("event", "level", "text"),
+    [
+        (joined("a"), "notice", "learner a: joined at step 0, fresh optimizer state"),
+        (lost("b", silent_seconds=5.04), "alarm", "learner b: lost after 5.0 s of silence"),
+        (fault_injected("kill", "c"), "alarm", "injecting fault: kill c"),
+        (
+            merged(3, fragment=2, version=5, left_out=(left_out(7),)),
+            "alarm",
+            "r3 f2 merged to v5, |g| 0.125, 250 ms; left out: 1",
+        ),
+    ],
+)
+def test_an_event_reads_as_a_log_line(event: Event, level: str, text: str) -> None:
+    assert (describe(event).level, str(describe(event))) == (level, text)
+
+
+def test_a_merge_says_what_became_of_each_offer() -> None:
+    offers = {6: offered("a", inner_steps=12, tokens=6100), 7: offered("b")}
+    out = (left_out(7, "not finite: w"), left_out(8, "unknown offer"))
+    assert describe_offers(window_closed(1, offers=(6, 7)), offers) == {"a": "in r1", "b": "in r1"}
+    assert describe_offers(merged(1, contributions=(6,), left_out=out), offers) == {
+        "a": "merged 12 steps 6.1k tokens",
+        "b": "left out: not finite: w",
+    }
+    assert describe_offers(abandoned(1, left_out=out), offers) == {"b": "left out: not finite: w"}
+    assert describe_offers(joined("a"), offers) == {}
+
+
+def test_counts_and_sizes_take_a_few_characters() -> None:
+    assert [format_count(n) for n in (812, 6100, 2_400_000, 10**17)] == [
+        *("812", "6.1k", "2.4M", "100000T")
+    ]
+    assert [format_bytes(n) for n in (812, 6100, 240_000_000)] == ["812 B", "6.1 kB", "240 MB"]

@@ -1,0 +1,198 @@
+"""The progress of a local run: kills and outages, the display, and the summary."""
+
+from __future__ import annotations
+
+import io
+import os
+from contextlib import suppress
+
+import pytest
+from rich.console import Console
+
+from decodiloco.local.display import Display, progress_line, render_screen
+from decodiloco.local.progress import RunProgress
+from decodiloco.local.summary import next_commands, summarize, summary_lines
+from streams.heartbeats import Heartbeat
+from tests.support.builders import (
+    closed,
+    closing,
+    digest,
+    evaluated,
+    fault_injected,
+    left,
+    lost,
+    took_over,
+)
+from tests.support.syncer_driver import SyncerDriver
+
+
+def advance(progress: RunProgress, driver: SyncerDriver, now_seconds: float = 0.0) -> str | None:
+    """Apply the new events; returns the text of the last one."""
+    text = None
+    for envelope in driver.tape[progress.state.position :]:
+        text = progress.apply(envelope, now_seconds)
+    return text
+
+
+def run_of_two() -> tuple[SyncerDriver, RunProgress]:
+    driver = SyncerDriver(fragments=2, inner_steps=4, end={"steps": 90})
+    driver.join("a")
+    driver.join("b")
+    progress = RunProgress(driver.opening)
+    advance(progress, driver)
+    return driver, progress
+
+
+def beat(progress: RunProgress, learner: str, step: int, now_seconds: float) -> None:
+    values = {"learner_step": step, "tokens_trained": 100 * step, "step_seconds": 0.5}
+    progress.apply_heartbeat(Heartbeat("learner", learner, values), now_seconds)
+
+
+def leave(driver: SyncerDriver, learner: str, **fields: object) -> None:
+    driver.write(left(learner, incarnation=driver.state.learners[learner].incarnation, **fields))
+
+
+def finish(driver: SyncerDriver, *digests: bytes) -> RunProgress:
+    """Close the run; learners a, b ... finish with these models, and the last one is evaluated."""
+    versions = driver.state.versions
+    driver.write(evaluated(loss=5.0, step=0, versions=(9, 9), said=1))
+    driver.write(fault_injected("kill", "b", seed=22))
+    driver.write(closing())
+    driver.write(closed(step=0, versions=versions, digest=digest("model")))
+    for learner, model in zip("ab", digests, strict=False):
+        leave(driver, learner, digest=model, learner_step=180, tokens_trained=18_000)
+    driver.write(evaluated(loss=3.0, step=4, versions=versions, said=2))
+    progress = RunProgress(driver.opening)
+    advance(progress, driver)
+    return progress
+
+
+def test_an_outage_counts_the_steps_between_its_first_and_last_heartbeat() -> None:
+    driver, progress = run_of_two()
+    beat(progress, "a", 10, 4.0)
+    progress.record_kill("syncer-1", 5.0)
+    for learner, step, now_seconds in (("a", 12, 5.5), ("b", 11, 5.5), ("a", 15, 7), ("b", 11, 7)):
+        beat(progress, learner, step, now_seconds)
+    assert "no leader; learners keep training" in progress_line(progress.report(7.0))
+    driver.write(fault_injected("kill", "syncer-1", seed=45))
+    driver.write(took_over("syncer-2", 2), fence=2)
+    text = advance(progress, driver, 7.5)
+    beat(progress, "a", 99, 8.0)
+    assert text == "syncer-2 leads (fence 2), 2.5 s after syncer-1 was killed"
+    (outage,) = progress.outages
+    assert (outage.seconds, outage.steps_made()) == (2.5, {"a": 3, "b": 0})
+    assert "STALLED: b" in "\n".join(summary_lines(summarize(progress, "runs/demo")))
+
+
+def test_a_killed_learner_is_live_again_once_it_has_rejoined() -> None:
+    driver, progress = run_of_two()
+    beat(progress, "b", 9, 4.0)
+    progress.record_kill("b", 5.0)
+    assert progress.live_learners == ("a",)
+    assert [each["state"] for each in progress.report(5.0)["learners"]] == ["silent", "killed"]
+    driver.join("b", learner_step=7, tokens_trained=700)
+    assert advance(progress, driver) == "learner b: joined at step 0, fresh optimizer state"
+    assert progress.live_learners == ("a", "b")
+    assert summarize(progress, "runs/demo")["lives"] == {"a": 1, "b": 2}
+
+
+@pytest.mark.parametrize("leaves", [False, True])
+def test_the_time_in_which_no_learner_runs_is_no_gap_between_merges(leaves: bool) -> None:
+    driver = SyncerDriver(fragments=2, inner_steps=4)
+    for _ in range(2):
+        driver.join("a")
+        number = driver.open_round()
+        driver.answer("a", number)
+        driver.close_window(number)
+        driver.merge(number)
+        if leaves:
+            leave(driver, "a", reason="preempted", learner_step=4, tokens_trained=400)
+    progress = RunProgress(driver.opening)
+    advance(progress, driver)
+    assert (progress.merge_gap_seconds == 0) is leaves
+
+
+def test_a_run_is_finished_once_it_is_closed_left_and_evaluated() -> None:
+    driver, _ = run_of_two()
+    progress = finish(driver, digest("model"))
+    assert not progress.is_finished()  # b is still there
+    driver.write(lost("b", incarnation=driver.state.learners["b"].incarnation))
+    advance(progress, driver)
+    assert progress.is_finished() and progress.has_finished("a") and not progress.has_finished("b")
+    assert "left before the end: b" in summary_lines(summarize(progress, "runs/demo"))
+
+
+def test_the_summary_has_the_fields_that_programs_read() -> None:
+    progress = finish(run_of_two()[0], digest("model"), digest("model"))
+    summary = summarize(progress, "runs/demo")
+    expected = {
+        "dir": "runs/demo",
+        "tape": "runs/demo/run.tape",
+        "run": "trial",
+        "learners": 2,
+        "tokens": 36_000,
+        "steps": 360,
+        "refused": 0,
+        "kills": 1,
+        "loss_first": 5.0,
+        "loss_last": 3.0,
+        "digests_equal": True,
+    }
+    assert {name: summary[name] for name in expected} == expected
+    assert {"merges", "longest_merge_gap_seconds"} <= summary.keys()
+    assert "5.000 -> 3.000 (40 % lower)" in "\n".join(summary_lines(summary))
+    assert [line.split()[1] for line in next_commands(summary)] == ["verify", "show", "state"]
+
+
+def test_different_final_models_are_an_alarm() -> None:
+    progress = finish(run_of_two()[0], digest("model"), digest("other"))
+    summary = summarize(progress, "runs/demo")
+    assert summary["digests_equal"] is False
+    assert "ALARM" in "\n".join(summary_lines(summary))
+
+
+def test_without_a_terminal_the_display_prints_plain_lines() -> None:
+    out, now = io.StringIO(), [0.0]
+    display = Display(out, lambda: now[0])
+    display.begin()
+    _, progress = run_of_two()
+    display.note("learner a joins [sic]")
+    display.tick(progress)
+    now[0] = 4.5
+    display.tick(progress)
+    display.end()
+    lines = out.getvalue().splitlines()
+    assert lines[0] == "   0.0 s  learner a joins [sic]"
+    assert lines[1].startswith("   4.5 s  step 0 of 90") and len(lines) == 2
+
+
+def test_a_closed_pipe_does_not_stop_the_display() -> None:
+    reading, writing = os.pipe()
+    out = os.fdopen(writing, "w")
+    display = Display(out, lambda: 0.0)
+    os.close(reading)
+    display.note("one")
+    display.note("two")
+    with suppress(BrokenPipeError):  # closing writes what is left
+        out.close()
+
+
+def test_the_screen_fits_a_small_terminal_and_names_every_state() -> None:
+    driver, progress = run_of_two()
+    driver.open_round()
+    advance(progress, driver)
+    beat(progress, "a", 123_456, 100.0)
+    progress.record_kill("b", 100.0)
+    console = Console(file=io.StringIO(), width=80, record=True)
+    console.print(render_screen(progress.report(100.5), ["an event " * 20]))
+    text = console.export_text()
+    lines = [line.rstrip() for line in text.splitlines()]
+    first_words = [line.split()[0] for line in lines if line]
+    assert first_words == [
+        *("step", "loss", "syncer"),
+        *("learner", "a", "b"),
+        *("versions", "answers", "an"),
+    ]  # nothing is wrapped, and the long event is cut
+    assert max(map(len, lines)) <= 80
+    for part in ("training", "killed", "syncer-1 leads", "versions  0+ 0", "(fragment 0): none"):
+        assert part in text

@@ -1,0 +1,50 @@
+"""Frozen values changed: the same as `dataclasses.replace` makes, whatever the class."""
+
+from __future__ import annotations
+
+import dataclasses
+
+import pytest
+
+from decodiloco.learner.machine import begin as begin_learner
+from decodiloco.syncer.machine import initial_state
+from decodiloco.syncer.state import FragmentVersion, Round
+from decodiloco.syncer.token_accounts import FragmentAccount, TokenSpan
+from streams.fast_dataclass import construct, replace
+from tests.support.builders import manifest
+from tests.support.syncer_driver import opening_of
+
+VALUES = {
+    "syncer": (initial_state(opening_of(4)), {"step": 3, "rules": 2}),
+    "learner": (begin_learner(opening_of(4), "a"), {"position": 5}),
+    "account": (FragmentAccount(), {"spans": (TokenSpan(0, 1),)}),
+    "span": (TokenSpan(0, 9, offer=4), {"offer": 0, "gone": "merged"}),
+    "round": (Round(1, 0, 1, 4, 2.0), {"offers": (7, 8), "closed_at": 9}),
+    "merged": (FragmentVersion(0, manifest("x")), {}),
+}
+
+
+@pytest.mark.parametrize("name", VALUES)
+def test_a_value_is_changed_as_the_standard_library_changes_it(name: str) -> None:
+    value, changes = VALUES[name]
+    before = dataclasses.asdict(value)
+    made = replace(value, **changes)
+    assert made == dataclasses.replace(value, **changes) and type(made) is type(value)
+    assert dataclasses.asdict(value) == before
+
+
+def test_a_field_that_is_not_there_cannot_be_changed() -> None:
+    with pytest.raises(TypeError, match="ende"):
+        replace(TokenSpan(0, 1), ende=2)
+
+
+@pytest.mark.parametrize("name", VALUES)
+def test_a_value_is_made_as_its_class_makes_it(name: str) -> None:
+    value, _ = VALUES[name]
+    fields = {field.name: getattr(value, field.name) for field in dataclasses.fields(value)}
+    assert construct(type(value), **fields) == value
+
+
+def test_a_value_cannot_be_made_without_a_field() -> None:
+    with pytest.raises(TypeError, match="offer"):
+        construct(TokenSpan, begin=0, end=1)

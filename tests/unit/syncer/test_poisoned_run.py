@@ -1,0 +1,79 @@
+"""A run with one bad learner of four: it is quarantined, and the run still verifies."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+import pytest
+
+from decodiloco.merge.self_test import self_test
+from replay.state.checked_fold import fold_checked
+from replay.verify.event_blobs import CheckContext, blob_checks
+from replay.verify.event_checks import EventChecker
+from streams.event_parts import LeftOut
+from streams.events import FragmentMerged, LearnerLost
+from tests.chaos.poison import BAD, PoisonedRun, told_of
+from tests.support.reference_fold import ReferenceFold
+from tests.support.trained_run import CORPUS, small_run
+
+ROUNDS = 5
+
+
+def left_out_of(run: PoisonedRun) -> Iterable[LeftOut]:
+    for envelope in run.tape:
+        yield from getattr(envelope.event, "left_out", ())
+
+
+@pytest.fixture(scope="module")
+def run() -> PoisonedRun:
+    made = PoisonedRun(small_run(), CORPUS, "1000x")
+    for name in "abcd":
+        made.begin(name)
+    made.go(ROUNDS)
+    return made
+
+
+def test_only_the_bad_learner_is_quarantined_after_three_strikes(
+    run: PoisonedRun,
+) -> None:
+    told = told_of(run)
+    assert told.left_out == {"a": 0, "b": 0, "c": 0, BAD: 3}
+    assert told.merged == {"a": ROUNDS, "b": ROUNDS, "c": ROUNDS, BAD: 0}
+    assert list(told.quarantined) == [BAD]
+    assert run.state.learners[BAD].status == "quarantined"
+    (lost,) = [fact for fact in run.events_of(LearnerLost) if isinstance(fact, LearnerLost)]
+    assert lost.why.startswith("extreme norm: ")
+
+
+def test_every_merge_is_recomputed_from_the_stored_deltas(run: PoisonedRun) -> None:
+    left_out = {each.position: each.reason for each in left_out_of(run)}
+    context, checker = CheckContext(run.store, run.opening, left_out), EventChecker(self_test())
+    merges = 0
+    for folded in fold_checked(run.tape, run.opening, checker.check):
+        for check in blob_checks(folded, context, {}):
+            check.run()
+            merges += check.is_merge
+    assert merges == ROUNDS
+
+
+def test_an_independent_fold_reaches_the_same_state(run: PoisonedRun) -> None:
+    second, merges = ReferenceFold(run.opening), 0
+    for envelope in run.tape:
+        if isinstance(envelope.event, FragmentMerged):
+            assert envelope.event.state_digest == second.digest()
+            merges += 1
+        second.apply(envelope)
+    assert merges == ROUNDS
+
+
+def test_a_repaired_learner_is_merged_again_after_it_rejoins() -> None:
+    run = PoisonedRun(small_run(), CORPUS, "1000x")
+    for name in "abcd":
+        run.begin(name)
+    run.go(4)
+    assert run.state.learners[BAD].status == "quarantined"
+    run.way = ""
+    run.begin(BAD)
+    run.go(4)
+    assert (run.state.learners[BAD].status, run.state.learners[BAD].marks) == ("live", 0)
+    assert told_of(run).merged[BAD] == 4
