@@ -1,4 +1,4 @@
-# Everything that a clone needs: Python 3.11 or newer, and make. The rest goes into .venv.
+# Needs Python 3.11 or newer. Everything else is installed into .venv.
 
 PYTHON ?= python3
 DIR ?= runs/demo
@@ -11,31 +11,37 @@ VENV := .venv
 BIN := $(VENV)/bin
 PIP := $(BIN)/python -m pip --disable-pip-version-check
 INSTALLED := $(VENV)/.installed
-ROOMS := unit contract property fuzz golden simulation chaos tidy
+PYTEST_PARALLEL := $(BIN)/python -m pytest tests --ignore tests/containers --ignore tests/geo \
+  -n 2 --dist loadgroup --no-loadscope-reorder --durations=25
 
-# One thread a process: results must not depend on it, and the tests share two cores.
+# One thread per process: results must not depend on it, and the tests share two cores.
 export OMP_NUM_THREADS ?= 1
 
-.PHONY: setup demo check test chaos soak compose-test compose-chaos geo-test fuzz audit bench \
-  bench-quick docs study clean
+.PHONY: setup demo check test test-long chaos soak compose-test compose-chaos geo-test fuzz audit \
+  bench bench-quick docs study clean
 
 setup: $(INSTALLED)
 
 $(VENV)/bin/python:
 	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' || \
-	  { echo "Python 3.11 or newer is needed; say which with: make PYTHON=python3.11"; exit 2; }
+	  { echo "Python 3.11 or newer is needed; choose one with: make PYTHON=python3.11"; exit 2; }
 	$(PYTHON) -m venv $(VENV)
 
-# torch comes first and by itself: it is the one large download, and TORCH_INDEX picks its build.
+# torch is installed separately, so that TORCH_INDEX can select its build.
 $(VENV)/.torch: constraints.txt | $(VENV)/bin/python
-	$(PIP) install --quiet $(if $(TORCH_INDEX),--index-url $(TORCH_INDEX)) '$(TORCH)'
+	@echo "Installing PyTorch, the largest download. This can take several minutes."
+	$(PIP) install $(if $(TORCH_INDEX),--index-url $(TORCH_INDEX)) '$(TORCH)'
+	@touch $@
+
+$(VENV)/.local: pyproject.toml constraints.txt $(VENV)/.torch
+	$(PIP) install -c constraints.txt -e '.[local]'
 	@touch $@
 
 $(INSTALLED): pyproject.toml constraints.txt $(VENV)/.torch
-	$(PIP) install --quiet -c constraints.txt -e '.[local,dev]'
-	@touch $@
+	$(PIP) install -c constraints.txt -e '.[local,dev]'
+	@touch $(VENV)/.local $@
 
-demo: setup
+demo: $(VENV)/.local
 	$(BIN)/decodiloco demo --dir $(DIR)
 
 check: setup
@@ -45,21 +51,24 @@ check: setup
 	$(BIN)/lint-imports
 	$(BIN)/python -m pytest tests/tidy
 
-# Rooms with servers or processes come last (tests/conftest.py); tests are handed out one by one.
+# Every test that is not marked long, with coverage of the pure files.
 test: setup
-	$(BIN)/python -m pytest $(ROOMS:%=tests/%) -n 2 --dist loadgroup --no-loadscope-reorder \
-	  --durations=25 \
-	  --cov --cov-config=tests/pure.coverage.ini --cov-report=term:skip-covered
+	$(PYTEST_PARALLEL) --cov --cov-config=tests/pure.coverage.ini --cov-report=term:skip-covered
 
+# The tests marked long, except those of compose-test, compose-chaos and geo-test.
+test-long: setup
+	$(PYTEST_PARALLEL) --long -m long
+
+# The fault tests at sizes that are too slow for CI.
 chaos: setup
-	$(BIN)/python -m pytest tests/chaos tests/simulation --long
+	$(BIN)/python -m pytest tests/chaos tests/simulation --long --full-size
 
-# Hurts a cluster of real processes for so long; SEED=7 strikes as another soak of that seed did.
+# Injects faults into a cluster of real processes for MINUTES. The same SEED gives the same faults.
 soak: setup
 	$(BIN)/python -m tests.chaos.soak --minutes $(MINUTES) $(if $(SEED),--seed $(SEED))
 
 # Builds the images, runs the compose cluster and kills one container of each kind, then the
-# contract suite on servers in containers; wants docker, or podman as root.
+# contract suite on servers in containers; needs docker, or podman as root.
 compose-test: setup
 	$(BIN)/python -m pytest tests/containers --long -s --ignore tests/containers/test_chaos.py
 
@@ -67,22 +76,22 @@ compose-test: setup
 compose-chaos: setup
 	$(BIN)/python -m pytest tests/containers/test_chaos.py --long -s
 
-# A hub and two regions in network namespaces, one of them cut off; wants root, ip, tc and nginx.
+# A hub and two regions in network namespaces, one of them cut off; needs root, ip, tc and nginx.
 geo-test: setup
 	$(BIN)/python -m pytest tests/geo --long -s
 
-# Everything that strangers may hand over, bent: FUZZ="--room words --seconds 60" is a part of it.
+# Fuzzes every parser of untrusted input. For one of them: FUZZ="--target messages --seconds 60".
 fuzz: setup
 	$(BIN)/python -m tests.fuzz $(FUZZ)
 
-# The installed releases against the list of known faults (osv.dev), by a tool of its own place.
+# Checks the pinned dependencies for known vulnerabilities (osv.dev), from a separate venv.
 audit: setup
 	$(BIN)/python -m venv $(VENV)/audit
 	$(VENV)/audit/bin/python -m pip install --quiet pip-audit
 	$(VENV)/audit/bin/pip-audit --strict --vulnerability-service osv --disable-pip --no-deps \
 	  -r constraints.txt
 
-# One table, and bench.json beside it: BENCH="--room merge" is a part of it.
+# Prints a table and writes bench.json. For one suite: BENCH="--suite merge".
 bench: setup
 	$(BIN)/python -m tests.bench $(BENCH)
 
@@ -92,12 +101,12 @@ bench-quick: setup
 docs: setup
 	$(BIN)/python docs/generate.py
 
-# What docs/explanation/study/results.jsonl has is not run again; STUDY="--part rules --seeds 1"
-# is a part of it. To run all of it afresh, name another file: STUDY="--results mine.jsonl".
+# Skips the runs that are in docs/explanation/study/results.jsonl. For one part:
+# STUDY="--part rules --seeds 1". To rerun all, name another file: STUDY="--results mine.jsonl".
 study: setup
 	$(BIN)/python -m tests.study $(STUDY)
 
-# Runs are yours: `clean` leaves runs/ alone.
+# Keeps runs/.
 clean:
 	rm -rf $(VENV) dist .mypy_cache .ruff_cache .pytest_cache .hypothesis .import_linter_cache
 	rm -f .coverage .coverage.*

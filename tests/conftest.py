@@ -1,26 +1,42 @@
-"""How the rooms are run: long tests only when asked for, servers and processes last.
+"""Test selection and order: long tests only with --long, folders that start servers last.
 
-Tests are handed out one at a time, so two of them may run servers or processes beside each other:
-each has its own folder, ports and processes, and must bear the other's load.
+Two workers may run servers at the same time, so each test needs its own folder and ports and must
+tolerate the other's load. Tests that share a costly fixture belong in one `xdist_group`.
 """
 
 from __future__ import annotations
 
+import os
+import sys
+
 import pytest
 
-LAST_ROOMS = ("contract", "chaos", "containers", "geo")
-UNMEASURED_ROOMS = ("simulation", "fuzz", *LAST_ROOMS, "tidy")  # too slow under coverage
+from tests.support.watchdog import start_watchdog
+
+LAST_FOLDERS = ("contract", "chaos", "containers", "geo")
+NO_COVERAGE_FOLDERS = ("simulation", "fuzz", *LAST_FOLDERS, "tidy")  # too slow under coverage
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    parser.addoption("--long", action="store_true", help="run the tests that take minutes, too")
+    parser.addoption("--long", action="store_true", help="also run the tests marked long")
+    parser.addoption("--full-size", action="store_true", help="inject more faults, for longer")
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    config.addinivalue_line("markers", "long: takes minutes; runs with --long (make chaos)")
+    config.addinivalue_line("markers", "long: slow; runs only with --long (make test-long)")
+    os.environ.setdefault("OMP_NUM_THREADS", "1")
+    os.environ.pop("PYTHONDONTWRITEBYTECODE", None)  # or each child process compiles our packages
+    if sys.platform == "linux" and not hasattr(config, "workerinput"):
+        config.add_cleanup(start_watchdog())
 
 
-def room_of(item: pytest.Item) -> str:
+@pytest.fixture(scope="session")
+def full_size(pytestconfig: pytest.Config) -> bool:
+    """Whether to use the sizes of `make chaos`, which are too slow for CI."""
+    return pytestconfig.getoption("--full-size")
+
+
+def folder_of(item: pytest.Item) -> str:
     return item.path.relative_to(item.config.rootpath / "tests").parts[0]
 
 
@@ -29,10 +45,11 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     if not config.getoption("--long"):
         long = [item for item in items if item.get_closest_marker("long")]
         config.hook.pytest_deselected(items=long)
-        items[:] = [item for item in items if item not in long]
+        items[:] = [item for item in items if not item.get_closest_marker("long")]
     for item in items:
-        if room_of(item) in UNMEASURED_ROOMS:
+        if folder_of(item) in NO_COVERAGE_FOLDERS:
             item.add_marker(pytest.mark.no_cover)
-    items.sort(
-        key=lambda item: LAST_ROOMS.index(room_of(item)) if room_of(item) in LAST_ROOMS else -1
-    )
+        if "finished_demo" in item.fixturenames:
+            item.add_marker(pytest.mark.xdist_group("finished_demo"))
+    order = {folder: rank for rank, folder in enumerate(LAST_FOLDERS)}
+    items.sort(key=lambda item: order.get(folder_of(item), -1))

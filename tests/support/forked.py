@@ -1,0 +1,115 @@
+"""`python -m MODULE` as a fork of a process that has already imported torch and our packages.
+
+A cold learner spends about five seconds on imports. A fork is a real process with its own pid,
+signals and exit code. Use `subprocess` to test start-up, interpreter shutdown, memory use, or
+environment variables that are read at import.
+"""
+
+from __future__ import annotations
+
+import gc
+import json
+import multiprocessing
+import os
+import runpy
+import signal
+import subprocess
+import sys
+import tempfile
+import threading
+from contextlib import suppress
+from functools import partial
+from multiprocessing.connection import wait
+from pathlib import Path
+
+_CONTEXT = multiprocessing.get_context("forkserver")
+_CONTEXT.set_forkserver_preload(
+    [
+        "numba",
+        "s3fs",
+        "torch._dynamo",  # imported by the first optimizer
+        "decodiloco.syncer.service",
+        "decodiloco.training.trainer",
+        "replay.state.rebuild",
+        "typer",
+    ]
+)
+_LOCK = threading.Lock()  # multiprocessing reads an exit code from a pipe, which works only once
+
+
+class ForkedProcess:
+    """The part of `subprocess.Popen` that tests use. Output is appended to files.
+
+    `prepare` is a picklable function that the child calls first.
+    """
+
+    def __init__(self, module, *arguments, stdout, stderr=None, prepare=None):
+        self.args = [module, *map(str, arguments)]
+        outputs = (stdout, stderr or stdout)
+        for path in outputs:
+            path.touch()
+        self._process = _CONTEXT.Process(
+            target=_main, args=(self.args, outputs, dict(os.environ), prepare)
+        )
+        with _LOCK:
+            self._process.start()
+        self.pid = self._process.pid
+
+    def poll(self) -> int | None:
+        with _LOCK:
+            return self._process.exitcode
+
+    returncode = property(poll)
+
+    def wait(self, timeout: float = 60.0) -> int:
+        if not wait([self._process.sentinel], timeout):
+            raise subprocess.TimeoutExpired(self.args, timeout)
+        return self.poll()
+
+    def send_signal(self, number: int) -> None:
+        if self.poll() is None:
+            with suppress(ProcessLookupError):
+                os.kill(self.pid, number)
+
+    def terminate(self) -> None:
+        self.send_signal(signal.SIGTERM)
+
+    def kill(self) -> None:
+        self.send_signal(signal.SIGKILL)
+
+
+def run_forked(module, *arguments, timeout=120.0, prepare=None) -> subprocess.CompletedProcess[str]:
+    """Like `subprocess.run` with captured text. Fails if the command prints a traceback."""
+    with tempfile.TemporaryDirectory() as folder:
+        out, err = Path(folder, "out"), Path(folder, "err")
+        process = ForkedProcess(module, *arguments, stdout=out, stderr=err, prepare=prepare)
+        try:
+            code = process.wait(timeout)
+        finally:
+            process.kill()
+        done = subprocess.CompletedProcess(process.args, code, out.read_text(), err.read_text())
+    assert "Traceback" not in done.stderr, done.stderr
+    return done
+
+
+decodiloco = partial(run_forked, "decodiloco.cli")
+replay = partial(run_forked, "replay.cli")
+
+
+def json_output(done: subprocess.CompletedProcess[str], exit_code: int = 0) -> dict:
+    """Checks the exit code and parses the last line of stdout."""
+    assert done.returncode == exit_code, done.stdout + done.stderr
+    return json.loads(done.stdout.splitlines()[-1])
+
+
+def _main(argv, outputs, environment, prepare) -> None:
+    gc.freeze()  # a collection would copy every inherited page
+    for descriptor, path in enumerate(outputs, 1):
+        with path.open("ab") as file:
+            os.dup2(file.fileno(), descriptor)
+    os.environ.clear()
+    os.environ.update(environment)
+    sys.argv = argv
+    if prepare:
+        prepare()
+    runpy.run_module(argv[0], run_name="__main__", alter_sys=True)
