@@ -1,4 +1,4 @@
-"""Where a run is kept, opened from a config: its tape, its inboxes, its pulse and its store."""
+"""Opens a run's tape, inboxes, heartbeats and blob store from a config."""
 
 from __future__ import annotations
 
@@ -19,17 +19,14 @@ from streams.tape import Tape
 
 
 class Closable(Protocol):
-    """What holds the connection that tape, inboxes and pulse share."""
+    """The connection that tape, inboxes and heartbeats share."""
 
     async def close(self) -> None: ...
 
 
 @dataclass(frozen=True, slots=True)
 class Backends:
-    """The places of a run, ready for use. Memory bodies and real ones look alike.
-
-    Without `calls` nobody can be asked for a merge.
-    """
+    """The open backends of a run, real or in memory. Without `calls`, no merger is used."""
 
     tape: Tape
     inboxes: Mapping[str, Inbox]
@@ -39,14 +36,14 @@ class Backends:
     connections: tuple[Closable, ...] = field(default=())
 
     async def close(self) -> None:
-        """Lets go of the connection and the store; what was said stays said."""
-        for held in self.connections:
-            await held.close()
+        """Closes the connections and the store; stored data is not affected."""
+        for connection in self.connections:
+            await connection.close()
         await asyncio.to_thread(self.store.close)
 
 
 def check_backends(config: Config) -> None:
-    """Raises AskedWrongly for addresses at which several processes cannot meet, or a bad key."""
+    """Raises AskedWrongly for a bad key, or an address that processes cannot share."""
     from streams.endpoint import Endpoint  # keys are read only where they are used
 
     Endpoint.from_url(config.here.nats_endpoint)
@@ -59,20 +56,20 @@ def check_backends(config: Config) -> None:
 
 
 def check_key(config: Config, role: str, id_: str) -> None:
-    """Raises PermissionDenied for a key that is not this process's own; the operator's fits all.
+    """Raises PermissionDenied unless the NATS key is this process's or the operator's.
 
-    The server would find it out, too, but only at the first thing that the key does not allow.
+    The server would refuse it too, but only at the first forbidden operation.
     """
     from streams.endpoint import Endpoint  # keys are read only where they are used
 
     key = Endpoint.from_url(config.here.nats_endpoint).key
     if key is None:
         return
-    whose = key.identity
-    mine = (config.run.name, role, id_)
-    if (whose.run, whose.role, whose.id) == mine:
+    owner = key.identity
+    expected = (config.run.name, role, id_)
+    if (owner.run, owner.role, owner.id) == expected:
         return
-    if (whose.run, whose.role) == (config.run.name, "operator"):
+    if (owner.run, owner.role) == (config.run.name, "operator"):
         return
     raise PermissionDenied(
         f"{role} {id_} of run {config.run.name} may not use the key {key}: name its own with "

@@ -1,1 +1,1 @@
-"""Merges carried out by other processes: they hold no state; a syncer records."""
+"""Stateless workers that compute merges for the syncer, which records the results."""

@@ -1,4 +1,4 @@
-"""Orders carried out in a merger's threads: so many compute at once, others wait for bytes."""
+"""A merger's thread pool. A merge that waits for a blob frees its compute slot."""
 
 from __future__ import annotations
 
@@ -17,30 +17,32 @@ ReportResult = Callable[[MergeOrder, MergeResult | Failure], None]
 
 
 class ThreadedMergeExecutor:
-    """`at_once` orders compute with `threads` each; `tell` hears in its thread what came of one."""
+    """Computes `jobs` merges at a time with `threads` each; calls `report` in the job's thread."""
 
-    def __init__(self, store: BlobStore, at_once: int, threads: int, tell: ReportResult) -> None:
+    def __init__(self, store: BlobStore, jobs: int, threads: int, report: ReportResult) -> None:
         self.merges_done = 0
         self._done_lock = Lock()
         self._store = store
         self._threads = threads
-        self._report_result = tell
-        self._slots = ComputeSlots(at_once)
-        self._pool = ThreadPoolExecutor(at_once + WAITING_JOBS_MAX, thread_name_prefix="merge")
+        self._report_result = report
+        self._slots = ComputeSlots(jobs)
+        self._pool = ThreadPoolExecutor(jobs + WAITING_JOBS_MAX, thread_name_prefix="merge")
 
     def submit(self, order: MergeOrder) -> Future[MergeResult]:
-        """Begins one order, or lets it wait for its room."""
+        """Starts a merge, or queues it until a slot is free."""
         return self._pool.submit(self._merge, order)
 
     def close(self) -> None:
-        """Nothing begins any more; what runs in a thread ends by itself."""
+        """Cancels queued merges; running threads finish on their own."""
         self._slots.close()
         self._pool.shutdown(wait=False, cancel_futures=True)
 
     def _merge(self, order: MergeOrder) -> MergeResult:
-        with self._slots as room:
+        with self._slots as slots:
             try:
-                result = merge_and_store(order, self._store, self._threads, room.sleep_without_slot)
+                result = merge_and_store(
+                    order, self._store, self._threads, slots.sleep_without_slot
+                )
             except Failure as error:
                 self._report_result(order, error)
                 raise

@@ -1,4 +1,7 @@
-"""Orders as a merger answers them: each is one job, however often it is asked for."""
+"""Answers merge requests idempotently: one job per order, however often it is polled.
+
+The texts of MergeFailed are sent to the syncer.
+"""
 
 from __future__ import annotations
 
@@ -21,43 +24,42 @@ from decodiloco.merger.messages import (
 )
 from streams.errors import Unreadable
 
-JOBS_KEPT_MAX = 256  # jobs whose answer may still be asked for
+JOBS_KEPT_MAX = 256  # finished jobs stay cached for later polls
 
 
 class MergeExecutor(Protocol):
-    """Who carries orders out, beside whoever answers."""
+    """Runs merges in the background."""
 
     def submit(self, order: MergeOrder) -> Future[MergeResult]:
-        """One order's result, once its bytes are stored."""
+        """The future completes once the result's blobs are stored."""
         ...
 
 
 class MergeJobs:
-    """Merges under way and done, by the digest of their order.
+    """Running and finished merges, keyed by the digest of their order.
 
-    A job that failed is forgotten once that is told: asked for again, it begins anew.
+    A failed job is dropped once its failure is reported, so the next request retries it.
     """
 
-    def __init__(self, run: str, crew: MergeExecutor) -> None:
+    def __init__(self, run: str, executor: MergeExecutor) -> None:
         self._run = run
-        self._executor = crew
+        self._executor = executor
         self._jobs: dict[bytes, Future[MergeResult]] = {}
 
     @property
     def running_count(self) -> int:
-        """How many are under way."""
         return sum(not job.done() for job in self._jobs.values())
 
-    def answer(self, question: bytes) -> bytes:
-        """The answer to an order as it stands now; one that is new begins."""
-        return encode_answer(self._handle(question))
+    def answer(self, request: bytes) -> bytes:
+        """Returns the encoded status of a request's job, and starts the job if it is new."""
+        return encode_answer(self._handle(request))
 
-    def _handle(self, question: bytes) -> MergerAnswer:
-        key = blake3(question).digest()
+    def _handle(self, request: bytes) -> MergerAnswer:
+        key = blake3(request).digest()
         job = self._jobs.get(key)
         if job is None:
             try:
-                order = decode_order(question)
+                order = decode_order(request)
             except Unreadable as error:
                 return MergeFailed(str(error))
             if order.run != self._run:
@@ -76,7 +78,6 @@ class MergeJobs:
             return MergeFailed(f"{type(error).__name__}: {error}")
 
     def _drop_oldest(self) -> None:
-        """Lets go of the oldest answers."""
         while len(self._jobs) > JOBS_KEPT_MAX:
             oldest = next(key for key, job in self._jobs.items() if job.done())
             del self._jobs[oldest]

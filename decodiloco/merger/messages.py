@@ -1,7 +1,7 @@
-"""What a syncer asks a merger for, and what it is answered, as bytes and back. Pure.
+"""The wire format of merge requests and answers, which includes the field names. Pure.
 
-An order is all that a merge depends on, so a merger knows neither tape nor opening. The same order
-is the same bytes: it may be asked for again and again until its answer comes.
+An order has all inputs of a merge, so a merger reads neither tape nor opening. Equal orders encode
+to equal bytes, so a request can be repeated until it is answered.
 """
 
 from __future__ import annotations
@@ -28,14 +28,14 @@ MergeResult = StoredMerge | AbandonedMerge
 
 @dataclass(frozen=True, slots=True)
 class MergeRunning:
-    """The merge is under way: ask again."""
+    """The merge is in progress; poll again."""
 
     kind: Literal["working"] = "working"
 
 
 @dataclass(frozen=True, slots=True)
 class MergeFailed:
-    """This merger does not carry it out, and why."""
+    """The merger refused the request, or the merge failed."""
 
     why: str
     kind: Literal["failed"] = "failed"
@@ -43,7 +43,7 @@ class MergeFailed:
 
 @dataclass(frozen=True, slots=True)
 class MergeDone:
-    """The merge is carried out, and its bytes are stored."""
+    """The merge is finished and its blobs are stored."""
 
     merged: StoredMerge | None
     abandoned: AbandonedMerge | None
@@ -51,14 +51,12 @@ class MergeDone:
 
     @classmethod
     def from_result(cls, result: MergeResult) -> MergeDone:
-        """The answer that gives this result."""
         if isinstance(result, AbandonedMerge):
             return cls(None, result)
         return cls(result, None)
 
     @property
     def result(self) -> MergeResult:
-        """What came of it."""
         result = self.merged or self.abandoned
         if result is None:
             raise Unreadable("an answer that is done, and has no result")
@@ -74,17 +72,18 @@ _ANSWER: TypeAdapter[MergerAnswer] = TypeAdapter(
 
 
 def encode_order(order: MergeOrder) -> bytes:
-    """The order as it is asked; longer than CALL_BYTES_MAX it cannot be."""
+    """The result may exceed CALL_BYTES_MAX; the caller must check."""
     return pack([SCHEMA, RULES_VERSION, asdict(order)])
 
 
 def decode_order(payload: bytes) -> MergeOrder:
-    """The order in these bytes. Raises Unreadable, saying what a merger of this build lacks."""
+    """Raises Unreadable for malformed bytes, or another schema or rules version."""
     schema, rules, plain = _unpack_array(payload, 3)
     if (schema, rules) != (SCHEMA, RULES_VERSION):
         raise Unreadable(
-            f"an order of schema {_printable_value(schema)} and rules {_printable_value(rules)}; this merger follows "
-            f"{SCHEMA} and {RULES_VERSION}: run the decodiloco of the syncer here"
+            f"an order of schema {_printable_value(schema)} and rules {_printable_value(rules)}; "
+            f"this merger follows {SCHEMA} and {RULES_VERSION}: "
+            "run the decodiloco of the syncer here"
         )
     try:
         return _ORDER.validate_python(plain)
@@ -93,14 +92,13 @@ def decode_order(payload: bytes) -> MergeOrder:
 
 
 def encode_answer(answer: MergerAnswer) -> bytes:
-    """The answer as it is sent."""
     if isinstance(answer, MergeFailed):
         answer = MergeFailed(sanitize(answer.why)[:WHY_LENGTH_MAX])
     return pack([SCHEMA, asdict(answer)])
 
 
 def decode_answer(payload: bytes) -> MergerAnswer:
-    """The answer in these bytes. Raises Unreadable, whatever they are."""
+    """Raises Unreadable, and nothing else, for any invalid input."""
     schema, plain = _unpack_array(payload, 2)
     if schema != SCHEMA:
         raise Unreadable(
@@ -113,20 +111,20 @@ def decode_answer(payload: bytes) -> MergerAnswer:
 
 
 def result_error(order: MergeOrder, result: MergeResult) -> str | None:
-    """Why this can be no result of that order, or None. Bytes are not looked at.
+    """Why a result is inconsistent with its order, or None. Reads no blobs.
 
-    What passes can be folded; whether it is right is proved from the stored bytes.
+    A result that passes can be folded; `replay verify` checks its values.
     """
     merged = result.contributions if isinstance(result, StoredMerge) else ()
-    told = sorted([*merged, *(one.position for one in result.left_out)])
-    asked = sorted(one.position for one in order.contributions)
+    reported = sorted([*merged, *(offer.position for offer in result.left_out)])
+    ordered = sorted(offer.position for offer in order.contributions)
     if isinstance(result, AbandonedMerge):
-        if not set(told) <= set(asked) or len(set(told)) != len(told):
+        if not set(reported) <= set(ordered) or len(set(reported)) != len(reported):
             return "it leaves out what was not in the order"
-        if len(asked) - len(told) >= order.quorum:
+        if len(ordered) - len(reported) >= order.quorum:
             return "it was abandoned, and a quorum is left"
         return None
-    if told != asked:
+    if reported != ordered:
         return "its contributions and what it leaves out are not those of the order"
     if len(merged) < order.quorum:
         return f"it merged {len(merged)}, and {order.quorum} are a quorum"

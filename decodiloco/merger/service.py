@@ -1,7 +1,7 @@
-"""A merger as a process: it merges what the leading syncer asks for. No tape, no state. Thin shell.
+"""The merger process: computes merges for the leading syncer. It has no tape and no state.
 
-It may be killed, and may be one of several, on any host that reaches server and store: what it
-has stored under names of its digests, another one stores again.
+Any number may run, on any host that reaches server and store. Killing one is safe: blob keys
+contain the digest, so another merger stores the same blobs under the same keys.
 """
 
 from __future__ import annotations
@@ -29,20 +29,20 @@ from streams.subjects import check_name
 class Merger:
     """One merger of a run, from its start to the run's end."""
 
-    def __init__(self, config: Config, name: str, places: Backends) -> None:
+    def __init__(self, config: Config, name: str, backends: Backends) -> None:
         self.name = check_name(name, "merger")
         self._config = config
-        self._backends = places
+        self._backends = backends
         self._executor = ThreadedMergeExecutor(
-            places.store, CONCURRENT_MERGES_MAX, config.here.threads, self._log_result
+            backends.store, CONCURRENT_MERGES_MAX, config.here.threads, self._log_result
         )
         self._jobs = MergeJobs(config.run.name, self._executor)
 
     async def run(self) -> None:
-        """Merges until a syncer says that the run is closed.
+        """Serves until a syncer's heartbeat reports that the run is closed.
 
-        Raises Orphaned when no syncer was heard for `orphan_seconds_max`, Disagreement when this
-        machine's arithmetic is not ours.
+        Raises Orphaned after `orphan_seconds_max` without a syncer, and Disagreement if this
+        machine fails the arithmetic self-test.
         """
         await asyncio.to_thread(kernel_loading.are_ready)
         self_test()
@@ -57,7 +57,7 @@ class Merger:
                         send_heartbeats(
                             self._backends.heartbeats, self._heartbeat, times.heartbeat_seconds
                         ),
-                        name="beat",
+                        name="send heartbeats",
                     ),
                 ]
                 await self._wait_until_closed(times.orphan_seconds_max)
@@ -68,17 +68,16 @@ class Merger:
         get_logger("merger").info("the run is over", merges=self._executor.merges_done)
 
     async def _wait_until_closed(self, silent_seconds_max: float) -> None:
-        """Returns when a syncer says that the run is closed."""
         clock = asyncio.get_running_loop().time
         try:
             async with (
                 asyncio.timeout(silent_seconds_max) as limit,
-                aclosing(self._backends.heartbeats.listen()) as beats,
+                aclosing(self._backends.heartbeats.listen()) as heartbeats,
             ):
-                async for beat in beats:
-                    if beat.role != "syncer":
+                async for heartbeat in heartbeats:
+                    if heartbeat.role != "syncer":
                         continue
-                    if beat.count("closed"):
+                    if heartbeat.count("closed"):
                         return
                     limit.reschedule(clock() + silent_seconds_max)
         except TimeoutError:
@@ -94,22 +93,24 @@ class Merger:
             {"working": self._jobs.running_count, "merges": self._executor.merges_done},
         )
 
-    def _log_result(self, order: MergeOrder, came: MergeResult | Failure) -> None:
-        about = {"round": order.round, "fragment": order.fragment, "version": order.version}
-        if isinstance(came, Failure):
-            get_logger("merger").warning("a merge failed here", **about, error=str(came))
-        elif isinstance(came, AbandonedMerge):
-            get_logger("merger").info("too few deltas passed", **about, left_out=len(came.left_out))
+    def _log_result(self, order: MergeOrder, outcome: MergeResult | Failure) -> None:
+        fields = {"round": order.round, "fragment": order.fragment, "version": order.version}
+        if isinstance(outcome, Failure):
+            get_logger("merger").warning("merge failed", **fields, error=str(outcome))
+        elif isinstance(outcome, AbandonedMerge):
+            get_logger("merger").info(
+                "too few deltas passed", **fields, left_out=len(outcome.left_out)
+            )
         else:
-            get_logger("merger").debug("merged", **about, contributions=len(came.contributions))
+            get_logger("merger").debug("merged", **fields, contributions=len(outcome.contributions))
 
 
 async def run_merger(config: Config, name: str) -> None:
     """Runs a merger until the run is over. Raises Failure; cancel it to stop it."""
-    places = await open_backends(config, f"merger-{name}")
+    backends = await open_backends(config, f"merger-{name}")
     try:
-        await Merger(config, name, places).run()
-    except ExceptionGroup as group:  # a task group wraps what one of its tasks died of
+        await Merger(config, name, backends).run()
+    except ExceptionGroup as group:  # a task group wraps the error of its failed task
         raise group.exceptions[0] from None
     finally:
-        await places.close()
+        await backends.close()

@@ -1,4 +1,4 @@
-"""Logs: one JSON object a line on stderr in a pipe, readable lines on a terminal."""
+"""Logging to stderr: JSON lines in a pipe, readable lines on a terminal."""
 
 from __future__ import annotations
 
@@ -11,9 +11,9 @@ import structlog
 
 
 def configure_logging(level: str = "info", **bound: Any) -> None:
-    """Sets up logging for this process; every line carries what is `bound`, such as run and id."""
+    """Sets up logging for this process; every line has the `bound` fields, such as run and id."""
     pretty = sys.stderr.isatty()
-    drawn: Any = (
+    renderer: Any = (
         structlog.dev.ConsoleRenderer()
         if pretty
         else structlog.processors.JSONRenderer(sort_keys=False)
@@ -25,7 +25,7 @@ def configure_logging(level: str = "info", **bound: Any) -> None:
             structlog.processors.TimeStamper(fmt="iso", utc=True),
             structlog.processors.format_exc_info,
             _order_keys,
-            drawn,
+            renderer,
         ],
         wrapper_class=structlog.make_filtering_bound_logger(
             logging.getLevelNamesMapping()[level.upper()]
@@ -37,14 +37,14 @@ def configure_logging(level: str = "info", **bound: Any) -> None:
 
 
 def _order_keys(_logger: Any, _method: str, line: MutableMapping[str, Any]) -> dict[str, Any]:
-    """When, how grave and what come first: people read these lines too."""
+    """Puts time, level and message first, because people read the JSON lines too."""
     first = {key: line[key] for key in ("timestamp", "level", "event") if key in line}
     return {**first, **line}
 
 
 def get_logger(name: str) -> structlog.stdlib.BoundLogger:
-    """The logger of one part; its lines carry `part`. It never writes to stdout."""
-    if not structlog.is_configured():  # a loop of somebody's own around a session
+    """A logger whose lines have the field `part=name`. It never writes to stdout."""
+    if not structlog.is_configured():  # a user's own training loop has not set it up
         configure_logging()
     logger: structlog.stdlib.BoundLogger = structlog.get_logger().bind(part=name)
     return logger

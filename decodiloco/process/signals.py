@@ -1,4 +1,4 @@
-"""Asynchronous work run to its end, or until somebody asks the process to stop."""
+"""Runs a coroutine until it finishes or the process receives a stop signal."""
 
 from __future__ import annotations
 
@@ -14,18 +14,18 @@ STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 
 
 def handled_signals() -> list[signal.Signals]:
-    """The signals that ask this process to stop: SIGHUP, a closed terminal, not under `nohup`."""
-    deaf = signal.getsignal(signal.SIGHUP) is signal.SIG_IGN
-    return [number for number in STOP_SIGNALS if number != signal.SIGHUP or not deaf]
+    """STOP_SIGNALS, without SIGHUP if it is ignored, as under `nohup`."""
+    ignored = signal.getsignal(signal.SIGHUP) is signal.SIG_IGN
+    return [number for number in STOP_SIGNALS if number != signal.SIGHUP or not ignored]
 
 
 def run_until_stopped(
     work: Coroutine[Any, Any, object], on_stop: Callable[[], None] | None = None
 ) -> bool:
-    """Runs the work; False when a signal of STOPS cancelled it before its end.
+    """Runs `work`; returns False if a stop signal cancelled it.
 
-    Only the first signal counts: a second one must not cut the stopping short. Of a task
-    group's failures the first is raised.
+    Later signals are ignored, so that they cannot interrupt the shutdown. If a task group fails,
+    its first error is raised.
     """
     stopped = False
 
@@ -38,7 +38,7 @@ def run_until_stopped(
                 stopped = True
                 task.cancel()
                 if on_stop is not None:
-                    with suppress(OSError):  # the terminal that it would tell may be gone
+                    with suppress(OSError):  # it may print to a closed terminal
                         on_stop()
 
         for number in handled_signals():
@@ -57,6 +57,6 @@ def run_until_stopped(
 
 
 def first_error(group: BaseExceptionGroup[BaseException]) -> BaseException:
-    """The first error in a group, however deep it lies."""
+    """The first error in a possibly nested group."""
     first = group.exceptions[0]
     return first_error(first) if isinstance(first, BaseExceptionGroup) else first

@@ -1,1 +1,1 @@
-"""The one who orders, merges and records. Knows no learner's insides."""
+"""The syncer: orders learner messages, merges deltas and writes the tape."""

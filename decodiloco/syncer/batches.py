@@ -47,14 +47,14 @@ class PlannedRecord:
 
 
 def compose_batch(
-    state: RunState, drafts: Sequence[EventDraft], pen: TapeWriter, time_seconds: float
+    state: RunState, drafts: Sequence[EventDraft], writer: TapeWriter, time_seconds: float
 ) -> list[Envelope]:
     """The records for these drafts, at most BATCH_MAX; a draft may give no record."""
-    return [one.envelope for one in plan_batch(state, drafts, pen, time_seconds)]
+    return [record.envelope for record in plan_batch(state, drafts, writer, time_seconds)]
 
 
 def plan_batch(
-    state: RunState, drafts: Sequence[EventDraft], pen: TapeWriter, time_seconds: float
+    state: RunState, drafts: Sequence[EventDraft], writer: TapeWriter, time_seconds: float
 ) -> list[PlannedRecord]:
     """Like `compose_batch`, with the state after each record."""
     batch: list[PlannedRecord] = []
@@ -63,9 +63,9 @@ def plan_batch(
         if event is None:
             continue
         chain = Chain(state.run, state.position, state.digest)
-        fence = event.fence if isinstance(event, SyncerTookOver) else pen.fence
+        fence = event.fence if isinstance(event, SyncerTookOver) else writer.fence
         envelope = make_envelope(
-            state.position + 1, chain.tip, fence, pen.writer, draft.source, time_seconds, event
+            state.position + 1, chain.tip, fence, writer.writer, draft.source, time_seconds, event
         )
         state = fold(state, envelope)
         batch.append(PlannedRecord(envelope, state))

@@ -1,8 +1,7 @@
-"""Asks that take long, carried out in threads: merges, snapshots, sweeps, the closing digest.
+"""Runs long commands in threads: merges, snapshots, retention and the final model digest.
 
-Each gives a draft when it is done. Bytes are durable before the draft exists. A transient
-trouble of the store is tried again; an ask that is no longer owed is forgotten. A merge that waits
-for bytes holds up no other.
+Each returns an event draft once its blobs are durable. Transient store errors are retried, and a
+command that is no longer pending is cancelled. A merge that waits for a blob blocks no other.
 """
 
 from __future__ import annotations
@@ -39,19 +38,19 @@ LongCommand = ComputeCommand | RetentionCommand
 
 
 class CommandRunner:
-    """Runs what is owed and takes long; one job a key, `jobs` at once.
+    """Runs one job per command key; at most `jobs` compute at a time.
 
-    Merges go to the run's mergers where there are any; those are not counted.
+    Merges go to the run's mergers if there are any, and then do not count against that limit.
     """
 
     def __init__(
         self,
-        places: Backends,
+        backends: Backends,
         jobs: int,
         done: Callable[[str, EventDraft], None],
         mergers: MergerClient | None = None,
     ) -> None:
-        self._backends = places
+        self._backends = backends
         self._mergers = mergers
         self._on_done = done
         self._jobs: dict[str, asyncio.Task[None]] = {}
@@ -60,21 +59,21 @@ class CommandRunner:
             max_workers=jobs + WAITING_JOBS_MAX, thread_name_prefix="merge"
         )
 
-    def reconcile(self, state: RunState, asks: tuple[Command, ...]) -> None:
-        """Starts what is newly owed, and forgets what is owed no more."""
-        wanted = {ask.key: ask for ask in asks if isinstance(ask, LongCommand)}
+    def reconcile(self, state: RunState, commands: tuple[Command, ...]) -> None:
+        """Starts jobs for new commands and cancels those that are no longer pending."""
+        wanted = {command.key: command for command in commands if isinstance(command, LongCommand)}
         for key in [key for key in self._jobs if key not in wanted]:
             self._jobs.pop(key).cancel()
-        for key, ask in wanted.items():
+        for key, command in wanted.items():
             if key not in self._jobs:
-                self._jobs[key] = asyncio.create_task(self._run_command(state, ask), name=key)
+                self._jobs[key] = asyncio.create_task(self._run_command(state, command), name=key)
 
     def forget(self, key: str) -> None:
-        """What this job gave was decided upon. If the ask is owed all the same, it starts anew."""
+        """Drops a job whose draft was handled. If its command is still pending, it runs again."""
         self._jobs.pop(key, None)
 
     def raise_failures(self) -> None:
-        """Raises what a job has died of."""
+        """Raises the error of the first failed job."""
         for key, job in list(self._jobs.items()):
             if job.done() and not job.cancelled():
                 error = job.exception()
@@ -83,7 +82,7 @@ class CommandRunner:
                     raise error
 
     async def close(self) -> None:
-        """Stops all jobs; what runs in a thread ends by itself and is not recorded."""
+        """Cancels all jobs. Running threads finish, but their results are not recorded."""
         jobs = list(self._jobs.values())
         self._jobs.clear()
         for job in jobs:
@@ -92,92 +91,105 @@ class CommandRunner:
         await asyncio.gather(*jobs, return_exceptions=True)
         self._pool.shutdown(wait=False, cancel_futures=True)
 
-    async def _run_command(self, state: RunState, ask: LongCommand) -> None:
+    async def _run_command(self, state: RunState, command: LongCommand) -> None:
         loop = asyncio.get_running_loop()
         pause_seconds = 0.2
         while True:
             try:
-                given = await self._merge_remotely(state, ask)
-                if given is not None:
-                    draft = given
-                elif isinstance(ask, RetentionCommand):
-                    draft = await self._run_retention(state, ask)
+                remote = await self._merge_remotely(state, command)
+                if remote is not None:
+                    draft = remote
+                elif isinstance(command, RetentionCommand):
+                    draft = await self._run_retention(state, command)
                 else:
-                    draft = await loop.run_in_executor(self._pool, self._run_in_thread, state, ask)
+                    draft = await loop.run_in_executor(
+                        self._pool, self._run_in_thread, state, command
+                    )
             except (StoreUnreachable, ServerUnreachable) as error:
                 get_logger("syncer").warning(
-                    "a server does not answer", ask=ask.key, error=str(error)
+                    "server unreachable; retrying", command=command.key, error=str(error)
                 )
                 await asyncio.sleep(pause_seconds)
                 pause_seconds = min(2 * pause_seconds, STORE_RETRY_SECONDS_MAX)
                 continue
             except Failure as error:
-                if not isinstance(ask, RetentionCommand):
+                if not isinstance(command, RetentionCommand):
                     raise
-                # To keep too much harms nobody: the run goes on, and the next leader tries again.
-                get_logger("syncer").error("nothing is let go of", ask=ask.key, error=str(error))
+                # Extra blobs do no harm: the run continues, and the next leader retries.
+                get_logger("syncer").error(
+                    "retention failed; blobs were not deleted",
+                    command=command.key,
+                    error=str(error),
+                )
                 return
-            self._on_done(ask.key, draft)
+            self._on_done(command.key, draft)
             return
 
-    async def _merge_remotely(self, state: RunState, ask: LongCommand) -> EventDraft | None:
-        """What a merger made of a merge; None for what is ours to carry out."""
-        if self._mergers is None or not isinstance(ask, MergeFragment):
+    async def _merge_remotely(self, state: RunState, command: LongCommand) -> EventDraft | None:
+        """The draft of a merger's result, or None if the command must run locally."""
+        if self._mergers is None or not isinstance(command, MergeFragment):
             return None
         began = time.monotonic()
-        result = await self._mergers.merge(merge_order(state, ask.round))
+        result = await self._mergers.merge(merge_order(state, command.round))
         if result is None:
             return None
-        return draft_events.from_merge(ask, result, time.monotonic() - began)
+        return draft_events.from_merge(command, result, time.monotonic() - began)
 
-    async def _run_retention(self, state: RunState, ask: RetentionCommand) -> EventDraft:
-        facts = await read_needed_events(self._backends, state, ask)
+    async def _run_retention(self, state: RunState, command: RetentionCommand) -> EventDraft:
+        events = await read_needed_events(self._backends, state, command)
         work = partial(
-            execute_retention, self._backends.store, state, ask, facts, self._slots.raise_if_closed
+            execute_retention,
+            self._backends.store,
+            state,
+            command,
+            events,
+            self._slots.raise_if_closed,
         )
         return await asyncio.get_running_loop().run_in_executor(self._pool, work)
 
-    def _run_in_thread(self, state: RunState, ask: ComputeCommand) -> EventDraft:
-        with self._slots as room:
-            return execute(self._backends, state, ask, room.sleep_without_slot)
+    def _run_in_thread(self, state: RunState, command: ComputeCommand) -> EventDraft:
+        with self._slots as slots:
+            return execute(self._backends, state, command, slots.sleep_without_slot)
 
 
 def execute(
-    places: Backends,
+    backends: Backends,
     state: RunState,
-    ask: ComputeCommand,
+    command: ComputeCommand,
     sleep: Callable[[float], None] = time.sleep,
 ) -> EventDraft:
-    """Carries one ask out, in this thread; the bytes are stored when it returns.
+    """Runs a command in this thread; its blobs are stored when it returns.
 
-    It waits for absent bytes by `sleep`, which takes seconds.
+    `sleep(seconds)` is called between attempts to read a missing blob.
     """
-    match ask:
+    match command:
         case MergeFragment():
-            return _merge(places, state, ask, sleep)
+            return _merge(backends, state, command, sleep)
         case StoreSnapshot():
             payload = encode_state(state)
             manifest = put_small(
-                places.store, lambda m: snapshot_key(state.run, state.position, m), payload
+                backends.store, lambda m: snapshot_key(state.run, state.position, m), payload
             )
             return draft_events.from_snapshot(state.position, manifest)
         case CloseRun():
-            digest = model_digest(state.layout, newest_tensors(places, state))
-            return draft_events.while_pending(ask, draft_events.from_close(state.versions, digest))
+            digest = model_digest(state.layout, newest_tensors(backends, state))
+            return draft_events.while_pending(
+                command, draft_events.from_close(state.versions, digest)
+            )
 
 
 def _merge(
-    places: Backends, state: RunState, ask: MergeFragment, sleep: Callable[[float], None]
+    backends: Backends, state: RunState, command: MergeFragment, sleep: Callable[[float], None]
 ) -> EventDraft:
     began = time.monotonic()
-    result = merge_and_store(merge_order(state, ask.round), places.store, sleep=sleep)
-    return draft_events.from_merge(ask, result, time.monotonic() - began)
+    result = merge_and_store(merge_order(state, command.round), backends.store, sleep=sleep)
+    return draft_events.from_merge(command, result, time.monotonic() - began)
 
 
-def newest_tensors(places: Backends, state: RunState) -> Iterator[tuple[str, np.ndarray]]:
+def newest_tensors(backends: Backends, state: RunState) -> Iterator[tuple[str, np.ndarray]]:
     """Every tensor's newest merged value, fragment by fragment."""
     for fragment, merged in enumerate(state.fragments):
         key = global_key(state.run, fragment, merged.version, merged.parameters)
-        blob = open_tensors(places.store, key, merged.parameters)
+        blob = open_tensors(backends.store, key, merged.parameters)
         for name in blob.names:
             yield name, blob.read(name)

@@ -97,7 +97,7 @@ class DeclareLost:
 
     @property
     def key(self) -> str:
-        return f"lose {self.learner} of life {self.incarnation}"
+        return f"lose {self.learner} of incarnation {self.incarnation}"
 
 
 @dataclass(frozen=True, slots=True)

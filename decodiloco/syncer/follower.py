@@ -1,6 +1,6 @@
-"""The tape's end, followed and folded as it comes. Thin: remembers when it folded what.
+"""Follows the tape, folds each record, and remembers when it arrived.
 
-Leader and standby follow alike: a leader's own facts are in its state once they are read back.
+Leader and standby do the same: a leader's own events reach its state when they are read back.
 """
 
 from __future__ import annotations
@@ -24,18 +24,18 @@ from streams.events import FragmentMerged, RunOpened, SyncerTookOver
 
 
 class TapeFollower:
-    """A state that grows with the tape, and a bell that rings when it does."""
+    """Keeps a state up to date with the tape and wakes the tasks that wait for it."""
 
-    def __init__(self, places: Backends, state: RunState) -> None:
+    def __init__(self, backends: Backends, state: RunState) -> None:
         self.state = state
-        self._backends = places
+        self._backends = backends
         self._planned: dict[bytes, RunState] = {}
         self._folded_at: dict[int, float] = {}
         self._last_record_at = asyncio.get_running_loop().time()
         self._changed = asyncio.Event()
 
     async def follow(self) -> None:
-        """Folds until cancelled. Raises Corrupt at a record that cannot follow."""
+        """Folds until cancelled. Raises Corrupt at a record that does not fit the state."""
         loop = asyncio.get_running_loop()
         async for envelope in self._backends.tape.follow(self.state.position):
             self.state = self._fold(envelope)
@@ -44,24 +44,23 @@ class TapeFollower:
             self.notify()
 
     def expect(self, batch: Sequence[PlannedRecord]) -> None:
-        """What a leader is about to append: folded already, if just this is read back.
+        """Caches the states of the leader's next batch, so that it is not folded twice.
 
-        What was foreseen before is forgotten.
+        Replaces the previous batch.
         """
-        self._planned = {one.envelope.digest: one.state for one in batch}
+        self._planned = {record.envelope.digest: record.state for record in batch}
 
     def notify(self) -> None:
-        """Wakes whoever waits. Of many rings in one turn of the loop a waiter hears one."""
-        bell, self._changed = self._changed, asyncio.Event()
-        bell.set()
+        """Wakes all waiters, once however often it is called in one turn of the event loop."""
+        changed, self._changed = self._changed, asyncio.Event()
+        changed.set()
 
     async def wait_for_position(self, position: int) -> None:
-        """Waits until the state includes this position."""
         while self.state.position < position:
             await self._changed.wait()
 
     async def wait_for_change(self, seconds_max: float) -> None:
-        """Waits until something happens, or for so long."""
+        """Waits for the next `notify`, at most `seconds_max`."""
         try:
             async with asyncio.timeout(max(0.0, seconds_max)):
                 await self._changed.wait()
@@ -69,22 +68,22 @@ class TapeFollower:
             return
 
     def folded_at(self, position: int, otherwise: float) -> float:
-        """The moment (event loop's clock) a position was folded; `otherwise` if not seen here."""
+        """Event loop time at which a position was folded; `otherwise` if unknown."""
         return self._folded_at.get(position, otherwise)
 
     def idle_seconds(self) -> float:
-        """For how long no record has come."""
+        """Seconds since the last record."""
         return asyncio.get_running_loop().time() - self._last_record_at
 
     def _fold(self, envelope: Envelope) -> RunState:
-        """The state with this record.
+        """Folds a record, or takes the state that `expect` cached for it.
 
-        A digest commits to a record and to all before it, so one of a foreseen digest, behind the
-        record that we hold for the last, was folded from this very state.
+        A digest covers the record and all before it, so a cached state is right if the digest
+        matches and the record follows our last.
         """
-        known = self._planned.pop(envelope.digest, None)
-        if known is not None and envelope.previous == self.state.digest:
-            return known
+        cached = self._planned.pop(envelope.digest, None)
+        if cached is not None and envelope.previous == self.state.digest:
+            return cached
         return fold_checked(self.state, envelope)
 
     def _trim_folded_at(self) -> None:
@@ -94,7 +93,7 @@ class TapeFollower:
 
 
 def fold_checked(state: RunState, envelope: Envelope) -> RunState:
-    """One fact more, whose state digest, if it carries one, is the digest of our own state."""
+    """Folds a record after checking its rules version or state digest, if it has either."""
     event = envelope.event
     if isinstance(event, SyncerTookOver):
         check_rules(event.rules, f"run {state.run}, position {envelope.position}")
@@ -106,22 +105,22 @@ def fold_checked(state: RunState, envelope: Envelope) -> RunState:
     return fold(state, envelope)
 
 
-async def catch_up(places: Backends) -> RunState:
-    """The state at the tape's end: from the newest snapshot in reach, else from the start."""
-    first = await places.tape.read(0, 1)
+async def catch_up(backends: Backends) -> RunState:
+    """The state at the tape's end, folded from the newest usable snapshot or the start."""
+    first = await backends.tape.read(0, 1)
     if not first or not isinstance(first[0].event, RunOpened):
         raise AskedWrongly(
-            f"run {places.tape.run} is not opened yet: `decodiloco open --config run.toml` first"
+            f"run {backends.tape.run} is not opened yet: `decodiloco open --config run.toml` first"
         )
-    opening = await asyncio.to_thread(read_opening, places.store, first[0].event)
-    last = await places.tape.last()
-    check_rules(first[0].event.rules, f"run {places.tape.run}")
+    opening = await asyncio.to_thread(read_opening, backends.store, first[0].event)
+    last = await backends.tape.last()
+    check_rules(first[0].event.rules, f"run {backends.tape.run}")
     state = await newest_stored_state(
-        places.tape, places.store, opening, last, last + 1, _log_warning
+        backends.tape, backends.store, opening, last, last + 1, _log_warning
     )
     state = state or initial_state(opening)
     if state.position < last:
-        async with aclosing(places.tape.follow(state.position)) as records:
+        async with aclosing(backends.tape.follow(state.position)) as records:
             async for envelope in records:
                 state = fold_checked(state, envelope)
                 if state.position >= last:
@@ -129,5 +128,5 @@ async def catch_up(places: Backends) -> RunState:
     return state
 
 
-def _log_warning(note: str) -> None:
-    get_logger("syncer").warning(note)
+def _log_warning(message: str) -> None:
+    get_logger("syncer").warning(message)

@@ -1,7 +1,7 @@
-"""The time during which one syncer leads: letters and asks become batches on the tape.
+"""A leader term: turns inbox messages and pending commands into batches on the tape.
 
-One batch is in flight at a time, and its facts are folded only as they are read back. The reign
-ends when the tape holds a higher fence.
+One batch is in flight at a time, and its events reach the state only when they are read back. The
+term ends when the tape has a higher fence.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ from streams.inbox import Inbox, InboxMessage
 from streams.tape import BATCH_MAX, Appended, AppendRefused, append_confirmed
 
 MESSAGES_QUEUED_MAX = 1000
-BATCH_SHARE = BATCH_MAX // 4  # of a batch, for what is due, what is done, and what was refused each
+BATCH_SHARE = BATCH_MAX // 4  # limit for each of: timed commands, finished jobs, invalid messages
 
 
 class LeaderTerm:
@@ -48,42 +48,40 @@ class LeaderTerm:
     def __init__(
         self,
         config: Config,
-        places: Backends,
+        backends: Backends,
         follower: TapeFollower,
-        hearts: Liveness,
-        pen: TapeWriter,
+        liveness: Liveness,
+        writer: TapeWriter,
     ) -> None:
-        self.fence = pen.fence
+        self.fence = writer.fence
         self.waits_for = ""
         self._config = config
-        self._backends = places
+        self._backends = backends
         self._follower = follower
-        self._liveness = hearts
-        self._writer = pen
+        self._liveness = liveness
+        self._writer = writer
         self._clock = asyncio.get_running_loop().time
         self._started_at = self._clock()
         self._messages: asyncio.Queue[InboxMessage] = asyncio.Queue(MESSAGES_QUEUED_MAX)
-        self._finished_drafts: list[
-            tuple[str, EventDraft]
-        ] = []  # of long asks, each with the ask's key
+        self._finished_drafts: list[tuple[str, EventDraft]] = []  # with the command's key
         self._invalid_messages = InvalidMessageCounter(self._clock)
         self._logged_reasons: dict[str, str] = {}
         self._next_silence_check = self._started_at
 
-    async def run(self, over: Callable[[], bool]) -> None:
+    async def run(self, is_over: Callable[[], bool]) -> None:
         """Leads until a higher fence is on the tape, or the run is over."""
         calls, times = self._backends.calls, self._config.run.times
         mergers = None if calls is None else MergerClient(calls, self._liveness, times, self._clock)
-        carrier = CommandRunner(self._backends, CONCURRENT_MERGES_MAX, self._on_job_done, mergers)
+        runner = CommandRunner(self._backends, CONCURRENT_MERGES_MAX, self._on_job_done, mergers)
         readers = [
             asyncio.create_task(self._read_inbox(inbox), name=f"read inbox {region}")
             for region, inbox in sorted(self._backends.inboxes.items())
         ]
         try:
-            while self._follower.state.fence == self.fence and not over():
-                await self._step(carrier)
-                await asyncio.sleep(0)  # a flood of letters must not silence the heartbeat
-                await self._raise_job_failures(carrier)
+            while self._follower.state.fence == self.fence and not is_over():
+                await self._step(runner)
+                await asyncio.sleep(0)  # a flood of messages must not starve the heartbeat task
+                await self._raise_job_failures(runner)
                 for reader in readers:
                     if reader.done():
                         reader.result()
@@ -91,7 +89,7 @@ class LeaderTerm:
             for reader in readers:
                 reader.cancel()
             await asyncio.gather(*readers, return_exceptions=True)
-            await carrier.close()
+            await runner.close()
             self._follower.expect(())
         state = self._follower.state
         if state.fence != self.fence:
@@ -103,43 +101,45 @@ class LeaderTerm:
                 position=state.position,
             )
 
-    async def _raise_job_failures(self, carrier: CommandRunner) -> None:
-        """Raises what a job has died of, unless another leads by now.
+    async def _raise_job_failures(self, runner: CommandRunner) -> None:
+        """Raises the error of a failed job, except BlobMissing after a change of leader.
 
-        After a long pause of ours bytes that we still mean to merge may lie below its horizon.
+        While this process was paused, a new leader may have deleted the blobs of our merge.
         """
         try:
-            carrier.raise_failures()
+            runner.raise_failures()
         except BlobMissing as error:
-            get_logger("syncer").warning("bytes are missing; reading on first", error=str(error))
+            get_logger("syncer").warning(
+                "blob missing; checking for a new leader", error=str(error)
+            )
             await self._follower.wait_for_position(await self._last_position())
             if self._follower.state.fence == self.fence:
                 raise
 
     async def _last_position(self) -> int:
-        """The tape's end. A server that is away is waited for, as everywhere here."""
+        """The tape's last position; retries while the server is unreachable."""
         while True:
             try:
                 return await self._backends.tape.last()
             except ServerUnreachable as error:
-                get_logger("syncer").warning("the tape does not answer", error=str(error))
+                get_logger("syncer").warning("tape unreachable; retrying", error=str(error))
                 await asyncio.sleep(self._config.run.times.heartbeat_seconds)
 
-    async def _step(self, carrier: CommandRunner) -> None:
-        """Writes what there is to write, or waits until there may be something."""
+    async def _step(self, runner: CommandRunner) -> None:
+        """Writes one batch, or waits for a change if there is nothing to write."""
         state = self._follower.state
-        asks = pending_commands(state)
-        self._log_close_reasons(state, asks)
-        carrier.reconcile(state, tuple(ask for ask in asks if self._is_due(ask)))
-        drafts, due_seconds = self._due_drafts(asks)
+        commands = pending_commands(state)
+        self._log_close_reasons(state, commands)
+        runner.reconcile(state, tuple(command for command in commands if self._is_due(command)))
+        drafts, due_seconds = self._due_drafts(commands)
         done = self._finished_drafts[:BATCH_SHARE]
         del self._finished_drafts[:BATCH_SHARE]
         drafts += [draft for _, draft in done]
         drafts += self._invalid_messages.due_drafts(BATCH_SHARE)
         while len(drafts) < BATCH_MAX and not self._messages.empty():
-            letter = self._messages.get_nowait()
-            self._liveness.record("learner", letter.sender)
-            drafts.append(draft_events.from_message(letter, self._invalid_messages.add))
+            message = self._messages.get_nowait()
+            self._liveness.record("learner", message.sender)
+            drafts.append(draft_events.from_message(message, self._invalid_messages.add))
         if not drafts:
             await self._follower.wait_for_change(
                 min(due_seconds, self._config.run.times.heartbeat_seconds)
@@ -147,19 +147,19 @@ class LeaderTerm:
             return
         await self._write_batch(drafts)
         for key, _ in done:
-            carrier.forget(key)
+            runner.forget(key)
 
     async def _write_batch(self, drafts: list[EventDraft]) -> None:
-        """One batch, until it stands on the tape or somebody else's record stands there.
+        """Appends the drafts as one batch; retries until it is stored or the term ends.
 
-        The deciding is repeated after each refusal: by then the state is another.
+        The batch is planned again after each refusal, because the state has changed by then.
         """
         while self._follower.state.fence == self.fence:
-            foreseen = plan_batch(self._follower.state, drafts, self._writer, time.time())
-            if not foreseen:
+            planned = plan_batch(self._follower.state, drafts, self._writer, time.time())
+            if not planned:
                 return
-            batch = [one.envelope for one in foreseen]
-            self._follower.expect(foreseen)
+            batch = [record.envelope for record in planned]
+            self._follower.expect(planned)
             outcome = await self._append(batch)
             if isinstance(outcome, Appended):
                 await self._follower.wait_for_position(outcome.last)
@@ -168,7 +168,7 @@ class LeaderTerm:
             await self._follower.wait_for_position(batch[0].position)
 
     async def _append(self, batch: list[Envelope]) -> Appended | AppendRefused:
-        """One append; after the time of a takeover log and heartbeat say that it is waited for."""
+        """Appends a batch; log and heartbeat report a wait longer than `takeover_seconds`."""
         appending = asyncio.ensure_future(
             append_confirmed(self._backends.tape, batch, TAPE_APPEND_SECONDS_MAX)
         )
@@ -185,31 +185,31 @@ class LeaderTerm:
             self.waits_for = ""
             appending.cancel()
 
-    def _due_drafts(self, asks: tuple[Command, ...]) -> tuple[list[EventDraft], float]:
-        """Drafts of the timed asks whose wait is over, and seconds until the next one's is."""
+    def _due_drafts(self, commands: tuple[Command, ...]) -> tuple[list[EventDraft], float]:
+        """Drafts of the timed commands that are due, and seconds until the next is due."""
         drafts: list[EventDraft] = []
-        looks, soonest = self._check_silence_now()
-        for ask in asks:
-            if not isinstance(ask, (OpenRound, CloseWindow, DeclareLost, BeginClosing)):
+        checks_silence, soonest = self._check_silence_now()
+        for command in commands:
+            if not isinstance(command, (OpenRound, CloseWindow, DeclareLost, BeginClosing)):
                 continue
-            if isinstance(ask, DeclareLost) and ask.after_seconds and not looks:
+            if isinstance(command, DeclareLost) and command.after_seconds and not checks_silence:
                 continue
-            waited_seconds = self._waited_seconds(ask)
-            left = ask.after_seconds - waited_seconds
-            if left <= 0:
-                waited = draft_events.MeasuredWaits(self._quorum_seconds(ask), waited_seconds)
-                drafts.append(draft_events.from_timed_command(ask, waited, self._writer.writer))
+            waited_seconds = self._waited_seconds(command)
+            remaining_seconds = command.after_seconds - waited_seconds
+            if remaining_seconds <= 0:
+                waited = draft_events.MeasuredWaits(self._quorum_seconds(command), waited_seconds)
+                drafts.append(draft_events.from_timed_command(command, waited, self._writer.writer))
             else:
-                soonest = min(soonest, left)
-        if len(drafts) > BATCH_SHARE:  # the rest is due at the next turn, too
+                soonest = min(soonest, remaining_seconds)
+        if len(drafts) > BATCH_SHARE:  # the rest goes into the next batch
             del drafts[BATCH_SHARE:]
             self._next_silence_check = self._clock()
         return drafts, soonest
 
     def _check_silence_now(self) -> tuple[bool, float]:
-        """Whether silent learners are looked for now, and seconds until the next look.
+        """Whether to check for silent learners now, and seconds until the next check.
 
-        There may be hundreds to look at, and turns for each word of theirs.
+        Checking hundreds of learners after each of their messages would be too slow.
         """
         heartbeat_seconds, now = self._config.run.times.heartbeat_seconds, self._clock()
         if now < self._next_silence_check:
@@ -217,57 +217,59 @@ class LeaderTerm:
         self._next_silence_check = now + heartbeat_seconds
         return True, heartbeat_seconds
 
-    def _is_due(self, ask: Command) -> bool:
-        """Whether a long ask may begin: only the closing of a run has to wait at times."""
-        if isinstance(ask, CloseRun):
-            return self._waited_seconds(ask) >= ask.after_seconds
+    def _is_due(self, command: Command) -> bool:
+        """Whether a long command may start; only CloseRun can have a delay."""
+        if isinstance(command, CloseRun):
+            return self._waited_seconds(command) >= command.after_seconds
         return True
 
-    def _waited_seconds(self, ask: Command) -> float:
-        since = self._follower.folded_at(ask.since, self._started_at)
-        if isinstance(ask, DeclareLost):
-            return self._liveness.silent_seconds("learner", ask.learner, since)
+    def _waited_seconds(self, command: Command) -> float:
+        since = self._follower.folded_at(command.since, self._started_at)
+        if isinstance(command, DeclareLost):
+            return self._liveness.silent_seconds("learner", command.learner, since)
         return max(0.0, self._clock() - since)
 
-    def _quorum_seconds(self, ask: Command) -> float:
+    def _quorum_seconds(self, command: Command) -> float:
         """From a window's opening to its quorum."""
-        if not isinstance(ask, CloseWindow) or not ask.quorum_at:
+        if not isinstance(command, CloseWindow) or not command.quorum_at:
             return 0.0
-        quorum = self._follower.folded_at(ask.quorum_at, self._clock())
-        return max(0.0, quorum - self._follower.folded_at(ask.since, self._started_at))
+        quorum = self._follower.folded_at(command.quorum_at, self._clock())
+        return max(0.0, quorum - self._follower.folded_at(command.since, self._started_at))
 
     async def _read_inbox(self, inbox: Inbox) -> None:
-        """Letters after the cursor that the tape holds for this life of the inbox."""
-        life = await self._inbox_id_of(inbox)
-        known, sequence = self._follower.state.inboxes.get(inbox.region, (life, 0))
-        if known != life:
+        """Queues the messages after the cursor that the tape records for this inbox id."""
+        inbox_id = await self._inbox_id_of(inbox)
+        recorded_id, sequence = self._follower.state.inboxes.get(inbox.region, (inbox_id, 0))
+        if recorded_id != inbox_id:
             get_logger("syncer").warning(
-                "this inbox was made anew; reading it from its start",
+                "inbox was recreated; reading it from the start",
                 region=inbox.region,
-                life=life,
-                before=known,
+                inbox_id=inbox_id,
+                before=recorded_id,
             )
             sequence = 0
-        async for letter in inbox.follow(sequence):
-            await self._messages.put(letter)
+        async for message in inbox.follow(sequence):
+            await self._messages.put(message)
             self._follower.notify()
 
     async def _inbox_id_of(self, inbox: Inbox) -> str:
-        """The inbox's life. A server that is away is waited for: our appends see its end."""
+        """Retries while the server is unreachable; a lasting outage makes an append fail."""
         while True:
             try:
                 return await inbox.inbox_id()
             except ServerUnreachable as error:
-                get_logger("syncer").warning("an inbox does not answer", error=str(error))
+                get_logger("syncer").warning("inbox unreachable; retrying", error=str(error))
                 await asyncio.sleep(self._config.run.times.heartbeat_seconds)
 
     def _on_job_done(self, key: str, draft: EventDraft) -> None:
         self._finished_drafts.append((key, draft))
         self._follower.notify()
 
-    def _log_close_reasons(self, state: RunState, asks: tuple[Command, ...]) -> None:
+    def _log_close_reasons(self, state: RunState, commands: tuple[Command, ...]) -> None:
         """Logs a window's reason to close when it is new."""
-        current = {ask.key: ask.reason for ask in asks if isinstance(ask, CloseWindow)}
+        current = {
+            command.key: command.reason for command in commands if isinstance(command, CloseWindow)
+        }
         for key, reason in current.items():
             if self._logged_reasons.get(key) != reason:
                 get_logger("syncer").debug(key, reason=reason, position=state.position)

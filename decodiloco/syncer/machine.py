@@ -209,8 +209,8 @@ def _on_retention_asked(state: RunState, event: RetentionAsked) -> RunState:
 
 
 def _on_non_learner_message(state: RunState, event: NonLearnerMessage) -> RunState:
-    said = (event.life, event.said)
-    return replace(state, speakers={**state.speakers, event.speaker: said})
+    last_message = (event.life, event.said)
+    return replace(state, speakers={**state.speakers, event.speaker: last_message})
 
 
 def _on_run_closing(state: RunState, event: RunClosing) -> RunState:

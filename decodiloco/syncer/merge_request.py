@@ -1,6 +1,6 @@
-"""A merge given away: which merger is asked, how long, and what its answer is good for. Pure.
+"""One merge request: which merger to poll, for how long, and whether to accept its answer. Pure.
 
-Told who is there and what was answered, it says what is next; whoever carries it asks and waits.
+The caller supplies live mergers, answers and the time, and does the sending and waiting.
 """
 
 from __future__ import annotations
@@ -26,28 +26,28 @@ from decodiloco.merger.messages import (
 from streams.calls import CALL_BYTES_MAX
 from streams.errors import Unreadable
 
-UNANSWERED_MAX = 2  # a leader that was held up itself has asked too seldom to know
+UNANSWERED_MAX = 2  # time alone proves nothing: the leader itself may have been paused
 
 
 @dataclass(frozen=True, slots=True)
 class AskLater:
-    """The same is to be asked of the same merger after a while."""
+    """Poll the same merger again after a delay."""
 
     after_seconds: float
 
 
 class MergeRequest:
-    """One order, asked of one merger after another, of each until it has done it or will not.
+    """Tries one merger after another until one returns a result.
 
-    `burden` counts for how many errands of this leader each merger is asked just now; moments are
-    seconds on one clock, whose beginning is anybody's.
+    `load` is shared by a leader's requests and counts those in progress per merger. `now` is in
+    seconds on any monotonic clock.
     """
 
-    def __init__(self, order: MergeOrder, burden: Counter[str], takeover_seconds: float) -> None:
+    def __init__(self, order: MergeOrder, load: Counter[str], takeover_seconds: float) -> None:
         self.order = order
         self.payload = encode_order(order)
         self.tried_mergers: list[str] = []
-        self._load = burden
+        self._load = load
         self._takeover_seconds = takeover_seconds
         self._merger = ""
         self._heard_at = 0.0
@@ -56,20 +56,19 @@ class MergeRequest:
 
     @property
     def is_too_large(self) -> bool:
-        """Whether no merger can be asked this."""
         return len(self.payload) > CALL_BYTES_MAX
 
-    def next_merger(self, there: Collection[str], now: float) -> str | None:
-        """Who of those that are there is asked from now on: who was not yet, and has least to do.
+    def next_merger(self, available: Collection[str], now: float) -> str | None:
+        """Switches to the least loaded merger not yet tried; None if there is none.
 
-        Of several such the order itself draws one, so that a new leader asks the same one, who may
-        have done it by then. None where nobody is left.
+        A hash of the order breaks ties, so a new leader picks the same merger, which may already
+        have the result.
         """
         self.release_merger()
-        left = [name for name in there if name not in self.tried_mergers]
-        if not left:
+        untried = [name for name in available if name not in self.tried_mergers]
+        if not untried:
             return None
-        name = min(left, key=lambda one: (self._load[one], self._tie_break(one)))
+        name = min(untried, key=lambda merger: (self._load[merger], self._tie_break(merger)))
         self.tried_mergers.append(name)
         self._load[name] += 1
         self._merger, self._heard_at, self._unanswered = name, now, 0
@@ -79,7 +78,7 @@ class MergeRequest:
     def handle_answer(
         self, payload: bytes | None, now: float
     ) -> MergeResult | AskLater | MergeFailed:
-        """What is next after an answer of the one that is asked; None when none came in time."""
+        """Returns what to do after the current merger's answer; `payload` None is a timeout."""
         answer = None if payload is None else self._decode_answer(payload)
         if isinstance(answer, MergeDone):
             return answer.result
@@ -97,7 +96,7 @@ class MergeRequest:
         return AskLater(pause_seconds)
 
     def release_merger(self) -> None:
-        """Nobody is asked any more."""
+        """Removes this request from the current merger's load."""
         if self._merger:
             self._load[self._merger] -= 1
             self._merger = ""
@@ -106,7 +105,7 @@ class MergeRequest:
         return blake3(name.encode() + b" " + self.payload).digest()
 
     def _decode_answer(self, payload: bytes) -> MergerAnswer:
-        """An answer that may be taken at its word: one that cannot be right is a failure."""
+        """Turns an unreadable or inconsistent answer into MergeFailed."""
         try:
             answer = decode_answer(payload)
             if isinstance(answer, MergeDone) and (fault := result_error(self.order, answer.result)):

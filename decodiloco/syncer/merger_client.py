@@ -1,8 +1,8 @@
-"""Merges given away, over the wire: a leader asks mergers, and waits. Thin shell of an errand.
+"""The leader's client for mergers: the I/O around `MergeRequest`.
 
-A merger is known by its heartbeat. It is asked the same again and again until it has done it; one
-that falls silent, or fails, is passed over for another, and where none is left the merge is the
-syncer's own. Nothing of this is on the tape: who merged makes no difference to a bit.
+Mergers are discovered by their heartbeats and polled until they finish. If one fails or falls
+silent, the next is tried; if none is left, the syncer merges locally. The tape does not record who
+merged, because the result is bit-identical.
 """
 
 from __future__ import annotations
@@ -22,63 +22,65 @@ from streams.errors import Trouble
 
 
 class MergerClient:
-    """The mergers of a run as its leader sees them."""
+    """Distributes merges over the live mergers of a run."""
 
     def __init__(
-        self, calls: Calls, hearts: Liveness, times: TimesConfig, clock: Callable[[], float]
+        self, calls: Calls, liveness: Liveness, times: TimesConfig, clock: Callable[[], float]
     ) -> None:
         self._calls = calls
-        self._liveness = hearts
+        self._liveness = liveness
         self._times = times
         self._clock = clock
         self._load: Counter[str] = Counter()
 
     async def merge(self, order: MergeOrder) -> MergeResult | None:
-        """What a merger made of it; None where none does: then it is ours to do."""
+        """Returns a merger's result, or None if the caller must merge locally."""
         if not self._available():
             return None
-        errand = MergeRequest(order, self._load, self._times.takeover_seconds)
-        if errand.is_too_large:
+        request = MergeRequest(order, self._load, self._times.takeover_seconds)
+        if request.is_too_large:
             get_logger("syncer").warning(
-                "too long an order for a merger; merging here",
+                "merge request too large; merging locally",
                 round=order.round,
-                bytes=len(errand.payload),
+                bytes=len(request.payload),
                 bytes_max=CALL_BYTES_MAX,
             )
             return None
         try:
-            while name := errand.next_merger(self._available(), self._clock()):
-                result = await self._ask(name, errand)
+            while name := request.next_merger(self._available(), self._clock()):
+                result = await self._poll(name, request)
                 if result is not None:
                     return result
         finally:
-            errand.release_merger()
-        if errand.tried_mergers:
+            request.release_merger()
+        if request.tried_mergers:
             get_logger("syncer").warning(
-                "no merger does it; merging here",
+                "all mergers failed; merging locally",
                 round=order.round,
-                asked=sorted(errand.tried_mergers),
+                asked=sorted(request.tried_mergers),
             )
         return None
 
     def _available(self) -> set[str]:
-        """Who was heard of late."""
         return self._liveness.heard_ids("merger", self._times.takeover_seconds)
 
-    async def _ask(self, name: str, errand: MergeRequest) -> MergeResult | None:
-        """Asks one merger until it has done it; None when it will not."""
+    async def _poll(self, name: str, request: MergeRequest) -> MergeResult | None:
+        """Polls one merger until it finishes; None if it fails or stays silent."""
         while True:
             try:
-                payload = await self._calls.call(name, errand.payload)
-                came = errand.handle_answer(payload, self._clock())
-            except Trouble as error:  # of asking: the merge can still be made here
-                came = MergeFailed(str(error))
-            if isinstance(came, AskLater):
-                await asyncio.sleep(came.after_seconds)
-            elif isinstance(came, MergeFailed):
+                payload = await self._calls.call(name, request.payload)
+                outcome = request.handle_answer(payload, self._clock())
+            except Trouble as error:  # only the call failed; a local merge may still work
+                outcome = MergeFailed(str(error))
+            if isinstance(outcome, AskLater):
+                await asyncio.sleep(outcome.after_seconds)
+            elif isinstance(outcome, MergeFailed):
                 get_logger("syncer").warning(
-                    "a merger does not merge", merger=name, round=errand.order.round, why=came.why
+                    "a merger does not merge",
+                    merger=name,
+                    round=request.order.round,
+                    why=outcome.why,
                 )
                 return None
             else:
-                return came
+                return outcome

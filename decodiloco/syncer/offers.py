@@ -166,15 +166,15 @@ def _adopted_versions(
     if not adoptions:
         return learner.adopted, learner.anchor_steps
     versions, steps = list(learner.adopted), list(learner.anchor_steps)
-    for one in adoptions:
-        versions[one.fragment], steps[one.fragment] = one.version, one.learner_step
+    for each in adoptions:
+        versions[each.fragment], steps[each.fragment] = each.version, each.learner_step
     return tuple(versions), tuple(steps)
 
 
 def _apply_adoptions(accounts: list[FragmentAccount], adoptions: Sequence[Adoption]) -> None:
     """Updates the accounts of the fragments whose live work was overwritten."""
-    for one in adoptions:
-        accounts[one.fragment] = accounts[one.fragment].with_adoption(one.tokens_trained)
+    for each in adoptions:
+        accounts[each.fragment] = accounts[each.fragment].with_adoption(each.tokens_trained)
 
 
 def _sort_adoptions(adoptions: Sequence[Adoption]) -> Sequence[Adoption]:
@@ -187,7 +187,7 @@ def _last_step(adoptions: Sequence[Adoption]) -> int:
 
 
 def _tokens_trained_max(adoptions: Sequence[Adoption]) -> int:
-    return max([one.tokens_trained for one in adoptions]) if adoptions else 0
+    return max([each.tokens_trained for each in adoptions]) if adoptions else 0
 
 
 _learner_step = attrgetter("learner_step")
@@ -204,7 +204,7 @@ def supersede_offers(state: RunState, fragment: int, positions: Iterable[int]) -
 
 def drop_quarantined_offers(state: RunState) -> RunState:
     """Leaves out the waiting offers of quarantined learners."""
-    inside = frozenset(position for one in state.rounds.values() for position in one.offers)
+    inside = frozenset(position for each in state.rounds.values() for position in each.offers)
     removed = [
         position
         for position, offer in state.offers.items()

@@ -27,7 +27,7 @@ def apply_penalties(
 ) -> RunState:
     """Updates the points after a merge of these offers, which are not settled yet."""
     doubts, left_out = frozenset(doubted), tuple(left_out)
-    if not (doubts or left_out or any(one.marks for one in state.learners.values())):
+    if not (doubts or left_out or any(each.marks for each in state.learners.values())):
         return state  # the common case: nobody has points
     for position in merged:
         if position in doubts:
@@ -52,15 +52,15 @@ def is_due_for_quarantine(state: RunState, learner: Learner) -> bool:
     return strikes > 0 and learner.marks >= STRIKE_POINTS * strikes
 
 
-def _add_points(state: RunState, position: int, marks: int, why: str) -> RunState:
+def _add_points(state: RunState, position: int, points: int, why: str) -> RunState:
     """Adds points if the offer is from the learner's newest incarnation."""
     offer = state.offers[position]
     learner = state.learners[offer.learner]
-    if learner.incarnation != offer.incarnation or not (marks > 0 or learner.marks):
+    if learner.incarnation != offer.incarnation or not (points > 0 or learner.marks):
         return state
     learner = replace(
         learner,
-        marks=min(PENALTY_POINTS_MAX, max(0, learner.marks + marks)),
+        marks=min(PENALTY_POINTS_MAX, max(0, learner.marks + points)),
         marked_for=why or learner.marked_for,
     )
     return replace(state, learners={**state.learners, learner.id: learner})

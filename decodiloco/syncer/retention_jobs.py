@@ -1,7 +1,7 @@
-"""A leader's horizon raised and its store swept: the two asks of retention, carried out.
+"""Executes the two retention commands: raise the horizon, and delete the blobs below it.
 
-Nothing is deleted before the fact that says so is folded, and no horizon is raised to a snapshot
-that cannot be read, or whose parameters and momentum are not there.
+No blob is deleted before the HorizonRaised event is folded. The horizon moves only to a snapshot
+that is readable and whose parameters and momentum are in the store.
 """
 
 from __future__ import annotations
@@ -31,63 +31,66 @@ RetentionCommand = RaiseHorizon | SweepStore
 
 
 async def read_needed_events(
-    places: Backends, state: RunState, ask: RetentionCommand
+    backends: Backends, state: RunState, command: RetentionCommand
 ) -> list[PositionedBlobEvent]:
-    """What an ask has to know of the tape; read on the event loop, before the thread begins."""
+    """Reads the events that a command needs; runs on the event loop, before its thread starts."""
     horizon = state.retention.horizon
-    if isinstance(ask, RaiseHorizon):
+    if isinstance(command, RaiseHorizon):
         kept = horizon.kept if horizon else ()
         after = horizon.position if horizon else 0
-        return await read_blob_events(places.tape, kept, after, ask.position)
+        return await read_blob_events(backends.tape, kept, after, command.position)
     assert horizon is not None
     return await read_blob_events(
-        places.tape, horizon.kept_before, horizon.after, horizon.raised_at
+        backends.tape, horizon.kept_before, horizon.after, horizon.raised_at
     )
 
 
 def execute_retention(
     store: BlobStore,
     state: RunState,
-    ask: RetentionCommand,
-    facts: Collection[PositionedBlobEvent],
+    command: RetentionCommand,
+    events: Collection[PositionedBlobEvent],
     check: Callable[[], None],
 ) -> EventDraft:
-    """Carries one of the two asks out, in this thread; `check` may break a sweep off."""
-    if isinstance(ask, RaiseHorizon):
-        return raise_horizon(store, state, ask, facts)
+    """Runs a retention command in this thread; `check` may raise to abort a sweep."""
+    if isinstance(command, RaiseHorizon):
+        return raise_horizon(store, state, command, events)
     horizon = state.retention.horizon
     assert horizon is not None
-    gone = deletable_blobs(state.run, facts, horizon.position, horizon.kept)
-    delete_blobs(store, [key for key, _ in gone], check)
-    size_bytes = sum(manifest.bytes for _, manifest in gone)
-    return draft_events.from_sweep(ask, len(gone), size_bytes)
+    deletable = deletable_blobs(state.run, events, horizon.position, horizon.kept)
+    delete_blobs(store, [key for key, _ in deletable], check)
+    size_bytes = sum(manifest.bytes for _, manifest in deletable)
+    return draft_events.from_sweep(command, len(deletable), size_bytes)
 
 
 def raise_horizon(
-    store: BlobStore, state: RunState, ask: RaiseHorizon, facts: Collection[PositionedBlobEvent]
+    store: BlobStore,
+    state: RunState,
+    command: RaiseHorizon,
+    events: Collection[PositionedBlobEvent],
 ) -> EventDraft:
-    """Reads the snapshot, looks for the bytes that merges behind it begin with, and counts.
+    """Checks the snapshot and the inputs of the merges after it, and lists the events to keep.
 
-    Raises BlobMissing or BlobCorrupt where these are not as named.
+    Raises BlobMissing or BlobCorrupt if a blob does not match its manifest.
     """
     snapshot = state.retention.next
-    assert snapshot is not None and snapshot.position == ask.position
-    there = read_snapshot(store, state.opening, snapshot.position, snapshot.manifest)
-    for key, manifest in _merge_input_blobs(there):
+    assert snapshot is not None and snapshot.position == command.position
+    at_horizon = read_snapshot(store, state.opening, snapshot.position, snapshot.manifest)
+    for key, manifest in _merge_input_blobs(at_horizon):
         if store.size(key) != manifest.bytes:
-            raise BlobMissing(f"blob {key}, with which the horizon would begin, is not there whole")
-    needs = RetainedVersions(frozenset(there.offers), there.versions, state.versions)
-    kept = positions_kept(facts, ask.position, needs)
+            raise BlobMissing(f"blob {key}, which the new horizon needs, is missing or incomplete")
+    retained = RetainedVersions(frozenset(at_horizon.offers), at_horizon.versions, state.versions)
+    kept = positions_kept(events, command.position, retained)
     if len(kept) > KEPT_MAX:
         raise BlobCorrupt(
-            f"{len(kept)} facts below position {ask.position} still need their bytes; a horizon "
-            f"can name {KEPT_MAX}"
+            f"{len(kept)} events below position {command.position} still need their blobs; "
+            f"a horizon can keep at most {KEPT_MAX}"
         )
-    return draft_events.from_horizon(ask, snapshot.manifest, kept)
+    return draft_events.from_horizon(command, snapshot.manifest, kept)
 
 
 def _merge_input_blobs(state: RunState) -> Iterator[tuple[str, Manifest]]:
-    """Parameters, momentum and report of each fragment: what its next merge is made from."""
+    """Parameters, momentum and report of each fragment: the inputs of its next merge."""
     for fragment, merged in enumerate(state.fragments):
         version = merged.version
         yield global_key(state.run, fragment, version, merged.parameters), merged.parameters

@@ -116,8 +116,8 @@ def _offer_fates(
     """The fate of each offer of a merge."""
     for position in merged:
         yield position, "merged"
-    for one in left_out:
-        yield one.position, "left_out"
+    for each in left_out:
+        yield each.position, "left_out"
 
 
 def _without_round(open_rounds: Mapping[int, Round], number: int) -> dict[int, Round]:

@@ -1,7 +1,7 @@
-"""A syncer as a process: follows the tape, and while it leads, writes it. Thin shell.
+"""The syncer process: follows the tape, and writes it while it is the leader.
 
-Whatever is decided is decided in the pure files beside this one; here are only the clock, the
-queues and the threads. A takeover, a restart and a normal day are the same path.
+The pure modules of this package make the decisions; this one adds clock, queues and threads. First
+start, restart and failover take the same code path.
 """
 
 from __future__ import annotations
@@ -33,12 +33,14 @@ from streams.tape import Appended, append_confirmed
 
 
 class Syncer:
-    """One syncer: standby until it leads, leader until it is succeeded or the run is over."""
+    """A standby until it takes over, then the leader until it is replaced or the run ends."""
 
-    def __init__(self, config: Config, name: str, places: Backends, follower: TapeFollower) -> None:
+    def __init__(
+        self, config: Config, name: str, backends: Backends, follower: TapeFollower
+    ) -> None:
         self.name = check_name(name, "syncer")
         self._config = config
-        self._backends = places
+        self._backends = backends
         self._follower = follower
         times = config.run.times
         clock = asyncio.get_running_loop().time
@@ -48,7 +50,7 @@ class Syncer:
         self._self_test = self_test()
 
     async def run(self) -> None:
-        """Serves the run until it is over: closed, and nobody there who still has to be heard."""
+        """Serves until the run is closed and no learner or evaluator has more to send."""
         times = self._config.run.times
         async with asyncio.TaskGroup() as group:
             tasks = [
@@ -58,13 +60,12 @@ class Syncer:
                     send_heartbeats(
                         self._backends.heartbeats, self._heartbeat, times.heartbeat_seconds
                     ),
-                    name="beat",
+                    name="send heartbeats",
                 ),
             ]
             await self._serve()
-            await self._backends.heartbeats.send(
-                self._heartbeat()
-            )  # mergers hear from us that it is over
+            # Mergers learn from this last heartbeat that the run is closed.
+            await self._backends.heartbeats.send(self._heartbeat())
             for task in tasks:
                 task.cancel()
 
@@ -76,16 +77,16 @@ class Syncer:
             if not self._may_take_over():
                 await self._follower.wait_for_change(self._config.run.times.heartbeat_seconds / 2)
                 continue
-            was_led = self._follower.state.fence > 0
+            had_leader = self._follower.state.fence > 0
             try:
                 fence = await self._take_over()
-            except ServerUnreachable as error:  # our heartbeats come back, so it will, too
-                get_logger("syncer").warning("no takeover yet", error=str(error))
+            except ServerUnreachable as error:  # transient: our heartbeats still get through
+                get_logger("syncer").warning("takeover failed; retrying", error=str(error))
                 await asyncio.sleep(self._config.run.times.heartbeat_seconds)
                 continue
             if fence is not None:
                 await self._lead(fence)
-            elif was_led:  # to lose the race for a new run is no reason to be slow later
+            elif had_leader:  # losing the race for a new run causes no backoff
                 self._backoff.record_failure()
         get_logger("syncer").info(
             "the run is over", run=self._config.run.name, position=self._follower.state.position
@@ -93,8 +94,10 @@ class Syncer:
 
     async def _lead(self, fence: int) -> None:
         kernel_loading.load_beside(_log_loops_loaded())
-        pen = TapeWriter(self.name, fence)
-        self._term = LeaderTerm(self._config, self._backends, self._follower, self._liveness, pen)
+        writer = TapeWriter(self.name, fence)
+        self._term = LeaderTerm(
+            self._config, self._backends, self._follower, self._liveness, writer
+        )
         try:
             await self._term.run(self._is_over)
         finally:
@@ -103,18 +106,18 @@ class Syncer:
             self._backoff.record_failure()
 
     def _is_over(self) -> bool:
-        """Closed, all learners gone, and no evaluator that still wants to say something."""
+        """Whether the run is closed, all learners are gone and no evaluator is active."""
         state, times = self._follower.state, self._config.run.times
         if state.closed is None:
             return False
         if state.live_learners and self._follower.idle_seconds() < times.orphan_seconds_max:
             return False
         if self._liveness.listened_seconds() < times.takeover_seconds:
-            return False  # an evaluator that waits for us may not have been heard yet
+            return False  # too early to know whether an evaluator is waiting
         return not self._liveness.has_heard("evaluator", times.takeover_seconds)
 
     def _may_take_over(self) -> bool:
-        """Whether the leader is silent: neither a heartbeat nor a fact for long enough."""
+        """Whether the leader has sent no heartbeat and written no event for long enough."""
         state = self._follower.state
         if state.position == 0:
             return False
@@ -122,12 +125,12 @@ class Syncer:
             waiting = self._liveness.has_heard("evaluator", self._config.run.times.takeover_seconds)
             if not waiting:
                 return False  # nothing is left to be written
-        wanted = self._backoff.wait_seconds(state)
+        wait_seconds = self._backoff.wait_seconds(state)
         silent = min(self._liveness.leader_silent_seconds(state), self._follower.idle_seconds())
-        return wanted == 0.0 or silent >= wanted
+        return wait_seconds == 0.0 or silent >= wait_seconds
 
     async def _take_over(self) -> int | None:
-        """The fence won, or None when somebody else wrote first."""
+        """Returns the new fence, or None if another syncer wrote first."""
         before = self._follower.state.fence
         await self._follower.wait_for_position(await self._backends.tape.last())
         state = self._follower.state
@@ -160,49 +163,49 @@ class Syncer:
 
     def _heartbeat(self) -> Heartbeat:
         state = self._follower.state
-        reign = self._term
+        term = self._term
         return Heartbeat(
             "syncer",
             self.name,
             {
-                "fence": reign.fence if reign else state.fence,
+                "fence": term.fence if term else state.fence,
                 "position": state.position,
-                "leading": 1 if reign else 0,
+                "leading": 1 if term else 0,
                 "closed": 0 if state.closed is None else 1,
-                **({"waiting": reign.waits_for} if reign and reign.waits_for else {}),
+                **({"waiting": term.waits_for} if term and term.waits_for else {}),
             },
         )
 
 
 def fingerprint() -> str:
-    """What this process computes with, for people who compare machines."""
+    """CPU architecture and library versions, recorded for comparing machines."""
     return f"{platform.machine()} {platform.python_version()} numpy {np.__version__}"
 
 
 def _log_loops_loaded() -> Callable[[], None]:
-    """Tells of the compiled loops once they are there: until then merges go by the definition."""
+    """Returns a callback for when the compiled kernels replace the numpy definition."""
     began_seconds = time.monotonic()
 
-    def tell() -> None:
+    def log() -> None:
         get_logger("syncer").info(
             "loops loaded", seconds=round(time.monotonic() - began_seconds, 1)
         )
 
-    return tell
+    return log
 
 
-async def run_syncer(config: Config, name: str, places: Backends | None = None) -> None:
+async def run_syncer(config: Config, name: str, backends: Backends | None = None) -> None:
     """Runs a syncer until the run is over. Raises Failure; cancel it to stop it."""
-    own = places is None
-    places = places or await open_backends(config, f"syncer-{name}")
+    owns_backends = backends is None
+    backends = backends or await open_backends(config, f"syncer-{name}")
     try:
-        state = await catch_up(places)
+        state = await catch_up(backends)
         difference = first_difference(config.run, state.config)
         if difference is not None:
             raise ConfigDiffers(f"run {config.run.name}: {difference}")
-        await Syncer(config, name, places, TapeFollower(places, state)).run()
-    except ExceptionGroup as group:  # a task group wraps what one of its tasks died of
+        await Syncer(config, name, backends, TapeFollower(backends, state)).run()
+    except ExceptionGroup as group:  # a task group wraps the error of its failed task
         raise group.exceptions[0] from None
     finally:
-        if own:
-            await places.close()
+        if owns_backends:
+            await backends.close()

@@ -1,7 +1,7 @@
-"""Snapshots as whoever goes on from one reads them: found on the tape, newest first, and checked.
+"""Finds snapshots on the tape, newest first, and reads and validates them.
 
-A snapshot is what a syncer said of its state. The tape names it by its digest; whether it says so
-of this run, of that position and by rules that are followed here is checked at this one door.
+The digest on the tape only proves what a syncer stored. All readers go through this module, which
+also checks the snapshot's run, position and rules version.
 """
 
 from __future__ import annotations
@@ -23,10 +23,10 @@ from streams.manifest import Manifest
 from streams.tape import BATCH_MAX, Tape
 
 READS_MAX = 100
-"""Reads of BATCH_MAX records each, from the end asked for back, in search of a snapshot."""
+"""Limit of the backward search for a snapshot, in reads of BATCH_MAX records."""
 
 SNAPSHOTS_TRIED_MAX = 3
-"""Snapshots that are tried before a fold begins with the first fact."""
+"""Snapshots that are tried before the tape is folded from its start."""
 
 UNUSABLE = "a snapshot cannot be used"
 
@@ -34,11 +34,11 @@ Warn = Callable[[str], None]
 
 
 def check_rules(rules: int, what: str) -> None:
-    """Raises RulesUnknown for what was written by rules that this build does not follow."""
+    """Raises RulesUnknown unless this build implements that rules version."""
     if rules != RULES_VERSION:
         raise RulesUnknown(
-            f"{what}: written by rules {rules}, and this build knows rules {RULES_VERSION}; install the "
-            f"decodiloco whose rules are {rules}"
+            f"{what}: written by rules {rules}, and this build knows rules {RULES_VERSION}; "
+            f"install the decodiloco whose rules are {rules}"
         )
 
 
@@ -54,15 +54,13 @@ def read_snapshot(
     if state.run != opening.run.name:
         raise BlobCorrupt(f"blob {key}: it is of run {state.run}")
     if state.position != position:
-        raise BlobCorrupt(
-            f"blob {key}: it is of position {state.position}, and named as of {position}"
-        )
+        raise BlobCorrupt(f"blob {key}: it is of position {state.position}, expected {position}")
     check_rules(state.rules, f"blob {key}")
     return state
 
 
 def read_event_snapshot(store: BlobStore, opening: Opening, envelope: Envelope) -> RunState:
-    """The state in the snapshot that a fact names, which is of a position before that fact.
+    """Reads the snapshot of a SnapshotStored event, which it must precede.
 
     Raises as `read_snapshot` does.
     """
@@ -71,17 +69,17 @@ def read_event_snapshot(store: BlobStore, opening: Opening, envelope: Envelope) 
     if event.position >= envelope.position:
         raise BlobCorrupt(
             f"position {envelope.position} names a snapshot of position {event.position}, which "
-            "was not there yet"
+            "does not precede it"
         )
     return read_snapshot(store, opening, event.position, event.manifest)
 
 
 async def newest_stored_state(
-    tape: Tape, store: BlobStore, opening: Opening, end: int, first: int, note: Warn
+    tape: Tape, store: BlobStore, opening: Opening, end: int, first: int, warn: Warn
 ) -> RunState | None:
     """The state of the newest usable snapshot of a position before `first`, or None.
 
-    It is sought in the records up to position `end`. `note` hears of each that cannot be used.
+    Searches the records up to position `end`, and calls `warn` for each unusable snapshot.
     """
     tries = count(1)
     async for envelope in _snapshot_events_backwards(tape, end):
@@ -92,14 +90,14 @@ async def newest_stored_state(
         try:
             return await asyncio.to_thread(read_event_snapshot, store, opening, envelope)
         except (BlobMissing, BlobCorrupt) as error:
-            note(f"{UNUSABLE}: {error}")
+            warn(f"{UNUSABLE}: {error}")
         if next(tries) == SNAPSHOTS_TRIED_MAX:
             return None
     return None
 
 
 async def _snapshot_events_backwards(tape: Tape, end: int) -> AsyncIterator[Envelope]:
-    """The facts up to a position that name snapshots, the newest first."""
+    """SnapshotStored records up to position `end`, newest first."""
     for _ in range(READS_MAX):
         if end <= 0:
             return
