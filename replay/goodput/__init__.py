@@ -1,5 +1,5 @@
-"""Millions of chips without one: failures, elasticity, goodput and uptime, by seeded simulation.
+"""A seeded simulation of goodput and uptime on clusters of millions of failing chips.
 
-The model is pure and draws its numbers from streams it is handed; `study` brings those streams,
-`command` is the door. Nothing here reads or writes a tape.
+The model is pure and takes its random streams as arguments. `experiments` seeds the streams, and
+`command` implements `replay goodput`.
 """

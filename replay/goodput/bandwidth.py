@@ -7,7 +7,7 @@ step; the decoupled method one fragment in each step (H = P). Both are
     Gbit/s = payload * 2(D - 1)/D / ((hidden + spread * e) * step),   e = (1 - CU)/CU.
 
 `hidden` is the share of a step behind which a payload can be sent; `spread` how many steps share
-an exposed second. Both are fitted to the paper's 1 s, 2 sites rows: nothing in it gives them.
+an exposed second. Both are fitted to the paper's 1 s, 2 sites rows: the paper states neither.
 """
 
 from __future__ import annotations
@@ -54,7 +54,7 @@ def gigabits_needed(traffic: Traffic, utilisation: float, step_seconds: float, s
 def utilisation_at(
     traffic: Traffic, gigabits_per_second: float, step_seconds: float, sites: int
 ) -> float:
-    """The inverse: the compute utilisation that a link allows; 1 when all traffic hides."""
+    """The inverse: the compute utilisation that a link allows; 1 when all traffic is overlapped."""
     window = traffic.payload_gigabits * ring_factor(sites) / (gigabits_per_second * step_seconds)
     exposed = max(0.0, window - traffic.hidden) / traffic.spread
     return 1.0 / (1.0 + exposed)

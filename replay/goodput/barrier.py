@@ -1,7 +1,7 @@
-"""What a quorum costs where learners do wait: a barrier of the K fastest every H steps.
+"""The cost of a blocking quorum: a barrier for the K fastest learners every H steps.
 
-The method of this project has no such barrier; the paper's K = M without grace window has one
-(table 5), and it is the upper bound of what a larger quorum can cost.
+Decoupled DiLoCo has no such barrier. The paper's K = M without a grace window has one (table 5),
+and it is an upper bound on the cost of a larger quorum.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from replay.goodput.timeline import Timeline
 
 @dataclass(frozen=True, slots=True)
 class BarrierOutcome:
-    """Shares of all allocated time: useful work, and work that could be done but waited."""
+    """Shares of allocated time spent on useful work and on waiting at the barrier."""
 
     goodput: float
     quorum_wait: float
@@ -25,34 +25,33 @@ class BarrierOutcome:
 
 def run_with_barrier(
     scenario: Scenario,
-    lives: Sequence[LearnerHistory],
+    histories: Sequence[LearnerHistory],
     until_seconds: float,
     uniforms: Iterator[float],
 ) -> BarrierOutcome:
-    """Runs the lives in rounds of H steps that end when the K-th fastest has done its own.
+    """Simulates rounds that end when the K-th fastest learner has trained H steps.
 
-    Who has finished waits for that moment; who has not is cut there, and its work still counts
-    (it is merged by its tokens and steps). A step takes 1 +- `jitter` of its time, drawn for each
-    learner and round.
+    Faster learners wait. Slower ones are interrupted, and their partial work still counts, weighted
+    by tokens and steps. Step time varies by +- `jitter` per learner and round.
     """
     sync = scenario.sync
-    timelines = [Timeline(life.intervals) for life in lives]
-    lengths = [sync.inner_steps * scenario.step_seconds(m) for m in range(len(lives))]
+    timelines = [Timeline(history.intervals) for history in histories]
+    lengths = [sync.inner_steps * scenario.step_seconds(m) for m in range(len(histories))]
     useful = waited = 0.0
     begin, rounds = 0.0, 0
     while begin < until_seconds:
         finishes = []
         for timeline, length in zip(timelines, lengths, strict=True):
-            drawn = 1.0 + sync.jitter * (2.0 * next(uniforms) - 1.0) if sync.jitter else 1.0
+            jitter = 1.0 + sync.jitter * (2.0 * next(uniforms) - 1.0) if sync.jitter else 1.0
             finishes.append(
-                timeline.time_after_steps(timeline.stepped_until(begin) + length * drawn)
+                timeline.time_after_steps(timeline.stepped_until(begin) + length * jitter)
             )
         end = min(sorted(finishes)[sync.quorum - 1], until_seconds)
         for timeline, finish in zip(timelines, finishes, strict=True):
-            begun, ended = timeline.worked_until(begin), timeline.worked_until(end)
-            done = ended if finish >= end else timeline.worked_until(finish)
-            useful += done - begun
-            waited += ended - done
+            work_before, work_after = timeline.worked_until(begin), timeline.worked_until(end)
+            done = work_after if finish >= end else timeline.worked_until(finish)
+            useful += done - work_before
+            waited += work_after - done
         begin, rounds = end, rounds + 1
-    total = until_seconds * len(lives)
+    total = until_seconds * len(histories)
     return BarrierOutcome(useful / total, waited / total, rounds)

@@ -38,23 +38,23 @@ def young_interval_seconds(mtbf_seconds: float, save_seconds: float) -> float:
 def simulate_job(
     job: CheckpointedJob, failures: int, uniforms: Iterator[float]
 ) -> dict[str, float]:
-    """Shares of time by class over so many failures; they add up to 1."""
+    """Shares of time by class, summing to 1, over `failures` failures."""
     seconds = dict.fromkeys(CHECKPOINT_CLASSES, 0.0)
     cycle = job.interval_seconds + job.save_seconds
     restoring = False
     for _ in range(failures):
-        left = -math.log1p(-next(uniforms)) * job.mtbf_seconds
+        remaining = -math.log1p(-next(uniforms)) * job.mtbf_seconds
         if restoring:
-            spent = min(left, job.restore_seconds)
+            spent = min(remaining, job.restore_seconds)
             seconds["restore"] += spent
-            left -= spent
-            if left <= 0.0:
+            remaining -= spent
+            if remaining <= 0.0:
                 continue
-        saved = left // cycle
-        rest = left - saved * cycle
+        saved = remaining // cycle
+        rest = remaining - saved * cycle
         seconds["useful"] += saved * job.interval_seconds
         seconds["checkpoint_save"] += saved * job.save_seconds
-        seconds["lost_work"] += rest  # also a checkpoint that was not finished
+        seconds["lost_work"] += rest  # includes an unfinished checkpoint
         restoring = True
     total = sum(seconds.values())
     return {kind: seconds[kind] / total for kind in CHECKPOINT_CLASSES}
@@ -62,16 +62,16 @@ def simulate_job(
 
 @dataclass(frozen=True, slots=True)
 class KnownJob:
-    """A job that others have described, to hold the simulation against."""
+    """A reference job for validating the simulation."""
 
     name: str
     job: CheckpointedJob
 
 
 def known_jobs() -> tuple[KnownJob, ...]:
-    """The five jobs of `research/reliability.md` B3, each with Young's interval."""
+    """Five reference jobs, each with Young's checkpoint interval."""
     year = 365.25 * 86400.0
-    told = (
+    jobs = (
         ("16,384 GPUs, as Llama 3 405B", 5.8 * year / 16_384, 60.0, 600.0),
         ("16,384 GPUs at 3.4 years", 3.4 * year / 16_384, 120.0, 900.0),
         ("100,000 GPUs, restore 15 min", 3.4 * year / 100_000, 30.0, 900.0),
@@ -80,5 +80,5 @@ def known_jobs() -> tuple[KnownJob, ...]:
     )
     return tuple(
         KnownJob(name, CheckpointedJob(mtbf, young_interval_seconds(mtbf, save), save, restore))
-        for name, mtbf, save, restore in told
+        for name, mtbf, save, restore in jobs
     )

@@ -1,4 +1,4 @@
-"""All learners of a cluster side by side: goodput, uptime, and where the rest of the time went."""
+"""Aggregates the learners of a cluster into goodput, uptime and a breakdown of lost time."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from replay.goodput.settings import Scenario
 class ClusterOutcome:
     """Shares of all allocated time, from 0 to 1.
 
-    `shares` has every class of `CLASSES` and adds up to 1; `up_at_least[k]` is the share of time
+    `shares` has every class of `TIME_CLASSES` and sums to 1. `up_at_least[k]` is the share of time
     in which at least k learners step at once (k = 0 .. M).
     """
 
@@ -25,7 +25,7 @@ class ClusterOutcome:
 
     @property
     def goodput(self) -> float:
-        """The share of chip time in steps that count."""
+        """The share of chip time spent in useful steps."""
         return self.shares["useful"]
 
     @property
@@ -37,7 +37,7 @@ class ClusterOutcome:
 def simulate_learners(
     scenario: Scenario, until_seconds: float, streams: Sequence[Iterator[float]]
 ) -> list[LearnerHistory]:
-    """The life of each learner, each from its own stream of draws."""
+    """Simulates each learner with its own random stream."""
     assert len(streams) == scenario.cluster.learners
     return [
         simulate_learner(scenario, learner, until_seconds, stream)
@@ -45,24 +45,28 @@ def simulate_learners(
     ]
 
 
-def summarize_learners(lives: Sequence[LearnerHistory], until_seconds: float) -> ClusterOutcome:
-    """What the lives come to together; learners are of one size, so each counts the same."""
-    total = until_seconds * len(lives)
-    shares = {kind: sum(life.seconds[kind] for life in lives) / total for kind in TIME_CLASSES}
+def summarize_learners(histories: Sequence[LearnerHistory], until_seconds: float) -> ClusterOutcome:
+    """Averages the histories. All learners have the same size and therefore the same weight."""
+    total = until_seconds * len(histories)
+    shares = {
+        kind: sum(history.seconds[kind] for history in histories) / total for kind in TIME_CLASSES
+    }
     assert abs(sum(shares.values()) - 1.0) < 1e-6, shares
     return ClusterOutcome(
-        shares, _up_at_least(lives, until_seconds), sum(life.failures for life in lives)
+        shares,
+        _up_at_least(histories, until_seconds),
+        sum(history.failures for history in histories),
     )
 
 
-def _up_at_least(lives: Sequence[LearnerHistory], until_seconds: float) -> tuple[float, ...]:
-    """Sweeps over the ends of all stretches; an end comes before a beginning of the same time."""
-    begins = np.concatenate([np.array(life.intervals.begins) for life in lives])
-    ends = np.concatenate([np.array(life.intervals.ends) for life in lives])
-    moments = np.concatenate([ends, begins])
+def _up_at_least(histories: Sequence[LearnerHistory], until_seconds: float) -> tuple[float, ...]:
+    """A sweep over all interval endpoints. On ties, an end sorts before a start."""
+    begins = np.concatenate([np.array(history.intervals.begins) for history in histories])
+    ends = np.concatenate([np.array(history.intervals.ends) for history in histories])
+    edges = np.concatenate([ends, begins])
     changes = np.concatenate([-np.ones(len(ends), int), np.ones(len(begins), int)])
-    order = np.argsort(moments, kind="stable")
+    order = np.argsort(edges, kind="stable")
     up = np.cumsum(changes[order])[:-1]
-    lengths = np.diff(moments[order])
-    times = [float(lengths[up >= k].sum()) for k in range(1, len(lives) + 1)]
+    lengths = np.diff(edges[order])
+    times = [float(lengths[up >= k].sum()) for k in range(1, len(histories) + 1)]
     return (1.0, *(min(1.0, seconds / until_seconds) for seconds in times))

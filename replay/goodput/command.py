@@ -1,7 +1,4 @@
-"""The door of the goodput model: reads what was asked, runs it, prints it as tables or JSON.
-
-Heavy imports stand inside the functions, so that `replay --help` answers at once.
-"""
+"""The `replay goodput` command. Heavy imports are local to keep `replay --help` fast."""
 
 from __future__ import annotations
 
@@ -29,31 +26,29 @@ TraceOption = Annotated[
     str | None,
     typer.Option(
         metavar="TRACE",
-        help="Extra learners that come and go: a trace file (JSON or CSV), `work` (there "
-        "during half of the work) or `clock` (there for part of each day).",
+        help="Simulate preemptible extra learners: a trace file (JSON or CSV), `work` (available "
+        "for half of the work) or `clock` (available for part of each day).",
     ),
 ]
 SetOption = Annotated[
     list[str] | None,
-    typer.Option("--set", metavar="KEY=VALUE", help="Such as costs.up_seconds=25."),
+    typer.Option("--set", metavar="KEY=VALUE", help="A setting, e.g. costs.up_seconds=25."),
 ]
 TapeOption = Annotated[
     Path | None,
-    typer.Option(
-        metavar="DIR", help="Write a run on this cluster as a synthetic tape into this folder."
-    ),
+    typer.Option(metavar="DIR", help="Write a synthetic tape for this cluster into DIR."),
 ]
 RunOption = Annotated[
     Path | None,
-    typer.Option(metavar="run.toml", help="With --tape: the run; it must have an end."),
+    typer.Option(metavar="run.toml", help="With --tape: the run's config. It must set run.end."),
 ]
 FailuresOption = Annotated[
     float | None,
     typer.Option(
         min=0.001,
         max=1e6,
-        help="With --tape: so many failures of the cluster in the run; by default as many as in "
-        "as many steps of the cluster.",
+        help="With --tape: scale time so that the run has about this many failures. By default, "
+        "time is not scaled.",
     ),
 ]
 PlotOption = Annotated[
@@ -64,28 +59,28 @@ PlotOption = Annotated[
 
 def goodput(
     table: Annotated[
-        bool, typer.Option("--table", help="The paper's table 1: 30 clusters, beside its figures.")
+        bool, typer.Option("--table", help="Reproduce the paper's table 1 (30 clusters).")
     ] = False,
     bandwidth: Annotated[
         bool, typer.Option("--bandwidth", help="The paper's table 13: Gbit/s by utilisation.")
     ] = False,
     checkpoints: Annotated[
-        bool, typer.Option("--checkpoints", help="Checkpointed jobs against Daly's formula.")
+        bool, typer.Option("--checkpoints", help="Compare checkpointed jobs with Daly's formula.")
     ] = False,
     scavenge: TraceOption = None,
     chips: Annotated[int | None, typer.Option(help="Chips; 1,200,000 by default.")] = None,
     learners: Annotated[int | None, typer.Option(help="Learners; 8 by default.")] = None,
     elastic: Annotated[
-        bool, typer.Option(help="A learner trains on with the slices that are left.")
+        bool, typer.Option(help="Learners keep training on their remaining slices.")
     ] = True,
     clock: Annotated[
         str, typer.Option(help="When chips fail: executed, wall, or both side by side.")
     ] = "both",
     days: Annotated[float, typer.Option(min=0.001, max=3650, help="Length of a run.")] = DAYS,
-    seeds: Annotated[int, typer.Option(min=1, max=10_000, help="How many runs.")] = SEEDS,
+    seeds: Annotated[int, typer.Option(min=1, max=10_000, help="Number of runs.")] = SEEDS,
     seed: Annotated[int, typer.Option(min=0, max=2**63, help="The first seed.")] = 0,
     rounds_days: Annotated[
-        float, typer.Option(min=0, max=365, help="Length of the rounds on top; 0: none.")
+        float, typer.Option(min=0, max=365, help="Days of merge rounds to simulate; 0: none.")
     ] = ROUNDS_DAYS,
     settings: SetOption = None,
     plot: PlotOption = None,
@@ -96,24 +91,24 @@ def goodput(
 ) -> None:
     """Simulate millions of chips: goodput, uptime, and where the rest of the time goes.
 
-    Without --table, --bandwidth, --checkpoints or --scavenge: one cluster, with the rounds of the
-    method on top. The same seed gives the same figures anywhere. With --tape: writes a run that
-    nobody trained, under the same failures, for `replay retrain` to train a small model under.
+    Without --table, --bandwidth, --checkpoints or --scavenge, simulates one cluster and its merge
+    rounds. The same seed gives the same figures on any machine. --tape writes a synthetic tape
+    with the same failures, on which `replay retrain` can train a small model.
     """
     from replay.goodput.experiments import RunLength
     from replay.goodput.settings import parse_scenario
 
-    asked = [table, bandwidth, checkpoints, scavenge is not None]
-    if sum(asked) > 1:
-        raise AskedWrongly("ask for one of --table, --bandwidth, --checkpoints and --scavenge")
+    modes = [table, bandwidth, checkpoints, scavenge is not None]
+    if sum(modes) > 1:
+        raise AskedWrongly("pass only one of --table, --bandwidth, --checkpoints and --scavenge")
     if plot and not table:
-        raise AskedWrongly("--plot goes with --table")
-    other = table or bandwidth or checkpoints
-    _check_tape_options(tape, run, failures, other, (days, seeds, rounds_days))
+        raise AskedWrongly("--plot requires --table")
+    has_other_mode = table or bandwidth or checkpoints
+    _check_tape_options(tape, run, failures, has_other_mode, (days, seeds, rounds_days))
     cluster = {"chips": chips, "learners": learners, "elastic": None if elastic else False}
-    told = {name: value for name, value in cluster.items() if value is not None}
-    scenario = parse_scenario(settings or [], {"cluster": told})
-    begun, length = time.perf_counter(), RunLength(days, seeds, seed)
+    overrides = {name: value for name, value in cluster.items() if value is not None}
+    scenario = parse_scenario(settings or [], {"cluster": overrides})
+    started, length = time.perf_counter(), RunLength(days, seeds, seed)
     if tape is not None and run is not None:
         scenario = scenario.with_clock(_parse_clocks(clock)[0])
         result = _write_tape(scenario, tape, run, failures, seed, scavenge)
@@ -128,19 +123,19 @@ def goodput(
     else:
         result = _simulate_cluster(scenario, _parse_clocks(clock), length, rounds_days)
     if as_json:
-        seconds = round(time.perf_counter() - begun, 3)
+        seconds = round(time.perf_counter() - started, 3)
         print_json({**result, "seconds": seconds})
 
 
-def _parse_clocks(told: str) -> list[Clock]:
-    match told:
+def _parse_clocks(option: str) -> list[Clock]:
+    match option:
         case "executed":
             return ["executed"]
         case "wall":
             return ["wall"]
         case "both":
             return ["executed", "wall"]
-    raise AskedWrongly(f"--clock {told}: executed, wall or both")
+    raise AskedWrongly(f"--clock must be executed, wall or both, got {option}")
 
 
 def _simulate_table(
@@ -150,21 +145,21 @@ def _simulate_table(
     from replay.goodput.experiments import compare_with_paper, simulate_table
     from replay.goodput.plot import write_plot
 
-    with progress("simulating") as tell:
-        cells = list(simulate_table(scenario, clocks, length, tell))
+    with progress("simulating") as report_progress:
+        cells = list(simulate_table(scenario, clocks, length, report_progress))
     errors = {}
     for clock in clocks:
-        ours = [cell for cell in cells if cell.clock == clock]
-        errors[clock] = compare_with_paper(ours)
-        for what in ("goodput", "uptime"):
-            title = f"{what}, percent: {clock} clock, ours (paper)"
-            reporting.print_tables(reporting.paper_table(ours, what, title))
+        clock_cells = [cell for cell in cells if cell.clock == clock]
+        errors[clock] = compare_with_paper(clock_cells)
+        for metric in ("goodput", "uptime"):
+            title = f"{metric}, percent: {clock} clock, ours (paper)"
+            reporting.print_tables(reporting.paper_table(clock_cells, metric, title))
         reporting.print_tables(reporting.errors_line(clock, errors[clock]))
     for path in plots:
         write_plot(path, cells)
     return {
         "cells": [reporting.cell_json(cell) for cell in cells],
-        "errors": {clock: reporting.errors_json(one) for clock, one in errors.items()},
+        "errors": {clock: reporting.errors_json(error) for clock, error in errors.items()},
     }
 
 
@@ -175,10 +170,10 @@ def _simulate_cluster(
     from replay.goodput.experiments import simulate_barrier, simulate_cell, simulate_rounds
 
     cells = []
-    with progress("simulating") as tell:
+    with progress("simulating") as report_progress:
         for done, clock in enumerate(clocks, 1):
             cells.append(simulate_cell(scenario.with_clock(clock), length))
-            tell(done, len(clocks))
+            report_progress(done, len(clocks))
     reporting.print_tables(reporting.cells_table(cells))
     result: dict[str, object] = {"cells": [reporting.cell_json(cell) for cell in cells]}
     if rounds_days:
@@ -222,20 +217,20 @@ def _check_tape_options(
     tape: Path | None,
     run: Path | None,
     failures: float | None,
-    other: bool,
+    has_other_mode: bool,
     length: tuple[float, int, float],
 ) -> None:
     if tape is None:
         if run is not None or failures is not None:
-            raise AskedWrongly("--run and --failures go with --tape")
+            raise AskedWrongly("--run and --failures require --tape")
         return
     if run is None:
-        raise AskedWrongly("--tape wants the run that is written: --run run.toml")
-    if other:
-        raise AskedWrongly("--tape goes with one cluster: no --table, --bandwidth, --checkpoints")
+        raise AskedWrongly("--tape requires a run config: pass --run run.toml")
+    if has_other_mode:
+        raise AskedWrongly("--tape cannot be combined with --table, --bandwidth or --checkpoints")
     if length != (DAYS, SEEDS, ROUNDS_DAYS):
         raise AskedWrongly(
-            "--days, --seeds and --rounds-days go without --tape: the run's end says how long it is"
+            "--tape cannot be combined with --days, --seeds or --rounds-days; set run.end"
         )
 
 
@@ -249,23 +244,23 @@ def _write_tape(
 ) -> Mapping[str, object]:
     from replay.goodput.synthetic_tape import TapeRequest, summary_lines, write_tape
 
-    there = None if trace is None else _load_availability(scenario, trace)
-    told = write_tape(scenario, TapeRequest(tape, run, failures, seed), there)
-    for line in summary_lines(run, told):
+    availability = None if trace is None else _load_availability(scenario, trace)
+    summary = write_tape(scenario, TapeRequest(tape, run, failures, seed), availability)
+    for line in summary_lines(run, summary):
         print(line)
-    return told
+    return summary
 
 
 def _load_availability(scenario: Scenario, trace: str) -> Availability:
     from decodiloco.local.spot_trace import read_trace
     from replay.goodput import scavenging
 
-    asked, base = scenario.scavenging, float(scenario.cluster.learners)
-    period_seconds = asked.period_hours * 3600.0
+    settings, base = scenario.scavenging, float(scenario.cluster.learners)
+    period_seconds = settings.period_hours * 3600.0
     if trace == "work":
-        return scavenging.extra_by_work(base, asked.extra, period_seconds)
+        return scavenging.extra_by_work(base, settings.extra, period_seconds)
     if trace == "clock":
-        return scavenging.extra_by_clock(asked.extra, period_seconds, asked.share)
+        return scavenging.extra_by_clock(settings.extra, period_seconds, settings.share)
     return read_trace(Path(trace))
 
 
@@ -273,25 +268,29 @@ def _simulate_scavenging(scenario: Scenario, trace: str) -> Mapping[str, object]
     from replay.goodput import reporting, scavenging
     from replay.goodput.settings import DAY_SECONDS
 
-    asked, base = scenario.scavenging, float(scenario.cluster.learners)
-    there = _load_availability(scenario, trace)
-    budget_seconds = asked.budget_days * DAY_SECONDS
-    found = {
-        "decoupled": scavenging.simulate_decoupled(base, there, budget_seconds, asked.join_seconds),
+    settings, base = scenario.scavenging, float(scenario.cluster.learners)
+    availability = _load_availability(scenario, trace)
+    budget_seconds = settings.budget_days * DAY_SECONDS
+    outcomes = {
+        "decoupled": scavenging.simulate_decoupled(
+            base, availability, budget_seconds, settings.join_seconds
+        ),
         "data parallel": scavenging.simulate_data_parallel(
-            base, there, budget_seconds, asked.resize_seconds, asked.extended_step
+            base, availability, budget_seconds, settings.resize_seconds, settings.extended_step
         ),
     }
-    ideal = scavenging.simulate_decoupled(base, there, budget_seconds, 0.0).relative_time
-    reporting.print_tables(reporting.scavenging_table(found, ideal))
+    ideal = scavenging.simulate_decoupled(base, availability, budget_seconds, 0.0).relative_time
+    reporting.print_tables(reporting.scavenging_table(outcomes, ideal))
     return {
         "scavenging": {
             name: {
-                "relative_time": one.relative_time if math.isfinite(one.relative_time) else None,
-                "badput": 100 * (1 - one.shares["useful"]),
-                "changes": one.changes,
+                "relative_time": outcome.relative_time
+                if math.isfinite(outcome.relative_time)
+                else None,
+                "badput": 100 * (1 - outcome.shares["useful"]),
+                "changes": outcome.changes,
             }
-            for name, one in found.items()
+            for name, outcome in outcomes.items()
         },
         "ideal": ideal,
     }

@@ -1,7 +1,4 @@
-"""The model run over seeds, with draws: cells of a table, one cluster, and what goes with it.
-
-Knows the streams of draws; it must not know how results are printed or plotted.
-"""
+"""Runs the model with seeded random streams and averages over seeds. Prints nothing."""
 
 from __future__ import annotations
 
@@ -11,7 +8,8 @@ from dataclasses import dataclass
 
 from replay.goodput import draws
 from replay.goodput.barrier import BarrierOutcome, run_with_barrier
-from replay.goodput.cluster import ClusterOutcome, simulate_learners, summarize_learners
+from replay.goodput.cluster import simulate_learners, summarize_learners
+from replay.goodput.learner import LearnerHistory
 from replay.goodput.paper import CHIPS, TABLE_1
 from replay.goodput.rounds import RoundsOutcome, run_rounds
 from replay.goodput.settings import DAY_SECONDS, Clock, Scenario
@@ -20,7 +18,7 @@ from replay.progress import ReportProgress
 
 @dataclass(frozen=True, slots=True)
 class RunLength:
-    """How long and how often: seeds `seed`, `seed + 1`, ... of `days` each."""
+    """`seeds` runs of `days` each, with the seeds `seed`, `seed + 1`, ..."""
 
     days: float
     seeds: int
@@ -28,11 +26,9 @@ class RunLength:
 
     @property
     def seconds(self) -> float:
-        """The length of one life."""
         return self.days * DAY_SECONDS
 
     def each_seed(self) -> range:
-        """The seeds."""
         return range(self.seed, self.seed + self.seeds)
 
 
@@ -54,13 +50,16 @@ class Cell:
 
 def simulate_cell(scenario: Scenario, length: RunLength) -> Cell:
     """Simulates one cluster over the seeds."""
-    outcomes = [_simulate_seed(scenario, length.seconds, seed) for seed in length.each_seed()]
+    outcomes = [
+        summarize_learners(simulate_histories(scenario, length.seconds, seed), length.seconds)
+        for seed in length.each_seed()
+    ]
     shares = {
         kind: _mean(100.0 * outcome.shares[kind] for outcome in outcomes)
         for kind in outcomes[0].shares
     }
     goodput = shares.pop("useful")
-    spread = math.fsum((100.0 * one.goodput - goodput) ** 2 for one in outcomes)
+    squares = math.fsum((100.0 * outcome.goodput - goodput) ** 2 for outcome in outcomes)
     count = len(outcomes)
     return Cell(
         learners=scenario.cluster.learners,
@@ -68,21 +67,21 @@ def simulate_cell(scenario: Scenario, length: RunLength) -> Cell:
         chips=scenario.cluster.chips,
         clock=scenario.failures.clock,
         goodput=goodput,
-        uptime=_mean(100.0 * one.uptime for one in outcomes),
-        goodput_error=math.sqrt(spread / (count * (count - 1))) if count > 1 else 0.0,
+        uptime=_mean(100.0 * outcome.uptime for outcome in outcomes),
+        goodput_error=math.sqrt(squares / (count * (count - 1))) if count > 1 else 0.0,
         badput=shares,
         up_at_least=tuple(
-            _mean(100.0 * one.up_at_least[k] for one in outcomes)
+            _mean(100.0 * outcome.up_at_least[k] for outcome in outcomes)
             for k in range(scenario.cluster.learners + 1)
         ),
-        failures=_mean(float(one.failures) for one in outcomes),
+        failures=_mean(float(outcome.failures) for outcome in outcomes),
     )
 
 
 def simulate_table(
-    scenario: Scenario, clocks: Sequence[Clock], length: RunLength, tell: ReportProgress
+    scenario: Scenario, clocks: Sequence[Clock], length: RunLength, report_progress: ReportProgress
 ) -> Iterator[Cell]:
-    """The 30 cells of the paper's table 1, by each clock; only the cluster varies."""
+    """The 30 cells of the paper's table 1, for each clock; only the cluster varies."""
     done, total = 0, len(clocks) * len(TABLE_1) * len(CHIPS)
     for clock in clocks:
         for row in TABLE_1:
@@ -90,12 +89,12 @@ def simulate_table(
                 cell = scenario.with_cluster(row.learners, row.elastic, chips).with_clock(clock)
                 yield simulate_cell(cell, length)
                 done += 1
-                tell(done, total)
+                report_progress(done, total)
 
 
 @dataclass(frozen=True, slots=True)
 class PaperErrors:
-    """How far cells are from the paper's table 1, in points."""
+    """Absolute deviations from the paper's table 1, in percentage points."""
 
     mean: float
     largest: float
@@ -104,7 +103,7 @@ class PaperErrors:
 
 
 def compare_with_paper(cells: Iterable[Cell]) -> PaperErrors:
-    """Over all cells that the paper has."""
+    """Every cell must be one of table 1."""
     rows = {(row.learners, row.elastic): row for row in TABLE_1}
     goodput, uptime = [], []
     for cell in cells:
@@ -117,30 +116,27 @@ def compare_with_paper(cells: Iterable[Cell]) -> PaperErrors:
 
 
 def simulate_rounds(scenario: Scenario, days: float, seed: int) -> RoundsOutcome:
-    """The rounds on top of the lives of one seed."""
+    """Simulates the merge rounds under the failures of one seed."""
     seconds, learners = days * DAY_SECONDS, range(scenario.cluster.learners)
-    lives = simulate_learners(
-        scenario, seconds, [draws.uniforms(seed, draws.LEARNER, m) for m in learners]
-    )
+    histories = simulate_histories(scenario, seconds, seed)
     steps = [draws.uniforms(seed, draws.ROUNDS, m) for m in learners]
-    return run_rounds(scenario, lives, seconds, steps, draws.uniforms(seed, draws.SYNCER))
+    return run_rounds(scenario, histories, seconds, steps, draws.uniforms(seed, draws.SYNCER))
 
 
 def simulate_barrier(scenario: Scenario, days: float, seed: int) -> BarrierOutcome:
-    """The same lives with a barrier of K learners every H steps."""
-    seconds, learners = days * DAY_SECONDS, range(scenario.cluster.learners)
-    lives = simulate_learners(
-        scenario, seconds, [draws.uniforms(seed, draws.LEARNER, m) for m in learners]
-    )
-    return run_with_barrier(scenario, lives, seconds, draws.uniforms(seed, draws.BARRIER))
+    """Simulates a barrier of K learners every H steps under the failures of one seed."""
+    seconds = days * DAY_SECONDS
+    histories = simulate_histories(scenario, seconds, seed)
+    return run_with_barrier(scenario, histories, seconds, draws.uniforms(seed, draws.BARRIER))
 
 
-def _simulate_seed(scenario: Scenario, seconds: float, seed: int) -> ClusterOutcome:
+def simulate_histories(scenario: Scenario, seconds: float, seed: int) -> list[LearnerHistory]:
+    """The failure history of every learner for one seed."""
     learners = range(scenario.cluster.learners)
     streams = [draws.uniforms(seed, draws.LEARNER, learner) for learner in learners]
-    return summarize_learners(simulate_learners(scenario, seconds, streams), seconds)
+    return simulate_learners(scenario, seconds, streams)
 
 
 def _mean(values: Iterable[float]) -> float:
-    told = list(values)
-    return math.fsum(told) / len(told)
+    items = list(values)
+    return math.fsum(items) / len(items)

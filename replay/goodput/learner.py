@@ -1,8 +1,8 @@
-"""One learner's life under failures: when it steps, with how many slices, and what else it does.
+"""Simulates one learner under chip failures: when it steps, and with how many slices.
 
-Time is cut by failures, not by chips or steps: the failures of n chips are one Poisson process
-of rate n / MTBI (superposition), and a failure that hits a slice which is away already is thinned
-out, so the cost of a life goes with its failures. Uniform draws come from outside.
+The failures of n chips form one Poisson process of rate n / MTBI. Failures that hit a slice that is
+already down are discarded (thinning). The simulation jumps from failure to failure, so its cost
+does not depend on the number of chips or steps.
 """
 
 from __future__ import annotations
@@ -16,22 +16,22 @@ from replay.goodput.return_delay import return_delay_of
 from replay.goodput.settings import Scenario
 
 TIME_CLASSES = (
-    "useful",  # steps that count, by the share of slices that took part
-    "missing",  # slices away while the others step
-    "lost_step",  # the step in which a chip failed, where it is lost
+    "useful",  # steps, weighted by the share of active slices
+    "missing",  # slices that are down while the others step
+    "lost_step",  # the step in which a chip failed, if costs.failing_step is "lost"
     "detection",  # until a failure is noticed
-    "down_scale",  # to go on without a slice
-    "up_scale",  # to take slices back in
-    "waiting",  # for slices to come back
-    "restart",  # to start again, not elastic
+    "down_scale",  # reconfiguring to drop a slice
+    "up_scale",  # reconfiguring to add recovered slices
+    "waiting",  # for slices to recover
+    "restart",  # restarting a non-elastic learner
 )
 
 
 @dataclass(frozen=True, slots=True)
 class SteppingIntervals:
-    """Times of stepping without a pause, and the share of slices that take part; equal lengths.
+    """Intervals of uninterrupted stepping, each with its share of active slices.
 
-    Plain lists: a life of 2.4 million chips has hundreds of thousands of them.
+    Stored as parallel lists because 2.4 million chips produce hundreds of thousands of intervals.
     """
 
     begins: list[float]
@@ -41,9 +41,10 @@ class SteppingIntervals:
 
 @dataclass(frozen=True, slots=True)
 class LearnerHistory:
-    """A whole life: seconds by class (they add up to its length), its stretches, its failures.
+    """The result of simulating one learner.
 
-    `outages` are the moments from which it had no slice, or waited for all to start again.
+    `seconds` splits the simulated time by class. `outages` are the times at which the learner
+    started to wait for slices or to restart.
     """
 
     seconds: dict[str, float]
@@ -55,38 +56,42 @@ class LearnerHistory:
 def simulate_learner(
     scenario: Scenario, learner: int, until_seconds: float, uniforms: Iterator[float]
 ) -> LearnerHistory:
-    """The life of one learner from 0 to `until_seconds`, all slices there at the start."""
-    life = _LearnerSimulation(scenario, learner, until_seconds, uniforms)
-    while life.now < until_seconds:
-        life.advance()
-    return LearnerHistory(life.seconds, life.intervals, life.failures, life.outages)
+    """Simulates from 0 to `until_seconds`, starting with all slices up."""
+    simulation = _LearnerSimulation(scenario, learner, until_seconds, uniforms)
+    while simulation.now < until_seconds:
+        simulation.advance()
+    return LearnerHistory(
+        simulation.seconds, simulation.intervals, simulation.failures, simulation.outages
+    )
 
 
 class _LearnerSimulation:
-    """The state of a life and its moves; `gap` is the hazard left until the next failure, in s."""
+    """`hazard_left` is the time until the next failure, in seconds of the failure clock."""
 
     def __init__(
         self, scenario: Scenario, learner: int, until: float, uniforms: Iterator[float]
     ) -> None:
-        law, costs = scenario.failures, scenario.costs
+        failures, costs = scenario.failures, scenario.costs
         self.until, self.uniforms, self.costs = until, uniforms, costs
-        self.return_delay = return_delay_of(law.return_seconds, law.return_a, law.return_c)
+        self.return_delay = return_delay_of(
+            failures.return_seconds, failures.return_a, failures.return_c
+        )
         self.rate = scenario.failures_per_second()
         self.slices = scenario.slices()
         self.step = scenario.step_seconds(learner)
         self.elastic = scenario.cluster.elastic
-        self.uses_wall_clock = law.clock == "wall"
+        self.uses_wall_clock = failures.clock == "wall"
         self.keeps_failing_step = costs.failing_step == "kept"
         self.seconds = dict.fromkeys(TIME_CLASSES, 0.0)
         self.intervals = SteppingIntervals([], [], [])
         self.outages: list[float] = []
-        self.return_times: list[float] = []  # heap of the moments at which slices are back
+        self.return_times: list[float] = []  # heap of the recovery times of failed slices
         self.now = 0.0
         self.failures = 0
         self.hazard_left = self._draw_hazard()
 
     def advance(self) -> None:
-        """One move: wait for slices, take them back in, or step until something happens."""
+        """Makes one transition: restart, wait for slices, scale up or train."""
         if self.return_times and not self.elastic:
             self._restart()
         elif len(self.return_times) >= self.slices and self.return_times[0] > self.now:
@@ -97,31 +102,31 @@ class _LearnerSimulation:
             self._train()
 
     def _train(self) -> None:
-        """Steps until a slice is back, a chip has failed, or the end."""
+        """Steps until a slice recovers, a chip fails or the simulation ends."""
         step, now = self.step, self.now
-        whole = self.hazard_left // step  # steps that no failure touches
-        wanted = math.ceil((self.until - now) / step)
+        safe_steps = self.hazard_left // step  # complete steps before the next failure
+        steps = math.ceil((self.until - now) / step)
         if self.return_times:
-            wanted = min(wanted, max(1, math.ceil((self.return_times[0] - now) / step)))
+            steps = min(steps, max(1, math.ceil((self.return_times[0] - now) / step)))
         share = 1.0 - len(self.return_times) / self.slices
-        if wanted <= whole:
-            self.hazard_left -= wanted * step
-            self._record_steps(wanted * step, 0.0, share)
+        if steps <= safe_steps:
+            self.hazard_left -= steps * step
+            self._record_steps(steps * step, 0.0, share)
             return
-        # The step in which the failure strikes runs to its end; whoever fails in it leaves then.
-        length = (whole + 1) * step
+        # The failing step runs to completion. Slices that fail during it drop out at its end.
+        length = (safe_steps + 1) * step
         self.hazard_left -= length
         end = now + length
-        fell = False
+        failed = False
         while self.hazard_left <= 0.0:
-            fell = self._fail_slice(end) or fell
+            failed = self._fail_slice(end) or failed
             self.hazard_left += self._draw_hazard()
-        self._record_steps(length, 0.0 if self.keeps_failing_step or not fell else step, share)
-        if fell and self.elastic:
+        self._record_steps(length, 0.0 if self.keeps_failing_step or not failed else step, share)
+        if failed and self.elastic:
             self._scale_down()
 
     def _record_steps(self, length: float, lost: float, share: float) -> None:
-        """Books stepping time, cut at the end of the life."""
+        """Records stepping time, truncated at the end of the simulation."""
         begin, end = self.now, min(self.now + length, self.until)
         kept = max(0.0, min(end, begin + length - lost) - begin)
         self.seconds["useful"] += kept * share
@@ -133,7 +138,7 @@ class _LearnerSimulation:
         self.now = end
 
     def _scale_down(self) -> None:
-        """Goes on without the fallen slices; a failure meanwhile begins it again."""
+        """Drops the failed slices. Another failure restarts the reconfiguration."""
         while self.now < self.until:
             if self._pause("detection", self.costs.detection_seconds) and self._pause(
                 "down_scale", self.costs.down_seconds
@@ -141,7 +146,7 @@ class _LearnerSimulation:
                 return
 
     def _scale_up(self) -> None:
-        """Takes back every slice that is there when the reconfiguration ends."""
+        """Adds every slice that has recovered by the end of the reconfiguration."""
         if self._pause("up_scale", self.costs.up_seconds):
             while self.return_times and self.return_times[0] <= self.now:
                 heappop(self.return_times)
@@ -149,12 +154,12 @@ class _LearnerSimulation:
             self._scale_down()
 
     def _restart(self) -> None:
-        """Not elastic: waits for every slice, then starts again; a failure begins it again."""
+        """Waits for all slices, then restarts. Another failure starts this over."""
         while self.now < self.until:
             if not self._pause("detection", self.costs.detection_seconds):
                 continue
-            back = max(self.return_times, default=self.now)
-            if not self._pause("waiting", max(0.0, back - self.now)):
+            all_back_at = max(self.return_times, default=self.now)
+            if not self._pause("waiting", max(0.0, all_back_at - self.now)):
                 continue
             if self._pause("restart", self.costs.restart_seconds):
                 self.return_times.clear()
@@ -167,9 +172,9 @@ class _LearnerSimulation:
         while self.uses_wall_clock and self.hazard_left < length and self.now < self.until:
             length -= self.hazard_left
             self._record_pause(kind, self.hazard_left)
-            fell = self._fail_slice(self.now)
+            failed = self._fail_slice(self.now)
             self.hazard_left = self._draw_hazard()
-            if fell:
+            if failed:
                 return False
         if self.uses_wall_clock:
             self.hazard_left -= length
@@ -182,8 +187,8 @@ class _LearnerSimulation:
         self.now = end
 
     def _fail_slice(self, at: float) -> bool:
-        """A failure of the whole cluster's process: does it hit a slice that is there?"""
-        if not self.elastic:  # slices that are back wait for the others, and can fail again
+        """Applies one failure. Returns False if it hits a slice that is already down."""
+        if not self.elastic:  # recovered slices can fail again while they wait for the others
             while self.return_times and self.return_times[0] <= at:
                 heappop(self.return_times)
         if self.return_times and next(self.uniforms) * self.slices < len(self.return_times):

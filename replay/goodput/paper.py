@@ -1,6 +1,6 @@
-"""Figures of the paper (arXiv 2604.21428v1), typed in: what ours are shown beside.
+"""Figures transcribed from the paper (arXiv 2604.21428v1), for comparison only.
 
-Works nothing out, and the model must not know it: nothing here is fitted by the code.
+The model must not import this module: no code fits parameters to these figures.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ CHIPS = (150_000, 300_000, 600_000, 1_200_000, 2_400_000)
 
 @dataclass(frozen=True, slots=True)
 class PaperRow:
-    """A line of table 1: percent by number of chips."""
+    """A row of table 1, in percent, with one value per entry of `CHIPS`."""
 
     learners: int
     elastic: bool
@@ -21,7 +21,7 @@ class PaperRow:
 
     @property
     def name(self) -> str:
-        """How people call this line."""
+        """The label in tables and plots."""
         if self.learners > 1:
             return f"{self.learners} learners"
         return "1 learner, elastic" if self.elastic else "1 learner, not elastic"
@@ -36,7 +36,7 @@ TABLE_1 = (
     PaperRow(16, True, (99, 98, 96, 93, 86), (100, 100, 100, 100, 99)),
 )
 
-# Table 4: time to 128 B tokens against no extra, by extra capacity during half of the work.
+# Table 4: relative time to 128 B tokens, by extra capacity available for half of the work.
 SCAVENGING_EXTRA = (0.0, 0.25, 0.5, 1.0, 3.0)
 SCAVENGING_DECOUPLED = (1.00, 0.90, 0.83, 0.75, 0.62)
 SCAVENGING_DATA_PARALLEL = (1.00, 1.07, 1.09, 1.02, 0.80)

@@ -1,7 +1,7 @@
-"""The paper's table 1 as a picture: our lines, its points. SVG and HTML by hand, PNG by matplotlib.
+"""Plots the simulated table 1 as lines and the paper's figures as points.
 
-The HTML file needs nothing from elsewhere and can be opened without a network. matplotlib is the
-optional extra `plots`, loaded only when a PNG is asked for.
+SVG and HTML output is self-contained and needs no library. PNG output imports matplotlib, from the
+optional extra `plots`.
 """
 
 from __future__ import annotations
@@ -22,20 +22,20 @@ PANELS = ("goodput", "uptime")
 
 
 def write_plot(path: Path, cells: Sequence[Cell]) -> None:
-    """Writes PNG, SVG or HTML by the name's ending; cells may be of both clocks."""
+    """Writes PNG, SVG or HTML, depending on the suffix. An SVG shows only the first clock."""
     clocks: dict[str, list[Cell]] = {}
     for cell in cells:
         clocks.setdefault(cell.clock, []).append(cell)
-    kind = path.suffix.lower()
+    suffix = path.suffix.lower()
     try:
-        if kind == ".png":
+        if suffix == ".png":
             _png(path, clocks)
-        elif kind == ".svg":
+        elif suffix == ".svg":
             path.write_text(svg_of(next(iter(clocks.values()))), encoding="utf-8")
-        elif kind in (".html", ".htm"):
+        elif suffix in (".html", ".htm"):
             path.write_text(html_of(clocks), encoding="utf-8")
         else:
-            raise ConfigInvalid(f"--plot {path}: a plot is a .html, .svg or .png file")
+            raise ConfigInvalid(f"--plot {path}: the name must end in .html, .svg or .png")
     except OSError as error:
         raise Unwritable(f"{path}: {error.strerror or error}") from None
 
@@ -51,7 +51,7 @@ def html_of(clocks: dict[str, list[Cell]]) -> str:
     ]
     for clock, cells in clocks.items():
         parts += [f"<h2>Failures by the {escape(clock)} clock</h2>", svg_of(cells)]
-        parts += [_html_table(cells, what) for what in PANELS]
+        parts += [_html_table(cells, metric) for metric in PANELS]
     return "\n".join([*parts, "</html>"]) + "\n"
 
 
@@ -64,12 +64,12 @@ def svg_of(cells: Sequence[Cell]) -> str:
         f"viewBox='0 0 {width} {height}' font-family='sans-serif' font-size='12'>",
         f"<rect width='{width}' height='{height}' fill='white'/>",
     ]
-    for index, what in enumerate(PANELS):
+    for index, metric in enumerate(PANELS):
         left = MARGIN + index * (PANEL_WIDTH + MARGIN)
-        lines += _axes(left, what)
+        lines += _axes(left, metric)
         for row, colour in zip(TABLE_1, COLOURS, strict=True):
             lines += _line(
-                left, row, colour, _simulated_values(cells, row, what), _paper_values(row, what)
+                left, row, colour, simulated_values(cells, row, metric), paper_values(row, metric)
             )
     legend = 2 * (PANEL_WIDTH + MARGIN) + 12
     for index, (row, colour) in enumerate(zip(TABLE_1, COLOURS, strict=True)):
@@ -79,9 +79,9 @@ def svg_of(cells: Sequence[Cell]) -> str:
     return "\n".join([*lines, "</svg>"])
 
 
-def _axes(left: float, what: str) -> Iterator[str]:
+def _axes(left: float, metric: str) -> Iterator[str]:
     top, bottom = MARGIN, MARGIN + PANEL_HEIGHT
-    yield f"<text x='{left}' y='{top - 14}' font-weight='bold'>{what}, %</text>"
+    yield f"<text x='{left}' y='{top - 14}' font-weight='bold'>{metric}, %</text>"
     for percent in range(0, 101, 20):
         y = round(_y(percent), 1)
         yield f"<line x1='{left}' y1='{y}' x2='{left + PANEL_WIDTH}' y2='{y}' stroke='#ddd'/>"
@@ -94,24 +94,24 @@ def _axes(left: float, what: str) -> Iterator[str]:
 
 
 def _line(
-    left: float, row: PaperRow, colour: str, ours: Sequence[float], theirs: Sequence[int]
+    left: float, row: PaperRow, colour: str, simulated: Sequence[float], published: Sequence[int]
 ) -> Iterator[str]:
-    points = [(_x(left, chips), _y(value)) for chips, value in zip(CHIPS, ours, strict=True)]
+    points = [(_x(left, chips), _y(value)) for chips, value in zip(CHIPS, simulated, strict=True)]
     path = " ".join(f"{x:.1f},{y:.1f}" for x, y in points)
     dashes = "" if row.elastic else " stroke-dasharray='5 3'"
     yield f"<polyline points='{path}' fill='none' stroke='{colour}' stroke-width='2'{dashes}/>"
-    for chips, value in zip(CHIPS, theirs, strict=True):
+    for chips, value in zip(CHIPS, published, strict=True):
         x, y = _x(left, chips), _y(value)
         yield f"<circle cx='{x:.1f}' cy='{y:.1f}' r='4' fill='none' stroke='{colour}'/>"
 
 
-def _html_table(cells: Sequence[Cell], what: str) -> str:
-    heads = "".join(f"<th>{chips / 1e6:g} M</th>" for chips in CHIPS)
-    rows = [f"<tr><th>{what}, ours (paper)</th>{heads}</tr>"]
+def _html_table(cells: Sequence[Cell], metric: str) -> str:
+    headers = "".join(f"<th>{chips / 1e6:g} M</th>" for chips in CHIPS)
+    rows = [f"<tr><th>{metric}, ours (paper)</th>{headers}</tr>"]
     for row in TABLE_1:
-        pairs = zip(_simulated_values(cells, row, what), _paper_values(row, what), strict=True)
-        told = "".join(f"<td>{mine:.1f} ({other})</td>" for mine, other in pairs)
-        rows.append(f"<tr><td>{escape(row.name)}</td>{told}</tr>")
+        pairs = zip(simulated_values(cells, row, metric), paper_values(row, metric), strict=True)
+        columns = "".join(f"<td>{value:.1f} ({paper})</td>" for value, paper in pairs)
+        rows.append(f"<tr><td>{escape(row.name)}</td>{columns}</tr>")
     return "<table>" + "\n".join(rows) + "</table>"
 
 
@@ -122,19 +122,19 @@ def _png(path: Path, clocks: dict[str, list[Cell]]) -> None:
     except ImportError:
         raise ConfigInvalid(
             f"--plot {path}: a PNG needs matplotlib, the extra `plots` "
-            "(pip install 'decodiloco[plots]'); .html and .svg need nothing"
+            "(pip install 'decodiloco[plots]'); .html and .svg work without it"
         ) from None
     figure = Figure(figsize=(12.5, 4.2 * len(clocks)), layout="constrained")
     FigureCanvasAgg(figure)
     axes = figure.subplots(len(clocks), len(PANELS), squeeze=False)
     for line, (clock, cells) in zip(axes, clocks.items(), strict=True):
-        for axis, what in zip(line, PANELS, strict=True):
+        for axis, metric in zip(line, PANELS, strict=True):
             for row, colour in zip(TABLE_1, COLOURS, strict=True):
                 style = "-" if row.elastic else "--"
-                ours = _simulated_values(cells, row, what)
-                axis.plot(CHIPS, ours, style, color=colour, label=row.name)
+                simulated = simulated_values(cells, row, metric)
+                axis.plot(CHIPS, simulated, style, color=colour, label=row.name)
                 axis.plot(
-                    CHIPS, _paper_values(row, what), "o", mfc="none", color=colour, clip_on=False
+                    CHIPS, paper_values(row, metric), "o", mfc="none", color=colour, clip_on=False
                 )
             axis.set_xscale("log")
             axis.set_xticks(CHIPS, [f"{chips / 1e6:g} M" for chips in CHIPS])
@@ -143,7 +143,7 @@ def _png(path: Path, clocks: dict[str, list[Cell]]) -> None:
             axis.set_axisbelow(True)
             axis.grid(axis="y", color="#dddddd")
             axis.spines[["top", "right"]].set_visible(False)
-            axis.set_title(f"{what}, %: failures by the {clock} clock", loc="left")
+            axis.set_title(f"{metric}, %: failures by the {clock} clock", loc="left")
     for axis in axes[-1]:
         axis.set_xlabel("chips (lines: simulated; rings: the paper)")
     handles, names = axes[0][0].get_legend_handles_labels()
@@ -151,14 +151,14 @@ def _png(path: Path, clocks: dict[str, list[Cell]]) -> None:
     figure.savefig(path, dpi=120, metadata={"Software": None})
 
 
-def _simulated_values(cells: Sequence[Cell], row: PaperRow, what: str) -> list[float]:
-    told = {(one.learners, one.elastic, one.chips): one for one in cells}
-    found = [told[row.learners, row.elastic, chips] for chips in CHIPS]
-    return [one.goodput if what == "goodput" else one.uptime for one in found]
+def simulated_values(cells: Sequence[Cell], row: PaperRow, metric: str) -> list[float]:
+    by_cluster = {(cell.learners, cell.elastic, cell.chips): cell for cell in cells}
+    row_cells = [by_cluster[row.learners, row.elastic, chips] for chips in CHIPS]
+    return [cell.goodput if metric == "goodput" else cell.uptime for cell in row_cells]
 
 
-def _paper_values(row: PaperRow, what: str) -> Sequence[int]:
-    return row.goodput if what == "goodput" else row.uptime
+def paper_values(row: PaperRow, metric: str) -> Sequence[int]:
+    return row.goodput if metric == "goodput" else row.uptime
 
 
 def _x(left: float, chips: int) -> float:

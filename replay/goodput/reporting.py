@@ -1,4 +1,4 @@
-"""Results as tables for people and as values for JSON. Works nothing out."""
+"""Formats results as terminal tables and as JSON values."""
 
 from __future__ import annotations
 
@@ -12,6 +12,7 @@ from rich.table import Table
 from replay.goodput import bandwidth, checkpoints, paper
 from replay.goodput.barrier import BarrierOutcome
 from replay.goodput.experiments import Cell, PaperErrors
+from replay.goodput.plot import paper_values, simulated_values
 from replay.goodput.rounds import RoundsOutcome
 from replay.goodput.scavenging import ScavengingOutcome
 
@@ -19,7 +20,7 @@ WIDTH = 110
 
 
 def print_tables(*tables: Table | str) -> None:
-    """Prints to stdout, 110 columns wide when that is no terminal."""
+    """Prints to stdout, 110 columns wide if it is not a terminal."""
     console = Console(width=None if sys.stdout.isatty() else WIDTH, highlight=False)
     for table in tables:
         console.print(table)
@@ -40,12 +41,12 @@ def cell_json(cell: Cell) -> dict[str, object]:
 
 
 def errors_json(errors: PaperErrors) -> dict[str, float]:
-    """Points from the paper's table."""
+    """Deviations from the paper, in percentage points."""
     return {name: round(value, 3) for name, value in asdict(errors).items()}
 
 
 def rounds_json(outcome: RoundsOutcome) -> dict[str, object]:
-    """The rounds; token shares and the wait in percent."""
+    """Token shares and the syncer wait are in percent."""
     return {
         "opened": outcome.opened,
         "merges": outcome.merges,
@@ -58,21 +59,17 @@ def rounds_json(outcome: RoundsOutcome) -> dict[str, object]:
     }
 
 
-def paper_table(cells: Sequence[Cell], what: str, title: str) -> Table:
-    """Table 1: ours, and the paper's figure in brackets."""
+def paper_table(cells: Sequence[Cell], metric: str, title: str) -> Table:
+    """Table 1, with the paper's figures in parentheses."""
     table = _table(title, "", *(f"{chips / 1e6:g} M" for chips in paper.CHIPS))
-    told = {(cell.learners, cell.elastic, cell.chips): cell for cell in cells}
     for row in paper.TABLE_1:
-        ours = [told[row.learners, row.elastic, chips] for chips in paper.CHIPS]
-        theirs = row.goodput if what == "goodput" else row.uptime
-        values = [cell.goodput if what == "goodput" else cell.uptime for cell in ours]
-        pairs = zip(values, theirs, strict=True)
-        table.add_row(row.name, *(f"{mine:.1f} ({other})" for mine, other in pairs))
+        pairs = zip(simulated_values(cells, row, metric), paper_values(row, metric), strict=True)
+        table.add_row(row.name, *(f"{value:.1f} ({published})" for value, published in pairs))
     return table
 
 
 def errors_line(clock: str, errors: PaperErrors) -> str:
-    """One line under the tables of a clock."""
+    """Summarizes one clock's deviation from the paper."""
     return (
         f"{clock} clock: {errors.mean:.2f} points from the paper on average over 60 figures "
         f"(goodput {errors.mean_goodput:.2f}, uptime {errors.mean_uptime:.2f}), "
@@ -81,29 +78,31 @@ def errors_line(clock: str, errors: PaperErrors) -> str:
 
 
 def cells_table(cells: Sequence[Cell]) -> Table:
-    """One cluster by each clock: all classes, which add up to 100 %."""
-    table = _table("share of all chip time, percent", "", *(f"{one.clock} clock" for one in cells))
-    spread = (f"{one.goodput:.2f} ± {one.goodput_error:.2f}" for one in cells)
+    """The time breakdown of one cluster, with one column per clock."""
+    table = _table(
+        "share of all chip time, percent", "", *(f"{cell.clock} clock" for cell in cells)
+    )
+    spread = (f"{cell.goodput:.2f} ± {cell.goodput_error:.2f}" for cell in cells)
     table.add_row("goodput (useful)", *spread)
     for kind in cells[0].badput:
-        table.add_row(kind, *(f"{one.badput[kind]:.2f}" for one in cells))
+        table.add_row(kind, *(f"{cell.badput[kind]:.2f}" for cell in cells))
     table.add_section()
-    sums = (one.goodput + sum(one.badput.values()) for one in cells)
+    sums = (cell.goodput + sum(cell.badput.values()) for cell in cells)
     table.add_row("sum", *(f"{total:.2f}" for total in sums))
-    table.add_row("uptime", *(f"{one.uptime:.2f}" for one in cells))
+    table.add_row("uptime", *(f"{cell.uptime:.2f}" for cell in cells))
     for k in sorted({max(1, cells[0].learners // 2), cells[0].learners}):
-        told = (f"{one.up_at_least[k]:.2f}" for one in cells)
-        table.add_row(f"at least {k} learners step", *told)
-    table.add_row("failures in a run", *(f"{one.failures:,.0f}" for one in cells))
+        shares = (f"{cell.up_at_least[k]:.2f}" for cell in cells)
+        table.add_row(f"at least {k} learners step", *shares)
+    table.add_row("failures in a run", *(f"{cell.failures:,.0f}" for cell in cells))
     return table
 
 
 def rounds_table(outcome: RoundsOutcome, barrier: BarrierOutcome, quorum: int) -> Table:
-    """What the rounds do on top, and what a barrier would cost instead."""
-    table = _table(f"rounds on top, K = {quorum}", "", "")
+    """Statistics of the merge rounds, and the cost of a barrier for comparison."""
+    table = _table(f"merge rounds, K = {quorum}", "", "")
     table.add_row("merges", f"{outcome.merges:,} of {outcome.opened:,} opened")
     table.add_row("learners in a merge", f"{outcome.contributors_mean:.2f}")
-    table.add_row("of which count, by weight", f"{outcome.weights_effective:.2f}")
+    table.add_row("effective learners, by weight", f"{outcome.weights_effective:.2f}")
     table.add_row("steps between two versions", f"{outcome.steps_between_versions:.1f}")
     for kind, share in outcome.tokens.items():
         table.add_row(f"work {kind.replace('_', ' ')}", f"{100 * share:.1f} %")
@@ -115,7 +114,7 @@ def rounds_table(outcome: RoundsOutcome, barrier: BarrierOutcome, quorum: int) -
 
 
 def bandwidth_rows() -> list[dict[str, object]]:
-    """Table 13: each figure of ours with the paper's."""
+    """Table 13: each computed figure with the paper's."""
     return [
         {
             "step_seconds": step_seconds,
@@ -125,22 +124,22 @@ def bandwidth_rows() -> list[dict[str, object]]:
             "gigabits_per_second": round(
                 bandwidth.gigabits_needed(traffic, utilisation, step_seconds, sites), 4
             ),
-            "paper": told,
+            "paper": figure,
         }
         for (step_seconds, sites), methods in paper.TABLE_13.items()
-        for traffic, theirs in zip(bandwidth.traffics(), methods, strict=True)
-        for utilisation, told in zip(paper.UTILISATIONS, theirs, strict=True)
+        for traffic, published in zip(bandwidth.traffics(), methods, strict=True)
+        for utilisation, figure in zip(paper.UTILISATIONS, published, strict=True)
     ]
 
 
 def bandwidth_table(rows: Sequence[Mapping[str, object]]) -> Table:
-    """One line a setting and method, the paper's figures in brackets."""
-    heads = (f"{100 * utilisation:g} %" for utilisation in paper.UTILISATIONS)
-    table = _table("Gbit/s for a compute utilisation, 5 B model", "step, sites", "method", *heads)
+    """One row per setting and method, with the paper's figures in parentheses."""
+    headers = (f"{100 * utilisation:g} %" for utilisation in paper.UTILISATIONS)
+    table = _table("Gbit/s for a compute utilisation, 5 B model", "step, sites", "method", *headers)
     width = len(paper.UTILISATIONS)
     for begin in range(0, len(rows), width):
         line = rows[begin : begin + width]
-        pairs = (f"{one['gigabits_per_second']:.3g} ({one['paper']:g})" for one in line)
+        pairs = (f"{cell['gigabits_per_second']:.3g} ({cell['paper']:g})" for cell in line)
         where = f"{line[0]['step_seconds']:g} s, {line[0]['sites']} sites"
         table.add_row(where, str(line[0]["method"]), *pairs)
     return table
@@ -158,13 +157,13 @@ def checkpoints_table(rows: Sequence[Mapping[str, float | str]]) -> Table:
     return table
 
 
-def scavenging_table(told: Mapping[str, ScavengingOutcome], ideal: float) -> Table:
-    """Time to the budget against the base alone, and the extra learners' badput."""
+def scavenging_table(outcomes: Mapping[str, ScavengingOutcome], ideal: float) -> Table:
+    """Time to the token budget relative to the base cluster, and badput."""
     table = _table("time to the budget, base alone = 1", "", "time", "badput", "changes")
-    for name, one in told.items():
-        badput = 100 * (1 - one.shares["useful"])
-        table.add_row(name, f"{one.relative_time:.4f}", f"{badput:.2f} %", str(one.changes))
-    table.add_row("ideal: all of it used", f"{ideal:.4f}", "", "")
+    for name, outcome in outcomes.items():
+        badput = 100 * (1 - outcome.shares["useful"])
+        table.add_row(name, f"{outcome.relative_time:.4f}", f"{badput:.2f} %", str(outcome.changes))
+    table.add_row("ideal: no overhead", f"{ideal:.4f}", "", "")
     return table
 
 

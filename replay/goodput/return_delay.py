@@ -1,9 +1,9 @@
-"""When a failed slice is back: the exponentiated Weibull law, by inversion. Draws nothing itself.
+"""The recovery time of a failed slice: the inverse CDF of an exponentiated Weibull distribution.
 
     F(x) = (1 - exp(-(x / scale)^c))^a
 
-with the scale such that the mean is the one asked for (paper section E.1 names the law and gives
-no numbers).
+The scale is derived from the mean. Section E.1 of the paper names the distribution but gives no
+parameters.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ TAIL = 1e-13
 
 @dataclass(frozen=True, slots=True)
 class ReturnDelay:
-    """The law of the return delay; a mean of 0 seconds means at once."""
+    """The distribution of the recovery time. A scale of 0 means immediate recovery."""
 
     scale_seconds: float
     a: float
@@ -32,7 +32,7 @@ class ReturnDelay:
 
 
 def return_delay_of(mean_seconds: float, a: float, c: float) -> ReturnDelay:
-    """The law with this mean: mean = scale * integral of the survival function of scale 1."""
+    """The distribution with the given mean: scale = mean / (mean at scale 1)."""
     if mean_seconds == 0.0:
         return ReturnDelay(0.0, a, c)
     return ReturnDelay(mean_seconds / _mean_of_scale_one(a, c), a, c)
@@ -45,10 +45,10 @@ def _mean_of_scale_one(a: float, c: float) -> float:
     """
     if a == 1.0:
         return math.gamma(1.0 + 1.0 / c)
-    law = ReturnDelay(1.0, a, c)
+    distribution = ReturnDelay(1.0, a, c)
     total = 0.0
     for index in range(1, GRID):  # the integrand is 0 at v = 0
         v = index / (GRID - 1)
         weight = 1.0 if index == GRID - 1 else (4.0 if index % 2 else 2.0)
-        total += weight * law.delay_seconds(min(1.0 - v**4, 1.0 - TAIL)) * 4.0 * v**3
+        total += weight * distribution.delay_seconds(min(1.0 - v**4, 1.0 - TAIL)) * 4.0 * v**3
     return total / (3.0 * (GRID - 1))

@@ -1,7 +1,7 @@
-"""Learners that come and go: time to a token budget with extra capacity that is there at times.
+"""Time to reach a token budget with preemptible extra capacity.
 
-A base of B learners is always there; an availability says how many more there are and when.
-Decoupled learners join while the others train; data parallelism stops for each change of size.
+B base learners are always available, and an `Availability` adds extra ones over time. Decoupled
+learners join while the others train. A data-parallel job stops for every resize.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ BUDGET_ROUNDING = 1e-12
 
 @dataclass(frozen=True, slots=True)
 class ScavengingOutcome:
-    """What it took: time relative to the base alone, and the learner time by class (sum 1)."""
+    """Time relative to the base cluster alone, and learner time by class (summing to 1)."""
 
     relative_time: float
     shares: dict[str, float]
@@ -53,33 +53,33 @@ def ideal_time_by_clock(base: float, extra: float, share: float) -> float:
 def simulate_decoupled(
     base: float, availability: Availability, budget_seconds: float, join_seconds: float
 ) -> ScavengingOutcome:
-    """Time until the work that the base alone does in `budget_seconds` is done.
+    """Time to do the work that takes the base cluster `budget_seconds`.
 
-    A newcomer fetches state from a peer and trains after `join_seconds`; nobody else stops.
-    When some leave, those that came last leave first.
+    A new learner fetches state and starts training after `join_seconds`, without stopping the
+    others. The newest learners are preempted first.
     """
     budget = base * budget_seconds
     now = done = joining = 0.0
     changes = 0
-    present: list[tuple[float, float]] = []  # (trains from, learners), oldest first
+    present: list[tuple[float, float]] = []  # (ready at, learners), oldest first
     for length, learners in availability.repeated_spans():
-        there = sum(count for _, count in present)
-        if learners != there:
+        extra = sum(count for _, count in present)
+        if learners != extra:
             changes += 1
-        if learners > there:
-            present.append((now + join_seconds, learners - there))
+        if learners > extra:
+            present.append((now + join_seconds, learners - extra))
         else:
-            _remove_newest(present, there - learners)
+            _remove_newest(present, extra - learners)
         end = now + length
         for begin, stop in _split_where_ready(now, end, present):
-            ready = base + sum(count for moment, count in present if moment <= begin)
-            all_there = base + sum(count for _, count in present)
+            ready = base + sum(count for ready_at, count in present if ready_at <= begin)
+            allocated = base + sum(count for _, count in present)
             if done + ready * (stop - begin) >= budget:
                 stop = begin + (budget - done) / ready
-                joining += (all_there - ready) * (stop - begin)
+                joining += (allocated - ready) * (stop - begin)
                 return _outcome(stop, budget, budget_seconds, changes, {"joining": joining})
             done += ready * (stop - begin)
-            joining += (all_there - ready) * (stop - begin)
+            joining += (allocated - ready) * (stop - begin)
         now = end
     raise AssertionError("an availability never ends")
 
@@ -91,34 +91,33 @@ def simulate_data_parallel(
     resize_seconds: float,
     extended_step: float = 1.0,
 ) -> ScavengingOutcome:
-    """The same for one job that stops for `resize_seconds` whenever its size changes.
+    """Like `simulate_decoupled`, for a job that stops for `resize_seconds` at every resize.
 
-    While the extra learners are there, each step takes `extended_step` times as long: what the
-    all-reduce to them costs.
+    With extra learners, the wider all-reduce makes each step `extended_step` times as long.
     """
     budget = base * budget_seconds
-    now = done = resizing = slower = owed = there = 0.0
+    now = done = resizing = slower = resize_left = extra = 0.0
     changes = 0
     while True:
         done_before, changes_before = done, changes
         for length, learners in availability.spans:
-            if learners != there:
-                changes, owed, there = changes + 1, resize_seconds, learners
-            size = base + there
-            rate = size / (extended_step if there else 1.0)
-            stopped = min(owed, length)
-            owed -= stopped
+            if learners != extra:
+                changes, resize_left, extra = changes + 1, resize_seconds, learners
+            size = base + extra
+            rate = size / (extended_step if extra else 1.0)
+            stopped = min(resize_left, length)
+            resize_left -= stopped
             trained = min(length - stopped, (budget - done) / rate)
             done += rate * trained
             resizing += size * stopped
             slower += (size - rate) * trained
             now += stopped + trained
-            told = {"resizing": resizing, "slower": slower}
+            badput = {"resizing": resizing, "slower": slower}
             if done >= budget - BUDGET_ROUNDING * budget:
-                return _outcome(now, budget, budget_seconds, changes, told)
+                return _outcome(now, budget, budget_seconds, changes, badput)
             now += length - stopped - trained
-        if done == done_before and changes > changes_before:  # it does nothing but resize
-            return _outcome(math.inf, budget, budget_seconds, changes, told)
+        if done == done_before and changes > changes_before:  # a full period without progress
+            return _outcome(math.inf, budget, budget_seconds, changes, badput)
 
 
 def _outcome(
@@ -131,16 +130,16 @@ def _outcome(
 
 def _remove_newest(present: list[tuple[float, float]], count: float) -> None:
     while count > 0.0 and present:
-        moment, there = present.pop()
-        if there > count:
-            present.append((moment, there - count))
-        count -= there
+        ready_at, extra = present.pop()
+        if extra > count:
+            present.append((ready_at, extra - count))
+        count -= extra
 
 
 def _split_where_ready(
     begin: float, end: float, present: Sequence[tuple[float, float]]
 ) -> Iterator[tuple[float, float]]:
-    """[begin, end) cut where somebody gets ready."""
-    cuts = sorted(moment for moment, _ in present if begin < moment < end)
+    """Splits [begin, end) at the times when a new learner starts training."""
+    cuts = sorted(ready_at for ready_at, _ in present if begin < ready_at < end)
     edges = [begin, *cuts, end]
     yield from pairwise(edges)

@@ -1,7 +1,6 @@
-"""What a simulated cluster is: one frozen value, every number with its unit and its default.
+"""The settings of a simulated cluster.
 
-The defaults are the one set of parameters that reproduces the paper's Table 1; where each comes
-from is said in `docs/explanation/goodput.md`.
+The defaults reproduce the paper's table 1. `docs/explanation/goodput.md` gives their sources.
 """
 
 from __future__ import annotations
@@ -28,22 +27,22 @@ Clock = Literal["executed", "wall"]
 
 
 class ClusterSettings(ConfigTable):
-    """The chips and how they are cut into learners; one learner is plain data parallelism."""
+    """The chips and how they are split into learners; one learner is plain data parallelism."""
 
     chips: int = Field(1_200_000, ge=1, le=10**9, description="Chips of the whole cluster.")
     learners: int = Field(8, ge=1, le=4096, description="Learners, each with an equal share.")
     slice_chips: int = Field(
-        256, ge=1, le=10**9, description="Chips that leave together when one of them fails."
+        256, ge=1, le=10**9, description="Chips that go down together when one of them fails."
     )
-    elastic: bool = Field(True, description="A learner trains on with the slices that are left.")
+    elastic: bool = Field(True, description="Learners keep training on their remaining slices.")
     speeds: tuple[Speed, ...] = Field(
         (1.0,), min_length=1, max_length=4096,
-        description="Relative speeds, dealt out to the learners in turn; 1 is step_seconds.",
+        description="Relative speeds, assigned round-robin; speed 1 takes step_seconds per step.",
     )  # fmt: skip
 
 
 class FailureSettings(ConfigTable):
-    """How often chips fail, by which clock, and when their slice is back."""
+    """How often chips fail, on which clock, and how long their slice takes to recover."""
 
     mtbi_years: float = Field(
         1.0, gt=0, le=1e12, description="Mean time between failures of one chip."
@@ -53,20 +52,20 @@ class FailureSettings(ConfigTable):
         description="executed: chips fail only while steps run, as in the paper; wall: at any "
         "time, also while the learner reconfigures or waits.",
     )
-    return_seconds: Seconds = Field(58.0, description="Mean time until a failed slice is back.")
-    return_a: Positive = Field(1.0, description="Exponent of the exponentiated Weibull law.")
-    return_c: Positive = Field(1.5, description="Shape of the exponentiated Weibull law.")
+    return_seconds: Seconds = Field(58.0, description="Mean time until a failed slice recovers.")
+    return_a: Positive = Field(1.0, description="Exponent of the return time (exp. Weibull).")
+    return_c: Positive = Field(1.5, description="Shape of the return time (exp. Weibull).")
 
 
 class CostSettings(ConfigTable):
-    """What a step takes, and what each failure costs the learner that it hits."""
+    """Step time, and the time that a failure costs the affected learner."""
 
-    step_seconds: Step = Field(5.0, description="A training step of a learner of speed 1.")
-    detection_seconds: Seconds = Field(0.0, description="From the failing step's end to noticing.")
-    down_seconds: Seconds = Field(9.0, description="To go on without a slice (elastic).")
-    up_seconds: Seconds = Field(18.0, description="To take slices back in (elastic).")
+    step_seconds: Step = Field(5.0, description="Step time of a learner of speed 1.")
+    detection_seconds: Seconds = Field(0.0, description="Detection time after a failing step.")
+    down_seconds: Seconds = Field(9.0, description="Time to drop a failed slice (elastic).")
+    up_seconds: Seconds = Field(18.0, description="Time to add recovered slices (elastic).")
     restart_seconds: Seconds = Field(
-        18.0, description="To start again once all slices are back (not elastic)."
+        18.0, description="Time to restart once all slices have recovered (not elastic)."
     )
     failing_step: Literal["kept", "lost"] = Field(
         "kept", description="Whether the work of the step in which a chip fails counts."
@@ -74,43 +73,43 @@ class CostSettings(ConfigTable):
 
 
 class SyncSettings(ConfigTable):
-    """The rounds on top: quorum, grace window, network times and the syncer's own failures."""
+    """Merge rounds: quorum, grace window, transfer times and syncer failures."""
 
     quorum: int = Field(1, ge=1, description="K: distinct learners that a merge needs.")
     gamma: float = Field(0.8, ge=0, le=1, description="Share of the slack used as grace; 0: none.")
     inner_steps: int = Field(24, ge=1, description="H: median steps between two versions.")
     fragments: int = Field(24, ge=1, description="P: fragments of the model.")
     overlap: int = Field(2, ge=1, description="tau: rounds open and unmerged at once.")
-    upload_seconds: Seconds = Field(1.0, description="A delta's way to the store.")
-    merge_seconds: Seconds = Field(0.5, description="A merge.")
-    fetch_seconds: Seconds = Field(1.0, description="A merged fragment's way to the learners.")
-    jitter: float = Field(0.0, ge=0, lt=1, description="A step takes 1 +- this, drawn each step.")
-    syncer_mtbf_hours: Seconds = Field(0.0, description="Between two syncer failures; 0: never.")
-    failover_seconds: Seconds = Field(30.0, description="Until a standby merges on.")
+    upload_seconds: Seconds = Field(1.0, description="Time to upload a delta.")
+    merge_seconds: Seconds = Field(0.5, description="Time to merge a fragment.")
+    fetch_seconds: Seconds = Field(1.0, description="Time to download a merged fragment.")
+    jitter: float = Field(0.0, ge=0, lt=1, description="Random relative variation of step time.")
+    syncer_mtbf_hours: Seconds = Field(0.0, description="Syncer MTBF; 0: it never fails.")
+    failover_seconds: Seconds = Field(30.0, description="Time until a standby takes over.")
     answer_while_paused: bool = Field(
         False, description="A learner that reconfigures still offers its last copy."
     )
     run_on_seconds: float | None = Field(
-        None, ge=0, description="Longest training without a merge; left out: learners never wait."
+        None, ge=0, description="Longest training without a merge; unset: learners never wait."
     )
 
 
 class ScavengingSettings(ConfigTable):
-    """Extra learners that come and go beside those of the cluster (its base)."""
+    """Preemptible learners in addition to the base cluster."""
 
     budget_days: float = Field(
         10.0, gt=0, le=1e4, description="The token budget: days of work of the base alone."
     )
-    extra: float = Field(4.0, ge=0, le=1e6, description="Extra learners, with a schedule.")
-    period_hours: Positive = Field(24.0, description="Length of a day, with a schedule.")
-    share: float = Field(0.5, ge=0, le=1, description="Part of a day, with the schedule clock.")
-    join_seconds: Seconds = Field(60.0, description="Until a newcomer trains (decoupled).")
+    extra: float = Field(4.0, ge=0, le=1e6, description="Extra learners (`work` and `clock`).")
+    period_hours: Positive = Field(24.0, description="Period of the `work` and `clock` traces.")
+    share: float = Field(0.5, ge=0, le=1, description="Available share of a period (`clock`).")
+    join_seconds: Seconds = Field(60.0, description="Startup time of a new learner (decoupled).")
     resize_seconds: Seconds = Field(
-        27.0, description="All stop for this long at a change of size (data parallel)."
+        27.0, description="Time that the job stops for each resize (data parallel)."
     )
     extended_step: float = Field(
         1.0, ge=1, le=1e3,
-        description="How much longer a data-parallel step takes while the extra is there.",
+        description="Slowdown factor of a data-parallel step with extra learners.",
     )  # fmt: skip
 
 
@@ -134,26 +133,23 @@ class Scenario(ConfigTable):
         return per_learner / (self.failures.mtbi_years * YEAR_SECONDS)
 
     def step_seconds(self, learner: int) -> float:
-        """What a step takes on this learner."""
         speeds = self.cluster.speeds
         return self.costs.step_seconds / speeds[learner % len(speeds)]
 
     def with_cluster(self, learners: int, elastic: bool, chips: int) -> Scenario:
-        """The same assumptions for another cluster."""
-        told = {"learners": learners, "elastic": elastic, "chips": chips}
-        return self.model_copy(update={"cluster": self.cluster.model_copy(update=told)})
+        overrides = {"learners": learners, "elastic": elastic, "chips": chips}
+        return self.model_copy(update={"cluster": self.cluster.model_copy(update=overrides)})
 
     def with_clock(self, clock: Clock) -> Scenario:
-        """The same assumptions by another failure clock."""
         return self.model_copy(
             update={"failures": self.failures.model_copy(update={"clock": clock})}
         )
 
 
-def parse_scenario(settings: Sequence[str], told: dict[str, dict[str, Any]]) -> Scenario:
-    """The scenario of `--set` lines such as `costs.up_seconds=25`, and of what else was told.
+def parse_scenario(settings: Sequence[str], overrides: dict[str, dict[str, Any]]) -> Scenario:
+    """Builds a scenario from `--set` values such as `costs.up_seconds=25`, then `overrides`.
 
-    Raises ConfigInvalid naming the setting and the nearest known one.
+    Raises ConfigInvalid, naming the invalid setting or the nearest known one.
     """
     tables: dict[str, dict[str, Any]] = {}
     for setting in settings:
@@ -162,16 +158,18 @@ def parse_scenario(settings: Sequence[str], told: dict[str, dict[str, Any]]) -> 
         if not (equals and dot and table and key):
             raise ConfigInvalid(f"--set {setting!r}: write it as costs.up_seconds=25")
         tables.setdefault(table, {})[key] = _parse_value(text.strip())
-    for table, values in told.items():
+    for table, values in overrides.items():
         tables.setdefault(table, {}).update(values)
     try:
         scenario = Scenario.model_validate(tables)
     except ValidationError as error:
-        raise ConfigInvalid("; ".join(_describe_error(fault) for fault in error.errors())) from None
+        raise ConfigInvalid(
+            "; ".join(_describe_error(detail) for detail in error.errors())
+        ) from None
     if scenario.sync.quorum > scenario.cluster.learners:
         raise ConfigInvalid(
             f"sync.quorum {scenario.sync.quorum} is more than the "
-            f"{scenario.cluster.learners} learners there are"
+            f"{scenario.cluster.learners} learners of the cluster"
         )
     per_step = scenario.failures_per_second() * scenario.costs.step_seconds
     if per_step > FAILURES_PER_STEP_MAX:
@@ -189,10 +187,10 @@ def _parse_value(text: str) -> Any:
         return text
 
 
-def _describe_error(fault: Any) -> str:
-    path = ".".join(str(part) for part in fault["loc"])
-    if fault["type"] != "extra_forbidden":
-        return f"{path}: {fault['msg']}"
+def _describe_error(detail: Any) -> str:
+    path = ".".join(str(part) for part in detail["loc"])
+    if detail["type"] != "extra_forbidden":
+        return f"{path}: {detail['msg']}"
     near = difflib.get_close_matches(path, _known_settings(), n=1, cutoff=0.0)
     return f"{path}: no such setting; the nearest is {near[0]}"
 

@@ -1,4 +1,4 @@
-"""The door from the goodput model to a synthetic tape: what was asked, as a cluster and a run."""
+"""`replay goodput --tape`: writes a synthetic tape for a goodput scenario."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from replay.synthetic.write_run import write_synthetic
 
 @dataclass(frozen=True, slots=True)
 class TapeRequest:
-    """A tape that is wanted: where, of which run, with how many failures (None: unscaled)."""
+    """The options of `--tape`. If `failures` is None, time is not scaled."""
 
     folder: Path
     config: Path
@@ -31,37 +31,40 @@ class TapeRequest:
 
 
 def write_tape(
-    scenario: Scenario, asked: TapeRequest, availability: Availability | None
+    scenario: Scenario, request: TapeRequest, availability: Availability | None
 ) -> dict[str, object]:
-    """Writes the tape; what it comes to, as it is told in JSON.
+    """Writes the tape and returns the summary that `--json` prints.
 
-    With an availability nothing fails, as in the model of scavenging. Raises ConfigInvalid when
-    the options, the run and the cluster do not fit each other.
+    With `availability`, no chips fail, as in the scavenging model. Raises ConfigInvalid if the
+    options, the run and the cluster are incompatible.
     """
-    run = load_config(asked.config).run
+    run = load_config(request.config).run
     check_same_rounds(run, scenario)
     steps = inner_steps_of(run, scenario.cluster.learners)
     big_steps = 1.0
-    if asked.failures is not None:
+    if request.failures is not None:
         if availability is not None:
-            raise ConfigInvalid("--failures goes without --scavenge: nothing fails there")
-        big_steps = big_steps_for(scenario, asked.failures, steps)
+            raise ConfigInvalid(
+                "--failures cannot be combined with --scavenge, where no chips fail"
+            )
+        big_steps = big_steps_for(scenario, request.failures, steps)
     cluster = _scaled_cluster(scenario, big_steps, steps, availability)
-    written = asdict(write_synthetic(asked.folder, run, cluster, asked.seed))
+    written = asdict(write_synthetic(request.folder, run, cluster, request.seed))
     written["tape"] = str(written["tape"])
     written["goodput"] = round(100 * float(written["goodput"]), 3)
     return {**written, "inner_steps": round(steps, 3), "big_steps": big_steps}
 
 
-def summary_lines(run_file: Path, told: dict[str, object]) -> Iterator[str]:
-    """The same for people."""
+def summary_lines(run_file: Path, summary: dict[str, object]) -> Iterator[str]:
+    """Formats the result of `write_tape`."""
     yield (
-        f"{told['tape']}: {told['events']} facts, {told['merges']} merges, {told['lives']} lives, "
-        f"{told['tokens']:,} tokens in {told['run_seconds']:,.0f} simulated seconds"
+        f"{summary['tape']}: {summary['events']} events, {summary['merges']} merges, "
+        f"{summary['lives']} incarnations, {summary['tokens']:,} tokens in "
+        f"{summary['run_seconds']:,.0f} simulated seconds"
     )
     yield (
-        f"goodput {told['goodput']:.1f} %; about {told['inner_steps']:.0f} inner steps a learner, "
-        f"each standing for {told['big_steps']:.3g} of the cluster's (run of {run_file})"
+        f"goodput {summary['goodput']:.1f} %; about {summary['inner_steps']:.0f} inner steps per "
+        f"learner, each representing {summary['big_steps']:.3g} cluster steps (config {run_file})"
     )
 
 
@@ -71,6 +74,6 @@ def _scaled_cluster(
     if availability is None:
         return cluster_of(scenario, big_steps)
     base_seconds = steps * scenario.costs.step_seconds
-    shrunk = base_seconds / (scenario.scavenging.budget_days * DAY_SECONDS)
-    spans = tuple((length * shrunk, learners) for length, learners in availability.spans)
+    scale = base_seconds / (scenario.scavenging.budget_days * DAY_SECONDS)
+    spans = tuple((length * scale, learners) for length, learners in availability.spans)
     return cluster_of(scenario, failing=False, availability=Availability(spans))
