@@ -1,5 +1,5 @@
-"""Tapes of runs that nobody trained: the production machines, under a cluster that is only told.
+"""Synthetic tapes: the production state machines, run on a simulated cluster without tensors.
 
-What stands on such a tape happened in no time and moved no tensor; `replay retrain` then trains
-under it for real. Every fingerprint on it begins with "synthetic".
+`replay retrain` trains a real model on the schedule that such a tape records. Every fingerprint on
+the tape starts with "synthetic".
 """

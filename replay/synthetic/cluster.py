@@ -1,15 +1,12 @@
-"""What a synthetic run runs on: learners, their speeds and network, failures, and capacity that
-comes and goes. A value; draws nothing.
+"""The cluster of a synthetic run: learners, speeds, network, failures and extra capacity.
 
-The failures are those of `replay goodput`, in the seconds of the big cluster. Time is scaled by
-one number, `big_steps`: how many steps of the big cluster one inner step of the small model stands
-for.
+Failures come from the goodput model, in seconds of the big cluster. `big_steps` scales time: it is
+the number of big-cluster steps that one inner step of the small model represents.
 
-Kept whatever `big_steps` is: each learner's goodput, the share of its slices, MTBF over return
-delay and over reconfiguration time, and each transfer over a step of the model. With
-`big_steps` = 1 also MTBF, return delay and reconfiguration time over a step: a pause then costs as
-many rounds as in the big cluster. With `big_steps` = b, b times as many failures fall into a run
-of so many steps, and each pause is b times shorter in steps.
+Any scale preserves each learner's goodput and share of active slices, the ratios of MTBF to
+recovery and reconfiguration time, and the ratio of transfer time to step time. At scale 1, a pause
+also costs as many rounds as on the big cluster. At scale b, a run has b times as many failures per
+step, and each pause lasts 1/b as many steps.
 """
 
 from __future__ import annotations
@@ -21,24 +18,22 @@ from decodiloco.errors import ConfigInvalid
 from decodiloco.local.availability import Availability
 from replay.goodput.settings import Scenario
 
-MESSAGE_SHARE = 0.01  # a word's or fact's way, as a share of a step: seconds are free, order is not
+MESSAGE_SHARE = 0.01  # message latency in steps: negligible as time, but it affects event order
 LEARNERS_MAX = 256
 
 
 @dataclass(frozen=True, slots=True)
 class SyntheticCluster:
-    """Learners of a base, which may fail, and extra ones, which come and go and never fail.
+    """Base learners, which may fail, and extra learners, which are preempted but never fail.
 
-    `step_seconds`: what a step takes on each learner of the base; their number is M. An extra
-    learner takes the median of these.
-    `upload_seconds`, `fetch_seconds`: a delta's or checkpoint's way to the store, a merged
-    fragment's way from it. `merge_seconds`: a merge. `message_seconds`: a word's way to the tape,
-    and a fact's to each learner.
-    `jitter`: each step and transfer takes 1 +- this, drawn each time.
-    `answers_while_paused`: a learner that reconfigures still offers, fetches and speaks.
-    `failures`: the law by which slices fail and come back, of `len(step_seconds)` learners; None:
-    nothing fails. Its own speeds and times of the network are not looked at.
-    `availability`: how many extra learners there are, and when, in seconds; None: never any.
+    `step_seconds`: the step time of each of the M base learners. Extra learners use the median.
+    `upload_seconds`: storing a delta or checkpoint. `fetch_seconds`: downloading a fragment.
+    `message_seconds`: the latency between a learner and the tape, in either direction.
+    `jitter`: the random relative variation of each step and transfer.
+    `answers_while_paused`: whether a reconfiguring learner still offers, fetches and sends.
+    `failures`: the failure model for M learners, if any. Step and network times of the run do not
+    come from it.
+    `availability`: the number of extra learners over time, if any.
     """
 
     step_seconds: tuple[float, ...]
@@ -60,12 +55,12 @@ class SyntheticCluster:
 
     @property
     def learners(self) -> int:
-        """M, the learners of the base."""
+        """M, the number of base learners."""
         return len(self.step_seconds)
 
     @property
     def median_step_seconds(self) -> float:
-        """The step of the median learner of the base (the lower one of two)."""
+        """The lower median over the base learners."""
         return sorted(self.step_seconds)[(self.learners - 1) // 2]
 
 
@@ -77,8 +72,8 @@ def cluster_of(
 ) -> SyntheticCluster:
     """The cluster of a goodput scenario; `availability` is in seconds of the scaled run.
 
-    Raises ConfigInvalid for what a tape cannot tell: work of a failing step that is lost, a syncer
-    that fails, learners that wait for merges.
+    Raises ConfigInvalid for settings that a synthetic tape cannot represent: lost failing steps,
+    syncer failures and learners that wait for merges.
     """
     _check_scenario(scenario)
     assert big_steps > 0.0
@@ -97,16 +92,16 @@ def cluster_of(
 
 
 def big_steps_for(scenario: Scenario, failures: float, steps: float) -> float:
-    """The scale at which about so many failures of the whole cluster fall into so many steps.
+    """The time scale at which the cluster has about `failures` failures in `steps` steps.
 
-    Counted over stepping time, as the paper does; by the wall clock there are some more.
+    Counts stepping time only, as the paper does. The wall clock yields slightly more failures.
     """
     per_second = scenario.failures_per_second() * scenario.cluster.learners
     return failures / (per_second * scenario.costs.step_seconds * steps)
 
 
 def inner_steps_of(run: RunConfig, learners: int) -> float:
-    """About how many inner steps a learner of M trains until the run's end, when nothing fails."""
+    """Estimates the inner steps per learner until the run ends, assuming no failures."""
     if run.end.tokens is not None:
         return run.end.tokens / (learners * run.training.batch_sequences * run.model.context)
     if run.end.steps is not None:
@@ -118,18 +113,18 @@ def inner_steps_of(run: RunConfig, learners: int) -> float:
 
 
 def check_run_fits(run: RunConfig, cluster: SyntheticCluster) -> None:
-    """Raises ConfigInvalid when a run cannot be played on a cluster."""
+    """Raises ConfigInvalid if the run cannot be simulated on the cluster."""
     inner_steps_of(run, cluster.learners)
     needed = max(run.quorum, run.learners_min)
     if needed > cluster.learners:
         raise ConfigInvalid(
-            f"run {run.name} begins with {run.learners_min} learners and merges {run.quorum}; "
-            f"the cluster has {cluster.learners}: set run.quorum and run.learners_min lower, or "
-            "--learners higher"
+            f"run {run.name} has learners_min {run.learners_min} and quorum {run.quorum}, but "
+            f"the cluster has {cluster.learners} learners: lower run.quorum and run.learners_min, "
+            "or raise --learners"
         )
     if cluster.learners > LEARNERS_MAX:
         raise ConfigInvalid(
-            f"{cluster.learners} learners; a tape is made of {LEARNERS_MAX} at most"
+            f"a synthetic tape supports at most {LEARNERS_MAX} learners, got {cluster.learners}"
         )
 
 
@@ -143,21 +138,18 @@ def _check_scenario(scenario: Scenario) -> None:
 
 
 def check_same_rounds(run: RunConfig, scenario: Scenario) -> None:
-    """Raises ConfigInvalid when rounds were set for the cluster, and the run has others.
-
-    On a tape the rounds are those of the run; what was not set is not compared.
-    """
-    theirs = {
+    """Raises ConfigInvalid if an explicit `sync.*` setting contradicts the run's config."""
+    of_run = {
         "quorum": run.quorum,
         "gamma": run.window.gamma,
         "inner_steps": run.inner_steps,
         "fragments": run.fragments,
         "overlap": run.window.overlap,
     }
-    for name in sorted(scenario.sync.model_fields_set & theirs.keys()):
-        ours = getattr(scenario.sync, name)
-        if ours != theirs[name]:
+    for name in sorted(scenario.sync.model_fields_set & of_run.keys()):
+        value = getattr(scenario.sync, name)
+        if value != of_run[name]:
             raise ConfigInvalid(
-                f"sync.{name} is {ours}, but run {run.name} has {theirs[name]}; on a tape the "
-                "rounds are the run's: leave it out, or change the run"
+                f"sync.{name} is {value}, but run {run.name} has {of_run[name]}; a tape uses the "
+                "run's config: remove the setting or change the run"
             )

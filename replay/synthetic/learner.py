@@ -1,10 +1,9 @@
-"""One life of a learner in a synthetic run: the production machine, stepping as a schedule says."""
+"""One incarnation of a synthetic learner: the production state machine, driven by a schedule."""
 
 from __future__ import annotations
 
 import math
 from collections.abc import Callable
-from typing import TYPE_CHECKING
 
 from decodiloco.fragments.schedule import pace_steps, rounds_ahead
 from decodiloco.learner import machine
@@ -25,7 +24,6 @@ from decodiloco.learner.local_events import (
     StepTrained,
     VersionsAdopted,
 )
-from decodiloco.learner.local_reducer import apply_local
 from decodiloco.learner.outbox import join_message, next_message
 from decodiloco.learner.residuals import to_store
 from decodiloco.learner.state import (
@@ -38,151 +36,149 @@ from decodiloco.learner.state import (
     OfferDelta,
     StoreCheckpoint,
 )
+from replay.synthetic.context import LearnerPlan, SyntheticContext
 from replay.synthetic.marker import NAME
 from streams.envelope import Envelope
 from streams.event_parts import Moments
-from streams.events import RoundOpened
-
-if TYPE_CHECKING:
-    from replay.synthetic.learner_slot import LearnerSlot
+from streams.events import LearnerMessage, RoundOpened
 
 
 class SyntheticLearner:
-    """Loads, joins, trains, copies, uploads, fetches, adopts, speaks, leaves; or is killed."""
+    """Carries out each of the machine's commands as a delay followed by its local event."""
 
-    def __init__(self, seat: LearnerSlot, state: LearnerState, number: int) -> None:
+    def __init__(
+        self,
+        context: SyntheticContext,
+        plan: LearnerPlan,
+        state: LearnerState,
+        number: int,
+        send: Callable[[LearnerMessage], None],
+    ) -> None:
         self.state = state
-        self._slot, self._run, self._number = seat, seat.run, number
-        self._schedule = seat.plan.schedule
-        self._scheduler = seat.run.scheduler
-        self._is_over = False
-        self._round_heard_at = self._stepped_at = self._scheduler.now
+        self._context, self._plan, self._number, self._send = context, plan, number, send
+        self._schedule, self._scheduler = plan.schedule, context.scheduler
+        self.is_dead = False
+        self._round_seen_at = self._stepped_at = self._scheduler.now
         self._resume_check_at = -math.inf
 
     def begin(self) -> None:
-        """Fetches the newest version of every fragment, all at once, then joins."""
+        """Fetches the newest version of every fragment in parallel, then joins."""
         versions = tuple(fragment.newest for fragment in self.state.fragments)
         self._call_later(
-            self._jittered(self._run.cluster.fetch_seconds), lambda: self._join(versions)
+            self._jittered(self._context.cluster.fetch_seconds), lambda: self._join(versions)
         )
 
-    def hear(self, envelope: Envelope) -> None:
-        """A fact has arrived."""
+    def receive(self, envelope: Envelope) -> None:
+        """Folds one tape record and reacts to it."""
         joined = self.state.incarnation
         if isinstance(envelope.event, RoundOpened):
-            self._round_heard_at = self._scheduler.now
+            self._round_seen_at = self._scheduler.now
         self.state = machine.fold(self.state, envelope)
         if self.state.incarnation and not joined:
             self._stepped_at = self._scheduler.now
-            first = next(self._slot.plan.draws) if self._number == 1 else 1.0
-            self._step(first * self._slot.plan.step_seconds)
+            first = next(self._plan.draws) if self._number == 1 else 1.0
+            self._step(first * self._plan.step_seconds)
         if self.state.left or (self.state.closed is not None and not self.state.incarnation):
             self.kill()
-            self._slot.remove(self)
             return
         self._work_in_background()
 
     def leave(self) -> None:
-        """Told that its machines are taken away: it says what it has to say, and goes."""
+        """Handles a preemption notice: sends the pending messages, then leaves."""
         if not self.state.incarnation:
             self.kill()
-            self._slot.remove(self)
         elif self.state.is_active and not self.state.closed:
             self._apply_local(LeaveRequested(Leaving("preempted")))
             self._work_in_background()
 
     def kill(self) -> None:
-        """Nothing of it happens any more; words on their way arrive."""
-        self._is_over = True
-
-    # Coming into the run.
+        """Cancels all pending callbacks. Messages already sent still arrive."""
+        self.is_dead = True
 
     def _join(self, versions: tuple[int, ...]) -> None:
         if self.state.closed is not None:
             self.kill()
-            self._slot.remove(self)
             return
-        nonce = self._run.manifests.digest(f"{self.state.learner} life {self._number}")[:16]
+        nonce = self._context.manifests.digest(f"{self.state.learner} life {self._number}")[:16]
         self._apply_local(ModelLoaded(versions, nonce))
         moments = optimizer_moments(self.state)
         if moments.source == "own":
             self._apply_local(
                 ResidualsRestored(self.state.checkpoints[self.state.learner].residuals)
             )
-        word = join_message(self.state, self._slot.region, NAME, moments)
-        self._run.send(word, self._slot.region)
+        self._send(join_message(self.state, self._plan.region, NAME, moments))
 
     # Training.
 
     def _step(self, seconds: float) -> None:
-        """Begins a step that takes so many seconds of stepping; pauses come on top."""
-        begun = self._scheduler.now
-        end = self._schedule.step_end(begun, seconds)
+        """Starts a step that needs `seconds` of stepping time, not counting pauses."""
+        started_at = self._scheduler.now
+        end = self._schedule.step_end(started_at, seconds)
         if end < math.inf:
-            self._call_later(end - begun, lambda: self._finish_step(begun))
+            self._call_later(end - started_at, lambda: self._finish_step(started_at))
 
-    def _finish_step(self, begun: float) -> None:
-        """A step is done: what is owed between two steps is done, and the next one begins."""
+    def _finish_step(self, started_at: float) -> None:
+        """Runs the step-boundary commands and starts the next step."""
         if not self.state.is_active:
             return
-        now, run = self._scheduler.now, self._run.config
-        share = self._schedule.share_between(begun, now)
+        now, run = self._scheduler.now, self._context.config
+        share = self._schedule.share_between(started_at, now)
         tokens = batch_with_share(run.training.batch_sequences, share) * run.model.context
         self._apply_local(StepTrained(tokens, 0.0, b"", now - self._stepped_at))
         self._stepped_at = now
-        for ask in boundary_commands(self.state, self._next_rounds()):
-            match ask:
+        for command in boundary_commands(self.state, self._next_rounds()):
+            match command:
                 case CopyFragments():
-                    self._apply_local(FragmentsCopied(ask.fragments))
+                    self._apply_local(FragmentsCopied(command.fragments))
                 case AdoptVersions():
-                    self._apply_local(VersionsAdopted(ask.versions, ask.refresh))
+                    self._apply_local(VersionsAdopted(command.versions, command.refresh))
                 case StoreCheckpoint():
-                    self._checkpoint(ask)
+                    self._checkpoint(command)
                 case Leave():
-                    raise AssertionError("a final model is not stepped")
+                    raise AssertionError("a learner must not step after it has the final model")
         if self.state.final:
-            digest = self._run.manifests.digest("model")
+            digest = self._context.manifests.digest("model")
             self._apply_local(LeaveRequested(Leaving("finished", digest)))
         self._work_in_background()
-        self._step(self._jittered(self._slot.plan.step_seconds))
+        self._step(self._jittered(self._plan.step_seconds))
 
     def _next_rounds(self) -> range:
-        state, run = self.state, self._run.config
+        state, run = self.state, self._context.config
         mean_seconds, pace_seconds = state.step_seconds or 0.0, state.pace_seconds
         if not state.round:
             pace_seconds = mean_seconds * pace_steps(run.inner_steps, run.fragments)
-        since_seconds = self._scheduler.now - self._round_heard_at
+        since_seconds = self._scheduler.now - self._round_seen_at
         return rounds_ahead(state.round, pace_seconds, since_seconds, mean_seconds, run.fragments)
 
-    def _checkpoint(self, ask: StoreCheckpoint) -> None:
+    def _checkpoint(self, command: StoreCheckpoint) -> None:
         state = self.state
-        manifest = self._run.manifests.checkpoint(
-            state.learner, state.incarnation, ask.learner_step
+        manifest = self._context.manifests.checkpoint(
+            state.learner, state.incarnation, command.learner_step
         )
-        self._apply_local(CheckpointCaptured(ask.learner_step))
-        held = tuple(one.position for one in to_store(state))
-        saved = CheckpointSaved(ask.learner_step, state.step, manifest, held)
-        self._apply_later(self._jittered(self._run.cluster.upload_seconds), saved)
+        self._apply_local(CheckpointCaptured(command.learner_step))
+        residuals = tuple(residual.position for residual in to_store(state))
+        saved = CheckpointSaved(command.learner_step, state.step, manifest, residuals)
+        self._apply_later(self._jittered(self._context.cluster.upload_seconds), saved)
 
-    # Beside training.
+    # Background work.
 
     def _work_in_background(self) -> None:
-        """Begins what may be done beside training, and says what is to be said; not in a pause."""
-        if self._is_over or not self.state.incarnation or self._is_paused():
+        """Starts pending transfers and sends the next message, unless paused."""
+        if self.is_dead or not self.state.incarnation or self._is_paused():
             return
-        for ask in background_commands(self.state):
-            if isinstance(ask, OfferDelta):
-                self._offer(ask)
+        for command in background_commands(self.state):
+            if isinstance(command, OfferDelta):
+                self._offer(command)
             else:
-                self._fetch(ask)
-        word = next_message(self.state)
-        if word is not None:
-            self._apply_local(MessageSent(word))
-            self._run.send(word, self._slot.region)
+                self._fetch(command)
+        message = next_message(self.state)
+        if message is not None:
+            self._apply_local(MessageSent(message))
+            self._send(message)
 
     def _is_paused(self) -> bool:
-        """Whether it reconfigures, and does nothing else; then it looks again afterwards."""
-        if self._run.cluster.answers_while_paused or self.state.leaving is not None:
+        """Whether the learner is reconfiguring. If so, schedules background work for afterwards."""
+        if self._context.cluster.answers_while_paused or self.state.leaving is not None:
             return False
         resumes = self._schedule.resumes_at(self._scheduler.now)
         if resumes <= self._scheduler.now:
@@ -192,48 +188,48 @@ class SyntheticLearner:
             self._call_later(resumes - self._scheduler.now, self._work_in_background)
         return True
 
-    def _offer(self, ask: OfferDelta) -> None:
-        self._apply_local(OfferStarted(ask.round, ask.copy))
-        manifest = self._run.manifests.delta(
-            self.state.learner, self.state.incarnation, ask.copy.fragment, ask.copy.learner_step
+    def _offer(self, command: OfferDelta) -> None:
+        self._apply_local(OfferStarted(command.round, command.copy))
+        manifest = self._context.manifests.delta(
+            self.state.learner,
+            self.state.incarnation,
+            command.copy.fragment,
+            command.copy.learner_step,
         )
-        seconds = self._jittered(self._run.cluster.upload_seconds)
-        self._apply_later(seconds, OfferStored(ask.round, ask.copy, manifest, seconds))
+        seconds = self._jittered(self._context.cluster.upload_seconds)
+        self._apply_later(seconds, OfferStored(command.round, command.copy, manifest, seconds))
 
-    def _fetch(self, ask: FetchVersion) -> None:
-        self._apply_local(FetchStarted(ask.fragment, ask.version))
-        seconds = self._jittered(self._run.cluster.fetch_seconds)
-        self._apply_later(seconds, FetchCompleted(ask.fragment, ask.version, seconds))
+    def _fetch(self, command: FetchVersion) -> None:
+        self._apply_local(FetchStarted(command.fragment, command.version))
+        seconds = self._jittered(self._context.cluster.fetch_seconds)
+        self._apply_later(seconds, FetchCompleted(command.fragment, command.version, seconds))
 
-    def _apply_later(self, seconds: float, happening: LocalEvent) -> None:
-        def happen() -> None:
-            self._apply_local(happening)
+    def _apply_later(self, seconds: float, event: LocalEvent) -> None:
+        def callback() -> None:
+            self._apply_local(event)
             self._work_in_background()
 
-        self._call_later(seconds, happen)
+        self._call_later(seconds, callback)
 
-    def _apply_local(self, happening: LocalEvent) -> None:
-        self.state = apply_local(self.state, happening)
+    def _apply_local(self, event: LocalEvent) -> None:
+        self.state = machine.fold(self.state, event)
 
-    def _call_later(self, seconds: float, happen: Callable[[], None]) -> None:
-        self._scheduler.call_later(seconds, lambda: None if self._is_over else happen())
+    def _call_later(self, seconds: float, callback: Callable[[], None]) -> None:
+        self._scheduler.call_later(seconds, lambda: None if self.is_dead else callback())
 
     def _jittered(self, seconds: float) -> float:
-        """What a step or a transfer that takes so long takes this time."""
-        jitter = self._run.cluster.jitter
-        return seconds * (1.0 + jitter * (2.0 * next(self._slot.plan.draws) - 1.0))
+        jitter = self._context.cluster.jitter
+        return seconds * (1.0 + jitter * (2.0 * next(self._plan.draws) - 1.0))
 
 
 def batch_with_share(batch_sequences: int, share: float) -> int:
-    """What a learner trains in a step with this share of its slices: rounded, at least one."""
+    """The batch size for a share of active slices: rounded, and at least 1."""
     return max(1, round(batch_sequences * share))
 
 
 def optimizer_moments(state: LearnerState) -> Moments:
-    """Where a newcomer's optimizer moments come from: as a live one would choose."""
-    from decodiloco.learner.joining import (
-        checkpoint_candidates,  # loads torch, which only newcomers need
-    )
+    """Chooses the source of a joining learner's optimizer state, as a real learner does."""
+    from decodiloco.learner.joining import checkpoint_candidates  # local: it imports torch
 
-    found = checkpoint_candidates(state)
-    return found[0][1] if found else Moments(source="zero", age_steps=0)
+    candidates = checkpoint_candidates(state)
+    return candidates[0][1] if candidates else Moments(source="zero", age_steps=0)

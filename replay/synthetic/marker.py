@@ -1,4 +1,4 @@
-"""How a synthetic tape says that it is one. Pure."""
+"""Marks a tape as synthetic and detects the marker. Pure."""
 
 from __future__ import annotations
 
@@ -13,26 +13,21 @@ FINGERPRINT = "synthetic: no byte named on this tape was made, but those of the 
 
 @dataclass(slots=True)
 class SyntheticMarker:
-    """What the syncers of a tape say of it. One of them that made something makes it a real one.
-
-    A learner may call itself what it likes.
-    """
+    """A tape is synthetic only if all its syncers claim so. Learner fingerprints are ignored."""
 
     claims: list[bool] = field(default_factory=list)
 
     @property
     def is_synthetic(self) -> bool:
-        """Whether every syncer so far said that nothing was made."""
         return bool(self.claims) and all(self.claims)
 
     def observe(self, envelope: Envelope) -> None:
-        """Takes one record in."""
-        mark = says_synthetic(envelope)
-        if mark is not None:
-            self.claims.append(mark)
+        claim = claims_synthetic(envelope)
+        if claim is not None:
+            self.claims.append(claim)
 
 
-def says_synthetic(envelope: Envelope) -> bool | None:
-    """Whether this fact says that the tape is synthetic; None when it does not say."""
+def claims_synthetic(envelope: Envelope) -> bool | None:
+    """Whether a syncer's takeover carries the marker; None for any other event."""
     event = envelope.event
     return event.fingerprint.startswith(NAME) if isinstance(event, SyncerTookOver) else None

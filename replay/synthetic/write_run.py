@@ -1,6 +1,4 @@
-"""A synthetic run in a folder: `run.tape`, and `store/` with the one thing that is real, the
-opening and the first fragments of the built-in model.
-"""
+"""Writes a synthetic run: `run.tape`, and a `store/` with the opening and initial fragments."""
 
 from __future__ import annotations
 
@@ -25,11 +23,10 @@ from streams.events import FragmentMerged, LearnerJoined, RunClosed
 
 @dataclass(frozen=True, slots=True)
 class WrittenRun:
-    """What was written, and what the tape comes to.
+    """Summary of a synthetic tape. The field names are keys of `replay goodput --tape --json`.
 
-    `lives`: joins of learners; `run_seconds`: simulated, until the run was closed; `goodput`:
-    tokens against those that the base trains in this time when nothing fails (more with extra
-    learners).
+    `lives` counts incarnations. `run_seconds` is the simulated time until the run closed. `goodput`
+    is relative to the base learners without failures, so extra learners can raise it above 1.
     """
 
     tape: Path
@@ -45,15 +42,15 @@ class WrittenRun:
 def write_synthetic(
     folder: Path, run: RunConfig, cluster: SyntheticCluster, seed: int
 ) -> WrittenRun:
-    """Writes the tape of this run on this cluster, and what it takes to train under it.
+    """Writes the tape and the blobs that `replay retrain` needs.
 
-    The first parameters are those that `run.model` draws from its seed. Raises ConfigInvalid when
-    run and cluster do not fit or there is a tape already, Unwritable when the disk says no.
+    The initial parameters come from the seed of `run.model`. Raises ConfigInvalid if the run does
+    not fit the cluster or the tape exists, and Unwritable if the folder cannot be written.
     """
     check_run_fits(run, cluster)
     tape = folder / TAPE_NAME
     if tape.exists():
-        raise ConfigInvalid(f"{tape} is there already; name another folder")
+        raise ConfigInvalid(f"{tape} already exists; choose another folder")
     try:
         (folder / STORE_NAME).mkdir(parents=True, exist_ok=True)
     except OSError as error:
@@ -77,10 +74,10 @@ def _summarize(
         if isinstance(envelope.event, RunClosed):
             break
     else:
-        raise AssertionError("a synthetic run is closed")
+        raise AssertionError("a synthetic tape must contain RunClosed")
     seconds = envelope.time_seconds - records[0].time_seconds
-    each = run.training.batch_sequences * run.model.context
-    most = sum(each * seconds / step for step in cluster.step_seconds)
+    step_tokens = run.training.batch_sequences * run.model.context
+    ideal_tokens = sum(step_tokens * seconds / step for step in cluster.step_seconds)
     return WrittenRun(
         tape=tape,
         events=len(records),
@@ -88,6 +85,6 @@ def _summarize(
         lives=sum(isinstance(e.event, LearnerJoined) for e in records),
         tokens=envelope.event.tokens,
         run_seconds=seconds,
-        goodput=envelope.event.tokens / most,
+        goodput=envelope.event.tokens / ideal_tokens,
         digest=records[-1].digest.hex(),
     )
