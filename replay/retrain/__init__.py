@@ -1,1 +1,1 @@
-"""Training again: the learners of a tape run once more, and their deltas compared with it."""
+"""Retrains the learners of a tape and compares their deltas with the recorded ones."""

@@ -1,7 +1,4 @@
-"""The door of `replay retrain`: reads what was asked, trains again, prints what was found.
-
-Heavy imports stand inside the functions, so that `replay --help` answers at once.
-"""
+"""The `replay retrain` command. Heavy imports are local to keep `replay --help` fast."""
 
 from __future__ import annotations
 
@@ -28,16 +25,16 @@ if TYPE_CHECKING:
 
 
 def retrain(
-    place: TapeArgument,
+    tape: TapeArgument,
     data: Annotated[
         str | None,
-        typer.Option(metavar="GLOB", help="The run's own text, when it lies elsewhere by now."),
+        typer.Option(metavar="GLOB", help="The run's training text, if it has moved."),
     ] = None,
     learner: Annotated[
         list[str] | None,
         typer.Option(
             metavar="ID",
-            help="Train only this learner (may be given again); others' deltas are read.",
+            help="Retrain only this learner (repeatable); use the stored deltas of the others.",
         ),
     ] = None,
     until: Annotated[
@@ -45,52 +42,51 @@ def retrain(
     ] = None,
     evaluate: Annotated[
         int | None,
-        typer.Option(min=1, metavar="MERGES", help="Tell the held-out loss after so many merges."),
+        typer.Option(min=1, metavar="MERGES", help="Report the held-out loss every MERGES merges."),
     ] = None,
     store: StoreOption = None,
     store_endpoint: EndpointOption = None,
     as_json: JsonOption = False,
 ) -> None:
-    """Train the learners of a run again, and compare every delta with the tape.
+    """Retrain the learners of a run and compare every delta with the tape.
 
     The learners read the same text from the same cursors, adopt the same versions at the same
-    steps, end and come back as on the tape; each merge is made from what they made.
+    steps, and stop and rejoin as recorded. Each merge is recomputed from their deltas.
 
-    What decides: on the machine that was recorded (the same fingerprint: processor, versions,
-    threads) every delta must be identical, bit for bit, as must every merge and the last model;
-    else exit 1, and the first difference is named. On another machine deltas are only measured:
-    how far they lie from the stored ones. That is no proof, and exit 0. Whatever differs is
-    replaced by the tape's stored bytes, so that the rest can still be compared; when these are
-    missing: exit 1, or 3 where a horizon let go of them.
-    On a synthetic tape nothing is compared: the losses of the merged model are what is told.
+    If this machine has the recorded fingerprint (processor, versions, threads), every delta, every
+    merge and the final model must match bit for bit. Otherwise the command reports the first
+    difference and exits 1. On another machine it only measures the distance to the stored deltas,
+    which proves nothing, and exits 0.
+
+    A blob that differs is replaced by the stored one so that the rest can still be compared. If
+    that is missing, the exit code is 1, or 3 if retention deleted it. On a synthetic tape nothing
+    is compared, and the command reports the loss of the merged model.
     """
     from replay.retrain.report import report_lines, result_as_json
     from replay.retrain.retraining import RetrainScope
     from replay.tape.source import find_source
 
-    begun_seconds = time.perf_counter()
-    found = find_source(place, store, store_endpoint)
-    print_note(found.note)
-    wanted = RetrainScope(tuple(learner or ()), until, evaluate)
-    with progress("training again") as tell:
-        outcome = rerun_of(found, data, wanted, tell)
-    for line in report_lines(outcome):
+    started_seconds = time.perf_counter()
+    source = find_source(tape, store, store_endpoint)
+    print_note(source.note)
+    scope = RetrainScope(tuple(learner or ()), until, evaluate)
+    with progress("retraining") as report_progress:
+        result = retrain_source(source, data, scope, report_progress)
+    for line in report_lines(result):
         print(line)
     if as_json:
-        seconds = time.perf_counter() - begun_seconds
-        print_json(result_as_json(outcome, seconds))
-    if outcome.unread and outcome.horizon.position and outcome.first_failure is None:
-        raise outcome.horizon.beyond_horizon(
-            outcome.run, "what came out otherwise, to be taken as stored,"
-        )
-    if not outcome.ok:
+        seconds = time.perf_counter() - started_seconds
+        print_json(result_as_json(result, seconds))
+    if result.unread and result.horizon.position and result.first_failure is None:
+        raise result.horizon.beyond_horizon(result.run, "the stored copy of a blob that differs")
+    if not result.ok:
         raise typer.Exit(1)
 
 
-def rerun_of(
-    place: TapeSource, data: str | None, wanted: RetrainScope, tell: ReportProgress
+def retrain_source(
+    source: TapeSource, data: str | None, scope: RetrainScope, report_progress: ReportProgress
 ) -> RetrainResult:
-    """Trains the tape of a place again, on its own text or on that at `data`."""
+    """Retrains a tape. `data` overrides the location of the training text."""
     from decodiloco.errors import BlobMissing, ConfigInvalid
     from decodiloco.training.corpus import read_corpus
     from replay.errors import NotReached
@@ -100,36 +96,36 @@ def rerun_of(
     from replay.tape.horizon import horizon_of
     from streams.events import LearnerJoined
 
-    records = list(place.envelopes())
-    opened = opening_event(records[0] if records else None, place)
-    joins = (record.event for record in records)
-    known = sorted({each.learner for each in joins if isinstance(each, LearnerJoined)})
-    for name in wanted.learners:
+    records = list(source.envelopes())
+    opened = opening_event(records[0] if records else None, source)
+    events = (record.event for record in records)
+    known = sorted({event.learner for event in events if isinstance(event, LearnerJoined)})
+    for name in scope.learners:
         if name not in known:
             raise NotReached(
-                f"run {place.run}: no learner {name} on this tape; there are {', '.join(known)}"
+                f"run {source.run}: no learner {name} on this tape; there are {', '.join(known)}"
             )
-    reach = horizon_of(records)
-    if wanted.learners and reach.position:
-        raise reach.beyond_horizon(
-            place.run, "what learners that are not trained again have offered"
+    horizon = horizon_of(records)
+    if scope.learners and horizon.position:
+        raise horizon.beyond_horizon(
+            source.run, "the stored work of the learners that are not retrained"
         )
-    store = place.open_store(opened)
+    store = source.open_store(opened)
     try:
         opening = read_opening(store, opened)
         for _ in fold_checked(records, opening):
-            pass  # a tape that cannot be is no script
+            pass  # reject an invalid tape before training
         run = opening.run
         training = run.training if data is None else run.training.model_copy(update={"data": data})
         try:
             corpus = read_corpus(training, run.model.context)
         except ConfigInvalid as error:
-            hint = "" if data is not None else "; name the run's own text with --data"
+            hint = "" if data is not None else "; pass the run's training text with --data"
             raise ConfigInvalid(f"{error}{hint}") from None
-        return retrain_tape(records, opening, store, corpus, wanted, tell)
+        return retrain_tape(records, opening, store, corpus, scope, report_progress)
     except BlobMissing as error:
-        if not reach.position:
+        if not horizon.position:
             raise
-        raise reach.beyond_horizon(place.run, f"what is needed ({error})") from error
+        raise horizon.beyond_horizon(source.run, f"a required blob ({error})") from error
     finally:
         store.close()

@@ -1,7 +1,7 @@
-"""Holds what was made again against the tape, and says with which bytes to go on.
+"""Compares recomputed blobs with the tape and chooses which version to continue with.
 
-What is identical goes on by itself. What differs is counted, measured against the bytes in the
-tape's store, and replaced by them: one difference must not make all that follows differ.
+A blob that differs is counted, measured and replaced by the stored one, so that one difference does
+not propagate to everything after it.
 """
 
 from __future__ import annotations
@@ -24,41 +24,42 @@ from replay.retrain.compare import RetrainDifference, delta_distance
 from replay.retrain.merged_model import VersionManifests
 from replay.retrain.overlay_store import tensors_of
 from replay.retrain.result import IncarnationResult, RetrainResult
-from replay.retrain.retrained_learner import MadeCheckpoint, MadeDelta
+from replay.retrain.retrained_learner import RecomputedCheckpoint, RecomputedDelta
 from streams.codec import pack
 from streams.events import FragmentMerged, RunClosed
 from streams.manifest import Manifest
 
 
 class TapeComparator:
-    """Compares, and counts into what was found. On a synthetic tape there is nothing to compare."""
+    """Records comparisons in a `RetrainResult`. Compares nothing on a synthetic tape."""
 
-    def __init__(self, opening: Opening, store: BlobStore, found: RetrainResult) -> None:
+    def __init__(self, opening: Opening, store: BlobStore, result: RetrainResult) -> None:
         self._run = opening.run.name
         self._store = store
-        self._result = found
+        self._result = result
         self._recorded: dict[int, tuple[Manifest | None, ...]] = {
             fragment: (manifest, None, None) for fragment, manifest in enumerate(opening.fragments)
         }
 
-    def choose_delta(self, row: IncarnationResult, made: MadeDelta) -> Manifest:
-        """The delta to go on with: ours, or the tape's where ours differs and its can be read."""
-        offer, ours = made.offer, made.encoded.manifest
+    def choose_delta(self, row: IncarnationResult, recomputed: RecomputedDelta) -> Manifest:
+        """Returns the stored delta if it differs and is readable, else the recomputed one."""
+        offer, actual = recomputed.offer, recomputed.encoded.manifest
         if self._result.synthetic:
-            return ours
+            return actual
         row.deltas.compared += 1
-        if pack(made.cursor) != offer.cursor:
-            what = f"made again, it stands at {made.cursor} in its text; the tape says otherwise"
-            told = offer.learner, offer.learner_step, offer.fragment
+        if pack(recomputed.cursor) != offer.cursor:
+            description = f"the recomputed data cursor {recomputed.cursor} differs from the tape"
+            where = offer.learner, offer.learner_step, offer.fragment
             self._result.add_difference(
-                RetrainDifference(made.position, what, *told), not row.fingerprint_differences
+                RetrainDifference(recomputed.position, description, *where),
+                not row.fingerprint_differences,
             )
-        if ours == offer.manifest:
+        if actual == offer.manifest:
             row.deltas.identical += 1
-            return ours
+            return actual
         difference = RetrainDifference(
-            made.position,
-            f"made again, the delta has digest {_short(ours)}; the tape says "
+            recomputed.position,
+            f"the recomputed delta has digest {_short(actual)}; the tape has "
             f"{_short(offer.manifest)}",
             offer.learner,
             offer.learner_step,
@@ -66,89 +67,95 @@ class TapeComparator:
         )
         self._result.add_difference(difference, not row.fingerprint_differences)
         try:
-            theirs = read_tensors(self._store, key_of_offer(self._run, offer), offer.manifest)
+            recorded = read_tensors(self._store, key_of_offer(self._run, offer), offer.manifest)
         except (BlobMissing, BlobCorrupt):
             row.deltas.unread += 1
-            return ours
-        row.distances.append(delta_distance(tensors_of(made.encoded), theirs))
+            return actual
+        row.distances.append(delta_distance(tensors_of(recomputed.encoded), recorded))
         self._result.replaced_by_stored += 1
         return offer.manifest
 
-    def choose_moments(self, row: IncarnationResult, made: MadeCheckpoint) -> RawArrays | None:
-        """The tape's moments to go on with, where ours differ and these can be read; else None."""
+    def choose_moments(
+        self, row: IncarnationResult, recomputed: RecomputedCheckpoint
+    ) -> RawArrays | None:
+        """Returns the stored optimizer state if it differs and is readable, else None."""
         if self._result.synthetic:
             return None
-        stored, ours = made.stored, made.encoded.manifest
+        stored, actual = recomputed.stored, recomputed.encoded.manifest
         row.checkpoints.compared += 1
-        if ours == stored.manifest:
+        if actual == stored.manifest:
             row.checkpoints.identical += 1
             return None
-        theirs: RawArrays | None = None
+        recorded: RawArrays | None = None
         try:
             key = key_of_checkpoint(self._run, stored)
-            theirs = read_raw(self._store, key, stored.manifest)
+            recorded = read_raw(self._store, key, stored.manifest)
         except (BlobMissing, BlobCorrupt):
             row.checkpoints.unread += 1
-        if theirs is not None and _same_moments(made.arrays, theirs):
+        if recorded is not None and _same_moments(recomputed.arrays, recorded):
             row.checkpoints.identical += 1
             row.random_only += 1
             return None
         difference = RetrainDifference(
-            made.position,
-            f"made again, the checkpoint has digest {_short(ours)}; the tape says "
+            recomputed.position,
+            f"the recomputed checkpoint has digest {_short(actual)}; the tape has "
             f"{_short(stored.manifest)}",
             stored.learner,
             stored.learner_step,
         )
-        row.unexplained += not made.is_fully_reported
+        row.unexplained += not recomputed.is_fully_reported
         self._result.add_difference(
-            difference, made.is_fully_reported and not row.fingerprint_differences
+            difference, recomputed.is_fully_reported and not row.fingerprint_differences
         )
-        self._result.replaced_by_stored += theirs is not None
-        return theirs
+        self._result.replaced_by_stored += recorded is not None
+        return recorded
 
     def choose_version(
-        self, position: int, event: FragmentMerged, order: MergeOrder, made: MergedFragment
+        self, position: int, event: FragmentMerged, order: MergeOrder, recomputed: MergedFragment
     ) -> VersionManifests:
-        """The version to go on with. From the tape's own deltas it must be the same anywhere."""
-        found = self._result
-        ours = made.parameters.manifest, made.momentum.manifest, made.report.manifest
-        if found.synthetic:
-            return ours
-        found.merges.compared += 1
-        told = event.parameters, event.momentum, event.report
-        before, self._recorded[event.fragment] = self._recorded[event.fragment], told
-        if ours == told:
-            found.merges.identical += 1
-            return ours
-        is_theirs = before == (order.parameters, order.momentum, order.report)
+        """Chooses like `choose_delta`. Given the recorded inputs, a merge must match anywhere."""
+        result = self._result
+        actual = (
+            recomputed.parameters.manifest,
+            recomputed.momentum.manifest,
+            recomputed.report.manifest,
+        )
+        if result.synthetic:
+            return actual
+        result.merges.compared += 1
+        recorded = event.parameters, event.momentum, event.report
+        before, self._recorded[event.fragment] = self._recorded[event.fragment], recorded
+        if actual == recorded:
+            result.merges.identical += 1
+            return actual
+        has_recorded_inputs = before == (order.parameters, order.momentum, order.report)
         difference = RetrainDifference(
             position,
-            f"merged again, version {event.version} has parameters {_short(ours[0])}, momentum "
-            f"{_short(ours[1])} and report {_short(ours[2])}; the tape says {_short(told[0])}, "
-            f"{_short(told[1])} and {_short(told[2])}",
+            f"recomputed version {event.version} has parameters {_short(actual[0])}, momentum "
+            f"{_short(actual[1])} and report {_short(actual[2])}; the tape has "
+            f"{_short(recorded[0])}, {_short(recorded[1])} and {_short(recorded[2])}",
             fragment=event.fragment,
         )
-        found.add_difference(difference, is_theirs)
+        result.add_difference(difference, has_recorded_inputs)
         if not self._can_read(event):
-            found.merges.unread += 1
-            return ours
-        found.replaced_by_stored += 1
-        return told
+            result.merges.unread += 1
+            return actual
+        result.replaced_by_stored += 1
+        return recorded
 
     def check_model(self, position: int, closed: RunClosed, digest: bytes) -> None:
-        """The closed model's digest against the run's."""
+        """Compares the digest of the final model with the recorded one."""
         if self._result.synthetic:
             return
         models = self._result.models
         models.compared += 1
         models.identical += digest == closed.digest
         if digest != closed.digest:
-            what = (
-                f"the closed model has digest {digest.hex()[:16]}; the tape says "
+            description = (
+                f"the final model has digest {digest.hex()[:16]}; the tape has "
                 f"{closed.digest.hex()[:16]}"
             )
-            self._result.add_difference(RetrainDifference(position, what), True)
+            self._result.add_difference(RetrainDifference(position, description), True)
 
     def _can_read(self, event: FragmentMerged) -> bool:
         parameters, momentum, report = blobs_named_by(self._run, event)
@@ -161,12 +168,12 @@ class TapeComparator:
         return True
 
 
-def _same_moments(ours: Mapping[str, Any], theirs: Mapping[str, Any]) -> bool:
-    """Whether two checkpoints hold the same moments and residuals, whatever their random states."""
+def _same_moments(actual: Mapping[str, Any], recorded: Mapping[str, Any]) -> bool:
+    """Whether two checkpoints have equal moments and residuals, ignoring RNG state."""
     kinds = (MOMENT_PREFIX, RESIDUAL_PREFIX)
-    names = sorted(name for name in ours if name.startswith(kinds))
-    return names == sorted(name for name in theirs if name.startswith(kinds)) and all(
-        np.array_equal(ours[name], theirs[name]) for name in names
+    names = sorted(name for name in actual if name.startswith(kinds))
+    return names == sorted(name for name in recorded if name.startswith(kinds)) and all(
+        np.array_equal(actual[name], recorded[name]) for name in names
     )
 
 

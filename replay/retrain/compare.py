@@ -1,4 +1,4 @@
-"""How what was trained again compares with the tape: fingerprints and distances. Pure."""
+"""Compares machine fingerprints and measures the distance between deltas. Pure."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ UNLABELLED_FIELDS = ("machine", "system")
 
 @dataclass(frozen=True, slots=True)
 class DeltaDistance:
-    """How far one delta lies from another: |ours - theirs| / |theirs|, and their cosine."""
+    """|actual - recorded| / |recorded|, and the cosine similarity of the two deltas."""
 
     relative: float
     cosine: float
@@ -26,7 +26,7 @@ class DeltaDistance:
 
 @dataclass(frozen=True, slots=True)
 class RetrainDifference:
-    """Something that came out otherwise than the tape says."""
+    """A recomputed value that does not match the tape."""
 
     position: int
     description: str
@@ -35,38 +35,38 @@ class RetrainDifference:
     fragment: int | None = None
 
 
-def delta_distance(ours: Arrays, theirs: Arrays) -> DeltaDistance:
+def delta_distance(actual: Arrays, recorded: Arrays) -> DeltaDistance:
     """The distance of two deltas of one fragment, in float64 over all their tensors."""
-    gap = squares_ours = squares_theirs = product = 0.0
-    for name, their in theirs.items():
-        our = ours[name]
+    squares_error = squares_actual = squares_recorded = product = 0.0
+    for name, reference in recorded.items():
+        tensor = actual[name]
         with np.errstate(all="ignore"):
-            gap += square_sum((our - their).reshape(-1))
-            product += float(np.dot(our.reshape(-1).astype(np.float64), their.reshape(-1)))
-        squares_ours += square_sum(our.reshape(-1))
-        squares_theirs += square_sum(their.reshape(-1))
-    size = math.sqrt(squares_theirs)
-    both = math.sqrt(squares_ours) * size
+            squares_error += square_sum((tensor - reference).reshape(-1))
+            product += float(np.dot(tensor.reshape(-1).astype(np.float64), reference.reshape(-1)))
+        squares_actual += square_sum(tensor.reshape(-1))
+        squares_recorded += square_sum(reference.reshape(-1))
+    norm = math.sqrt(squares_recorded)
+    norms = math.sqrt(squares_actual) * norm
     return DeltaDistance(
-        math.sqrt(gap) / size if size else math.inf if gap else 0.0,
-        product / both if both else float("nan"),
+        math.sqrt(squares_error) / norm if norm else math.inf if squares_error else 0.0,
+        product / norms if norms else float("nan"),
     )
 
 
 def fingerprint_fields(fingerprint: str) -> dict[str, str]:
-    """A fingerprint's fields by name: the first two stand alone, the others begin with theirs."""
+    """Parses a fingerprint. The first two fields are bare values, the others "name value"."""
     fields: dict[str, str] = {}
-    for place, part in enumerate(fingerprint.split(", ")):
+    for index, part in enumerate(fingerprint.split(", ")):
         name, _, value = part.partition(" ")
-        if place < len(UNLABELLED_FIELDS):
-            name, value = UNLABELLED_FIELDS[place], part
+        if index < len(UNLABELLED_FIELDS):
+            name, value = UNLABELLED_FIELDS[index], part
         fields[name] = value
     return fields
 
 
-def fingerprint_differences(ours: str, theirs: str) -> tuple[str, ...]:
-    """The fields in which two fingerprints part, such as "torch 2.8.0 there, 2.9.1 here"."""
-    here, there = fingerprint_fields(ours), fingerprint_fields(theirs)
+def fingerprint_differences(actual: str, recorded: str) -> tuple[str, ...]:
+    """The fields in which two fingerprints differ, such as "torch 2.8.0 there, 2.9.1 here"."""
+    here, there = fingerprint_fields(actual), fingerprint_fields(recorded)
     return tuple(
         f"{name} {there.get(name, 'unknown')} there, {here.get(name, 'unknown')} here"
         for name in sorted(here.keys() | there.keys())
@@ -75,6 +75,6 @@ def fingerprint_differences(ours: str, theirs: str) -> tuple[str, ...]:
 
 
 def fingerprint_threads(fingerprint: str) -> int | None:
-    """How many threads a fingerprint was taken with; None where it does not say."""
-    told = fingerprint_fields(fingerprint).get("threads", "")
-    return int(told) if told.isdecimal() and 1 <= int(told) <= 1024 else None
+    """The thread count in a fingerprint; None if it is missing or invalid."""
+    threads = fingerprint_fields(fingerprint).get("threads", "")
+    return int(threads) if threads.isdecimal() and 1 <= int(threads) <= 1024 else None

@@ -1,7 +1,6 @@
-"""What the learners of a tape did, step by step, worked out from its facts. Pure.
+"""Reconstructs from a tape what each learner did at each step. Pure; reads no blobs.
 
-Knows the tape's words and what a learner does with them; it must not know tensors or bytes. The
-whole tape is read first, since a word may tell later what was adopted before.
+The whole tape is read first, because a message can report an adoption long after it happened.
 """
 
 from __future__ import annotations
@@ -35,15 +34,12 @@ Version = tuple[int, int]  # a fragment and its version
 
 @dataclass(slots=True)
 class TrainingHistory:
-    """All lives, by the position of their `LearnerJoined`, and what the merges say to them.
+    """All incarnations, keyed by the position of their `LearnerJoined`, and the merges.
 
-    `clocks` are the run's at each version: the merge that made it, and the tokens at the opening
-    of its round. `merged_at` gives, for an offer that is in a merge, the position of the merge.
-    `uses` counts how often a version is written into a model, `moments` how many lives take
-    their moments from the checkpoint at a position, `residuals` in how many deltas and checkpoints
-    the residual of an offer is. `synthetic`: nobody trained; the tape was made
-    up, and names bytes that were never made. Only its syncers say so: a learner may call itself
-    what it likes.
+    `clocks` has, for each version, its merge step and the token count when its round opened.
+    `merged_at` maps the position of an offer to that of its merge. The `*_uses` fields are
+    reference counts: loads of a version, incarnations that start from a checkpoint, and deltas and
+    checkpoints that contain an offer's residual.
     """
 
     incarnations: dict[int, IncarnationHistory] = field(default_factory=dict)
@@ -55,16 +51,16 @@ class TrainingHistory:
     is_synthetic: bool = False
 
     def clock(self, fragment: int, version: int) -> RunClock:
-        """The run's clock at a version; it stands at zero at the opening."""
+        """The run's clock at a version; zero for the initial version."""
         return self.clocks.get((fragment, version), RUN_START)
 
 
 def read_history(
     envelopes: Iterable[Envelope], opening: Opening, learners: Sequence[str] = ()
 ) -> TrainingHistory:
-    """The script of a tape; with `learners`, only of their lives.
+    """The history of all learners, or only of `learners` if given.
 
-    Raises Differs where a life cannot have gone as the tape tells it.
+    Raises Differs if the tape describes an impossible incarnation.
     """
     reader = _HistoryReader(opening)
     for envelope in envelopes:
@@ -74,7 +70,7 @@ def read_history(
 
 @dataclass(slots=True)
 class _IncarnationEvents:
-    """What else is heard of one life: its words in order, and where its bytes were at fault."""
+    """One incarnation's adoptions, offers and non-finite deltas, in tape order."""
 
     adoptions: dict[tuple[int, int, int], Adoption] = field(default_factory=dict)
     offers: list[tuple[int, DeltaOffered]] = field(default_factory=list)
@@ -82,7 +78,7 @@ class _IncarnationEvents:
 
 
 class _HistoryReader:
-    """Reads a tape once, and then writes each life's boundaries."""
+    """Collects events in one pass, then builds each incarnation's step boundaries."""
 
     def __init__(self, opening: Opening) -> None:
         self._run: RunConfig = opening.run
@@ -90,16 +86,15 @@ class _HistoryReader:
         self._history = TrainingHistory()
         self._events: dict[int, _IncarnationEvents] = {}
         self._tokens: dict[int, int] = {}
-        self._versions: dict[int, int] = {}  # of the merge that an offer is in
+        self._versions: dict[int, int] = {}  # offer position -> the version it was merged into
         self._offers: dict[int, DeltaOffered] = {}
         self._checkpoints: list[tuple[int, CheckpointStored]] = []
-        self._marks = SyntheticMarker()
+        self._marker = SyntheticMarker()
         self._steps: list[tuple[int, int]] = [(0, 0)]  # position and step of each merge
 
     def read(self, envelope: Envelope) -> None:
-        """Takes in the next fact."""
         position, event = envelope.position, envelope.event
-        self._marks.observe(envelope)
+        self._marker.observe(envelope)
         match event:
             case LearnerJoined():
                 self._joined(position, event)
@@ -122,126 +117,122 @@ class _HistoryReader:
             case _:
                 pass
 
-    def finish(self, chosen: frozenset[str]) -> TrainingHistory:
-        """The script, once the whole tape is read."""
-        script = self._history
-        if chosen:
-            script.incarnations = {
-                position: life
-                for position, life in script.incarnations.items()
-                if life.learner in chosen
+    def finish(self, learners: frozenset[str]) -> TrainingHistory:
+        """Call after the last record."""
+        history = self._history
+        if learners:
+            history.incarnations = {
+                position: incarnation
+                for position, incarnation in history.incarnations.items()
+                if incarnation.learner in learners
             }
-        script.is_synthetic = self._marks.is_synthetic
-        for position, life in script.incarnations.items():
-            self._add_adoptions(life, self._events[position])
-            self._count_uses(life)
-        return script
+        history.is_synthetic = self._marker.is_synthetic
+        for position, incarnation in history.incarnations.items():
+            self._add_adoptions(incarnation, self._events[position])
+            self._count_uses(incarnation)
+        return history
 
     def _joined(self, position: int, event: LearnerJoined) -> None:
-        life = IncarnationHistory(
+        incarnation = IncarnationHistory(
             position, event, last_step=event.learner_step, last_position=position
         )
-        life.tokens_by_step[event.learner_step] = event.tokens_trained
-        life.moments_position = self._checkpoint_of(event)
-        self._history.incarnations[position] = life
+        incarnation.tokens_by_step[event.learner_step] = event.tokens_trained
+        incarnation.moments_position = self._checkpoint_of(event)
+        self._history.incarnations[position] = incarnation
         self._events[position] = _IncarnationEvents()
 
     def _offered(self, position: int, event: DeltaOffered) -> None:
-        life = self._incarnation_of(position, event)
-        began = life.joined.learner_step
-        if event.learner_step <= began or min(event.tokens, event.inner_steps) < 1:
+        incarnation = self._incarnation_of(position, event)
+        joined_step = incarnation.joined.learner_step
+        if event.learner_step <= joined_step or min(event.tokens, event.inner_steps) < 1:
             raise Differs(
                 f"{event.inner_steps} steps and {event.tokens} tokens, offered at step "
-                f"{event.learner_step} of a life that began at step {began}",
+                f"{event.learner_step} of an incarnation that joined at step {joined_step}",
                 position,
             )
-        heard = self._events[event.incarnation]
+        events = self._events[event.incarnation]
         for at in event.residuals:
             self._check_residual(position, event, at)
         self._offers[position] = event
-        heard.offers.append((position, event))
-        self._note_adoptions(life, heard, position, event)
-        life.tokens_by_step[event.learner_step] = event.tokens_trained
-        life.boundary_after(event.learner_step).offers[position] = event
-        self._extend(life, position, event.learner_step)
+        events.offers.append((position, event))
+        self._note_adoptions(incarnation, events, position, event)
+        incarnation.tokens_by_step[event.learner_step] = event.tokens_trained
+        incarnation.boundary_after(event.learner_step).offers[position] = event
+        self._extend(incarnation, position, event.learner_step)
 
     def _check_residual(self, position: int, event: DeltaOffered, at: int) -> None:
-        """A residual is of a merged offer of the same learner and fragment."""
+        """A residual must come from a merged offer of the same learner and fragment."""
         offer = self._offers.get(at)
-        ours = offer is not None and (offer.learner, offer.fragment) == (
-            event.learner,
-            event.fragment,
-        )
-        if not ours or at not in self._history.merged_at:
+        owner = None if offer is None else (offer.learner, offer.fragment)
+        if owner != (event.learner, event.fragment) or at not in self._history.merged_at:
             raise Differs(
-                f"it holds the residual of {at}, which is no merged offer of learner "
+                f"the delta includes the residual of {at}, which is not a merged offer of learner "
                 f"{event.learner} for fragment {event.fragment}",
                 position,
             )
 
     def _stored(self, position: int, event: CheckpointStored) -> None:
-        life = self._incarnation_of(position, event)
-        life.boundary_after(event.learner_step).checkpoint = position, event
-        self._extend(life, position, event.learner_step)
+        incarnation = self._incarnation_of(position, event)
+        incarnation.boundary_after(event.learner_step).checkpoint = position, event
+        self._extend(incarnation, position, event.learner_step)
         self._checkpoints.append((position, event))
 
     def _left(self, position: int, event: LearnerLeft) -> None:
-        life = self._incarnation_of(position, event)
-        life.tokens_by_step[event.learner_step] = event.tokens_trained
-        self._note_adoptions(life, self._events[event.incarnation], position, event)
+        incarnation = self._incarnation_of(position, event)
+        incarnation.tokens_by_step[event.learner_step] = event.tokens_trained
+        self._note_adoptions(incarnation, self._events[event.incarnation], position, event)
 
     def _merged(self, position: int, event: FragmentMerged) -> None:
-        script = self._history
+        history = self._history
         clock = RunClock(event.step, self._tokens.get(event.round, 0))
-        script.clocks[event.fragment, event.version] = clock
+        history.clocks[event.fragment, event.version] = clock
         for offer in event.contributions:
-            script.merged_at[offer] = position
+            history.merged_at[offer] = position
             self._versions[offer] = event.version
         self._steps.append((position, event.step))
         self._left_out(position, event.left_out)
 
     def _left_out(self, position: int, left_out: Iterable[LeftOut]) -> None:
-        for each in left_out:
-            offer = self._offers.get(each.position)
-            if offer is not None and each.reason.startswith(NOT_FINITE):
+        for entry in left_out:
+            offer = self._offers.get(entry.position)
+            if offer is not None and entry.reason.startswith(NOT_FINITE):
                 self._events[offer.incarnation].faults.append((position, offer.learner_step))
 
     def _incarnation_of(
         self, position: int, event: DeltaOffered | CheckpointStored | LearnerLeft
     ) -> IncarnationHistory:
-        life = self._history.incarnations.get(event.incarnation)
-        if life is None or life.learner != event.learner:
+        incarnation = self._history.incarnations.get(event.incarnation)
+        if incarnation is None or incarnation.learner != event.learner:
             raise Differs(
-                f"a word of learner {event.learner} in a life that began at {event.incarnation}, "
-                "where none of it did",
-                position,
+                f"learner {event.learner} has no incarnation {event.incarnation}", position
             )
-        return life
+        return incarnation
 
-    def _extend(self, life: IncarnationHistory, position: int, step: int) -> None:
-        life.last_step = max(life.last_step, step)
-        life.last_position = position
+    def _extend(self, incarnation: IncarnationHistory, position: int, step: int) -> None:
+        incarnation.last_step = max(incarnation.last_step, step)
+        incarnation.last_position = position
 
     def _note_adoptions(
         self,
-        life: IncarnationHistory,
-        heard: _IncarnationEvents,
+        incarnation: IncarnationHistory,
+        events: _IncarnationEvents,
         position: int,
         event: DeltaOffered | LearnerLeft,
     ) -> None:
-        life.reported_position = position
-        life.reported_step = max(life.reported_step, event.learner_step)
+        incarnation.reported_position = position
+        incarnation.reported_step = max(incarnation.reported_step, event.learner_step)
         held = event.held if isinstance(event, DeltaOffered) else ()
         for adoption in (*event.adopted, *held):
-            here = adoption.learner_step, adoption.fragment, adoption.version
-            heard.adoptions[here] = adoption
-            life.tokens_by_step[adoption.learner_step] = adoption.tokens_trained
+            key = adoption.learner_step, adoption.fragment, adoption.version
+            events.adoptions[key] = adoption
+            incarnation.tokens_by_step[adoption.learner_step] = adoption.tokens_trained
 
     def _checkpoint_of(self, event: LearnerJoined) -> int:
-        """The position of the checkpoint that this life took its moments from; 0 for none.
+        """The position of the checkpoint that supplied the optimizer state; 0 if it was fresh.
 
-        The rule of `decodiloco.learner.joining.candidates`, at the newest moment up to `seen` at
-        which a checkpoint of this age was to be had, without those that were passed over.
+        Applies the rule of `decodiloco.learner.joining.checkpoint_candidates` at the latest
+        position up to `seen` that yields the reported age, ignoring checkpoints that the learner
+        skipped.
         """
         if event.moments.source == "zero":
             return 0
@@ -249,21 +240,21 @@ class _HistoryReader:
         while seen > 0:
             known = [entry for entry in self._checkpoints if entry[0] <= seen]
             at, step = next(entry for entry in reversed(self._steps) if entry[0] <= seen)
-            newest = {stored.learner: (place, stored) for place, stored in known}
-            for place, stored in self._candidates(event, newest, step):
+            newest = {stored.learner: (position, stored) for position, stored in known}
+            for position, stored in self._candidates(event, newest, step):
                 if max(0, step - stored.step) == event.moments.age_steps:
-                    return place
-            seen = max([at, *(place for place, _ in known)]) - 1
+                    return position
+            seen = max([at, *(position for position, _ in known)]) - 1
         raise Differs(
-            f"learner {event.learner} took {event.moments.source} moments of an age of "
-            f"{event.moments.age_steps} steps, and no checkpoint on the tape fits",
+            f"learner {event.learner} loaded {event.moments.source} optimizer state that was "
+            f"{event.moments.age_steps} steps old, but no checkpoint on the tape matches",
             event.seen,
         )
 
     def _candidates(
         self, event: LearnerJoined, newest: dict[str, tuple[int, CheckpointStored]], step: int
     ) -> list[tuple[int, CheckpointStored]]:
-        passed = {(one.learner, one.learner_step) for one in event.moments.passed_over}
+        passed = {(entry.learner, entry.learner_step) for entry in event.moments.passed_over}
         newest = {
             name: entry
             for name, entry in newest.items()
@@ -275,76 +266,82 @@ class _HistoryReader:
         fresh = [entry for entry in others if step - entry[1].step <= self._run.inner_steps]
         return sorted(fresh, key=lambda entry: -entry[1].step)
 
-    def _add_adoptions(self, life: IncarnationHistory, heard: _IncarnationEvents) -> None:
-        """Puts the adoptions into a life's boundaries, those that no word told among them."""
-        told = list(heard.adoptions)
-        steps = {(fragment, version): step for step, fragment, version in told}
-        if not self._run.adoption.carry:  # there a base is older than the adoption
-            for _, offer in heard.offers:
-                here = offer.fragment, offer.base_version
-                if here not in steps and offer.base_version > life.joined.versions[offer.fragment]:
-                    steps[here] = offer.learner_step - offer.inner_steps
-                    told.append((steps[here], *here))
-        for step, fragment, version in sorted(told):
-            life.boundary_after(step).adoptions.append(AdoptedVersion(fragment, version))
-        for step in self._reset_steps(life, heard):
-            life.boundary_after(step).is_reset = True
+    def _add_adoptions(self, incarnation: IncarnationHistory, events: _IncarnationEvents) -> None:
+        """Adds the reported adoptions, and those implied by the base versions of offers."""
+        adoptions = list(events.adoptions)
+        steps = {(fragment, version): step for step, fragment, version in adoptions}
+        if not self._run.adoption.carry:  # with carry, an offer's base step precedes the adoption
+            for _, offer in events.offers:
+                key = offer.fragment, offer.base_version
+                if (
+                    key not in steps
+                    and offer.base_version > incarnation.joined.versions[offer.fragment]
+                ):
+                    steps[key] = offer.learner_step - offer.inner_steps
+                    adoptions.append((steps[key], *key))
+        for step, fragment, version in sorted(adoptions):
+            incarnation.boundary_after(step).adoptions.append(AdoptedVersion(fragment, version))
+        for step in self._reset_steps(incarnation, events):
+            incarnation.boundary_after(step).is_reset = True
         if self._run.adoption.carry:
-            self._find_merged(life, heard)
+            self._find_merged(incarnation, events)
 
-    def _reset_steps(self, life: IncarnationHistory, heard: _IncarnationEvents) -> list[int]:
-        """The steps at which all fragments were overwritten and the moments zeroed.
+    def _reset_steps(
+        self, incarnation: IncarnationHistory, events: _IncarnationEvents
+    ) -> list[int]:
+        """The steps at which the learner reloaded all fragments and reset its optimizer.
 
-        After a verdict `not finite` nothing is copied until then: it is the first step at which
-        every fragment is written and from which on the life's later offers begin.
+        After a `not finite` verdict, a learner copies nothing until the reset. The reset is
+        therefore the first step that adopts every fragment, at or after the base of its next
+        offers.
         """
-        whole = [
+        full_adoptions = [
             step
-            for step, boundary in sorted(life.boundaries.items())
-            if len({writing.fragment for writing in boundary.adoptions}) == self._fragments
+            for step, boundary in sorted(incarnation.boundaries.items())
+            if len({adoption.fragment for adoption in boundary.adoptions}) == self._fragments
         ]
-        healed: list[int] = []
-        for position, spoilt in sorted(heard.faults):
-            if healed and spoilt <= healed[-1]:
+        resets: list[int] = []
+        for position, fault_step in sorted(events.faults):
+            if resets and fault_step <= resets[-1]:
                 continue
-            later = [offer for at, offer in heard.offers if at > position]
+            later = [offer for at, offer in events.offers if at > position]
             bases = [offer.learner_step - offer.inner_steps for offer in later]
-            first = min((base for base in bases if base >= spoilt), default=spoilt)
-            healed += [step for step in whole if step >= first][:1]
-        return healed
+            first = min((base for base in bases if base >= fault_step), default=fault_step)
+            resets += [step for step in full_adoptions if step >= first][:1]
+        return resets
 
-    def _find_merged(self, life: IncarnationHistory, heard: _IncarnationEvents) -> None:
-        """Which work of this life is in each version that it adopts: *carry* wants to know."""
-        versions = list(life.joined.versions)
-        bases = [life.joined.learner_step] * self._fragments
-        for step, boundary in sorted(life.boundaries.items()):
-            for place, writing in enumerate(boundary.adoptions):
-                fragment = writing.fragment
+    def _find_merged(self, incarnation: IncarnationHistory, events: _IncarnationEvents) -> None:
+        """For carry: finds the learner's newest offer that each adopted version contains."""
+        versions = list(incarnation.joined.versions)
+        bases = [incarnation.joined.learner_step] * self._fragments
+        for step, boundary in sorted(incarnation.boundaries.items()):
+            for index, adoption in enumerate(boundary.adoptions):
+                fragment = adoption.fragment
                 merged = [
                     offer.learner_step
-                    for position, offer in heard.offers
+                    for position, offer in events.offers
                     if offer.fragment == fragment
-                    and versions[fragment] < self._versions.get(position, -1) <= writing.version
+                    and versions[fragment] < self._versions.get(position, -1) <= adoption.version
                     and offer.learner_step > bases[fragment]
                 ]
-                found = None if boundary.is_reset else max(merged, default=None)
-                boundary.adoptions[place] = replace(writing, merged_step=found)
-                versions[fragment] = writing.version
-                bases[fragment] = step if boundary.is_reset else found or bases[fragment]
+                merged_step = None if boundary.is_reset else max(merged, default=None)
+                boundary.adoptions[index] = replace(adoption, merged_step=merged_step)
+                versions[fragment] = adoption.version
+                bases[fragment] = step if boundary.is_reset else merged_step or bases[fragment]
 
-    def _count_uses(self, life: IncarnationHistory) -> None:
-        """Forgets what comes after the last step wanted, and counts what is used."""
-        script = self._history
-        if life.last_position == life.incarnation:
-            return  # nothing of this life is seen again
-        for fragment, version in enumerate(life.joined.versions):
-            script.version_uses[(fragment, version)] += 1
-        if life.moments_position:
-            script.checkpoint_uses[life.moments_position] += 1
-        for step, boundary in sorted(life.boundaries.items()):
-            if step >= life.last_step and not boundary.is_reset:
+    def _count_uses(self, incarnation: IncarnationHistory) -> None:
+        """Drops adoptions after the last step to retrain, and computes the reference counts."""
+        history = self._history
+        if incarnation.last_position == incarnation.incarnation:
+            return  # no offers or checkpoints, so it is not retrained
+        for fragment, version in enumerate(incarnation.joined.versions):
+            history.version_uses[(fragment, version)] += 1
+        if incarnation.moments_position:
+            history.checkpoint_uses[incarnation.moments_position] += 1
+        for step, boundary in sorted(incarnation.boundaries.items()):
+            if step >= incarnation.last_step and not boundary.is_reset:
                 boundary.adoptions = []
-            for writing in boundary.adoptions:
-                script.version_uses[(writing.fragment, writing.version)] += 1
-            for at in boundary.residuals(script.merged_at if script.is_synthetic else None):
-                script.residual_uses[at] += 1
+            for adoption in boundary.adoptions:
+                history.version_uses[(adoption.fragment, adoption.version)] += 1
+            for at in boundary.residuals(history.merged_at if history.is_synthetic else None):
+                history.residual_uses[at] += 1

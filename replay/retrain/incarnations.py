@@ -1,7 +1,4 @@
-"""One life of a learner as the tape tells it: what to do at which of its steps.
-
-Pure values, made by `replay.retrain.history` and carried out by `replay.retrain.retrained_learner`.
-"""
+"""What one incarnation did at each step. Built by `history`, run by `retrained_learner`. Pure."""
 
 from __future__ import annotations
 
@@ -14,10 +11,10 @@ from streams.events import CheckpointStored, DeltaOffered, LearnerJoined
 
 @dataclass(frozen=True, slots=True)
 class AdoptedVersion:
-    """A version put into the live parameters.
+    """A version loaded into the live parameters.
 
-    `merged_step` is the step of this life's newest offer that is in a merge between the anchor
-    before and this version; None when there is none.
+    `merged_step` is the step of this incarnation's newest offer that was merged between the
+    previous anchor and this version, if any.
     """
 
     fragment: int
@@ -27,10 +24,9 @@ class AdoptedVersion:
 
 @dataclass(slots=True)
 class StepBoundary:
-    """What is done after one step, in this order.
+    """The actions after one step, in order: offers (by position), adoptions, checkpoint.
 
-    First the copies of the offers made here, by the offers' positions; then the adoptions, which
-    overwrite when they heal, and zero the moments; then the checkpoint, with its position.
+    With `is_reset`, the adoptions overwrite the parameters and the optimizer state is cleared.
     """
 
     offers: dict[int, DeltaOffered] = field(default_factory=dict)
@@ -39,7 +35,7 @@ class StepBoundary:
     checkpoint: tuple[int, CheckpointStored] | None = None
 
     def residuals(self, only: Container[int] | None) -> Iterator[int]:
-        """The residuals in what is made here; with `only`, in the deltas of these offers."""
+        """The residuals that this boundary uses; with `only`, just those of the given offers."""
         for position, offer in self.offers.items():
             if only is None or position in only:
                 yield from offer.residuals
@@ -49,11 +45,11 @@ class StepBoundary:
 
 @dataclass(slots=True)
 class IncarnationHistory:
-    """From a `LearnerJoined` (at `incarnation`) to the last step that the tape wants to see.
+    """An incarnation from its `LearnerJoined` to its last offer or checkpoint.
 
-    `moments_at` is the position of the checkpoint that the optimizer's moments were taken from,
-    0 for none. `counts` are tokens trained by learner step, as the life's words tell them.
-    `told_step` and `told_position` are those of the last word that tells adoptions.
+    `moments_position` is the checkpoint that supplied the optimizer state, or 0. `tokens_by_step`
+    has the reported cumulative token counts. `reported_step` and `reported_position` identify the
+    last message that could report adoptions.
     """
 
     incarnation: int
@@ -67,53 +63,53 @@ class IncarnationHistory:
     reported_position: int = 0
 
     def is_fully_reported(self, position: int, step: int) -> bool:
-        """Whether all that moved this life by a checkpoint, said here of this step, is told.
+        """Whether the tape has all adoptions before the checkpoint at this position and step.
 
-        A life that was cut off leaves adoptions untold that came after its last offer.
+        A killed incarnation never reports the adoptions after its last offer.
         """
         return position < self.reported_position or step <= self.reported_step
 
     @property
     def learner(self) -> str:
-        """Who lives."""
         return self.joined.learner
 
     def boundary_after(self, step: int) -> StepBoundary:
-        """The boundary after a step, for whoever writes the script."""
+        """Creates the boundary if it does not exist yet."""
         return self.boundaries.setdefault(step, StepBoundary())
 
 
 class BatchSizes:
-    """How many sequences each step of a life took, from the tokens that its words tell.
+    """Infers the batch size of each step from the reported token counts.
 
-    Between two words they are spread over the steps as evenly as whole sequences can be, so a
-    constant batch comes out constant. After the last word, when only a checkpoint is known of,
-    each step takes a whole batch.
+    Sequences are spread as evenly as possible between two reports, which recovers a constant batch
+    size exactly. Steps after the last report use the full batch.
     """
 
-    def __init__(self, counts: Mapping[int, int], context: int, whole: int) -> None:
-        self._batch_sequences = whole
-        self._steps = sorted(counts)
-        self._counts = [counts[step] for step in self._steps]
+    def __init__(
+        self, tokens_by_step: Mapping[int, int], context: int, batch_sequences: int
+    ) -> None:
+        self._batch_sequences = batch_sequences
+        self._steps = sorted(tokens_by_step)
+        self._tokens = [tokens_by_step[step] for step in self._steps]
         self._context = context
 
     def sequences(self, step: int) -> int:
-        """Sequences in the step that ends at this boundary. Raises ValueError where none fit."""
-        place = bisect_left(self._steps, step)
-        assert place > 0, "a life's first step comes after its join"
-        if place == len(self._steps):
+        """The batch size of a step. Raises ValueError if the token counts allow none."""
+        index = bisect_left(self._steps, step)
+        assert index > 0, "the step must come after the join"
+        if index == len(self._steps):
             return self._batch_sequences
-        first, last = self._steps[place - 1], self._steps[place]
-        tokens = self._counts[place] - self._counts[place - 1]
+        first, last = self._steps[index - 1], self._steps[index]
+        tokens = self._tokens[index] - self._tokens[index - 1]
         if tokens < 0 or tokens % self._context:
             raise ValueError(
-                f"between steps {first} and {last} it trained {tokens} tokens, which are no "
-                f"whole sequences of {self._context}"
+                f"between steps {first} and {last} it trained {tokens} tokens, which is not a "
+                f"multiple of the context length {self._context}"
             )
-        whole, steps = tokens // self._context, last - first
-        taken = whole * (step - first) // steps - whole * (step - first - 1) // steps
-        if not 0 < taken <= self._batch_sequences:
+        total, steps = tokens // self._context, last - first
+        sequences = total * (step - first) // steps - total * (step - first - 1) // steps
+        if not 0 < sequences <= self._batch_sequences:
             raise ValueError(
-                f"step {step} took {taken} sequences, of a batch of {self._batch_sequences}"
+                f"step {step} took {sequences} sequences; the batch size is {self._batch_sequences}"
             )
-        return taken
+        return sequences

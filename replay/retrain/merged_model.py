@@ -1,7 +1,7 @@
-"""The merged fragments of a rerun: each made from its deltas, with the tape's word on who is in.
+"""The global model during retraining, merged from the recomputed deltas.
 
-Membership and weights are the tape's; windows and quorums are passed over. Holds the newest
-version of each fragment, and older ones while a life is still to write them into its model.
+Contributors and weights come from the tape, so windows and quorums play no part. Keeps the newest
+version of each fragment, and older ones until their last adoption.
 """
 
 from __future__ import annotations
@@ -30,12 +30,12 @@ from streams.manifest import Manifest
 VersionManifests = tuple[Manifest, Manifest, Manifest]  # of parameters, momentum and report
 
 
-class MergedModel:
-    """What is merged so far. `uses` says how often each version will be asked for."""
+class RetrainedModel:
+    """The fragments merged so far. `uses` counts the expected `take_version` calls per version."""
 
-    def __init__(self, opening: Opening, shelf: OverlayStore, uses: Mapping[Version, int]) -> None:
+    def __init__(self, opening: Opening, store: OverlayStore, uses: Mapping[Version, int]) -> None:
         self._opening = opening
-        self._store = shelf
+        self._store = store
         self._remaining_uses = dict(uses)
         self._versions = [0] * opening.layout.fragments
         self._parameters = list(opening.fragments)
@@ -47,37 +47,31 @@ class MergedModel:
             self._read(fragment)
 
     def take_version(self, fragment: int, version: int) -> Arrays:
-        """The tensors of a version, for one of its uses. Raises Differs when it is not made yet."""
-        here = fragment, version
-        arrays = self._arrays.get(here)
+        """Consumes one use of a version. Raises Differs if it has not been merged yet."""
+        key = fragment, version
+        arrays = self._arrays.get(key)
         if arrays is None:
-            raise Differs(
-                f"version {version} of fragment {fragment} is written into a model before it is "
-                "made"
-            )
-        self._remaining_uses[here] = self._remaining_uses.get(here, 0) - 1
-        self._drop_unused(here)
+            raise Differs(f"version {version} of fragment {fragment} is adopted before its merge")
+        self._remaining_uses[key] = self._remaining_uses.get(key, 0) - 1
+        self._drop_unused(key)
         return arrays
 
     def tensors(self) -> Iterator[tuple[str, Floats]]:
-        """All tensors of the merged model as it stands."""
+        """The tensors of the newest version of every fragment."""
         for fragment, version in enumerate(self._versions):
             yield from self._arrays[fragment, version].items()
 
     def merge_order(
         self, event: FragmentMerged, offers: Mapping[int, tuple[DeltaOffered, Manifest]]
     ) -> MergeOrder:
-        """The order of a merge on the tape, for deltas as they are at hand.
-
-        Raises Differs where one of them is none.
-        """
+        """The inputs of a recorded merge. Raises Differs if a contribution is not in `offers`."""
         fragment = event.fragment
-        for each in event.contributions:
-            if each not in offers:
-                raise Differs(f"version {event.version} is made of {each}, which was not offered")
+        for position in event.contributions:
+            if position not in offers:
+                raise Differs(f"version {event.version} includes {position}, which was not offered")
         chosen = sorted(
             ((position, *offers[position]) for position in event.contributions),
-            key=lambda each: each[1].learner,
+            key=lambda entry: entry[1].learner,
         )
         report = self._reports[fragment]
         return MergeOrder(
@@ -87,7 +81,7 @@ class MergedModel:
             version=event.version,
             tensors=self._opening.layout.tensors_of(fragment),
             quorum=1,
-            contributions=tuple(self._contribution(*each) for each in chosen),
+            contributions=tuple(self._contribution(*entry) for entry in chosen),
             parameters=self._parameters[fragment],
             momentum=self._momentum[fragment],
             report=None if report is None else report[0],
@@ -97,23 +91,31 @@ class MergedModel:
         )
 
     def merge(self, order: MergeOrder, position: int) -> MergedFragment:
-        """Makes a version, and stores nothing. Raises Differs when none can be made."""
-        made = merge_fragment(order, self._store, sleep=_no_sleep)
-        if isinstance(made, AbandonedMerge):
-            why = "; ".join(f"that of {each.position}: {each.reason}" for each in made.left_out)
-            raise Differs(f"nothing can be merged: of the deltas is {why}", position)
-        return made
+        """Computes a version without storing it. Raises Differs if no delta is usable."""
+        recomputed = merge_fragment(order, self._store, sleep=_no_sleep)
+        if isinstance(recomputed, AbandonedMerge):
+            reasons = "; ".join(
+                f"offer {entry.position}: {entry.reason}" for entry in recomputed.left_out
+            )
+            raise Differs(f"no delta can be merged: {reasons}", position)
+        return recomputed
 
-    def apply(self, order: MergeOrder, made: MergedFragment, chosen: VersionManifests) -> None:
-        """The fragment has a new version: the chosen one, be it the one made or the tape's."""
+    def apply(
+        self, order: MergeOrder, recomputed: MergedFragment, chosen: VersionManifests
+    ) -> None:
+        """Advances the fragment to `chosen`, which is the recomputed or the recorded version."""
         parameters, momentum, report = chosen
-        if chosen == (made.parameters.manifest, made.momentum.manifest, made.report.manifest):
-            for key, parts in made.blobs(order):
+        if chosen == (
+            recomputed.parameters.manifest,
+            recomputed.momentum.manifest,
+            recomputed.report.manifest,
+        ):
+            for key, parts in recomputed.blobs(order):
                 self._store.put(key, parts)
-        run, fragment, before = order.run, order.fragment, order.version - 1
-        self._store.forget(global_key(run, fragment, before, order.parameters))
+        run, fragment, previous = order.run, order.fragment, order.version - 1
+        self._store.forget(global_key(run, fragment, previous, order.parameters))
         if order.momentum is not None:
-            self._store.forget(outer_key(run, fragment, before, order.momentum))
+            self._store.forget(outer_key(run, fragment, previous, order.momentum))
         if order.report is not None and order.report_round is not None:
             self._store.forget(report_key(run, order.report_round, order.report))
         self._versions[fragment] = order.version
@@ -121,21 +123,20 @@ class MergedModel:
         self._momentum[fragment] = momentum
         self._reports[fragment] = report, order.round
         self._read(fragment)
-        self._drop_unused((fragment, before))
+        self._drop_unused((fragment, previous))
 
     def key_of_delta(self, offer: DeltaOffered, manifest: Manifest) -> str:
-        """Where a delta that was made for an offer lies."""
-        run, learner, life = self._opening.run.name, offer.learner, offer.incarnation
-        return delta_key(run, learner, life, offer.fragment, offer.learner_step, manifest)
+        run, learner, incarnation = self._opening.run.name, offer.learner, offer.incarnation
+        return delta_key(run, learner, incarnation, offer.fragment, offer.learner_step, manifest)
 
     def _read(self, fragment: int) -> None:
         version, manifest = self._versions[fragment], self._parameters[fragment]
         key = global_key(self._opening.run.name, fragment, version, manifest)
         self._arrays[fragment, version] = read_tensors(self._store, key, manifest)
 
-    def _drop_unused(self, here: Version) -> None:
-        if self._versions[here[0]] != here[1] and self._remaining_uses.get(here, 0) <= 0:
-            self._arrays.pop(here, None)
+    def _drop_unused(self, key: Version) -> None:
+        if self._versions[key[0]] != key[1] and self._remaining_uses.get(key, 0) <= 0:
+            self._arrays.pop(key, None)
 
     def _contribution(self, position: int, offer: DeltaOffered, manifest: Manifest) -> Contribution:
         return Contribution(
@@ -149,4 +150,4 @@ class MergedModel:
 
 
 def _no_sleep(seconds: float) -> None:
-    """What is not there now will not come."""
+    """Skips the retry backoff: a missing blob will not appear later."""

@@ -1,7 +1,4 @@
-"""The blobs that a rerun makes, held in memory while they are needed, before the tape's store.
-
-What was not made here is read from the store that the tape names; nothing is written there.
-"""
+"""Keeps recomputed blobs in memory, layered over the run's store."""
 
 from __future__ import annotations
 
@@ -15,11 +12,11 @@ from decodiloco.store.tensors import PreparedBlob, read_tensors
 
 
 class OverlayStore:
-    """A store in front of a store: puts stay here, until they are dropped."""
+    """Writes stay in memory. Reads fall through to `base`, which is never modified."""
 
-    def __init__(self, behind: BlobStore) -> None:
-        self.url = behind.url
-        self.base = behind
+    def __init__(self, base: BlobStore) -> None:
+        self.url = base.url
+        self.base = base
         self._blobs: dict[str, memoryview] = {}
 
     def put(self, key: str, parts: Sequence[Part]) -> None:
@@ -37,37 +34,36 @@ class OverlayStore:
         return self.base.size(key) if blob is None else len(blob)
 
     def keys(self, prefix: str) -> list[str]:
-        made = [key for key in self._blobs if key.startswith(prefix)]
-        return sorted({*made, *self.base.keys(prefix)})
+        local = [key for key in self._blobs if key.startswith(prefix)]
+        return sorted({*local, *self.base.keys(prefix)})
 
     def delete(self, key: str) -> None:
-        raise AssertionError(f"a rerun deletes nothing: {key}")
+        raise AssertionError(f"retraining must not delete blobs: {key}")
 
     def forget(self, key: str) -> None:
-        """Forgets a blob that was made here; one that was not is passed over."""
+        """Drops a blob from memory, if it is there."""
         self._blobs.pop(key, None)
 
     @property
     def bytes(self) -> int:
-        """How many bytes are held now."""
+        """The total size of the blobs in memory."""
         return sum(len(blob) for blob in self._blobs.values())
 
     def close(self) -> None:
-        """Forgets all that was made here; the store behind stays open."""
+        """Drops all blobs from memory and leaves `base` open."""
         self._blobs.clear()
 
 
 class EncodedBlob:
-    """Only what was just encoded, under any key: to read it back as whoever stores it would."""
+    """A reader that serves one encoded blob under any key."""
 
     def __init__(self, encoded: PreparedBlob) -> None:
         self._blob = memoryview(b"".join(encoded.parts))
 
     def read(self, key: str, start: int, stop: int, bypass_cache: bool = False) -> Part:
-        """Exactly these bytes."""
         return self._blob[start:stop]
 
 
 def tensors_of(encoded: PreparedBlob) -> dict[str, npt.NDArray[np.float32]]:
-    """The float32 tensors of a blob, as a reader of it gets them."""
-    return read_tensors(EncodedBlob(encoded), "made here", encoded.manifest)
+    """Decodes a blob into float32 tensors."""
+    return read_tensors(EncodedBlob(encoded), "recomputed", encoded.manifest)

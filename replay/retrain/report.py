@@ -1,4 +1,4 @@
-"""What a rerun found, as lines for a person and as one JSON object. Pure."""
+"""Formats a retraining result as text and as JSON. Pure."""
 
 from __future__ import annotations
 
@@ -8,43 +8,40 @@ from collections.abc import Iterator, Mapping
 from replay.retrain.compare import DeltaDistance, RetrainDifference
 from replay.retrain.result import ComparisonCount, IncarnationResult, RetrainResult
 
-SYNTHETIC_VERDICT = (
-    "a synthetic tape names bytes that were never made: nothing is compared, and this is no proof"
-)
+SYNTHETIC_VERDICT = "a synthetic tape has no stored deltas: nothing was compared or proved"
 
 
-def verdict(found: RetrainResult) -> str:
-    """What the rerun shows, in one sentence."""
-    deltas = found.deltas
-    if found.synthetic:
+def verdict(result: RetrainResult) -> str:
+    """The result in one sentence."""
+    deltas = result.deltas
+    if result.synthetic:
         return SYNTHETIC_VERDICT
-    if found.first_failure is not None:
-        return f"DIFFERS: {format_difference(found.first_failure)}"
-    if found.unread:
-        return f"DIFFERS, and {found.unread} of the tape's blobs could not be read to go on with"
-    if found.fingerprint_differences:
+    if result.first_failure is not None:
+        return f"DIFFERS: {format_difference(result.first_failure)}"
+    if result.unread:
+        return f"DIFFERS, and {result.unread} of the tape's blobs could not be read"
+    if result.fingerprint_differences:
         return (
             "NOT A PROOF: this machine is not the one that was recorded "
-            f"({'; '.join(found.fingerprint_differences)}); {deltas.identical:,} of {deltas.compared:,} deltas "
-            "are identical"
+            f"({'; '.join(result.fingerprint_differences)}); "
+            f"{deltas.identical:,} of {deltas.compared:,} deltas are identical"
         )
-    part = _format_scope(found)
+    scope = _format_scope(result)
     if not deltas.compared:
-        return "NOTHING PROVED: no delta was compared" + (f" ({part})" if part else "")
-    of_it = f" FOR A PART, {part}" if part else ""
-    return f"PROVED{of_it}: all {deltas.compared:,} deltas are identical, bit for bit"
+        return "NOTHING PROVED: no delta was compared" + (f" ({scope})" if scope else "")
+    qualifier = f" FOR A PART, {scope}" if scope else ""
+    return f"PROVED{qualifier}: all {deltas.compared:,} deltas are identical, bit for bit"
 
 
-def _format_scope(found: RetrainResult) -> str:
-    """What of the tape was done again, if not all of it."""
-    parts = [f"learner {name}" for name in found.learners]
-    if found.events < found.tape_events:
-        parts.append(f"up to position {found.events:,} of {found.tape_events:,}")
+def _format_scope(result: RetrainResult) -> str:
+    """Describes the retrained part of the tape; empty for the whole tape."""
+    parts = [f"learner {name}" for name in result.learners]
+    if result.events < result.tape_events:
+        parts.append(f"up to position {result.events:,} of {result.tape_events:,}")
     return ", ".join(parts)
 
 
 def format_difference(difference: RetrainDifference) -> str:
-    """A difference with its place."""
     where = [f"position {difference.position}"]
     if difference.learner:
         where.append(f"learner {difference.learner}")
@@ -55,13 +52,13 @@ def format_difference(difference: RetrainDifference) -> str:
     return f"{', '.join(where)}: {difference.description}"
 
 
-def report_lines(found: RetrainResult) -> Iterator[str]:
-    """The table of lives, the totals, and what follows from them."""
+def report_lines(result: RetrainResult) -> Iterator[str]:
+    """A table of incarnations, followed by totals, notes and the verdict."""
     yield (
-        f"{'learner':<12}{'life':>8}{'steps':>9}{'adoptions':>11}{'deltas':>9}{'identical':>11}"
-        f"{'differing':>11}{'checkpoints':>13}{'identical':>11}"
+        f"{'learner':<12}{'incarnation':>12}{'steps':>9}{'adoptions':>11}{'deltas':>9}"
+        f"{'identical':>11}{'differing':>11}{'checkpoints':>13}{'identical':>11}"
     )
-    rows = [found.incarnations[life] for life in sorted(found.incarnations)]
+    rows = [result.incarnations[position] for position in sorted(result.incarnations)]
     for row in rows:
         yield _format_row(row.learner, str(row.incarnation), row.steps, row.adoptions, row)
     yield _format_row(
@@ -69,114 +66,119 @@ def report_lines(found: RetrainResult) -> Iterator[str]:
         str(len(rows)),
         sum(row.steps for row in rows),
         sum(row.adoptions for row in rows),
-        IncarnationResult("all", 0, deltas=found.deltas, checkpoints=found.checkpoints),
+        IncarnationResult("all", 0, deltas=result.deltas, checkpoints=result.checkpoints),
     )
     yield ""
-    if not found.synthetic:
-        yield f"merges     {_format_count(found.merges)}"
-        if found.models.compared:
-            yield f"last model {'identical' if found.models.identical else 'DIFFERS'}"
+    if not result.synthetic:
+        yield f"merges     {_format_count(result.merges)}"
+        if result.models.compared:
+            yield f"last model {'identical' if result.models.identical else 'DIFFERS'}"
     random_only = sum(row.random_only for row in rows)
     if random_only:
-        yield f"{random_only} checkpoints are identical but for random states, which nobody draws"
-    untold = sum(row.unexplained for row in rows)
-    if untold:
-        yield f"{untold} of the checkpoints that differ came after the last offer of a life that"
-        yield "was cut off: what it adopted since then stands on no tape"
-    if found.stored_deltas:
-        yield f"{found.stored_deltas:,} deltas of learners not trained again were taken as stored"
-    if found.replaced_by_stored:
-        yield f"{found.replaced_by_stored:,} times the tape's stored bytes were taken to go on with"
+        yield f"{random_only} checkpoints differ only in RNG state, which training does not use"
+    unexplained = sum(row.unexplained for row in rows)
+    if unexplained:
+        yield f"{unexplained} of the differing checkpoints follow the last offer of a killed"
+        yield "incarnation, whose later adoptions are not on the tape"
+    if result.stored_deltas:
+        yield f"used {result.stored_deltas:,} stored deltas of learners that were not retrained"
+    if result.replaced_by_stored:
+        yield f"replaced {result.replaced_by_stored:,} differing results with the stored ones"
     for row in rows:
         if row.distances:
             yield _format_distances(row)
-    for one in found.losses:
-        yield f"held-out loss {one.loss:.4f} after {one.step:,} merges, {one.tokens:,} tokens"
-    if found.first_difference is not None and found.first_failure is None:
-        yield f"first difference: {format_difference(found.first_difference)}"
-    if not (found.ok or found.is_text_checked):
-        yield "no evaluation tells the digest of the run's text: is this its own? (--data)"
-    yield verdict(found)
+    for point in result.losses:
+        yield f"held-out loss {point.loss:.4f} after {point.step:,} merges, {point.tokens:,} tokens"
+    if result.first_difference is not None and result.first_failure is None:
+        yield f"first difference: {format_difference(result.first_difference)}"
+    if not (result.ok or result.is_text_checked):
+        yield "the tape has no digest of the training text; check that it is the right one (--data)"
+    yield verdict(result)
 
 
-def result_as_json(found: RetrainResult, seconds: float) -> Mapping[str, object]:
+def result_as_json(result: RetrainResult, seconds: float) -> Mapping[str, object]:
     """The fields that `replay retrain --json` prints."""
-    first = found.first_failure or found.first_difference
+    first = result.first_failure or result.first_difference
     return {
-        "ok": found.ok,
-        "run": found.run,
-        "verdict": verdict(found),
-        "synthetic": found.synthetic,
+        "ok": result.ok,
+        "run": result.run,
+        "verdict": verdict(result),
+        "synthetic": result.synthetic,
         "fingerprint": {
-            "same": not found.fingerprint_differences and not found.synthetic,
-            "differs": list(found.fingerprint_differences),
+            "same": not result.fingerprint_differences and not result.synthetic,
+            "differs": list(result.fingerprint_differences),
         },
-        "events": found.events,
-        "learners": [_row_json(found.incarnations[life]) for life in sorted(found.incarnations)],
-        "deltas": found.deltas.compared,
-        "identical": found.deltas.identical,
-        "merges": {"made": found.merges_made, **_tally_json(found.merges)},
-        "checkpoints": _tally_json(found.checkpoints),
-        "first_difference": None if first is None else _difference_json(first),
-        "stored_taken": found.replaced_by_stored,
-        "losses": [
-            {"step": one.step, "tokens": one.tokens, "loss": one.loss} for one in found.losses
+        "events": result.events,
+        "learners": [
+            _row_json(result.incarnations[position]) for position in sorted(result.incarnations)
         ],
-        "loss_first": found.losses[0].loss if found.losses else None,
-        "loss_last": found.losses[-1].loss if found.losses else None,
+        "deltas": result.deltas.compared,
+        "identical": result.deltas.identical,
+        "merges": {"made": result.merges_made, **_count_json(result.merges)},
+        "checkpoints": _count_json(result.checkpoints),
+        "first_difference": None if first is None else _difference_json(first),
+        "stored_taken": result.replaced_by_stored,
+        "losses": [
+            {"step": point.step, "tokens": point.tokens, "loss": point.loss}
+            for point in result.losses
+        ],
+        "loss_first": result.losses[0].loss if result.losses else None,
+        "loss_last": result.losses[-1].loss if result.losses else None,
         "seconds": round(seconds, 3),
     }
 
 
-def _format_row(name: str, life: str, steps: int, adoptions: int, row: IncarnationResult) -> str:
+def _format_row(
+    name: str, incarnation: str, steps: int, adoptions: int, row: IncarnationResult
+) -> str:
     deltas, checkpoints = row.deltas, row.checkpoints
     return (
-        f"{name:<12}{life:>8}{steps:>9,}{adoptions:>11,}{deltas.compared:>9,}"
+        f"{name:<12}{incarnation:>12}{steps:>9,}{adoptions:>11,}{deltas.compared:>9,}"
         f"{deltas.identical:>11,}{deltas.differing:>11,}{checkpoints.compared:>13,}"
         f"{checkpoints.identical:>11,}"
     )
 
 
-def _format_count(tally: ComparisonCount) -> str:
-    return f"{tally.compared:,} made again, {tally.identical:,} identical"
+def _format_count(count: ComparisonCount) -> str:
+    return f"{count.compared:,} recomputed, {count.identical:,} identical"
 
 
 def _format_distances(row: IncarnationResult) -> str:
-    middle, far = median_distance(row.distances), max(row.distances, key=lambda one: one.relative)
+    median, largest = median_distance(row.distances), max(row.distances, key=lambda d: d.relative)
     return (
-        f"learner {row.learner} of life {row.incarnation}: deltas that differ lie "
-        f"{middle.relative:.2e} of their norm away (cosine {middle.cosine:.6f}) in the middle, "
-        f"{far.relative:.2e} ({far.cosine:.6f}) at most"
+        f"learner {row.learner}, incarnation {row.incarnation}: relative error of differing "
+        f"deltas: median {median.relative:.2e} (cosine {median.cosine:.6f}), "
+        f"max {largest.relative:.2e} ({largest.cosine:.6f})"
     )
 
 
 def median_distance(distances: list[DeltaDistance]) -> DeltaDistance:
-    """The distance in the middle, by its relative size."""
-    return sorted(distances, key=lambda one: one.relative)[len(distances) // 2]
+    """The upper median by relative error."""
+    return sorted(distances, key=lambda distance: distance.relative)[len(distances) // 2]
 
 
 def _row_json(row: IncarnationResult) -> Mapping[str, object]:
-    distances = [one for one in row.distances if math.isfinite(one.relative)]
+    distances = [distance for distance in row.distances if math.isfinite(distance.relative)]
     return {
         "learner": row.learner,
         "incarnation": row.incarnation,
         "steps": row.steps,
         "adoptions": row.adoptions,
         "untold": row.unexplained,
-        "deltas": _tally_json(row.deltas),
-        "checkpoints": _tally_json(row.checkpoints),
+        "deltas": _count_json(row.deltas),
+        "checkpoints": _count_json(row.checkpoints),
         "relative_median": median_distance(distances).relative if distances else None,
-        "relative_max": max((one.relative for one in distances), default=None),
-        "cosine_min": min((one.cosine for one in distances), default=None),
+        "relative_max": max((distance.relative for distance in distances), default=None),
+        "cosine_min": min((distance.cosine for distance in distances), default=None),
     }
 
 
-def _tally_json(tally: ComparisonCount) -> Mapping[str, int]:
+def _count_json(count: ComparisonCount) -> Mapping[str, int]:
     return {
-        "compared": tally.compared,
-        "identical": tally.identical,
-        "differing": tally.differing,
-        "unread": tally.unread,
+        "compared": count.compared,
+        "identical": count.identical,
+        "differing": count.differing,
+        "unread": count.unread,
     }
 
 

@@ -1,4 +1,4 @@
-"""What a rerun found, as values. Pure."""
+"""The result of retraining a tape. Pure."""
 
 from __future__ import annotations
 
@@ -11,10 +11,7 @@ from replay.tape.horizon import NO_HORIZON, BlobHorizon
 
 @dataclass(slots=True)
 class ComparisonCount:
-    """What was compared, and how it came out.
-
-    `unread` are those that differ and whose own bytes could not be read in the tape's store.
-    """
+    """`unread` counts the blobs that differ and whose stored copy could not be read."""
 
     compared: int = 0
     identical: int = 0
@@ -22,17 +19,15 @@ class ComparisonCount:
 
     @property
     def differing(self) -> int:
-        """Those that are not identical."""
         return self.compared - self.identical
 
 
 @dataclass(slots=True)
 class IncarnationResult:
-    """One life trained again.
+    """The comparisons for one retrained incarnation.
 
-    `differs` says in which fields this machine is not the recorded one. `random_only` counts
-    checkpoints whose moments are identical, and whose random states are not; `untold` those that
-    differ, and before which an adoption may have been made that no word told.
+    `random_only` counts checkpoints that differ only in RNG state. `unexplained` counts differing
+    checkpoints that may follow an unreported adoption.
     """
 
     learner: str
@@ -49,7 +44,7 @@ class IncarnationResult:
 
 @dataclass(frozen=True, slots=True)
 class HeldOutLoss:
-    """The held-out loss (nats per token) of the merged model after so many merges."""
+    """The held-out loss (nats per token) of the merged model after `step` merges."""
 
     step: int
     tokens: int
@@ -58,83 +53,65 @@ class HeldOutLoss:
 
 @dataclass(slots=True)
 class RetrainResult:
-    """What a rerun found.
-
-    `facts` is how long the tape is, `events` how much of it was taken, `only` whose lives were
-    trained again if not all. `text_told`: the run was evaluated, so that another text would have
-    been refused. `made` counts the merges, `stored_taken` how often the rerun went on
-    with the tape's bytes in place of its own, `others` the deltas of learners that were not
-    trained again. `reach` is how far back the tape's bytes are kept. `first_difference` is the
-    first thing on the tape that came out otherwise, `first_broken` the first of those that had to
-    come out the same.
-    """
+    """The comparisons and losses for a whole tape."""
 
     run: str
     synthetic: bool = False
     tape_events: int = 0
-    events: int = 0
-    learners: tuple[str, ...] = ()
-    is_text_checked: bool = False
+    events: int = 0  # how many of `tape_events` were processed
+    learners: tuple[str, ...] = ()  # empty if all were retrained
+    is_text_checked: bool = False  # an evaluation on the tape confirmed the text's digest
     incarnations: dict[int, IncarnationResult] = field(default_factory=dict)
     merges_made: int = 0
     merges: ComparisonCount = field(default_factory=ComparisonCount)
     models: ComparisonCount = field(default_factory=ComparisonCount)
-    stored_deltas: int = 0
+    stored_deltas: int = 0  # deltas of learners that were not retrained
     replaced_by_stored: int = 0
     losses: list[HeldOutLoss] = field(default_factory=list)
     horizon: BlobHorizon = NO_HORIZON
     first_difference: RetrainDifference | None = None
-    first_failure: RetrainDifference | None = None
+    first_failure: RetrainDifference | None = None  # the first difference where a match is required
 
-    def add_difference(self, difference: RetrainDifference, is_broken: bool) -> None:
-        """Takes in a difference; the first is the one that stands first on the tape."""
+    def add_difference(self, difference: RetrainDifference, is_failure: bool) -> None:
+        """Keeps the difference and the failure with the lowest tape positions."""
         if _precedes(difference, self.first_difference):
             self.first_difference = difference
-        if is_broken and _precedes(difference, self.first_failure):
+        if is_failure and _precedes(difference, self.first_failure):
             self.first_failure = difference
 
     @property
     def deltas(self) -> ComparisonCount:
-        """All lives' deltas together."""
         return _sum(row.deltas for row in self.incarnations.values())
 
     @property
     def checkpoints(self) -> ComparisonCount:
-        """All lives' checkpoints together."""
         return _sum(row.checkpoints for row in self.incarnations.values())
 
     @property
     def fingerprint_differences(self) -> tuple[str, ...]:
-        """The fields in which this machine is not one that the tape was recorded on."""
-        return tuple(
-            sorted(
-                {
-                    field
-                    for row in self.incarnations.values()
-                    for field in row.fingerprint_differences
-                }
-            )
-        )
+        """The fields in which this machine differs from any recorded one."""
+        rows = self.incarnations.values()
+        return tuple(sorted({name for row in rows for name in row.fingerprint_differences}))
 
     @property
     def unread(self) -> int:
-        """How many things differ whose own bytes are gone from the tape's store."""
+        """The number of differing blobs whose stored copy could not be read."""
         return self.deltas.unread + self.checkpoints.unread + self.merges.unread
 
     @property
     def ok(self) -> bool:
-        """Whether all that had to be the same is, and no bytes were missed."""
+        """Whether everything that must match does, and every required blob was readable."""
         return self.first_failure is None and not self.unread
 
 
-def _precedes(one: RetrainDifference, other: RetrainDifference | None) -> bool:
-    return other is None or one.position < other.position
+def _precedes(difference: RetrainDifference, other: RetrainDifference | None) -> bool:
+    return other is None or difference.position < other.position
 
 
-def _sum(tallies: Iterable[ComparisonCount]) -> ComparisonCount:
-    every = list(tallies)
+def _sum(counts: Iterable[ComparisonCount]) -> ComparisonCount:
+    items = list(counts)
     return ComparisonCount(
-        sum(one.compared for one in every),
-        sum(one.identical for one in every),
-        sum(one.unread for one in every),
+        sum(count.compared for count in items),
+        sum(count.identical for count in items),
+        sum(count.unread for count in items),
     )

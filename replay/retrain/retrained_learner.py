@@ -1,7 +1,6 @@
-"""One life of a learner trained again with the production pieces, to the steps of its script.
+"""Retrains one incarnation with the production training code.
 
-Knows torch, the built-in decoder and a life's boundaries. It must not know the tape's order or
-what is compared: what it makes is handed to whoever asked for it.
+Yields the recomputed blobs. Tape order and comparisons are the caller's concern.
 """
 
 from __future__ import annotations
@@ -40,15 +39,12 @@ from streams.events import CheckpointStored, DeltaOffered
 
 Cursor = dict[str, int]
 TakeVersion = Callable[[int, int], Arrays]
-"""Gives the merged tensors of a fragment at a version, for one use."""
+"""Returns the tensors of (fragment, version) and consumes one use of them."""
 
 
 @dataclass(frozen=True, slots=True)
 class RunContext:
-    """What all lives of a run have in common.
-
-    `residuals` are those of deltas made again, by position, while something needs them.
-    """
+    """State shared by all incarnations. `residuals` is keyed by offer position."""
 
     opening: Opening
     corpus: Corpus
@@ -58,17 +54,17 @@ class RunContext:
     residuals: dict[int, CodedResidual] = field(default_factory=dict)
 
     def take_residual(self, position: int) -> CodedResidual:
-        """The residual of the offer at this position, for one of its uses; the last lets it go."""
-        found, uses = self.residuals[position], self.history.residual_uses
+        """Consumes one use of an offer's residual, and frees it after the last use."""
+        residual, uses = self.residuals[position], self.history.residual_uses
         uses[position] -= 1
         if not uses[position]:
             del self.residuals[position]
-        return found
+        return residual
 
 
 @dataclass(frozen=True, slots=True)
-class MadeDelta:
-    """A delta, made for the offer at this position."""
+class RecomputedDelta:
+    """The delta for the offer at `position`."""
 
     position: int
     offer: DeltaOffered
@@ -77,11 +73,8 @@ class MadeDelta:
 
 
 @dataclass(frozen=True, slots=True)
-class MadeCheckpoint:
-    """A checkpoint, made for the one that was stored at this position.
-
-    `is_told`: all that moved the model until then stands on the tape.
-    """
+class RecomputedCheckpoint:
+    """The checkpoint at `position`. `is_fully_reported`: the tape has all earlier adoptions."""
 
     position: int
     stored: CheckpointStored
@@ -90,70 +83,67 @@ class MadeCheckpoint:
     is_fully_reported: bool
 
 
-Made = MadeDelta | MadeCheckpoint
+RecomputedBlob = RecomputedDelta | RecomputedCheckpoint
 
 
 def make_context(
-    opening: Opening, corpus: Corpus, script: TrainingHistory, versions: TakeVersion
+    opening: Opening, corpus: Corpus, history: TrainingHistory, versions: TakeVersion
 ) -> RunContext:
-    """The common ground, if the run trains the built-in decoder.
-
-    Raises AskedWrongly for a run with a model of its own.
-    """
-    ours = trained_tensors(build_gpt(opening.run.model))
-    difference = layout_difference(ours.layout(opening.run), opening.layout)
+    """Raises AskedWrongly if the run does not train the built-in decoder."""
+    built_in = trained_tensors(build_gpt(opening.run.model))
+    difference = layout_difference(built_in.layout(opening.run), opening.layout)
     if difference is not None:
         raise AskedWrongly(
-            f"run {opening.run.name} trains a model of its own ({difference}); only runs of the "
-            "built-in trainer can be trained again"
+            f"run {opening.run.name} trains a custom model ({difference}); only runs of the "
+            "built-in trainer can be retrained"
         )
     names = tuple(
         tuple(tensor.name for tensor in opening.layout.tensors_of(fragment))
         for fragment in range(opening.layout.fragments)
     )
-    return RunContext(opening, corpus, script, versions, names)
+    return RunContext(opening, corpus, history, versions, names)
 
 
 class RetrainedLearner:
-    """A model, its optimizer and its place in the text, from the join to the last step wanted."""
+    """The model, optimizer and data cursor of one incarnation."""
 
     def __init__(
-        self, life: IncarnationHistory, ground: RunContext, moments: RawArrays | None
+        self, incarnation: IncarnationHistory, context: RunContext, moments: RawArrays | None
     ) -> None:
-        run, joined = ground.opening.run, life.joined
-        self.incarnation = life
+        run, joined = context.opening.run, incarnation.joined
+        self.incarnation = incarnation
         self.step = joined.learner_step
         self.adoptions = 0
-        self._context = ground
+        self._context = context
         self._gpt = build_gpt(run.model)
         self._gpt.train()
         self._optimizer = build_adamw(self._gpt, run.training)
         self._parameters = trained_tensors(self._gpt).tensors
         self._anchors = Anchors(run.adoption)
-        self._batches = _batches(life, ground)
+        self._batches = _batches(incarnation, context)
         self._batch_sizes = BatchSizes(
-            life.tokens_by_step, run.model.context, run.training.batch_sequences
+            incarnation.tokens_by_step, run.model.context, run.training.batch_sequences
         )
-        self._clock = ground.history.clock(0, 0)
+        self._clock = context.history.clock(0, 0)
         for fragment, version in enumerate(joined.versions):
-            self._anchors.load(self._parameters, fragment, ground.take_version(fragment, version))
-            self._clock = self._clock.later(ground.history.clock(fragment, version))
+            self._anchors.load(self._parameters, fragment, context.take_version(fragment, version))
+            self._clock = self._clock.later(context.history.clock(fragment, version))
         if moments is not None:
             self.load_moments(moments)
 
     def load_moments(self, moments: RawArrays) -> None:
-        """Puts moments into the optimizer. Raises BlobCorrupt when they are of another one."""
+        """Loads optimizer state. Raises BlobCorrupt if it belongs to another optimizer."""
         if not restore(self._optimizer, self._parameters, moments, is_own=False):
-            raise BlobCorrupt("a checkpoint of another optimizer than the built-in trainer's")
+            raise BlobCorrupt("the checkpoint does not match the built-in trainer's optimizer")
 
     def resume(self, cursor: Cursor) -> None:
-        """Goes on in the text where another life of this learner was."""
+        """Continues reading at the cursor of an earlier incarnation."""
         self._batches.resume(cursor)
 
-    def train_to(self, step: int) -> Iterator[Made]:
-        """Trains up to a step, and gives what was made at each boundary, this one's among them.
+    def train_to(self, step: int) -> Iterator[RecomputedBlob]:
+        """Trains through `step` and yields the blobs of each boundary.
 
-        Adoptions at the last boundary wait until it is left: their versions may not be there.
+        Adoptions at the last boundary wait for the next call: their versions may not exist yet.
         """
         while self.step < step:
             self._adopt(self.incarnation.boundaries.get(self.step))
@@ -162,53 +152,54 @@ class RetrainedLearner:
             if boundary is not None:
                 yield from self._make_blobs(boundary)
 
-    def _make_blobs(self, boundary: StepBoundary) -> Iterator[Made]:
-        script = self._context.history
+    def _make_blobs(self, boundary: StepBoundary) -> Iterator[RecomputedBlob]:
+        history = self._context.history
         for position, offer in boundary.offers.items():
-            if script.is_synthetic and position not in script.merged_at:
+            if history.is_synthetic and position not in history.merged_at:
                 continue
             names = self._context.names[offer.fragment]
             copy = self._anchors.copy(self._parameters, offer.fragment, names, self.step)
             encoded = self._encode_delta(copy, position, offer)
-            yield MadeDelta(position, offer, encoded, self._batches.cursor)
+            yield RecomputedDelta(position, offer, encoded, self._batches.cursor)
         if boundary.is_reset:
             self._adopt(boundary)
             boundary.adoptions = []
         if boundary.checkpoint is not None:
             position, stored = boundary.checkpoint
-            if script.is_synthetic and position not in script.checkpoint_uses:
+            if history.is_synthetic and position not in history.checkpoint_uses:
                 return
             seed_random_states(self._context.opening.run, self.incarnation.learner)
             arrays = capture(self._optimizer, self._parameters)
-            if not script.is_synthetic:
+            if not history.is_synthetic:
                 arrays |= residuals_to_arrays(
                     {at: self._context.take_residual(at) for at in stored.residuals}
                 )
-            is_told = self.incarnation.is_fully_reported(position, self.step)
-            yield MadeCheckpoint(position, stored, encode_raw(arrays), arrays, is_told)
+            is_reported = self.incarnation.is_fully_reported(position, self.step)
+            yield RecomputedCheckpoint(position, stored, encode_raw(arrays), arrays, is_reported)
 
     def _encode_delta(self, copy: HostCopy, position: int, offer: DeltaOffered) -> PreparedBlob:
-        """The delta with the residuals that its offer tells; its own is kept if it is needed."""
-        ground, codecs = self._context, self._context.opening.run.codecs
-        held = tuple(map(ground.take_residual, offer.residuals)) if codecs.feeds_back else None
-        encoded, residual = encode_delta(copy, codecs.delta, held)
-        if residual is not None and ground.history.residual_uses[position]:
-            ground.residuals[position] = residual
+        """Encodes a delta with the offer's residuals, and keeps the new residual if it is used."""
+        context, codecs = self._context, self._context.opening.run.codecs
+        residuals = (
+            tuple(map(context.take_residual, offer.residuals)) if codecs.feeds_back else None
+        )
+        encoded, residual = encode_delta(copy, codecs.delta, residuals)
+        if residual is not None and context.history.residual_uses[position]:
+            context.residuals[position] = residual
         return encoded
 
     def _adopt(self, boundary: StepBoundary | None) -> None:
-        """The adoptions of a boundary, after which the next step begins."""
         if boundary is None or not boundary.adoptions:
             return
-        ground = self._context
-        for writing in boundary.adoptions:
-            fragment, version = writing.fragment, writing.version
-            arrays = ground.take_version(fragment, version)
+        context = self._context
+        for adoption in boundary.adoptions:
+            fragment, version = adoption.fragment, adoption.version
+            arrays = context.take_version(fragment, version)
             if boundary.is_reset:
                 self._anchors.load(self._parameters, fragment, arrays)
             else:
-                self._anchors.adopt(self._parameters, fragment, arrays, writing.merged_step)
-            self._clock = self._clock.later(ground.history.clock(fragment, version))
+                self._anchors.adopt(self._parameters, fragment, arrays, adoption.merged_step)
+            self._clock = self._clock.later(context.history.clock(fragment, version))
         self.adoptions += len(boundary.adoptions)
         if boundary.is_reset:
             zero_moments(self._optimizer)
@@ -229,19 +220,19 @@ class RetrainedLearner:
             raise _unsupported(self.incarnation, str(error)) from None
 
 
-def _batches(life: IncarnationHistory, ground: RunContext) -> Batches:
-    run, joined = ground.opening.run, life.joined
-    batches = open_batches(run.training, run.model.context, ground.corpus, joined.slot)
+def _batches(incarnation: IncarnationHistory, context: RunContext) -> Batches:
+    run, joined = context.opening.run, incarnation.joined
+    batches = open_batches(run.training, run.model.context, context.corpus, joined.slot)
     if joined.cursor:
         try:
             batches.resume(unpack(joined.cursor, CURSOR_BYTES_MAX))
         except (AskedWrongly, Unreadable) as error:
-            raise _unsupported(life, str(error)) from None
+            raise _unsupported(incarnation, str(error)) from None
     return batches
 
 
-def _unsupported(life: IncarnationHistory, why: str) -> AskedWrongly:
+def _unsupported(incarnation: IncarnationHistory, reason: str) -> AskedWrongly:
     return AskedWrongly(
-        f"learner {life.learner}, which joined at position {life.incarnation}, did not train as "
-        f"the built-in trainer does on this text: {why}"
+        f"learner {incarnation.learner}, which joined at position {incarnation.incarnation}, did "
+        f"not train as the built-in trainer does on this text: {reason}"
     )

@@ -1,7 +1,7 @@
-"""A tape's training done again: its learners trained, its merges made, all held against it.
+"""Retrains a tape's learners, recomputes its merges and compares both with the tape.
 
-Goes along the tape in order of position; a learner is trained as far as the next fact of its own
-needs. It must not know how a tape is read or what a shell prints.
+Processes records in order, training each learner just far enough for its next event. The caller
+reads the tape and prints the result.
 """
 
 from __future__ import annotations
@@ -27,10 +27,10 @@ from replay.retrain.comparator import TapeComparator
 from replay.retrain.compare import fingerprint_differences, fingerprint_threads
 from replay.retrain.history import TrainingHistory, read_history
 from replay.retrain.incarnations import IncarnationHistory
-from replay.retrain.merged_model import MergedModel
+from replay.retrain.merged_model import RetrainedModel
 from replay.retrain.overlay_store import OverlayStore
 from replay.retrain.result import HeldOutLoss, IncarnationResult, RetrainResult
-from replay.retrain.retrained_learner import Cursor, MadeDelta, RetrainedLearner, make_context
+from replay.retrain.retrained_learner import Cursor, RecomputedDelta, RetrainedLearner, make_context
 from replay.tape.horizon import horizon_of
 from streams.envelope import Envelope
 from streams.errors import AskedWrongly
@@ -48,11 +48,10 @@ from streams.manifest import Manifest
 
 @dataclass(frozen=True, slots=True)
 class RetrainScope:
-    """What of a tape is to be done again.
+    """The part of a tape to retrain.
 
-    `learners` are those that are trained (none named: all), `until` is the last position taken,
-    and after each `evaluate_merges` merges the merged model is evaluated (None: only before the
-    first and after the last).
+    Empty `learners` means all. `until` is the last position to process. The merged model is
+    evaluated at the start, at the end, and every `evaluate_merges` merges if that is set.
     """
 
     learners: Sequence[str] = ()
@@ -68,66 +67,63 @@ def retrain_tape(
     opening: Opening,
     store: BlobStore,
     corpus: Corpus,
-    wanted: RetrainScope = WHOLE_TAPE,
-    tell: ReportProgress = ignore_progress,
+    scope: RetrainScope = WHOLE_TAPE,
+    report_progress: ReportProgress = ignore_progress,
 ) -> RetrainResult:
-    """Trains the learners of a tape again, and says how what they made compares with it.
+    """Retrains the learners of a tape and compares their output with it.
 
-    `records` are all of the tape. `store` holds the run's first fragments; its other blobs are
-    read only where something differs. A synthetic tape names bytes that were never made: nothing
-    is compared there, and the merges and their losses are what is wanted.
-    Raises AskedWrongly for a run that the built-in trainer did not train on this text, Differs
-    where the tape cannot have come about, BlobMissing or BlobCorrupt when the first fragments, or
-    the deltas of learners that are not trained again, cannot be read.
+    `records` must be the whole tape. `store` supplies the initial fragments; other blobs are read
+    only after a difference. On a synthetic tape nothing is compared, and the result is the losses.
+
+    Raises AskedWrongly unless the built-in trainer trained the run on this text, and Differs if the
+    tape is inconsistent. Raises BlobMissing or BlobCorrupt if the initial fragments, or the deltas
+    of learners outside the scope, cannot be read.
     """
-    text_told = check_text(records, corpus)
-    script = read_history(records, opening, wanted.learners)
-    shelf = OverlayStore(store)
-    course = _Retraining(script, opening, shelf, corpus)
-    course.result.is_text_checked = text_told
-    course.result.horizon = horizon_of(records)
+    is_text_checked = check_text(records, corpus)
+    history = read_history(records, opening, scope.learners)
+    overlay = OverlayStore(store)
+    retraining = _Retraining(history, opening, overlay, corpus)
+    retraining.result.is_text_checked = is_text_checked
+    retraining.result.horizon = horizon_of(records)
     threads = torch.get_num_threads()
     try:
-        course.run(records, wanted, tell)
+        retraining.run(records, scope, report_progress)
     finally:
         torch.set_num_threads(threads)
-        shelf.close()
-    return course.result
+        overlay.close()
+    return retraining.result
 
 
 def check_text(records: Sequence[Envelope], corpus: Corpus) -> bool:
-    """Whether the run was evaluated on this text; False where it was not evaluated at all.
-
-    Raises AskedWrongly when it was evaluated on another.
-    """
-    told = [
+    """Whether an evaluation confirms this text. Raises AskedWrongly if all used another text."""
+    digests = [
         record.event.dataset_digest
         for record in records
         if isinstance(record.event, EvaluationReported)
     ]
-    if told and corpus.digest not in told:
+    if digests and corpus.digest not in digests:
         raise AskedWrongly(
             f"this is not the text of the run: its held-out part has digest "
-            f"{corpus.digest.hex()[:16]}, and the run was evaluated on {told[0].hex()[:16]}; name "
-            "the run's own text with --data"
+            f"{corpus.digest.hex()[:16]}, but the run was evaluated on {digests[0].hex()[:16]}; "
+            "pass the run's training text with --data"
         )
-    return bool(told)
+    return bool(digests)
 
 
 class _Retraining:
-    """One way along a tape."""
+    """One pass over a tape."""
 
     def __init__(
-        self, script: TrainingHistory, opening: Opening, shelf: OverlayStore, corpus: Corpus
+        self, history: TrainingHistory, opening: Opening, overlay: OverlayStore, corpus: Corpus
     ) -> None:
-        self.result = RetrainResult(opening.run.name, script.is_synthetic)
-        self._history = script
+        self.result = RetrainResult(opening.run.name, history.is_synthetic)
+        self._history = history
         self._opening = opening
-        self._store = shelf
+        self._store = overlay
         self._corpus = corpus
-        self._model = MergedModel(opening, shelf, script.version_uses)
-        self._context = make_context(opening, corpus, script, self._model.take_version)
-        self._comparator = TapeComparator(opening, shelf.base, self.result)
+        self._model = RetrainedModel(opening, overlay, history.version_uses)
+        self._context = make_context(opening, corpus, history, self._model.take_version)
+        self._comparator = TapeComparator(opening, overlay.base, self.result)
         self._gpt = build_gpt(opening.run.model)
         self._learners: dict[int, RetrainedLearner] = {}
         self._deltas: dict[int, tuple[DeltaOffered, Manifest]] = {}
@@ -136,18 +132,19 @@ class _Retraining:
         self._cursors: dict[str, Cursor] = {}
         self._tokens = 0
 
-    def run(self, records: Sequence[Envelope], wanted: RetrainScope, tell: ReportProgress) -> None:
-        """To the end of the tape, or as far as is wanted."""
-        found = self.result
-        found.tape_events, found.learners = len(records), tuple(sorted(set(wanted.learners)))
-        last = len(records) if wanted.until is None else min(wanted.until, len(records))
+    def run(
+        self, records: Sequence[Envelope], scope: RetrainScope, report_progress: ReportProgress
+    ) -> None:
+        result = self.result
+        result.tape_events, result.learners = len(records), tuple(sorted(set(scope.learners)))
+        last = len(records) if scope.until is None else min(scope.until, len(records))
         self._evaluate()
         for envelope in records[:last]:
             self._handle(envelope)
-            found.events = envelope.position
-            if isinstance(envelope.event, FragmentMerged) and wanted.evaluate_merges:
-                self._evaluate(wanted.evaluate_merges)
-            tell(envelope.position, last)
+            result.events = envelope.position
+            if isinstance(envelope.event, FragmentMerged) and scope.evaluate_merges:
+                self._evaluate(scope.evaluate_merges)
+            report_progress(envelope.position, last)
         self._evaluate()
 
     def _handle(self, envelope: Envelope) -> None:
@@ -177,82 +174,83 @@ class _Retraining:
             case _:
                 pass
 
-    def _start_incarnation(self, life: IncarnationHistory) -> None:
-        """A life begins, if anything of it is seen again."""
-        theirs = life.joined.fingerprint
-        row = IncarnationResult(life.learner, life.incarnation)
-        self.result.incarnations[life.incarnation] = row
+    def _start_incarnation(self, incarnation: IncarnationHistory) -> None:
+        """Adds a result row, and builds a learner if there is anything to recompute."""
+        recorded = incarnation.joined.fingerprint
+        row = IncarnationResult(incarnation.learner, incarnation.incarnation)
+        self.result.incarnations[incarnation.incarnation] = row
         if not self.result.synthetic:
-            _set_threads(theirs)
+            _set_threads(recorded)
             row.fingerprint_differences = fingerprint_differences(
-                fingerprint(torch.device("cpu")), theirs
+                fingerprint(torch.device("cpu")), recorded
             )
-        if life.last_position == life.incarnation:
+        if incarnation.last_position == incarnation.incarnation:
             return
-        moments = self._moments_of(life) if life.moments_position else None
-        trainee = RetrainedLearner(life, self._context, moments)
-        if self.result.synthetic and life.learner in self._cursors:
-            trainee.resume(self._cursors[life.learner])  # a made-up word carries no cursor
-        self._learners[life.incarnation] = trainee
+        moments = self._moments_of(incarnation) if incarnation.moments_position else None
+        learner = RetrainedLearner(incarnation, self._context, moments)
+        if self.result.synthetic and incarnation.learner in self._cursors:
+            learner.resume(self._cursors[incarnation.learner])  # synthetic joins have no cursor
+        self._learners[incarnation.incarnation] = learner
 
-    def _moments_of(self, life: IncarnationHistory) -> RawArrays:
-        """The moments that a life begins with: as made again, else as stored."""
-        place = life.moments_position
-        moments = self._moments.get(place)
+    def _moments_of(self, incarnation: IncarnationHistory) -> RawArrays:
+        """The initial optimizer state: recomputed if available, else read from the store."""
+        position = incarnation.moments_position
+        moments = self._moments.get(position)
         if moments is None:
-            stored = self._checkpoints[place]
+            stored = self._checkpoints[position]
             key = key_of_checkpoint(self._opening.run.name, stored)
             moments = read_raw(self._store.base, key, stored.manifest)
-        self._history.checkpoint_uses[place] -= 1
-        if not self._history.checkpoint_uses[place]:
-            self._moments.pop(place, None)
+        self._history.checkpoint_uses[position] -= 1
+        if not self._history.checkpoint_uses[position]:
+            self._moments.pop(position, None)
         return moments
 
     def _train_to(self, incarnation: int, step: int) -> None:
-        trainee, row = self._learners[incarnation], self.result.incarnations[incarnation]
+        learner, row = self._learners[incarnation], self.result.incarnations[incarnation]
         if not self.result.synthetic:
-            _set_threads(trainee.incarnation.joined.fingerprint)
-        before = trainee.step
-        for made in trainee.train_to(step):
-            if isinstance(made, MadeDelta):
-                self._cursors[trainee.incarnation.learner] = made.cursor
-                manifest = self._comparator.choose_delta(row, made)
-                if made.position in self._history.merged_at:
-                    self._deltas[made.position] = made.offer, manifest
-                    if manifest == made.encoded.manifest:
+            _set_threads(learner.incarnation.joined.fingerprint)
+        before = learner.step
+        for recomputed in learner.train_to(step):
+            if isinstance(recomputed, RecomputedDelta):
+                self._cursors[learner.incarnation.learner] = recomputed.cursor
+                manifest = self._comparator.choose_delta(row, recomputed)
+                if recomputed.position in self._history.merged_at:
+                    self._deltas[recomputed.position] = recomputed.offer, manifest
+                    if manifest == recomputed.encoded.manifest:
                         self._store.put(
-                            self._model.key_of_delta(made.offer, manifest), made.encoded.parts
+                            self._model.key_of_delta(recomputed.offer, manifest),
+                            recomputed.encoded.parts,
                         )
                 continue
-            stored = self._comparator.choose_moments(row, made)
+            stored = self._comparator.choose_moments(row, recomputed)
             if stored is not None:
-                trainee.load_moments(stored)
-            if made.position in self._history.checkpoint_uses:
-                self._moments[made.position] = made.arrays if stored is None else stored
-        row.steps += trainee.step - before
-        row.adoptions = trainee.adoptions
+                learner.load_moments(stored)
+            if recomputed.position in self._history.checkpoint_uses:
+                self._moments[recomputed.position] = recomputed.arrays if stored is None else stored
+        row.steps += learner.step - before
+        row.adoptions = learner.adoptions
 
     def _drop_if_finished(self, position: int, incarnation: int) -> None:
-        """Lets go of a life of which nothing more is seen."""
+        """Frees a learner after its last offer or checkpoint."""
         if position == self._history.incarnations[incarnation].last_position:
             del self._learners[incarnation]
 
     def _merge(self, position: int, event: FragmentMerged) -> None:
         order = self._model.merge_order(event, self._deltas)
-        made = self._model.merge(order, position)
-        if made.left_out and not self.result.synthetic:
-            first = made.left_out[0]
+        recomputed = self._model.merge(order, position)
+        if recomputed.left_out and not self.result.synthetic:
+            first = recomputed.left_out[0]
             raise Differs(
                 f"the delta of {first.position} cannot be merged: {first.reason}", position
             )
         self.result.merges_made += 1
-        chosen = self._comparator.choose_version(position, event, order, made)
-        self._model.apply(order, made, chosen)
+        chosen = self._comparator.choose_version(position, event, order, recomputed)
+        self._model.apply(order, recomputed, chosen)
         for offer in event.contributions:
             self._store.forget(self._model.key_of_delta(*self._deltas.pop(offer)))
 
     def _evaluate(self, every_merges: int = 1) -> None:
-        """The loss of the merged model, unless it is taken already, or not due yet."""
+        """Records the merged model's loss if it is due, at most once per merge."""
         step, losses = self.result.merges_made, self.result.losses
         if step % every_merges or (losses and losses[-1].step == step):
             return
@@ -262,8 +260,8 @@ class _Retraining:
         losses.append(HeldOutLoss(step, self._tokens, loss))
 
 
-def _set_threads(theirs: str) -> None:
-    """As many threads as the fingerprint was taken with: they are part of the arithmetic."""
-    threads = fingerprint_threads(theirs)
+def _set_threads(recorded: str) -> None:
+    """Uses the recorded thread count, which affects floating-point results."""
+    threads = fingerprint_threads(recorded)
     if threads is not None and threads != torch.get_num_threads():
         torch.set_num_threads(threads)
