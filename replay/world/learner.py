@@ -26,7 +26,6 @@ from decodiloco.learner.local_events import (
     StepTrained,
     VersionsAdopted,
 )
-from decodiloco.learner.local_reducer import apply_local
 from decodiloco.learner.outbox import join_message, next_message
 from decodiloco.learner.state import (
     AdoptVersions,
@@ -88,7 +87,7 @@ class LearnerProcess(Process):
 
     def apply_local(self, happening: LocalEvent) -> None:
         """Something happened off the tape."""
-        self.state = apply_local(self.state, happening)
+        self.state = machine.fold(self.state, happening)
 
     def start_jobs(self) -> None:
         """Begins what may be done beside training, and says what is to be said."""

@@ -7,7 +7,7 @@ from dataclasses import replace
 from typing import Any
 
 from decodiloco.learner import commands as learner_owed
-from decodiloco.learner import local_reducer
+from decodiloco.learner import versions
 from decodiloco.learner.state import FragmentCopy
 from decodiloco.syncer import admission, draft_events, machine, offer_gates
 from decodiloco.syncer.state import RunState
@@ -155,7 +155,7 @@ def _never_taken() -> list[Change]:
 
 
 def _adopts_backwards() -> list[Change]:
-    right = local_reducer._adopted
+    right = versions.on_versions_adopted
 
     def wrong(state: Any, happening: Any) -> Any:
         made = right(state, happening)
@@ -169,7 +169,7 @@ def _adopts_backwards() -> list[Change]:
         (offer_gates, "adoption_error", lambda *_: None),
         *_without_gate("_base")(),
     ]
-    return [(local_reducer, "_check_adoptions", wrong), *gates_left]
+    return [(versions, "on_versions_adopted", wrong), *gates_left]
 
 
 def _data_from_the_start() -> list[Change]:

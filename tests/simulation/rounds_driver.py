@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from random import Random
 
 from decodiloco.fragments.schedule import rounds_ahead
-from decodiloco.learner import commands, local_reducer, machine, outbox
+from decodiloco.learner import commands, machine, outbox
 from decodiloco.learner import state as asks
 from decodiloco.learner.local_events import (
     FetchCompleted,
@@ -139,7 +139,7 @@ class Learner:
             outbox.join_message(self.state, "home", "test", moments)))  # fmt: skip
 
     def apply(self, happening: object) -> None:
-        self.state = local_reducer.apply_local(self.state, happening)
+        self.state = machine.fold(self.state, happening)
 
     def read_tape(self, envelope: Envelope) -> None:
         joined = self.state.incarnation

@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from functools import reduce
 from random import Random
 
-from decodiloco.learner import commands, local_reducer, machine, outbox
+from decodiloco.learner import commands, machine, outbox
 from decodiloco.learner import state as learner_asks
 from decodiloco.learner.local_events import (
     CheckpointCaptured,
@@ -85,7 +85,7 @@ class Life:
         return bool(self.state.left or self.state.ended_by)
 
     def apply(self, happening: object) -> None:
-        self.state = local_reducer.apply_local(self.state, happening)
+        self.state = machine.fold(self.state, happening)
         self.untold_most = max(self.untold_most, len(self.state.adoptions))
 
     def fold(self, tape: list[Envelope], count: int) -> None:

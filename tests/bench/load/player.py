@@ -29,7 +29,6 @@ from decodiloco.learner.local_events import (
     StepTrained,
     VersionsAdopted,
 )
-from decodiloco.learner.local_reducer import apply_local
 from decodiloco.learner.outbox import join_message, next_message
 from decodiloco.learner.state import (
     AdoptVersions,
@@ -191,4 +190,4 @@ class Player:
             await self._inbox.send(word)
 
     def _tell(self, happening: LocalEvent) -> None:
-        self.state = apply_local(self.state, happening)
+        self.state = machine.fold(self.state, happening)

@@ -6,7 +6,6 @@ import pytest
 
 from decodiloco.learner import local_events as told_of
 from decodiloco.learner.commands import background_commands, boundary_commands
-from decodiloco.learner.local_reducer import apply_local
 from decodiloco.learner.machine import begin, fold
 from decodiloco.learner.outbox import join_message, next_message
 from decodiloco.learner.state import (
@@ -46,7 +45,7 @@ class Learner:
         return self.position
 
     def apply(self, happening: told_of.LocalEvent) -> None:
-        self.state = apply_local(self.state, happening)
+        self.state = fold(self.state, happening)
 
     def join(self) -> None:
         self.apply(told_of.ModelLoaded((0, 0, 0, 0), NONCE))
