@@ -1,7 +1,7 @@
-"""The proof: the same machines run again from the record.
+"""Tools that read a run's tape: show, rebuild, verify, compare and simulate runs.
 
-This package reads what the other two wrote and writes nothing that they read. Its two
-functions for notebooks and scripts, `open_tape` and `state_at`, are loaded when first used.
+This package reads what `streams` and `decodiloco` write; they never depend on it. Its public
+functions, `open_tape` and `state_at`, are imported on first use.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
-"""The command `replay`. Reads arguments and prints; what is printed is worked out elsewhere.
+"""The `replay` command: argument parsing and output.
 
-Imports of weight stand inside the commands, so that `replay --help` answers at once.
+Heavy modules are imported inside the commands to keep `replay --help` fast.
 """
 
 from __future__ import annotations
@@ -16,6 +16,8 @@ from replay.diff.command import diff
 from replay.follow.command import follow
 from replay.goodput.command import goodput
 from replay.options import (
+    RUN_HELP,
+    THREADS_MAX,
     EndpointOption,
     JsonOption,
     StoreOption,
@@ -33,9 +35,6 @@ from streams.sanitize import sanitize_lines
 if TYPE_CHECKING:
     from replay.tape.source import TapeSource
 
-RUN_HELP = "A live run: a run folder, its run.toml, or nats://host:port/run."
-THREADS_MAX = 256
-
 
 def _examples(*lines: str) -> str:
     return "\b\nExamples:\n" + "\n".join(f"  {line}" for line in lines)
@@ -43,14 +42,34 @@ def _examples(*lines: str) -> str:
 
 app = typer.Typer(
     name="replay",
-    help="Read a run's record again: show it, rebuild any state of it, prove its merges.\n\n"
-    "Exit codes: 0 agreed, 1 differed, 2 asked wrongly, 3 trouble outside.",
+    help="Read a run's tape: print its events, rebuild any state, verify its merges.\n\n"
+    "Exit codes: 0 agreed, 1 differed, 2 usage error, 3 external failure.",
     epilog=_examples("replay show runs/demo --learner a", "replay verify runs/demo"),
     no_args_is_help=True,
     add_completion=False,
     pretty_exceptions_enable=False,
     rich_markup_mode=None,
 )
+
+
+def _print_version(requested: bool) -> None:
+    if requested:
+        from importlib.metadata import version
+
+        print(f"replay {version('decodiloco')}")
+        raise typer.Exit
+
+
+@app.callback()
+def _global_options(
+    version: Annotated[
+        bool,
+        typer.Option(
+            "--version", callback=_print_version, is_eager=True, help="Print the version."
+        ),
+    ] = False,
+) -> None:
+    pass
 
 
 @app.command(
@@ -63,25 +82,25 @@ def record(
     run: Annotated[str, typer.Argument(metavar="RUN", help=RUN_HELP)],
     output: Annotated[Path, typer.Option("-o", "--output", help="The tape file.")],
     follow: Annotated[
-        bool, typer.Option("--follow", help="Go on until the run is closed, or SIGTERM.")
+        bool, typer.Option("--follow", help="Continue until the run is closed, or SIGTERM.")
     ] = False,
     as_json: JsonOption = False,
 ) -> None:
-    """Write a live run's tape to a file, or add what is new to a file of the same run.
+    """Write a live run's tape to a file, or append new events to a file of the same run.
 
-    The file ends in a seal. A recorder that was killed leaves a file without one; the same
-    command goes on where it ends.
+    A complete file ends with a seal (a checksum). If the recorder is killed, run the same command
+    again to continue the unsealed file.
     """
     from replay.record.command import record_run
     from replay.record.recording import RecordOutput
 
-    with progress("recording") as tell:
-        recorded = record_run(run, output, follow, RecordOutput(print_note, tell))
-    told = {"tape": str(output), "run": recorded.run, "events": recorded.events}
+    with progress("recording") as report_progress:
+        recorded = record_run(run, output, follow, RecordOutput(print_note, report_progress))
+    fields = {"tape": str(output), "run": recorded.run, "events": recorded.events}
     if as_json:
-        print_json({**told, "added": recorded.added, "digest": recorded.digest.hex()})
+        print_json({**fields, "added": recorded.added, "digest": recorded.digest.hex()})
         return
-    print(f"{output}: run {recorded.run}, {recorded.events} facts ({recorded.added} new), sealed")
+    print(f"{output}: run {recorded.run}, {recorded.events} events ({recorded.added} new), sealed")
 
 
 @app.command(
@@ -92,23 +111,23 @@ def record(
 )
 def show(
     place: TapeArgument,
-    learner: Annotated[str | None, typer.Option(help="Only what concerns this learner.")] = None,
+    learner: Annotated[str | None, typer.Option(help="Only events of this learner.")] = None,
     fragment: Annotated[int | None, typer.Option(min=0, help="Only this fragment.")] = None,
     first: Annotated[int, typer.Option("--from", min=1, help="First position.")] = 1,
     last: Annotated[int | None, typer.Option("--to", min=1, help="Last position.")] = None,
     clocks: Annotated[
-        bool, typer.Option("--clocks", help="Vector clocks: what each speaker knew of.")
+        bool, typer.Option("--clocks", help="Add vector clocks: what each sender had seen.")
     ] = False,
 ) -> None:
-    """Print the tape, one line a fact and one column a learner."""
+    """Print the tape as a table: one row per event, one column per learner."""
     from replay.show.printing import print_tape
     from replay.show.table import TableFilter
     from replay.tape.source import find_source
 
-    found = find_source(place)
-    print_note(found.note)
+    source = find_source(place)
+    print_note(source.note)
     with ignore_broken_pipe():
-        print_tape(found, TableFilter(learner, fragment, first, last, clocks))
+        print_tape(source, TableFilter(learner, fragment, first, last, clocks))
 
 
 @app.command(
@@ -124,7 +143,7 @@ def state(
     ] = None,
     step: Annotated[int | None, typer.Option(min=0, help="After this merge; 0: opening.")] = None,
     fragment: Annotated[int | None, typer.Option(min=0, help="With --version.")] = None,
-    version: Annotated[int | None, typer.Option(min=0, help="After this one was merged.")] = None,
+    version: Annotated[int | None, typer.Option(min=0, help="After this version's merge.")] = None,
     output: Annotated[
         Path | None, typer.Option("-o", "--output", help="Write the model (safetensors).")
     ] = None,
@@ -132,35 +151,35 @@ def state(
         bool,
         typer.Option(
             "--from-start",
-            help="Fold from the first fact and check the whole tape: use no snapshot.",
+            help="Replay from the first event and check the whole tape; use no snapshot.",
         ),
     ] = False,
     store: StoreOption = None,
     store_endpoint: EndpointOption = None,
     as_json: JsonOption = False,
 ) -> None:
-    """Rebuild the merged model and its bookkeeping as they were at any moment.
+    """Rebuild the merged model and the run's state at any moment.
 
-    Folds from the newest snapshot that a syncer stored before it, and on to the next merge, whose
-    state digest must agree.
+    Replays the tape from the newest snapshot before that moment, and checks the result against the
+    state digest of the next merge.
     """
     from replay.state.moment import parse_moment
     from replay.state.rebuild import rebuild_state, state_as_json
     from replay.tape.source import find_source
 
-    found = find_source(place, store, store_endpoint)
-    print_note(found.note)
-    asked = parse_moment(position, step, fragment, version)
-    with progress("folding") as tell:
-        rebuilt = rebuild_state(found, asked, tell, print_note, from_start)
+    source = find_source(place, store, store_endpoint)
+    print_note(source.note)
+    moment = parse_moment(position, step, fragment, version)
+    with progress("folding") as report_progress:
+        rebuilt = rebuild_state(source, moment, report_progress, print_note, from_start)
     try:
         if output is not None:
             rebuilt.save(output)
-        told = state_as_json(rebuilt)
+        fields = state_as_json(rebuilt)
     finally:
         rebuilt.close()
     if as_json:
-        print_json(told)
+        print_json(fields)
         return
     print(
         f"run {rebuilt.run} at position {rebuilt.position}: step {rebuilt.step}, "
@@ -186,25 +205,25 @@ def verify(
         typer.Option(
             min=1,
             max=THREADS_MAX,
-            help="Merges made at once, each in its own memory; the result is the same. "
-            "Default: one for each core that may be used.",
+            help="Merges to recompute in parallel; each needs its own memory. The result is the "
+            "same. Default: the number of usable cores.",
             show_default=False,
         ),
     ] = None,
     fragments: Annotated[
-        bool, typer.Option("--fragments", help="The table of tokens, a line for each fragment.")
+        bool, typer.Option("--fragments", help="Break the token table down by fragment.")
     ] = False,
     invariants: Annotated[
         bool,
-        typer.Option("--invariants", help="Also check every invariant, and tell how often each."),
+        typer.Option("--invariants", help="Also check every invariant and print the counts."),
     ] = False,
     store: StoreOption = None,
     store_endpoint: EndpointOption = None,
     as_json: JsonOption = False,
 ) -> None:
-    """Prove the run: chain, fold, every merge made again from stored bytes, every digest.
+    """Verify a run: check its hash chain and every digest, and recompute every merge.
 
-    Reads each blob that the tape names, whole. Exits 1 at the first difference and names it.
+    Reads every blob that the tape names. Reports the first difference and exits with 1.
     """
     from replay.tape.source import find_source
     from replay.verify.check_pool import difference_from
@@ -212,50 +231,47 @@ def verify(
     from replay.verify.verification import VerificationResult, verify_run
 
     try:
-        found = find_source(place, store, store_endpoint)
-    except Corrupt as error:  # a tape whose very header is broken
+        source = find_source(place, store, store_endpoint)
+    except Corrupt as error:  # the tape file's header is corrupt
         if as_json:
-            print_json(
-                result_as_json(
-                    VerificationResult("", place, first_difference=difference_from(error))
-                )
-            )
+            result = VerificationResult("", place, first_difference=difference_from(error))
+            print_json(result_as_json(result))
         raise
-    print_note(found.note)
-    with progress("verifying") as tell:
-        proof = verify_run(found, threads or usable_cores(), tell)
-    for line in report_lines(proof, by_fragment=fragments):
+    print_note(source.note)
+    with progress("verifying") as report_progress:
+        result = verify_run(source, threads or usable_cores(), report_progress)
+    for line in report_lines(result, by_fragment=fragments):
         print(line)
-    told = dict(result_as_json(proof))
-    if invariants and proof.ok:
-        told["ok"], told["invariants"] = _check_invariants(found, not proof.synthetic)
+    fields = dict(result_as_json(result))
+    if invariants and result.ok:
+        fields["ok"], fields["invariants"] = _check_invariants(source, not result.synthetic)
     if as_json:
-        print_json(told)
-    if not told["ok"]:
+        print_json(fields)
+    if not fields["ok"]:
         raise typer.Exit(1)
 
 
 def usable_cores() -> int:
-    """The cores that this process may run on, as far as the system tells."""
+    """The number of cores that this process may run on."""
     try:
         cores = len(os.sched_getaffinity(0))
-    except AttributeError:  # no Linux
+    except AttributeError:  # not Linux
         cores = os.cpu_count() or 1
     return min(cores, THREADS_MAX)
 
 
-def _check_invariants(found: TapeSource, with_bytes: bool) -> tuple[bool, dict[str, int]]:
-    """Checks and prints every invariant; whether all held, and how often each was checked."""
+def _check_invariants(source: TapeSource, with_bytes: bool) -> tuple[bool, dict[str, int]]:
+    """Checks and prints every invariant. Returns whether all held, and the counts by name."""
     from replay.invariants.recorded_run import check_recorded_run
 
-    with progress("invariants") as tell:
-        invariants, broken = check_recorded_run(found, tell, with_bytes)
-    for one in invariants.all:
-        if one.checked:
-            print(f"{one.checked:>12,}  {one.name}: {one.description()}")
+    with progress("invariants") as report_progress:
+        invariants, broken = check_recorded_run(source, report_progress, with_bytes)
+    for each in invariants.all:
+        if each.checked:
+            print(f"{each.checked:>12,}  {each.name}: {each.description()}")
     if broken is not None:
         print(f"BROKEN: {broken}")
-    return broken is None, {one.name: one.checked for one in invariants.all if one.checked}
+    return broken is None, {each.name: each.checked for each in invariants.all if each.checked}
 
 
 app.command(
@@ -303,7 +319,7 @@ app.command(
 
 
 def main() -> None:
-    """Runs the command; a failure is one line on stderr and an exit code, never a traceback."""
+    """Runs the command. A Failure becomes a line on stderr and an exit code, not a traceback."""
     try:
         app(prog_name="replay")
     except Failure as failure:

@@ -1,4 +1,4 @@
-"""Which code this is, for results and failures that somebody wants to come to again."""
+"""Identifies the running code, so that results and failures can be reproduced."""
 
 from __future__ import annotations
 
@@ -9,9 +9,9 @@ from replay.times import GIT_SECONDS_MAX
 
 
 def code_version() -> str:
-    """The commit, with a mark when files differ from it, in a clone with git; else the version."""
+    """The git commit, with `-dirty` for local changes; outside a clone, the package version."""
     try:
-        told = subprocess.run(
+        process = subprocess.run(
             ["git", "describe", "--always", "--dirty", "--abbrev=12"],
             cwd=Path(__file__).resolve().parent,
             capture_output=True,
@@ -23,4 +23,4 @@ def code_version() -> str:
         from importlib.metadata import version
 
         return f"version {version('decodiloco')}"
-    return told.stdout.strip()
+    return process.stdout.strip()

@@ -1,19 +1,20 @@
-"""What can go wrong in a replay, drawn on top of the trees of the record and the method.
+"""Errors of `replay` and their exit codes. The base classes are in `streams.errors`.
 
 Failure
 ├── Corrupt                 1
-│   ├── TapeCorrupt            a tape file whose bytes are not what was written, and where
-│   ├── Differs                a replay that comes to something else than the tape says
-│   │   └── BlobGone               for want of a blob that the tape names
-│   └── InvariantBroken        a run that is not what every run must be
+│   ├── TapeCorrupt            a tape file was changed or truncated
+│   │   └── TapeUnsealed           its recording is unfinished
+│   ├── Differs                a replayed result differs from the tape
+│   │   └── BlobGone               a blob that the tape names is missing
+│   └── InvariantBroken        a run violates an invariant
 ├── AskedWrongly            2
-│   ├── PlaceUnknown           neither a run, a server's address nor a tape file
-│   └── NotReached             a position, step or version that the tape does not hold
+│   ├── PlaceUnknown           the argument is not a run, a server address or a tape file
+│   └── NotReached             a position, step or version is not on the tape
 └── Trouble                 3
-    ├── PlaceSilent            a run that is known, but cannot be read from anywhere
-    ├── BeyondHorizon          bytes that a horizon has let go of
-    ├── TapeFileBusy           another process is recording into this file
-    └── Unwritable             the disk does not take the file
+    ├── PlaceSilent            no source of a known run can be read
+    ├── BeyondHorizon          retention deleted the requested blobs
+    ├── TapeFileBusy           another process is recording into the file
+    └── Unwritable             a file cannot be written
 """
 
 from __future__ import annotations
@@ -22,18 +23,19 @@ from streams.errors import AskedWrongly, Corrupt, Trouble
 
 
 class TapeCorrupt(Corrupt):
-    """A tape file whose bytes are not what was written; `position` is the record in question."""
+    """A tape file was changed or truncated; `position` is the first affected record."""
 
     def __init__(self, position: int, why: str) -> None:
         super().__init__(f"the tape breaks at position {position}: {why}")
         self.position = position
 
 
-class Differs(Corrupt):
-    """A replay that comes to something else than the tape says.
+class TapeUnsealed(TapeCorrupt):
+    """A tape file has no seal: it is still being recorded, or its recorder was killed."""
 
-    `position` is the fact in question, `key` the blob, where there is one.
-    """
+
+class Differs(Corrupt):
+    """A replayed result differs from the tape, at the event `position` and in the blob `key`."""
 
     def __init__(self, what: str, position: int | None = None, key: str | None = None) -> None:
         where = "" if position is None else f"position {position}: "
@@ -44,11 +46,11 @@ class Differs(Corrupt):
 
 
 class BlobGone(Differs):
-    """A replay that cannot come to what the tape says, for want of a blob: lost, or let go of."""
+    """A blob that the tape names is missing: lost, or deleted by retention."""
 
 
 class InvariantBroken(Corrupt):
-    """A run that is not what every run must be: which invariant, where, and how."""
+    """A run violates an invariant."""
 
     def __init__(self, invariant: str, what: str, position: int | None = None) -> None:
         where = "" if position is None else f"position {position}: "
@@ -59,19 +61,19 @@ class InvariantBroken(Corrupt):
 
 
 class PlaceUnknown(AskedWrongly):
-    """Neither a run, a server's address nor a tape file."""
+    """The argument is not a run, a server address or a tape file."""
 
 
 class NotReached(AskedWrongly):
-    """A position, step or version that the tape does not hold."""
+    """A position, step or version is not on the tape."""
 
 
 class PlaceSilent(Trouble):
-    """A run that is known, but cannot be read from anywhere."""
+    """No source of a known run can be read."""
 
 
 class BeyondHorizon(Trouble):
-    """Bytes that a horizon has let go of."""
+    """Retention deleted the requested blobs."""
 
 
 class TapeFileBusy(Trouble):
@@ -79,4 +81,4 @@ class TapeFileBusy(Trouble):
 
 
 class Unwritable(Trouble):
-    """The disk does not take the file."""
+    """A file cannot be written."""

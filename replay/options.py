@@ -1,7 +1,4 @@
-"""What the commands of `replay` have in common: options of one name and one help, and stdout.
-
-Must not know what any command does; nothing heavy is loaded here.
-"""
+"""Options and output functions that the `replay` commands share. Imports nothing heavy."""
 
 from __future__ import annotations
 
@@ -15,13 +12,15 @@ from typing import Annotated
 import typer
 
 TAPE_HELP = "A run folder, run.toml, nats://host:port/run, tape file, or archive: s3://bucket/run."
-STORE_HELP = "Where the blobs are, when not where the tape says: file:///folder or s3://bucket."
+RUN_HELP = "A live run: a run folder, its run.toml, or nats://host:port/run."
+STORE_HELP = "Blob store to use instead of the one on the tape: file:///folder or s3://bucket."
+THREADS_MAX = 256
 
 TapeArgument = Annotated[str, typer.Argument(metavar="TAPE", help=TAPE_HELP)]
 StoreOption = Annotated[str | None, typer.Option("--store", metavar="URL", help=STORE_HELP)]
 EndpointOption = Annotated[
     str | None,
-    typer.Option("--store-endpoint", metavar="URL", help="S3 server that is not AWS."),
+    typer.Option("--store-endpoint", metavar="URL", help="S3 endpoint, if not AWS."),
 ]
 JsonOption = Annotated[
     bool, typer.Option("--json", help="One JSON object as the last line of stdout.")
@@ -29,19 +28,19 @@ JsonOption = Annotated[
 
 
 def print_note(text: str) -> None:
-    """What a person should know, beside the answer; nothing for no text."""
+    """Prints a note to stderr, unless it is empty."""
     if text:
         print(f"replay: {text}", file=sys.stderr, flush=True)
 
 
-def print_json(told: Mapping[str, object]) -> None:
-    """The answer of `--json`: one object, the last line of stdout."""
-    print(json.dumps(told), flush=True)
+def print_json(fields: Mapping[str, object]) -> None:
+    """Prints the result of `--json`: one object on one line."""
+    print(json.dumps(fields), flush=True)
 
 
 @contextmanager
 def ignore_broken_pipe() -> Iterator[None]:
-    """Lines for whoever reads them in a pipe; once they have seen enough, the rest is dropped."""
+    """Discards further output once the reader of stdout, such as `head`, has closed the pipe."""
     try:
         yield
         sys.stdout.flush()

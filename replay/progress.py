@@ -1,4 +1,4 @@
-"""A progress bar on a terminal, and nothing anywhere else."""
+"""A progress bar, shown only on a terminal."""
 
 from __future__ import annotations
 
@@ -11,16 +11,16 @@ Notify = Callable[[str], None]
 
 
 def ignore_progress(done: int, total: int) -> None:
-    """Tells nobody."""
+    """Discards a progress report."""
 
 
 def ignore_note(text: str) -> None:
-    """Lets nobody know."""
+    """Discards a note."""
 
 
 @contextmanager
 def progress(what: str) -> Iterator[ReportProgress]:
-    """Gives a function that is told how much is done, and of how much (0: nobody knows)."""
+    """Yields a callback that takes (done, total); a total of 0 means unknown."""
     if not sys.stderr.isatty():
         yield ignore_progress
         return
@@ -31,7 +31,7 @@ def progress(what: str) -> Iterator[ReportProgress]:
     with Progress(*columns, console=Console(stderr=True), transient=True) as bar:
         task = bar.add_task(what, total=None)
 
-        def tell(done: int, total: int) -> None:
+        def report_progress(done: int, total: int) -> None:
             bar.update(task, completed=done, total=total or None)
 
-        yield tell
+        yield report_progress

@@ -1,1 +1,1 @@
-"""Two tapes laid side by side: how far they agree, where they part, and what follows from it."""
+"""`replay diff`: how far two tapes agree, where they diverge, and the effect on later merges."""

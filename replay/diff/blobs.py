@@ -1,7 +1,6 @@
-"""The bytes that two tapes name, compared: copies of one blob, and two merges of one version.
+"""Compares blobs: two copies of one blob, or two runs' results for one fragment version.
 
-Reads stores and no tape. A blob that is not what its tape names is compared all the same: where
-it differs is what a person wants to know.
+A blob that fails its digest is still compared, to show where it differs.
 """
 
 from __future__ import annotations
@@ -32,7 +31,7 @@ _CODECS = {"F32": "fp32", "BF16": "bf16"}
 
 @dataclass(frozen=True, slots=True)
 class BlobDifference:
-    """One blob, or one merge's two, that differ: which, and how."""
+    """A blob key or merge name, and how the two sides differ in it."""
 
     key: str
     description: str
@@ -40,7 +39,7 @@ class BlobDifference:
 
 @dataclass(slots=True)
 class BlobComparison:
-    """How many blobs were compared, and what differs: the first of it, and how often."""
+    """Counts of compared and differing blobs, and the first DIFFERENCES_MAX differences."""
 
     blobs: int = 0
     bytes: int = 0
@@ -48,7 +47,6 @@ class BlobComparison:
     differences: list[BlobDifference] = field(default_factory=list)
 
     def add(self, key: str, what: str) -> None:
-        """Takes in one difference; only the first are told in words."""
         self.count += 1
         if len(self.differences) < DIFFERENCES_MAX:
             self.differences.append(BlobDifference(key, what))
@@ -57,7 +55,7 @@ class BlobComparison:
 def compare_copies(
     found: BlobComparison, named: Iterable[tuple[str, Manifest]], one: BlobStore, other: BlobStore
 ) -> None:
-    """Each blob as it lies in two stores, byte for byte. What neither has is passed over."""
+    """Compares each blob in two stores byte for byte. Skips blobs that neither has."""
     for key, manifest in named:
         sizes = one.size(key), other.size(key)
         if sizes == (None, None):
@@ -67,7 +65,7 @@ def compare_copies(
             found.add(key, f"only {'B' if sizes[0] is None else 'A'} has it")
             continue
         if sizes[0] != sizes[1]:
-            found.add(key, f"{sizes[0]} bytes in A, {sizes[1]} in B, {manifest.bytes} named")
+            found.add(key, f"{sizes[0]} bytes in A, {sizes[1]} in B, {manifest.bytes} expected")
             continue
         found.bytes += manifest.bytes
         at = _first_differing_byte(one, other, key, sizes[0] or 0)
@@ -77,13 +75,13 @@ def compare_copies(
 
 def compare_merges(
     found: BlobComparison,
-    made: Iterable[MergePair],
+    pairs: Iterable[MergePair],
     runs: tuple[str, str],
     one: BlobStore,
     other: BlobStore,
 ) -> None:
-    """The parameters of versions that both runs made, and that differ: how far apart they are."""
-    for pair in made:
+    """Measures the distance between differing parameters of versions that both runs created."""
+    for pair in pairs:
         if pair.one is None or pair.other is None:
             continue
         keys = _parameters_key(runs[0], pair.one), _parameters_key(runs[1], pair.other)
@@ -97,7 +95,7 @@ def compare_merges(
             mine = open_tensors(one, keys[0], manifests[0])
             theirs = open_tensors(other, keys[1], manifests[1])
             if mine.names != theirs.names:
-                found.add(name, "they hold other tensors")
+                found.add(name, "they hold different tensors")
                 continue
             arrays = ((each, mine.read(each), theirs.read(each)) for each in mine.names)
             found.add(name, _describe_arrays(arrays))
@@ -115,33 +113,33 @@ def _first_differing_byte(one: BlobStore, other: BlobStore, key: str, size: int)
         stop = min(start + READ_BYTES, size)
         mine = np.frombuffer(one.read(key, start, stop), np.uint8)
         theirs = np.frombuffer(other.read(key, start, stop), np.uint8)
-        unlike = np.flatnonzero(mine != theirs)
-        if unlike.size:
-            return start + int(unlike[0])
+        differing = np.flatnonzero(mine != theirs)
+        if differing.size:
+            return start + int(differing[0])
     return None
 
 
 def _describe_copies(
     one: BlobStore, other: BlobStore, key: str, manifest: Manifest, at: int
 ) -> str:
-    """Where two copies of a blob differ first, and which of them is what the tape names."""
-    sound = [_is_intact(store, key, manifest) for store in (one, other)]
-    whose = {
-        (True, False): "; A's is what the tape names, B's is not",
-        (False, True): "; B's is what the tape names, A's is not",
-        (False, False): "; neither is what the tape names",
-    }.get((sound[0], sound[1]), "")
+    """Where two copies of a blob first differ, and which of them matches the tape."""
+    intact = [_is_intact(store, key, manifest) for store in (one, other)]
+    verdict = {
+        (True, False): "; only A's copy matches the tape",
+        (False, True): "; only B's copy matches the tape",
+        (False, False): "; neither copy matches the tape",
+    }.get((intact[0], intact[1]), "")
     found = _tensor_at(one, other, key, manifest, at)
     if found is None:
-        return f"byte {at} is the first that differs{whose}"
+        return f"byte {at} is the first that differs{verdict}"
     entry, start = found
     stop = start + entry.stop - entry.start
     arrays = [decode(store.read(key, start, stop), _CODECS[entry.dtype]) for store in (one, other)]
-    return _describe_arrays([(entry.name, arrays[0], arrays[1])]) + whose
+    return _describe_arrays([(entry.name, arrays[0], arrays[1])]) + verdict
 
 
 def _is_intact(store: BlobStore, key: str, manifest: Manifest) -> bool:
-    """Whether a copy is what the tape names, to its last byte."""
+    """Whether the whole blob matches its manifest."""
     try:
         if manifest.codec == SMALL_CODEC:
             read_small(store, key, manifest)
@@ -160,7 +158,7 @@ def _is_intact(store: BlobStore, key: str, manifest: Manifest) -> bool:
 def _tensor_at(
     one: BlobStore, other: BlobStore, key: str, manifest: Manifest, at: int
 ) -> tuple[TensorEntry, int] | None:
-    """The float tensor in which a byte of a blob lies, and where it begins; None if in none."""
+    """The float tensor that contains a byte of a blob, and its start offset; or None."""
     for store in (one, other):
         size = LENGTH_BYTES + int.from_bytes(store.read(key, 0, LENGTH_BYTES), "little")
         if size > min(manifest.bytes, HEADER_BYTES_MAX):
@@ -177,17 +175,23 @@ def _tensor_at(
 
 def _describe_arrays(pairs: Iterable[tuple[str, np.ndarray, np.ndarray]]) -> str:
     """The first element that differs, and the relative norm over all tensors, in float64."""
-    first, gap, whole = "", 0.0, 0.0
+    first, error_squares, norm_squares = "", 0.0, 0.0
     for name, mine, theirs in pairs:
         if mine.shape != theirs.shape:
             return f"{name} has shape {mine.shape} in A and {theirs.shape} in B"
         a, b = mine.reshape(-1).astype(np.float64), theirs.reshape(-1).astype(np.float64)
-        unlike = np.flatnonzero((a != b) & ~(np.isnan(a) & np.isnan(b)))
-        if unlike.size and not first:
-            at = int(unlike[0])
+        differing = np.flatnonzero((a != b) & ~(np.isnan(a) & np.isnan(b)))
+        if differing.size and not first:
+            at = int(differing[0])
             first = f"{name}[{at}] is the first that differs, {a[at]:.8g} in A, {b[at]:.8g} in B"
         with np.errstate(all="ignore"):
-            gap += float(np.sum((a - b) ** 2))
-            whole += float(np.sum(a**2))
-    relative = math.sqrt(gap / whole) if whole > 0 else math.inf if gap else 0.0
-    return f"{first or 'same values, other bytes'}; |A - B| / |A| = {relative:.3g}"
+            error_squares += float(np.sum((a - b) ** 2))
+            norm_squares += float(np.sum(a**2))
+    relative = (
+        math.sqrt(error_squares / norm_squares)
+        if norm_squares > 0
+        else math.inf
+        if error_squares
+        else 0.0
+    )
+    return f"{first or 'same values, different bytes'}; |A - B| / |A| = {relative:.3g}"

@@ -1,7 +1,4 @@
-"""The door of the comparison: finds two places, reads them, prints what differs.
-
-Heavy imports stand inside the functions, so that `replay --help` answers at once.
-"""
+"""The `replay diff` command. Heavy modules are imported late to keep `--help` fast."""
 
 from __future__ import annotations
 
@@ -25,16 +22,15 @@ if TYPE_CHECKING:
     from replay.diff.comparison import Comparison
     from replay.diff.opened_tapes import OpenedTape
     from replay.progress import ReportProgress
-    from replay.tape.horizon import BlobHorizon
 
-STORE_HELP = "Where {}'s blobs are, when not where its tape says."
+STORE_HELP = "Blob store of {}, instead of the one on its tape."
 
 
 def diff(
     a: Annotated[str, typer.Argument(metavar="A", help=TAPE_HELP)],
     b: Annotated[str, typer.Argument(metavar="B", help=TAPE_HELP)],
     merges: Annotated[
-        int, typer.Option(min=0, help="Merges told after the parting, one a fragment.")
+        int, typer.Option(min=0, help="Differing merges to show, at most one per fragment.")
     ] = 3,
     compare_bytes: Annotated[
         bool,
@@ -49,52 +45,61 @@ def diff(
     store_endpoint: EndpointOption = None,
     as_json: JsonOption = False,
 ) -> None:
-    """Say where two tapes part, what each syncer knew there, and what follows from it.
+    """Show where two tapes diverge, each syncer's state there, and the effect on later merges.
 
-    Exits 0 when both are of one run and agree as far as both go: a recording that is behind its
-    live run agrees. Exits 1 when they part, are of two runs, or one of them is broken; with
-    --bytes also when a blob differs.
+    Exits with 0 when one tape is a prefix of the other, like a recording of a live run. Exits with
+    1 when they diverge, belong to different runs, or one is corrupt; with --bytes also when a blob
+    differs.
     """
     from replay.diff.comparison import compare
     from replay.diff.opened_tapes import open_tapes
     from replay.diff.report import comparison_as_json, report_lines
     from replay.tape.source import find_source
 
-    places = [
-        find_source(place, store, store_endpoint) for place, store in ((a, store_a), (b, store_b))
+    sources = [
+        find_source(source, store, store_endpoint) for source, store in ((a, store_a), (b, store_b))
     ]
-    readings = open_tapes(places[0], places[1])
+    tapes = open_tapes(sources[0], sources[1])
     try:
-        with progress("comparing") as tell:
-            found = compare(readings[0].side(tell), readings[1].side(tell))
-            compared = _compare_bytes(found, readings, merges, tell) if compare_bytes else None
+        with progress("comparing") as report_progress:
+            comparison = compare(tapes[0].side(report_progress), tapes[1].side(report_progress))
+            compared = (
+                _compare_bytes(comparison, tapes, merges, report_progress)
+                if compare_bytes
+                else None
+            )
     finally:
-        for reading in readings:
-            reading.close()
-    notes = [place.note for place in places]
-    for each in dict.fromkeys((*notes, *(one for reading in readings for one in reading.notes))):
-        print_note(each)
+        for tape in tapes:
+            tape.close()
+    notes = [source.note for source in sources] + tapes[0].notes + tapes[1].notes
+    for note in dict.fromkeys(notes):
+        print_note(note)
     with ignore_broken_pipe():
-        for line in report_lines(found, (places[0].description, places[1].description), merges):
+        for line in report_lines(
+            comparison, (sources[0].description, sources[1].description), merges
+        ):
             _print_coloured(line)
-        for line in (*_broken_lines(readings), *_bytes_lines(compared)):
+        for line in (*_broken_lines(tapes), *_bytes_lines(compared)):
             print(line)
-    agrees = found.agrees and not any(reading.broken for reading in readings)
+    agrees = comparison.agrees and not any(tape.broken for tape in tapes)
     agrees = agrees and (compared is None or not compared.count)
     if as_json:
-        told = {**comparison_as_json(found, merges), "agrees": agrees}
-        told["broken"] = [reading.broken or None for reading in readings]
+        fields = {**comparison_as_json(comparison, merges), "agrees": agrees}
+        fields["broken"] = [tape.broken or None for tape in tapes]
         if compared is not None:
-            told["bytes"] = _bytes_as_json(compared)
-        print_json(told)
+            fields["bytes"] = _bytes_as_json(compared)
+        print_json(fields)
     if not agrees:
         raise typer.Exit(1)
 
 
 def _compare_bytes(
-    found: Comparison, readings: tuple[OpenedTape, OpenedTape], merges: int, tell: ReportProgress
+    comparison: Comparison,
+    tapes: tuple[OpenedTape, OpenedTape],
+    merges: int,
+    report_progress: ReportProgress,
 ) -> BlobComparison | None:
-    """Both copies of each blob that both tapes name alike, and of the merges that are told."""
+    """Compares both copies of each blob in the common prefix, and the merges that are shown."""
     from itertools import islice
 
     from decodiloco.store.keys import blobs_named_by
@@ -103,33 +108,36 @@ def _compare_bytes(
     from replay.diff.opened_tapes import read_available
     from streams.manifest import Manifest
 
-    one, other = readings
+    one, other = tapes
     if one.store is None or other.store is None:
         print_note("no bytes are compared: a store is not found")
         return None
     compared = BlobComparison()
-    reaches = [each.horizon() for each in readings]
-    if any(reach.position for reach in reaches):
-        print_note("bytes beyond a horizon are not compared: " + _describe_horizons(reaches))
-    if found.same_run and one.store.url == other.store.url:
+    horizons = [each.horizon() for each in tapes]
+    if any(horizon.position for horizon in horizons):
+        positions = (
+            f"A's is position {horizons[0].position}, B's is position {horizons[1].position}"
+        )
+        print_note(f"bytes beyond a horizon are not compared: {positions}")
+    if comparison.same_run and one.store.url == other.store.url:
         print_note(f"both tapes name one store, {one.store.url}; name a copy of it with --store-b")
-    elif found.same_run:
+    elif comparison.same_run:
         first = () if one.opening is None else one.opening.fragments
 
         def named() -> Iterator[tuple[str, Manifest]]:
-            for envelope in islice(read_available(one.source, []), found.agreed.position):
-                tell(envelope.position, found.agreed.position)
-                if not all(reach.has_blobs_at(envelope.position) for reach in reaches):
+            for envelope in islice(read_available(one.source, []), comparison.agreed.position):
+                report_progress(envelope.position, comparison.agreed.position)
+                if not all(horizon.has_blobs_at(envelope.position) for horizon in horizons):
                     continue
                 yield from blobs_named_by(one.source.run, envelope.event, first)
 
         compare_copies(compared, named(), one.store, other.store)
     shown = [
         pair
-        for pair in first_differing(found.pairs, merges)
+        for pair in first_differing(comparison.pairs, merges)
         if all(
-            made is None or reach.has_blobs_at(made.position)
-            for made, reach in zip((pair.one, pair.other), reaches, strict=True)
+            merge is None or horizon.has_blobs_at(merge.position)
+            for merge, horizon in zip((pair.one, pair.other), horizons, strict=True)
         )
     ]
     runs = one.source.run, other.source.run
@@ -137,21 +145,14 @@ def _compare_bytes(
     return compared
 
 
-def _describe_horizons(reaches: list[BlobHorizon]) -> str:
-    told = (
-        f"{name}'s is position {reach.position}" for name, reach in zip("AB", reaches, strict=True)
-    )
-    return ", ".join(told)
-
-
-def _broken_lines(readings: tuple[OpenedTape, OpenedTape]) -> Iterator[str]:
-    for name, reading in zip("AB", readings, strict=True):
-        if reading.broken:
-            yield f"BROKEN: {name} cannot be read further: {reading.broken}"
+def _broken_lines(tapes: tuple[OpenedTape, OpenedTape]) -> Iterator[str]:
+    for name, tape in zip("AB", tapes, strict=True):
+        if tape.broken:
+            yield f"BROKEN: {name} cannot be read further: {tape.broken}"
 
 
 def _bytes_lines(compared: BlobComparison | None) -> Iterator[str]:
-    from replay.show.descriptions import format_bytes
+    from decodiloco.status.describe import format_bytes
 
     if compared is None:
         return
@@ -172,6 +173,6 @@ def _bytes_as_json(compared: BlobComparison) -> dict[str, object]:
 
 
 def _print_coloured(line: str) -> None:
-    """A line, in colour on a terminal: red for A's, green for B's."""
+    """On a terminal, A's lines are red and B's green."""
     colour = {"- ": typer.colors.RED, "+ ": typer.colors.GREEN}.get(line[:2])
     typer.secho(line, fg=colour)

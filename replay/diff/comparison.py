@@ -1,7 +1,7 @@
-"""Two tapes read in step: how far both say the same, and the first fact where they part. Pure.
+"""Reads two tapes in lockstep and finds the first event at which they diverge. Pure.
 
-Two tapes of one run begin with the same record and agree as long as their digests do. Tapes of
-two runs never have a digest in common: they agree as long as they tell the same facts.
+Tapes of one run start with the same record and are compared by digest. Tapes of different runs
+share no digest and are compared by event.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from streams.events import DeltaOffered, EvaluationReported, FragmentMerged, Run
 
 @dataclass(slots=True)
 class ComparedTape:
-    """One tape while it is read, and what was found on it. `opening`: None if it is not there."""
+    """A tape being read, and its totals so far. `opening` is None if it could not be read."""
 
     records: Iterator[Envelope]
     opening: Opening | None
@@ -41,7 +41,6 @@ class ComparedTape:
         return next(self.records, None)
 
     def add(self, envelope: Envelope) -> None:
-        """Counts a record in."""
         self.event_count = envelope.position
         self.merges.add(envelope)
         match envelope.event:
@@ -57,7 +56,7 @@ class ComparedTape:
 
 @dataclass(frozen=True, slots=True)
 class AgreedPoint:
-    """A place on a tape: the position, its time, and the syncer step after it."""
+    """The last position at which two tapes agree, its time, and the syncer step after it."""
 
     position: int
     time_seconds: float
@@ -66,10 +65,9 @@ class AgreedPoint:
 
 @dataclass(frozen=True, slots=True)
 class Divergence:
-    """The first position where two tapes say different things, and what each syncer knew before.
+    """The first records that differ, with each side's state and unsettled offers before them.
 
-    `offers`: what was offered and not merged before it, for each side; `knew` is None where the
-    state cannot be told.
+    A state is None if it could not be folded.
     """
 
     one: Envelope
@@ -81,11 +79,10 @@ class Divergence:
 
 @dataclass(frozen=True, slots=True)
 class Comparison:
-    """What two tapes have in common and where they part.
+    """What two tapes have in common and where they diverge.
 
-    `opening` says how the openings of two runs differ; `agreed` is the last moment that both
-    tell alike (for two runs, of what follows the opening). `pairs` are the merges from the
-    parting on.
+    `opening` lists how the openings of two runs differ; `agreed` then covers only later events.
+    `pairs` are the merges from the divergence on.
     """
 
     same_run: bool
@@ -97,46 +94,46 @@ class Comparison:
 
     @property
     def agrees(self) -> bool:
-        """Whether both are of one run and neither says what the other contradicts."""
+        """Whether one tape is a prefix of the other."""
         return self.same_run and self.divergence is None
 
     @property
     def length_difference(self) -> int:
-        """How many facts more the first has than the second; negative when it has fewer."""
+        """The first tape's length minus the second's."""
         return self.sides[0].event_count - self.sides[1].event_count
 
 
 def compare(one: ComparedTape, other: ComparedTape) -> Comparison:
-    """Reads both tapes to their ends and says how far they agree."""
-    first, theirs = one.next(), other.next()
-    assert first is not None and theirs is not None, "a tape holds at least its opening"
-    same_run = first.digest == theirs.digest
-    opening = () if same_run else _opening_changes(one, first, other, theirs)
-    states = [_first_state(one, first), _first_state(other, theirs)]
+    """Reads both tapes to the end and compares them."""
+    first, record_b = one.next(), other.next()
+    assert first is not None and record_b is not None, "a tape holds at least its opening"
+    same_run = first.digest == record_b.digest
+    opening = () if same_run else _opening_changes(one, first, other, record_b)
+    states = [_first_state(one, first), _first_state(other, record_b)]
     one.add(first)
-    other.add(theirs)
+    other.add(record_b)
     agreed = AgreedPoint(1, first.time_seconds, 0)
-    parting = None
+    divergence = None
     while True:
-        mine, theirs = one.next(), other.next()
-        if mine is None or theirs is None:
+        record_a, record_b = one.next(), other.next()
+        if record_a is None or record_b is None:
             break
-        if not _is_same(mine, theirs, same_run):
-            parting = _find_divergence(one, mine, other, theirs, states, same_run)
+        if not _is_same(record_a, record_b, same_run):
+            divergence = _find_divergence(one, record_a, other, record_b, states, same_run)
             break
-        one.add(mine)
-        other.add(theirs)
-        states = _next_states(states, (mine, theirs), same_run)
-        agreed = AgreedPoint(mine.position, mine.time_seconds, one.step)
-    for side, record in ((one, mine), (other, theirs)):
-        if parting is not None:
+        one.add(record_a)
+        other.add(record_b)
+        states = _next_states(states, (record_a, record_b), same_run)
+        agreed = AgreedPoint(record_a.position, record_a.time_seconds, one.step)
+    for side, record in ((one, record_a), (other, record_b)):
+        if divergence is not None:
             side.merges.start_collecting()
         if record is not None:
             side.add(record)
         for record in side.records:
             side.add(record)
-    made = pair_merges(one.merges, other.merges)
-    return Comparison(same_run, opening, agreed, parting, (one, other), made)
+    pairs = pair_merges(one.merges, other.merges)
+    return Comparison(same_run, opening, agreed, divergence, (one, other), pairs)
 
 
 def _is_same(one: Envelope, other: Envelope, same_run: bool) -> bool:
@@ -152,13 +149,13 @@ def _first_state(side: ComparedTape, first: Envelope) -> RunState | None:
 def _next_states(
     states: list[RunState | None], records: tuple[Envelope, Envelope], same_run: bool
 ) -> list[RunState | None]:
-    """Both states one fact later. Of one run there is only one state, folded once."""
+    """Both states after one more event. Tapes of one run share a state, which is folded once."""
     one = _next_state(states[0], records[0])
     return [one, one] if same_run else [one, _next_state(states[1], records[1])]
 
 
 def _next_state(state: RunState | None, envelope: Envelope) -> RunState | None:
-    """The state one fact later; None if it does not follow, which `replay verify` explains."""
+    """None if the event cannot be folded; `replay verify` explains why."""
     if state is None:
         return None
     try:
@@ -169,41 +166,41 @@ def _next_state(state: RunState | None, envelope: Envelope) -> RunState | None:
 
 def _find_divergence(
     one: ComparedTape,
-    mine: Envelope,
+    record_a: Envelope,
     other: ComparedTape,
-    theirs: Envelope,
+    record_b: Envelope,
     states: list[RunState | None],
     same_run: bool,
 ) -> Divergence:
-    knew = [None if state is None else summarize_state(state) for state in states]
-    found = [
-        *field_changes(mine.event.kind, theirs.event.kind, "kind"),
-        *field_changes(mine.fence, theirs.fence, "fence"),
+    summaries = [None if state is None else summarize_state(state) for state in states]
+    changes = [
+        *field_changes(record_a.event.kind, record_b.event.kind, "kind"),
+        *field_changes(record_a.fence, record_b.fence, "fence"),
     ]
-    if mine.event.kind == theirs.event.kind:
-        found += field_changes(mine.event, theirs.event)
+    if record_a.event.kind == record_b.event.kind:
+        changes += field_changes(record_a.event, record_b.event)
     if same_run:
         for name in ("writer", "time_seconds", "source"):
-            found += field_changes(getattr(mine, name), getattr(theirs, name), name)
+            changes += field_changes(getattr(record_a, name), getattr(record_b, name), name)
     offers = (dict(one.merges.offers), dict(other.merges.offers))
-    return Divergence(mine, theirs, tuple(found), (knew[0], knew[1]), offers)
+    return Divergence(record_a, record_b, tuple(changes), (summaries[0], summaries[1]), offers)
 
 
 def _opening_changes(
-    one: ComparedTape, first: Envelope, other: ComparedTape, theirs: Envelope
+    one: ComparedTape, first: Envelope, other: ComparedTape, record_b: Envelope
 ) -> tuple[FieldChange, ...]:
-    """How two runs begin differently: settings, tensors and first fragments, where known."""
-    found: list[FieldChange] = []
+    """How two openings differ: settings, tensors and initial fragments, where known."""
+    changes: list[FieldChange] = []
     if one.opening is not None and other.opening is not None:
-        mine, yours = one.opening, other.opening
-        found += field_changes(mine.run, yours.run, "run")
-        found += field_changes(_tensors(mine), _tensors(yours), "tensors")
-        found += field_changes(mine.fragments, yours.fragments, "first fragments")
-    found += field_changes(first.event, theirs.event, "run_opened")
-    if not found:
+        a, b = one.opening, other.opening
+        changes += field_changes(a.run, b.run, "run")
+        changes += field_changes(_tensors(a), _tensors(b), "tensors")
+        changes += field_changes(a.fragments, b.fragments, "first fragments")
+    changes += field_changes(first.event, record_b.event, "run_opened")
+    if not changes:
         for name in ("fence", "writer", "time_seconds"):
-            found += field_changes(getattr(first, name), getattr(theirs, name), name)
-    return tuple(found)
+            changes += field_changes(getattr(first, name), getattr(record_b, name), name)
+    return tuple(changes)
 
 
 def _tensors(opening: Opening) -> dict[str, object]:

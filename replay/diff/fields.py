@@ -1,4 +1,4 @@
-"""Two values laid side by side: which of their parts differ, by path. Knows no tape. Pure."""
+"""Lists the fields in which two nested values differ. Pure."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ TEXT_MAX = 120
 
 @dataclass(frozen=True, slots=True)
 class FieldChange:
-    """One part that differs: where it stands in the whole, and what it is on either side."""
+    """The path of a differing field and its value on each side."""
 
     path: str
     one: str
@@ -26,10 +26,9 @@ class FieldChange:
 
 
 def field_changes(one: object, other: object, path: str = "") -> Iterator[FieldChange]:
-    """The smallest parts in which two values differ, in the order of the first one's parts.
+    """The differing leaves of two values, in the first value's order.
 
-    Models, dataclasses, mappings and sequences are walked through; what only one side has is
-    `absent` on the other.
+    Descends into models, dataclasses, mappings and sequences. A missing field is `absent`.
     """
     if isinstance(one, _Absent) or isinstance(other, _Absent):
         yield FieldChange(path, format_value(one), format_value(other))
@@ -45,7 +44,7 @@ def field_changes(one: object, other: object, path: str = "") -> Iterator[FieldC
 
 
 def format_value(value: object) -> str:
-    """A value in a few signs: digests by their first digits, models by their parts."""
+    """A short text for a value; digests are cut to their first digits."""
     match value:
         case _Absent():
             text = ABSENT
@@ -66,7 +65,7 @@ def _format_parts(value: object, parts: Mapping[str | int, object]) -> str:
 
 
 def _parts(value: object) -> Mapping[str | int, Any] | None:
-    """The parts of a composed value by name or number; None for a plain one."""
+    """The children of a container by name or index; None for a leaf."""
     match value:
         case BaseModel():
             return {name: getattr(value, name) for name in type(value).model_fields}
@@ -87,7 +86,7 @@ def _child_path(path: str, name: str | int) -> str:
 
 
 class _Absent:
-    """What the other side does not have."""
+    """Stands for a field that one side lacks."""
 
 
 _ABSENT = _Absent()

@@ -1,4 +1,4 @@
-"""The merges of a tape as they are compared: who contributed what, with which share. Pure."""
+"""Collects and pairs the merges of two tapes: contributors, weights and results. Pure."""
 
 from __future__ import annotations
 
@@ -12,12 +12,12 @@ from streams.events import DeltaOffered, FragmentMerged, WindowClosed
 from streams.manifest import Manifest
 
 MERGES_MAX = 10_000
-"""Merges that are held in memory to be compared; what comes after them is counted only."""
+"""Merges kept in memory for comparison; later ones are only counted."""
 
 
 @dataclass(frozen=True, slots=True)
 class MergeShare:
-    """One contribution to a merge: whose, what it covers, its exact share, and its bytes."""
+    """One learner's contribution to a merge, with its exact normalized weight."""
 
     learner: str
     learner_step: int
@@ -40,7 +40,7 @@ class ComparedMerge:
 
 @dataclass(frozen=True, slots=True)
 class MergePair:
-    """A fragment's version as each tape made it; None where it did not."""
+    """The merges that created a fragment version on each tape; None if a tape has none."""
 
     fragment: int
     version: int
@@ -49,7 +49,7 @@ class MergePair:
 
     @property
     def differences(self) -> tuple[str, ...]:
-        """In what the two are not the same; empty when they are."""
+        """The aspects in which the two merges differ."""
         if self.one is None or self.other is None:
             return ("made by one only",)
         one, other = self.one, self.other
@@ -66,10 +66,7 @@ class MergePair:
 
 @dataclass(slots=True)
 class MergeCollector:
-    """The merges of a tape, told its facts in order: kept, and counted anew, from the parting on.
-
-    `count` goes on where MERGES_MAX are kept.
-    """
+    """Tracks a tape's offers. From the divergence on, counts its merges and keeps the first."""
 
     run: str
     is_collecting: bool = False
@@ -78,11 +75,11 @@ class MergeCollector:
     offers: dict[int, DeltaOffered] = field(default_factory=dict)
 
     def start_collecting(self) -> None:
-        """Here the tapes part."""
+        """Called at the divergence."""
         self.is_collecting, self.count = True, 0
 
     def add(self, envelope: Envelope) -> None:
-        """Takes one fact in. An offer is remembered until it is settled."""
+        """Processes the next event. An offer is remembered until it is settled."""
         event = envelope.event
         if isinstance(event, DeltaOffered):
             self.offers[envelope.position] = event
@@ -102,14 +99,14 @@ class MergeCollector:
 
     def _merge_of(self, position: int, event: FragmentMerged) -> ComparedMerge:
         offers = [self.offers[each] for each in event.contributions if each in self.offers]
-        whole = sum((_weight_of(offer) for offer in offers), Fraction(0))
+        total = sum((_weight_of(offer) for offer in offers), Fraction(0))
         shares = tuple(
             MergeShare(
                 learner=offer.learner,
                 learner_step=offer.learner_step,
                 inner_steps=offer.inner_steps,
                 tokens=offer.tokens,
-                weight=_weight_of(offer) / whole if whole else Fraction(0),
+                weight=_weight_of(offer) / total if total else Fraction(0),
                 key=key_of_offer(self.run, offer),
                 manifest=offer.manifest,
             )
@@ -124,28 +121,28 @@ class MergeCollector:
 
 
 def pair_merges(one: MergeCollector, other: MergeCollector) -> tuple[MergePair, ...]:
-    """What both made from the parting on, by fragment and version, in the order of the tapes."""
+    """Pairs the collected merges by fragment and version, in tape order."""
     names = {**dict.fromkeys(one.collected), **dict.fromkeys(other.collected)}
-    made = [MergePair(*name, one.collected.get(name), other.collected.get(name)) for name in names]
-    return tuple(sorted(made, key=_first_position))
+    pairs = [MergePair(*name, one.collected.get(name), other.collected.get(name)) for name in names]
+    return tuple(sorted(pairs, key=_first_position))
 
 
-def first_differing(made: tuple[MergePair, ...], most: int) -> tuple[MergePair, ...]:
-    """The first merge of each fragment that is not the same on both sides, `most` of them."""
+def first_differing(pairs: tuple[MergePair, ...], limit: int) -> tuple[MergePair, ...]:
+    """The first differing merge of each fragment, for at most `limit` fragments."""
     found: dict[int, MergePair] = {}
-    for pair in made:
-        if pair.differences and pair.fragment not in found and len(found) < most:
+    for pair in pairs:
+        if pair.differences and pair.fragment not in found and len(found) < limit:
             found[pair.fragment] = pair
     return tuple(found.values())
 
 
 def _first_position(pair: MergePair) -> tuple[int, int, int]:
-    positions = [made.position for made in (pair.one, pair.other) if made is not None]
+    positions = [merge.position for merge in (pair.one, pair.other) if merge is not None]
     return min(positions), pair.fragment, pair.version
 
 
 def _weight_of(offer: DeltaOffered) -> Fraction:
-    if offer.tokens < 1 or offer.inner_steps < 1:  # what no admission lets through
+    if offer.tokens < 1 or offer.inner_steps < 1:  # only on a forged tape: admission refuses it
         return Fraction(0)
     return token_weight(offer.tokens, offer.inner_steps)
 

@@ -1,7 +1,4 @@
-"""Tapes as they are opened for a comparison: also one that is still written, or broken further on.
-
-Must not decide what differs; it reads two places, and says what could not be read.
-"""
+"""Opens two tapes for a comparison. Tolerates unsealed files, corrupt tails, missing stores."""
 
 from __future__ import annotations
 
@@ -13,10 +10,9 @@ from itertools import chain
 from decodiloco.store.blobs import BlobStore
 from decodiloco.store.opening import Opening
 from replay.diff.comparison import ComparedTape
-from replay.errors import TapeCorrupt
+from replay.errors import TapeCorrupt, TapeUnsealed
 from replay.progress import ReportProgress
 from replay.state.rebuild import opening_event, read_opening
-from replay.tape.file import TapeFileScan, open_tape_file
 from replay.tape.horizon import NO_HORIZON, BlobHorizon
 from replay.tape.source import TapeSource
 from streams.envelope import Envelope
@@ -28,7 +24,7 @@ UNSEALED_NOTE = "no seal yet: it is still being recorded, or its recorder was ki
 
 @dataclass(slots=True)
 class OpenedTape:
-    """One place while it is read. `notes`: what a person should know; `broken`: where it ends."""
+    """A tape being read, with `notes` for the user. `broken` is the error that ended reading."""
 
     source: TapeSource
     opened: RunOpened
@@ -38,28 +34,27 @@ class OpenedTape:
     notes: list[str] = field(default_factory=list)
     broken: str = ""
 
-    def side(self, tell: ReportProgress) -> ComparedTape:
+    def side(self, report_progress: ReportProgress) -> ComparedTape:
         """The tape as the comparison reads it."""
-        return ComparedTape(self._until_broken(tell), self.opening, self.source.run)
+        return ComparedTape(self._until_broken(report_progress), self.opening, self.source.run)
 
     def horizon(self) -> BlobHorizon:
-        """How far back its bytes are kept, as its tape says by now, so far as that can be read."""
-        reach = NO_HORIZON
+        """The newest horizon in the readable part of the tape."""
+        horizon = NO_HORIZON
         with suppress(Corrupt):
             for envelope in read_available(self.source, []):
-                reach = reach.after(envelope)
-        return reach
+                horizon = horizon.after(envelope)
+        return horizon
 
     def close(self) -> None:
-        """Lets go of the store."""
         if self.store is not None:
             self.store.close()
 
-    def _until_broken(self, tell: ReportProgress) -> Iterator[Envelope]:
-        """The records that can be read; a broken one ends them, and is told."""
+    def _until_broken(self, report_progress: ReportProgress) -> Iterator[Envelope]:
+        """Yields records up to the first corrupt one, whose error goes to `broken`."""
         try:
             for envelope in self.records:
-                tell(envelope.position, 0)
+                report_progress(envelope.position, 0)
                 yield envelope
         except Corrupt as error:
             self.broken = str(error)
@@ -68,7 +63,7 @@ class OpenedTape:
 def open_tapes(one: TapeSource, other: TapeSource) -> tuple[OpenedTape, OpenedTape]:
     """Both tapes, opened, with their stored openings where these can be read.
 
-    Raises what is wrong with a tape's first record, and Trouble when a tape cannot be reached.
+    Raises Corrupt for an invalid first record, and Trouble for an unreachable tape.
     """
     mine, theirs = _open_one(one), _open_one(other)
     same = mine.opened.opening == theirs.opened.opening
@@ -77,30 +72,26 @@ def open_tapes(one: TapeSource, other: TapeSource) -> tuple[OpenedTape, OpenedTa
     return mine, theirs
 
 
-def read_available(place: TapeSource, notes: list[str]) -> Iterator[Envelope]:
-    """A place's records as far as they are there; a file without a seal is one that grows."""
-    if place.path is None:
-        yield from place.envelopes()
-        return
-    with open_tape_file(place.path) as file:
-        scan = TapeFileScan(file, place.path)
-        yield from scan.records()
-        if scan.ending != "sealed":
-            notes.append(f"{place.description}: {UNSEALED_NOTE}")
-
-
-def _open_one(place: TapeSource) -> OpenedTape:
-    notes: list[str] = []
-    records = read_available(place, notes)
-    first = next(records, None)
-    opened = opening_event(first, place)
-    if opened.run != place.run:
-        raise TapeCorrupt(1, f"it opens run {opened.run}, and the tape is that of {place.run}")
-    assert first is not None
-    reading = OpenedTape(place, opened, chain([first], records), notes=notes)
+def read_available(source: TapeSource, notes: list[str]) -> Iterator[Envelope]:
+    """Yields all complete records. A missing seal is a note instead of an error."""
     try:
-        reading.store = place.open_store(opened)
-        reading.opening = read_opening(reading.store, opened)
+        yield from source.envelopes()
+    except TapeUnsealed:
+        notes.append(f"{source.description}: {UNSEALED_NOTE}")
+
+
+def _open_one(source: TapeSource) -> OpenedTape:
+    notes: list[str] = []
+    records = read_available(source, notes)
+    first = next(records, None)
+    opened = opening_event(first, source)
+    if opened.run != source.run:
+        raise TapeCorrupt(1, f"it opens run {opened.run}, but the tape belongs to {source.run}")
+    assert first is not None
+    tape = OpenedTape(source, opened, chain([first], records), notes=notes)
+    try:
+        tape.store = source.open_store(opened)
+        tape.opening = read_opening(tape.store, opened)
     except Failure as error:
-        notes.append(f"{place.description}: what its syncer knew cannot be told ({error})")
-    return reading
+        notes.append(f"{source.description}: the syncer's state is unavailable ({error})")
+    return tape

@@ -1,12 +1,12 @@
-"""What a syncer knew at a position, as short lines by name, so that two can be compared. Pure."""
+"""Summarizes a syncer's state as labelled lines, so that two states can be compared. Pure."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping
 
+from decodiloco.status.describe import format_count
 from decodiloco.syncer.snapshot import state_digest
 from decodiloco.syncer.state import Learner, Round, RunState
-from replay.show.descriptions import format_count
 
 DIGITS = 16
 
@@ -14,10 +14,10 @@ StateSummary = Mapping[str, str]
 
 
 def summarize_state(state: RunState) -> StateSummary:
-    """The run, its open rounds and its learners, each by its name, and the state's digest."""
-    known = {
+    """One line each for the run, its versions, its digest, every round and every learner."""
+    lines = {
         "run": (
-            f"step {state.step}, {format_count(state.tokens)} tok trained, fence {state.fence}"
+            f"step {state.step}, {format_count(state.tokens)} tokens trained, fence {state.fence}"
             + (f", led by {state.leader}" if state.leader else "")
             + _format_closing(state)
         ),
@@ -25,14 +25,14 @@ def summarize_state(state: RunState) -> StateSummary:
         "state digest": state_digest(state).hex()[:DIGITS],
     }
     for number in sorted(state.rounds):
-        known[f"r{number}"] = _format_round(state, state.rounds[number])
+        lines[f"r{number}"] = _format_round(state, state.rounds[number])
     for name in sorted(state.learners):
-        known[learner_key(name, known)] = _format_learner(state.learners[name])
-    return known
+        lines[learner_key(name, lines)] = _format_learner(state.learners[name])
+    return lines
 
 
 def learner_key(learner: str, lines: StateSummary) -> str:
-    """The name of a learner's line: its id, unless a line of another kind is called so."""
+    """The label of a learner's line: its id, prefixed if another line has that label."""
     return f"learner {learner}" if learner in lines else learner
 
 
@@ -45,21 +45,21 @@ def _format_closing(state: RunState) -> str:
 def _format_round(state: RunState, round_: Round) -> str:
     if round_.is_open:
         offers = [(each.position, each.learner) for each in state.waiting_offers(round_.fragment)]
-        is_in = f"open since {round_.since}, in: "
+        status = f"open since {round_.since}, in: "
     else:
         offers = [
             (position, state.offers[position].learner)
             for position in round_.offers
             if position in state.offers
         ]
-        is_in = f"closed at {round_.closed_at} with "
+        status = f"closed at {round_.closed_at} with "
     who = " ".join(f"{learner} @{position}" for position, learner in offers)
-    return f"f{round_.fragment} for v{round_.version} {is_in}{who or 'nobody'}"
+    return f"f{round_.fragment} for v{round_.version} {status}{who or 'nobody'}"
 
 
 def _format_learner(learner: Learner) -> str:
     return (
-        f"{learner.status}, life {learner.incarnation}, said {learner.said}, "
-        f"step {learner.learner_step}, {format_count(learner.tokens_trained)} tok, "
+        f"{learner.status}, incarnation {learner.incarnation}, message {learner.said}, "
+        f"step {learner.learner_step}, {format_count(learner.tokens_trained)} tokens, "
         f"holds v{' '.join(map(str, learner.adopted))}"
     )

@@ -1,1 +1,1 @@
-"""A run followed while it lives: its facts as they come, or every merge of it made again."""
+"""`replay follow`: prints or verifies the events of a live run as they arrive."""

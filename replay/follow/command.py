@@ -1,7 +1,4 @@
-"""The door of `replay follow`: reads what is asked, connects, and prints what comes.
-
-Heavy imports stand inside the functions, so that `replay --help` answers at once.
-"""
+"""The `replay follow` command. Heavy modules are imported late to keep `--help` fast."""
 
 from __future__ import annotations
 
@@ -15,6 +12,8 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from replay.options import (
+    RUN_HELP,
+    THREADS_MAX,
     EndpointOption,
     JsonOption,
     StoreOption,
@@ -29,67 +28,63 @@ if TYPE_CHECKING:
     from replay.follow.report import Alarm, FollowResult
     from replay.tape.source import TapeSource
 
-RUN_HELP = "A live run: a run folder, its run.toml, or nats://host:port/run."
-
 
 def follow(
     run: Annotated[str, typer.Argument(metavar="RUN", help=RUN_HELP)],
     verify: Annotated[
-        bool, typer.Option("--verify", help="Make every merge again; alarm at a difference.")
+        bool, typer.Option("--verify", help="Recompute every merge; stop at a difference.")
     ] = False,
     first: Annotated[
         str,
         typer.Option(
             "--from",
             metavar="POSITION",
-            help="Begin there, or `now`; with --verify from the nearest snapshot before it.",
+            help="First position, or `now`. --verify starts from the nearest snapshot before it.",
         ),
     ] = "1",
     threads: Annotated[
-        int, typer.Option(min=1, max=256, help="Merges made at once; the result is the same.")
+        int, typer.Option(min=1, max=THREADS_MAX, help="Merges to recompute in parallel.")
     ] = 1,
     alarm: Annotated[
         Path | None,
-        typer.Option(metavar="FILE", help="Also write an alarm there, as one JSON object."),
+        typer.Option(metavar="FILE", help="Also write an alarm to this file, as JSON."),
     ] = None,
     store: StoreOption = None,
     store_endpoint: EndpointOption = None,
     as_json: JsonOption = False,
 ) -> None:
-    """Follow a run while it lives: show its facts as they come, or prove each of them.
+    """Follow a live run: print its events as they arrive, or verify them.
 
-    Goes on over restarts of servers and syncers until the run is closed (exit 0), something
-    differs (exit 1), or SIGTERM (exit 0). Reads only: a viewer's key is enough.
+    Continues across server and syncer restarts until the run is closed (exit 0), something differs
+    (exit 1), or SIGTERM (exit 0). Read-only: a viewer's key is enough.
     """
     import asyncio
 
     from replay.tape.source import find_live_run
 
     if not verify and (alarm or store or store_endpoint or threads != 1):
-        raise AskedWrongly(
-            "--alarm, --store, --store-endpoint and --threads are read with --verify only"
-        )
-    place = find_live_run(run, store, store_endpoint)
+        raise AskedWrongly("--alarm, --store, --store-endpoint and --threads require --verify")
+    source = find_live_run(run, store, store_endpoint)
     if not verify:
         from replay.follow.live_table import print_live
 
         with ignore_broken_pipe():
-            told = asyncio.run(print_live(place, first))
+            fields = asyncio.run(print_live(source, first))
         if as_json:
-            print_json(told)
+            print_json(fields)
         return
-    watched = asyncio.run(_watch(place, first, threads))
-    if watched.alarm is not None:
-        _report_alarm(watched.alarm, alarm, as_json)
+    result = asyncio.run(_verify(source, first, threads))
+    if result.alarm is not None:
+        _report_alarm(result.alarm, alarm, as_json)
     if as_json:
-        print_json(watched.as_json())
+        print_json(result.as_json())
     else:
-        print(watched.format())
-    if watched.alarm is not None:
+        print(result.format())
+    if result.alarm is not None:
         raise typer.Exit(1)
 
 
-async def _watch(place: TapeSource, asked: str, threads: int) -> FollowResult:
+async def _verify(source: TapeSource, start: str, threads: int) -> FollowResult:
     import asyncio
 
     from replay.follow.live_verifier import LiveVerifier
@@ -97,20 +92,20 @@ async def _watch(place: TapeSource, asked: str, threads: int) -> FollowResult:
     from replay.follow.startup import open_blobs, parse_first, start_shadow, whole_tape
     from streams.nats_connection import connect
 
-    assert place.url is not None
+    assert source.url is not None
     stop = asyncio.Event()
     stop_on_signal(stop)
-    connection = await connect(place.url, CLIENT)
+    connection = await connect(source.url, CLIENT)
     try:
-        tape = whole_tape(connection, place.run)
-        blobs, opened = await open_blobs(tape, place)
+        tape = whole_tape(connection, source.run)
+        blobs, opened = await open_blobs(tape, source)
         try:
-            first = await parse_first(tape, asked)
-            with _open_output() as voice:
-                shadow = await start_shadow(tape, blobs, opened, first, voice.note)
-                watch = LiveVerifier(tape, shadow, threads, voice)
-                watch.stop = stop
-                return await watch.run()
+            first = await parse_first(tape, start)
+            with _open_output() as output:
+                shadow = await start_shadow(tape, blobs, opened, first, output.note)
+                verifier = LiveVerifier(tape, shadow, threads, output)
+                verifier.stop = stop
+                return await verifier.run()
         finally:
             await asyncio.to_thread(blobs.close)
     finally:
@@ -119,7 +114,7 @@ async def _watch(place: TapeSource, asked: str, threads: int) -> FollowResult:
 
 @contextmanager
 def _open_output() -> Iterator[FollowOutput]:
-    """Notes on stderr; on a terminal also one line that is written over and over."""
+    """Notes go to stderr; a terminal also gets a status line that updates in place."""
     from replay.follow.live_verifier import FollowOutput
 
     if not sys.stderr.isatty():
@@ -132,15 +127,15 @@ def _open_output() -> Iterator[FollowOutput]:
 
 
 def _report_alarm(alarm: Alarm, path: Path | None, as_json: bool) -> None:
-    """Says it on stderr, with --json on stdout too, and in a file, whole or not at all."""
+    """Reports the alarm on stderr, with --json on stdout, and atomically in the alarm file."""
     print_note(alarm.format())
     if as_json:
         print_json(alarm.as_json())
     if path is None:
         return
-    aside = path.with_name(f".{path.name}.aside")
+    temporary = path.with_name(f".{path.name}.aside")
     try:
-        aside.write_text(json.dumps(alarm.as_json()) + "\n", encoding="utf-8")
-        aside.replace(path)
+        temporary.write_text(json.dumps(alarm.as_json()) + "\n", encoding="utf-8")
+        temporary.replace(path)
     except OSError as error:
-        print_note(f"alarm file {path}: {error.strerror or error}; it is said here only")
+        print_note(f"alarm file {path}: {error.strerror or error}; it was not written")

@@ -1,4 +1,4 @@
-"""The facts of a live run, printed as they come: `replay show` without an end."""
+"""Prints the table of `replay show` for a live run, as events arrive."""
 
 from __future__ import annotations
 
@@ -17,13 +17,13 @@ from streams.nats_connection import connect
 from streams.tape import BATCH_MAX, Tape
 
 LOOKBACK_RECORDS_MAX = 5 * BATCH_MAX
-"""Records before the first that is shown, which tell whose the offers are that it names."""
+"""Records read before the first printed one, to resolve the offers that later events name."""
 
 
 class LiveTable:
-    """Lines on stdout, under a heading that is said again whenever a learner is new."""
+    """Prints rows, and repeats the heading whenever a new learner appears."""
 
-    def __init__(self, run: str, first: int) -> None:
+    def __init__(self, first: int) -> None:
         self.first = first
         self.position = 0
         self.closed = False
@@ -32,31 +32,31 @@ class LiveTable:
         self._heading_names: tuple[str, ...] | None = None
 
     def print_event(self, envelope: Envelope) -> None:
-        """Prints one fact, if it is not before the first."""
+        """Prints one event, unless it precedes `first`."""
         event = envelope.event
         self.position = envelope.position
         self.closed = self.closed or isinstance(event, RunClosed)
         if isinstance(event, LearnerJoined):
             self._names = tuple(sorted({*self._names, event.learner}))
-        for line in self._rows.rows([envelope]):
-            self._names = tuple(sorted({*self._names, *line.cells}))
+        for row in self._rows.rows([envelope]):
+            self._names = tuple(sorted({*self._names, *row.cells}))
             if self._heading_names != self._names:
                 print(format_heading(self._names, False, ColumnWidths()))
                 self._heading_names = self._names
-            print(format_row(line, self._names, ColumnWidths()), flush=True)
+            print(format_row(row, self._names, ColumnWidths()), flush=True)
 
 
-async def print_live(place: TapeSource, asked: str) -> Mapping[str, object]:
-    """Prints until the run is closed and quiet, or SIGTERM; what `--json` gives."""
-    assert place.url is not None
-    connection = await connect(place.url, CLIENT)
+async def print_live(source: TapeSource, start: str) -> Mapping[str, object]:
+    """Prints until the run is closed and quiet, or SIGTERM. Returns the `--json` result."""
+    assert source.url is not None
+    connection = await connect(source.url, CLIENT)
     try:
-        tape = whole_tape(connection, place.run)
-        first = await parse_first(tape, asked)
-        printed = LiveTable(place.run, first)
+        tape = whole_tape(connection, source.run)
+        first = await parse_first(tape, start)
+        table = LiveTable(first)
         stop = asyncio.Event()
         stop_on_signal(stop)
-        printing = asyncio.create_task(_print(tape, printed))
+        printing = asyncio.create_task(_print(tape, table))
         stopped = asyncio.create_task(stop.wait())
         await asyncio.wait({printing, stopped}, return_when=asyncio.FIRST_COMPLETED)
         for task in (printing, stopped):
@@ -68,24 +68,24 @@ async def print_live(place: TapeSource, asked: str) -> Mapping[str, object]:
                 printing.result()
     finally:
         await connection.close()
-    ended = "closed" if printed.closed else "stopped"
+    ended = "closed" if table.closed else "stopped"
     return {
-        "run": place.run,
+        "run": source.run,
         "ended": ended,
         "from": first,
-        "position": max(printed.position, first - 1),
+        "position": max(table.position, first - 1),
     }
 
 
-async def _print(tape: Tape, printed: LiveTable) -> None:
-    after = max(0, printed.first - 1 - LOOKBACK_RECORDS_MAX)
+async def _print(tape: Tape, table: LiveTable) -> None:
+    after = max(0, table.first - 1 - LOOKBACK_RECORDS_MAX)
     async with aclosing(tape.follow(after)) as records:
-        while (envelope := await _next(records, printed.closed)) is not None:
-            printed.print_event(envelope)
+        while (envelope := await _next(records, table.closed)) is not None:
+            table.print_event(envelope)
 
 
 async def _next(records: AsyncGenerator[Envelope, None], closed: bool) -> Envelope | None:
-    """The next record; None when the run is closed and nothing was said for a while."""
+    """The next record; None once a closed run has been quiet for QUIET_SECONDS."""
     try:
         async with asyncio.timeout(QUIET_SECONDS if closed else None):
             return await anext(records)

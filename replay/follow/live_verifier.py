@@ -1,7 +1,6 @@
-"""The loop of a shadow: records in, checks carried out in threads, results in the tape's order.
+"""The loop of `replay follow --verify`: runs checks in threads, takes results in tape order.
 
-Knows the tape's port, not the server behind it. Reading waits while checks are behind, so that
-memory is bounded.
+Reading pauses while checks are behind, which bounds memory.
 """
 
 from __future__ import annotations
@@ -41,7 +40,7 @@ RUNNING_EVENTS_MAX = 10 * BATCH_MAX
 
 @dataclass(frozen=True, slots=True)
 class FollowOutput:
-    """How a shadow speaks: notes, and on a terminal also where it is, each LAG_SECONDS."""
+    """Callbacks for notes and, on a terminal, for a status line every LAG_SECONDS."""
 
     note: Callable[[str], None]
     status: Callable[[str], None] | None = None
@@ -49,7 +48,7 @@ class FollowOutput:
 
 @dataclass(frozen=True, slots=True)
 class _RunningChecks:
-    """A fact whose checks run."""
+    """An event whose checks have been started."""
 
     pending: PendingChecks
     futures: tuple[asyncio.Future[tuple[int, int]], ...]
@@ -62,24 +61,26 @@ class _RunningChecks:
 class LiveVerifier:
     """Follows one live run to its close, its first difference, or `stop`.
 
-    Rides over servers and stores that are away, takeovers, and a syncer that is not there.
+    Continues across server and store outages, takeovers, and periods without a leader.
     """
 
-    def __init__(self, tape: Tape, shadow: ShadowSyncer, threads: int, voice: FollowOutput) -> None:
+    def __init__(
+        self, tape: Tape, shadow: ShadowSyncer, threads: int, output: FollowOutput
+    ) -> None:
         self.stop = asyncio.Event()
         self.result = FollowResult(tape.run, first=shadow.state.position + 1)
         self.result.position = shadow.state.position
         self._tape = tape
         self._shadow = shadow
         self._running_max = QUEUED_CHECKS_PER_THREAD_MAX * threads
-        self._output = voice
+        self._output = output
         self._arrivals: asyncio.Queue[Envelope] = asyncio.Queue(BATCH_MAX)
         self._wakeup = asyncio.Event()
         self._running: deque[_RunningChecks] = deque()
         self._abandoned: list[_RunningChecks] = []
         self._difference: tuple[Corrupt, Envelope | None] | None = None
         self._is_stopping = threading.Event()
-        self._is_store_away = False
+        self._is_store_down = False
         self._lag = Lag()
         self._pool = ThreadPoolExecutor(threads, "shadow", initializer=self_test)
 
@@ -108,45 +109,46 @@ class LiveVerifier:
         return self.result
 
     async def _check(self, reader: asyncio.Task[None]) -> None:
-        heard_seconds = time.monotonic()
+        arrival_seconds = time.monotonic()
         while not self.stop.is_set():
             self._wakeup.clear()
             self._collect_results()
             if self._difference is not None:
-                if not self._running:  # what stands before it agrees
+                if not self._running:  # all earlier events passed
                     await self._check_horizon(*self._difference)
                     self._raise_alarm(*self._difference)
                     return
             elif not self._arrivals.empty() and self._has_capacity():
-                heard_seconds = time.monotonic()
+                arrival_seconds = time.monotonic()
                 await self._fold_arrivals()
                 continue
             elif reader.done() and self._arrivals.empty() and not self._running:
                 self._handle_reader_end(reader)
                 continue
-            quiet_seconds = time.monotonic() - heard_seconds
+            quiet_seconds = time.monotonic() - arrival_seconds
             if self._is_over(quiet_seconds):
                 self._finish()
                 return
             await self._wait_for_wakeup(QUIET_SECONDS - quiet_seconds)
 
     def _has_capacity(self) -> bool:
-        """Whether more may be begun: checks that run, and facts that wait for them, are few."""
+        """Whether running checks, and events that wait for them, are below their limits."""
         running = sum(work.running_count for work in self._running)
         return running < self._running_max and len(self._running) < RUNNING_EVENTS_MAX
 
     async def _fold_arrivals(self) -> None:
-        """Folds what has come, and starts its checks."""
+        """Folds the queued records and starts their checks."""
         records = [self._arrivals.get_nowait()]
         while not self._arrivals.empty() and len(records) < BATCH_MAX:
             records.append(self._arrivals.get_nowait())
-        told = await asyncio.to_thread(self._shadow.fold, records)
+        folded = await asyncio.to_thread(self._shadow.fold, records)
         self.result.unchecked_snapshots = self._shadow.unchecked_snapshots
         self._running.extend(
-            _RunningChecks(owed, tuple(map(self._start, owed.checks))) for owed in told.pending
+            _RunningChecks(pending, tuple(map(self._start, pending.checks)))
+            for pending in folded.pending
         )
-        if told.error is not None:
-            self._difference = told.error, told.failed_at
+        if folded.error is not None:
+            self._difference = folded.error, folded.failed_at
 
     def _start(self, check: BlobCheck) -> asyncio.Future[tuple[int, int]]:
         future = asyncio.get_running_loop().run_in_executor(self._pool, self._run_check, check)
@@ -154,72 +156,73 @@ class LiveVerifier:
         return future
 
     def _run_check(self, check: BlobCheck) -> tuple[int, int]:
-        """Merges and bytes that were checked; while the store is away, tries again."""
+        """Returns the merges and bytes checked. Retries while the store is unreachable."""
         while True:
             try:
                 size_bytes = check.run()
             except StoreUnreachable as error:
-                if not self._is_store_away:
-                    self._is_store_away = True
-                    self._output.note(f"waits for the store: {error}")
+                if not self._is_store_down:
+                    self._is_store_down = True
+                    self._output.note(f"waiting for the store: {error}")
                 if self._is_stopping.wait(SHADOW_STORE_SECONDS):
                     raise
                 continue
-            if self._is_store_away:
-                self._is_store_away = False
+            if self._is_store_down:
+                self._is_store_down = False
                 self._output.note("the store answers again")
             return int(check.is_merge), size_bytes
 
     def _collect_results(self) -> None:
-        """Takes the outcomes of the first facts, as far as all of their checks are done."""
-        watched = self.result
+        """Takes the results of the oldest events whose checks have all finished."""
+        result = self.result
         while self._running and not self._running[0].running_count:
             work = self._running[0]
             try:
                 for future in work.futures:
                     merges, size_bytes = future.result()
-                    watched.merges_checked += merges
-                    watched.bytes_checked += size_bytes
+                    result.merges_checked += merges
+                    result.bytes_checked += size_bytes
             except Corrupt as error:
                 self._difference = error, work.pending.envelope
                 self._abandoned.extend(self._running)
                 self._running.clear()
                 return
             self._running.popleft()
-            watched.events += 1
-            watched.takeovers += isinstance(work.pending.envelope.event, SyncerTookOver)
-            watched.position, watched.step = work.pending.envelope.position, work.pending.step
+            result.events += 1
+            result.takeovers += isinstance(work.pending.envelope.event, SyncerTookOver)
+            result.position, result.step = work.pending.envelope.position, work.pending.step
 
     def _handle_reader_end(self, reader: asyncio.Task[None]) -> None:
-        """The tape can be followed no further: raises why, or notes what is wrong with it."""
+        """Records the reader's error as a difference if the tape is corrupt; else raises it."""
         try:
             reader.result()
         except Corrupt as error:
             self._difference = error, None
             return
-        raise AssertionError("a follower ended by itself")
+        raise AssertionError("the tape subscription ended without an error")
 
     async def _check_horizon(self, error: Corrupt, envelope: Envelope | None) -> None:
-        """Raises BeyondHorizon when the run has let go of bytes that were not checked yet.
+        """Raises BeyondHorizon if retention deleted a blob before it was checked.
 
-        What differs though it could be read is a lie, wherever the horizon is by now.
+        A difference in readable data remains a difference, even below the horizon.
         """
         if envelope is None or not isinstance(error, BlobGone):
             return
-        reach = NO_HORIZON
+        horizon = NO_HORIZON
         with suppress(Trouble, Corrupt):
             after = envelope.position
             while records := await self._tape.read(after):
                 for record in records:
-                    after, reach = record.position, reach.after(record)
-        if not reach.is_complete_at(envelope.position):
-            told = f"position {envelope.position}, which was to be checked,"
-            raise reach.beyond_horizon(self.result.run, told) from error
+                    after, horizon = record.position, horizon.after(record)
+        if not horizon.is_complete_at(envelope.position):
+            raise horizon.beyond_horizon(
+                self.result.run, f"position {envelope.position}"
+            ) from error
 
     def _is_over(self, quiet_seconds: float) -> bool:
-        """Whether the run is closed, and nobody is left or has said anything for a while.
+        """Whether the run is closed, and all learners have left or the tape is quiet.
 
-        After RunClosed the learners still say with which model they leave.
+        After RunClosed, learners still report the digest of their final model.
         """
         state = self._shadow.state
         if state.closed is None or self._running or not self._arrivals.empty():
@@ -255,34 +258,34 @@ class LiveVerifier:
                 self._wakeup.set()
 
     async def _measure_lag(self) -> None:
-        """Tells how far behind the shadow is, and once when it falls behind or has caught up."""
-        told_seconds, is_late, is_away = time.monotonic(), False, False
+        """Reports the lag periodically, and once each on falling behind and on catching up."""
+        noted_seconds, is_late, is_down = time.monotonic(), False, False
         while True:
             try:
                 last = await self._tape.last()
             except ServerUnreachable as error:
-                if not is_away:
-                    self._output.note(f"waits for the server: {error}")
-                is_away = True
+                if not is_down:
+                    self._output.note(f"waiting for the server: {error}")
+                is_down = True
             else:
-                if is_away:
+                if is_down:
                     self._output.note("the server answers again")
-                is_away = False
+                is_down = False
                 self._lag.record_end(last, time.monotonic())
             now_seconds = time.monotonic()
-            facts, seconds = self._lag.behind(self.result.position, now_seconds)
-            self.result.lag_facts_max = max(self.result.lag_facts_max, facts)
+            events, seconds = self._lag.behind(self.result.position, now_seconds)
+            self.result.lag_events_max = max(self.result.lag_events_max, events)
             self.result.lag_seconds_max = max(self.result.lag_seconds_max, seconds)
-            line = format_lag(self.result, facts, seconds)
+            line = format_lag(self.result, events, seconds)
             if self._output.status is not None:
                 self._output.status(line)
-            turned = seconds < LAG_SECONDS if is_late else seconds > BEHIND_SECONDS
-            if turned:
+            has_changed = seconds < LAG_SECONDS if is_late else seconds > BEHIND_SECONDS
+            if has_changed:
                 is_late = not is_late
-                self._output.note(("falls behind: " if is_late else "has caught up: ") + line)
+                self._output.note(("falling behind: " if is_late else "caught up: ") + line)
             elif (
-                self._output.status is None and now_seconds - told_seconds >= SHADOW_STATUS_SECONDS
+                self._output.status is None and now_seconds - noted_seconds >= SHADOW_STATUS_SECONDS
             ):
-                told_seconds = now_seconds
+                noted_seconds = now_seconds
                 self._output.note(line)
             await asyncio.sleep(LAG_SECONDS)

@@ -1,7 +1,4 @@
-"""What a follower of a live run says: its alarm, how far it is behind, how it ended.
-
-Values and words only. Pure: knows no clock, no store and no tape.
-"""
+"""The output of `replay follow --verify`: alarm, lag and final result. Pure."""
 
 from __future__ import annotations
 
@@ -9,19 +6,19 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Literal
 
-from replay.show.descriptions import format_bytes
+from decodiloco.status.describe import format_bytes
 from streams.envelope import Envelope
 from streams.events import Event
 
 EndReason = Literal["closed", "stopped", "alarm"]
-"""The run is closed and all is checked; told to stop (SIGTERM); the first difference."""
+"""The run is closed and fully checked; a signal arrived; a difference was found."""
 
 
 @dataclass(frozen=True, slots=True)
 class Alarm:
-    """The first difference: where it stands on the tape, what differs, in which blob.
+    """The first difference: its position, what differs, and in which blob.
 
-    `seconds_after` counts from the moment that the fact carries, by the clocks of two machines.
+    `seconds_after` is the time since the event was written; it compares two machines' clocks.
     """
 
     run: str
@@ -35,19 +32,19 @@ class Alarm:
     seconds_after: float | None
 
     def format(self) -> str:
-        """All of it in one line."""
-        told = [f"run {self.run}"]
+        """The alarm as one line."""
+        parts = [f"run {self.run}"]
         if self.position is not None:
-            told.append(f"position {self.position} ({self.event})")
-        told += [
+            parts.append(f"position {self.position} ({self.event})")
+        parts += [
             f"{name} {value}"
             for name, value in (("round", self.round), ("fragment", self.fragment))
             if value is not None
         ]
         size = "" if self.bytes is None else f" of {format_bytes(self.bytes)}"
         blob = "" if self.key is None else f" [blob {self.key}{size}]"
-        after = "" if self.seconds_after is None else f"; {self.seconds_after:.1f} s after the fact"
-        return f"ALARM: {', '.join(told)}: {_one_line(self.what)}{blob}{after}"
+        after = "" if self.seconds_after is None else f"; {self.seconds_after:.1f} s later"
+        return f"ALARM: {', '.join(parts)}: {_one_line(self.what)}{blob}{after}"
 
     def as_json(self) -> Mapping[str, object]:
         """The object that `--json` and `--alarm` give."""
@@ -67,7 +64,7 @@ class Alarm:
 def make_alarm(
     run: str, what: str, where: Envelope | int | None, key: str | None, now_seconds: float
 ) -> Alarm:
-    """The alarm about one fact, about a position where none could be read, or about all."""
+    """An alarm for an event, for an unreadable position, or (None) for the whole run."""
     if not isinstance(where, Envelope):
         return Alarm(run, what, where, "unread", None, None, key, None, None)
     envelope, event = where, where.event
@@ -86,9 +83,9 @@ def make_alarm(
 
 @dataclass(slots=True)
 class FollowResult:
-    """What a follower has seen. `position`: all up to there is checked (or shown).
+    """A live verifier's totals; everything up to `position` is checked.
 
-    `unjudged` counts snapshots of positions whose state is no longer, or was never, at hand.
+    `unchecked_snapshots` counts snapshots of states that the verifier did not have in memory.
     """
 
     run: str
@@ -100,7 +97,7 @@ class FollowResult:
     bytes_checked: int = 0
     unchecked_snapshots: int = 0
     takeovers: int = 0
-    lag_facts_max: int = 0
+    lag_events_max: int = 0
     lag_seconds_max: float = 0.0
     ended: EndReason = "stopped"
     alarm: Alarm | None = None
@@ -119,35 +116,32 @@ class FollowResult:
             "bytes_checked": self.bytes_checked,
             "snapshots_unjudged": self.unchecked_snapshots,
             "takeovers": self.takeovers,
-            "lag_facts_max": self.lag_facts_max,
+            "lag_facts_max": self.lag_events_max,
             "lag_seconds_max": round(self.lag_seconds_max, 2),
             "first_difference": None if self.alarm is None else self.alarm.as_json(),
         }
 
     def format(self) -> str:
-        """How it ended, for a person."""
+        """The final line of output."""
         how = {
-            "closed": "agreed: the run is closed, and every merge that was watched is what it says",
-            "stopped": "stopped when told to; agreed as far as it goes",
+            "closed": "agreed: the run is closed, and every recomputed merge matches the tape",
+            "stopped": "stopped on request; agreed so far",
             "alarm": "DIFFERS",
         }[self.ended]
-        unjudged = (
-            f"; {self.unchecked_snapshots} snapshots not compared"
-            if self.unchecked_snapshots
-            else ""
-        )
+        count = self.unchecked_snapshots
+        unchecked = f"; {count} snapshots not compared" if count else ""
         return (
-            f"run {self.run}, positions {self.first} to {self.position}: {self.events} facts, "
-            f"{self.merges_checked} merges made again, {format_bytes(self.bytes_checked)} compared"
-            f"{unjudged}; {how}"
+            f"run {self.run}, positions {self.first} to {self.position}: {self.events} events, "
+            f"{self.merges_checked} merges recomputed, {format_bytes(self.bytes_checked)} compared"
+            f"{unchecked}; {how}"
         )
 
 
-def format_lag(watched: FollowResult, facts: int, seconds: float) -> str:
-    """Where a shadow is, and how far the tape's end is from there."""
+def format_lag(result: FollowResult, events: int, seconds: float) -> str:
+    """The status line: the verifier's position and its lag."""
     return (
-        f"position {watched.position}, step {watched.step}: {watched.merges_checked} merges made "
-        f"again; behind by {facts} facts, {seconds:.1f} s"
+        f"position {result.position}, step {result.step}: {result.merges_checked} merges "
+        f"recomputed; behind by {events} events, {seconds:.1f} s"
     )
 
 
@@ -157,7 +151,7 @@ def _number_field(event: Event, name: str) -> int | None:
 
 
 def _blob_bytes(event: Event, key: str | None) -> int | None:
-    """The size of the blob that a fact names, where the key is that of one of its manifests."""
+    """The size of the blob `key`, if the event has its manifest."""
     for name in ("parameters", "momentum", "report", "manifest", "opening"):
         manifest = getattr(event, name, None)
         if manifest is not None and key is not None and key.endswith(manifest.digest.hex()[:16]):

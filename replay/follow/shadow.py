@@ -1,7 +1,6 @@
-"""A second syncer that writes nothing: it folds what the first one wrote, and owes checks for it.
+"""A read-only shadow of the syncer: folds records and returns the blob checks that they need.
 
-Told records in order, it gives the work on bytes that each asks for. Memory is bounded, however
-long the run is. It must not know where records come from, nor who carries the checks out.
+The caller supplies the records and runs the checks. Memory is bounded for any length of run.
 """
 
 from __future__ import annotations
@@ -24,15 +23,15 @@ from streams.errors import Corrupt
 from streams.events import DeltaOffered, SnapshotStored
 
 STATES_MAX = 4096
-"""States that are kept while a snapshot is due: it may be of any of them."""
+"""States to keep while a snapshot is pending: the syncer may store any of them."""
 
 MERGES_MAX = 10_000
-"""Merges of which it is known which versions stood after them, for evaluations to come."""
+"""Merges whose versions are remembered, to check evaluations that arrive later."""
 
 
 @dataclass(frozen=True, slots=True)
 class PendingChecks:
-    """One fact, folded, and the checks on bytes that it asks for."""
+    """A folded event and its blob checks."""
 
     envelope: Envelope
     step: int
@@ -41,7 +40,7 @@ class PendingChecks:
 
 @dataclass(slots=True)
 class FoldResult:
-    """What came of some records; `differs` at the first that does not follow, which is `at`."""
+    """The checks of a batch, up to the record `failed_at` that raised `error`, if any."""
 
     pending: list[PendingChecks] = field(default_factory=list)
     error: Corrupt | None = None
@@ -49,10 +48,9 @@ class FoldResult:
 
 
 class ShadowSyncer:
-    """The state of a run as its tape says it, from `state` on; checks bytes from `first` on.
+    """Folds a tape from a snapshot's `state`, or from the start.
 
-    Between the state it begins with, which is a stored snapshot's or the opening's, and `first`
-    only the facts are checked.
+    All events are checked; blobs only from position `first` on.
     """
 
     def __init__(
@@ -69,15 +67,15 @@ class ShadowSyncer:
         self._states: deque[RunState] = deque(maxlen=STATES_MAX)
 
     def fold(self, records: Sequence[Envelope]) -> FoldResult:
-        """Folds the records that follow those told before, up to the first that differs."""
-        told = FoldResult()
+        """Folds the next records, up to the first invalid one."""
+        folded = FoldResult()
         for envelope in records:
             try:
-                told.pending.append(self._fold_one(envelope))
+                folded.pending.append(self._fold_one(envelope))
             except Corrupt as error:
-                told.error, told.failed_at = error, envelope
+                folded.error, folded.failed_at = error, envelope
                 break
-        return told
+        return folded
 
     def check_tokens(self) -> None:
         """Raises Differs when the tokens of a learner do not add up."""
@@ -93,7 +91,7 @@ class ShadowSyncer:
         return PendingChecks(envelope, self.state.step, checks)
 
     def _checks(self, folded: FoldedEvent) -> tuple[BlobCheck, ...]:
-        """The checks that a fact asks for. A delta is read once, in the merge that takes it."""
+        """An event's blob checks. A delta is read only once, by the merge that uses it."""
         event = folded.envelope.event
         if folded.envelope.position < self._first or isinstance(event, DeltaOffered):
             return ()
@@ -106,8 +104,8 @@ class ShadowSyncer:
         return tuple(blob_checks(folded, self._context, states))
 
     def _keep_states(self) -> None:
-        """Keeps the states of which a snapshot is due, and those after, until it is stored."""
-        if any(isinstance(ask, StoreSnapshot) for ask in pending_commands(self.state)):
+        """Keeps every state while a snapshot is pending."""
+        if any(isinstance(command, StoreSnapshot) for command in pending_commands(self.state)):
             self._states.append(self.state)
         else:
             self._states.clear()

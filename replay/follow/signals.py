@@ -1,4 +1,4 @@
-"""How a follower is told to stop: in good order, by the signals that all our commands heed."""
+"""Graceful shutdown of `replay follow` on a signal."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ CLIENT = "replay follow"
 
 
 def stop_on_signal(stop: asyncio.Event) -> None:
-    """Sets `stop` at the first signal of those that ask this process to end."""
+    """Sets `stop` on the first termination signal."""
     loop = asyncio.get_running_loop()
     for number in handled_signals():
         loop.add_signal_handler(number, stop.set)

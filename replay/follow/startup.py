@@ -1,4 +1,4 @@
-"""Where a shadow begins: at the opening, or at the newest snapshot before a position."""
+"""Starts a follower at the opening, or at the newest snapshot before a position."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from streams.tape import BATCH_MAX, Tape
 
 
 def whole_tape(connection: Connection, run: str) -> Tape:
-    """The run's tape, all of it. Raises PermissionDenied for a learner, who reads its own part."""
+    """The unfiltered tape. Raises PermissionDenied for a learner's key, which sees only a part."""
     identity = connection.identity
     if identity is not None and identity.role == "learner":
         raise PermissionDenied(
@@ -27,35 +27,35 @@ def whole_tape(connection: Connection, run: str) -> Tape:
     return connection.tape(run)
 
 
-async def open_blobs(tape: Tape, place: TapeSource) -> tuple[BlobStore, RunOpened]:
-    """The run's store; the tape's first record tells where it is. The caller closes it."""
+async def open_blobs(tape: Tape, source: TapeSource) -> tuple[BlobStore, RunOpened]:
+    """Opens the run's store, using the tape's first record. The caller closes it."""
     records = await tape.read(0, 1)
-    opened = opening_event(records[0] if records else None, place)
-    return await asyncio.to_thread(place.open_store, opened), opened
+    opened = opening_event(records[0] if records else None, source)
+    return await asyncio.to_thread(source.open_store, opened), opened
 
 
-async def parse_first(tape: Tape, asked: str) -> int:
+async def parse_first(tape: Tape, start: str) -> int:
     """The position that `--from` means; `now` is the next one that will be written."""
     last = await tape.last()
-    if asked == "now":
+    if start == "now":
         return last + 1
-    if not asked.isdecimal() or not 1 <= int(asked) <= 2**53:
-        raise NotReached(f"--from {asked!r}: write a position, 1 or more, or now")
-    if int(asked) > last + 1:
-        raise NotReached(f"--from {asked}: the tape of run {tape.run} ends at position {last}")
-    return int(asked)
+    if not start.isdecimal() or not 1 <= int(start) <= 2**53:
+        raise NotReached(f"--from {start!r}: expected a position >= 1, or now")
+    if int(start) > last + 1:
+        raise NotReached(f"--from {start}: the tape of run {tape.run} ends at position {last}")
+    return int(start)
 
 
 async def start_shadow(
     tape: Tape, store: BlobStore, opened: RunOpened, first: int, note: Callable[[str], None]
 ) -> ShadowSyncer:
-    """A shadow that checks bytes from `first` on, folded to where it begins."""
+    """A shadow syncer that checks blobs from position `first` on."""
     opening = await asyncio.to_thread(read_opening, store, opened)
-    end = first + BATCH_MAX  # a snapshot is stored a little after the position that it is of
+    end = first + BATCH_MAX  # SnapshotStored comes a little after the snapshot's own position
     state = await newest_stored_state(tape, store, opening, end, first, note) if first > 1 else None
     if state is not None:
         note(
-            f"beginning at the snapshot of position {state.position}, whose claims are taken as "
-            f"they are; bytes are checked from position {first} on"
+            f"beginning at the snapshot of position {state.position}, which is trusted; "
+            f"blobs are checked from position {first} on"
         )
     return await asyncio.to_thread(ShadowSyncer, store, opening, state, first)

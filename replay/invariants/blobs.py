@@ -29,7 +29,7 @@ from streams.errors import Corrupt
 from streams.events import FragmentMerged
 from streams.manifest import Manifest
 
-Wide = npt.NDArray[np.float64]
+Float64s = npt.NDArray[np.float64]
 
 HISTORY_VERSIONS = 8
 DIRECTION_NORM_MIN = 2.0**-20
@@ -61,9 +61,7 @@ class BlobsBeforeEvents(Invariant):
 
 
 class MergeMatchesDeltas(Invariant):
-    """Weights, merge and outer step follow from the tape's counts and the stored deltas, and no
-    merged delta is an outlier.
-    """
+    """Weights, merge and outer step follow from the stored deltas, none of which is an outlier."""
 
     name = "merged from these bytes"
 
@@ -71,9 +69,7 @@ class MergeMatchesDeltas(Invariant):
         super().__init__()
         self._store, self._horizon = store, horizon
         self._medians: dict[str, list[float]] = {}
-        self._skipped: dict[
-            int, FragmentMerged
-        ] = {}  # by fragment: the last merge below the horizon
+        self._skipped: dict[int, FragmentMerged] = {}  # by fragment: last merge below the horizon
 
     def check(self, ledger: Ledger, envelope: Envelope) -> None:
         event, position = envelope.event, envelope.position
@@ -143,7 +139,7 @@ class MergeMatchesDeltas(Invariant):
         parameters = self._read(global_key(run, index, version, manifest), manifest)
         stored = ledger.momentum[index]
         if stored is None:
-            return parameters, {name: np.zeros_like(one) for name, one in parameters.items()}
+            return parameters, {name: np.zeros_like(each) for name, each in parameters.items()}
         return parameters, self._read(outer_key(run, index, version, stored), stored)
 
     def _outer_gradient(
@@ -152,7 +148,7 @@ class MergeMatchesDeltas(Invariant):
         tensor: LayoutTensor,
         shares: list[float],
         deltas: list[npt.NDArray[np.float32]],
-    ) -> Wide:
+    ) -> Float64s:
         """sum w c Delta, or its direction with the mean clipped norm as its length (paper D.2)."""
         wide = [delta.astype(np.float64) for delta in deltas]
         lengths = [math.sqrt(float(np.square(delta).sum())) for delta in wide]
@@ -163,13 +159,13 @@ class MergeMatchesDeltas(Invariant):
             return ROBUST_RULES[tensor.rule](clipped, shares)
         if tensor.rule == "mean" or len(wide) == 1:
             terms = [w * c * delta for w, c, delta in zip(shares, clips, wide, strict=True)]
-            total: Wide = np.sum(terms, axis=0)
+            total: Float64s = np.sum(terms, axis=0)
             return total
         units = [
             w * delta / norm if norm else 0.0 * delta
             for w, norm, delta in zip(shares, norms, wide, strict=True)
         ]
-        direction: Wide = np.sum(units, axis=0)
+        direction: Float64s = np.sum(units, axis=0)
         length = math.sqrt(float(np.square(direction).sum()))
         if length <= DIRECTION_NORM_MIN:
             return np.zeros_like(direction)
@@ -196,6 +192,6 @@ def _median(values: list[float]) -> float:
     return median(counted) if counted else 0.0
 
 
-def _is_close(found: npt.NDArray[np.float32], expected: Wide) -> bool:
+def _is_close(found: npt.NDArray[np.float32], expected: Float64s) -> bool:
     scale = max(float(np.abs(expected).max()), 1e-6)
     return bool(np.abs(found - expected).max() <= TOLERANCE * scale)

@@ -158,12 +158,12 @@ class InvariantChecker:
 
     def counts(self) -> Counter[str]:
         """The number of checks by name."""
-        return Counter({one.name: one.checked for one in self.all})
+        return Counter({invariant.name: invariant.checked for invariant in self.all})
 
     def check(self, envelope: Envelope) -> None:
         """Checks one record. Raises InvariantBroken for the first invariant that does not hold."""
-        for one in self._event_invariants:
-            one.check(self.ledger, envelope)
+        for invariant in self._event_invariants:
+            invariant.check(self.ledger, envelope)
         before, event = self.state, envelope.event
         if isinstance(event, FragmentMerged):
             self.state_digest.check_merge(before, self._reference_fold, event, envelope.position)

@@ -20,7 +20,7 @@ class Invariant:
 
     @classmethod
     def description(cls) -> str:
-        """The condition in words."""
+        """The condition as a sentence."""
         return cls.__doc__ or ""
 
     def check(self, ledger: Ledger, envelope: Envelope) -> None:

@@ -1,4 +1,4 @@
-"""What the events of a tape say so far: learners, waiting offers, rounds. Pure.
+"""The learners, waiting offers and rounds that follow from a tape's events. Pure.
 
 Written independently of the syncer's fold, so that a bug there cannot hide itself here.
 """
@@ -29,7 +29,7 @@ from streams.events import (
 from streams.manifest import Manifest
 
 STORE_REASONS = ("missing", "unreachable", "corrupt")
-STRIKE_POINTS = 4  # penalty points for an unusable delta; a doubted one adds 1, a sound one -1
+STRIKE_POINTS = 4  # penalty points for an unusable delta; a doubted one adds 1, a good one -1
 
 
 @dataclass(slots=True)
@@ -57,10 +57,10 @@ class LearnerRecord:
 
     def adopt(self, adoptions: Iterable[Adoption]) -> None:
         """Records adopted versions."""
-        for one in sorted(adoptions, key=lambda each: each.learner_step):
-            self.adopted[one.fragment] = one.version
-            self.anchors[one.fragment] = one.learner_step
-            self.advance(one.learner_step, one.tokens_trained)
+        for adoption in sorted(adoptions, key=lambda each: each.learner_step):
+            self.adopted[adoption.fragment] = adoption.version
+            self.anchors[adoption.fragment] = adoption.learner_step
+            self.advance(adoption.learner_step, adoption.tokens_trained)
 
     def update_cursor(self, cursor: bytes, step: int) -> None:
         """Records the data cursor after `step`, unless a newer one is known."""
@@ -123,9 +123,9 @@ class Ledger:
 
     def unmerged_round(self, fragment: int) -> tuple[int, UnmergedRound] | None:
         """The fragment's unmerged round and its number."""
-        for number, one in self.rounds.items():
-            if one.fragment == fragment:
-                return number, one
+        for number, round_ in self.rounds.items():
+            if round_.fragment == fragment:
+                return number, round_
         return None
 
     def waiting_offers(self, fragment: int) -> list[int]:

@@ -18,7 +18,7 @@ from streams.event_parts import LeftOut
 TOLERANCE = 1e-3  # absolute for cosines, relative for norms: closer to a limit is rounding
 COHORT_MIN = 3
 
-Wide = npt.NDArray[np.float64]
+Float64s = npt.NDArray[np.float64]
 
 Deltas = Sequence[dict[str, npt.NDArray[np.float32]]]
 
@@ -45,7 +45,7 @@ def find_outlier(
     units = [vector / norm for vector, norm in zip(vectors, norms, strict=True) if norm > 0.0]
     if len(units) < COHORT_MIN:
         return ""
-    cosines = np.array([[one @ other for other in units] for one in units])
+    cosines = np.array([[unit @ other for other in units] for unit in units])
     agreement_min = max(0.1, 4.0 / math.sqrt(vectors[0].size)) + TOLERANCE
     for index in range(len(units)):
         others = np.delete(np.delete(cosines, index, 0), index, 1)
@@ -56,7 +56,7 @@ def find_outlier(
     return ""
 
 
-def trimmed_mean(deltas: Sequence[Wide], shares: Sequence[float]) -> Wide:
+def trimmed_mean(deltas: Sequence[Float64s], shares: Sequence[float]) -> Float64s:
     """The weighted mean per element, without the (n + 1) // 4 smallest and largest values."""
     table = np.stack(deltas)
     order = np.argsort(table, axis=0, kind="stable")
@@ -64,14 +64,14 @@ def trimmed_mean(deltas: Sequence[Wide], shares: Sequence[float]) -> Wide:
     kept = slice(cut, len(deltas) - cut)
     values = np.take_along_axis(table, order, axis=0)[kept]
     weights = np.array(shares)[order][kept]
-    mean: Wide = (weights * values).sum(axis=0) / weights.sum(axis=0)
+    mean: Float64s = (weights * values).sum(axis=0) / weights.sum(axis=0)
     return mean
 
 
-def geometric_median(deltas: Sequence[Wide], shares: Sequence[float]) -> Wide:
+def geometric_median(deltas: Sequence[Float64s], shares: Sequence[float]) -> Float64s:
     """The geometric median by 32 steps of Weiszfeld's algorithm."""
     distance_min = 2.0**-20 * max(float(np.linalg.norm(delta)) for delta in deltas)
-    middle: Wide = np.sum([w * delta for w, delta in zip(shares, deltas, strict=True)], axis=0)
+    middle: Float64s = np.sum([w * delta for w, delta in zip(shares, deltas, strict=True)], axis=0)
     for _ in range(32 if distance_min > 0.0 else 0):
         weights = [
             w / max(float(np.linalg.norm(delta - middle)), distance_min)
@@ -82,7 +82,7 @@ def geometric_median(deltas: Sequence[Wide], shares: Sequence[float]) -> Wide:
     return middle
 
 
-ROBUST_RULES: dict[str, Callable[[Sequence[Wide], Sequence[float]], Wide]] = {
+ROBUST_RULES: dict[str, Callable[[Sequence[Float64s], Sequence[float]], Float64s]] = {
     "trimmed": trimmed_mean,
     "median": geometric_median,
 }

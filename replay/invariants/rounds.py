@@ -174,9 +174,9 @@ class BaseVersionWasAdopted(Invariant):
     def _check_offer(self, ledger: Ledger, event: DeltaOffered, position: int) -> None:
         learner = ledger.learners[event.learner]
         version, anchor = learner.adopted[event.fragment], learner.anchors[event.fragment]
-        for one in sorted(event.adopted, key=lambda each: each.learner_step):
-            if one.fragment == event.fragment and one.learner_step < event.learner_step:
-                version, anchor = one.version, one.learner_step
+        for adoption in sorted(event.adopted, key=lambda each: each.learner_step):
+            if adoption.fragment == event.fragment and adoption.learner_step < event.learner_step:
+                version, anchor = adoption.version, adoption.learner_step
         fault = f"{event.learner} offers on version {event.base_version}, but adopted {version}"
         self.require(event.base_version == version, fault, position)
         first = event.learner_step - event.inner_steps
@@ -195,11 +195,11 @@ class VersionsNeverDecrease(Invariant):
         if not isinstance(event, DeltaOffered | LearnerLeft) or not event.adopted:
             return
         adopted = list(ledger.learners[event.learner].adopted)
-        for one in event.adopted:
-            newest, previous = ledger.versions[one.fragment], adopted[one.fragment]
+        for adoption in event.adopted:
+            newest, previous = ledger.versions[adoption.fragment], adopted[adoption.fragment]
             fault = (
-                f"{event.learner} adopts version {one.version} of fragment {one.fragment} after "
-                f"{previous}; the newest is {newest}"
+                f"{event.learner} adopts version {adoption.version} of fragment "
+                f"{adoption.fragment} after {previous}; the newest is {newest}"
             )
-            self.require(previous <= one.version <= newest, fault, envelope.position)
-            adopted[one.fragment] = one.version
+            self.require(previous <= adoption.version <= newest, fault, envelope.position)
+            adopted[adoption.fragment] = adoption.version

@@ -113,10 +113,10 @@ class StateMatchesLedger(Invariant):
             ),
             (
                 "incarnations, message numbers and penalty points",
-                {id_: (one.incarnation, one.said, one.marks)
-                 for id_, one in state.learners.items()},
-                {id_: (one.incarnation, one.message_number, one.penalty_points)
-                 for id_, one in ledger.learners.items()},
+                {id_: (each.incarnation, each.said, each.marks)
+                 for id_, each in state.learners.items()},
+                {id_: (each.incarnation, each.message_number, each.penalty_points)
+                 for id_, each in ledger.learners.items()},
             ),
             ("offers", state.offers.keys(), ledger.offers.keys()),
         ):  # fmt: skip

@@ -1,4 +1,4 @@
-"""The process behind `replay record`: a connection, the signals that end it, one recording."""
+"""The `replay record` process: connection and signal handling around one recording."""
 
 from __future__ import annotations
 
@@ -13,17 +13,17 @@ from streams.nats_connection import connect
 CLIENT = "replay record"
 
 
-def record_run(run: str, path: Path, follow: bool, voice: RecordOutput) -> Recording:
-    """Records a live run into a tape file; with `follow` until it is closed or we are told to end.
+def record_run(run: str, path: Path, follow: bool, output: RecordOutput) -> Recording:
+    """Records a live run into a tape file; with `follow` until it is closed or a signal arrives.
 
     Raises what `find_live_run` and the server raise; the file then stays unsealed, to be continued.
     """
-    place = find_live_run(run)
-    assert place.url is not None
-    return asyncio.run(_record(place.url, place.run, path, follow, voice))
+    source = find_live_run(run)
+    assert source.url is not None
+    return asyncio.run(_record(source.url, source.run, path, follow, output))
 
 
-async def _record(url: str, run: str, path: Path, follow: bool, voice: RecordOutput) -> Recording:
+async def _record(url: str, run: str, path: Path, follow: bool, output: RecordOutput) -> Recording:
     stop = asyncio.Event()
     if follow:
         loop = asyncio.get_running_loop()
@@ -33,7 +33,7 @@ async def _record(url: str, run: str, path: Path, follow: bool, voice: RecordOut
     try:
         tape = connection.tape(run)
         if follow:
-            return await record_until_closed(tape, path, stop, voice)
-        return await record_tape(tape, path, voice)
+            return await record_until_closed(tape, path, stop, output)
+        return await record_tape(tape, path, output)
     finally:
         await connection.close()

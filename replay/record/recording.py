@@ -1,8 +1,4 @@
-"""A live tape written to a file as it grows. Knows the tape's port, not the server behind it.
-
-A recorder is a follower of its own: it may die at any time, and the next one goes on where the
-file ends.
-"""
+"""Copies a live tape into a file. A recorder may be killed; the next one continues the file."""
 
 from __future__ import annotations
 
@@ -27,7 +23,7 @@ QUEUE_MAX = 4 * BATCH_MAX
 
 @dataclass(frozen=True, slots=True)
 class RecordOutput:
-    """How a recorder speaks: notes for a person's eye, and how far it is (done, of how many)."""
+    """A recorder's callbacks for notes and progress."""
 
     note: Callable[[str], None]
     progress: ReportProgress = ignore_progress
@@ -35,7 +31,7 @@ class RecordOutput:
 
 @dataclass(frozen=True, slots=True)
 class Recording:
-    """What a recorder leaves: a sealed file of so many records, `added` of them by this call."""
+    """A sealed file with `events` records, of which this call appended `added`."""
 
     run: str
     path: Path
@@ -44,19 +40,19 @@ class Recording:
     digest: bytes
 
 
-async def record_tape(tape: Tape, path: Path, voice: RecordOutput) -> Recording:
-    """Writes what the tape holds now to a sealed file, or adds what is new to an existing one."""
+async def record_tape(tape: Tape, path: Path, output: RecordOutput) -> Recording:
+    """Writes the current tape to a sealed file, or appends the new records to an existing one."""
     last = await tape.last()
     if last == 0:
         raise NotReached(f"run {tape.run}: the tape is empty; `decodiloco open` writes its opening")
-    writer = await _open_writer(tape, path, voice)
+    writer = await _open_writer(tape, path, output)
     try:
-        begun = writer.chain.position
+        start = writer.chain.position
         while writer.chain.position < last:
             batch = await read_existing(tape, writer.chain.position)
             await asyncio.to_thread(writer.append, batch)
-            voice.progress(writer.chain.position, last)
-        return await _seal(writer, begun)
+            output.progress(writer.chain.position, last)
+        return await _seal(writer, start)
     finally:
         writer.close()
 
@@ -65,39 +61,39 @@ async def record_until_closed(
     tape: Tape,
     path: Path,
     stop: asyncio.Event,
-    voice: RecordOutput,
+    output: RecordOutput,
     quiet_seconds: float = QUIET_SECONDS,
 ) -> Recording:
     """Follows the tape into the file until the run is closed and quiet, or `stop` is set.
 
-    What was written is durable within SYNC_SECONDS, so a kill loses at most that tail, and the
-    next recorder adds it again from the tape.
+    Records are durable within SYNC_SECONDS. A kill loses at most that tail, which the next
+    recorder copies again.
     """
     arrivals: asyncio.Queue[Envelope] = asyncio.Queue(QUEUE_MAX)
     if not await _wait_until_opened(tape, stop):
         raise NotReached(f"run {tape.run}: stopped before the run was opened; no file was written")
-    writer = await _open_writer(tape, path, voice)
-    begun = writer.chain.position
+    writer = await _open_writer(tape, path, output)
+    start = writer.chain.position
     reader = asyncio.create_task(_follow_into(tape, writer.chain.position, arrivals))
     stopped = asyncio.create_task(stop.wait())
-    closed = begun > 0 and await _has_run_closed(tape, begun)
+    closed = start > 0 and await _has_run_closed(tape, start)
     try:
         while True:
-            patience_seconds = quiet_seconds if closed else None
-            batch = await _next_batch(arrivals, (reader, stopped), patience_seconds)
+            timeout_seconds = quiet_seconds if closed else None
+            batch = await _next_batch(arrivals, (reader, stopped), timeout_seconds)
             if batch:
                 await asyncio.to_thread(_append_durably, writer, batch)
-                voice.progress(writer.chain.position, 0)
+                output.progress(writer.chain.position, 0)
                 closed = closed or any(isinstance(each.event, RunClosed) for each in batch)
                 await asyncio.wait((stopped,), timeout=SYNC_SECONDS)  # one fsync serves many
             if reader.done():
                 reader.result()
-                raise AssertionError("a follower ended by itself")
+                raise AssertionError("the tape subscription ended without an error")
             if stopped.done():
                 reader.cancel()
-                await _catch_up(tape, writer, voice)
+                await _catch_up(tape, writer, output)
             if stopped.done() or not batch:
-                return await _seal(writer, begun)
+                return await _seal(writer, start)
     finally:
         for task in (reader, stopped):
             task.cancel()
@@ -106,8 +102,8 @@ async def record_until_closed(
         writer.close()
 
 
-async def _open_writer(tape: Tape, path: Path, voice: RecordOutput) -> TapeFileWriter:
-    """The writer at the file's end, which is sure to be a place on this very tape."""
+async def _open_writer(tape: Tape, path: Path, output: RecordOutput) -> TapeFileWriter:
+    """Opens the file for appending, after checking that it holds a prefix of this tape."""
     first = await tape.read(0, 1)
     if not first or not isinstance(first[0].event, RunOpened):
         raise ChainBroken(1, f"the tape of run {tape.run} does not begin with its opening")
@@ -116,9 +112,9 @@ async def _open_writer(tape: Tape, path: Path, voice: RecordOutput) -> TapeFileW
     try:
         await _check_same_tape(tape, writer)
         if writer.torn_bytes:
-            voice.note(
-                f"{path}: cutting {writer.torn_bytes} bytes of a record that was cut short; "
-                f"going on after position {writer.chain.position}"
+            output.note(
+                f"{path}: removing {writer.torn_bytes} bytes of an incomplete record; "
+                f"continuing after position {writer.chain.position}"
             )
     except BaseException:
         writer.close()
@@ -135,10 +131,10 @@ async def _check_same_tape(tape: Tape, writer: TapeFileWriter) -> None:
         )
     if position == 0:
         return
-    there = await tape.read(position - 1, 1)
-    if not there or there[0].digest != writer.chain.digest:
+    on_tape = await tape.read(position - 1, 1)
+    if not on_tape or on_tape[0].digest != writer.chain.digest:
         raise Differs(
-            f"{writer.path} is of another run named {tape.run}: its last record is not on this "
+            f"{writer.path} holds another run named {tape.run}: its last record is not on this "
             "tape; name another file with -o",
             position,
         )
@@ -165,10 +161,7 @@ async def _wait_until_opened(tape: Tape, stop: asyncio.Event) -> bool:
 
 
 async def _has_run_closed(tape: Tape, last: int) -> bool:
-    """Whether RunClosed is among the records that the file had already.
-
-    After it only learners that leave are heard, so it stands near the end.
-    """
+    """Whether RunClosed is at or before `last`. Few events follow it, so one batch is enough."""
     recent = await tape.read(max(0, last - BATCH_MAX))
     return any(isinstance(each.event, RunClosed) for each in recent if each.position <= last)
 
@@ -185,13 +178,13 @@ async def _follow_into(tape: Tape, after: int, arrivals: asyncio.Queue[Envelope]
 async def _next_batch(
     arrivals: asyncio.Queue[Envelope],
     ends: tuple[asyncio.Task[None], asyncio.Task[bool]],
-    patience_seconds: float | None,
+    timeout_seconds: float | None,
 ) -> list[Envelope]:
-    """Records that came, in order; none when a task of `ends` is done or patience ends."""
+    """The queued records; empty if a task of `ends` finishes or the timeout expires first."""
     if arrivals.empty():
         getter = asyncio.create_task(arrivals.get())
         await asyncio.wait(
-            (getter, *ends), timeout=patience_seconds, return_when=asyncio.FIRST_COMPLETED
+            (getter, *ends), timeout=timeout_seconds, return_when=asyncio.FIRST_COMPLETED
         )
         if not getter.done():
             getter.cancel()
@@ -206,8 +199,8 @@ async def _next_batch(
     return batch
 
 
-async def _catch_up(tape: Tape, writer: TapeFileWriter, voice: RecordOutput) -> None:
-    """Adds what the tape holds when a follower is told to stop, if the server still answers."""
+async def _catch_up(tape: Tape, writer: TapeFileWriter, output: RecordOutput) -> None:
+    """Appends the remaining records on a stop request, if the server still responds."""
     try:
         async with asyncio.timeout(CATCH_UP_SECONDS):
             last = await tape.last()
@@ -215,8 +208,8 @@ async def _catch_up(tape: Tape, writer: TapeFileWriter, voice: RecordOutput) -> 
                 batch = await tape.read(writer.chain.position)
                 await asyncio.to_thread(writer.append, batch)
     except (Trouble, TimeoutError) as error:
-        voice.note(
-            f"{writer.path}: told to stop, and the server no longer answers ({error}); sealed at "
+        output.note(
+            f"{writer.path}: stopping, but the server no longer answers ({error}); sealed at "
             f"position {writer.chain.position}"
         )
 
@@ -226,9 +219,9 @@ def _append_durably(writer: TapeFileWriter, batch: list[Envelope]) -> None:
     writer.sync()
 
 
-async def _seal(writer: TapeFileWriter, begun: int) -> Recording:
+async def _seal(writer: TapeFileWriter, start: int) -> Recording:
     await asyncio.to_thread(writer.seal)
     chain = writer.chain
     return Recording(
-        writer.header.run, writer.path, chain.position, chain.position - begun, chain.tip
+        writer.header.run, writer.path, chain.position, chain.position - start, chain.tip
     )

@@ -1,4 +1,4 @@
-"""The lines of `replay show` on a terminal, in colour and cut to its width, or plain in a pipe."""
+"""Prints the table of `replay show`: coloured and fitted to a terminal, or plain in a pipe."""
 
 from __future__ import annotations
 
@@ -15,55 +15,54 @@ from replay.show.table import (
     fit_to_terminal,
     format_heading,
     format_row,
-    is_alarming,
 )
 from replay.tape.source import TapeSource
 from streams.errors import Corrupt
-from streams.events import LearnerJoined
+from streams.events import FragmentMerged, LearnerJoined, RoundOpened
 
 
-def print_tape(place: TapeSource, wanted: TableFilter) -> None:
-    """Prints the wanted lines as they are read; what a broken tape still tells is printed too.
+def print_tape(source: TapeSource, selection: TableFilter) -> None:
+    """Prints the selected rows as they are read.
 
-    Raises NotReached for a learner that never joined or an unknown fragment, and the tape's own
-    errors after the last line that could be read.
+    Raises NotReached for an unknown learner or fragment. A corrupt tape is printed up to the damage
+    before its error is raised.
     """
-    names, fragments = _learners(place)
-    if wanted.fragment is not None and wanted.fragment >= fragments:
+    names, fragments = _learners_and_fragments(source)
+    if selection.fragment is not None and selection.fragment >= fragments:
         raise NotReached(
-            f"run {place.run}: no fragment {wanted.fragment} is on the tape; known: "
+            f"run {source.run}: no fragment {selection.fragment} is on the tape; known: "
             + (f"0 to {fragments - 1}" if fragments else "none")
         )
-    if wanted.learner is not None:
-        if wanted.learner not in names:
+    if selection.learner is not None:
+        if selection.learner not in names:
             known = ", ".join(names) or "none"
             raise NotReached(
-                f"run {place.run}: no learner {wanted.learner!r} is on the tape; known: {known}"
+                f"run {source.run}: no learner {selection.learner!r} is on the tape; known: {known}"
             )
-        names = (wanted.learner,)
-    lines = TableBuilder(wanted).rows(place.envelopes())
+        names = (selection.learner,)
+    rows = TableBuilder(selection).rows(source.envelopes())
     if sys.stdout.isatty():
-        _print_coloured(lines, names, wanted.clocks)
+        _print_coloured(rows, names, selection.clocks)
         return
     widths = ColumnWidths()
-    print(format_heading(names, wanted.clocks, widths))
-    for line in lines:
-        print(format_row(line, names, widths))
+    print(format_heading(names, selection.clocks, widths))
+    for row in rows:
+        print(format_row(row, names, widths))
 
 
-def _learners(place: TapeSource) -> tuple[tuple[str, ...], int]:
-    """Who stands on the tape, as far as it can be read, by id; and how many fragments do."""
+def _learners_and_fragments(source: TapeSource) -> tuple[tuple[str, ...], int]:
+    """The sorted learner ids and the number of fragments in the readable part of the tape."""
     found: dict[str, None] = {}
     fragments = 0
-    with suppress(Corrupt):  # told by the second pass, after the lines that stand before it
-        for envelope in place.envelopes():
+    with suppress(Corrupt):  # the second pass raises it, after printing the earlier rows
+        for envelope in source.envelopes():
             if isinstance(envelope.event, LearnerJoined):
                 found[envelope.event.learner] = None
                 fragments = len(envelope.event.versions)
     return tuple(sorted(found)), fragments
 
 
-def _print_coloured(lines: Iterator[TableRow], names: tuple[str, ...], clocks: bool) -> None:
+def _print_coloured(rows: Iterator[TableRow], names: tuple[str, ...], clocks: bool) -> None:
     from rich.console import Console
     from rich.text import Text
 
@@ -71,16 +70,14 @@ def _print_coloured(lines: Iterator[TableRow], names: tuple[str, ...], clocks: b
     widths = fit_to_terminal(console.width, len(names))
     head = Text(format_heading(names, clocks, widths), style="bold")
     console.print(head, no_wrap=True, overflow="ellipsis")
-    for line in lines:
-        text = Text(format_row(line, names, widths), style=_style(line))
+    for row in rows:
+        text = Text(format_row(row, names, widths), style=_style(row))
         console.print(text, no_wrap=True, overflow="ellipsis", crop=True)
 
 
-def _style(line: TableRow) -> str:
-    if is_alarming(line):
+def _style(row: TableRow) -> str:
+    if row.level == "alarm":
         return "bold red"
-    if " merged to " in line.run:
-        return "green"
-    if line.run.startswith(("loss", "run ")):
+    if row.level == "notice" and row.run:
         return "bold cyan"
-    return "dim" if " opens " in line.run else ""
+    return {FragmentMerged.kind: "green", RoundOpened.kind: "dim"}.get(row.kind, "")

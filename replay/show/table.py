@@ -1,24 +1,18 @@
-"""A tape as a table for people: one line a fact, one column a learner. Knows no torch, no numpy.
+"""Lays a tape out as a table: one row per event, one column per learner. Pure.
 
-What the syncer says stands in the column `run`; what became of a learner's offer stands in the
-learner's own column, on the line of the fact that decided it.
+Events of the whole run go in the column `run`. The outcome of an offer goes in its learner's
+column, in the row of the event that decided it. The texts come from `decodiloco.status.describe`.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
-from replay.show.descriptions import ALARM_PREFIXES, describe_in_columns
+from decodiloco.status.describe import Level, Offers, describe, describe_offers
 from replay.show.vector_clocks import VectorClock, VectorClocks
 from streams.envelope import Envelope
-from streams.events import (
-    DeltaOffered,
-    Event,
-    FragmentMerged,
-    MergeAbandoned,
-    RoundOpened,
-)
+from streams.events import DeltaOffered, Event, FragmentMerged, MergeAbandoned, RoundOpened
 from streams.sanitize import sanitize
 
 CELL_WIDTH = 40
@@ -26,13 +20,13 @@ RUN_WIDTH = 46
 RUN_WIDTH_MAX = 64
 GAP = "  "
 GAP_WIDTH = len(GAP)
-OFFERS_MAX = 20_000  # and rounds, that are remembered: later facts name only young ones
+OFFERS_MAX = 20_000  # offers and rounds to remember: events refer only to recent ones
 LEAD_WIDTH = 8 + 1 + 8 + 1 + 5 + GAP_WIDTH
 
 
 @dataclass(frozen=True, slots=True)
 class TableFilter:
-    """Which lines are shown: of one learner, of one fragment, from one position to another."""
+    """Selects rows by learner, fragment and range of positions."""
 
     learner: str | None = None
     fragment: int | None = None
@@ -43,19 +37,33 @@ class TableFilter:
 
 @dataclass(frozen=True, slots=True)
 class TableRow:
-    """One fact: its position, the time, the syncer step after it, and a text for each column."""
+    """One event: its position, the time, the syncer step after it, and a text for each column."""
 
     position: int
     time_seconds: float
     step: int
     run: str
     cells: Mapping[str, str]
+    kind: str
+    level: Level
     clock: VectorClock | None = None
+
+
+def make_row(
+    envelope: Envelope, step: int, offers: Offers, clock: VectorClock | None = None
+) -> TableRow:
+    """The row of an event; `offers` are the earlier offers by position."""
+    event = envelope.event
+    text, level, learner = describe(event)
+    run, cells = ("", {learner: text}) if learner else (text, describe_offers(event, offers))
+    return TableRow(
+        envelope.position, envelope.time_seconds, step, run, cells, event.kind, level, clock
+    )
 
 
 @dataclass(slots=True)
 class TableBuilder:
-    """Lines from envelopes, told from the first of the tape on; remembers whose offer is whose."""
+    """Turns the records of a tape, given in order, into rows."""
 
     filter: TableFilter
     step: int = 0
@@ -64,27 +72,26 @@ class TableBuilder:
     _clocks: VectorClocks = field(default_factory=VectorClocks)
 
     def rows(self, envelopes: Iterable[Envelope]) -> Iterator[TableRow]:
-        """The lines that are wanted."""
+        """The rows that pass the filter."""
         for envelope in envelopes:
-            line = self._row_of(envelope)
-            if line is not None:
-                yield line
+            row = self._row_of(envelope)
+            if row is not None:
+                yield row
 
     def _row_of(self, envelope: Envelope) -> TableRow | None:
-        event, wanted = envelope.event, self.filter
-        clock = self._clocks.add(envelope) if wanted.clocks else None
+        event, selection = envelope.event, self.filter
+        clock = self._clocks.add(envelope) if selection.clocks else None
         self._remember(envelope)
-        last = wanted.last if wanted.last is not None else envelope.position
-        if not wanted.first <= envelope.position <= last:
+        last = selection.last if selection.last is not None else envelope.position
+        if not selection.first <= envelope.position <= last:
             return None
-        if wanted.fragment is not None and self._fragment_of(event) != wanted.fragment:
+        if selection.fragment is not None and self._fragment_of(event) != selection.fragment:
             return None
-        run, cells = describe_in_columns(event, self._offers)
-        if wanted.learner is not None:
-            if wanted.learner not in cells:
-                return None
-            cells = {wanted.learner: cells[wanted.learner]}
-        return TableRow(envelope.position, envelope.time_seconds, self.step, run, cells, clock)
+        row = make_row(envelope, self.step, self._offers, clock)
+        if selection.learner is None:
+            return row
+        cell = row.cells.get(selection.learner)
+        return None if cell is None else replace(row, cells={selection.learner: cell})
 
     def _remember(self, envelope: Envelope) -> None:
         event = envelope.event
@@ -106,14 +113,14 @@ class TableBuilder:
 
 @dataclass(frozen=True, slots=True)
 class ColumnWidths:
-    """How wide the column `run` and each learner's are. Longer texts are cut only if `cut`."""
+    """Widths of the `run` column and of each learner's. `cut` truncates longer texts."""
 
     run: int = RUN_WIDTH
     cell: int = CELL_WIDTH
     cut: bool = False
 
     def fit(self, text: str, width: int) -> str:
-        """The text in its column; strangers' words may stand in it."""
+        """Pads the text to its column. It is untrusted, so control characters are escaped."""
         text = sanitize(text)
         if self.cut and len(text) > width:
             return text[: width - 1] + "…"
@@ -135,20 +142,14 @@ def format_heading(learners: Iterable[str], clocks: bool, widths: ColumnWidths) 
     return GAP.join([*names, "clock"] if clocks else names).rstrip()
 
 
-def format_row(line: TableRow, learners: Iterable[str], widths: ColumnWidths) -> str:
+def format_row(row: TableRow, learners: Iterable[str], widths: ColumnWidths) -> str:
     """A line in columns, without colour."""
-    moment = format_time_of_day(line.time_seconds)
-    texts = [f"{line.position:>8} {moment} {line.step:>5}", widths.fit(line.run, widths.run)]
-    texts += [widths.fit(line.cells.get(name, ""), widths.cell) for name in learners]
-    if line.clock is not None:
-        texts.append(str(line.clock))
+    moment = format_time_of_day(row.time_seconds)
+    texts = [f"{row.position:>8} {moment} {row.step:>5}", widths.fit(row.run, widths.run)]
+    texts += [widths.fit(row.cells.get(name, ""), widths.cell) for name in learners]
+    if row.clock is not None:
+        texts.append(str(row.clock))
     return GAP.join(texts).rstrip()
-
-
-def is_alarming(line: TableRow) -> bool:
-    """Whether somebody at 3 a.m. should look at this line first."""
-    words = (line.run, *line.cells.values())
-    return any(word.startswith(ALARM_PREFIXES) for word in words)
 
 
 def format_time_of_day(time_seconds: float) -> str:

@@ -1,7 +1,7 @@
-"""The vector clocks of a run, derived: what each fact's speaker could have known. Pure.
+"""Derives vector clocks from a tape: what the sender of each event had seen. Pure.
 
-A learner's word carries `seen`, the last position it had folded, and its own `learner_step`; the
-syncer has seen all that stands on the tape before what it says.
+A learner's message carries `seen`, the last position that it had folded, and its `learner_step`.
+The syncer has seen all earlier events.
 """
 
 from __future__ import annotations
@@ -17,13 +17,13 @@ Steps = Mapping[str, int]
 
 @dataclass(frozen=True, slots=True)
 class VectorClock:
-    """How much of the tape, and how many steps of each learner, a fact's speaker knew of."""
+    """The last tape position, and the step of each learner, that an event's sender had seen."""
 
     seen: int
     steps: Steps
 
     def is_before(self, other: VectorClock) -> bool:
-        """Whether all that this speaker knew was known to the other too."""
+        """Whether the other sender had seen everything that this one had."""
         return self.seen <= other.seen and all(
             step <= other.steps.get(name, 0) for name, step in self.steps.items()
         )
@@ -35,14 +35,14 @@ class VectorClock:
 
 @dataclass(slots=True)
 class VectorClocks:
-    """The clocks of a tape, told one envelope after another from the first."""
+    """Computes the clocks of a tape's records, given in order from the first."""
 
     _steps_at: list[Steps] = field(default_factory=lambda: [{}])
     _steps_by_learner: dict[str, Steps] = field(default_factory=dict)
 
     def add(self, envelope: Envelope) -> VectorClock:
-        """The clock of this fact."""
-        assert envelope.position == len(self._steps_at), "clocks are told every fact, in order"
+        """The clock of this event."""
+        assert envelope.position == len(self._steps_at), "clocks need every event, in order"
         event = envelope.event
         before = self._steps_at[-1]
         match event:

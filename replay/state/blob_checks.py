@@ -72,7 +72,7 @@ def check_tensor_header(store: BlobStore, key: str, manifest: Manifest, position
 def check_layout(blob: TensorBlob, tensors: Sequence[LayoutTensor]) -> None:
     """Raises BlobCorrupt unless a blob holds exactly these tensors, sorted by name."""
     found = tuple((name, blob.shape(name)) for name in blob.names)
-    if blob.codec == RAW or found != tuple((one.name, one.shape) for one in tensors):
+    if blob.codec == RAW or found != tuple((each.name, each.shape) for each in tensors):
         raise BlobCorrupt(f"blob {blob.key}: it does not hold the tensors of the run's layout")
 
 

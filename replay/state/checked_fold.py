@@ -1,7 +1,6 @@
-"""A tape folded again by the syncer's own machine, each step checked. Pure: tape in, states out.
+"""Folds a tape with the syncer's state machine, and checks what a live syncer trusts. Pure.
 
-What the machine trusts while a run is live is checked here: the rules, the digest of the state
-that each merge recorded, and that a fact makes sense where it stands.
+That is the rules version, the state digest of each merge, and that each event can be applied.
 """
 
 from __future__ import annotations
@@ -23,7 +22,7 @@ from streams.fast_dataclass import construct
 
 @dataclass(frozen=True)
 class FoldedEvent:
-    """One fact, with the state before and after it."""
+    """One event, with the state before and after it."""
 
     before: RunState
     envelope: Envelope
@@ -36,9 +35,9 @@ Inspect = Callable[[RunState, Envelope], None]
 def fold_checked(
     envelopes: Iterable[Envelope], opening: Opening, inspect: Inspect | None = None
 ) -> Iterator[FoldedEvent]:
-    """Folds a tape from its first fact on; `inspect` sees each fact before it is folded.
+    """Folds a tape from its first event on; `inspect` sees each event before it is folded.
 
-    Raises ChainBroken, Differs or RulesUnknown at the first fact that does not follow.
+    Raises ChainBroken, Differs or RulesUnknown at the first event that is invalid.
     """
     state = initial_state(opening)
     for envelope in envelopes:
@@ -50,10 +49,7 @@ def fold_checked(
 
 
 def next_state(state: RunState, envelope: Envelope) -> RunState:
-    """The state one fact later, if the fact follows from what stands before it.
-
-    Raises ChainBroken, Differs or RulesUnknown where it does not.
-    """
+    """The state after one more event. Raises ChainBroken, Differs or RulesUnknown if invalid."""
     event = envelope.event
     position = envelope.position
     check = CHECKS_BEFORE_FOLD.get(type(event))
@@ -62,9 +58,9 @@ def next_state(state: RunState, envelope: Envelope) -> RunState:
     try:
         return fold(state, envelope)
     except (AssertionError, LookupError, ValueError) as error:
-        told = f"{type(error).__name__}: {error}".rstrip(": ")
+        cause = f"{type(error).__name__}: {error}".rstrip(": ")
         raise Differs(
-            f"{event.kind} cannot follow from what stands before ({told})", position
+            f"{event.kind} cannot follow the earlier events ({cause})", position
         ) from error
 
 
@@ -84,7 +80,7 @@ def _check_digest(state: RunState, event: FragmentMerged, position: int) -> None
     if found != event.state_digest:
         raise Differs(
             f"the state before this merge has digest {found.hex()[:16]}, the syncer recorded "
-            f"{event.state_digest.hex()[:16]}; the fold is not what it was",
+            f"{event.state_digest.hex()[:16]}; the replay differs from the live run",
             position,
         )
 
@@ -94,4 +90,3 @@ CHECKS_BEFORE_FOLD: Mapping[type[EventBase], Callable[[RunState, Any, int], None
     SyncerTookOver: _check_rules,
     FragmentMerged: _check_digest,
 }
-"""What is checked of a fact before it is folded, and the machine trusts while a run is live."""

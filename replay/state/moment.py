@@ -1,4 +1,4 @@
-"""Moments of a run that can be asked for, and where on a tape each of them is. Pure."""
+"""A moment of a run, and how to find it on a tape. Pure."""
 
 from __future__ import annotations
 
@@ -29,7 +29,6 @@ class Moment:
 
     @property
     def description(self) -> str:
-        """The moment, for a message."""
         if self.position is not None:
             return f"position {self.position}"
         if self.step is not None:
@@ -39,18 +38,20 @@ class Moment:
         return "the end"
 
     def matches(self, state: RunState) -> bool:
-        """Whether it has come, of states that are told in order."""
+        """Whether the state is at this moment. The first state that matches is the one wanted."""
         if self.position is not None:
             return state.position == self.position
         if self.step is not None:
             return state.step == self.step
         if self.fragment is not None:
-            made = state.fragments
-            return self.fragment < len(made) and made[self.fragment].version == self.version
+            fragments = state.fragments
+            return (
+                self.fragment < len(fragments) and fragments[self.fragment].version == self.version
+            )
         return False
 
     def has_passed(self, state: RunState) -> bool:
-        """Whether it has come in this state or before it."""
+        """Whether the state is at or after this moment."""
         if self.position is not None:
             return state.position >= self.position
         if self.step is not None:
@@ -60,12 +61,12 @@ class Moment:
             return self.fragment < len(versions) and versions[self.fragment] >= self.version
         return False
 
-    def find_in(self, records: TapeReader, fragments: int) -> int:
-        """The position of this moment, or the tape's last where it is not on the tape.
+    def find_in(self, reader: TapeReader, fragments: int) -> int:
+        """The position of this moment, or the tape's last position if it is not on the tape.
 
-        Facts are looked at that nobody has chained: on a forged tape they may lead astray.
+        The binary search does not check the chain, so a forged tape may give a wrong position.
         """
-        last = records.last
+        last = reader.last
         if self.position is not None:
             return min(self.position, last)
         wanted = self.step if self.fragment is None else self.version
@@ -73,7 +74,7 @@ class Moment:
             return last
 
         def reached(position: int) -> int:
-            for envelope in records.read_backwards(FragmentMerged.kind, position):
+            for envelope in reader.read_backwards(FragmentMerged.kind, position):
                 event = envelope.event
                 assert isinstance(event, FragmentMerged)
                 if self.fragment is None:
@@ -91,9 +92,9 @@ END = Moment()
 def parse_moment(
     position: int | None, step: int | None, fragment: int | None, version: int | None
 ) -> Moment:
-    """The moment that is asked for. Raises NotReached for none, or for two at once."""
+    """Raises NotReached for an invalid combination of arguments."""
     if (fragment is None) != (version is None):
-        raise NotReached("a fragment's state is asked for with both --fragment and --version")
+        raise NotReached("give both --fragment and --version, or neither")
     if sum(each is not None for each in (position, step, fragment)) > 1:
-        raise NotReached("ask for a position, a step, or a fragment's version: one of them")
+        raise NotReached("give a position, a step or a fragment's version: only one of them")
     return Moment(position, step, fragment, version)

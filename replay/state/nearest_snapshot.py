@@ -1,7 +1,6 @@
-"""The newest stored snapshot before a moment, and how far it can be trusted.
+"""Finds the newest stored snapshot before a moment, and folds from it.
 
-A snapshot is what a syncer said of its state. Its bytes are those that a fact on the tape names by
-their digest; what follows it on the tape says whether it was right.
+An event names the snapshot by its digest; the state digests of later merges confirm its content.
 """
 
 from __future__ import annotations
@@ -27,7 +26,7 @@ from streams.events import FragmentMerged, SnapshotStored
 
 @dataclass(frozen=True, slots=True)
 class NearestSnapshot:
-    """A stored state, and the position of the fact that names it."""
+    """A stored state, and the position of the event that names it."""
 
     state: RunState
     named_at: int
@@ -36,24 +35,23 @@ class NearestSnapshot:
 
 @dataclass(slots=True)
 class SnapshotFold:
-    """A fold from a snapshot on. `agreed_at`: the newest merge whose state digest was ours.
+    """A fold from a snapshot. `agreed_at`: the newest merge whose state digest matched.
 
-    The fact that names the snapshot is in the stretch, so its chain leads from the snapshot's
-    state to the very fact that it is trusted for.
+    The fold includes the event that names the snapshot, so the chain links the two.
     """
 
     snapshot: NearestSnapshot
-    records: TapeReader
+    reader: TapeReader
     agreed_at: int = 0
 
     def states(self) -> Iterator[RunState]:
         """The snapshot's state, and each one after it, to the end of the tape.
 
-        Raises Differs, naming the snapshot, for facts that do not follow from it.
+        Raises Differs, naming the snapshot, for events that do not follow from it.
         """
         state = self.snapshot.state
         yield state
-        for envelope in self.records.read(state.position):
+        for envelope in self.reader.read(state.position):
             state = self._next(state, envelope)
             yield state
 
@@ -64,7 +62,7 @@ class SnapshotFold:
             what = error.what if isinstance(error, Differs) else str(error)
             raise Differs(
                 f"{what}. This was folded from the snapshot of position "
-                f"{self.snapshot.state.position}: `replay verify` tells whether that or the tape is "
+                f"{self.snapshot.state.position}: `replay verify` shows whether it or the tape is "
                 "wrong, `replay state --from-start` folds without it",
                 envelope.position,
                 self.snapshot.key,
@@ -75,7 +73,7 @@ class SnapshotFold:
 
 
 def find_nearest_snapshot(
-    records: TapeReader,
+    reader: TapeReader,
     store: BlobStore,
     opening: Opening,
     upto: int,
@@ -83,9 +81,9 @@ def find_nearest_snapshot(
 ) -> NearestSnapshot | None:
     """The newest snapshot that the tape names up to a position, or None.
 
-    One that cannot be used is noted, and the one before it is tried.
+    An unusable snapshot is reported through `note`, and the previous one is tried.
     """
-    for envelope in islice(records.read_backwards(SnapshotStored.kind, upto), SNAPSHOTS_TRIED_MAX):
+    for envelope in islice(reader.read_backwards(SnapshotStored.kind, upto), SNAPSHOTS_TRIED_MAX):
         event = envelope.event
         assert isinstance(event, SnapshotStored)
         try:

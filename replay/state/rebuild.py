@@ -1,14 +1,11 @@
-"""The merged model and its bookkeeping at any moment of a run, rebuilt from the tape.
-
-Knows the fold and the store; it must not know how the tape is read or what a shell prints.
-"""
+"""Rebuilds the merged model and the run's state at any moment from the tape and the store."""
 
 from __future__ import annotations
 
 import json
 import secrets
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 from dataclasses import dataclass
 from functools import partial
 from itertools import chain
@@ -45,10 +42,10 @@ Array = npt.NDArray[np.float32]
 
 @dataclass(frozen=True, slots=True)
 class FoldStart:
-    """With which snapshot a fold began: its position, and that of the fact that names it.
+    """Where a fold started: the position of its `snapshot`, or 0 for the first event.
 
-    `agreed_at`: the newest merge whose state digest was that of the state folded from it; 0 for
-    none. A fold from the first fact has `snapshot` 0.
+    `named_at` is the event that names the snapshot. `agreed_at` is the newest merge whose state
+    digest confirmed the fold, or 0.
     """
 
     snapshot: int = 0
@@ -57,40 +54,41 @@ class FoldStart:
 
     @property
     def description(self) -> str:
-        """Where the fold began and what agrees with it, in words."""
         if not self.snapshot:
-            return "folded from the first fact; the whole tape is chained"
+            return "folded from the first event; the whole chain is checked"
         agreed = (
             f"the merge at position {self.agreed_at} agrees"
             if self.agreed_at
-            else "no merge after it says whether it is right"
+            else "no later merge confirms it"
         )
         return (
             f"folded from the snapshot of position {self.snapshot}, named at position "
             f"{self.named_at}; {agreed}"
         )
 
+    told = description  # public under this name too, through `state_at(...).begun`
+
 
 FROM_FIRST_EVENT = FoldStart()
 
 
 class StateAt:
-    """A run as it stood after one position: what the syncer knew, and the bytes that it named.
+    """A run after one position: the syncer's state, and access to the blobs that it names.
 
-    `begun` tells where its fold began. `reach` is asked for only when a blob is missing.
+    `begun` is where the fold started. `horizon` is called only when a blob is missing.
     """
 
     def __init__(
         self,
         state: RunState,
         store: BlobStore,
-        reach: Callable[[], BlobHorizon] = lambda: NO_HORIZON,
+        horizon: Callable[[], BlobHorizon] = lambda: NO_HORIZON,
         begun: FoldStart = FROM_FIRST_EVENT,
     ) -> None:
         self.begun = begun
         self._state = state
         self._store = store
-        self._horizon = reach
+        self._horizon = horizon
 
     @property
     def run(self) -> str:
@@ -109,7 +107,7 @@ class StateAt:
 
     @property
     def tokens(self) -> int:
-        """Tokens trained so far, by all learners, as their words tell."""
+        """Tokens trained so far, as reported by all learners."""
         return self._state.tokens
 
     @property
@@ -129,7 +127,7 @@ class StateAt:
     def parameters(self) -> dict[str, Array]:
         """Every trained tensor by name: float32, shaped.
 
-        Raises BlobMissing or BlobCorrupt, and BeyondHorizon where a horizon let go of the bytes.
+        Raises BlobMissing or BlobCorrupt, and BeyondHorizon if retention deleted the blobs.
         """
         return dict(self._tensors(self._parameters_of))
 
@@ -138,22 +136,24 @@ class StateAt:
         return dict(self._tensors(self._momentum_of))
 
     def save(self, path: Path) -> None:
-        """Writes the parameters to a safetensors file, whole or not at all."""
-        told = {"run": self.run, "position": self.position, "step": self.step}
+        """Writes the parameters to a safetensors file, atomically."""
+        metadata = {"run": self.run, "position": self.position, "step": self.step}
         try:
-            if path.exists() and not path.is_file():  # a rename would take a device's place
-                raise Unwritable(f"model file {path}: this is no file; name another one with -o")
-            aside = path.with_name(f".{path.name}-{secrets.token_hex(4)}")
+            if path.exists() and not path.is_file():  # a rename would replace a device
+                raise Unwritable(f"model file {path}: not a regular file; name another one with -o")
+            temporary = path.with_name(f".{path.name}-{secrets.token_hex(4)}")
             try:
-                save_file(self.parameters(), aside, metadata={"decodiloco": json.dumps(told)})
-                aside.replace(path)
+                save_file(
+                    self.parameters(), temporary, metadata={"decodiloco": json.dumps(metadata)}
+                )
+                temporary.replace(path)
             finally:
-                aside.unlink(missing_ok=True)
+                temporary.unlink(missing_ok=True)
         except (OSError, SafetensorError) as error:
             raise Unwritable(f"model file {path}: {error}") from None
 
     def close(self) -> None:
-        """Lets go of the store."""
+        """Closes the store."""
         self._store.close()
 
     def _parameters_of(self, fragment: int) -> tuple[str, Manifest] | None:
@@ -185,10 +185,12 @@ class StateAt:
         try:
             return open_tensors(self._store, key, manifest)
         except BlobMissing:
-            reach = self._horizon()
-            if reach.is_complete_at(self.position) or self.position == reach.position:
+            horizon = self._horizon()
+            if horizon.is_complete_at(self.position) or self.position == horizon.position:
                 raise
-            raise reach.beyond_horizon(self.run, f"the model at position {self.position}") from None
+            raise horizon.beyond_horizon(
+                self.run, f"the model at position {self.position}"
+            ) from None
 
 
 def state_at(
@@ -201,124 +203,118 @@ def state_at(
     store: str | None = None,
     from_start: bool = False,
 ) -> StateAt:
-    """The state of a run after a position, a syncer step, or a fragment's version; else the last.
+    """The state after a position, a syncer step or a fragment's version; by default the last.
 
-    Step T and version V are states right after the merge that made them; 0 is the opening.
-    Folded from the newest stored snapshot before the moment, whose claims the next merges on the
-    tape must agree with; `from_start` folds from the first fact, and reads and checks the whole
-    tape, also what comes later. Raises NotReached when the tape does not hold the moment, and the
-    errors of `open_tape`.
+    A step or version means the state right after the merge that created it; 0 is the opening. The
+    fold starts at the newest snapshot before that moment and is checked against the next merge.
+    `from_start` folds from the first event and checks the whole tape, including later events.
+    Raises NotReached when the moment is not on the tape, and the errors of `open_tape`.
     """
-    asked = parse_moment(position, step, fragment, version)
-    return rebuild_state(find_source(place, store), asked, from_start=from_start)
+    moment = parse_moment(position, step, fragment, version)
+    return rebuild_state(find_source(place, store), moment, from_start=from_start)
 
 
 def rebuild_state(
-    place: TapeSource,
-    asked: Moment,
-    tell: ReportProgress = ignore_progress,
+    source: TapeSource,
+    moment: Moment,
+    report_progress: ReportProgress = ignore_progress,
     note: Notify = ignore_note,
     from_start: bool = False,
 ) -> StateAt:
-    """The state of a place at a moment. The caller closes it; `tell` hears of the progress.
+    """The state at a moment; the caller closes it.
 
-    `note` hears of snapshots that cannot be used. Where none can, the fold begins at the start.
+    Unusable snapshots are reported through `note`. Without a usable one, the whole tape is folded.
     """
-    found = None if from_start else _fold_from_snapshot(place, asked, tell, note)
-    return found or _fold_from_start(place, asked, tell)
+    found = None if from_start else _fold_from_snapshot(source, moment, report_progress, note)
+    return found or _fold_from_start(source, moment, report_progress)
 
 
 def _fold_from_snapshot(
-    place: TapeSource, asked: Moment, tell: ReportProgress, note: Notify
+    source: TapeSource, moment: Moment, report_progress: ReportProgress, note: Notify
 ) -> StateAt | None:
     """The state, folded from the newest snapshot before it; None where there is none.
 
-    Goes on to the first merge after the moment, whose state digest proves the state.
+    Continues to the first merge after the moment, whose state digest confirms the state.
     """
     with ExitStack() as stack:
-        records = place.open_reader()
-        stack.callback(records.close)
-        first = next(records.read(0), None)
-        opened = opening_event(first, place)
-        store = place.open_store(opened)
-        leaving = stack.enter_context(ExitStack())
-        leaving.callback(store.close)
+        reader = stack.enter_context(closing(source.open_reader()))
+        first = next(reader.read(0), None)
+        opened = opening_event(first, source)
+        store = source.open_store(opened)
+        on_failure = stack.enter_context(ExitStack())
+        on_failure.callback(store.close)
         opening = read_opening(store, opened)
         assert first is not None
-        next_state(
-            initial_state(opening), first
-        )  # for what it checks: no snapshot knows of the opening
-        upto = asked.find_in(records, opening.layout.fragments)
-        start = find_nearest_snapshot(records, store, opening, upto, note)
+        next_state(initial_state(opening), first)  # checks RunOpened, which no snapshot covers
+        upto = moment.find_in(reader, opening.layout.fragments)
+        start = find_nearest_snapshot(reader, store, opening, upto, note)
         if start is None:
             return None
-        if asked.has_passed(start.state):
-            note("the merges on this tape are not in order; folding from the first fact")
+        if moment.has_passed(start.state):
+            note("the merges on this tape are not in order; folding from the first event")
             return None
-        stretch = SnapshotFold(start, records)
+        fold = SnapshotFold(start, reader)
         found: RunState | None = None
-        for last in stretch.states():
-            tell(last.position, 0)
-            if found is None and (asked.matches(last) or last.position == records.last):
+        for last in fold.states():
+            report_progress(last.position, 0)
+            if found is None and (moment.matches(last) or last.position == reader.last):
                 found = last
-            is_agreed = found is not None and stretch.agreed_at > found.position
+            is_agreed = found is not None and fold.agreed_at > found.position
             if is_agreed and last.position >= start.named_at:
                 break
         assert found is not None
-        _check_reached(place, asked, found)
-        leaving.pop_all()
-        begun = FoldStart(start.state.position, start.named_at, stretch.agreed_at)
-        return StateAt(found, store, partial(_newest_horizon, place), begun)
+        _check_reached(source, moment, found)
+        on_failure.pop_all()
+        begun = FoldStart(start.state.position, start.named_at, fold.agreed_at)
+        return StateAt(found, store, partial(_newest_horizon, source), begun)
 
 
-def _fold_from_start(place: TapeSource, asked: Moment, tell: ReportProgress) -> StateAt:
-    """The state, folded from the first fact; the whole tape is read and checked."""
-    envelopes = place.envelopes()
+def _fold_from_start(
+    source: TapeSource, moment: Moment, report_progress: ReportProgress
+) -> StateAt:
+    """The state, folded from the first event; the whole tape is read and checked."""
+    envelopes = source.envelopes()
     first = next(envelopes, None)
-    opened = opening_event(first, place)
-    store = place.open_store(opened)
+    opened = opening_event(first, source)
+    store = source.open_store(opened)
     try:
         last = initial_state(read_opening(store, opened))
         found: RunState | None = None
-        reach = NO_HORIZON
+        horizon = NO_HORIZON
         assert first is not None
         for envelope in chain([first], envelopes):
             last = next_state(last, envelope)
-            reach = reach.after(envelope)
-            tell(envelope.position, 0)
-            if found is None and asked.matches(last):
+            horizon = horizon.after(envelope)
+            report_progress(envelope.position, 0)
+            if found is None and moment.matches(last):
                 found = last
-        _check_reached(place, asked, found or last)
-        return StateAt(found or last, store, lambda: reach)
+        _check_reached(source, moment, found or last)
+        return StateAt(found or last, store, lambda: horizon)
     except BaseException:
         store.close()
         raise
 
 
-def _check_reached(place: TapeSource, asked: Moment, found: RunState) -> None:
-    """Raises NotReached when `found`, which is the last where there is no other, is not it."""
-    if not asked.is_end and not asked.matches(found):
+def _check_reached(source: TapeSource, moment: Moment, found: RunState) -> None:
+    """Raises NotReached unless `found`, the matching or else the last state, is the moment."""
+    if not moment.is_end and not moment.matches(found):
         raise NotReached(
-            f"run {place.run}: {asked.description} is not on this tape, which ends at position "
+            f"run {source.run}: {moment.description} is not on this tape, which ends at position "
             f"{found.position}, step {found.step}, with {len(found.versions)} fragments at "
-            f"versions {_format_range(found.versions)}"
+            f"versions {min(found.versions)} to {max(found.versions)}"
         )
 
 
-def _newest_horizon(place: TapeSource) -> BlobHorizon:
-    """How far back bytes are kept at the end of a tape, by its newest horizon alone."""
-    records = place.open_reader()
-    try:
-        raised = next(records.read_backwards(HorizonRaised.kind, records.last), None)
+def _newest_horizon(source: TapeSource) -> BlobHorizon:
+    with closing(source.open_reader()) as reader:
+        raised = next(reader.read_backwards(HorizonRaised.kind, reader.last), None)
         return NO_HORIZON if raised is None else NO_HORIZON.after(raised)
-    finally:
-        records.close()
 
 
-def opening_event(first: Envelope | None, place: TapeSource) -> RunOpened:
-    """The RunOpened in a tape's first record, or a failure that says what stands there."""
+def opening_event(first: Envelope | None, source: TapeSource) -> RunOpened:
+    """The RunOpened in a tape's first record. Raises NotReached or Differs if there is none."""
     if first is None:
-        raise NotReached(f"run {place.run}: the tape at {place.description} is empty")
+        raise NotReached(f"run {source.run}: the tape at {source.description} is empty")
     if not isinstance(first.event, RunOpened):
         raise Differs(f"a tape begins with run_opened, not {first.event.kind}", first.position)
     return first.event
@@ -332,10 +328,6 @@ def read_opening(store: BlobStore, opened: RunOpened) -> Opening:
         return decode_named_opening(opened, payload)
     except BlobCorrupt as error:
         raise Differs(str(error), 1, key) from None
-
-
-def _format_range(versions: tuple[int, ...]) -> str:
-    return f"{min(versions)} to {max(versions)}"
 
 
 def state_as_json(state: StateAt) -> Mapping[str, object]:

@@ -1,11 +1,11 @@
-"""A tape in a file, read strictly. Knows bytes and the chain; nothing of folds, blobs or servers.
+"""The tape file format and its strict parser.
 
     file   = magic, version (2), header length (4), header, record ..., seal
     header = canonical msgpack [run, store URL]
     record = payload length (4), payload: the envelope's canonical bytes
     seal   = 0 (4), count (8), digest of the last record (32), blake3 of every byte before (32)
 
-Numbers are big-endian. A length of zero cannot be a record's, so it opens the seal.
+Numbers are big-endian. No record is empty, so a length of zero starts the seal.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from typing import BinaryIO
 
 from blake3 import blake3
 
-from replay.errors import PlaceUnknown, TapeCorrupt
+from replay.errors import PlaceUnknown, TapeCorrupt, TapeUnsealed
 from streams.chain import Chain, check_follows
 from streams.codec import ENVELOPE_BYTES_MAX, decode_envelope, pack, unpack
 from streams.envelope import Envelope
@@ -33,13 +33,13 @@ UNHASHED_PIECES_MAX = 512  # lengths and records; hashed one by one they take se
 
 UNSEALED = (
     "the file ends without a seal: it is still being recorded, or the recorder was killed; "
-    "`replay record RUN -o FILE` goes on where it stops, and seals it"
+    "`replay record RUN -o FILE` continues and seals it"
 )
 
 
 @dataclass(frozen=True, slots=True)
 class TapeFileHeader:
-    """What a tape file says of itself: the run, and where its blobs were (no credentials)."""
+    """The run's name and its store URL, without credentials."""
 
     run: str
     store: str
@@ -52,37 +52,31 @@ def encode_header(header: TapeFileHeader) -> bytes:
     return encode_file_header(MAGIC, VERSION, body)
 
 
-def is_tape_file(path: Path) -> bool:
-    """Whether the file begins as a tape file does. Raises OSError when it cannot be read."""
-    with path.open("rb") as file:
-        return file.read(len(MAGIC)) == MAGIC
-
-
 def read_header(path: Path) -> TapeFileHeader:
-    """The header alone: which run a file holds, before anything else of it is trusted."""
+    """Reads only the header; the rest of the file is not checked."""
     with open_tape_file(path) as file:
         return TapeFileScan(file, path).header
 
 
 def read_tape_file(path: Path) -> Iterator[Envelope]:
-    """Every envelope of a sealed tape file, in order, each checked before it is handed out.
+    """Yields every record of a sealed tape file, checked for its chain and canonical encoding.
 
-    Raises TapeCorrupt or ChainBroken, naming the position, for any byte that was changed, any
-    record that was removed (the last too), added or moved, and for a file without its seal.
-    What an iterator has yielded is chained and canonical; the seal is checked at the end.
+    Raises TapeCorrupt or ChainBroken, with the position, for any changed byte and any removed,
+    added or moved record. The seal is checked at the end; TapeUnsealed if there is none.
     """
     with open_tape_file(path) as file:
         scan = TapeFileScan(file, path)
         yield from scan.records()
         if scan.ending != "sealed":
-            raise TapeCorrupt(scan.chain.position + 1, scan.unsealed_reason)
+            torn = "the last record is truncated; " if scan.ending == "torn" else ""
+            raise TapeUnsealed(scan.chain.position + 1, torn + UNSEALED)
 
 
 class TapeFileScan:
-    """One pass over a tape file: header at once, then records, then how it ends.
+    """One pass over a tape file; the constructor reads the header.
 
-    After `records()` is exhausted, `ended` is "sealed", "open" (whole records, no seal) or
-    "torn" (a part of a record or seal stands after the last whole one, at `offset`).
+    After `records()` is exhausted, `ending` is "sealed", "open" (complete records, no seal) or
+    "torn" (an incomplete record or seal starts at `offset`).
     """
 
     def __init__(self, file: BinaryIO, path: Path) -> None:
@@ -103,18 +97,12 @@ class TapeFileScan:
 
     @property
     def hasher(self) -> blake3:
-        """It has hashed every byte before `offset`."""
+        """The hash of all bytes before `offset`."""
         self._hash()
         return self._hasher
 
-    @property
-    def unsealed_reason(self) -> str:
-        """Why a file that is not sealed cannot be trusted to its end."""
-        torn = "the last record is cut short; " if self.ending == "torn" else ""
-        return torn + UNSEALED
-
     def records(self) -> Iterator[Envelope]:
-        """Whole, chained records up to the seal or the end."""
+        """Complete, chained records up to the seal or the end."""
         read, position, tip = self._file.read, 1, self.chain.tip
         while True:
             prefix = read(LENGTH.size)
@@ -126,7 +114,7 @@ class TapeFileScan:
                 self._read_seal(prefix)
                 return
             if length > ENVELOPE_BYTES_MAX:
-                raise TapeCorrupt(position, f"its length says {length} bytes, which none has")
+                raise TapeCorrupt(position, f"its length of {length} bytes is above the limit")
             payload = read(length)
             if len(payload) < length:
                 self.ending = "torn"
@@ -151,18 +139,20 @@ class TapeFileScan:
             self.ending = "torn"
             return
         if len(seal) > SEAL_BYTES:
-            raise TapeCorrupt(last + 1, "bytes stand after the seal, or in its place")
+            raise TapeCorrupt(last + 1, "unexpected bytes after the seal, or in its place")
         count = COUNT.unpack_from(seal, LENGTH.size)[0]
         if count != last:
             raise TapeCorrupt(
-                min(count, last) + 1, f"the seal counts {count} records and {last} are there"
+                min(count, last) + 1, f"the seal counts {count} records; the file has {last}"
             )
         if seal != encode_seal(last, self.chain.tip, self.hasher):
-            raise TapeCorrupt(last, "the seal does not fit: it, this record or the header changed")
+            raise TapeCorrupt(
+                last, "checksum mismatch: the seal, this record or the header changed"
+            )
         self.ending = "sealed"
 
     def _is_blank(self, begin: bytes) -> bool:
-        """Whether zeros alone follow: room that a disk gave a file before the power went."""
+        """Whether only zeros follow: space that the file system allocated before a power loss."""
         piece = begin
         while piece:
             if any(piece):
@@ -173,7 +163,7 @@ class TapeFileScan:
     def _read_header(self) -> TapeFileHeader:
         fixed = self._file.read(len(MAGIC) + 2 + LENGTH.size)
         if fixed[: len(MAGIC)] != MAGIC or len(fixed) < len(MAGIC) + 2 + LENGTH.size:
-            raise TapeCorrupt(1, f"{self._path} does not begin as a tape file does")
+            raise TapeCorrupt(1, f"{self._path} does not start with a tape file header")
         version = int.from_bytes(fixed[len(MAGIC) : len(MAGIC) + 2], "big")
         if version != VERSION:
             raise TapeCorrupt(1, f"tape file version {version}; this build reads {VERSION}")
@@ -201,7 +191,7 @@ class TapeFileScan:
 
 
 def open_tape_file(path: Path) -> BinaryIO:
-    """The file, to be read; raises PlaceUnknown with the system's reason."""
+    """Opens a tape file for reading. Raises PlaceUnknown with the operating system's reason."""
     try:
         return path.open("rb", buffering=READ_AHEAD_BYTES)
     except OSError as error:

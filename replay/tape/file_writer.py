@@ -1,6 +1,6 @@
-"""A tape file being written: append-only, durable when it says so, continued after any death.
+"""Appends to a tape file, and continues one after a crash.
 
-One writer at a time holds a lock on the file; a reader needs none, as it trusts a seal only.
+The writer holds an exclusive lock. Readers need none: they trust only a sealed file.
 """
 
 from __future__ import annotations
@@ -24,11 +24,10 @@ from streams.framing import encode_record, encode_seal
 
 
 class TapeFileWriter:
-    """The open end of a tape file. Use `open_writer`; call from one thread at a time.
+    """A tape file open for appending. Create it with `open_writer`. Not thread-safe.
 
-    `chain` is the end of what stands in the file, `torn_bytes` the size of a torn tail after
-    it. A seal or a torn tail is cut away by the first write, so that a file which is only looked
-    at stays as it is.
+    `chain` is the last complete record, `torn_bytes` the size of an incomplete one after it. The
+    first write removes a seal or a torn tail, so opening alone never changes the file.
     """
 
     def __init__(self, file: BinaryIO, path: Path, scan: TapeFileScan) -> None:
@@ -54,7 +53,7 @@ class TapeFileWriter:
         self.chain = chain
 
     def sync(self) -> None:
-        """Returns when all that was appended is durable: even a power cut leaves it."""
+        """Makes all appended records durable, also against a power loss."""
         try:
             self._file.flush()
             os.fsync(self._file.fileno())
@@ -62,14 +61,14 @@ class TapeFileWriter:
             raise _unwritable(self.path, error) from None
 
     def seal(self) -> None:
-        """Writes the seal, makes all durable and closes. Only a sealed file can be read."""
+        """Writes the seal, syncs and closes. Only a sealed file can be read."""
         if not self._is_sealed:
             self._write(encode_seal(self.chain.position, self.chain.tip, self._hasher))
             self.sync()
         self.close()
 
     def close(self) -> None:
-        """Lets go of the file as it is; without `seal` it can be continued, but not read."""
+        """Closes the file. Without a seal it can be continued, but not read."""
         self._file.close()
 
     def _write(self, data: bytes) -> None:
@@ -86,18 +85,17 @@ class TapeFileWriter:
 
 
 def open_writer(path: Path, header: TapeFileHeader) -> TapeFileWriter:
-    """Opens a tape file at its end, and makes it first when it is not there.
+    """Opens a tape file for appending, and creates it if needed.
 
-    An existing file is checked from its first byte on; a torn tail, the part of a record that
-    a killed recorder left, is no fault. Raises TapeCorrupt or ChainBroken for
-    anything else that is wrong with it, TapeFileBusy while another process records into it, and
-    Unwritable when the disk says no.
+    An existing file is checked completely; the torn tail of a killed recorder is accepted. Raises
+    TapeCorrupt or ChainBroken for any other damage, TapeFileBusy while another process records into
+    it, and Unwritable for I/O errors.
     """
     try:
         if not path.exists():
             _create(path, header)
         if not path.is_file():
-            raise Unwritable(f"tape file {path}: this is no file; name another one with -o")
+            raise Unwritable(f"tape file {path}: not a regular file; name another one with -o")
         file = path.open("r+b")
     except OSError as error:
         raise _unwritable(path, error) from None
@@ -116,14 +114,14 @@ def open_writer(path: Path, header: TapeFileHeader) -> TapeFileWriter:
 
 
 def _create(path: Path, header: TapeFileHeader) -> None:
-    """Gives the file its name only when its header is whole, so that no header is ever torn."""
-    aside = path.with_name(f".{path.name}-{secrets.token_hex(4)}")
+    """Creates the file atomically, so that a header is never torn."""
+    temporary = path.with_name(f".{path.name}-{secrets.token_hex(4)}")
     try:
-        with aside.open("xb") as file:
+        with temporary.open("xb") as file:
             file.write(encode_header(header))
             file.flush()
             os.fsync(file.fileno())
-        aside.rename(path)
+        temporary.rename(path)
         folder = os.open(path.parent, os.O_RDONLY | os.O_DIRECTORY)
         try:
             os.fsync(folder)
@@ -131,7 +129,7 @@ def _create(path: Path, header: TapeFileHeader) -> None:
             os.close(folder)
     finally:
         with suppress(OSError):
-            aside.unlink()
+            temporary.unlink()
 
 
 def _lock(file: BinaryIO, path: Path) -> None:

@@ -1,22 +1,25 @@
-"""Where a replay reads: a run folder, its run.toml, a live run's address, or a tape file.
+"""Resolves a `place` (run folder, run.toml, address, archive, tape file) to a tape source.
 
-A place that is not known is never taken for another one: the error names all that was tried.
+A fallback to another source is reported in a note; an error lists everything that was tried.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator
+from contextlib import closing
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from stat import S_ISDIR, S_ISREG
 from typing import TYPE_CHECKING, Literal
 from urllib.parse import unquote
 
+from decodiloco.archive.segments import list_segments
 from decodiloco.store.blobs import BlobStore
 from decodiloco.store.open_store import open_store
 from replay.errors import PlaceSilent, PlaceUnknown
 from replay.tape.archive_reader import ArchiveReader
-from replay.tape.file import MAGIC, TapeFileScan, read_header, read_tape_file
+from replay.tape.file import MAGIC, read_header, read_tape_file
+from replay.tape.file_reader import TapeFileReader
 from replay.tape.reader import TapeReader
 from streams.address import parse_run_address, redacted_address, strip_credentials
 from streams.envelope import Envelope
@@ -37,7 +40,7 @@ STORE_NAME = "store"
 
 @dataclass(frozen=True, slots=True)
 class StoreCandidates:
-    """Where the blobs may be: as asked, beside the tape, as the config says."""
+    """Where the blobs may be: given by --store, beside the tape, or in the config."""
 
     requested: str | None = None
     beside: Path | None = None
@@ -47,10 +50,9 @@ class StoreCandidates:
 
 @dataclass(frozen=True, slots=True)
 class TapeSource:
-    """One run, and where it is read: from `url` while it is live, else from the file `path`, or
-    from its archive in the store at the URL `archive`.
+    """Where a run's tape is read: a live server (`url`), a file (`path`) or an `archive` URL.
 
-    `note` tells what was passed over to come here, for a person to see.
+    `note` explains to the user why a preferred source was skipped.
     """
 
     run: str
@@ -62,18 +64,15 @@ class TapeSource:
 
     @property
     def description(self) -> str:
-        """The place, for a message."""
+        """The source without credentials, for messages."""
         if self.archive is not None:
             return f"the archive of run {self.run} in {strip_credentials(self.archive)}"
         return f"{redacted_address(self.url)}/{self.run}" if self.url else str(self.path)
 
     def envelopes(self) -> Iterator[Envelope]:
         """All records as they are now, each checked against the chain before it is yielded."""
-        reader = self.open_reader()
-        try:
+        with closing(self.open_reader()) as reader:
             yield from reader.read_all()
-        finally:
-            reader.close()
 
     def open_reader(self) -> TapeReader:
         """A reader of any part of the tape."""
@@ -83,8 +82,6 @@ class TapeSource:
             return LiveReader(self.url, self.run)
         if self.archive is not None:
             return ArchiveReader(self.open_archive(), self.run)
-        from replay.tape.file_reader import TapeFileReader  # loads numpy
-
         assert self.path is not None
         return TapeFileReader(self.path)
 
@@ -95,10 +92,10 @@ class TapeSource:
         return open_store(self.archive, self.stores.endpoint if is_s3 else None)
 
     def open_store(self, opened: RunOpened) -> BlobStore:
-        """The store that holds this run's blobs.
+        """Opens the store that holds this run's blobs.
 
-        In order: the one asked for; `store/` beside the tape, if it holds the run; the config's;
-        the one that the tape names. Raises PlaceSilent, naming all of them, when there is none.
+        Tries --store, `store/` beside the tape, the config's store, then the tape's. Raises
+        PlaceSilent, listing them, when none exists.
         """
         stores = self.stores
         if stores.requested is not None:
@@ -115,7 +112,7 @@ class TapeSource:
             return open_store(url, stores.endpoint if url.startswith("s3://") else None)
         raise PlaceSilent(
             f"run {self.run}: its blobs are not found; tried {', '.join(tried)}; "
-            "say where they are with --store URL"
+            "name the store with --store URL"
         )
 
 
@@ -131,7 +128,7 @@ def open_tape(place: str | Path) -> Iterator[Envelope]:
 def find_source(
     place: str | Path, store: str | None = None, endpoint: str | None = None
 ) -> TapeSource:
-    """The place that is meant; `store` and `endpoint` override where its blobs are."""
+    """Resolves a place; `store` and `endpoint` override where its blobs are."""
     text = str(place)
     if text.startswith(("file://", "s3://")):
         return _from_archive_url(text, store, endpoint)
@@ -157,10 +154,7 @@ def find_source(
 def find_live_run(
     place: str | Path, store: str | None = None, endpoint: str | None = None
 ) -> TapeSource:
-    """The live run that is meant; a tape file is not one. No server is asked yet.
-
-    `store` and `endpoint` override where its blobs are.
-    """
+    """Like `find_source`, but accepts only a live run, and does not contact its server."""
     text = str(place)
     if "://" in text:
         return _from_address(text, store, endpoint)
@@ -197,7 +191,7 @@ def _from_folder(folder: Path, store: str | None, endpoint: str | None) -> TapeS
 
 
 def _from_config(path: Path, store: str | None, endpoint: str | None) -> TapeSource:
-    """The live server if it answers and holds this very run, else the tape file beside."""
+    """The live server if it has this run, else the tape file beside the config, or the archive."""
     config = _load_config(path)
     run, url = config.run.name, config.here.nats_endpoint
     tape = path.parent / TAPE_NAME
@@ -209,51 +203,49 @@ def _from_config(path: Path, store: str | None, endpoint: str | None) -> TapeSou
         return _from_store_archive(
             TapeSource(run, stores=stores, note=f"{why_not}; there is no {tape}")
         )
-    held = read_header(tape).run
-    if held != run:
+    recorded_run = read_header(tape).run
+    if recorded_run != run:
         next(read_tape_file(tape), None)  # a changed header does not fit the first record
-        raise PlaceUnknown(f"{tape} holds run {held}, but {path} describes run {run}")
+        raise PlaceUnknown(f"{tape} holds run {recorded_run}, but {path} describes run {run}")
     return TapeSource(run, path=tape, stores=stores, note=f"{why_not}; reading {tape}")
 
 
-def _from_store_archive(silent: TapeSource) -> TapeSource:
-    """The archive in the store of a run that is read from nowhere else, if there is one."""
-    run, stores = silent.run, silent.stores
+def _from_store_archive(offline: TapeSource) -> TapeSource:
+    """Falls back to the archive in the run's store. Raises PlaceSilent if there is none."""
+    run, stores = offline.run, offline.stores
     beside = (
         stores.beside if stores.beside and _path_kind(stores.beside / run) == "folder" else None
     )
     url = stores.requested or (beside.resolve().as_uri() if beside else stores.configured)
     assert url is not None
-    place = replace(silent, archive=url, note=f"{silent.note}; reading its archive in {url}")
+    source = replace(offline, archive=url, note=f"{offline.note}; reading its archive in {url}")
     try:
-        is_there = not _is_missing_folder(url) and _has_archive(place)
+        is_there = not _is_missing_folder(url) and _has_archive(source)
     except Trouble as error:
-        raise PlaceSilent(f"run {run}: {silent.note}; {error}") from None
+        raise PlaceSilent(f"run {run}: {offline.note}; {error}") from None
     if not is_there:
         raise PlaceSilent(
-            f"run {run}: {silent.note} either, and no archive in {strip_credentials(url)}. Start "
+            f"run {run}: {offline.note} either, and no archive in {strip_credentials(url)}. Start "
             "the servers again, or name the tape file"
         )
-    return place
+    return source
 
 
 def _from_archive_url(text: str, store: str | None, endpoint: str | None) -> TapeSource:
-    """`s3://bucket/prefix/RUN`: a run's archive, in the store that is named before its name."""
+    """Resolves `s3://bucket/prefix/RUN`: a store URL followed by the run's name."""
     url, _, run = text.rstrip("/").rpartition("/")
-    place = TapeSource(
+    source = TapeSource(
         check_name(run, "run"),
         stores=StoreCandidates(store or url, None, None, endpoint),
         archive=url,
     )
-    if _is_missing_folder(url) or not _has_archive(place):
+    if _is_missing_folder(url) or not _has_archive(source):
         raise PlaceUnknown(f"{strip_credentials(text)}: no archive of a run {run} is there")
-    return place
+    return source
 
 
-def _has_archive(place: TapeSource) -> bool:
-    from decodiloco.archive.segments import list_segments
-
-    return bool(list_segments(place.open_archive(), place.run))
+def _has_archive(source: TapeSource) -> bool:
+    return bool(list_segments(source.open_archive(), source.run))
 
 
 def _load_config(path: Path) -> Config:
@@ -291,17 +283,16 @@ def _why_not_live(url: str, run: str, tape: Path) -> str | None:
 
 
 def _first_in_file(tape: Path) -> Envelope | None:
-    """The first record of a tape file, when there is a file and it can be read so far."""
+    """The first record of a tape file, or None if it cannot be read."""
     try:
-        with tape.open("rb") as file:
-            return next(TapeFileScan(file, tape).records(), None)
+        return next(read_tape_file(tape), None)
     except (OSError, Failure):
         return None
 
 
 def _from_tape_file(path: Path, store: str | None, endpoint: str | None) -> TapeSource:
     if not _looks_like_tape(path):
-        raise PlaceUnknown(f"{path} is no tape file; name {SOURCE_KINDS}")
+        raise PlaceUnknown(f"{path} is not a tape file; name {SOURCE_KINDS}")
     header = read_header(path)
     stores = StoreCandidates(
         requested=store, beside=path.parent / STORE_NAME, configured=None, endpoint=endpoint
@@ -310,10 +301,7 @@ def _from_tape_file(path: Path, store: str | None, endpoint: str | None) -> Tape
 
 
 def _looks_like_tape(path: Path) -> bool:
-    """Whether a tape file is meant: by its name, or by most of its first bytes.
-
-    A tape whose first bytes were changed is a corrupt tape, not an unknown place.
-    """
+    """Whether the suffix or most magic bytes match: a damaged tape is reported as corrupt."""
     if path.suffix == ".tape":
         return True
     try:
@@ -326,13 +314,13 @@ def _looks_like_tape(path: Path) -> bool:
 
 
 def _is_missing_folder(url: str) -> bool:
-    """Whether a store in a folder of this machine is surely not there."""
+    """Whether the URL names a local folder that does not exist."""
     scheme, _, rest = url.partition("://")
     return scheme == "file" and _path_kind(Path(unquote(rest))) != "folder"
 
 
 def _path_kind(path: Path) -> Literal["folder", "file", "other", "nothing"]:
-    """What stands at a path; a pipe or a device is "other", and reading it might never end."""
+    """A pipe or a device is "other": reading it might block forever."""
     try:
         mode = path.stat().st_mode
     except (FileNotFoundError, NotADirectoryError):

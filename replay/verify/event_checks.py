@@ -102,9 +102,9 @@ class EventChecker:
                 return rules.window_fault(event, before.offers, quorum)
             case FragmentMerged():
                 window = _closed_window(before, event.round, event.fragment)
-                version = before.versions[event.fragment]
                 fault = rules.merge_fault(event, window, quorum)
-                fault = fault or rules.version_fault(event, version, before.step)
+                if not fault:  # only now is the fragment known to exist
+                    fault = rules.version_fault(event, before.versions[event.fragment], before.step)
                 if not fault:
                     self._count_merge(before, event)
                 return fault

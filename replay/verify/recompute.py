@@ -38,7 +38,6 @@ class MergeReads:
 
     @property
     def positions(self) -> tuple[int, ...]:
-        """All of them."""
         return self.deltas if self.base is None else (*self.deltas, self.base)
 
 
@@ -111,7 +110,7 @@ def check_abandoned_merge(
 
 
 def readable_offers(left_out: tuple[LeftOut, ...]) -> tuple[int, ...]:
-    """Offers that were left out for what their bytes say, which can be read and judged again."""
+    """Offers left out because of their content, which can be read and checked again."""
     return tuple(each.position for each in left_out if not each.reason.startswith(STORE_REASONS))
 
 
@@ -145,7 +144,8 @@ def _check_left_out(
         reason = reasons.pop(offer.position, None)
         if reason != offer.reason:
             raise Differs(
-                f"the tape leaves out the offer at {offer.position}: {offer.reason}; the recomputed merge "
+                f"the tape leaves out the offer at {offer.position}: {offer.reason}; "
+                "the recomputed merge "
                 + ("accepts it" if reason is None else f"gives the reason: {reason}"),
                 position,
             )
@@ -157,9 +157,9 @@ def _check_left_out(
 
 def _read_bytes(order: MergeOrder, reads: MergeReads) -> Iterator[int]:
     """The size of each blob in `reads`."""
-    for one in order.contributions:
-        if one.position in reads.deltas:
-            yield one.manifest.bytes
+    for each in order.contributions:
+        if each.position in reads.deltas:
+            yield each.manifest.bytes
     if reads.base is not None:
         assert order.momentum is not None, "a merged version has momentum"
         yield order.parameters.bytes

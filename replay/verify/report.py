@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
 
-from replay.show.descriptions import format_bytes
+from decodiloco.status.describe import format_bytes
 from replay.verify.event_checks import TokenAccount
 from replay.verify.verification import VerificationResult
 
@@ -83,10 +83,10 @@ def token_lines(accounts: Iterable[TokenAccount], by_fragment: bool) -> Iterator
 
 def _by_learner(accounts: Iterable[TokenAccount]) -> list[TokenAccount]:
     sums: dict[str, TokenAccount] = {}
-    for one in accounts:
-        total = sums.get(one.learner, TokenAccount(one.learner, 0, 0, dict.fromkeys(COLUMNS, 0)))
+    for each in accounts:
+        total = sums.get(each.learner, TokenAccount(each.learner, 0, 0, dict.fromkeys(COLUMNS, 0)))
         outcomes = {
-            name: total.tokens_by_outcome[name] + one.tokens_by_outcome[name] for name in COLUMNS
+            name: total.tokens_by_outcome[name] + each.tokens_by_outcome[name] for name in COLUMNS
         }
-        sums[one.learner] = TokenAccount(one.learner, 0, total.trained + one.trained, outcomes)
+        sums[each.learner] = TokenAccount(each.learner, 0, total.trained + each.trained, outcomes)
     return list(sums.values())

@@ -59,7 +59,7 @@ class VerificationResult:
 
 @dataclass(slots=True)
 class TapeSurvey:
-    """A first pass over the tape, for what later events say about earlier ones.
+    """A first pass over the tape, which collects how later events use earlier ones.
 
     `snapshots` counts the stored snapshots of each position. For the other maps see `CheckContext`.
     """
@@ -70,13 +70,13 @@ class TapeSurvey:
     read_by: dict[int, int] = field(default_factory=dict)
     base_merges: dict[int, int] = field(default_factory=dict)
     snapshots: dict[int, int] = field(default_factory=dict)
-    marks: SyntheticMarker = field(default_factory=SyntheticMarker)
+    marker: SyntheticMarker = field(default_factory=SyntheticMarker)
     horizon: BlobHorizon = NO_HORIZON
     _last_merges: dict[int, int] = field(default_factory=dict)  # positions by fragment
 
     def add(self, envelope: Envelope) -> None:
         self.events = envelope.position
-        self.marks.observe(envelope)
+        self.marker.observe(envelope)
         self.horizon = self.horizon.after(envelope)
         match envelope.event:
             case FragmentMerged(left_out=left_out):
@@ -127,7 +127,7 @@ def verify_run(
             opened = opened or opening_event(envelope, source)
             survey.add(envelope)
             result.events, result.merges = survey.events, survey.merges
-            result.synthetic = survey.marks.is_synthetic
+            result.synthetic = survey.marker.is_synthetic
             result.horizon = survey.horizon.position
         opened = opened or opening_event(None, source)
         store = source.open_store(opened)
@@ -192,7 +192,7 @@ def _all_checks(
     checker = EventChecker(self_test())
     context = CheckContext(
         store, opening, survey.left_out_reasons, survey.horizon, survey.read_by, survey.base_merges
-    )  # fmt: skip
+    )
     snapshots: dict[int, RunState] = {}
     last: RunState | None = None
     records = _take_until(source.envelopes(), survey.events)
@@ -200,7 +200,7 @@ def _all_checks(
         last, event = folded.after, folded.envelope.event
         if last.position in survey.snapshots:
             snapshots[last.position] = last
-        if not survey.marks.is_synthetic or isinstance(event, RunOpened):
+        if not survey.marker.is_synthetic or isinstance(event, RunOpened):
             yield from blob_checks(folded, context, snapshots)
         elif isinstance(event, FragmentMerged):
             _check_synthetic(store, source.run, last.position, event)
