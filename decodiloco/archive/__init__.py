@@ -1,1 +1,1 @@
-"""The tape kept a second time, in the object store, so that a run survives its NATS servers."""
+"""A copy of the tape in the object store, so that a run survives the loss of its NATS servers."""

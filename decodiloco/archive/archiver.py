@@ -1,7 +1,7 @@
-"""`decodiloco archive`: a process that puts finished stretches of the tape into the store.
+"""`decodiloco archive`: copies the tape to the object store in segments.
 
-It looks at the tape's end each second, two small requests, and reads facts only once a stretch
-is due. It may die at any time: the next one goes on after the newest segment in the store.
+It polls the tape's end every second with two small requests and reads events only when a segment is
+due. It is safe to kill: the next archiver resumes after the newest stored segment.
 """
 
 from __future__ import annotations
@@ -28,12 +28,12 @@ from streams.last_known_record import altered_error, truncated_error
 from streams.segment import RECORDS_MAX
 from streams.tape import BATCH_MAX, Tape, read_existing
 
-END_READS_MAX = 4  # a leader that was deposed a moment ago may still answer, from its past
+END_READS_MAX = 4  # a just-deposed stream leader may still serve stale reads
 
 
 @dataclass(frozen=True, slots=True)
 class ArchiveResult:
-    """What a call of the archiver leaves: the position archived up to, and what it added."""
+    """The last archived position, and how many events and segments this call added."""
 
     position: int
     event_count: int
@@ -41,7 +41,7 @@ class ArchiveResult:
 
 
 class Archiver:
-    """Carries one run's tape into one store, from where the archive ends. Begin with `open`."""
+    """Appends a run's new events to its archive. Create it with `open`."""
 
     def __init__(self, tape: Tape, store: BlobStore, chain: Chain) -> None:
         self.chain = chain
@@ -50,44 +50,43 @@ class Archiver:
         self.is_run_closed = False
         self._tape = tape
         self._store = store
-        self._encoded_segment: tuple[str, bytes, Chain] | None = (
-            None  # its bytes stay, however often it fails
-        )
+        # Kept until it is stored, so that every retry uploads the same bytes.
+        self._encoded_segment: tuple[str, bytes, Chain] | None = None
         self._log = get_logger("archive")
 
     @classmethod
     async def open(cls, tape: Tape, store: BlobStore) -> Archiver:
-        """Finds where the archive ends, and that it is an archive of this very tape.
+        """Find the end of the archive and check that it matches this tape.
 
-        Raises SegmentCorrupt for a newest segment that was altered, ChainBroken
-        where tape and archive part.
+        Raises SegmentCorrupt if the newest segment was altered, and ChainBroken on a mismatch.
         """
         chain = await asyncio.to_thread(find_archive_end, store, tape.run)
-        keeper = cls(tape, store, chain)
-        await keeper.count_pending()
+        archiver = cls(tape, store, chain)
+        await archiver.count_pending()
         if chain.position:
             recent = await tape.read(max(0, chain.position - BATCH_MAX))
-            keeper._note_closing([one for one in recent if one.position <= chain.position])
-        return keeper
+            archived = [record for record in recent if record.position <= chain.position]
+            archiver._note_closing(archived)
+        return archiver
 
     async def count_pending(self) -> int:
-        """How many facts are not archived yet; checks that the tape is still what it was."""
+        """The number of unarchived events. Raises if the tape was altered or truncated."""
         end, tape = self.chain, f"the tape of run {self._tape.run}"
         if end.position == 0:
             return await self._tape.last()
         for _ in range(END_READS_MAX):
             last = await self._tape.last()
-            there = await self._tape.read(end.position - 1, 1)
-            if there and there[0].digest != end.digest:
-                raise altered_error(tape, end.position, end.digest, there[0].digest)
-            if there and last >= end.position:
+            found = await self._tape.read(end.position - 1, 1)
+            if found and found[0].digest != end.digest:
+                raise altered_error(tape, end.position, end.digest, found[0].digest)
+            if found and last >= end.position:
                 return last - end.position
             await asyncio.sleep(ARCHIVE_POLL_SECONDS / END_READS_MAX)
         raise truncated_error(tape, end.position, last)
 
-    async def archive_pending(self, waiting: int) -> None:
-        """Puts so many facts into the store, a segment at a time."""
-        end = self.chain.position + waiting
+    async def archive_pending(self, pending: int) -> None:
+        """Archive the next `pending` events, one segment at a time."""
+        end = self.chain.position + pending
         while self.chain.position < end:
             if self._encoded_segment is None:
                 records = await self._read_events(min(end, self.chain.position + RECORDS_MAX))
@@ -112,43 +111,44 @@ class Archiver:
         return records
 
     def _note_closing(self, records: list[Envelope]) -> None:
-        self.is_run_closed = self.is_run_closed or any(
-            isinstance(one.event, RunClosed) for one in records
-        )
+        self.is_run_closed |= any(isinstance(record.event, RunClosed) for record in records)
 
 
 async def archive(
     tape: Tape, store: BlobStore, stop: asyncio.Event, age_seconds: float, once: bool = False
 ) -> ArchiveResult:
-    """Archives until the run is closed and quiet, or `stop` is set; with `once` what is there now.
+    """Archive until the run is closed and idle or `stop` is set; with `once`, to the current end.
 
-    Rides over a server and a store that do not answer. Raises Corrupt where tape or archive are
-    not what they were, PermissionDenied and StoreDenied.
+    The loop retries while NATS or the store is unreachable. Raises Corrupt if the tape or the
+    archive was altered, PermissionDenied and StoreDenied.
     """
-    keeper = await Archiver.open(tape, store)
+    archiver = await Archiver.open(tape, store)
     if once:
-        await keeper.archive_pending(await keeper.count_pending())
+        await archiver.archive_pending(await archiver.count_pending())
     else:
-        await _archive_until_closed(keeper, stop, age_seconds)
-    return ArchiveResult(keeper.chain.position, keeper.event_count, keeper.segment_count)
+        await _archive_until_closed(archiver, stop, age_seconds)
+    return ArchiveResult(archiver.chain.position, archiver.event_count, archiver.segment_count)
 
 
-async def _archive_until_closed(keeper: Archiver, stop: asyncio.Event, age_seconds: float) -> None:
+async def _archive_until_closed(
+    archiver: Archiver, stop: asyncio.Event, age_seconds: float
+) -> None:
     clock = asyncio.get_running_loop().time
-    since: float | None = None  # when the oldest fact that waits was first seen
-    heard = clock()
+    since: float | None = None  # when the oldest pending event was first seen
+    active_at = clock()
     while not stop.is_set():
         try:
-            waiting = await keeper.count_pending()
-            if waiting:
-                heard = clock()
-                since = heard if since is None else since
-            if waiting >= RECORDS_MAX or (since is not None and clock() - since >= age_seconds):
-                await keeper.archive_pending(waiting)
+            pending = await archiver.count_pending()
+            if pending:
+                active_at = clock()
+                since = active_at if since is None else since
+            if pending >= RECORDS_MAX or (since is not None and clock() - since >= age_seconds):
+                await archiver.archive_pending(pending)
                 since = None
         except (ServerUnreachable, StoreUnreachable) as error:
-            get_logger("archive").warning("trying again", reason=str(error))
-        if keeper.is_run_closed and since is None and clock() - heard >= ARCHIVE_COMPLETE_SECONDS:
+            get_logger("archive").warning("archiving failed; retrying", reason=str(error))
+        is_idle = since is None and clock() - active_at >= ARCHIVE_COMPLETE_SECONDS
+        if archiver.is_run_closed and is_idle:
             return
         try:
             async with asyncio.timeout(ARCHIVE_POLL_SECONDS):
@@ -157,19 +157,19 @@ async def _archive_until_closed(keeper: Archiver, stop: asyncio.Event, age_secon
             continue
     try:
         async with asyncio.timeout(ARCHIVE_STOP_SECONDS_MAX):
-            await keeper.archive_pending(await keeper.count_pending())
+            await archiver.archive_pending(await archiver.count_pending())
     except TimeoutError:
         raise Trouble(
-            f"run {keeper.chain.run}: told to stop, and what came after position "
-            f"{keeper.chain.position} could not be archived within "
-            f"{ARCHIVE_STOP_SECONDS_MAX:.0f} s"
+            f"run {archiver.chain.run}: stopping, but the events after position "
+            f"{archiver.chain.position} could not be archived within "
+            f"{ARCHIVE_STOP_SECONDS_MAX:.0f} s; run `decodiloco archive --once`"
         ) from None
 
 
 async def run_archive(address: RunAddress, age_seconds: float, once: bool) -> ArchiveResult:
-    """The archiver of a run that is open, found by its address; ends in good order when asked."""
+    """Connect to a run and archive it. A stop signal flushes the pending events first."""
     stop = asyncio.Event()
     for number in handled_signals():
         asyncio.get_running_loop().add_signal_handler(number, stop.set)
-    async with connect_run(address, "archive") as visit:
-        return await archive(visit.tape, visit.store, stop, age_seconds, once)
+    async with connect_run(address, "archive") as connection:
+        return await archive(connection.tape, connection.store, stop, age_seconds, once)

@@ -1,7 +1,4 @@
-"""The commands `archive` and `restore`: options in, one call, a few lines out.
-
-Each imports what it needs, so that --help answers at once.
-"""
+"""The `archive` and `restore` commands. Imports are deferred to keep --help fast."""
 
 from __future__ import annotations
 
@@ -17,14 +14,14 @@ from decodiloco.config.times import ARCHIVE_AGE_SECONDS
 def archive(
     run: RunArgument,
     seconds: Annotated[
-        float, typer.Option(min=0.0, help="How long a fact may wait to be archived.")
+        float, typer.Option(min=0.0, help="Maximum delay before an event is archived.")
     ] = ARCHIVE_AGE_SECONDS,
     once: Annotated[
-        bool, typer.Option("--once", help="Archive what the tape holds now, and end.")
+        bool, typer.Option("--once", help="Archive up to the tape's current end and exit.")
     ] = False,
     store_endpoint: StoreEndpoint = None,
 ) -> None:
-    """Keep the tape a second time, in the object store, so that the run survives its servers."""
+    """Copy the tape to the object store, so that the run survives losing its NATS servers."""
     import asyncio
 
     from decodiloco.archive.archiver import run_archive
@@ -33,26 +30,26 @@ def archive(
 
     address = resolve_run(run, store_endpoint)
     configure_logging(run=address.run, role="archive")
-    kept = asyncio.run(run_archive(address, seconds, once))
+    result = asyncio.run(run_archive(address, seconds, once))
     typer.echo(
-        f"run {address.run} is archived up to position {kept.position}: {kept.event_count} facts in "
-        f"{kept.segment_count} segments added"
+        f"run {address.run} is archived up to position {result.position}: "
+        f"{result.event_count} events in {result.segment_count} segments added"
     )
 
 
 def restore(
     config: ConfigFile,
     keys: Annotated[
-        Path | None, typer.Option(help="The folder of keys: its learners get their readers.")
+        Path | None, typer.Option(help="The run's key folder; recreates learners' consumers.")
     ] = None,
     local: Annotated[
-        bool, typer.Option("--local", help="In the run folder of a demo or up: its own server.")
+        bool, typer.Option("--local", help="Use the embedded server of a demo or up run folder.")
     ] = False,
     settings: Settings = None,
 ) -> None:
-    """Put a run's tape back onto NATS servers that have lost it, from its archive.
+    """Restore a run's tape from its archive to NATS servers that have lost it.
 
-    The streams must be gone or empty. Stop the run's processes before, start them again after.
+    The streams must be missing or empty. Stop the run's processes first and restart them after.
     """
     from decodiloco.config import load_config
 

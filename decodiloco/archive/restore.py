@@ -1,7 +1,7 @@
-"""`decodiloco restore`: a run's streams made again, on empty servers, from the archive alone.
+"""`decodiloco restore`: recreates a run's streams on empty servers from its archive.
 
-The archive is checked end to end before a server is touched. Every fact goes back byte for byte
-to its own position, so the tape's digest is the same, and whoever follows it goes on.
+The whole archive is verified before any server is modified. Every record is restored byte for byte
+at its original position, so the tape has the same digest and followers can continue.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ from streams.tape import BATCH_MAX, Appended, Tape, append_confirmed
 
 @dataclass(slots=True)
 class ArchiveSummary:
-    """What an archive holds, as far as it was read: its end, and what to tell of it."""
+    """A summary of the archived records read so far."""
 
     chain: Chain
     opened: RunOpened | None = None
@@ -49,12 +49,11 @@ class ArchiveSummary:
     time_seconds: float = 0.0
     closed: bool = False
     learner_steps: dict[str, int] = field(default_factory=dict)
-    """The step of each living learner's last word."""
+    """The step of each active learner's last join or offer."""
     newest_merges: dict[int, FragmentMerged] = field(default_factory=dict)
-    """The last merge of each fragment: what the run goes on from."""
+    """The last merge of each fragment, from which the run resumes."""
 
     def add(self, record: Envelope) -> None:
-        """One record more."""
         self.chain = Chain(self.chain.run, record.position, record.digest)
         self.time_seconds = record.time_seconds
         match record.event:
@@ -71,7 +70,7 @@ class ArchiveSummary:
                 self.closed = True
 
     def describe(self, now_seconds: float) -> Iterator[str]:
-        """For people: what is back, what is lost, what becomes of the learners."""
+        """Lines that report what was restored, what was lost and where each learner resumes."""
         run, chain = self.chain.run, self.chain
         age_seconds = max(0.0, now_seconds - self.time_seconds)
         yield (
@@ -79,59 +78,58 @@ class ArchiveSummary:
             f"record is {chain.digest.hex()[:16]}, written {age_seconds:.0f} s ago"
         )
         if self.closed:
-            yield "the run was closed before: nothing of it is missing but farewells, if any"
+            yield "the run was already closed; at most the learners' leave events are missing"
             return
         yield (
-            f"lost with the servers: every fact after position {chain.position}. Merges made then "
-            "are made again, from new offers"
+            f"lost with the servers: every event after position {chain.position}. Later rounds "
+            "will be repeated with new offers"
         )
         for learner in sorted(self.learner_steps):
             yield (
-                f"learner {learner}: goes on at step {self.learner_steps[learner]}, its last word in "
-                "the archive; what it trained after that is trained again and never counted"
+                f"learner {learner}: resumes at step {self.learner_steps[learner]}, its last "
+                "archived step; later steps are not counted and will be trained again"
             )
-        yield "start the syncers, then the learners: each life joins anew"
+        yield "start the syncers, then the learners; each joins as a new incarnation"
 
 
 def restore_run(config: Config, folder: Path, keys: Path | None = None) -> Iterator[str]:
-    """Restores, and tells what is back and what is lost.
+    """Restore the run and yield the lines of a report.
 
-    `folder` is that of run.toml, where a recording may lie; `keys` is the folder of the run's keys.
+    `folder` contains run.toml and possibly a recording; `keys` is the run's key folder.
     """
-    door, learners = config.here.nats_endpoint, list[Identity]()
+    endpoint, learners = config.here.nats_endpoint, list[Identity]()
     if keys is not None:
-        door, learners = operator_endpoint(config, keys), roster_learners(keys, config.run.name)
-    found = asyncio.run(restore(config, door, learners))
-    yield from found.describe(time.time())
+        endpoint, learners = operator_endpoint(config, keys), roster_learners(keys, config.run.name)
+    summary = asyncio.run(restore(config, endpoint, learners))
+    yield from summary.describe(time.time())
     yield from _rename_recording(folder / "run.tape")
     if config.here.nats_key is not None and keys is None:
-        yield "its learners have no readers yet: `decodiloco keys RUN.toml --out DIR --apply`"
+        yield "create the learners' consumers with `decodiloco keys RUN.toml --out DIR --apply`"
 
 
 def _rename_recording(recording: Path) -> Iterator[str]:
-    """A recording of what is lost keeps its facts under another name: a new one begins anew."""
+    """Rename an existing recording, so that a new one does not overwrite the lost events."""
     if not recording.is_file():
         return
     names = (recording.with_name(f"run.before-{number}.tape") for number in count(1))
-    aside = next(name for name in names if not name.exists())
+    renamed = next(name for name in names if not name.exists())
     try:
-        recording.rename(aside)
+        recording.rename(renamed)
     except OSError as error:
         raise Trouble(
-            f"the run is restored, but {recording} cannot be moved aside ({error.strerror}): do "
-            "so, since it may hold facts that are lost"
+            f"the run is restored, but {recording} cannot be renamed ({error.strerror}); "
+            "rename it yourself, since it may contain the lost events"
         ) from None
-    yield f"{recording}, which may hold facts that are lost, is now {aside.name}"
+    yield f"renamed {recording} to {renamed.name}; it may contain the lost events"
 
 
-async def restore(config: Config, door: str, learners: Sequence[Identity]) -> ArchiveSummary:
-    """Puts the archive of the config's run back onto its servers; `learners` get their readers.
+async def restore(config: Config, endpoint: str, learners: Sequence[Identity]) -> ArchiveSummary:
+    """Restore the tape and create consumers for `learners`. Resumes an interrupted restore.
 
-    `door` is the servers' address, with the operator's key where there are keys. Raises
-    SegmentCorrupt for an archive with a gap, a fork or an altered segment, ConfigDiffers for that
-    of a run opened with other settings, BlobMissing for one whose newest versions are gone,
-    Trouble where there is none, and StreamExists for a server that holds facts of this run. One
-    that was stopped is ended by the next.
+    `endpoint` is the NATS address, with the operator's key if the run uses keys. Raises
+    SegmentCorrupt for a gap, a fork or an altered segment; ConfigDiffers if the run was opened with
+    other settings; BlobMissing if the newest versions are gone; Trouble if there is no archive; and
+    StreamExists if the server already has events of this run.
     """
     from streams import restore
     from streams.nats_connection import connect  # the NATS client loads only where it is used
@@ -140,11 +138,11 @@ async def restore(config: Config, door: str, learners: Sequence[Identity]) -> Ar
     run = config.run
     store = await asyncio.to_thread(open_store, config.here.store, config.here.store_endpoint)
     try:
-        found = await asyncio.to_thread(check_archive, config, store)
-        connection = await connect(door, "restore")
+        summary = await asyncio.to_thread(check_archive, config, store)
+        connection = await connect(endpoint, "restore")
         try:
-            there = await restore.begin_restore(connection, run.name, run.tape_replicas)
-            await append_missing(connection.tape(run.name), store, there, found.chain)
+            restored = await restore.begin_restore(connection, run.name, run.tape_replicas)
+            await append_missing(connection.tape(run.name), store, restored, summary.chain)
             for identity in learners:
                 await provision_consumers(connection, identity)
             await restore.end_restore(connection, run.name, run.regions, run.tape_replicas)
@@ -152,75 +150,75 @@ async def restore(config: Config, door: str, learners: Sequence[Identity]) -> Ar
             await connection.close()
     finally:
         await asyncio.to_thread(store.close)
-    return found
+    return summary
 
 
 def check_archive(config: Config, store: BlobStore) -> ArchiveSummary:
-    """Reads the archive from its first byte to its last, and that it is of this config's run."""
+    """Verify the whole archive and check that it belongs to the configured run."""
     run = config.run.name
-    found = ArchiveSummary(Chain(run))
+    summary = ArchiveSummary(Chain(run))
     for record in read_archive(store, run):
-        found.add(record)
+        summary.add(record)
         if record.position == 1:
             _check_opening(config, store, record)
-    if not found.chain.position:
+    if not summary.chain.position:
         raise Trouble(
-            f"run {run} has no archive in {store.url}: `decodiloco "
-            "archive` makes one while a run lives; nothing can be restored"
+            f"run {run} has no archive in {store.url}, so it cannot be restored; "
+            "`decodiloco archive` must run while the tape still exists"
         )
-    _check_newest_blobs(store, found)
-    return found
+    _check_newest_blobs(store, summary)
+    return summary
 
 
-async def append_missing(tape: Tape, store: BlobStore, there: int, chain: Chain) -> None:
-    """Appends the archived records after the first `there`, which must be those of the archive."""
+async def append_missing(tape: Tape, store: BlobStore, restored: int, chain: Chain) -> None:
+    """Append the archived records after the first `restored`, which must match the archive."""
     records = read_archive(store, tape.run)
-    before = Chain(tape.run)
+    end = Chain(tape.run)
     while batch := await asyncio.to_thread(_next_batch, records):
-        held = [one for one in batch if one.position <= there]
-        if held:
-            await _check_same_event(tape, held[-1])
-        if missing := batch[len(held) :]:
+        existing = [record for record in batch if record.position <= restored]
+        if existing:
+            await _check_same_event(tape, existing[-1])
+        if missing := batch[len(existing) :]:
             outcome = await append_confirmed(tape, missing)
             if not isinstance(outcome, Appended):
                 raise Disagreement(
-                    f"run {tape.run}: somebody writes to the tape that is being restored "
+                    f"run {tape.run}: another process wrote to the tape during the restore "
                     f"({outcome.why}); stop every syncer, delete its stream, and restore again"
                 )
-        before = Chain(tape.run, batch[-1].position, batch[-1].digest)
-    if before != chain:
+        end = Chain(tape.run, batch[-1].position, batch[-1].digest)
+    if end != chain:
         raise SegmentCorrupt(
             f"the archive of run {tape.run} ended at position {chain.position} when it was checked "
-            f"and at {before.position} when it was put back: stop `decodiloco archive`, and "
+            f"and at {end.position} when it was restored: stop `decodiloco archive`, and "
             "restore again"
         )
-    if there > chain.position:
+    if restored > chain.position:
         raise Disagreement(
-            f"run {tape.run}: the stream holds {there} facts, the archive {chain.position}; delete "
-            "the stream and restore again"
+            f"run {tape.run}: the stream has {restored} events, the archive {chain.position}; "
+            "delete the stream and restore again"
         )
 
 
 async def _check_same_event(tape: Tape, record: Envelope) -> None:
-    held = await tape.read(record.position - 1, 1)
-    if not held or held[0].digest != record.digest:
+    existing = await tape.read(record.position - 1, 1)
+    if not existing or existing[0].digest != record.digest:
         raise Disagreement(
-            f"run {tape.run}: the stream that an earlier restore began holds another fact at "
-            f"position {record.position} than the archive; delete the stream and restore again"
+            f"run {tape.run}: the partly restored stream differs from the archive at "
+            f"position {record.position}; delete the stream and restore again"
         )
 
 
-def _check_newest_blobs(store: BlobStore, found: ArchiveSummary) -> None:
-    """The bytes that the run would go on from: an archive that lags may end below a horizon."""
-    run = found.chain.run
-    for fragment in sorted(found.newest_merges):
-        for key, manifest in blobs_named_by(run, found.newest_merges[fragment]):
+def _check_newest_blobs(store: BlobStore, summary: ArchiveSummary) -> None:
+    """Check that the blobs to resume from exist: a lagging archive may end below the horizon."""
+    run = summary.chain.run
+    for fragment in sorted(summary.newest_merges):
+        for key, manifest in blobs_named_by(run, summary.newest_merges[fragment]):
             if store.size(key) != manifest.bytes:
                 raise BlobMissing(
-                    f"the archive of run {run} ends at position {found.chain.position}, and the "
-                    f"run cannot go on from there: blob {key} is not in {store.url} any more. "
-                    "A horizon that rose later let go of it, or it is lost: bring it back from a "
-                    f"copy. Nothing was restored; `replay show {store.url}/{run}` tells the facts"
+                    f"the archive of run {run} ends at position {summary.chain.position}, and the "
+                    f"run cannot resume from there: blob {key} is not in {store.url} any more. "
+                    "It was deleted by retention or lost; recover it from a backup. Nothing "
+                    f"was restored; `replay show {store.url}/{run}` prints the archived events"
                 )
 
 

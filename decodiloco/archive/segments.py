@@ -1,7 +1,7 @@
-"""The archive of a run as it lies in the store: segments by key, each read and checked whole.
+"""Lists, reads and verifies the segments of a run's archive.
 
-Knows keys, digests and the chain; neither servers nor what facts mean. Two archivers may have cut
-the same stretch differently: as long as their facts are the same ones, that is no fault.
+Two archivers may choose different segment boundaries. Segments may therefore overlap, provided that
+the overlapping records are identical.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ CODEC = "segment"
 
 @dataclass(frozen=True, slots=True, order=True)
 class SegmentName:
-    """A segment by its key: the position of its first fact, and the start of its digest."""
+    """A parsed segment key."""
 
     first_position: int
     digest_prefix: str
@@ -43,79 +43,79 @@ def encode_archive_segment(before: Chain, records: list[Envelope]) -> tuple[str,
 
 
 def list_segments(store: BlobStore, run: str) -> list[SegmentName]:
-    """The archived segments of a run, by position. Raises SegmentCorrupt for a key of none."""
+    """The archived segments of a run, by position. Raises SegmentCorrupt for an invalid key."""
     prefix = prefixes_of(run)["archive"]
     found = []
     for key in store.keys(prefix):
-        first, _, mark = key.removeprefix(prefix).partition("-")
-        if not first.isdecimal() or len(mark) != 16 or first != str(int(first)):
-            raise SegmentCorrupt(f"{key} in {store.url} is no segment of an archive: remove it")
-        found.append(SegmentName(int(first), mark, key))
+        first, _, digest_prefix = key.removeprefix(prefix).partition("-")
+        if not first.isdecimal() or len(digest_prefix) != 16 or first != str(int(first)):
+            raise SegmentCorrupt(f"{key} in {store.url} is not an archive segment; remove it")
+        found.append(SegmentName(int(first), digest_prefix, key))
     return sorted(found)
 
 
-def read_segment(store: BlobStore, run: str, named: SegmentName) -> Segment:
-    """One segment, every byte of it checked. Raises SegmentCorrupt or BlobMissing."""
-    size_bytes = store.size(named.key)
+def read_segment(store: BlobStore, run: str, name: SegmentName) -> Segment:
+    """Read and verify one segment. Raises SegmentCorrupt or BlobMissing."""
+    size_bytes = store.size(name.key)
     if size_bytes is None:
-        raise BlobMissing(f"blob {named.key} is not in {store.url}")
+        raise BlobMissing(f"blob {name.key} is not in {store.url}")
     if size_bytes > SEGMENT_BYTES_MAX:
-        raise SegmentCorrupt(f"segment {named.key} has {size_bytes} bytes; none has so many")
-    payload = bytes(store.read(named.key, 0, size_bytes))
+        raise SegmentCorrupt(f"segment {name.key} is too large: {size_bytes} bytes")
+    payload = bytes(store.read(name.key, 0, size_bytes))
     found = blake3(payload).hexdigest()[:16]
-    if found != named.digest_prefix:
+    if found != name.digest_prefix:
         raise SegmentCorrupt(
-            f"segment {named.key} was altered: its bytes have the digest {found}, not {named.digest_prefix}"
+            f"segment {name.key} was altered: its digest is {found}, not {name.digest_prefix}"
         )
-    segment = decode_segment(payload, named.key)
-    if segment.before.run != run or segment.first != named.first_position:
+    segment = decode_segment(payload, name.key)
+    if segment.before.run != run or segment.first != name.first_position:
         raise SegmentCorrupt(
-            f"segment {named.key} holds run {segment.before.run} from position {segment.first} on"
+            f"segment {name.key} holds run {segment.before.run} from position {segment.first} on"
         )
     return segment
 
 
 def find_archive_end(store: BlobStore, run: str) -> Chain:
-    """Where the archive ends, by its newest segment alone: whoever goes on needs no more."""
+    """The end of the archive. Reads only the newest segments, which is enough to resume."""
     names = list_segments(store, run)
     chain = Chain(run)
-    for named in names:
-        if named.first_position == names[-1].first_position:
-            segment = read_segment(store, run, named)
+    for name in names:
+        if name.first_position == names[-1].first_position:
+            segment = read_segment(store, run, name)
             if segment.last > chain.position:
                 chain = Chain(run, segment.last, segment.records[-1].digest)
     return chain
 
 
 def read_archive(store: BlobStore, run: str) -> Iterator[Envelope]:
-    """Every archived record in order, from the first, the archive being checked end to end.
+    """Yield every archived record in order, verifying the chain and all overlaps.
 
-    Raises SegmentCorrupt naming the segment for an altered one, a gap and a fork: two that hold
-    different facts at one position. Of what overlaps, every record is compared.
+    Raises SegmentCorrupt, naming the segment, for an altered segment, a gap or a fork (different
+    events at one position).
     """
     chain = Chain(run)
     digests: list[bytes] = []
-    for named in list_segments(store, run):
-        if named.first_position > chain.position + 1:
+    for name in list_segments(store, run):
+        if name.first_position > chain.position + 1:
             raise SegmentCorrupt(
                 f"the archive of run {run} has a gap: positions {chain.position + 1} to "
-                f"{named.first_position - 1} are missing before segment {named.key}"
+                f"{name.first_position - 1} are missing before segment {name.key}"
             )
-        segment = read_segment(store, run, named)
+        segment = read_segment(store, run, name)
         before = segment.before
         if before.position and before.digest != digests[before.position - 1]:
-            raise _fork_error(named, before.position)
+            raise _fork_error(name, before.position)
         for record in segment.records:
             if record.position > chain.position:
                 chain = chain.extend(record)
                 digests.append(record.digest)
                 yield record
             elif record.digest != digests[record.position - 1]:
-                raise _fork_error(named, record.position)
+                raise _fork_error(name, record.position)
 
 
-def _fork_error(named: SegmentName, position: int) -> SegmentCorrupt:
+def _fork_error(name: SegmentName, position: int) -> SegmentCorrupt:
     return SegmentCorrupt(
-        f"the archive of run {named.key.partition('/')[0]} forks: segment {named.key} has another "
-        f"fact at position {position} than the segments before it"
+        f"the archive of run {name.key.partition('/')[0]} forks: segment {name.key} has another "
+        f"event at position {position} than the segments before it"
     )

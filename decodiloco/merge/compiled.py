@@ -15,7 +15,7 @@ from decodiloco.merge.exact import BLOCK_ELEMENTS, Doubles, Floats
 from decodiloco.merge.kernels import step_elements, sum_blocks
 
 EncodedElements = npt.NDArray[np.float32] | npt.NDArray[np.uint16]
-"""float32 values, or bf16 values as words."""
+"""float32 values, or bf16 bit patterns."""
 
 
 def sum_tile(

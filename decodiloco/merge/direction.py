@@ -124,10 +124,10 @@ class DirectionSummer:
 def add_tensors(tensors: Sequence[DirectionSums]) -> DirectionSums:
     """The sums of a fragment from those of its tensors, added in order."""
     return DirectionSums(
-        tuple(map(ordered_sum, zip(*(each.delta_products for each in tensors), strict=True))),
-        ordered_sum(each.sum_squares for each in tensors),
-        tuple(map(ordered_sum, zip(*(each.momentum_products for each in tensors), strict=True))),
-        ordered_sum(each.momentum_squares for each in tensors),
+        tuple(map(ordered_sum, zip(*(sums.delta_products for sums in tensors), strict=True))),
+        ordered_sum(sums.sum_squares for sums in tensors),
+        tuple(map(ordered_sum, zip(*(sums.momentum_products for sums in tensors), strict=True))),
+        ordered_sum(sums.momentum_squares for sums in tensors),
     )
 
 
@@ -178,9 +178,11 @@ def find_outlier(
     least = _cohort_cosine_min(len(agreements) > len(limits), elements)
     with_momentum = (*limits, max(limits))
     outliers = [
-        (one.own, index)
-        for index, (one, limit) in enumerate(zip(agreements, with_momentum, strict=False))
-        if one is not None and one.rest >= least and one.own < limit * one.rest
+        (agreement.own, index)
+        for index, (agreement, limit) in enumerate(zip(agreements, with_momentum, strict=False))
+        if agreement is not None
+        and agreement.rest >= least
+        and agreement.own < limit * agreement.rest
     ]
     index = min(outliers)[1] if outliers else len(limits)
     return index if index < len(limits) else None
@@ -193,8 +195,10 @@ def find_doubted(
     least = _cohort_cosine_min(len(agreements) > deltas, elements)
     return tuple(
         index
-        for index, one in enumerate(agreements[:deltas])
-        if one is not None and one.rest >= least and one.own < DOUBT_SHARE * one.rest
+        for index, agreement in enumerate(agreements[:deltas])
+        if agreement is not None
+        and agreement.rest >= least
+        and agreement.own < DOUBT_SHARE * agreement.rest
     )
 
 

@@ -11,13 +11,7 @@ from collections.abc import Callable, Mapping
 
 from decodiloco.errors import BlobCorrupt, BlobMissing, StoreUnreachable
 from decodiloco.merge import gates
-from decodiloco.merge.merge_pass import (
-    MergePass,
-    PreviousVersion,
-    UnfitDeltas,
-    check_this_thread,
-    read_failure_reason,
-)
+from decodiloco.merge.merge_pass import MergePass, PreviousVersion, UnfitDeltas, check_this_thread
 from decodiloco.merge.order import (
     AbandonedMerge,
     Contribution,
@@ -91,7 +85,7 @@ def merge_fragment(
 
 
 def _check_order(order: MergeOrder) -> None:
-    learners = [one.learner for one in order.contributions]
+    learners = [offer.learner for offer in order.contributions]
     assert learners == sorted(set(learners)), (
         "contributions must be sorted by learner id, each once"
     )
@@ -111,9 +105,10 @@ def _open_previous(order: MergeOrder, store: BlobStore, retrying: RetryingStore)
     if order.momentum is not None:
         key = outer_key(run, fragment, version, order.momentum)
         momentum = open_tensors(retrying, key, order.momentum)
+    expected = tuple((tensor.name, tensor.shape) for tensor in order.tensors)
     for blob in (parameters, momentum):
         shapes = None if blob is None else tuple((name, blob.shape(name)) for name in blob.names)
-        if blob is not None and shapes != tuple((one.name, one.shape) for one in order.tensors):
+        if blob is not None and shapes != expected:
             raise BlobCorrupt(f"blob {blob.key} does not hold the tensors of fragment {fragment}")
     report = None
     if order.report is not None and order.report_round is not None:
@@ -128,19 +123,19 @@ def _open_deltas(
     """The deltas whose headers pass, and the reasons why others do not; both by position."""
     opened: dict[int, TensorBlob] = {}
     reasons: dict[int, str] = {}
-    for one in order.contributions:
-        reason = gates.check_codec(one.manifest.codec, order.settings.delta_codec)
+    for offer in order.contributions:
+        reason = gates.check_codec(offer.manifest.codec, order.settings.delta_codec)
         if reason is None:
             try:
-                blob = open_tensors(retrying, one.key, one.manifest)
+                blob = open_tensors(retrying, offer.key, offer.manifest)
             except (BlobMissing, BlobCorrupt, StoreUnreachable) as error:
-                reason = read_failure_reason(error)
+                reason = gates.read_failure_reason(error)
             else:
                 reason = gates.check_header(blob, order.tensors)
         if reason is None:
-            opened[one.position] = blob
+            opened[offer.position] = blob
         else:
-            reasons[one.position] = reason
+            reasons[offer.position] = reason
     return opened, reasons
 
 

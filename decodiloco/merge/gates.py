@@ -1,6 +1,6 @@
 """Checks on a stored delta, from its header and its sums, before it takes part in a merge.
 
-A check returns None, or the reason why the delta is left out. The first words of a reason are
+A check returns None, or the reason why the delta is left out. The prefixes of reasons are
 fixed: learners and syncers match them, as learners do `not finite`.
 """
 
@@ -10,6 +10,7 @@ import math
 from collections.abc import Sequence
 from typing import Protocol
 
+from decodiloco.errors import BlobCorrupt, BlobMissing, StoreUnreachable
 from decodiloco.fragments.layout import LayoutTensor
 from decodiloco.merge.direction import Agreement
 from decodiloco.merge.plan import NORM_MAX
@@ -78,14 +79,24 @@ def check_norm(step_norm: float, median: float, ratio_max: float) -> str | None:
     return format_reason(EXTREME_NORM, f"{step_norm:.3g} a step; the median is {median:.3g}")
 
 
-def direction_reason(one: Agreement) -> str:
+def direction_reason(agreement: Agreement) -> str:
     """Why a delta is left out that points elsewhere than the others."""
-    detail = f"cosine {one.own:.3f} with the others, {one.rest:.3f} among them"
+    detail = f"cosine {agreement.own:.3f} with the others, {agreement.rest:.3f} among them"
     return format_reason(DIRECTION, detail)
 
 
+def read_failure_reason(error: BlobMissing | BlobCorrupt | StoreUnreachable) -> str:
+    match error:
+        case BlobMissing():
+            return MISSING
+        case BlobCorrupt():
+            return format_reason(CORRUPT, str(error))
+        case StoreUnreachable():
+            return format_reason(UNREACHABLE, str(error))
+
+
 def format_reason(kind: str, detail: str = "") -> str:
-    """The reason as events record it: printable ASCII, since a delta's tensor names may be in it."""
+    """The reason as events record it: printable ASCII, since it may quote tensor names."""
     text = sanitize(f"{kind}: {detail}" if detail else kind)
     return text.encode("ascii", "backslashreplace").decode()[:REASON_MAX]
 

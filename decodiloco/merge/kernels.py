@@ -75,10 +75,10 @@ class _VectorBuilder:
         return self.load(address, self.float64, _FLOAT64_BYTES)
 
     def load_bf16(self, address):
-        """bf16 words as float32 values, whose upper halves they are."""
-        words = self.load(address, ir.VectorType(ir.IntType(16), self.lanes), 2)
+        """bf16 bits as float32 values, whose upper halves they are."""
+        bits = self.load(address, ir.VectorType(ir.IntType(16), self.lanes), 2)
         wide = ir.VectorType(ir.IntType(32), self.lanes)
-        upper = self.builder.shl(self.builder.zext(words, wide), wide([16] * self.lanes))
+        upper = self.builder.shl(self.builder.zext(bits, wide), wide([16] * self.lanes))
         return self.builder.bitcast(upper, self.float32)
 
     def to_float64(self, vector):

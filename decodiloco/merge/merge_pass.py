@@ -113,13 +113,13 @@ class MergePass:
         self._order = order
         self._previous = previous
         self._read_pool = read_pool
-        self._contributions = [one for one in order.contributions if one.position in deltas]
-        self._deltas = [deltas[one.position] for one in self._contributions]
-        self._weights = [one.weight for one in self._contributions]
+        self._offers = [offer for offer in order.contributions if offer.position in deltas]
+        self._deltas = [deltas[offer.position] for offer in self._offers]
+        self._weights = [offer.weight for offer in self._offers]
         self._squares = [_delta_squares(delta) for delta in self._deltas]
         norms = [math.sqrt(squares) for squares in self._squares]
         self._step_norms = [
-            norm / one.inner_steps for norm, one in zip(norms, self._contributions, strict=True)
+            norm / offer.inner_steps for norm, offer in zip(norms, self._offers, strict=True)
         ]
         self._unit_scales = direction.unit_scales(norms)
         is_small = len(self._deltas) < COHORT_SIZE_MIN
@@ -144,8 +144,8 @@ class MergePass:
             norms = list(history) if len(history) == HISTORY_VERSIONS else []
         middle = median(norms)
         return {
-            one.position: reason
-            for one, norm in zip(self._contributions, self._step_norms, strict=True)
+            offer.position: reason
+            for offer, norm in zip(self._offers, self._step_norms, strict=True)
             if (reason := gates.check_norm(norm, middle, ratio_max)) is not None
         }
 
@@ -159,15 +159,13 @@ class MergePass:
         ):
             return {}
         agreements = self._agreements(tensors)
-        limits = [
-            direction.DOUBT_SHARE if one.distrusted else -share for one in self._contributions
-        ]
+        limits = [direction.DOUBT_SHARE if offer.distrusted else -share for offer in self._offers]
         index = direction.find_outlier(agreements, limits, self._order.elements)
         if index is None:
             return {}
         outlier = agreements[index]
         assert outlier is not None
-        return {self._contributions[index].position: gates.direction_reason(outlier)}
+        return {self._offers[index].position: gates.direction_reason(outlier)}
 
     def run(self, threads: int) -> list[TensorResult]:
         """Merge all tensors in order. Raises UnfitDeltas for the first tensor that has some."""
@@ -195,38 +193,38 @@ class MergePass:
                 order.fragment,
                 order.version,
                 self._contributors(agreements),
-                tuple(one.report for one in tensors),
+                tuple(tensor.report for tensor in tensors),
                 append_version(self._previous.step_norms, median(self._step_norms)),
             )
         )
         return MergedFragment(
-            tuple(one.position for one in self._contributions),
+            tuple(offer.position for offer in self._offers),
             left_out,
             self._parameters.build(),
             self._momentum.build(),
             PreparedBlob((payload,), manifest),
-            _total_norm([one.report.outer_gradient_norm for one in tensors]),
-            tuple(self._contributions[index].position for index in doubted),
+            _total_norm([tensor.report.outer_gradient_norm for tensor in tensors]),
+            tuple(self._offers[index].position for index in doubted),
         )
 
     def _contributors(self, agreements: Sequence[Agreement | None]) -> tuple[Contributor, ...]:
         weights = normalize_weights(self._weights)
         return tuple(
             Contributor(
-                one.position,
-                one.learner,
+                offer.position,
+                offer.learner,
                 weight,
                 norm,
                 None if agreement is None else agreement.own,
                 None if agreement is None else agreement.rest,
             )
-            for one, weight, norm, agreement in zip(
-                self._contributions, weights, self._step_norms, agreements, strict=False
+            for offer, weight, norm, agreement in zip(
+                self._offers, weights, self._step_norms, agreements, strict=False
             )
         )
 
     def _agreements(self, tensors: Sequence[TensorResult]) -> tuple[Agreement | None, ...]:
-        sums = [one.direction_sums for one in tensors if one.direction_sums is not None]
+        sums = [tensor.direction_sums for tensor in tensors if tensor.direction_sums is not None]
         if not sums:
             return (None,) * len(self._deltas)
         fragment_sums = direction.add_tensors(sums)
@@ -245,7 +243,7 @@ class MergePass:
     def _merge_tensor(
         self, tensor: LayoutTensor, inputs: PassInputs, executor: TileExecutor
     ) -> TensorResult:
-        """Plan with the sums of squares in the headers, sum, check them, and take the outer step."""
+        """Plan from the headers' sums of squares, sum, verify the headers, take the outer step."""
         name, settings = tensor.name, self._order.settings
         history = self._previous.median_norms(name)
         squares = [_header_squares(delta, name) for delta in self._deltas]
@@ -301,8 +299,8 @@ class MergePass:
     def _tile_streams(self, name: str, deltas: Sequence[TensorBlob]) -> list[Iterator[Floats]]:
         """The elements of a tensor, one iterator per delta."""
         return [
-            _attribute_failures(one.position, delta.iter_elements(name, TILE_ELEMENTS))
-            for one, delta in zip(self._contributions, deltas, strict=True)
+            _attribute_failures(offer.position, delta.iter_elements(name, TILE_ELEMENTS))
+            for offer, delta in zip(self._offers, deltas, strict=True)
         ]
 
     def _encoded_streams(
@@ -312,16 +310,16 @@ class MergePass:
         if self._order.settings.delta_codec != "bf16":
             return list(self._tile_streams(name, deltas))
         return [
-            _attribute_failures(one.position, delta.iter_bf16_words(name, TILE_ELEMENTS))
-            for one, delta in zip(self._contributions, deltas, strict=True)
+            _attribute_failures(offer.position, delta.iter_bf16_bits(name, TILE_ELEMENTS))
+            for offer, delta in zip(self._offers, deltas, strict=True)
         ]
 
     def _check_squares(
         self, name: str, in_headers: Sequence[float], computed: Sequence[float]
     ) -> None:
         reasons = {
-            one.position: reason
-            for one, squares, found in zip(self._contributions, in_headers, computed, strict=True)
+            offer.position: reason
+            for offer, squares, found in zip(self._offers, in_headers, computed, strict=True)
             if (reason := gates.check_squares(name, squares, found)) is not None
         }
         if reasons:
@@ -373,17 +371,7 @@ def _attribute_failures(position: int, tiles: Iterator[T]) -> Iterator[T]:
     try:
         yield from tiles
     except (BlobMissing, BlobCorrupt, StoreUnreachable) as error:
-        raise UnfitDeltas({position: read_failure_reason(error)}) from None
-
-
-def read_failure_reason(error: BlobMissing | BlobCorrupt | StoreUnreachable) -> str:
-    match error:
-        case BlobMissing():
-            return gates.MISSING
-        case BlobCorrupt():
-            return gates.format_reason(gates.CORRUPT, str(error))
-        case StoreUnreachable():
-            return gates.format_reason(gates.UNREACHABLE, str(error))
+        raise UnfitDeltas({position: gates.read_failure_reason(error)}) from None
 
 
 def _delta_squares(delta: TensorBlob) -> float:

@@ -96,7 +96,7 @@ class MergedFragment:
     doubted: tuple[int, ...] = ()
 
     def blobs(self, order: MergeOrder) -> list[tuple[str, Sequence[Part]]]:
-        """Keys and parts of parameters, momentum and report, in the order in which to store them."""
+        """Keys and parts of parameters, momentum and report, in the order to store them."""
         run, fragment, version = order.run, order.fragment, order.version
         return [
             (global_key(run, fragment, version, self.parameters.manifest), self.parameters.parts),

@@ -97,8 +97,8 @@ def encode_report(report: Report) -> tuple[bytes, Manifest]:
             "fragment": report.fragment,
             "version": report.version,
             "contributors": [
-                {name: getattr(one, name) for name in Contributor.__slots__}
-                for one in report.contributors
+                {name: getattr(entry, name) for name in Contributor.__slots__}
+                for entry in report.contributors
             ],
             "step_norms": report.step_norms,
             "tensors": [_tensor_fields(tensor) for tensor in report.tensors],
@@ -115,13 +115,13 @@ def decode_report(payload: bytes) -> Report:
         table = unpack(payload, REPORT_BYTES_MAX)
         if table.pop("schema") != SCHEMA:
             raise ValueError(f"this version of decodiloco reads schema {SCHEMA}")
-        contributors = tuple(Contributor(**one) for one in table.pop("contributors"))
-        tensors = tuple(TensorReport(**one) for one in table.pop("tensors"))
+        contributors = tuple(Contributor(**entry) for entry in table.pop("contributors"))
+        tensors = tuple(TensorReport(**entry) for entry in table.pop("tensors"))
         step_norms = tuple(table.pop("step_norms", ()))
         return Report(**table, contributors=contributors, tensors=tensors, step_norms=step_norms)
     except (Unreadable, ValueError, TypeError, KeyError, AttributeError) as error:
-        told = describe_first_error(error)
-        raise BlobCorrupt(f"the merge report cannot be read: {told}"[:300]) from None
+        detail = describe_first_error(error)
+        raise BlobCorrupt(f"the merge report cannot be read: {detail}"[:300]) from None
 
 
 def _tensor_fields(tensor: TensorReport) -> dict[str, Any]:

@@ -68,7 +68,7 @@ def _test_values(size: int, seed: int, exponent: int) -> Floats:
     sign = (bits & np.uint64(1)) << np.uint64(31)
     spread = (bits >> np.uint64(1)) & np.uint64(3 if exponent else 0)
     mantissa = (bits >> np.uint64(7)) & np.uint64(0x7FFFFF)
-    words = sign | ((spread + np.uint64(exponent)) << np.uint64(23)) | mantissa
-    values: Floats = words.astype(np.uint32).view(np.float32)
+    patterns = sign | ((spread + np.uint64(exponent)) << np.uint64(23)) | mantissa
+    values: Floats = patterns.astype(np.uint32).view(np.float32)
     values.setflags(write=False)
     return values

@@ -1,1 +1,1 @@
-"""Immutable blobs, named by what they hold, at any place that fsspec reaches."""
+"""Immutable, content-addressed blobs in memory, a folder or an S3 bucket."""

@@ -1,8 +1,7 @@
-"""A blob of float32 tensors that is made piece by piece, in any order, by several threads.
+"""Builds a blob of float32 tensors from pieces that several threads write in any order.
 
-A blob begins with its chunks' digests, so its payload waits until the last of them is known; each
-chunk is digested as soon as it is whole, while others are still made. Knows tensors by name;
-nothing of merging.
+The header contains the digests of all chunks, so the payload is buffered until the last one is
+known. Each chunk is hashed as soon as it is complete.
 """
 
 from __future__ import annotations
@@ -27,22 +26,21 @@ _DTYPE = "F32"
 _ITEM_BYTES = ITEM_BYTES[_DTYPE]
 
 PENDING_WRITES_MAX = 32
-"""Pieces that are settled and not written yet: of 1 MiB each, as a merge makes them."""
+"""Finalized pieces that may wait to be written to the file. A merge's pieces are 1 MiB each."""
 
 T = TypeVar("T")
 
 
 class Submit(Protocol):
-    """Has work done beside whoever asks, what was asked for first begun first."""
+    """Runs work in the background, starting it in the order of submission."""
 
     def __call__(self, work: Callable[[], T], /) -> Future[T]: ...
 
 
 class BlobBuilder:
-    """A blob, of tensors in the order of their names, whose elements come bit by bit.
+    """A blob under construction, with tensors sorted by name.
 
-    Digests are taken, and a file is written, where `submit` sends it, beside whoever makes the
-    elements.
+    Hashing and file writes run in the background through `submit`.
     """
 
     def __init__(self, shapes: Mapping[str, tuple[int, ...]], submit: Submit) -> None:
@@ -51,7 +49,7 @@ class BlobBuilder:
         self._entries = {entry.name: entry for entry in entries}
         self._nbytes = nbytes = entries[-1].stop if entries else 0
         self._buffer = allocate_buffer(nbytes)
-        self._submit = submit if nbytes > CHUNK_BYTES else _run_now  # of one: nothing is beside it
+        self._submit = submit if nbytes > CHUNK_BYTES else _run_now  # one chunk: nothing overlaps
         starts = range(0, nbytes, CHUNK_BYTES)
         self._missing_bytes = [min(CHUNK_BYTES, nbytes - start) for start in starts]
         self._digests: list[Future[bytes] | None] = [None for _ in starts]
@@ -60,22 +58,21 @@ class BlobBuilder:
         self._lock = Lock()
 
     def tensor(self, name: str) -> TensorWriter:
-        """The room of one tensor."""
         return TensorWriter(self, self._buffer, self._entries[name])
 
     def build(self) -> PreparedBlob:
-        """The whole blob, of which every element is settled. Waits for the last digests."""
-        assert not any(self._missing_bytes), "elements that were never settled"
+        """Wait for the last digests and return the blob. All elements must be finalized."""
+        assert not any(self._missing_bytes), "some elements were never finalized"
         chunks = tuple(digest.result() for digest in self._digests if digest is not None)
-        start, manifest = build_header(self._specs, chunks, LOSSLESS)
+        header, manifest = build_header(self._specs, chunks, LOSSLESS)
         if self._buffer.is_in_memory:
             payload = self._buffer.view(0, self._nbytes)
-            return PreparedBlob((start, payload) if self._nbytes else (start,), manifest)
-        late = [(len(start), lambda: start), *map(self._lazy_part, range(len(chunks)))]
-        return PreparedBlob(LazyParts(late), manifest)
+            return PreparedBlob((header, payload) if self._nbytes else (header,), manifest)
+        parts = [(len(header), lambda: header), *map(self._lazy_part, range(len(chunks)))]
+        return PreparedBlob(LazyParts(parts), manifest)
 
     def finalize(self, start: int, piece: Bytes) -> None:
-        """Keeps these bytes of the payload for the last time; nobody writes to them any more."""
+        """Commit the final value of these payload bytes. The caller must not modify `piece`."""
         if self._buffer.is_in_memory:
             written = None
             self._buffer.commit(start, piece)
@@ -91,7 +88,7 @@ class BlobBuilder:
                     self._writes[index].append(written)
                 self._missing_bytes[index] -= end - start
                 missing = self._missing_bytes[index]
-            assert missing >= 0, "settled twice"
+            assert missing >= 0, "finalized twice"
             if not missing:
                 self._digests[index] = self._submit(partial(self._digest, index))
             start = end
@@ -111,36 +108,34 @@ class BlobBuilder:
             self._write_slots.release()
 
     def _digest(self, index: int) -> bytes:
-        """The writes that this waits for were begun before it, and themselves wait for nothing."""
+        """Cannot deadlock: the chunk's writes were submitted earlier and wait for nothing."""
         for written in self._writes[index]:
             written.result()
         return blake3(self._view_chunk(index)).digest()
 
 
 class TensorWriter:
-    """One tensor's elements within a growing blob: see `decodiloco.merge.tensor_buffer.Place`."""
+    """One tensor of a BlobBuilder, as a `decodiloco.merge.tensor_buffer.TensorBuffer`."""
 
-    def __init__(self, blob: BlobBuilder, room: ByteBuffer, entry: TensorEntry) -> None:
+    def __init__(self, blob: BlobBuilder, buffer: ByteBuffer, entry: TensorEntry) -> None:
         self.elements = math.prod(entry.shape)
         self._blob = blob
-        self._buffer = room
+        self._buffer = buffer
         self._start_byte = entry.start
 
     def reserve(self, start: int, stop: int) -> Floats:
-        return self._buffer.reserve(self._byte_offset(start), self._byte_offset(stop)).view(
-            np.float32
-        )
+        return self._buffer.reserve(self._offset(start), self._offset(stop)).view(np.float32)
 
     def commit(self, start: int, piece: Floats) -> None:
-        self._buffer.commit(self._byte_offset(start), piece.view(np.uint8))
+        self._buffer.commit(self._offset(start), piece.view(np.uint8))
 
     def read(self, start: int, stop: int) -> Floats:
-        return self._buffer.read(self._byte_offset(start), self._byte_offset(stop)).view(np.float32)
+        return self._buffer.read(self._offset(start), self._offset(stop)).view(np.float32)
 
     def finalize(self, start: int, piece: Floats) -> None:
-        self._blob.finalize(self._byte_offset(start), piece.view(np.uint8))
+        self._blob.finalize(self._offset(start), piece.view(np.uint8))
 
-    def _byte_offset(self, element: int) -> int:
+    def _offset(self, element: int) -> int:
         return self._start_byte + element * _ITEM_BYTES
 
 

@@ -1,8 +1,7 @@
-"""The port to stored bytes: put a blob once, read any range of it, ask for its size.
+"""The interface of a blob store: write a blob once, read any range of it, get its size.
 
-A store knows keys and bytes. It must not know tensors, runs or digests: what it returns is
-checked by whoever named it. A store is synchronous and may be called from any thread, but never
-from an event loop's own thread.
+A store handles only keys and bytes; the caller verifies digests. Calls block. They are thread-safe,
+but must not be made from an event loop's thread.
 """
 
 from __future__ import annotations
@@ -22,51 +21,50 @@ _KEY = re.compile(rf"{_SEGMENT}(/{_SEGMENT})*")
 
 Part = bytes | memoryview
 LazyPart = tuple[int, Callable[[], Part]]
-"""How many bytes a part has, and how to get it."""
+"""A part's size in bytes and a function that loads it."""
 
 
 class BlobStore(Protocol):
-    """Immutable blobs by key. The bodies: memory, a local folder, an S3 bucket."""
+    """Immutable blobs by key. Implemented by MemoryStore, LocalStore and S3Store."""
 
     url: str
-    """Where it is, without credentials; `open_store` opens the same place from it."""
+    """The store's address for `open_store`, without credentials."""
 
     def put(self, key: str, parts: Sequence[Part]) -> None:
-        """Stores the parts, one after another, as one blob. It is durable when this returns.
+        """Store the concatenated parts as one blob, atomically and durably.
 
-        A key is written once: the same key again does nothing. Since a key ends in its digest,
-        only the sizes are compared, and another size raises BlobCorrupt. A reader sees the whole
-        blob or none, whatever happens to the writer.
+        Putting an existing key does nothing. A key ends in its digest, so only the sizes are
+        compared; a different size raises BlobCorrupt.
         """
 
     def read(self, key: str, start: int, stop: int, bypass_cache: bool = False) -> Part:
         """Exactly `stop - start` bytes; raises BlobMissing, or BlobCorrupt when it is shorter.
 
-        `anew`: past any cache on the way, for a reader whose last bytes were not the blob's.
+        Set `bypass_cache` to retry a read whose bytes failed their digest check.
         """
 
     def size(self, key: str) -> int | None:
-        """How many bytes the blob has; None when it is not there."""
+        """The blob's size in bytes, or None if it does not exist."""
 
     def keys(self, prefix: str) -> list[str]:
-        """The keys that begin with `prefix`, which ends in a slash; sorted. Empty if none do.
+        """The sorted keys that begin with `prefix`, which ends in a slash.
 
-        Slow where there are many: for restoring and sweeping, never on the hot path.
+        Listing is slow in a large store: keep it off the hot path.
         """
 
     def delete(self, key: str) -> None:
-        """Takes a blob away; one that is not there is passed over.
+        """Delete a blob, if it exists.
 
-        Only a leader's sweep does this, below a horizon that stands on the tape. It need not be
-        durable: what a power cut brings back is named by nobody.
+        Only the leader deletes, and only below a horizon recorded on the tape. Deletion need not be
+        durable: nothing reads a blob that reappears after a power failure.
         """
 
     def close(self) -> None:
-        """Lets go of connections. What was put stays."""
+        """Close any connections."""
 
 
 def checked_key(key: str) -> str:
-    """The key itself, if every store can hold it and it cannot lead out of its place."""
+    """Return the key if it is valid in every store and cannot escape the store's root."""
     if len(key) > KEY_BYTES_MAX or not _KEY.fullmatch(key):
         raise BadName(
             f"key {key[:80]!r}: use a-z, 0-9, - and _ between single slashes, "
@@ -76,43 +74,43 @@ def checked_key(key: str) -> str:
 
 
 def checked_prefix(prefix: str) -> str:
-    """The prefix itself, if it is a key and a slash."""
+    """Return the prefix if it is a valid key followed by a slash."""
     if not prefix.endswith("/"):
         raise BadName(f"prefix {prefix[:80]!r}: it must end in a slash")
     return checked_key(prefix[:-1]) + "/"
 
 
 def is_key(name: str) -> bool:
-    """Whether a name found in a store can be a blob's; a killed writer's leavings cannot."""
+    """Whether a listed name is a valid key. Temporary files of killed writers are not."""
     return len(name) <= KEY_BYTES_MAX and _KEY.fullmatch(name) is not None
 
 
 class LazyParts(Sequence[Part]):
-    """Parts that are got when they are asked for, and not kept: all of them may be too many."""
+    """Parts that are loaded on access and not cached, since they may not all fit in memory."""
 
-    def __init__(self, late: Sequence[LazyPart]) -> None:
-        self._lazy = late
+    def __init__(self, parts: Sequence[LazyPart]) -> None:
+        self._lazy = parts
 
     @property
     def sizes(self) -> list[int]:
-        """How many bytes each has, without getting it."""
+        """The size of each part in bytes, without loading it."""
         return [size_bytes for size_bytes, _ in self._lazy]
 
     def __len__(self) -> int:
         return len(self._lazy)
 
     @overload
-    def __getitem__(self, place: int) -> Part: ...
+    def __getitem__(self, index: int) -> Part: ...
     @overload
-    def __getitem__(self, place: slice) -> Sequence[Part]: ...
-    def __getitem__(self, place: int | slice) -> Part | Sequence[Part]:
-        if isinstance(place, slice):
-            return LazyParts(self._lazy[place])
-        return self._lazy[place][1]()
+    def __getitem__(self, index: slice) -> Sequence[Part]: ...
+    def __getitem__(self, index: int | slice) -> Part | Sequence[Part]:
+        if isinstance(index, slice):
+            return LazyParts(self._lazy[index])
+        return self._lazy[index][1]()
 
 
 class JoinedParts:
-    """Parts laid end to end, as a store takes them. Late ones are got one after another."""
+    """A view of parts as one byte sequence. Lazy parts are loaded one at a time."""
 
     def __init__(self, parts: Sequence[Part]) -> None:
         if isinstance(parts, LazyParts):
@@ -128,34 +126,36 @@ class JoinedParts:
             yield memoryview(part).cast("B")
 
     def copy_range(self, start: int, stop: int) -> bytes:
-        """These bytes, of the parts that hold them."""
+        """Copy a range, loading only the parts that overlap it."""
         pieces = []
-        place = bisect_right(self._starts, start) - 1
-        while place < len(self._parts) and self._starts[place] < stop:
-            view, origin = memoryview(self._parts[place]).cast("B"), self._starts[place]
+        index = bisect_right(self._starts, start) - 1
+        while index < len(self._parts) and self._starts[index] < stop:
+            view, origin = memoryview(self._parts[index]).cast("B"), self._starts[index]
             pieces.append(view[max(start - origin, 0) : stop - origin])
-            place += 1
+            index += 1
         return b"".join(pieces)
 
 
-def check_same_size(key: str, held_bytes: int, put_bytes: int) -> None:
-    """Passes over a blob that is put again; raises BlobCorrupt when it cannot be the same one."""
-    if held_bytes != put_bytes:
+def check_same_size(key: str, stored_bytes: int, put_bytes: int) -> None:
+    """Raise BlobCorrupt if an existing key is put again with a different size."""
+    if stored_bytes != put_bytes:
         raise BlobCorrupt(
-            f"blob {key} is stored with {held_bytes} bytes and was put again with {put_bytes}; "
+            f"blob {key} is stored with {stored_bytes} bytes and was put again with {put_bytes}; "
             "a key names one content only"
         )
 
 
-def check_range(key: str, start: int, stop: int, held_bytes: int) -> None:
+def check_range(key: str, start: int, stop: int, stored_bytes: int) -> None:
     """Raises BlobCorrupt when the blob ends before the range does."""
     assert 0 <= start <= stop, (start, stop)
-    if stop > held_bytes:
-        raise BlobCorrupt(f"blob {key} has {held_bytes} bytes; bytes {start} to {stop} were named")
+    if stop > stored_bytes:
+        raise BlobCorrupt(
+            f"blob {key} has {stored_bytes} bytes; bytes {start} to {stop} were named"
+        )
 
 
 def hide_credentials(url: str) -> str:
-    """The address without a user's name and secret, fit for a message."""
+    """The URL without user name and password, safe to log."""
     scheme, separator, rest = url.partition("://")
-    place, slash, path = rest.partition("/")
-    return f"{scheme}{separator}{place.rpartition('@')[2]}{slash}{path}"
+    host, slash, path = rest.partition("/")
+    return f"{scheme}{separator}{host.rpartition('@')[2]}{slash}{path}"

@@ -1,9 +1,7 @@
-"""Room for bytes that are made piece by piece: memory for few, an unnamed file for many.
+"""Buffers that are written piece by piece: small ones in memory, large ones in a temporary file.
 
-Memory is lent again once nobody looks at it, so that merge after merge takes the same.
-
-The file has no name from its first moment on, so the kernel takes its space back when this process
-lets go of it, or dies. It lies where `tempfile` puts it: TMPDIR names the folder. Knows bytes only.
+Memory is pooled, so consecutive merges reuse it. The file is created in TMPDIR and never has a
+name, so the kernel frees it when the process closes it or dies.
 """
 
 from __future__ import annotations
@@ -23,78 +21,74 @@ import numpy.typing as npt
 from decodiloco.errors import StoreUnreachable
 
 MEMORY_BYTES_MAX = 128 * 1024 * 1024
-"""What is longer waits in a file: never more than twice this of one merge is in memory."""
+"""Larger buffers go to a file. A merge has two buffers, so at most twice this is in memory."""
 
 POOL_BYTES_MAX = 2 * MEMORY_BYTES_MAX
-"""What a process keeps of it from one merge to the next: as much as one takes."""
+"""Memory kept for reuse between merges: enough for one merge."""
 
 Bytes = npt.NDArray[np.uint8]
 
 
 class ByteBuffer(Protocol):
-    """Room for so many bytes. Several threads may use it, each its own part."""
+    """A fixed-size buffer. Several threads may use disjoint ranges at the same time."""
 
     is_in_memory: bool
 
     def reserve(self, start: int, stop: int) -> Bytes:
-        """Where these bytes may be written; they count once they are kept."""
+        """An array to write this range into. Call `commit` afterwards."""
 
     def commit(self, start: int, piece: Bytes) -> None:
-        """Keeps what was lent, or read, from `start` on, as it is now."""
+        """Save an array from `reserve` or `read` at offset `start`."""
 
     def read(self, start: int, stop: int) -> Bytes:
-        """What was kept there. It may be written to, and kept again."""
+        """The committed bytes of this range. They may be modified and committed again."""
 
     def view(self, start: int, stop: int) -> memoryview:
-        """What was kept there for the last time. It must not be written to."""
+        """A read-only view of a range that will not be committed again."""
 
 
 class MemoryPool:
-    """Memory that nobody looks at any more, kept for whoever wants as much next.
-
-    The kernel fills fresh memory with zeros first, in the time of whoever writes to it.
-    """
+    """Reuses unreferenced memory, which avoids the kernel zero-filling fresh pages."""
 
     def __init__(self, bytes_max: int) -> None:
         self._bytes_max = bytes_max
-        self._free: list[Bytes] = []  # changed by single calls: a finalizer may run at any moment
+        self._free: list[Bytes] = []  # atomic operations only: a finalizer may run at any moment
 
     @property
     def free_bytes(self) -> int:
-        """How many bytes wait to be lent again."""
-        return sum(each.nbytes for each in self._free)
+        return sum(block.nbytes for block in self._free)
 
     def allocate(self, nbytes: int) -> Bytes:
-        """So many bytes; they come back when the last view of them is gone."""
-        whole = self._reuse(nbytes)
-        if whole is None:
-            whole = np.empty(nbytes, np.uint8)
-        loan = _Allocation(whole)
-        weakref.finalize(loan, self._release, whole)
-        return np.asarray(loan)[:nbytes]
+        """An array that returns to the pool when the last view of it is garbage-collected."""
+        block = self._reuse(nbytes)
+        if block is None:
+            block = np.empty(nbytes, np.uint8)
+        allocation = _Allocation(block)
+        weakref.finalize(allocation, self._release, block)
+        return np.asarray(allocation)[:nbytes]
 
     def _reuse(self, nbytes: int) -> Bytes | None:
-        """The one that was kept last, if it fits."""
+        """The most recently released block, if its size fits."""
         with suppress(IndexError):
-            whole = self._free.pop()
-            if nbytes <= whole.nbytes <= 2 * nbytes:
-                return whole
+            block = self._free.pop()
+            if nbytes <= block.nbytes <= 2 * nbytes:
+                return block
         return None
 
-    def _release(self, whole: Bytes) -> None:
-        if self.free_bytes + whole.nbytes <= self._bytes_max:
-            self._free.append(whole)
+    def _release(self, block: Bytes) -> None:
+        if self.free_bytes + block.nbytes <= self._bytes_max:
+            self._free.append(block)
 
 
 class _Allocation:
-    """What all views of lent memory hold on to."""
+    """The base object of all views of a pooled block; its finalizer releases the block."""
 
-    def __init__(self, whole: Bytes) -> None:
-        self.__array_interface__ = whole.__array_interface__
+    def __init__(self, block: Bytes) -> None:
+        self.__array_interface__ = block.__array_interface__
 
 
 class MemoryBuffer:
-    """Room in memory: what is lent and read is the room itself."""
+    """A buffer in memory. `reserve` and `read` return views, so `commit` copies nothing."""
 
     is_in_memory = True
 
@@ -105,7 +99,7 @@ class MemoryBuffer:
         return self._bytes[start:stop]
 
     def commit(self, start: int, piece: Bytes) -> None:
-        assert np.may_share_memory(piece, self._bytes), "kept is what was lent"
+        assert np.may_share_memory(piece, self._bytes), "the piece is not a view of this buffer"
 
     def read(self, start: int, stop: int) -> Bytes:
         return self._bytes[start:stop]
@@ -115,7 +109,7 @@ class MemoryBuffer:
 
 
 class FileBuffer:
-    """Room in an unnamed file, which is gone when nobody looks at this room any more."""
+    """A buffer in an unnamed file, which is closed when the buffer is garbage-collected."""
 
     is_in_memory = False
 
@@ -129,49 +123,46 @@ class FileBuffer:
         return np.empty(stop - start, np.uint8)
 
     def commit(self, start: int, piece: Bytes) -> None:
-        left = piece.data
+        remaining = piece.data
         with self._translate_errors():
-            while left.nbytes:
-                written = os.pwrite(self._descriptor, left, start)
-                left, start = left[written:], start + written
+            while remaining.nbytes:
+                written = os.pwrite(self._descriptor, remaining, start)
+                remaining, start = remaining[written:], start + written
 
     def read(self, start: int, stop: int) -> Bytes:
         piece = np.empty(stop - start, np.uint8)
-        left = piece.data
+        remaining = piece.data
         with self._translate_errors():
-            while left.nbytes:
-                got = os.preadv(self._descriptor, [left], start)
-                if not got:
-                    raise OSError(errno.EIO, "the file is shorter than what was kept in it")
-                left, start = left[got:], start + got
+            while remaining.nbytes:
+                count = os.preadv(self._descriptor, [remaining], start)
+                if not count:
+                    raise OSError(errno.EIO, "the file is shorter than what was written to it")
+                remaining, start = remaining[count:], start + count
         return piece
 
     def view(self, start: int, stop: int) -> memoryview:
-        before = start % mmap.ALLOCATIONGRANULARITY
+        padding = start % mmap.ALLOCATIONGRANULARITY
         with self._translate_errors():
             mapping = mmap.mmap(
                 self._descriptor,
-                before + stop - start,
+                padding + stop - start,
                 access=mmap.ACCESS_READ,
-                offset=start - before,
+                offset=start - padding,
             )
-        return memoryview(mapping)[before:]
+        return memoryview(mapping)[padding:]
 
     @contextmanager
     def _translate_errors(self) -> Iterator[None]:
-        """Says what the file system said, and what to do about it."""
         try:
             yield
         except OSError as error:
             raise StoreUnreachable(
-                f"{self._nbytes / 1e6:.0f} MB cannot wait in a file of "
-                f"{_temporary_folder()}: {error.strerror or error}; free some space there, or let TMPDIR "
-                "name another folder"
+                f"cannot buffer {self._nbytes / 1e6:.0f} MB in {_temporary_folder()}: "
+                f"{error.strerror or error}; free some space there, or set TMPDIR to another folder"
             ) from error
 
 
 def allocate_buffer(nbytes: int) -> ByteBuffer:
-    """Room in memory, or in a file if it would be more than HELD_BYTES_MAX."""
     return MemoryBuffer(nbytes) if nbytes <= MEMORY_BYTES_MAX else FileBuffer(nbytes)
 
 
@@ -182,4 +173,4 @@ def _temporary_folder() -> str:
     try:
         return tempfile.gettempdir()
     except OSError:
-        return "this machine"
+        return "any temporary folder"

@@ -1,7 +1,7 @@
-"""How float32 numbers are coded in a blob: fp32 as they are, bf16 in half, int8 and int4 in blocks.
+"""Encodings of float32 values in a blob: fp32, bf16, and block-quantized int8 and int4.
 
-Decoding is exact for every codec, so that whoever decodes, decodes the same float32 values.
-The codecs of blocks are told in `decodiloco.store.quantization`.
+Decoding is exact, so every machine gets the same float32 values. `decodiloco.store.quantization`
+describes the block format.
 """
 
 from __future__ import annotations
@@ -26,18 +26,18 @@ assert sys.byteorder == "little", "blobs are little-endian, and are read without
 
 
 def encoded_bytes(elements: int, codec: str) -> int:
-    """How many bytes so many elements of one tensor take."""
-    blocks = QUANTIZERS.get(codec)
-    return elements * ELEMENT_BYTES[codec] if blocks is None else blocks.encoded_bytes(elements)
+    """The encoded size of a tensor with this many elements."""
+    quantizer = QUANTIZERS.get(codec)
+    return quantizer.encoded_bytes(elements) if quantizer else elements * ELEMENT_BYTES[codec]
 
 
 def encode(array: npt.NDArray[np.float32], codec: str) -> bytes:
-    """The array's elements in C order, little-endian; what is rounded, rounds half to even."""
+    """Encode the elements in C order, little-endian. Lossy codecs round half to even."""
     return bytes(encoded_view(array, codec))
 
 
 def encoded_view(array: npt.NDArray[np.float32], codec: str) -> memoryview:
-    """The same bytes; with fp32 they are the array's own memory where it is contiguous."""
+    """Like `encode`, but shares the memory of a contiguous array if the codec is fp32."""
     assert array.dtype == np.float32, array.dtype
     flat = np.ascontiguousarray(array).reshape(-1)
     match codec:
@@ -48,16 +48,16 @@ def encoded_view(array: npt.NDArray[np.float32], codec: str) -> memoryview:
         case "int8" | "int4":
             return QUANTIZERS[codec].encode(flat).data
         case _:
-            raise AssertionError(f"codec {codec!r}: known are {', '.join(CODECS)}")
+            raise AssertionError(f"unknown codec {codec!r}; use one of {', '.join(CODECS)}")
 
 
 def decode(
     payload: bytes | memoryview, codec: str, elements: int | None = None
 ) -> npt.NDArray[np.float32]:
-    """The float32 elements in these bytes, 1-D and not to be written to.
+    """Decode bytes into a read-only 1-D float32 array.
 
-    The codecs of blocks want to know how many there are; the bytes begin where a block does.
-    Raises ValueError where such blocks are none that `encode` gives.
+    int8 and int4 need `elements` and a payload that starts at a block boundary. They raise
+    ValueError for blocks that `encode` cannot have produced.
     """
     match codec:
         case "fp32":
@@ -65,9 +65,9 @@ def decode(
         case "bf16":
             values = from_bf16(np.frombuffer(payload, np.uint16))
         case "int8" | "int4":
-            assert elements is not None, f"{codec}: how many elements?"
+            assert elements is not None, f"{codec} needs the number of elements"
             values = QUANTIZERS[codec].decode(np.frombuffer(payload, np.uint8), elements)
         case _:
-            raise AssertionError(f"codec {codec!r}: known are {', '.join(CODECS)}")
+            raise AssertionError(f"unknown codec {codec!r}; use one of {', '.join(CODECS)}")
     values.setflags(write=False)
     return values

@@ -1,8 +1,8 @@
-"""The header of a tensor blob: what a safetensors file says of itself, and our one metadata key.
+"""The header of a tensor blob: a safetensors header with one metadata key of ours.
 
-A header has one canonical form: the metadata first, then tensors in the order of their bytes,
-compact JSON in ASCII, padded with spaces to 8 bytes. Reading renders again what was read and
-compares, so that whatever a stranger wrote is either canonical or refused. Reads no store.
+The canonical form is compact ASCII JSON, metadata first, then tensors in payload order, padded with
+spaces to a multiple of 8 bytes. The parser renders its result and compares it with the input, so it
+accepts no other form. Its error texts are recorded on the tape: do not reword them.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ TENSORS_MAX = 100_000
 DIMENSIONS_MAX = 32
 CHUNK_BYTES = 8 * 1024 * 1024
 METADATA_KEY = "decodiloco"
-CACHED_HEADER_BYTES_MAX = 64 * 1024  # of a header that is kept, as it will soon be read again
+CACHED_HEADER_BYTES_MAX = 64 * 1024  # larger headers are parsed on every read
 CACHED_HEADERS_MAX = 128
 
 ITEM_BYTES = {"F32": 4, "BF16": 2, "I64": 8, "U8": 1}
@@ -54,8 +54,8 @@ class TensorEntry:
 class BlobHeader:
     """A blob's tensors, the blake3 of each 8 MiB of payload, and the tensors' sums of squares.
 
-    `squares` is in the order of the tensors; None for blobs that are no deltas. `shapes` are those
-    of the tensors where an entry's own shape is one of coded bytes; None elsewhere.
+    `squares` is in tensor order and only set for deltas. `shapes` is only set for quantized blobs,
+    whose entries describe encoded bytes; it has the shapes of the decoded tensors.
     """
 
     entries: tuple[TensorEntry, ...]
@@ -65,14 +65,13 @@ class BlobHeader:
 
     @property
     def payload_bytes(self) -> int:
-        """How many bytes follow the header."""
         return self.entries[-1].stop if self.entries else 0
 
 
-def lay_out(named: Sequence[tuple[str, str, tuple[int, ...]]]) -> tuple[TensorEntry, ...]:
-    """Entries for (name, dtype, shape) one after another without holes."""
+def lay_out(specs: Sequence[tuple[str, str, tuple[int, ...]]]) -> tuple[TensorEntry, ...]:
+    """Contiguous entries for tensors given as (name, dtype, shape)."""
     entries, start = [], 0
-    for name, dtype, shape in named:
+    for name, dtype, shape in specs:
         stop = start + math.prod(shape) * ITEM_BYTES[dtype]
         entries.append(TensorEntry(name, dtype, shape, start, stop))
         start = stop
@@ -80,15 +79,15 @@ def lay_out(named: Sequence[tuple[str, str, tuple[int, ...]]]) -> tuple[TensorEn
 
 
 def render_header(header: BlobHeader) -> bytes:
-    """The first bytes of a blob: 8 of length, then the JSON."""
-    told: dict[str, Any] = {
+    """The start of a blob: an 8-byte length, then the JSON."""
+    metadata: dict[str, Any] = {
         "chunks": [chunk.hex() for chunk in header.chunks],
         "format": FORMAT,
         "squares": None if header.squares is None else [value.hex() for value in header.squares],
     }
     if header.shapes is not None:
-        told["shapes"] = header.shapes
-    table: dict[str, Any] = {"__metadata__": {METADATA_KEY: _compact_json(told)}}
+        metadata["shapes"] = header.shapes
+    table: dict[str, Any] = {"__metadata__": {METADATA_KEY: _compact_json(metadata)}}
     for entry in header.entries:
         assert entry.name not in table, entry.name
         table[entry.name] = {
@@ -102,15 +101,13 @@ def render_header(header: BlobHeader) -> bytes:
 
 
 def parse_header(payload: bytes, key: str) -> BlobHeader:
-    """The header in these bytes of blob `key`. Raises BlobCorrupt, whatever the bytes are."""
+    """Parse the header of blob `key`. Any invalid input raises BlobCorrupt."""
     try:
         is_small = len(payload) <= CACHED_HEADER_BYTES_MAX
-        header, canonical = (
-            _parse_canonical_cached(payload) if is_small else _parse_canonical(payload)
-        )
-    except _PARSE_ERRORS as why:
-        told = f"{type(why).__name__}: {why}"[:120]
-        raise BlobCorrupt(f"blob {key}: its header is none of ours: {told}") from None
+        header, canonical = (_parse_canonical_cached if is_small else _parse_canonical)(payload)
+    except _PARSE_ERRORS as error:
+        detail = f"{type(error).__name__}: {error}"[:120]
+        raise BlobCorrupt(f"blob {key}: its header is none of ours: {detail}") from None
     if not canonical:
         raise BlobCorrupt(f"blob {key}: its header is not in canonical form")
     return header
@@ -122,23 +119,22 @@ def _parse_canonical(payload: bytes) -> tuple[BlobHeader, bool]:
     return header, render_header(header) == payload
 
 
-_parse_canonical_cached = lru_cache(CACHED_HEADERS_MAX)(
-    _parse_canonical
-)  # a blob is opened by a merge, its checks and its learners
+# The same blob is opened by a merge, by its checks and by learners.
+_parse_canonical_cached = lru_cache(CACHED_HEADERS_MAX)(_parse_canonical)
 
 
 def _header_from_json(table: Any) -> BlobHeader:
-    """The header of a JSON value. What this overlooks, rendering it again brings to light."""
-    told = json.loads(table.pop("__metadata__")[METADATA_KEY])
-    if len(table) > TENSORS_MAX or told["format"] != FORMAT:
+    """Build a header from parsed JSON. The caller's round trip catches what is not checked here."""
+    metadata = json.loads(table.pop("__metadata__")[METADATA_KEY])
+    if len(table) > TENSORS_MAX or metadata["format"] != FORMAT:
         raise ValueError("too many tensors, or another format")
-    named = []
+    specs = []
     for name, entry in table.items():
-        named.append((name, str(entry["dtype"]), _checked_shape(name, entry["shape"])))
-    squares, shapes = told["squares"], told.get("shapes")
+        specs.append((name, str(entry["dtype"]), _checked_shape(name, entry["shape"])))
+    squares, shapes = metadata["squares"], metadata.get("shapes")
     header = BlobHeader(
-        lay_out(named),
-        tuple(bytes.fromhex(chunk) for chunk in told["chunks"]),
+        lay_out(specs),
+        tuple(bytes.fromhex(chunk) for chunk in metadata["chunks"]),
         None if squares is None else tuple(float.fromhex(value) for value in squares),
         None if shapes is None else tuple(map(_checked_shape, table, shapes)),
     )
@@ -153,8 +149,8 @@ def _header_from_json(table: Any) -> BlobHeader:
     return header
 
 
-def _checked_shape(name: str, told: Any) -> tuple[int, ...]:
-    shape = tuple(told)
+def _checked_shape(name: str, sizes: Any) -> tuple[int, ...]:
+    shape = tuple(sizes)
     if len(shape) > DIMENSIONS_MAX or not all(_is_size(size) for size in shape):
         raise ValueError(f"shape of {name[:40]!r}")
     return shape

@@ -1,7 +1,7 @@
-"""The key of every blob, computed from facts and never taken from a message.
+"""Blob keys. They are always computed from events, never taken from a message.
 
-Each key ends in 16 hex digits of the blob's digest, so the same key is the same bytes and a
-learner's rights can be granted by prefix.
+Each key ends in 16 hex digits of the blob's digest, so equal keys mean equal bytes. Keys are
+grouped by kind and learner, so access can be granted by prefix.
 """
 
 from __future__ import annotations
@@ -50,7 +50,7 @@ def opening_key(run: str, manifest: Manifest) -> str:
 def delta_key(
     run: str, learner: str, incarnation: int, fragment: int, learner_step: int, manifest: Manifest
 ) -> str:
-    """A delta, by the learner's life, the fragment and the step of its copy."""
+    """`learner_step` is the step at which the learner copied the fragment."""
     return (
         f"{check_name(run, 'run')}/delta/{check_name(learner, 'learner')}/{incarnation}"
         f"/f{fragment}-{learner_step}-{_digest_prefix(manifest)}"
@@ -59,12 +59,7 @@ def delta_key(
 
 def key_of_offer(run: str, offer: DeltaOffered) -> str:
     return delta_key(
-        run,
-        offer.learner,
-        offer.incarnation,
-        offer.fragment,
-        offer.learner_step,
-        offer.manifest,
+        run, offer.learner, offer.incarnation, offer.fragment, offer.learner_step, offer.manifest
     )
 
 
@@ -98,21 +93,21 @@ def snapshot_key(run: str, position: int, manifest: Manifest) -> str:
 
 
 def archive_key(run: str, first: int, manifest: Manifest) -> str:
-    """A segment of the tape, by the position of its first fact."""
+    """A segment of the tape, by the position of its first event."""
     return f"{prefixes_of(run)['archive']}{first}-{_digest_prefix(manifest)}"
 
 
 def blobs_named_by(
     run: str, event: Event, first: Iterable[Manifest] = ()
 ) -> tuple[tuple[str, Manifest], ...]:
-    """Key and manifest of every blob that a fact names.
+    """Key and manifest of every blob that an event refers to.
 
-    `first` are the first fragments, which `RunOpened` names through its opening.
+    `first` are the manifests of version 0, which `RunOpened` refers to through its opening.
     """
     match event:
         case RunOpened():
             fragments = (
-                (global_key(run, index, 0, each), each) for index, each in enumerate(first)
+                (global_key(run, index, 0, initial), initial) for index, initial in enumerate(first)
             )
             return (opening_key(run, event.opening), event.opening), *fragments
         case DeltaOffered():

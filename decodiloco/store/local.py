@@ -1,7 +1,7 @@
-"""Blobs in a folder, one file each: written aside, made durable, then linked to their name.
+"""A blob store in a folder. Each blob is written to a temporary file, synced, then hard-linked.
 
-A link appears at once or not at all and never replaces a file, so no reader and no crash can
-show a part of a blob. What a killed writer leaves is a file whose name no key can have.
+Linking is atomic and never replaces a file, so a partial blob is never visible, even after a crash.
+A killed writer leaves only a temporary file, whose name is not a valid key.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from decodiloco.store.blobs import (
 )
 
 MAPPED_BYTES_MIN = 4 * 1024 * 1024
-"""Shorter ranges are copied: each mapping holds a file open for as long as it is looked at."""
+"""Shorter ranges are copied: each mapping keeps a file descriptor open while it is in use."""
 
 WRITE_BYTES_MAX = 64 * 1024 * 1024
 
@@ -47,18 +47,18 @@ class LocalStore:
     def put(self, key: str, parts: Sequence[Part]) -> None:
         path = self._path(key)
         body = JoinedParts(parts)
-        with self._translate_errors(f"cannot take blob {key}"):
+        with self._translate_errors(f"cannot write blob {key}"):
             self._make_durable_folder(path.parent)
-            held_bytes = _file_size(path)
-            if held_bytes is None:
-                held_bytes = _write(path, body)
+            stored_bytes = _file_size(path)
+            if stored_bytes is None:
+                stored_bytes = _write(path, body)
             # Also when another process wrote it: its name may not have reached the disk yet.
             _sync_folder(path.parent)
-        check_same_size(key, held_bytes, body.nbytes)
+        check_same_size(key, stored_bytes, body.nbytes)
 
     def read(self, key: str, start: int, stop: int, bypass_cache: bool = False) -> Part:
         path = self._path(key)
-        with self._translate_errors(f"cannot give blob {key}"):
+        with self._translate_errors(f"cannot give blob {key}"):  # recorded on the tape
             try:
                 descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC | os.O_NONBLOCK)
             except (FileNotFoundError, NotADirectoryError):
@@ -75,7 +75,7 @@ class LocalStore:
                 os.close(descriptor)
 
     def size(self, key: str) -> int | None:
-        with self._translate_errors(f"cannot look for blob {key}"):
+        with self._translate_errors(f"cannot stat blob {key}"):
             return _file_size(self._path(key))
 
     def keys(self, prefix: str) -> list[str]:
@@ -91,18 +91,18 @@ class LocalStore:
         return sorted(found)
 
     def delete(self, key: str) -> None:
-        gone = suppress(FileNotFoundError, NotADirectoryError)
-        with self._translate_errors(f"cannot delete blob {key}"), gone:
-            self._path(key).unlink()  # its folder stays: others put into it at any moment
+        missing_ok = suppress(FileNotFoundError, NotADirectoryError)
+        with self._translate_errors(f"cannot delete blob {key}"), missing_ok:
+            self._path(key).unlink()  # keep the folder: another writer may be using it
 
     def close(self) -> None:
-        """Nothing is held open."""
+        """There are no connections to close."""
 
     def _path(self, key: str) -> Path:
         return self.folder / checked_key(key)
 
     def _make_durable_folder(self, folder: Path) -> None:
-        """Makes a folder and all above it, and their names durable, once in this store's life."""
+        """Create and sync a folder and its parents, once per store object."""
         if folder in self._durable_folders:
             return
         if folder.parent != folder:
@@ -114,7 +114,6 @@ class LocalStore:
 
     @contextmanager
     def _translate_errors(self, what: str) -> Iterator[None]:
-        """Says what the file system said, and what to do about it."""
         try:
             yield
         except OSError as error:
@@ -122,12 +121,11 @@ class LocalStore:
             if error.errno in _FULL:
                 raise StoreUnreachable(f"{reason}; free some space, then go on") from error
             if error.errno in _DENIED:
-                raise StoreDenied(f"{reason}; let this user write to the folder") from error
+                raise StoreDenied(f"{reason}; give this user write access to it") from error
             raise StoreUnreachable(reason) from error
 
 
 def _raise_unless_missing(error: OSError) -> None:
-    """A walk's error, but for a folder that was never made."""
     if not isinstance(error, FileNotFoundError | NotADirectoryError):
         raise error
 
@@ -141,9 +139,9 @@ def _file_size(path: Path) -> int | None:
 
 
 def _write(path: Path, body: JoinedParts) -> int:
-    """Writes the blob aside and links it; returns the size of whichever blob has the name now."""
-    aside = path.parent / f".tmp-{secrets.token_hex(8)}"
-    descriptor = os.open(aside, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o644)
+    """Write and link a blob. Returns the size at `path`, where another writer may have won."""
+    temporary = path.parent / f".tmp-{secrets.token_hex(8)}"
+    descriptor = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o644)
     try:
         try:
             for view in body:
@@ -153,15 +151,15 @@ def _write(path: Path, body: JoinedParts) -> int:
             os.fsync(descriptor)
         finally:
             os.close(descriptor)
-        return _link(aside, path, body.nbytes)
+        return _link(temporary, path, body.nbytes)
     finally:
-        aside.unlink(missing_ok=True)
+        temporary.unlink(missing_ok=True)
 
 
-def _link(aside: Path, path: Path, size_bytes: int) -> int:
+def _link(temporary: Path, path: Path, size_bytes: int) -> int:
     """Gives the finished file its name, unless another writer was first."""
     try:
-        os.link(aside, path)
+        os.link(temporary, path)
     except FileExistsError:
         return path.stat().st_size
     except OSError as error:
@@ -169,7 +167,7 @@ def _link(aside: Path, path: Path, size_bytes: int) -> int:
             raise
         # No hard links here. A rename also shows the whole blob or none; it may replace a blob
         # of the same key, which has the same bytes.
-        aside.rename(path)
+        temporary.rename(path)
     return size_bytes
 
 
@@ -185,12 +183,12 @@ def _sync_folder(folder: Path) -> None:
 
 
 def _map_range(descriptor: int, start: int, stop: int) -> memoryview:
-    """The range as a view of the file itself; the mapping ends when nobody looks at it."""
-    before = start % mmap.ALLOCATIONGRANULARITY
+    """Memory-map a range. It is unmapped when the last view is garbage-collected."""
+    padding = start % mmap.ALLOCATIONGRANULARITY
     mapping = mmap.mmap(
-        descriptor, before + stop - start, access=mmap.ACCESS_READ, offset=start - before
+        descriptor, padding + stop - start, access=mmap.ACCESS_READ, offset=start - padding
     )
-    return memoryview(mapping)[before:]
+    return memoryview(mapping)[padding:]
 
 
 def _read_range(descriptor: int, start: int, stop: int) -> bytes:

@@ -1,4 +1,4 @@
-"""Blobs in a dictionary: the reference body of the store, shared by all threads of the process."""
+"""A thread-safe blob store in a dictionary: the reference implementation."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ _stores_lock = Lock()
 
 
 class MemoryStore:
-    """A store that lives as long as the process."""
+    """A store whose blobs last as long as the process."""
 
     def __init__(self, name: str) -> None:
         self.url = f"memory://{check_name(name, 'store')}"
@@ -31,8 +31,8 @@ class MemoryStore:
     def put(self, key: str, parts: Sequence[Part]) -> None:
         blob = b"".join(JoinedParts(parts))
         with self._lock:
-            held = self._blobs.setdefault(checked_key(key), blob)
-        check_same_size(key, len(held), len(blob))
+            stored = self._blobs.setdefault(checked_key(key), blob)
+        check_same_size(key, len(stored), len(blob))
 
     def read(self, key: str, start: int, stop: int, bypass_cache: bool = False) -> Part:
         blob = self._blobs.get(checked_key(key))
@@ -55,7 +55,7 @@ class MemoryStore:
             self._blobs.pop(checked_key(key), None)
 
     def close(self) -> None:
-        """Nothing is held open: whoever opens this name again finds the same blobs."""
+        """The blobs stay available to the next `memory_store` call with this name."""
 
 
 def memory_store(name: str) -> MemoryStore:

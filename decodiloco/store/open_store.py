@@ -1,4 +1,4 @@
-"""Opens the store at an address. The one place that knows all bodies of the port."""
+"""Selects the store implementation for a URL."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ def open_store(url: str, endpoint: str | None = None) -> BlobStore:
     """The store at `memory://name`, `file:///folder` or `s3://bucket/prefix`.
 
     `endpoint` is the address of an S3 server that is not AWS. Raises ConfigInvalid for any other
-    address: an unknown place never falls back to a default one.
+    URL; there is no default store.
     """
     scheme, separator, rest = url.partition("://")
     if not separator or scheme not in ("memory", "file", "s3"):

@@ -1,8 +1,8 @@
-"""What each role needs of the object store, as policies in the language of AWS IAM.
+"""AWS IAM policies that give each role the minimum access to the object store.
 
-From the prefixes of `decodiloco.store.keys` alone. Blobs are made once and never overwritten: a
-put must say that it makes something new. Besides the operator only a syncer may delete, what a
-sweep may: whoever steals its key can empty the run, but for its opening and its archive.
+Blobs are never overwritten, so the bucket policy requires conditional puts. Only the operator and
+the syncer, which applies retention, may delete. A stolen syncer key can therefore delete all of a
+run except its opening and its archive.
 """
 
 from __future__ import annotations
@@ -19,30 +19,30 @@ DELETABLE_KINDS = ("delta", "global", "outer", "report", "checkpoint", "snapshot
 
 
 def policy_of(identity: Identity, bucket: str, folder: str = "") -> dict[str, Any]:
-    """The policy for one who has a key, on a bucket and the folder that the store's URL names.
+    """The policy of an identity for the bucket and folder in the store's URL.
 
-    `s3:ListBucket` is there because without it S3 answers "denied" for a blob that is missing.
-    It shows names, which the tape tells anyway, and no bytes.
+    Without `s3:ListBucket`, S3 answers "denied" for a missing blob. Listing reveals only keys,
+    which can be derived from the tape anyway.
     """
     reads, writes = _readable_and_writable(identity)
     arn = f"arn:aws:s3:::{bucket}"
     root = f"{arn}/{folder}/" if folder else f"{arn}/"
     statements: list[dict[str, Any]] = [
         {"Effect": "Allow", "Action": ["s3:ListBucket"], "Resource": [arn]},
-        {"Effect": "Allow", "Action": READ, "Resource": [f"{root}{one}*" for one in reads]},
+        {"Effect": "Allow", "Action": READ, "Resource": [f"{root}{prefix}*" for prefix in reads]},
     ]
     if writes:
-        whole = [f"{root}{one}*" for one in writes]
-        statements.append({"Effect": "Allow", "Action": WRITE, "Resource": whole})
+        writable = [f"{root}{prefix}*" for prefix in writes]
+        statements.append({"Effect": "Allow", "Action": WRITE, "Resource": writable})
     deletes = _deletable_prefixes(identity)
     if deletes:
-        swept = [f"{root}{one}*" for one in deletes]
-        statements.append({"Effect": "Allow", "Action": DELETE, "Resource": swept})
+        deletable = [f"{root}{prefix}*" for prefix in deletes]
+        statements.append({"Effect": "Allow", "Action": DELETE, "Resource": deletable})
     return {"Version": "2012-10-17", "Statement": statements}
 
 
 def deny_overwrites(bucket: str, folder: str = "") -> dict[str, Any]:
-    """A bucket policy by which AWS refuses every put that might overwrite."""
+    """A bucket policy that makes AWS reject every unconditional put."""
     root = f"arn:aws:s3:::{bucket}/{folder}/*" if folder else f"arn:aws:s3:::{bucket}/*"
     return {
         "Version": "2012-10-17",
@@ -62,11 +62,11 @@ def deny_overwrites(bucket: str, folder: str = "") -> dict[str, Any]:
 
 
 def _deletable_prefixes(identity: Identity) -> tuple[str, ...]:
-    """What may be taken away, each ending in a slash; the operator's is all there is."""
-    of = prefixes_of(identity.run)
+    """The prefixes in which a role may delete. The operator's empty prefix matches everything."""
+    prefixes = prefixes_of(identity.run)
     match identity.role:
         case "syncer":
-            return tuple(of[kind] for kind in DELETABLE_KINDS)
+            return tuple(prefixes[kind] for kind in DELETABLE_KINDS)
         case "operator":
             return ("",)
         case _:
@@ -74,24 +74,24 @@ def _deletable_prefixes(identity: Identity) -> tuple[str, ...]:
 
 
 def _readable_and_writable(identity: Identity) -> tuple[tuple[str, ...], tuple[str, ...]]:
-    """What is read and what is written, each ending in a slash."""
-    of = prefixes_of(identity.run)
+    """The prefixes that a role may read, and those that it may write."""
+    prefixes = prefixes_of(identity.run)
     match identity.role:
         case "learner":
-            own = (f"{of['delta']}{identity.id}/", f"{of['checkpoint']}{identity.id}/")
-            # Checkpoints of others: a joiner may borrow moments.
-            return (of["opening"], of["global"], of["checkpoint"], own[0]), own
+            own = (f"{prefixes['delta']}{identity.id}/", f"{prefixes['checkpoint']}{identity.id}/")
+            # A joining learner may take its optimizer state from another learner's checkpoint.
+            return (prefixes["opening"], prefixes["global"], prefixes["checkpoint"], own[0]), own
         case "evaluator":
-            return (of["opening"], of["global"]), ()
+            return (prefixes["opening"], prefixes["global"]), ()
         case "viewer":
-            return (of["run"],), ()
+            return (prefixes["run"],), ()
         case "merger":
-            merged = (of["global"], of["outer"], of["report"])
-            return (of["delta"], *merged), merged
+            merged = (prefixes["global"], prefixes["outer"], prefixes["report"])
+            return (prefixes["delta"], *merged), merged
         case "syncer":
-            made = ("global", "outer", "report", "snapshot", "archive")
-            return (of["run"],), tuple(of[kind] for kind in made)
+            written = ("global", "outer", "report", "snapshot", "archive")
+            return (prefixes["run"],), tuple(prefixes[kind] for kind in written)
         case "operator":
-            return (of["run"],), (of["run"],)
+            return (prefixes["run"],), (prefixes["run"],)
         case "leaf":
             raise AssertionError("a NATS server has no policy")

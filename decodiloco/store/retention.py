@@ -1,7 +1,6 @@
-"""Which facts' bytes are kept below a horizon, and which blobs may go. Pure: facts in, keys out.
+"""Decides which blobs below a horizon are kept and which may be deleted. Pure.
 
-Knows what facts name; must not know how they are read, nor any store's listing: what no fact
-names is never deleted.
+Works from events, not from a store listing: a blob that no event refers to is never deleted.
 """
 
 from __future__ import annotations
@@ -24,7 +23,7 @@ BlobEvent = DeltaOffered | FragmentMerged | CheckpointStored | SnapshotStored
 
 
 class PositionedBlobEvent(NamedTuple):
-    """A fact that names blobs which may go some day, and its position."""
+    """An event whose blobs are subject to retention, and its position."""
 
     position: int
     event: BlobEvent
@@ -34,8 +33,8 @@ class PositionedBlobEvent(NamedTuple):
 class RetainedVersions:
     """What a run needs below its horizon, besides its opening.
 
-    `offers` are the positions of those that were not settled at the horizon; `versions` each
-    fragment's version there, from which merges are made again, and `newest` its newest one.
+    `open_offers` are the positions of offers still undecided at the horizon. Per fragment,
+    `at_horizon` is the version from which merges are recomputed, and `newest` the latest version.
     """
 
     open_offers: Collection[int]
@@ -44,21 +43,21 @@ class RetainedVersions:
 
 
 def has_deletable_blobs(event: Event) -> TypeGuard[BlobEvent]:
-    """Whether what a fact names may go some day: openings and archives never do."""
+    """Whether retention applies to an event's blobs. Openings and archives are never deleted."""
     return isinstance(event, BlobEvent)
 
 
 def positions_kept(
-    facts: Iterable[PositionedBlobEvent], horizon: int, needs: RetainedVersions
+    events: Iterable[PositionedBlobEvent], horizon: int, needs: RetainedVersions
 ) -> tuple[int, ...]:
-    """The positions, in order, of the facts up to the horizon whose bytes are kept.
+    """The sorted positions of the events up to the horizon whose blobs are kept.
 
-    Offers not settled at the horizon; of each fragment the version there and the newest two;
-    and of each learner the newest checkpoint, which its next life, or another's, may take.
+    These are the open offers; each fragment's version at the horizon and its newest two; and each
+    learner's newest checkpoint, which its next incarnation or another learner may load.
     """
     kept: list[int] = []
     checkpoints: dict[str, int] = {}
-    for position, event in facts:
+    for position, event in events:
         if position > horizon:
             continue
         match event:
@@ -75,22 +74,22 @@ def positions_kept(
 
 
 def deletable_blobs(
-    run: str, facts: Iterable[PositionedBlobEvent], horizon: int, kept: Collection[int]
+    run: str, events: Iterable[PositionedBlobEvent], horizon: int, kept: Collection[int]
 ) -> tuple[tuple[str, Manifest], ...]:
-    """Key and manifest of each blob that may be deleted, by key.
+    """Key and manifest of each blob that may be deleted, sorted by key.
 
-    One that a kept fact names, or one above the horizon, stays: a delta that is offered again,
-    or a snapshot that is told again, is one blob and two facts.
+    Two events can share a blob, as when a delta is offered twice or a snapshot is recorded twice.
+    The blob stays if either event is kept or above the horizon.
     """
-    gone: dict[str, Manifest] = {}
-    stays: list[str] = []
-    whole = frozenset(kept)
-    for position, event in facts:
-        named = blobs_named_by(run, event)
-        if position > horizon or position in whole:
-            stays.extend(key for key, _ in named)
+    deletable: dict[str, Manifest] = {}
+    needed: list[str] = []
+    kept_positions = frozenset(kept)
+    for position, event in events:
+        blobs = blobs_named_by(run, event)
+        if position > horizon or position in kept_positions:
+            needed.extend(key for key, _ in blobs)
         else:
-            gone.update(named)
-    for key in stays:
-        gone.pop(key, None)
-    return tuple(sorted(gone.items()))
+            deletable.update(blobs)
+    for key in needed:
+        deletable.pop(key, None)
+    return tuple(sorted(deletable.items()))

@@ -1,8 +1,8 @@
-"""Blobs in an S3 bucket, through s3fs from ordinary threads. Only `keys` lists, and no cache does.
+"""A blob store in an S3 bucket, using s3fs's blocking API. Imported only for s3:// URLs.
 
-One place retries: botocore's and s3fs's own repetitions are off, since they would multiply. A
-PUT carries `If-None-Match`, as a second belt: keys name their content, so a server that ignores
-it replaces a blob by itself. Imported only when an s3 address is opened.
+Only `_retry` retries; botocore's and s3fs's retries are off because they would multiply. Only
+`keys` lists. A PUT carries `If-None-Match` as an extra safeguard: keys are content-addressed, so a
+server that ignores it overwrites a blob with the same bytes.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ from decodiloco.store.s3_errors import ErrorKind, classify_error, to_store_error
 from streams.errors import Failure
 
 BYTES_PER_SECOND_MIN = 256 * 1024
-"""An attempt slower than this is given up: aiohttp waits for `100 Continue` without a limit."""
+"""Slower attempts time out: aiohttp waits for `100 Continue` without a limit."""
 
 PART_BYTES = 16 * 1024 * 1024
 SINGLE_PUT_BYTES_MAX = 2 * PART_BYTES
@@ -56,21 +56,21 @@ T = TypeVar("T")
 
 
 class Credentials(NamedTuple):
-    """A key and its secret. Without them botocore's chain finds, and renews, what it can."""
+    """An access key. Without one, botocore's default chain finds and refreshes credentials."""
 
     key: str
     secret: str
 
     def __repr__(self) -> str:
-        return f"Access(key={self.key!r}, secret=...)"
+        return f"Credentials(key={self.key!r}, secret=...)"
 
 
 class S3Store:
     """A store under a prefix of a bucket.
 
-    `limit_seconds`: how long a request is repeated while the server does not answer, or asks us
-    to slow down. The attempt under way is still finished, so a call may last one attempt longer:
-    the silence that is borne, and the time that the slowest line we serve needs for the bytes.
+    A request is retried for `limit_seconds` while the server is unreachable or throttling. A
+    running attempt is not interrupted, so a call may exceed that by the read timeout plus the
+    transfer time at BYTES_PER_SECOND_MIN.
     """
 
     def __init__(
@@ -113,68 +113,68 @@ class S3Store:
         path = self._object_key(key)
         body = JoinedParts(parts)
         if body.nbytes <= SINGLE_PUT_BYTES_MAX:
-            whole = body.copy_range(0, body.nbytes)
-            created = self._create_object(key, "put_object", Key=path, Body=whole)
-            if not created and whole and self.size(key) == 0:
-                # Of a PUT whose line was cut some servers keep the name, and nothing in it.
-                self._call(key, "put_object", Key=path, Body=whole)
+            data = body.copy_range(0, body.nbytes)
+            created = self._create_object(key, "put_object", Key=path, Body=data)
+            if not created and data and self.size(key) == 0:
+                # Some servers leave an empty object behind after an interrupted PUT.
+                self._call(key, "put_object", Key=path, Body=data)
         else:
-            # Asked first, since a merge made again after a takeover need not be sent again.
+            # Check first: a merge recomputed after a failover may be uploaded already.
             created = self.size(key) is None and self._put_multipart(key, path, body)
         if not created:
-            held_bytes = self.size(key)
-            if held_bytes is None:
-                raise StoreUnreachable(f"{self._describe(key)}: said to be there, but not found")
-            check_same_size(key, held_bytes, body.nbytes)
+            stored_bytes = self.size(key)
+            if stored_bytes is None:
+                raise StoreUnreachable(f"{self._describe(key)}: PUT says it exists, HEAD does not")
+            check_same_size(key, stored_bytes, body.nbytes)
 
     def read(self, key: str, start: int, stop: int, bypass_cache: bool = False) -> Part:
         path = self._object_key(key)
         if start == stop:
-            held_bytes = self.size(key)
-            if held_bytes is None:
+            stored_bytes = self.size(key)
+            if stored_bytes is None:
                 raise BlobMissing(f"blob {key} is not in {self.url}")
-            check_range(key, start, stop, held_bytes)
+            check_range(key, start, stop, stored_bytes)
             return b""
         assert 0 <= start < stop, (start, stop)
         if stop - start <= RANGE_BYTES_MAX:
             return self._read_range(key, path, start, stop, bypass_cache)
-        whole = memoryview(bytearray(stop - start))
+        data = memoryview(bytearray(stop - start))
 
         def fill(begin: int) -> None:
             end = min(begin + RANGE_BYTES_MAX, stop)
-            whole[begin - start : end - start] = self._read_range(
+            data[begin - start : end - start] = self._read_range(
                 key, path, begin, end, bypass_cache
             )
 
         self._map_threads(fill, range(start, stop, RANGE_BYTES_MAX))
-        return whole.toreadonly()
+        return data.toreadonly()
 
     def size(self, key: str) -> int | None:
         path = self._object_key(key)
         try:
-            answer = self._call(key, "head_object", Key=path)
+            response = self._call(key, "head_object", Key=path)
         except BlobMissing:
-            # The answer to HEAD has no body, so it cannot say that the bucket is what is missing.
+            # A HEAD response has no body; only a GET distinguishes a missing bucket.
             with suppress(BlobMissing):
                 self._read_range(key, path, 0, 1)
             return None
-        return int(answer["ContentLength"])
+        return int(response["ContentLength"])
 
     def keys(self, prefix: str) -> list[str]:
-        whole = self._object_key(checked_prefix(prefix)[:-1]) + "/"
-        start = len(whole) - len(prefix)
-        named: dict[str, str] = {"Prefix": whole}
+        path = self._object_key(checked_prefix(prefix)[:-1]) + "/"
+        start = len(path) - len(prefix)
+        request: dict[str, str] = {"Prefix": path}
         found: list[str] = []
         while True:
-            answer = self._call(prefix, "list_objects_v2", **named)
-            names = (str(each["Key"])[start:] for each in answer.get("Contents", ()))
+            response = self._call(prefix, "list_objects_v2", **request)
+            names = (str(entry["Key"])[start:] for entry in response.get("Contents", ()))
             found += [name for name in names if is_key(name)]
-            if not answer.get("IsTruncated"):
+            if not response.get("IsTruncated"):
                 return sorted(found)
-            named["ContinuationToken"] = answer["NextContinuationToken"]
+            request["ContinuationToken"] = response["NextContinuationToken"]
 
     def delete(self, key: str) -> None:
-        with suppress(BlobMissing):  # S3 itself says that it is done, also to what is not there
+        with suppress(BlobMissing):  # unlike AWS, some servers report a missing key
             self._call(key, "delete_object", Key=self._object_key(key))
 
     def close(self) -> None:
@@ -184,38 +184,38 @@ class S3Store:
             self._files.close_session(self._files.loop, client)
 
     def _put_multipart(self, key: str, path: str, body: JoinedParts) -> bool:
-        """Sends equal parts; an upload that fails is taken back, and nothing of it is visible."""
+        """Upload in equal parts; False if the object exists. A failed upload is aborted."""
         part_bytes, size_bytes = PART_BYTES, body.nbytes
         while part_bytes * PARTS_MAX < size_bytes:
             part_bytes *= 2
         upload = self._call(key, "create_multipart_upload", Key=path)["UploadId"]
-        named = {"Key": path, "UploadId": upload}
+        request = {"Key": path, "UploadId": upload}
 
         def send(start: int) -> dict[str, Any]:
             part = body.copy_range(start, min(start + part_bytes, size_bytes))
             number = start // part_bytes + 1
-            answer = self._call(key, "upload_part", PartNumber=number, Body=part, **named)
-            return {"PartNumber": number, "ETag": answer["ETag"]}
+            response = self._call(key, "upload_part", PartNumber=number, Body=part, **request)
+            return {"PartNumber": number, "ETag": response["ETag"]}
 
         try:
             sent = self._map_threads(send, range(0, size_bytes, part_bytes))
             try:
-                complete = {"MultipartUpload": {"Parts": sent}, **named}
+                complete = {"MultipartUpload": {"Parts": sent}, **request}
                 created = self._create_object(key, "complete_multipart_upload", **complete)
             except BlobMissing:
                 # The upload is gone: our own request, whose answer was lost, completed it.
                 return False
         except BaseException:
             with suppress(Failure):
-                self._call(key, "abort_multipart_upload", **named)
+                self._call(key, "abort_multipart_upload", **request)
             raise
         if not created:
             with suppress(Failure):
-                self._call(key, "abort_multipart_upload", **named)
+                self._call(key, "abort_multipart_upload", **request)
         return created
 
     def _create_object(self, key: str, method: str, **request: Any) -> bool:
-        """Sends a request that makes an object; False when one of this name is there."""
+        """Send a request that creates an object; False if it exists already."""
         condition = {"IfNoneMatch": "*"} if self._has_conditional_puts else {}
         try:
             self._call(key, method, **request, **condition)
@@ -226,31 +226,33 @@ class S3Store:
             self._call(key, method, **request)
         return True
 
-    def _read_range(self, key: str, path: str, start: int, stop: int, anew: bool = False) -> bytes:
+    def _read_range(
+        self, key: str, path: str, start: int, stop: int, uncached: bool = False
+    ) -> bytes:
         seconds = self._attempt_seconds(stop - start)
-        if anew:
+        if uncached:
             attempt = partial(sync, self._files.loop, self._read_uncached, path, start, stop)
         else:
-            place = f"{self.bucket}/{path}"
-            attempt = partial(self._files.cat_file, place, start=start, end=stop)
-        got: bytes = self._retry(key, partial(attempt, timeout=seconds))
-        if len(got) > stop - start:
+            location = f"{self.bucket}/{path}"
+            attempt = partial(self._files.cat_file, location, start=start, end=stop)
+        data: bytes = self._retry(key, partial(attempt, timeout=seconds))
+        if len(data) > stop - start:
             raise StoreUnreachable(f"{self._describe(key)}: this server does not read ranges")
-        check_range(key, start, stop, start + len(got))
-        return got
+        check_range(key, start, stop, start + len(data))
+        return data
 
     async def _read_uncached(self, path: str, start: int, stop: int) -> bytes:
-        """Asks, in words of S3's own, that the answer say `no-cache`: a cache can look for that."""
-        answer = await self._files._call_s3(
+        """GET with `response-cache-control=no-cache`, which a caching proxy can match on."""
+        response = await self._files._call_s3(
             "get_object",
             Bucket=self.bucket,
             Key=path,
             Range=f"bytes={start}-{stop - 1}",
             ResponseCacheControl="no-cache",
         )
-        async with answer["Body"] as body:
-            whole: bytes = await body.read()
-        return whole
+        async with response["Body"] as body:
+            data: bytes = await body.read()
+        return data
 
     def _call(self, key: str, method: str, **request: Any) -> Any:
         timeout = self._attempt_seconds(len(request.get("Body", b"")))
@@ -261,7 +263,7 @@ class S3Store:
         return self._read_timeout_seconds + size_bytes / BYTES_PER_SECOND_MIN
 
     def _retry(self, key: str, attempt: Callable[[], T]) -> T:
-        """Repeats what may succeed later, with growing random waits, until the limit."""
+        """Retry transient errors with exponential backoff and jitter until the time limit."""
         deadline = time.monotonic() + self._limit_seconds
         wait_seconds: float = S3_PAUSE_SECONDS_MIN
         while True:
@@ -274,14 +276,14 @@ class S3Store:
                 if kind is ErrorKind.UNSUPPORTED:
                     raise _Unsupported from error
                 pause_seconds = random.uniform(0.5, 1.0) * wait_seconds
-                late = time.monotonic() + pause_seconds > deadline
-                if kind is not ErrorKind.RETRY or late:
+                expired = time.monotonic() + pause_seconds > deadline
+                if kind is not ErrorKind.RETRY or expired:
                     raise to_store_error(error, kind, self._describe(key)) from error
             time.sleep(pause_seconds)
             wait_seconds = min(2 * wait_seconds, S3_PAUSE_SECONDS_MAX)
 
     def _map_threads(self, work: Callable[[int], T], starts: Iterable[int]) -> list[T]:
-        """Does all pieces, in order of their starts; after a failure no further one is begun."""
+        """Map `work` over `starts` in the thread pool. A failure cancels work not yet started."""
         futures = [self._threads.submit(work, start) for start in starts]
         try:
             return [future.result() for future in futures]
@@ -300,19 +302,19 @@ class S3Store:
 
 
 class _AlreadyExists(Exception):
-    """An object of this name is there."""
+    """A conditional put found an existing object."""
 
 
 class _Unsupported(Exception):
-    """The server does not know conditional requests."""
+    """The server does not support conditional requests."""
 
 
 def parse_s3_url(url: str) -> tuple[str, str]:
     """Bucket and prefix of an s3 address; raises ConfigInvalid."""
-    _, at, place = url.removeprefix("s3://").rpartition("@")  # a secret may hold slashes
+    _, at, location = url.removeprefix("s3://").rpartition("@")  # a secret may hold slashes
     if at:
         raise ConfigInvalid(
-            f"store {'s3://' + place!r}: keep credentials out of the address; "
+            f"store {'s3://' + location!r}: keep credentials out of the address; "
             "set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY"
         )
     bucket, _, prefix = url.removeprefix("s3://").partition("/")

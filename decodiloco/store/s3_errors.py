@@ -1,7 +1,7 @@
-"""What an S3 server's refusals, and the libraries' many exceptions, mean to us.
+"""Translates S3 responses and client exceptions into store errors, whose texts reach the tape.
 
-s3fs turns some of botocore's errors into OSErrors and lets others through, aiohttp's among
-them; so every exception is looked at together with its causes.
+s3fs wraps some botocore errors in OSError and passes others through, including aiohttp's, so
+classification walks the chain of causes.
 """
 
 from __future__ import annotations
@@ -32,13 +32,13 @@ from streams.errors import Failure
 class ErrorKind(Enum):
     """What to do about a failed request."""
 
-    ALREADY_EXISTS = "there already"
-    UNSUPPORTED = "not offered"
+    ALREADY_EXISTS = "already exists"
+    UNSUPPORTED = "unsupported"
     MISSING = "missing"
     BUCKET_MISSING = "bucket missing"
-    RANGE_BEYOND_END = "too short"
+    RANGE_BEYOND_END = "range beyond end"
     DENIED = "denied"
-    RETRY = "later"
+    RETRY = "retry"
     REFUSED = "refused"
 
 
@@ -84,15 +84,15 @@ _CONNECTION_ERRORS = (
 
 
 def classify_error(error: BaseException) -> ErrorKind:
-    """What a failed request means; raises `error` again when it is no answer but a bug."""
-    for each in _causes(error):
-        if isinstance(each, ClientError):
-            return _classify_response(each)
-        if isinstance(each, _CREDENTIAL_ERRORS):
+    """Classify a failed request. Re-raises an unrecognized error, since that is a bug."""
+    for cause in _causes(error):
+        if isinstance(cause, ClientError):
+            return _classify_response(cause)
+        if isinstance(cause, _CREDENTIAL_ERRORS):
             return ErrorKind.DENIED
-        if isinstance(each, ParamValidationError | NoRegionError):
+        if isinstance(cause, ParamValidationError | NoRegionError):
             return ErrorKind.REFUSED
-    if any(isinstance(each, _CONNECTION_ERRORS) for each in _causes(error)):
+    if any(isinstance(cause, _CONNECTION_ERRORS) for cause in _causes(error)):
         return ErrorKind.RETRY
     if isinstance(error, BotoCoreError):
         return ErrorKind.REFUSED
@@ -100,8 +100,8 @@ def classify_error(error: BaseException) -> ErrorKind:
 
 
 def to_store_error(error: BaseException, kind: ErrorKind, where: str) -> Failure:
-    """The failure of ours to raise: it names the blob and the place, and what to do next."""
-    said = " ".join(f"{type(error).__name__}: {error}".split())[:300]
+    """The error to raise. `where` describes the blob and the store."""
+    detail = " ".join(f"{type(error).__name__}: {error}".split())[:300]
     match kind:
         case ErrorKind.MISSING:
             return BlobMissing(f"{where} is not there")
@@ -115,24 +115,24 @@ def to_store_error(error: BaseException, kind: ErrorKind, where: str) -> Failure
             return StoreDenied(
                 f"{where}: access is denied. Check AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and "
                 f"the rights on this prefix (without s3:ListBucket, AWS also answers so for a "
-                f"blob that is missing). {said}"
+                f"blob that is missing). {detail}"
             )
         case ErrorKind.RETRY:
             return StoreUnreachable(
-                f"{where}: no answer in time. Check the endpoint and the network. {said}"
+                f"{where}: no answer in time. Check the endpoint and the network. {detail}"
             )
         case _:
-            return StoreUnreachable(f"{where}: the request is refused. {said}")
+            return StoreUnreachable(f"{where}: the request is refused. {detail}")
 
 
 def _causes(error: BaseException) -> Iterator[BaseException]:
     """The error, what caused it, and so on."""
-    seen: BaseException | None = error
+    cause: BaseException | None = error
     for _ in range(10):
-        if seen is None:
+        if cause is None:
             return
-        yield seen
-        seen = seen.__cause__
+        yield cause
+        cause = cause.__cause__
 
 
 def _classify_response(error: ClientError) -> ErrorKind:

@@ -1,7 +1,4 @@
-"""Small blobs that are no tensors (openings, reports, snapshots): whole, in msgpack, checked.
-
-Knows the store's port and manifests; must not know what the bytes say.
-"""
+"""Writes and reads small msgpack blobs (openings, reports, snapshots) in one piece."""
 
 from __future__ import annotations
 
@@ -25,14 +22,11 @@ def put_small(store: BlobStore, key_of: Callable[[Manifest], str], payload: byte
 
 
 def read_small(store: BlobStore, key: str, manifest: Manifest) -> bytes:
-    """The bytes that the manifest names.
-
-    Raises BlobMissing, or BlobCorrupt when what is stored is not what was named.
-    """
+    """Read a blob and verify it against its manifest. Raises BlobMissing or BlobCorrupt."""
     if manifest.bytes > SMALL_BYTES_MAX:
-        raise BlobCorrupt(f"blob {key} is named with {manifest.bytes} bytes; no small blob is")
-    for anew in (False, True):
-        payload = bytes(store.read(key, 0, manifest.bytes, anew))
+        raise BlobCorrupt(f"blob {key}: no small blob is as large as {manifest.bytes} bytes")
+    for bypass_cache in (False, True):
+        payload = bytes(store.read(key, 0, manifest.bytes, bypass_cache))
         if blake3(payload).digest() == manifest.digest:
             return payload
     raise BlobCorrupt(

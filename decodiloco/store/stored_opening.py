@@ -1,8 +1,4 @@
-"""The opening of a run as whoever comes into it reads it: by its first fact, from its store.
-
-Learner, evaluator, syncer and visitor read it here; `replay` reads the bytes in its own way, and
-hands them to the same check.
-"""
+"""Reads a run's opening from its store."""
 
 from __future__ import annotations
 
@@ -14,7 +10,7 @@ from streams.events import RunOpened
 
 
 def read_opening(store: BlobStore, opened: RunOpened) -> Opening:
-    """The opening that RunOpened names: its bytes, and the run, settings and layout in it.
+    """Read the opening and check its digest, run, settings and layout against `RunOpened`.
 
     Raises BlobMissing, BlobCorrupt or StoreUnreachable.
     """

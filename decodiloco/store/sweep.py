@@ -1,7 +1,6 @@
-"""What a horizon let go of, read from the tape and deleted. Thin: what may go is decided beside it.
+"""The I/O of retention: reads events and deletes blobs. `retention` decides which ones.
 
-A sweep may be broken off anywhere and made again: the list comes from the tape alone, and to
-delete what is gone already does nothing.
+A sweep can be interrupted and repeated: its list comes from the tape, and deleting is idempotent.
 """
 
 from __future__ import annotations
@@ -17,9 +16,9 @@ from streams.tape import BATCH_MAX, Tape, read_existing
 async def read_blob_events(
     tape: Tape, kept: Iterable[int], after: int, last: int
 ) -> list[PositionedBlobEvent]:
-    """The facts that name blobs which may go: of these `kept` positions, and of all `after`.
+    """The events with deletable blobs at the `kept` positions and in the range (after, last].
 
-    Raises ChainBroken for a tape that lacks one of them: a kept fact that is passed over is swept.
+    Raises ChainBroken if one is missing, since skipping a kept event could delete its blobs.
     """
     found: list[PositionedBlobEvent] = []
     for position in kept:
@@ -43,7 +42,7 @@ def delete_blobs(store: BlobStore, keys: Iterable[str], check: Callable[[], None
 
 def _with_deletable_blobs(records: Iterable[Envelope]) -> list[PositionedBlobEvent]:
     return [
-        PositionedBlobEvent(each.position, each.event)
-        for each in records
-        if has_deletable_blobs(each.event)
+        PositionedBlobEvent(record.position, record.event)
+        for record in records
+        if has_deletable_blobs(record.event)
     ]

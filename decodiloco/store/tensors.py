@@ -1,9 +1,8 @@
-"""Tensors as one blob and back: a safetensors file that can be checked piece by piece.
+"""Encodes tensors as a safetensors blob whose ranges can be verified independently.
 
-The manifest's digest is the blake3 of the header, and the header holds the blake3 of each 8 MiB
-of payload: one digest commits to everything, and every ranged read is checked by itself.
-Knows the store only as something that reads ranges; waits for nothing and retries nothing but
-what came broken over the wire, or out of a cache.
+The manifest has the blake3 of the header, and the header has the blake3 of each 8 MiB chunk of
+payload. A read that fails its digest is retried once, bypassing caches; nothing else is retried.
+Error texts are recorded on the tape as reasons for leaving a delta out: do not reword them.
 """
 
 from __future__ import annotations
@@ -48,17 +47,17 @@ Floats = npt.NDArray[np.float32]
 
 
 class RangeReader(Protocol):
-    """The side of a BlobStore that is needed here."""
+    """The read method of a BlobStore."""
 
     def read(self, key: str, start: int, stop: int, bypass_cache: bool = False) -> Part:
-        """Exactly `stop - start` bytes; `anew` when those of before were broken."""
+        """See `BlobStore.read`."""
 
 
 @dataclass(frozen=True, slots=True)
 class PreparedBlob:
     """A blob ready to be stored: its parts in order, and the manifest that names it.
 
-    Parts may be the memory of the arrays they were made from: change none before it is stored.
+    Parts may share memory with the source arrays: do not modify those until the blob is stored.
     """
 
     parts: Sequence[Part]
@@ -68,58 +67,56 @@ class PreparedBlob:
 def encode_tensors(
     tensors: Mapping[str, Floats], codec: str, squares: bool = False
 ) -> PreparedBlob:
-    """Code float32 tensors, sorted by name, as one blob.
+    """Encode float32 tensors, sorted by name, as one blob.
 
     `codec` is any of `decodiloco.store.codecs`. With `squares` (deltas) the header carries the sum
     of squares of each tensor as it will be decoded. The same tensors give the same bytes on any
     machine.
     """
     names = sorted(tensors)
-    coded = [(name, encoded_view(tensors[name], codec)) for name in names]
+    encoded = [(name, encoded_view(tensors[name], codec)) for name in names]
     sums = None
     if squares:
-        sums = [square_sum(decode(part, codec, tensors[name].size)) for name, part in coded]
-    return _blob_of_encoded(tensors, coded, codec, sums)
+        sums = [square_sum(decode(part, codec, tensors[name].size)) for name, part in encoded]
+    return _blob_of_encoded(tensors, encoded, codec, sums)
 
 
 def encode_with_residuals(
     tensors: Mapping[str, Floats], codec: str
 ) -> tuple[PreparedBlob, dict[str, Floats]]:
-    """A delta as `encode_tensors` codes it, and what that lost: x - decode(encode(x)), flat."""
-    coded, sums, lost = [], [], {}
+    """Encode a delta like `encode_tensors`; also return x - decode(encode(x)), flattened."""
+    encoded, sums, residuals = [], [], {}
     for name in sorted(tensors):
         part = encoded_view(tensors[name], codec)
         decoded = decode(part, codec, tensors[name].size)
-        coded.append((name, part))
+        encoded.append((name, part))
         sums.append(square_sum(decoded))
-        with np.errstate(all="ignore"):  # what is not finite is judged by the merge
-            lost[name] = np.subtract(tensors[name].reshape(-1), decoded)
-    return _blob_of_encoded(tensors, coded, codec, sums), lost
+        with np.errstate(all="ignore"):  # the merge rejects non-finite deltas
+            residuals[name] = np.subtract(tensors[name].reshape(-1), decoded)
+    return _blob_of_encoded(tensors, encoded, codec, sums), residuals
 
 
 def encode_raw(arrays: Mapping[str, npt.NDArray[Any]]) -> PreparedBlob:
-    """Code arrays of float32, int64 or uint8 as they are (checkpoints).
+    """Encode float32, int64 or uint8 arrays without conversion, for checkpoints.
 
     Wider elements come first, so that all are aligned; within one width, sorted by name.
     """
     dtypes = {name: _raw_dtype(name, array) for name, array in arrays.items()}
     names = sorted(arrays, key=lambda name: (-arrays[name].dtype.itemsize, name))
     payload = [np.ascontiguousarray(arrays[name]).reshape(-1).view(np.uint8).data for name in names]
-    named = [(name, dtypes[name], arrays[name].shape) for name in names]
-    return _build_blob(named, payload, RAW, None)
+    specs = [(name, dtypes[name], arrays[name].shape) for name in names]
+    return _build_blob(specs, payload, RAW, None)
 
 
 def build_header(
-    named: Sequence[tuple[str, str, tuple[int, ...]]],
+    specs: Sequence[tuple[str, str, tuple[int, ...]]],
     chunks: tuple[bytes, ...],
     codec: str,
     sums: Sequence[float] | None = None,
     shapes: tuple[tuple[int, ...], ...] | None = None,
 ) -> tuple[bytes, Manifest]:
-    """A blob's header, and the manifest that names the blob: of (name, dtype, shape) in the order
-    of their bytes, and of the digests of the payload's chunks.
-    """
-    header = BlobHeader(lay_out(named), chunks, None if sums is None else tuple(sums), shapes)
+    """Header and manifest for (name, dtype, shape) in payload order and the chunks' digests."""
+    header = BlobHeader(lay_out(specs), chunks, None if sums is None else tuple(sums), shapes)
     start = render_header(header)
     assert len(start) <= HEADER_BYTES_MAX, f"a header of {len(start)} bytes"
     size_bytes, digest = len(start) + header.payload_bytes, blake3(start).digest()
@@ -127,35 +124,34 @@ def build_header(
 
 
 def open_tensors(store: RangeReader, key: str, manifest: Manifest) -> TensorBlob:
-    """Read and check a blob's header; the payload is read when it is asked for.
+    """Read and check a blob's header; the payload is read on demand.
 
     Raises BlobMissing, or BlobCorrupt when it is not the blob that the manifest names.
     """
     try:
-        start = _read_header(store, key, manifest, anew=False)
+        start = _read_header(store, key, manifest, bypass_cache=False)
     except BlobCorrupt:
-        start = _read_header(store, key, manifest, anew=True)
+        start = _read_header(store, key, manifest, bypass_cache=True)
     size = len(start)
     header = parse_header(start, key)
     if size + header.payload_bytes != manifest.bytes:
         raise BlobCorrupt(f"blob {key}: its tensors do not fill {manifest.bytes} bytes")
     wanted = _DTYPE_OF_CODEC.get(manifest.codec)
     known = _RAW_DTYPES if manifest.codec == RAW else (wanted,)
-    if any(entry.dtype not in known for entry in header.entries) or not _has_matching_shapes(
-        header, manifest
-    ):
+    has_known_dtypes = all(entry.dtype in known for entry in header.entries)
+    if not has_known_dtypes or not _has_matching_shapes(header, manifest):
         raise BlobCorrupt(f"blob {key}: its tensors are not coded in {manifest.codec}")
     return TensorBlob(store, key, manifest, header)
 
 
-def _read_header(store: RangeReader, key: str, manifest: Manifest, anew: bool) -> bytes:
-    """The first bytes of a blob up to its payload: what the manifest's digest is over."""
-    start = bytes(store.read(key, 0, min(FIRST_READ_BYTES, manifest.bytes), anew))
+def _read_header(store: RangeReader, key: str, manifest: Manifest, bypass_cache: bool) -> bytes:
+    """Read the header's bytes and verify them against the manifest's digest."""
+    start = bytes(store.read(key, 0, min(FIRST_READ_BYTES, manifest.bytes), bypass_cache))
     size = LENGTH_BYTES + int.from_bytes(start[:LENGTH_BYTES], "little")
     if size > min(manifest.bytes, HEADER_BYTES_MAX) or len(start) < LENGTH_BYTES:
         raise BlobCorrupt(f"blob {key}: a header of {size} bytes in {manifest.bytes}")
     if size > len(start):
-        start += bytes(store.read(key, len(start), size, anew))
+        start += bytes(store.read(key, len(start), size, bypass_cache))
     if blake3(start[:size]).digest() != manifest.digest:
         raise BlobCorrupt(f"blob {key}: its header does not match {manifest.digest.hex()[:16]}")
     return start[:size]
@@ -168,7 +164,7 @@ def read_tensors(store: RangeReader, key: str, manifest: Manifest) -> dict[str, 
 
 
 def read_raw(store: RangeReader, key: str, manifest: Manifest) -> dict[str, npt.NDArray[Any]]:
-    """Read and check a whole blob that `encode_raw` made, in the order of its bytes."""
+    """Read and check a whole blob that `encode_raw` made, in payload order."""
     blob = open_tensors(store, key, manifest)
     return {name: blob.read_raw(name) for name in blob.names}
 
@@ -185,38 +181,37 @@ class TensorBlob:
         key: str,
         manifest: Manifest,
         header: BlobHeader,
-        feed: Callable[[int], memoryview] | None = None,
+        source: Callable[[int], memoryview] | None = None,
     ) -> None:
         self.key = key
         self.codec = manifest.codec
         self._store = store
         self._manifest = manifest
         self._header = header
-        self._chunk_source = self.read_chunk if feed is None else feed
+        self._chunk_source = self.read_chunk if source is None else source
         self._payload_start = manifest.bytes - header.payload_bytes
-        self._entries = {entry.name: place for place, entry in enumerate(header.entries)}
+        self._entries = {entry.name: index for index, entry in enumerate(header.entries)}
         self._lock = threading.Lock()
         self._cached_chunk: tuple[int, memoryview] | None = None
 
     @property
     def names(self) -> tuple[str, ...]:
-        """The tensors' names, in the order of their bytes."""
+        """The tensors' names, in payload order."""
         return tuple(self._entries)
 
     def shape(self, name: str) -> tuple[int, ...]:
-        """The shape of one tensor."""
-        place, shapes = self._entries[name], self._header.shapes
-        return self._header.entries[place].shape if shapes is None else shapes[place]
+        index, shapes = self._entries[name], self._header.shapes
+        return self._header.entries[index].shape if shapes is None else shapes[index]
 
     def squares(self, name: str) -> float | None:
-        """The sum of squares that the header says the tensor has; None if it says nothing."""
+        """The tensor's sum of squares according to the header, if the header has sums."""
         sums = self._header.squares
         return None if sums is None else sums[self._entries[name]]
 
     def iter_elements(self, name: str, elements_max: int) -> Iterator[Floats]:
         """The tensor's elements, float32 and 1-D, in order, `elements_max` at a time.
 
-        Each is checked before it is given. Raises BlobMissing or BlobCorrupt.
+        Only verified data is yielded. Raises BlobMissing or BlobCorrupt.
         """
         blocks = QUANTIZERS.get(self.codec)
         assert blocks is None or elements_max % blocks.elements == 0, "whole blocks at a time"
@@ -224,8 +219,8 @@ class TensorBlob:
         for first in range(0, elements, elements_max):
             yield self._read_elements(name, first, min(first + elements_max, elements))
 
-    def iter_bf16_words(self, name: str, elements_max: int) -> Iterator[npt.NDArray[np.uint16]]:
-        """The same of a bf16 blob, not decoded: the upper halves of the float32 words."""
+    def iter_bf16_bits(self, name: str, elements_max: int) -> Iterator[npt.NDArray[np.uint16]]:
+        """Like `iter_elements`, but yields the undecoded bit patterns of a bf16 blob."""
         assert self.codec == "bf16", self.codec
         entry = self._entry(name)
         for start in range(entry.start, entry.stop, elements_max * 2):
@@ -245,19 +240,19 @@ class TensorBlob:
         return values.reshape(entry.shape).copy()
 
     def _read_elements(self, name: str, first: int, last: int) -> Floats:
-        """These elements; the first of them begins a block, where the codec has blocks."""
+        """Decode elements [first, last). For int8 and int4, `first` must start a block."""
         origin = self._entry(name).start
         start, stop = (origin + encoded_bytes(count, self.codec) for count in (first, last))
         try:
             return decode(self._read_payload(start, stop), self.codec, last - first)
-        except ValueError as why:
-            raise BlobCorrupt(f"blob {self.key}: {name}: {why}") from None
+        except ValueError as error:
+            raise BlobCorrupt(f"blob {self.key}: {name}: {error}") from None
 
     def _entry(self, name: str) -> TensorEntry:
         return self._header.entries[self._entries[name]]
 
     def _read_payload(self, start: int, stop: int) -> Part:
-        """Checked bytes of the payload: a view where they lie in one chunk, else a copy."""
+        """Verified payload bytes: a view if they are within one chunk, else a copy."""
         first, last = start // CHUNK_BYTES, max(start, stop - 1) // CHUNK_BYTES
         if start == stop:
             return b""
@@ -269,57 +264,55 @@ class TensorBlob:
 
     @property
     def chunk_count(self) -> int:
-        """How many chunks of at most 8 MiB the payload has."""
         return len(self._header.chunks)
 
-    def with_chunk_source(self, feed: Callable[[int], memoryview]) -> TensorBlob:
-        """The same blob, opened once more, whose chunks `feed` gives: checked, by their number."""
-        return TensorBlob(self._store, self.key, self._manifest, self._header, feed)
+    def with_chunk_source(self, source: Callable[[int], memoryview]) -> TensorBlob:
+        """A new reader of this blob that gets its verified chunks from `source(index)`."""
+        return TensorBlob(self._store, self.key, self._manifest, self._header, source)
 
     def read_chunk(self, index: int, store: RangeReader | None = None) -> memoryview:
-        """One checked chunk, from another store if one is named; it is not kept.
+        """Read and verify one chunk without caching it, from `store` if given.
 
-        A broken one is read once more, anew: the wire may be at fault, or a cache. Raises
+        Retries a digest mismatch once, since the network or a cache may be at fault. Raises
         BlobMissing or BlobCorrupt.
         """
         start = index * CHUNK_BYTES
         stop = min(start + CHUNK_BYTES, self._header.payload_bytes)
-        for anew in (False, True):
+        for bypass_cache in (False, True):
             read = (store or self._store).read(
-                self.key, self._payload_start + start, self._payload_start + stop, anew
+                self.key, self._payload_start + start, self._payload_start + stop, bypass_cache
             )
             if blake3(read).digest() == self._header.chunks[index]:
                 return memoryview(read)
         raise BlobCorrupt(f"blob {self.key}: chunk {index} does not match its digest")
 
     def _read_cached_chunk(self, index: int) -> memoryview:
-        """The chunk that is held, or else a new one."""
         with self._lock:
             if self._cached_chunk is None or self._cached_chunk[0] != index:
-                self._cached_chunk = None  # two are never held at once
+                self._cached_chunk = None  # free the old chunk before loading the next
                 self._cached_chunk = index, self._chunk_source(index)
             return self._cached_chunk[1]
 
 
 def _blob_of_encoded(
     tensors: Mapping[str, Floats],
-    coded: Sequence[tuple[str, memoryview]],
+    encoded: Sequence[tuple[str, memoryview]],
     codec: str,
     sums: Sequence[float] | None,
 ) -> PreparedBlob:
-    """One blob of coded tensors. Where a tensor is coded bytes, the header tells its shape, too."""
-    dtype, payload = _DTYPE_OF_CODEC[codec], [part for _, part in coded]
-    shapes = tuple(tensors[name].shape for name, _ in coded)
+    """Assemble encoded tensors. The header of a quantized blob also has the decoded shapes."""
+    dtype, payload = _DTYPE_OF_CODEC[codec], [part for _, part in encoded]
+    shapes = tuple(tensors[name].shape for name, _ in encoded)
     if codec not in QUANTIZERS:
-        named = [(name, dtype, tensors[name].shape) for name, _ in coded]
-        return _build_blob(named, payload, codec, sums)
+        specs = [(name, dtype, tensors[name].shape) for name, _ in encoded]
+        return _build_blob(specs, payload, codec, sums)
     return _build_blob(
-        [(name, dtype, (part.nbytes,)) for name, part in coded], payload, codec, sums, shapes
+        [(name, dtype, (part.nbytes,)) for name, part in encoded], payload, codec, sums, shapes
     )
 
 
 def _has_matching_shapes(header: BlobHeader, manifest: Manifest) -> bool:
-    """Whether each tensor's shape fits its bytes: they are one thing but where these are coded."""
+    """Whether exactly the quantized blobs have decoded shapes, and these fit their sizes."""
     if manifest.codec not in QUANTIZERS:
         return header.shapes is None
     return header.shapes is not None and all(
@@ -329,27 +322,27 @@ def _has_matching_shapes(header: BlobHeader, manifest: Manifest) -> bool:
 
 
 def _build_blob(
-    named: Sequence[tuple[str, str, tuple[int, ...]]],
+    specs: Sequence[tuple[str, str, tuple[int, ...]]],
     payload: Sequence[memoryview],
     codec: str,
     sums: Sequence[float] | None,
     shapes: tuple[tuple[int, ...], ...] | None = None,
 ) -> PreparedBlob:
-    start, manifest = build_header(named, _chunk_digests(payload), codec, sums, shapes)
+    start, manifest = build_header(specs, _chunk_digests(payload), codec, sums, shapes)
     return PreparedBlob((start, *(part for part in payload if part.nbytes)), manifest)
 
 
 def _chunk_digests(payload: Iterable[memoryview]) -> tuple[bytes, ...]:
-    digests, hasher, room = [], blake3(), CHUNK_BYTES
+    digests, hasher, remaining = [], blake3(), CHUNK_BYTES
     for part in payload:
         while part.nbytes:
-            piece, part = part[:room], part[room:]
+            piece, part = part[:remaining], part[remaining:]
             hasher.update(piece)
-            room -= piece.nbytes
-            if room == 0:
+            remaining -= piece.nbytes
+            if remaining == 0:
                 digests.append(hasher.digest())
-                hasher, room = blake3(), CHUNK_BYTES
-    if room < CHUNK_BYTES:
+                hasher, remaining = blake3(), CHUNK_BYTES
+    if remaining < CHUNK_BYTES:
         digests.append(hasher.digest())
     return tuple(digests)
 
@@ -358,4 +351,4 @@ def _raw_dtype(name: str, array: npt.NDArray[Any]) -> str:
     for tag, dtype in _RAW_DTYPES.items():
         if array.dtype == dtype:
             return tag
-    raise AssertionError(f"{name}: {array.dtype} is none of {', '.join(_RAW_DTYPES)}")
+    raise AssertionError(f"{name}: {array.dtype} is not one of {', '.join(_RAW_DTYPES)}")
