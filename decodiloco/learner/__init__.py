@@ -1,1 +1,1 @@
-"""An independent trainer that never waits. Meets the syncer only in the record."""
+"""A trainer that never waits. It reaches the syncer only through messages and blobs."""

@@ -1,4 +1,4 @@
-"""Merged fragments put into live parameters, between two steps, on the training thread."""
+"""Writes merged fragments into the live parameters, between two steps on the training thread."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ def write(parameters: Mapping[str, torch.Tensor], merged: Arrays, alpha: float) 
 
     live <- alpha * live + (1 - alpha) * merged, in float32, then rounded to the live dtype;
     alpha = 0 overwrites (paper section D.1). The anchor is what the live tensor then holds, as
-    float32. It may be the merged arrays themselves, which nobody writes into.
+    float32. It may share memory with `merged`, so both are read-only.
     """
     anchor: Arrays = {}
     with torch.no_grad():
@@ -44,17 +44,17 @@ def add_progress(parameters: Mapping[str, torch.Tensor], merged: Arrays, since: 
 
 
 def round_to_live_dtype(parameters: Mapping[str, torch.Tensor], arrays: Arrays) -> Arrays:
-    """Float32 arrays as the live tensors would hold them, in memory of their own."""
-    found: Arrays = {}
+    """Returns float32 copies of the arrays, rounded to the dtypes of the live tensors."""
+    rounded: Arrays = {}
     for name, array in arrays.items():
         live, new = parameters[name], torch.from_numpy(array)
         _check_shape(name, new, live)
-        found[name] = new.to(live.dtype).to(torch.float32, copy=True).numpy()
-    return found
+        rounded[name] = new.to(live.dtype).to(torch.float32, copy=True).numpy()
+    return rounded
 
 
 def zero_moments(optimizer: torch.optim.Optimizer) -> None:
-    """Zeroes all that the inner optimizer remembers: every tensor and number of its state."""
+    """Zeroes every tensor and number in the inner optimizer's state."""
     with torch.no_grad():
         for state in optimizer.state.values():
             for key, value in list(state.items()):

@@ -1,8 +1,7 @@
-"""Where a learner's fragments stand: anchors, the copies that were offered, and the live tensors.
+"""The tensors of a learner's anchors and offered copies, independent of the protocol.
 
-Knows tensors and learner steps, no protocol: who was merged is told. All methods belong to the
-thread that trains, between two steps. A life begins with `load` of every fragment; then, at each
-boundary, `copy` what is offered and `adopt` what was merged.
+Call all methods on the training thread, between two steps: `load` for every fragment on joining,
+then `copy` and `adopt` at each step boundary.
 """
 
 from __future__ import annotations
@@ -22,7 +21,7 @@ LiveTensors = Mapping[str, torch.Tensor]
 class Anchors:
     """Each fragment's anchor, and under *carry* its copies by the learner step they were made at.
 
-    The anchor is the merged fragment as the live dtype can hold it; a delta is anchor minus live.
+    The anchor is the merged fragment rounded to the live dtype; a delta is anchor minus live.
     """
 
     def __init__(self, adoption: AdoptionConfig, buffers: HostBuffers | None = None) -> None:
@@ -33,9 +32,9 @@ class Anchors:
         self._copies: dict[int, dict[int, Arrays]] = {}
 
     def load(self, parameters: LiveTensors, fragment: int, arrays: Arrays) -> None:
-        """Overwrites, whatever the settings are: at a join, to heal, and at the run's end.
+        """Overwrites a fragment and drops its copies, regardless of `run.adoption`.
 
-        No later adoption goes back to a copy that was made before.
+        Used on joining, for healing, and at the end of the run.
         """
         self._anchors[fragment] = write(parameters, arrays, alpha=0.0)
         self._copies.pop(fragment, None)
@@ -43,16 +42,16 @@ class Anchors:
     def copy(
         self, parameters: LiveTensors, fragment: int, names: Iterable[str], learner_step: int
     ) -> HostCopy:
-        """The fragment as it stands after this learner step, beside its anchor."""
-        live, arrived = self._buffers.copy_tensors(parameters, names)
-        copy = HostCopy(self._anchors[fragment], live, arrived)
+        """Copies the live fragment to the host and pairs it with its anchor."""
+        live, copied = self._buffers.copy_tensors(parameters, names)
+        copy = HostCopy(self._anchors[fragment], live, copied)
         if self._carry:
-            copy.wait()  # the next boundary may already go back to it
+            copy.wait()  # the next boundary may already read it
             self._copies.setdefault(fragment, {})[learner_step] = live
         return copy
 
     def retain_copies(self, fragment: int, learner_steps: Iterable[int]) -> None:
-        """Lets go of this fragment's copies of all other steps: they can be merged no more."""
+        """Drops the fragment's copies of all other steps, which can no longer be merged."""
         kept = frozenset(learner_steps)
         copies = self._copies.get(fragment, {})
         self._copies[fragment] = {step: copy for step, copy in copies.items() if step in kept}
@@ -60,11 +59,10 @@ class Anchors:
     def adopt(
         self, parameters: LiveTensors, fragment: int, arrays: Arrays, merged_step: int | None
     ) -> None:
-        """A merged version comes into the live tensors: overwritten, blended or carried.
+        """Writes a merged version into the live tensors by overwriting, blending or carrying.
 
-        `merged_step` matters under *carry* only: the learner step of the copy, made since the
-        anchor was set, whose offer is in this version or in one since the anchor; None when
-        there is no such copy.
+        `merged_step` is used under *carry* only. It is the step of this learner's copy that was
+        made and merged between the anchor and this version, or None if there is no such copy.
         """
         if not self._carry:
             self._anchors[fragment] = write(parameters, arrays, self._alpha)
@@ -74,15 +72,15 @@ class Anchors:
         if merged_step is None:
             add_progress(parameters, merged, anchor)
             self._copies[fragment] = {
-                step: round_to_live_dtype(parameters, _moved(copy, anchor, merged))
+                step: round_to_live_dtype(parameters, _rebase(copy, anchor, merged))
                 for step, copy in copies.items()
             }
-        else:  # whatever else was copied from that anchor holds steps that are merged by now
+        else:  # the other copies from that anchor overlap merged steps, so they are dropped
             add_progress(parameters, merged, copies[merged_step])
         self._anchors[fragment] = merged
 
 
-def _moved(copy: Arrays, anchor: Arrays, merged: Arrays) -> Arrays:
-    """A copy as it would stand had it been trained from the merged fragment: float32."""
+def _rebase(copy: Arrays, anchor: Arrays, merged: Arrays) -> Arrays:
+    """Applies a copy's progress since the anchor to the merged fragment, in float32."""
     with np.errstate(all="ignore"):
         return {name: merged[name] + (array - anchor[name]) for name, array in copy.items()}

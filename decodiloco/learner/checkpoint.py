@@ -22,12 +22,10 @@ from streams.sanitize import describe_first_error
 
 RawArrays = dict[str, npt.NDArray[Any]]
 
-MOMENT_PREFIX = (
-    "moment/"  # before the names of moments; what else is in a checkpoint has other ones
-)
+MOMENT_PREFIX = "moment/"  # of the arrays that hold optimizer state
 SCHEMA = 1
 _NOTES = "notes"
-_UNFIT = (
+_MALFORMED_ERRORS = (
     ArithmeticError,
     AttributeError,
     LookupError,
@@ -36,9 +34,9 @@ _UNFIT = (
     ValueError,
     Unreadable,
 )
-"""What torch, numpy and Python say of arrays and notes that no `capture` has made."""
+"""What torch, numpy and Python raise for a malformed checkpoint."""
 _NOTES_BYTES_MAX = 16 * 1024 * 1024
-_PLAIN = {torch.float32: np.float32, torch.int64: np.int64, torch.uint8: np.uint8}
+_NUMPY_DTYPES = {torch.float32: np.float32, torch.int64: np.int64, torch.uint8: np.uint8}
 _DTYPES = {
     str(dtype).removeprefix("torch."): dtype
     for dtype in (
@@ -61,7 +59,7 @@ def capture(
 ) -> RawArrays:
     """The optimizer's state by parameter name, and all random states, copied to the host.
 
-    Moments in float32 go into memory that `buffers` lends, where there are any.
+    If `buffers` is given, float32 moments are copied into its reusable memory.
     """
     names = {id(parameter): name for name, parameter in parameters.items()}
     arrays: RawArrays = {}
@@ -73,13 +71,13 @@ def capture(
             continue
         for key, value in state.items():
             if isinstance(value, torch.Tensor):
-                place = f"{MOMENT_PREFIX}{name}/{key}"
+                array_name = f"{MOMENT_PREFIX}{name}/{key}"
                 if buffers is not None and value.dtype == torch.float32:
-                    arrays[place] = buffers.copy_tensor(value)
+                    arrays[array_name] = buffers.copy_tensor(value)
                 else:
-                    arrays[place] = _to_array(value)
+                    arrays[array_name] = _to_array(value)
                 dtype = str(value.dtype).removeprefix("torch.")
-                tensors.setdefault(name, {})[key] = [place, dtype, list(value.shape)]
+                tensors.setdefault(name, {})[key] = [array_name, dtype, list(value.shape)]
             elif isinstance(value, (int, float, bool)):
                 numbers.setdefault(name, {})[key] = value
     notes = {
@@ -99,10 +97,10 @@ def restore(
     arrays: RawArrays,
     is_own: bool,
 ) -> bool:
-    """Puts captured moments back; with `own`, the random states too.
+    """Restores the optimizer's state and, if `is_own`, the random states.
 
-    False, and nothing changed, when they are those of another kind of optimizer. Raises
-    BlobCorrupt when the arrays are no checkpoint of this model.
+    Returns False and changes nothing if the checkpoint is of another optimizer class. Raises
+    BlobCorrupt if the arrays are not a checkpoint of this model.
     """
     try:
         notes = unpack(arrays[_NOTES].tobytes(), _NOTES_BYTES_MAX)
@@ -110,22 +108,22 @@ def restore(
             return False
         moments = _moments(arrays, notes, parameters)
         random_states = _random_states(arrays, notes["random"]) if is_own else None
-        plain = optimizer.state_dict()
-        plain["state"] = _by_index(optimizer, plain, parameters, moments)
-        _load(optimizer, plain)
-    except _UNFIT as error:
-        told = describe_first_error(error)
-        raise BlobCorrupt(f"a checkpoint that does not fit this model: {told}") from None
+        state_dict = optimizer.state_dict()
+        state_dict["state"] = _by_index(optimizer, state_dict, parameters, moments)
+        _load(optimizer, state_dict)
+    except _MALFORMED_ERRORS as error:
+        detail = describe_first_error(error)
+        raise BlobCorrupt(f"a checkpoint that does not fit this model: {detail}") from None
     if random_states is not None:
         _restore_random(random_states, arrays, parameters)
     return True
 
 
-def _load(optimizer: torch.optim.Optimizer, plain: dict[str, Any]) -> None:
-    """Loads all or nothing: torch has put in what it then finds unfit."""
+def _load(optimizer: torch.optim.Optimizer, state_dict: dict[str, Any]) -> None:
+    """Rolls back on failure: torch installs a state before it validates it."""
     before = optimizer.state_dict()
     try:
-        optimizer.load_state_dict(plain)
+        optimizer.load_state_dict(state_dict)
     except Exception:
         optimizer.load_state_dict(before)
         raise
@@ -136,8 +134,8 @@ def _moments(
 ) -> dict[str, dict[str, Any]]:
     moments: dict[str, dict[str, Any]] = {}
     for name, fields in notes["tensors"].items():
-        for key, (place, dtype, shape) in fields.items():
-            tensor = _to_tensor(arrays[place], _DTYPES[dtype], shape)
+        for key, (array_name, dtype, shape) in fields.items():
+            tensor = _to_tensor(arrays[array_name], _DTYPES[dtype], shape)
             if tensor.ndim and tensor.shape != parameters[name].shape:
                 raise ValueError(f"{name}: {key} has shape {tuple(tensor.shape)}")
             if not bool(torch.isfinite(tensor).all()):
@@ -152,14 +150,14 @@ def _moments(
 
 def _by_index(
     optimizer: torch.optim.Optimizer,
-    plain: Mapping[str, Any],
+    state_dict: Mapping[str, Any],
     parameters: Mapping[str, torch.Tensor],
     moments: Mapping[str, dict[str, Any]],
 ) -> dict[int, dict[str, Any]]:
-    """Moments under the numbers that the optimizer's own state dictionary uses."""
+    """Keys the moments by parameter index, as `optimizer.state_dict()` does."""
     names = {id(parameter): name for name, parameter in parameters.items()}
     found: dict[int, dict[str, Any]] = {}
-    for group, numbered in zip(optimizer.param_groups, plain["param_groups"], strict=True):
+    for group, numbered in zip(optimizer.param_groups, state_dict["param_groups"], strict=True):
         for parameter, index in zip(group["params"], numbered["params"], strict=True):
             name = names.get(id(parameter))
             if name is not None and name in moments:
@@ -169,14 +167,14 @@ def _by_index(
 
 def _to_array(tensor: torch.Tensor) -> npt.NDArray[Any]:
     host = tensor.detach().to(device="cpu", copy=True).contiguous()
-    if host.dtype in _PLAIN:
+    if host.dtype in _NUMPY_DTYPES:
         return host.numpy()
     return host.reshape(-1).view(torch.uint8).numpy()
 
 
 def _to_tensor(array: npt.NDArray[Any], dtype: torch.dtype, shape: Any) -> torch.Tensor:
     tensor = torch.from_numpy(array.copy())
-    if dtype not in _PLAIN:
+    if dtype not in _NUMPY_DTYPES:
         tensor = tensor.view(dtype)
     return tensor.reshape(tuple(shape))
 
@@ -186,8 +184,8 @@ def _capture_random(arrays: RawArrays, parameters: Mapping[str, torch.Tensor]) -
     device = next(iter(parameters.values())).device
     if device.type == "cuda":
         arrays["random/cuda"] = torch.cuda.get_rng_state(device).numpy().copy()
-    version, words, gauss = random.getstate()
-    arrays["random/python"] = np.array(words, np.int64)
+    version, python_keys, gauss = random.getstate()
+    arrays["random/python"] = np.array(python_keys, np.int64)
     kind, keys, position, has_gauss, cached = np.random.get_state(legacy=True)
     arrays["random/numpy"] = np.asarray(keys, np.int64)
     return {
@@ -197,26 +195,26 @@ def _capture_random(arrays: RawArrays, parameters: Mapping[str, torch.Tensor]) -
 
 
 def _random_states(arrays: RawArrays, notes: Mapping[str, Any]) -> tuple[Any, ...]:
-    """The states of torch, Python and numpy, each tried on a generator of its own."""
-    of_torch = torch.from_numpy(arrays["random/torch"].copy())
-    torch.Generator().set_state(of_torch)
+    """The states of torch, Python and numpy, each validated on a scratch generator."""
+    torch_state = torch.from_numpy(arrays["random/torch"].copy())
+    torch.Generator().set_state(torch_state)
     version, gauss = notes["python"]
     next_gauss = None if gauss is None else float(gauss)
-    of_python = (version, tuple(int(word) for word in arrays["random/python"]), next_gauss)
-    random.Random().setstate(of_python)
+    python_state = (version, tuple(int(key) for key in arrays["random/python"]), next_gauss)
+    random.Random().setstate(python_state)
     kind, position, has_gauss, cached = notes["numpy"]
-    of_numpy = (kind, arrays["random/numpy"].astype(np.uint32), position, has_gauss, cached)
-    np.random.RandomState().set_state(of_numpy)
-    return of_torch, of_python, of_numpy
+    numpy_state = (kind, arrays["random/numpy"].astype(np.uint32), position, has_gauss, cached)
+    np.random.RandomState().set_state(numpy_state)
+    return torch_state, python_state, numpy_state
 
 
 def _restore_random(
     states: tuple[Any, ...], arrays: RawArrays, parameters: Mapping[str, torch.Tensor]
 ) -> None:
-    of_torch, of_python, of_numpy = states
-    torch.set_rng_state(of_torch)
+    torch_state, python_state, numpy_state = states
+    torch.set_rng_state(torch_state)
     device = next(iter(parameters.values())).device
     if device.type == "cuda" and "random/cuda" in arrays:
         torch.cuda.set_rng_state(torch.from_numpy(arrays["random/cuda"].copy()), device)
-    random.setstate(of_python)
-    np.random.set_state(of_numpy)
+    random.setstate(python_state)
+    np.random.set_state(numpy_state)

@@ -1,4 +1,4 @@
-"""What a learner's state asks for: at a step boundary, and beside the training thread."""
+"""Derives a learner's pending commands from its state. Pure."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from streams.fast_dataclass import replace
 def boundary_commands(
     state: LearnerState, ahead: Iterable[int] = ()
 ) -> tuple[BoundaryCommand, ...]:
-    """What the training thread owes between two steps, in the order in which it is done.
+    """The commands that the training thread runs between two steps, in order.
 
     Copies come before adoptions, so that work is offered before it is overwritten. `ahead` are
     the rounds that may open before the next boundary.
@@ -37,14 +37,14 @@ def boundary_commands(
 
 
 def background_commands(state: LearnerState) -> tuple[BackgroundCommand, ...]:
-    """What may be done beside training: fetch merged versions, answer open rounds."""
+    """Downloads of merged versions and uploads for open rounds, which run during training."""
     if not state.is_active:
         return ()
     return (*_fetches(state), *_offers(state))
 
 
 def fragments_to_copy(state: LearnerState, ahead: Iterable[int] = ()) -> tuple[int, ...]:
-    """Fragments worth a copy now: of rounds that want an answer, or soon will."""
+    """Fragments with unmerged work whose round awaits an offer or opens soon."""
     soon = {fragment_of_round(number, len(state.fragments)) for number in ahead}
     return tuple(
         index
@@ -57,7 +57,7 @@ def fragments_to_copy(state: LearnerState, ahead: Iterable[int] = ()) -> tuple[i
 
 
 def is_mergeable(state: LearnerState, copy: FragmentCopy) -> bool:
-    """Whether an offer of this copy could be merged: new work, not too old, merged nowhere."""
+    """Whether an offer of this copy could be merged: it has unmerged work and is not too stale."""
     fragment = state.fragments[copy.fragment]
     stale = fragment.newest - copy.base.version
     return (
@@ -69,7 +69,7 @@ def is_mergeable(state: LearnerState, copy: FragmentCopy) -> bool:
 
 
 def copies_in_use(state: LearnerState) -> tuple[frozenset[int], ...]:
-    """Of each fragment, the steps of copies whose offers may be merged, or are and not adopted."""
+    """Per fragment, the steps of copies that may still be merged or whose merge is not adopted."""
     steps: list[set[int]] = [
         {fragment.merged_step}
         if fragment.merged_step_since_anchor(fragment.newest) is not None
@@ -91,7 +91,7 @@ def copies_in_use(state: LearnerState) -> tuple[frozenset[int], ...]:
 def adoptable_versions(state: LearnerState) -> tuple[tuple[int, int], ...]:
     """Pairs of fragment and version that may be put into the model now.
 
-    A refresh waits until every fragment is at hand and then writes all of them at once.
+    A refresh waits until every fragment is fetched and then writes all of them at once.
     """
     if state.refresh == "close":
         assert state.closed is not None
@@ -122,12 +122,12 @@ def _at_boundary(state: LearnerState, ahead: tuple[int, ...]) -> Iterator[Bounda
         yield AdoptVersions(versions, state.refresh)
     if not (state.checkpointing or state.closed or state.refresh):
         since_steps = state.learner_step - state.checkpointed_step
-        if since_steps >= state.opening.run.checkpoint_steps or _must_speak(state):
+        if since_steps >= state.opening.run.checkpoint_steps or _must_prove_alive(state):
             yield StoreCheckpoint(state.learner_step)
 
 
-def _must_speak(state: LearnerState) -> bool:
-    """Whether we are taken for dead and have no other word to say: no round may be open then."""
+def _must_prove_alive(state: LearnerState) -> bool:
+    """A lost learner with no pending message sends a checkpoint, as no round may be open."""
     return state.lost and state.in_flight is None and not (state.drafts or state.making)
 
 
@@ -145,7 +145,7 @@ def _fetches(state: LearnerState) -> Iterator[FetchVersion]:
 
 
 def _offers(state: LearnerState) -> Iterator[OfferDelta]:
-    """One delta of a fragment is made at a time, so that its offers are said in their order."""
+    """One upload per fragment at a time, so that its offers are sent in order."""
     if state.refresh or state.closed:
         return
     busy = [copy.fragment for copy in state.making]
@@ -165,5 +165,5 @@ def _wants_answer(fragment: FragmentState) -> bool:
 
 
 def _is_free(fragment: FragmentState, base_version: int, base_step: int) -> bool:
-    """Whether work from this base overlaps nothing of ours that is merged."""
+    """Whether work since this base overlaps none of this learner's merged steps."""
     return base_version >= fragment.merged_version and base_step >= fragment.merged_step

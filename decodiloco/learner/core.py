@@ -1,6 +1,6 @@
 """A learner without threads, clocks or sockets: its state, its tensors and its jobs.
 
-The session drives it with a training thread and a network thread. A test can drive it by hand:
+The session drives it with a training thread and a network thread. A test can drive it directly:
 
     core = LearnerCore(opening, "a", parameters, optimizer)
     for envelope in tape: core.fold(envelope)
@@ -160,14 +160,18 @@ class LearnerCore:
 
         Raises BlobCorrupt where one that the tape names is missing or invalid.
         """
-        wanted = [one for one in self.state.residuals if one.position in stored.residuals]
+        wanted = [
+            residual for residual in self.state.residuals if residual.position in stored.residuals
+        ]
         return residuals_from_arrays(arrays, wanted, self.layout, self.run.codecs.delta)
 
     def restore_residuals(self, found: Mapping[int, CodedResidual]) -> None:
         """Continues with these residuals, as returned by `read_residuals`."""
-        for one in self.state.residuals:
-            if one.position in found:
-                self._residuals.put(one.fragment, one.learner_step, found[one.position])
+        for residual in self.state.residuals:
+            if residual.position in found:
+                self._residuals.put(
+                    residual.fragment, residual.learner_step, found[residual.position]
+                )
         self.fold(local.ResidualsRestored(tuple(found)))
 
     # On the training thread, between two steps.
@@ -231,7 +235,7 @@ class LearnerCore:
     # Jobs, beside the training thread.
 
     def take_jobs(self) -> list[Job]:
-        """Hands out each job once; report it with `complete_job` or `fail_job`."""
+        """Returns each job once; report it with `complete_job` or `fail_job`."""
         with self._lock:
             jobs: list[Job] = [] if self.state.ended_by else [*self._captured]
             self._captured.clear()
@@ -337,7 +341,7 @@ class LearnerCore:
         with self._lock:
             state = self.state
             held = residuals.to_store(state)
-            positions = tuple(one.position for one in held)
+            positions = tuple(residual.position for residual in held)
             coded = dict(zip(positions, self._residuals.get(held), strict=True))
             arrays |= residuals_to_arrays(coded)
             self._captured.append(
@@ -367,7 +371,7 @@ class LearnerCore:
         )
 
     def _keep_residual(self, copy: FragmentCopy, residual: CodedResidual | None) -> None:
-        """Keeps the residual of an offer, and drops those whose offers cannot be merged any more."""
+        """Keeps an offer's residual and drops those of offers that can no longer be merged."""
         if residual is not None:
             with self._lock:
                 self._residuals.put(copy.fragment, copy.learner_step, residual)

@@ -1,4 +1,4 @@
-"""What a learner did to a fragment, as a blob: anchor minus live parameters."""
+"""Computes and encodes a fragment's delta: anchor minus live parameters."""
 
 from __future__ import annotations
 
@@ -14,11 +14,11 @@ from decodiloco.store.tensors import PreparedBlob, encode_tensors
 def compute_delta(copy: HostCopy) -> Arrays:
     """delta = anchor - live, per tensor, in float32 (paper section D.2).
 
-    The anchor is what stood in the live tensor after the last adoption, so that a fragment
+    The anchor is the live tensor's value after the last adoption, so that a fragment
     without training has a delta of exactly zero, whatever the tensor's dtype.
     """
     copy.wait()
-    with np.errstate(all="ignore"):  # what is not finite is judged by the merge, and recorded
+    with np.errstate(all="ignore"):  # the merge detects and records non-finite values
         return {name: np.subtract(copy.base[name], live) for name, live in copy.live.items()}
 
 
@@ -27,7 +27,7 @@ def encode_delta(
 ) -> tuple[PreparedBlob, CodedResidual | None]:
     """The delta in the run's codec; its header carries each tensor's sum of squares.
 
-    With `residuals`, be it none of them, these are in it, and it has a residual of its own.
+    Unless `residuals` is None, adds them to the delta and also returns the new residual.
     """
     delta = compute_delta(copy)
     if residuals is None:

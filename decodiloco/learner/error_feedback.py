@@ -1,8 +1,7 @@
-"""The numbers of error feedback: what coding lost of a delta, kept, and added to a later one.
+"""The arithmetic of error feedback: a delta's coding error is added to a later delta.
 
-A residual is coded itself, in the run's codec, so that it takes little memory and little of a
-checkpoint. Knows tensors, fragments and steps; which residual is whose is told by
-`decodiloco.learner.residuals`.
+Residuals are encoded in the run's codec to keep memory and checkpoints small.
+`decodiloco.learner.residuals` decides which residual is added to which delta.
 """
 
 from __future__ import annotations
@@ -22,41 +21,41 @@ from decodiloco.store.tensors import PreparedBlob, encode_with_residuals
 CodedResidual = Mapping[str, bytes]  # a residual: the coded elements of each tensor
 
 Arrays = Mapping[str, npt.NDArray[np.float32]]
-RESIDUAL_PREFIX = "residual/"  # before the names of residuals in a checkpoint
+RESIDUAL_PREFIX = "residual/"  # of the arrays that hold residuals in a checkpoint
 
 
 def add_residuals(delta: Arrays, residuals: Sequence[CodedResidual], codec: str) -> Arrays:
     """x = delta + residuals, added in their order, in float32."""
-    with np.errstate(all="ignore"):  # what is not finite is judged by the merge, and recorded
-        return {name: _with(array, name, residuals, codec) for name, array in delta.items()}
+    with np.errstate(all="ignore"):  # the merge detects and records non-finite values
+        return {name: _add(array, name, residuals, codec) for name, array in delta.items()}
 
 
-def encode_with_residual(whole: Arrays, codec: str) -> tuple[PreparedBlob, CodedResidual]:
+def encode_with_residual(delta: Arrays, codec: str) -> tuple[PreparedBlob, CodedResidual]:
     """The blob of x, and its residual.
 
     With C the coding of the run, the blob holds C(x), and the residual is C(x - C(x)): the second
     coding loses about a fifteenth of it with int4, and less with others.
     """
-    encoded, lost = encode_with_residuals(whole, codec)
+    encoded, lost = encode_with_residuals(delta, codec)
     return encoded, {name: encode(array, codec) for name, array in lost.items()}
 
 
 class ResidualStore:
-    """Residuals of one life, by the fragment and the learner step of their offers."""
+    """Residuals of one incarnation, by the fragment and the learner step of their offers."""
 
     def __init__(self) -> None:
         self._residuals: dict[tuple[int, int], CodedResidual] = {}
 
     def put(self, fragment: int, learner_step: int, residual: CodedResidual) -> None:
-        """Keeps the residual of an offer from now on."""
+        """Stores the residual of an offer."""
         self._residuals[fragment, learner_step] = residual
 
     def get(self, residuals: Sequence[Residual]) -> tuple[CodedResidual, ...]:
-        """These, in their order."""
-        return tuple(self._residuals[one.fragment, one.learner_step] for one in residuals)
+        """The encoded tensors of these residuals, in the same order."""
+        return tuple(self._residuals[entry.fragment, entry.learner_step] for entry in residuals)
 
     def retain(self, steps: Sequence[Collection[int]]) -> None:
-        """Lets go of those of all other steps; `steps` are given for each fragment."""
+        """Drops every residual whose step is not in `steps[fragment]`."""
         self._residuals = {
             (fragment, step): residual
             for (fragment, step), residual in self._residuals.items()
@@ -78,22 +77,22 @@ def residuals_from_arrays(
 ) -> dict[int, CodedResidual]:
     """The wanted residuals in a checkpoint's arrays, by position.
 
-    Raises BlobCorrupt where one is not there or is none of its fragment.
+    Raises BlobCorrupt if one is missing or invalid; its text is recorded in `LearnerJoined`.
     """
     found: dict[int, CodedResidual] = {}
-    for one in wanted:
+    for entry in wanted:
         residual = {}
-        for tensor in layout.tensors_of(one.fragment):
-            place = f"{RESIDUAL_PREFIX}{one.position}/{tensor.name}"
-            payload = arrays[place].tobytes() if place in arrays else b""
-            if not _is_sound(payload, codec, tensor.elements):
-                raise BlobCorrupt(f"a checkpoint without a sound {place}")
+        for tensor in layout.tensors_of(entry.fragment):
+            array_name = f"{RESIDUAL_PREFIX}{entry.position}/{tensor.name}"
+            payload = arrays[array_name].tobytes() if array_name in arrays else b""
+            if not _is_valid(payload, codec, tensor.elements):
+                raise BlobCorrupt(f"a checkpoint without a sound {array_name}")
             residual[tensor.name] = payload
-        found[one.position] = residual
+        found[entry.position] = residual
     return found
 
 
-def _with(
+def _add(
     array: npt.NDArray[np.float32], name: str, residuals: Sequence[CodedResidual], codec: str
 ) -> npt.NDArray[np.float32]:
     for residual in residuals:
@@ -101,7 +100,7 @@ def _with(
     return array
 
 
-def _is_sound(payload: bytes, codec: str, elements: int) -> bool:
+def _is_valid(payload: bytes, codec: str, elements: int) -> bool:
     if len(payload) != encoded_bytes(elements, codec):
         return False
     try:

@@ -1,4 +1,4 @@
-"""Live tensors copied to host memory as float32 arrays. Knows tensors and names, no protocol."""
+"""Copies live tensors to host memory as float32 arrays."""
 
 from __future__ import annotations
 
@@ -19,10 +19,10 @@ _CUDA: Any = torch.cuda  # torch gives the constructors of its streams and event
 
 @dataclass(frozen=True, slots=True)
 class HostCopy:
-    """One fragment at a boundary: its arrays, and those of the anchor it is compared with.
+    """A fragment's arrays at a step boundary, and those of its anchor.
 
-    Nobody writes into them: uploads and later boundaries share this memory. A copy of a CUDA
-    model is under way on a stream of its own: whoever reads `live` calls `wait` first.
+    Both are read-only: uploads and later boundaries share the memory. A CUDA model is copied
+    asynchronously on a side stream, so call `wait` before reading `live`.
     """
 
     base: Arrays
@@ -30,17 +30,16 @@ class HostCopy:
     copied_event: torch.cuda.Event | None = None
 
     def wait(self) -> None:
-        """Returns once `live` is whole; at once where it was copied by the CPU."""
+        """Blocks until `live` is complete; returns immediately for a CPU model."""
         if self.copied_event is not None:
             self.copied_event.synchronize()
 
 
 class HostBuffers:
-    """Host memory for copies, lent as arrays; it comes back once nobody holds the array.
+    """A pool of host memory. A buffer returns to the pool when its array is garbage-collected.
 
-    Fresh memory costs a page fault every 4 KiB, on the thread that trains; memory that was lent
-    before costs none. It never holds more than was lent at one time. Pinned for a CUDA model, so
-    that a copy runs beside its kernels.
+    Reuse saves the training thread a page fault every 4 KiB. The pool never exceeds the peak use.
+    For a CUDA model the memory is pinned, so that copies overlap with kernels.
     """
 
     def __init__(self) -> None:
@@ -50,30 +49,28 @@ class HostBuffers:
     def copy_tensors(
         self, parameters: Mapping[str, torch.Tensor], names: Iterable[str]
     ) -> tuple[Arrays, torch.cuda.Event | None]:
-        """The named tensors as they stand now, in lent memory, and when they will be there."""
+        """Copies the named tensors into pooled memory; the event signals the end of a CUDA copy."""
         live = {name: parameters[name].detach() for name in names}
-        lent = {name: self._lend(tensor) for name, tensor in live.items()}
-        arrays = {name: array for name, (_, array) in lent.items()}
+        taken = {name: self._take(tensor) for name, tensor in live.items()}
+        arrays = {name: array for name, (_, array) in taken.items()}
         if not any(tensor.is_cuda for tensor in live.values()):
-            for name, (memory, _) in lent.items():
+            for name, (memory, _) in taken.items():
                 memory.copy_(live[name])
             return arrays, None
-        return arrays, self._copied_beside(
-            live, {name: memory for name, (memory, _) in lent.items()}
-        )
+        return arrays, self._copy_async(live, {name: memory for name, (memory, _) in taken.items()})
 
     def copy_tensor(self, tensor: torch.Tensor) -> npt.NDArray[np.float32]:
-        """One float32 tensor as it stands now, in lent memory, when this returns."""
-        memory, array = self._lend(tensor.detach())
+        """Copies one float32 tensor into pooled memory, synchronously."""
+        memory, array = self._take(tensor.detach())
         if self._stream is not None:
-            self._stream.synchronize()  # a copy that nobody waited for may be on its way into it
+            self._stream.synchronize()  # an abandoned copy may still be writing to this buffer
         memory.copy_(tensor.detach())
         return array
 
-    def _copied_beside(
+    def _copy_async(
         self, live: Mapping[str, torch.Tensor], into: Mapping[str, torch.Tensor]
     ) -> torch.cuda.Event:
-        """Clones on the device, in order with training, then brings the clones home beside it."""
+        """Clones on the training stream, then copies the clones to the host on a side stream."""
         device = next(iter(live.values())).device
         if self._stream is None:
             self._stream = _CUDA.Stream(device)
@@ -86,15 +83,15 @@ class HostBuffers:
             for name, clone in clones.items():
                 into[name].copy_(clone, non_blocking=True)
                 clone.record_stream(self._stream)
-            arrived: torch.cuda.Event = _CUDA.Event()
-            arrived.record(self._stream)
-        return arrived
+            copied: torch.cuda.Event = _CUDA.Event()
+            copied.record(self._stream)
+        return copied
 
-    def _lend(self, like: torch.Tensor) -> tuple[torch.Tensor, npt.NDArray[np.float32]]:
-        """Memory for a tensor, as torch and as numpy see it.
+    def _take(self, like: torch.Tensor) -> tuple[torch.Tensor, npt.NDArray[np.float32]]:
+        """Takes a buffer from the pool and returns it as a tensor and as an array.
 
-        Each loan is an array of its own whose owner is a torch tensor, so that every view of it
-        keeps it alive; numpy would let a view of a view skip an owner of its own kind.
+        The array's base is a torch tensor, so every view keeps the array alive. With a numpy base,
+        views would refer to that base directly and the buffer would be reused too early.
         """
         spare = self._spare[like.numel()]
         try:
@@ -108,7 +105,7 @@ class HostBuffers:
 
 
 def copy_to_host(parameters: Mapping[str, torch.Tensor], names: Iterable[str]) -> Arrays:
-    """The named tensors as they stand now: float32, on the host, memory of their own.
+    """Copies the named tensors into newly allocated float32 arrays.
 
     Every bfloat16 and float16 value is a float32 value, so nothing is rounded.
     """

@@ -1,7 +1,6 @@
-"""What a learner does beside its training thread, as jobs that any thread may run.
+"""A learner's uploads and downloads, as jobs that any thread may run.
 
-A job holds all that it needs and touches no state. The core hands jobs out and is told their
-results.
+A job is self-contained and touches no state. `LearnerCore` creates jobs and takes their results.
 """
 
 from __future__ import annotations
@@ -21,7 +20,7 @@ from streams.manifest import Manifest
 
 @dataclass(frozen=True, slots=True)
 class StoredDelta:
-    """A delta that is durable, and its residual where the run feeds that back."""
+    """A delta that is durable, and its residual if the run uses error feedback."""
 
     manifest: Manifest
     residual: CodedResidual | None
@@ -29,7 +28,7 @@ class StoredDelta:
 
 @dataclass(frozen=True, slots=True)
 class OfferJob:
-    """Make a delta and store it. `residuals` are in it; None where the run feeds none back."""
+    """Compute a delta, add `residuals` (None without error feedback), and store it."""
 
     run: str
     learner: str
@@ -41,7 +40,7 @@ class OfferJob:
 
     @property
     def description(self) -> str:
-        """What is done, for people."""
+        """The job as named in logs and errors."""
         return f"storing a delta of fragment {self.command.copy.fragment}"
 
     def run_on(self, store: BlobStore) -> StoredDelta:
@@ -68,14 +67,14 @@ class FetchJob:
 
     @property
     def description(self) -> str:
-        """What is done, for people."""
+        """The job as named in logs and errors."""
         return f"fetching version {self.command.version} of fragment {self.command.fragment}"
 
     def run_on(self, store: BlobStore) -> Arrays:
         """The version's tensors, checked against their digests."""
-        ask = self.command
-        key = global_key(self.run, ask.fragment, ask.version, ask.manifest)
-        return read_tensors(store, key, ask.manifest)
+        command = self.command
+        key = global_key(self.run, command.fragment, command.version, command.manifest)
+        return read_tensors(store, key, command.manifest)
 
 
 @dataclass(frozen=True, slots=True)
@@ -94,7 +93,7 @@ class CheckpointJob:
 
     @property
     def description(self) -> str:
-        """What is done, for people."""
+        """The job as named in logs and errors."""
         return f"storing the checkpoint of step {self.learner_step}"
 
     def run_on(self, store: BlobStore) -> Manifest:
@@ -114,8 +113,9 @@ class FetchCheckpointJob:
 
     @property
     def description(self) -> str:
-        """What is done, for people."""
-        return f"fetching the checkpoint of {self.checkpoint.learner} at {self.checkpoint.learner_step}"
+        """The job as named in logs and errors."""
+        stored = self.checkpoint
+        return f"fetching the checkpoint of {stored.learner} at {stored.learner_step}"
 
     def run_on(self, store: BlobStore) -> RawArrays:
         """The checkpoint's arrays, checked against their digest."""

@@ -1,4 +1,4 @@
-"""How a learner comes into a run: what it checks, what it loads, where its moments come from."""
+"""The steps of joining a run: check config and model, then restore the optimizer's state."""
 
 from __future__ import annotations
 
@@ -31,10 +31,10 @@ from streams.event_parts import Moments, PassedOver
 from streams.events import RunOpened
 
 FINGERPRINT_LENGTH_MAX = 400
-PASSED_OVER_MAX = 8  # checkpoints that may fail a joiner before it begins without moments
+PASSED_OVER_MAX = 8  # unusable checkpoints to try before starting with fresh optimizer state
 LEARNER_RULES = 1
-"""Version of what moves a learner beside the tape: its clock, its adoptions and their order, the
-built-in trainer. Under the same rules the same tape is trained again to the same bits."""
+"""Version of the learner's behaviour that the tape does not record: clock, order of adoptions,
+built-in trainer. Retraining a tape is bit-exact only under the same version."""
 
 
 def as_config(config: Path | str | Config) -> Config:
@@ -42,22 +42,22 @@ def as_config(config: Path | str | Config) -> Config:
     return config if isinstance(config, Config) else load_config(config)
 
 
-async def read_run_opened(places: Backends) -> RunOpened | None:
-    """The fact that opened this run; None on an empty tape."""
-    records = await places.tape.read(0, 1)
+async def read_run_opened(backends: Backends) -> RunOpened | None:
+    """The event that opened this run; None on an empty tape."""
+    records = await backends.tape.read(0, 1)
     if not records:
         return None
     event = records[0].event
     if not isinstance(event, RunOpened):
-        raise Corrupt(f"run {places.tape.run}: its tape begins with {event.kind}")
+        raise Corrupt(f"run {backends.tape.run}: its tape begins with {event.kind}")
     return event
 
 
 def read_opening(store: BlobStore, run: RunConfig, opened: RunOpened | None) -> Opening:
-    """The run's opening, if this config says what the run was opened with.
+    """Reads the run's opening and checks this config against it.
 
-    Raises AskedWrongly for a run that is not open, ConfigDiffers naming the first setting that
-    differs, BlobCorrupt for an opening of other settings than `opened` names.
+    Raises AskedWrongly if the run is not open, ConfigDiffers with the first differing setting, and
+    BlobCorrupt if the stored settings do not match `opened`.
     """
     if opened is None:
         raise AskedWrongly(
@@ -72,17 +72,17 @@ def read_opening(store: BlobStore, run: RunConfig, opened: RunOpened | None) -> 
 
 def check_model(model: nn.Module, opening: Opening) -> TrainedTensors:
     """The model's trained tensors. Raises LayoutDiffers when they are not those of the run."""
-    ours = trained_tensors(model)
-    difference = layout_difference(ours.layout(opening.run), opening.layout)
+    trained = trained_tensors(model)
+    difference = layout_difference(trained.layout(opening.run), opening.layout)
     if difference is not None:
         raise LayoutDiffers(f"run {opening.run.name} was opened with another model: {difference}")
-    return ours
+    return trained
 
 
 def checkpoint_candidates(state: LearnerState) -> list[tuple[CheckpointRecord, Moments]]:
-    """Checkpoints to take moments from, best first: our own, else others' of at most H run steps.
+    """Checkpoints to restore moments from, best first.
 
-    Of others the newest comes first; of equally new ones the one with the first id.
+    The learner's own, then those of others that are at most H run steps old, by age and then id.
     """
     own = state.checkpoints.get(state.learner)
     found: list[tuple[CheckpointRecord, Moments]] = []
@@ -103,29 +103,30 @@ def load_moments(
     model: TrainedTensors,
     read: Callable[[CheckpointRecord], RawArrays],
 ) -> Moments:
-    """Puts the best moments there are into the optimizer; what its `LearnerJoined` says of them.
+    """Restores the best usable checkpoint and returns its description for `LearnerJoined`.
 
-    A checkpoint that is missing, broken, withheld or of something else is passed over for the
-    next best. After `PASSED_OVER_MAX` of them the moments are zero.
+    Skips checkpoints that are missing, corrupt, denied or of another optimizer or model. After
+    `PASSED_OVER_MAX` of them the optimizer starts with fresh state.
     """
     passed: list[PassedOver] = []
     for stored, found in checkpoint_candidates(state)[:PASSED_OVER_MAX]:
-        why = _why_not(stored, read, optimizer, model, own=found.source == "own")
+        why = _try_restore(stored, read, optimizer, model, own=found.source == "own")
         if not why:
             return found.model_copy(update={"passed_over": tuple(passed)})
-        one = PassedOver(learner=stored.learner, learner_step=stored.learner_step, reason=why[:200])
-        passed.append(one)
+        passed.append(
+            PassedOver(learner=stored.learner, learner_step=stored.learner_step, reason=why[:200])
+        )
     return Moments(source="zero", age_steps=0, passed_over=tuple(passed))
 
 
-def _why_not(
+def _try_restore(
     stored: CheckpointRecord,
     read: Callable[[CheckpointRecord], RawArrays],
     optimizer: torch.optim.Optimizer,
     model: TrainedTensors,
     own: bool,
 ) -> str:
-    """Why these moments could not be put into the optimizer, which then is as it was; "" if not."""
+    """Returns "" on success. Otherwise returns the reason and leaves the optimizer unchanged."""
     try:
         if checkpoint.restore(optimizer, model.tensors, read(stored), own):
             return ""
@@ -135,10 +136,9 @@ def _why_not(
 
 
 def fingerprint(device: torch.device) -> str:
-    """What a learner's own training is bit-reproducible within, as fields with commas between.
+    """Describes the environment in which training is bit-reproducible, in comma-separated fields.
 
-    Machine, system and versions; the processor, since libraries choose kernels and their blocking
-    by its kind; the device trained on; the threads; and the rules by which a learner trains.
+    Includes the processor model because libraries choose kernels and block sizes by it.
     """
     parts = (
         platform.machine(),
@@ -155,7 +155,6 @@ def fingerprint(device: torch.device) -> str:
 
 
 def _processor() -> str:
-    """The processor's name as its maker gives it, where the system tells it."""
     try:
         lines = Path("/proc/cpuinfo").read_text(encoding="utf-8", errors="replace").splitlines()
     except OSError:

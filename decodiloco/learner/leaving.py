@@ -1,8 +1,4 @@
-"""How a life ends before its run does: its checkpoint, its farewell, and a bound on both.
-
-Knows the life and how to wait for it. It must not know why it ends: signals are the trainer's,
-silence is the session's.
-"""
+"""Leaves a run before it ends: stores a checkpoint and sends `LearnerLeft` within a time limit."""
 
 from __future__ import annotations
 
@@ -15,28 +11,20 @@ from decodiloco.learner.runtime import LearnerRuntime
 from decodiloco.learner.state import LearnerState, LeaveReason
 from streams.errors import Failure
 
-CHECKPOINT_SHARE = 0.6  # of that time: the rest is for the farewell, should the store hang
+CHECKPOINT_SHARE = 0.6  # of the limit; the rest is for `LearnerLeft`, should the store hang
 
 
 @dataclass(frozen=True, slots=True)
 class LeaveResult:
-    """What came of the last words in the time they had.
-
-    `is_kept`: the tape has the farewell, or the inbox has it, where whoever leads next finds it.
-    `checkpoint` says what became of that.
-    """
+    """`is_delivered`: `LearnerLeft` is on the tape, or in the inbox for the next leader."""
 
     is_delivered: bool
     checkpoint_status: str
 
 
-def leave_run(life: LearnerRuntime, reason: LeaveReason, seconds: float) -> LeaveResult:
-    """Stores the inner state, says so, and says farewell: as far as that can be done in time.
-
-    Needs at most `seconds`, whatever store and network do. On the thread that trains, between
-    two steps.
-    """
-    core = life.core
+def leave_run(runtime: LearnerRuntime, reason: LeaveReason, seconds: float) -> LeaveResult:
+    """Takes at most `seconds`, even if store or network hang. Call it between two steps."""
+    core = runtime.core
     deadline_seconds = time.monotonic() + seconds
 
     def is_over() -> bool:
@@ -44,28 +32,28 @@ def leave_run(life: LearnerRuntime, reason: LeaveReason, seconds: float) -> Leav
 
     core.checkpoint()
     core.request_leave(reason)
-    life.notify()
+    runtime.notify()
     is_stored = False
-    with suppress(Failure):  # what has ended the background was told, or is raised elsewhere
-        is_stored = life.wait(lambda: not core.state.checkpointing, CHECKPOINT_SHARE * seconds)
+    with suppress(Failure):  # a background failure is logged or raised elsewhere
+        is_stored = runtime.wait(lambda: not core.state.checkpointing, CHECKPOINT_SHARE * seconds)
         if not is_stored:
             core.give_up_checkpoint()
-            life.notify()
-        left_seconds = deadline_seconds - time.monotonic()
-        life.wait(lambda: is_over() or life.is_leave_delivered, left_seconds)
-        left_seconds = deadline_seconds - time.monotonic()
-        life.wait(is_over, min(LEAVE_RECORDED_SECONDS_MAX, left_seconds))
-    is_kept = core.state.left or life.is_leave_delivered
-    return LeaveResult(is_kept, _fate_of_checkpoint(core.state, is_stored))
+            runtime.notify()
+        remaining_seconds = deadline_seconds - time.monotonic()
+        runtime.wait(lambda: is_over() or runtime.is_leave_delivered, remaining_seconds)
+        remaining_seconds = deadline_seconds - time.monotonic()
+        runtime.wait(is_over, min(LEAVE_RECORDED_SECONDS_MAX, remaining_seconds))
+    is_delivered = core.state.left or runtime.is_leave_delivered
+    return LeaveResult(is_delivered, _checkpoint_status(core.state, is_stored))
 
 
-def _fate_of_checkpoint(state: LearnerState, is_stored: bool) -> str:
+def _checkpoint_status(state: LearnerState, is_stored: bool) -> str:
     if state.joined is not None and state.checkpointed_step == state.joined.learner_step:
         return "it had no inner state to store since it joined"
     newest = state.checkpoints.get(state.learner)
-    told_step = newest.learner_step if newest is not None else 0
+    recorded_step = newest.learner_step if newest is not None else 0
     if not is_stored:
         return f"its inner state of step {state.learner_step} could not be stored"
-    if told_step == state.checkpointed_step:
-        return f"its checkpoint of step {told_step} is on the tape"
+    if recorded_step == state.checkpointed_step:
+        return f"its checkpoint of step {recorded_step} is on the tape"
     return f"its checkpoint of step {state.checkpointed_step} is stored, and not on the tape yet"

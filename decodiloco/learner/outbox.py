@@ -78,9 +78,9 @@ def on_message_sent(state: LearnerState, message: LearnerMessage) -> LearnerStat
     )
 
 
-def on_message_recorded(state: LearnerState, said: int) -> LearnerState:
+def on_message_recorded(state: LearnerState, number: int) -> LearnerState:
     """A message of this incarnation, or its refusal, is on the tape: the next may be sent."""
-    is_in_flight = state.in_flight is not None and getattr(state.in_flight, "said", 0) == said
+    is_in_flight = state.in_flight is not None and getattr(state.in_flight, "said", 0) == number
     return replace(state, in_flight=None if is_in_flight else state.in_flight, lost=False)
 
 
@@ -103,7 +103,7 @@ def _delta_offered(state: LearnerState, draft: DraftMessage, copy: FragmentCopy)
         loss=copy.loss,
         cursor=copy.cursor,
         adopted=adopted,
-        held=tuple(one for one in state.adoptions if one not in adopted)[:ADOPTIONS_MAX],
+        held=tuple(each for each in state.adoptions if each not in adopted)[:ADOPTIONS_MAX],
         residuals=copy.residuals,
         manifest=draft.manifest,
     )

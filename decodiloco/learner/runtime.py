@@ -1,7 +1,6 @@
-"""One life of a learner in its process: the network thread, the places, the core and its carrier.
+"""One incarnation of a learner: owns its network thread, backends, core and transport.
 
-Begins it, hands failures of the background to whoever waits, and ends it. The session on top is
-what users see.
+Failures in the background are raised on the calling thread. `Session` is the public API on top.
 """
 
 from __future__ import annotations
@@ -44,151 +43,158 @@ T = TypeVar("T")
 
 
 class LearnerRuntime:
-    """From the first connection to the last word. `begin` must succeed before anything else."""
+    """Call `start` first; if it fails, only `close` may be called."""
 
     core: LearnerCore
     _transport: Transport
     _running: Future[None]
 
-    def __init__(self, config: Config, learner: str, places: Backends | None) -> None:
+    def __init__(self, config: Config, learner: str, backends: Backends | None) -> None:
         self._config = config
         self._learner = learner
         self._waits = WaitLog(config.run.name, learner)
         self._network = NetworkThread(f"decodiloco-{learner}")
-        self._given = places
-        self._opened: Backends | None = None
+        self._given_backends = backends
+        self._own_backends: Backends | None = None
 
     def start(self, model: nn.Module, optimizer: torch.optim.Optimizer) -> None:
         """Checks config and model against the run, loads the run into the model, and joins."""
-        places = self._given
-        if places is None:
-            opening_places = open_backends(self._config, f"learner-{self._learner}")
-            places = self._opened = self._first("places", self._network.start(opening_places))
-        opened = self._first("tape", self._network.start(joining.read_run_opened(places)))
-        hand = ThreadPool(1, "decodiloco-opening")
+        backends = self._given_backends
+        if backends is None:
+            connecting = open_backends(self._config, f"learner-{self._learner}")
+            backends = self._own_backends = self._await_startup(
+                "backends", self._network.start(connecting)
+            )
+        opened = self._await_startup("tape", self._network.start(joining.read_run_opened(backends)))
+        executor = ThreadPool(1, "decodiloco-opening")
         try:
-            reading = hand.submit(joining.read_opening, places.store, self._config.run, opened)
-            opening = self._first("store", reading)
+            reading = executor.submit(
+                joining.read_opening, backends.store, self._config.run, opened
+            )
+            opening = self._await_startup("store", reading)
         finally:
-            hand.shutdown()
-        self._enter(opening, places, model, optimizer)
+            executor.shutdown()
+        self._join(opening, backends, model, optimizer)
 
     def notify(self) -> None:
-        """The training thread changed something that the network thread may care about."""
-        with suppress(RuntimeError):  # the loop is closed: nobody listens any more
+        """Wakes the network thread after the training thread has changed the state."""
+        with suppress(RuntimeError):  # the loop is already closed
             self._network.loop.call_soon_threadsafe(self._transport.changes.notify)
 
     @property
     def round_opened_seconds(self) -> float:
-        """When the newest round was heard of, on this process's monotonic clock."""
+        """When the newest round was received, on this process's monotonic clock."""
         return self._transport.round_opened_seconds
 
     @property
     def orphaned_reason(self) -> str:
-        """Why this life cannot go on for want of a run; empty while it can."""
+        """An error message if the run has been silent for too long, otherwise empty."""
         seconds_max = self.core.run.times.orphan_seconds_max
         is_silent = self._transport.silent_seconds > seconds_max
         return self._transport.describe_silence() if is_silent else ""
 
     @property
     def is_leave_delivered(self) -> bool:
-        """Whether the inbox has the last word: whoever leads will find it there."""
+        """Whether the inbox has acknowledged `LearnerLeft`."""
         return self._transport.is_leave_delivered
 
-    def log_info(self, event: str, **told: object) -> None:
-        """One line of note in the learner's log."""
-        self._waits.info(event, **told)
+    def log_info(self, event: str, **fields: object) -> None:
+        """Logs a line with the names of the run and the learner."""
+        self._waits.info(event, **fields)
 
     def raise_failure(self) -> None:
-        """Raises what ended the background, if it has ended."""
+        """Raises the error that stopped the transport, if it has stopped."""
         if self._running.done():
             _raise_failure(self._running)
 
     def wait(self, until: Callable[[], bool], seconds: float) -> bool:
-        """Waits until something holds in the core's state, or for so long; whether it holds."""
+        """Waits at most `seconds` for a condition on the core's state; returns whether it holds."""
         try:
             waiting = self._transport.changes.wait(until, seconds)
             limit_seconds = max(0.0, seconds) + NETWORK_CALL_MARGIN_SECONDS
-            return self._until(waiting, min(limit_seconds, threading.TIMEOUT_MAX))
+            return self._run(waiting, min(limit_seconds, threading.TIMEOUT_MAX))
         except TimeoutError:  # the event loop itself is stuck
             return until()
 
     def close(self) -> None:
-        """Stops the background and closes what was opened here, in some seconds at most.
-
-        May be called again.
-        """
+        """Stops the transport and closes its own backends, within seconds. Idempotent."""
         if hasattr(self, "_running"):
             self._running.cancel()
-        opened, self._opened = self._opened, None
+        opened, self._own_backends = self._own_backends, None
         if opened is not None:
             with suppress(Failure, TimeoutError):
                 self._network.call(opened.close(), CONNECTIONS_CLOSE_SECONDS)
         self._network.stop()
 
-    def _first(self, what: str, asked: Future[T]) -> T:
-        """What is asked for before there is anything else; a wait for it is told, and bounded."""
+    def _await_startup(self, what: str, future: Future[T]) -> T:
+        """Waits for a request made before the transport runs. Logs a long wait, and limits it."""
         begun_seconds = time.monotonic()
         seconds_max = self._config.run.times.orphan_seconds_max
-        while not wait({asked}, TRANSFER_WAIT_LOG_SECONDS).done:
+        while not wait({future}, TRANSFER_WAIT_LOG_SECONDS).done:
             self._waits.begin(what, f"it has not answered for {TRANSFER_WAIT_LOG_SECONDS:.0f} s")
             if time.monotonic() - begun_seconds > seconds_max:
-                asked.cancel()
+                future.cancel()
                 raise Orphaned(
                     f"run {self._config.run.name}: the {what} did not answer learner "
                     f"{self._learner} for {seconds_max:.0f} s; see `decodiloco doctor`"
                 )
         self._waits.end(what)
-        return asked.result()
+        return future.result()
 
-    def _enter(
-        self, opening: Opening, places: Backends, model: nn.Module, optimizer: torch.optim.Optimizer
+    def _join(
+        self,
+        opening: Opening,
+        backends: Backends,
+        model: nn.Module,
+        optimizer: torch.optim.Optimizer,
     ) -> None:
         region = self._config.here.region
-        if region not in places.inboxes:
+        if region not in backends.inboxes:
             raise ConfigInvalid(f"run {opening.run.name} has no region {region!r}")
-        ours = joining.check_model(model, opening)
-        self.core = LearnerCore(opening, self._learner, ours.tensors, optimizer)
-        self._transport = Transport(self.core, places, region, self._waits)
+        trained = joining.check_model(model, opening)
+        self.core = LearnerCore(opening, self._learner, trained.tensors, optimizer)
+        self._transport = Transport(self.core, backends, region, self._waits)
         self._running = self._network.start(self._transport.run())
-        self._until(self._transport.catch_up())
+        self._run(self._transport.catch_up())
         self._load()
-        moments = self._take_moments(optimizer, ours)
+        moments = self._restore_moments(optimizer, trained)
         if not self.core.state.closed:
-            device = next(iter(ours.tensors.values())).device
-            self._until(self._transport.join(joining.fingerprint(device), moments))
+            device = next(iter(trained.tensors.values())).device
+            self._run(self._transport.join(joining.fingerprint(device), moments))
             if not self.core.state.incarnation:
                 self._load()  # the run was closed while we joined
 
     def _load(self) -> None:
         jobs = self.core.newest_fetch_jobs()
-        results = self._until(self._transport.fetch(jobs))
+        results = self._run(self._transport.fetch(jobs))
         self.core.write_fetched(jobs, cast("list[Arrays]", results), secrets.token_bytes(16))
 
-    def _take_moments(self, optimizer: torch.optim.Optimizer, ours: TrainedTensors) -> Moments:
+    def _restore_moments(
+        self, optimizer: torch.optim.Optimizer, trained: TrainedTensors
+    ) -> Moments:
         found: dict[int, CodedResidual] = {}
 
         def read(stored: CheckpointRecord) -> RawArrays:
             job = FetchCheckpointJob(self.core.run.name, stored)
-            arrays = cast(RawArrays, self._until(self._transport.fetch([job]))[0])
+            arrays = cast(RawArrays, self._run(self._transport.fetch([job]))[0])
             if stored.learner == self._learner:
                 found.update(self.core.read_residuals(stored, arrays))
             return arrays
 
-        moments = joining.load_moments(self.core.state, optimizer, ours, read)
+        moments = joining.load_moments(self.core.state, optimizer, trained, read)
         self.core.restore_residuals(found if moments.source == "own" else {})
-        for one in moments.passed_over:
+        for skipped in moments.passed_over:
             self._waits.info(
                 "passed over a checkpoint",
-                of=one.learner,
-                learner_step=one.learner_step,
-                reason=one.reason,
+                of=skipped.learner,
+                learner_step=skipped.learner_step,
+                reason=skipped.reason,
             )
         self._waits.info("took moments", source=moments.source, age_steps=moments.age_steps)
         return moments
 
-    def _until(self, coroutine: Coroutine[Any, Any, T], seconds: float | None = None) -> T:
-        """The result of a coroutine on the network thread, unless the background fails before."""
+    def _run(self, coroutine: Coroutine[Any, Any, T], seconds: float | None = None) -> T:
+        """Runs a coroutine on the network thread; raises the transport's error if that fails."""
         waiting = self._network.start(coroutine)
         self._running.add_done_callback(lambda _: waiting.cancel())
         try:
@@ -202,7 +208,7 @@ class LearnerRuntime:
 
 
 def _raise_failure(running: Future[None]) -> None:
-    """Raises the first thing that went wrong, out of its groups."""
+    """Raises the first error, unwrapped from its exception groups."""
     error = None if running.cancelled() else running.exception()
     while isinstance(error, BaseExceptionGroup):
         error = error.exceptions[0]

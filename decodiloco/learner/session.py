@@ -7,8 +7,8 @@
             if session.finished:
                 break
 
-The thread that trains only copies, adopts and reads small state; everything else happens on one
-background thread. What goes wrong there is raised by the next `step`.
+The training thread only copies fragments, adopts versions and reads small state. Everything else
+runs in the background, and the next `step` raises its errors.
 """
 
 from __future__ import annotations
@@ -38,10 +38,10 @@ from streams.subjects import check_name
 
 @dataclass(frozen=True, slots=True)
 class SessionClock:
-    """The run's own clock, for schedules: merges, tokens trained by all, and near the end.
+    """The run's progress, for schedules, as of the newest merge in this learner's model.
 
-    It stands at the newest merge that the learner's model holds: `tokens` are those that the run
-    had trained when that merge's round was opened.
+    `step` counts merges, `tokens` is what all learners had trained when that merge's round opened,
+    and `closing` is true when the run is about to end.
     """
 
     step: int
@@ -56,53 +56,52 @@ def join(
     optimizer: torch.optim.Optimizer,
     places: Backends | None = None,
 ) -> Session:
-    """Joins a run as `learner`: the model then holds the run's newest parameters.
+    """Joins a run as `learner` and overwrites the model with the run's newest parameters.
 
-    The model's own parameters are overwritten: parameters come from the tape only. Moments of
-    the optimizer come from this learner's last checkpoint, else from the newest of any learner
-    of the last H run steps, else they start at zero. A newer life of the same id ends this one.
-    At a run that is closed the model holds its last versions, and `finished` is true at once.
+    The optimizer's state comes from this learner's last checkpoint, else from the newest one of any
+    learner within the last H run steps, else it starts fresh. A later join with the same id ends
+    this session. If the run is closed, the model gets its final parameters and `finished` is true.
 
-    Raises AskedWrongly when the run is not open, ConfigDiffers or LayoutDiffers when config or
-    model are not those of the run, ModelUnfit for a model that cannot be trained here, and
-    Orphaned when no syncer admits this learner for `orphan_seconds_max`.
+    Raises AskedWrongly if the run is not open, ConfigDiffers or LayoutDiffers if config or model do
+    not match the run, ModelUnfit for an unsupported model, and Orphaned if no syncer admits the
+    learner within `orphan_seconds_max`.
 
-    `places` are used in place of the config's addresses, and left open.
+    `places` are open backends to use instead of the config's addresses; they are left open.
     """
-    life = LearnerRuntime(as_config(config), check_name(learner, "learner"), places)
+    runtime = LearnerRuntime(as_config(config), check_name(learner, "learner"), places)
     try:
-        life.start(model, optimizer)
-        return Session(life)
+        runtime.start(model, optimizer)
+        return Session(runtime)
     except BaseException:
-        life.close()
+        runtime.close()
         raise
 
 
 class Session:
-    """A learner's place in a run. A context manager; made by `join`.
+    """A learner's membership in a run: the context manager that `join` returns.
 
-    All methods belong to the thread that trains, between two optimizer steps.
+    Call all methods on the training thread, between two optimizer steps.
     """
 
-    def __init__(self, life: LearnerRuntime) -> None:
-        self._runtime = life
-        self._core = life.core
+    def __init__(self, runtime: LearnerRuntime) -> None:
+        self._runtime = runtime
+        self._core = runtime.core
         self._stepped_seconds = time.monotonic()
         self._ended = False
         self._finished = False
         self._has_left = False
-        if not life.core.state.incarnation:
-            self._check_digest(life.core.digest())
+        if not runtime.core.state.incarnation:
+            self._check_digest(runtime.core.digest())
             self._end(finished=True)
 
     @property
     def finished(self) -> bool:
-        """The run is closed, this model holds exactly its last versions, and the tape says so."""
+        """Whether the run is closed and the model holds its final parameters, as recorded."""
         return self._finished
 
     @property
     def incarnation(self) -> int:
-        """The position of this life's `LearnerJoined`; 0 at a run that was closed before."""
+        """The position of this session's `LearnerJoined`; 0 if the run was already closed."""
         return self._core.state.incarnation
 
     @property
@@ -113,7 +112,7 @@ class Session:
 
     @property
     def cursor(self) -> Any:
-        """Where to go on in the data: what the last admitted word carried; None at first.
+        """Where to resume in the data: the cursor of the last admitted message; None at first.
 
         Lists come back as tuples.
         """
@@ -122,33 +121,32 @@ class Session:
 
     @property
     def clock(self) -> SessionClock:
-        """The run's clock, as this model has it: that of the newest merge that is in it.
+        """The run's progress as of the newest merge in this model.
 
-        Step and tokens change at the join and at adoptions only, so a schedule that follows them
-        can be computed again from the tape; `closing` is heard as it comes.
+        `step` and `tokens` change only on joining and on adoption, so a schedule based on them can
+        be recomputed from the tape. `closing` changes as soon as the event arrives.
         """
         state = self._core.state
         return SessionClock(state.clock.step, state.clock.tokens, state.closing)
 
     def step(self, tokens: int, loss: float | torch.Tensor, cursor: Any = None) -> None:
-        """One optimizer step was made on `tokens` tokens. Returns at once; may adopt in place.
+        """Reports one optimizer step on `tokens` tokens, without waiting for the network.
 
-        Call it after `optimizer.step()`, never between forward and backward: merged fragments
-        are written into the live parameters here. `loss` is in nats per token; `cursor` is any
-        msgpack value up to 1 KiB that says where the data go on. At the end of the run it waits
-        until the tape has this learner's last word; `finished` is true then.
+        Call it after `optimizer.step()`, never between forward and backward: it writes merged
+        fragments into the live parameters. `loss` is in nats per token; `cursor` is any msgpack
+        value up to 1 KiB that says where to resume in the data. At the end of the run it waits
+        until `LearnerLeft` is on the tape, and `finished` becomes true.
 
-        Raises LifeEnded when a newer life of this id has joined, Orphaned when nothing was heard
-        of the run for `orphan_seconds_max` (the inner state is stored first, if the store
-        answers), Disagreement when the last model is not the run's, StoreDenied or
-        PermissionDenied where something is not allowed, and whatever else ended the background.
-        The session has ended then.
+        These errors end the session: LifeEnded if a newer incarnation of this id has joined,
+        Orphaned if the run was silent for `orphan_seconds_max` (a checkpoint is stored first, if
+        possible), Disagreement if the final model differs from the run's, StoreDenied or
+        PermissionDenied for a missing permission, and any other background failure.
         """
         if self._ended:
-            raise AskedWrongly("this session has ended; stop when `session.finished`, or join anew")
-        packed = _packed(cursor)
+            raise AskedWrongly("this session has ended; stop when `session.finished`, or rejoin")
+        packed = _pack_cursor(cursor)
         if tokens < 0:
-            raise AskedWrongly(f"session.step: {tokens} tokens")
+            raise AskedWrongly(f"session.step: tokens must be >= 0, got {tokens}")
         self._check()
         now_seconds = time.monotonic()
         self._core.step(
@@ -166,19 +164,19 @@ class Session:
     def leave(
         self, reason: LeaveReason = "asked", within_seconds: float = LEAVE_SECONDS_MAX
     ) -> bool:
-        """Stores a checkpoint, says farewell and ends the session; the run goes on without it.
+        """Stores a checkpoint, sends `LearnerLeft` and ends the session. The run continues.
 
-        Whether its farewell is kept: on the tape, or in the inbox for whoever leads next. Waits at
-        most `within_seconds` for store and tape, whatever they do. Not for signal handlers: set a
-        flag there, and call this between two steps.
+        Returns whether the message is on the tape or in the inbox for the next leader. Waits at
+        most `within_seconds`, even if store or network hang. Do not call it from a signal handler:
+        set a flag there, and call this between two steps.
         """
         if not self._ended:
             try:
                 if self._core.state.is_active:
-                    told = leave_run(self._runtime, reason, within_seconds)
-                    self._has_left = told.is_delivered
+                    result = leave_run(self._runtime, reason, within_seconds)
+                    self._has_left = result.is_delivered
                     self._runtime.log_info(
-                        "leaves", is_kept=told.is_delivered, checkpoint=told.checkpoint_status
+                        "leaves", is_kept=result.is_delivered, checkpoint=result.checkpoint_status
                     )
             finally:
                 self._end()
@@ -201,7 +199,7 @@ class Session:
         self.leave("failed" if is_failure else "asked")
 
     def _check(self) -> None:
-        self._check_newest()
+        self._check_incarnation()
         try:
             self._runtime.raise_failure()
         except BaseException:
@@ -210,49 +208,49 @@ class Session:
         why = self._runtime.orphaned_reason
         if why:
             try:
-                told = leave_run(self._runtime, "failed", LEAVE_SECONDS_MAX)
+                result = leave_run(self._runtime, "failed", LEAVE_SECONDS_MAX)
             finally:
                 self._end()
-            raise Orphaned(f"{why} ({told.checkpoint_status})")
+            raise Orphaned(f"{why} ({result.checkpoint_status})")
 
-    def _check_newest(self) -> None:
+    def _check_incarnation(self) -> None:
         state = self._core.state
         if state.quarantined_for:
             self._end()
             raise Quarantined(
                 f"run {self._core.run.name}: learner {state.learner} is quarantined since "
                 f"position {state.ended_by}, for {state.quarantined_for}; `replay show --learner "
-                f"{state.learner}` names each delta that was left out. Mend the machine or its "
-                "data, then start it again: a new life begins without marks"
+                f"{state.learner}` names each delta that was left out. Fix the machine or its "
+                "data, then restart it: a new incarnation has no penalty points"
             )
         if state.ended_by:
             self._end()
             raise LifeEnded(
-                f"run {self._core.run.name}: a newer life of learner {state.learner} joined at "
-                f"position {state.ended_by}; this one has ended"
+                f"run {self._core.run.name}: a newer incarnation of learner {state.learner} "
+                f"joined at position {state.ended_by}; this one has ended"
             )
 
     def _finish(self) -> None:
-        """The run's last versions stand in the model: says so, and waits for the tape."""
+        """Reports the digest of the final model and waits until the tape has it."""
         digest = self._core.digest()
         self._core.request_leave("finished", digest)
         self._runtime.notify()
-        patience_seconds = self._core.run.times.orphan_seconds_max
+        timeout_seconds = self._core.run.times.orphan_seconds_max
         try:
             self._runtime.wait(
-                lambda: self._core.state.left or bool(self._core.state.ended_by), patience_seconds
+                lambda: self._core.state.left or bool(self._core.state.ended_by), timeout_seconds
             )
         except BaseException:
             self._end()
             raise
-        self._check_newest()
+        self._check_incarnation()
         has_left = self._has_left = self._core.state.left
         self._end(finished=has_left)
         self._check_digest(digest)
         if not has_left:
             raise Orphaned(
                 f"run {self._core.run.name}: the model is final, but no syncer admitted the last "
-                f"word of learner {self._core.state.learner} for {patience_seconds:.0f} s"
+                f"message of learner {self._core.state.learner} for {timeout_seconds:.0f} s"
             )
 
     def _check_digest(self, digest: bytes) -> None:
@@ -272,15 +270,15 @@ class Session:
         self._runtime.close()
 
 
-def _packed(cursor: Any) -> bytes:
+def _pack_cursor(cursor: Any) -> bytes:
     if cursor is None:
         return b""
     try:
         packed = pack(cursor)
     except (TypeError, ValueError, OverflowError) as error:
-        raise AskedWrongly(f"session.step: this cursor is no msgpack value: {error}") from None
+        raise AskedWrongly(f"session.step: cursor is not a msgpack value: {error}") from None
     if len(packed) > CURSOR_BYTES_MAX:
         raise AskedWrongly(
-            f"session.step: a cursor of {len(packed)} bytes; at most {CURSOR_BYTES_MAX} are kept"
+            f"session.step: cursor must be at most {CURSOR_BYTES_MAX} bytes, got {len(packed)}"
         )
     return packed

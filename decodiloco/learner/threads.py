@@ -1,6 +1,6 @@
-"""Background threads, so that training never waits: one with an event loop, some for bytes.
+"""Background threads: an event loop, and a pool for blocking calls.
 
-All are daemons: whatever hangs in them, the process can end.
+All are daemons, so a call that hangs cannot keep the process from exiting.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ class NetworkThread:
         self._thread.start()
 
     def call(self, coroutine: Coroutine[Any, Any, T], seconds: float | None = None) -> T:
-        """Runs a coroutine there and waits for its result here, or raises TimeoutError."""
+        """Runs a coroutine on the loop and waits for its result, or raises TimeoutError."""
         future = self.start(coroutine)
         try:
             return future.result(seconds)
@@ -37,11 +37,11 @@ class NetworkThread:
             raise
 
     def start(self, coroutine: Coroutine[Any, Any, T]) -> Future[T]:
-        """Runs a coroutine there."""
+        """Schedules a coroutine on the loop."""
         return asyncio.run_coroutine_threadsafe(coroutine, self.loop)
 
     def stop(self) -> None:
-        """Cancels what still runs there and ends the thread."""
+        """Cancels the remaining tasks and ends the thread."""
         if self._thread.is_alive():
             with suppress(RuntimeError):
                 self.loop.call_soon_threadsafe(self.loop.stop)
@@ -63,9 +63,7 @@ class NetworkThread:
 
 
 class ThreadPool(Executor):
-    """Threads for calls that block. Those of a ThreadPoolExecutor would hold up the process's end
-    for as long as a call hangs.
-    """
+    """Unlike ThreadPoolExecutor, it does not delay the process's exit while a call hangs."""
 
     def __init__(self, count: int, name: str) -> None:
         self._calls: SimpleQueue[Callable[[], None] | None] = SimpleQueue()
@@ -75,7 +73,7 @@ class ThreadPool(Executor):
             threading.Thread(target=self._work, name=f"{name}-{number}", daemon=True).start()
 
     def submit(self, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
-        """As the port says; a call waits until a hand is free."""
+        """Queues a call for the next free thread."""
         future: Future[T] = Future()
 
         def call() -> None:
@@ -85,14 +83,14 @@ class ThreadPool(Executor):
                 return
             try:
                 future.set_result(fn(*args, **kwargs))
-            except BaseException as error:  # whoever waits for the result is told
+            except BaseException as error:  # raised by `future.result()`
                 future.set_exception(error)
 
         self._calls.put(call)
         return future
 
     def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:
-        """No further call begins. The threads end once their calls do; nobody waits for that."""
+        """Cancels queued calls. Never waits: each thread exits when its current call returns."""
         self._is_over = True
         for _ in range(self._count):
             self._calls.put(None)
@@ -118,7 +116,7 @@ class ChangeNotifier:
         loop = asyncio.get_running_loop()
         deadline = None if seconds is None else loop.time() + seconds
         while True:
-            event = self._event  # taken before the look, so that no ring is missed
+            event = self._event  # taken before the check, so that no notification is missed
             if until():
                 return True
             try:

@@ -1,6 +1,4 @@
-"""Carries a learner's words and bytes: follows the tape, speaks to the inbox, beats, up- and
-downloads. Lives on the network thread; decides nothing that the core does not owe.
-"""
+"""A learner's I/O on the network thread: tape, inbox, heartbeats, uploads and downloads."""
 
 from __future__ import annotations
 
@@ -36,69 +34,67 @@ UPLOADS_AT_ONCE = 4
 CORRUPT_READS_MAX = 3
 CHECKPOINT_TRIES_MAX = 8
 DENIED_TRIES_MAX = 3
-READ_BACK = 50
+READ_BACK_RECORDS = 50
 
 
 class Transport:
-    """The world outside, for one core."""
+    """Feeds the tape to a `LearnerCore`, sends its messages and runs its jobs."""
 
-    def __init__(self, core: LearnerCore, places: Backends, region: str, waits: WaitLog) -> None:
+    def __init__(self, core: LearnerCore, backends: Backends, region: str, waits: WaitLog) -> None:
         self.core = core
         self.changes = ChangeNotifier()
         self.round_opened_seconds = time.monotonic()
-        self.store = places.store
-        self._places = places
+        self.store = backends.store
+        self._backends = backends
         self._region = region
-        self._inbox = places.inboxes[region]
+        self._inbox = backends.inboxes[region]
         self.silent_seconds = 0.0
         self.is_leave_delivered = False
         self.wait_log = waits
-        self._last_word_seconds: float = LAST_MESSAGE_SECONDS
+        self._last_message_seconds: float = LAST_MESSAGE_SECONDS
         self._answered_seconds = 0.0
-        self._hands = ThreadPool(UPLOADS_AT_ONCE, "decodiloco-bytes")
+        self._executor = ThreadPool(UPLOADS_AT_ONCE, "decodiloco-bytes")
 
     async def run(self) -> None:
-        """Until cancelled. Raises what cannot be ridden over: a broken tape, silence too long."""
+        """Runs until cancelled. Raises unrecoverable errors, such as a corrupt tape."""
         try:
             async with asyncio.TaskGroup() as group:
                 group.create_task(self._follow())
                 group.create_task(self._listen())
-                group.create_task(self._beat())
-                group.create_task(self._speak())
-                group.create_task(self._work(group))
+                group.create_task(self._send_heartbeats())
+                group.create_task(self._send_messages())
+                group.create_task(self._start_jobs(group))
         finally:
-            self._hands.shutdown()
+            self._executor.shutdown()
 
     async def catch_up(self) -> None:
-        """Until all that the tape held for this learner at this moment is folded.
+        """Waits until the core has folded all current records for this learner.
 
-        Raises Orphaned when nothing more of the tape is given for `orphan_seconds_max`.
+        Raises Orphaned if reading makes no progress for `orphan_seconds_max`.
         """
-        position = await last_position_for(self._places.tape, self.core.state.learner)
+        position = await last_position_for(self._backends.tape, self.core.state.learner)
 
         def caught_up() -> bool:
             return self.core.state.position >= position
 
         if not await self.changes.wait(caught_up, SYNCER_WAIT_LOG_SECONDS):
             seconds_max = self.core.run.times.orphan_seconds_max
-            self.wait_log.begin(
-                "tape", f"it ends at {position}, and is read before this life begins"
-            )
+            self.wait_log.begin("tape", f"reading up to position {position} before joining")
             read = self.core.state.position
             while not await self.changes.wait(caught_up, seconds_max):
                 if self.core.state.position == read:
                     raise Orphaned(
                         f"run {self.core.run.name}: learner {self.core.state.learner} has read its "
                         f"tape up to {read} of {position}, and no further in {seconds_max:.0f} s; "
-                        "see that its NATS server is well, then join again"
+                        "check its NATS server, then join again"
                     )
                 read = self.core.state.position
         self.wait_log.end("tape")
 
     async def join(self, fingerprint: str, moments: Moments) -> None:
-        """Says that this life begins, until the tape has it, or the run is closed.
+        """Sends `LearnerJoined` until it is on the tape or the run is closed.
 
-        The word is made anew each time, since a late word of the last life moves the counters.
+        Rebuilds it each time: a late message of the previous incarnation may move the counters.
         """
 
         def settled() -> bool:
@@ -106,7 +102,7 @@ class Transport:
 
         deadline = time.monotonic() + self.core.run.times.orphan_seconds_max
         while not settled():
-            await self._say_once(self.core.join_message(self._region, fingerprint, moments))
+            await self._send_once(self.core.join_message(self._region, fingerprint, moments))
             if not await self.changes.wait(settled, SYNCER_WAIT_LOG_SECONDS):
                 self.wait_log.begin("syncer", self._why_not_admitted())
                 await self.changes.wait(settled, RESEND_SECONDS - SYNCER_WAIT_LOG_SECONDS)
@@ -125,19 +121,19 @@ class Transport:
 
     def _why_not_admitted(self) -> str:
         return self.core.state.complaint or (
-            "no syncer has taken up its word yet; start one with `decodiloco syncer --config ...`"
+            "no syncer has admitted it yet; start one with `decodiloco syncer --config ...`"
         )
 
     async def fetch(
         self, jobs: list[FetchJob] | list[FetchCheckpointJob]
     ) -> list[Result | RawArrays | None]:
-        """The results of several fetches, in order; trouble is ridden over for a minute."""
-        tries = [self._tried(job, lambda: True, JOIN_FETCH_SECONDS_MAX) for job in jobs]
+        """Downloads concurrently, retrying for `JOIN_FETCH_SECONDS_MAX`; results are in order."""
+        tries = [self._retry(job, lambda: True, JOIN_FETCH_SECONDS_MAX) for job in jobs]
         return list(await asyncio.gather(*tries))
 
     async def _follow(self) -> None:
         learner = self.core.state.learner
-        async with aclosing(self._places.tape.follow(0, learner)) as envelopes:
+        async with aclosing(self._backends.tape.follow(0, learner)) as envelopes:
             async for envelope in envelopes:
                 self.silent_seconds = 0.0
                 if isinstance(envelope.event, RoundOpened):
@@ -146,18 +142,18 @@ class Transport:
                 self.changes.notify()
 
     async def _listen(self) -> None:
-        async with aclosing(self._places.heartbeats.listen()) as beats:
-            async for beat in beats:
-                if beat.role == "syncer":
+        async with aclosing(self._backends.heartbeats.listen()) as heartbeats:
+            async for heartbeat in heartbeats:
+                if heartbeat.role == "syncer":
                     self.silent_seconds = 0.0
                     if self.core.state.incarnation:
                         self.wait_log.end("syncer")
 
-    async def _beat(self) -> None:
-        """Heartbeats, once joined; and the watch over the run's own silence.
+    async def _send_heartbeats(self) -> None:
+        """Sends heartbeats once joined, and measures how long the run has been silent.
 
-        Silence is counted while we are awake only: after a pause of our own we listen first. Once
-        joined it is for the thread that trains to stop for it, between two steps.
+        A pause of this process does not count as silence. After the join, the training thread
+        raises Orphaned instead of this task, so that it stops between two steps.
         """
         times = self.core.run.times
         last_seconds = time.monotonic()
@@ -169,7 +165,7 @@ class Transport:
             if not state.incarnation and self.silent_seconds > times.orphan_seconds_max:
                 raise Orphaned(self.describe_silence())
             if self.silent_seconds > times.lost_seconds and state.incarnation:
-                why = "neither a syncer nor the tape was heard; training goes on meanwhile"
+                why = "no syncer heartbeat and no new record; training continues"
                 self.wait_log.begin(
                     "syncer", f"{why}, for {times.orphan_seconds_max:.0f} s at most"
                 )
@@ -182,112 +178,112 @@ class Transport:
                     "loss": state.loss,
                     "waiting": self.wait_log.longest(),
                 }
-                await self._places.heartbeats.send(Heartbeat("learner", state.learner, values))
+                await self._backends.heartbeats.send(Heartbeat("learner", state.learner, values))
             await asyncio.sleep(times.heartbeat_seconds)
 
     def describe_silence(self) -> str:
         """For how long nothing was heard, and what to do about it."""
         return (
             f"run {self.core.run.name}: nothing was heard for {self.silent_seconds:.0f} s; "
-            "see that its NATS server and a syncer are running, then join again"
+            "check that its NATS server and a syncer are running, then join again"
         )
 
-    async def _speak(self) -> None:
-        """One word at a time, said again until the tape has it or a refusal of it.
+    async def _send_messages(self) -> None:
+        """Sends one message at a time, and resends it until it or its refusal is on the tape.
 
-        Who leaves does not wait for the tape before the farewell: the inbox keeps the order, and
-        whoever leads next finds it there.
+        A leaving learner does not wait for the tape before it sends `LearnerLeft`: the inbox keeps
+        the messages in order for the next leader.
         """
         core = self.core
         while True:
-            word = core.take_message()
-            if word is None:
+            message = core.take_message()
+            if message is None:
                 await self.changes.wait(core.has_message)
                 continue
-            while core.state.in_flight == word and not core.state.ended_by:
-                is_kept = await self._say_once(word)
-                if await self._settled(word):
+            while core.state.in_flight == message and not core.state.ended_by:
+                is_delivered = await self._send_once(message)
+                if await self._wait_recorded(message):
                     self.wait_log.end("tape")
-                elif is_kept and self._hurries(word):
-                    self._last_word_seconds = 0.0  # nobody reads them: what follows does not wait
+                elif is_delivered and self._delays_leave(message):
+                    self._last_message_seconds = 0.0  # no leader: do not wait for later ones
                     core.release_in_flight()
-                elif is_kept:
+                elif is_delivered:
                     self.wait_log.begin(
-                        "tape", f"it has no {word.kind} of ours yet{self._blamed()}"
+                        "tape", f"{message.kind} is not recorded yet{self._refusal()}"
                     )
 
-    async def _settled(self, word: LearnerMessage) -> bool:
-        """Whether the tape has the word in flight, or a refusal of it, after a while."""
+    async def _wait_recorded(self, message: LearnerMessage) -> bool:
+        """Waits a limited time for the message, or its refusal, to appear on the tape."""
         core = self.core
 
-        def is_settled() -> bool:
+        def is_recorded() -> bool:
             return core.state.in_flight is None
 
         def is_enough() -> bool:
-            return is_settled() or self._hurries(word)
+            return is_recorded() or self._delays_leave(message)
 
         await self.changes.wait(is_enough, RESEND_SECONDS)
-        return is_settled() or (
-            self._hurries(word) and await self.changes.wait(is_settled, self._last_word_seconds)
+        return is_recorded() or (
+            self._delays_leave(message)
+            and await self.changes.wait(is_recorded, self._last_message_seconds)
         )
 
-    def _hurries(self, word: LearnerMessage) -> bool:
-        """Whether this word only delays a farewell."""
-        return self.core.state.leaving is not None and not isinstance(word, LearnerLeft)
+    def _delays_leave(self, message: LearnerMessage) -> bool:
+        return self.core.state.leaving is not None and not isinstance(message, LearnerLeft)
 
-    def _blamed(self) -> str:
+    def _refusal(self) -> str:
         complaint = self.core.state.complaint
         return f" ({complaint})" if complaint else ""
 
-    async def _say_once(self, word: LearnerMessage) -> bool:
-        """Whether the inbox has the word."""
+    async def _send_once(self, message: LearnerMessage) -> bool:
+        """Returns whether the inbox acknowledged the message."""
         try:
-            await self._inbox.send(word)
+            await self._inbox.send(message)
         except PermissionDenied:
             raise
         except Trouble as error:
             self.wait_log.begin("inbox", str(error))
             return False
         self.wait_log.end("inbox")
-        if isinstance(word, LearnerLeft):
+        if isinstance(message, LearnerLeft):
             self.is_leave_delivered = True
             self.changes.notify()
         return True
 
-    async def _work(self, group: asyncio.TaskGroup) -> None:
+    async def _start_jobs(self, group: asyncio.TaskGroup) -> None:
         while True:
             for job in self.core.take_jobs():
-                group.create_task(self._carry_out(job))
+                group.create_task(self._run_job(job))
             await self.changes.wait(self.core.has_jobs)
 
-    async def _carry_out(self, job: Job) -> None:
+    async def _run_job(self, job: Job) -> None:
         started_seconds = time.monotonic()
-        result = await self._tried(job, lambda: self.core.is_wanted(job))
+        result = await self._retry(job, lambda: self.core.is_wanted(job))
         if result is None:
             self.core.fail_job(job)
         else:
             self.core.complete_job(job, result, time.monotonic() - started_seconds)
         self.changes.notify()
 
-    async def _tried(
+    async def _retry(
         self,
         job: Job | FetchCheckpointJob,
         is_wanted: Callable[[], bool],
-        patience_seconds: float | None = None,
+        timeout_seconds: float | None = None,
     ) -> Result | RawArrays | None:
-        """A job's result; None once it is given up. Trouble is tried again, slower each time.
+        """Runs a job with exponential backoff; returns None if it is given up.
 
-        Bytes that are wrong or missing are read again a few times, then raised; so is a store
-        that does not allow this, and any trouble once patience is at its end.
+        Raises after a few tries for a corrupt or missing blob or a denied request, and for any
+        other trouble after `timeout_seconds`.
         """
         loop = asyncio.get_running_loop()
-        give_up_seconds = None if patience_seconds is None else loop.time() + patience_seconds
+        give_up_seconds = None if timeout_seconds is None else loop.time() + timeout_seconds
         pause_seconds: float = RETRY_SECONDS_MIN
         tries = 0
         while is_wanted():
             tries += 1
             try:
-                result = await self._carried(job, patience_seconds is not None)
+                result = await self._attempt(job, timeout_seconds is not None)
                 self.wait_log.end("store")
                 return result
             except Corrupt:
@@ -305,17 +301,17 @@ class Transport:
             pause_seconds = min(2 * pause_seconds, RETRY_SECONDS_MAX)
         return None
 
-    async def _carried(self, job: Job | FetchCheckpointJob, is_joining: bool) -> Result | RawArrays:
-        """A job done by a hand. A store that hangs is told; a joiner does not wait for it for ever.
+    async def _attempt(self, job: Job | FetchCheckpointJob, is_joining: bool) -> Result | RawArrays:
+        """Runs a job in the thread pool and logs if it is slow.
 
-        Raises StoreUnreachable when a joiner gets no answer in `orphan_seconds_max`: neither to
-        this job nor to those before it, for which it may wait.
+        While joining, raises StoreUnreachable if no job at all ends for `orphan_seconds_max`: this
+        one may be queued behind others.
         """
         begun_seconds = time.monotonic()
         seconds_max = self.core.run.times.orphan_seconds_max
-        submitted: Future[Result | RawArrays] = self._hands.submit(job.run_on, self.store)
+        submitted: Future[Result | RawArrays] = self._executor.submit(job.run_on, self.store)
         running = asyncio.wrap_future(submitted)
-        running.add_done_callback(self._answered)
+        running.add_done_callback(self._on_job_done)
         while not (await asyncio.wait({running}, timeout=TRANSFER_WAIT_LOG_SECONDS))[0]:
             self.wait_log.begin(
                 "store", f"{job.description} takes longer than {TRANSFER_WAIT_LOG_SECONDS:.0f} s"
@@ -323,22 +319,22 @@ class Transport:
             since_seconds = max(begun_seconds, self._answered_seconds)
             if is_joining and time.monotonic() - since_seconds > seconds_max:
                 raise StoreUnreachable(
-                    f"store {self.store.url}: {job.description} had no end in {seconds_max:.0f} s"
+                    f"store {self.store.url}: {job.description} timed out after {seconds_max:.0f} s"
                 )
         return running.result()
 
-    def _answered(self, future: asyncio.Future[Result | RawArrays]) -> None:
-        """What a call comes to when nobody waits for it any more is no news for asyncio's log."""
+    def _on_job_done(self, future: asyncio.Future[Result | RawArrays]) -> None:
+        """Retrieves the exception, so that asyncio does not log it for an abandoned job."""
         self._answered_seconds = time.monotonic()
         if not future.cancelled():
             future.exception()
 
 
 async def last_position_for(tape: Tape, learner: str) -> int:
-    """The newest position that a follower for this learner is given; 0 if there is none."""
+    """The newest position of the tape as filtered for this learner; 0 if there is none."""
     last = await tape.last()
     while last > 0:
-        after = max(0, last - READ_BACK)
+        after = max(0, last - READ_BACK_RECORDS)
         for envelope in reversed(await tape.read(after, last - after)):
             if learner_of(envelope.event) in (None, learner):
                 return envelope.position

@@ -1,7 +1,4 @@
-"""What a learner waits for: told in its log when a wait begins and ends, and in its heartbeats.
-
-Knows words for people; it must not know how anything is tried again.
-"""
+"""Tracks what a learner waits for, for its log and its heartbeats."""
 
 from __future__ import annotations
 
@@ -18,13 +15,13 @@ class WaitLog:
         self._since_seconds: dict[str, float] = {}
 
     def begin(self, what: str, why: str) -> None:
-        """Something does not answer; a wait that is on already says nothing again."""
+        """Logs the start of a wait, unless it has already started."""
         if what not in self._since_seconds:
             self._since_seconds[what] = time.monotonic()
             self._log.warning(f"waits for the {what}", reason=why)
 
     def end(self, what: str) -> None:
-        """It answers; nothing is said where nothing was waited for."""
+        """Logs the end of a wait, if there was one."""
         since_seconds = self._since_seconds.pop(what, None)
         if since_seconds is not None:
             seconds = round(time.monotonic() - since_seconds, 1)
@@ -34,6 +31,6 @@ class WaitLog:
         """What has been waited for the longest; empty while there is no wait."""
         return next(iter(self._since_seconds), "")
 
-    def info(self, event: str, **told: object) -> None:
-        """One line of note in the learner's log."""
-        self._log.info(event, **told)
+    def info(self, event: str, **fields: object) -> None:
+        """Logs a line with the names of the run and the learner."""
+        self._log.info(event, **fields)
