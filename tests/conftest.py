@@ -25,6 +25,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 def pytest_configure(config: pytest.Config) -> None:
     config.addinivalue_line("markers", "long: slow; runs only with --long (make test-long)")
     os.environ.setdefault("OMP_NUM_THREADS", "1")
+    os.environ["AWS_EC2_METADATA_DISABLED"] = "true"  # tests talk only to their own servers
     os.environ.pop("PYTHONDONTWRITEBYTECODE", None)  # or each child process compiles our packages
     if sys.platform == "linux" and not hasattr(config, "workerinput"):
         config.add_cleanup(start_watchdog())

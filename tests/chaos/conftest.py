@@ -1,32 +1,26 @@
-"""One finished demo for all tests that only read it: real processes, a real server, real text."""
+"""Runs `async def` tests, and provides one finished demo for the tests that only read it."""
 
-from __future__ import annotations
-
-import json
-import subprocess
-import sys
-from pathlib import Path
+import asyncio
+import inspect
 
 import pytest
 
-STEPS = 24
-LIMIT_SECONDS = 240.0
+from tests.chaos.cluster import demo
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_pyfunc_call(pyfuncitem):
+    if not inspect.iscoroutinefunction(pyfuncitem.obj):
+        return None
+    names = inspect.signature(pyfuncitem.obj).parameters
+    asyncio.run(pyfuncitem.obj(**{name: pyfuncitem.funcargs[name] for name in names}))
+    return True
 
 
 @pytest.fixture(scope="session")
-def finished_demo(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """The folder of a short run that went to its end. Copy it before changing anything in it."""
+def finished_demo(tmp_path_factory):
+    """The folder of a short, closed run. Copy it before changing it."""
     folder = tmp_path_factory.mktemp("finished") / "demo"
-    texts = Path(json.__file__).parent.parent / "*.py"  # enough not to learn it by heart
-    options = ("--learners", "2", "--steps", str(STEPS), "--kill", "none")
-    done = subprocess.run(
-        [
-            *(sys.executable, "-m", "decodiloco.cli", "demo", "--json"),
-            *("--dir", str(folder), "--data", str(texts), *options),
-        ],
-        capture_output=True,
-        text=True,
-        timeout=LIMIT_SECONDS,
-    )
+    done = demo(folder, "--steps", 24, "--kill", "none")
     assert done.returncode == 0, done.stderr
     return folder

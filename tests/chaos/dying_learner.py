@@ -114,8 +114,8 @@ def mid_join() -> None:
 
 POINTS: dict[str, Callable[[], None]] = {
     "mid copy": mid_copy,
-    "upload done, no word": before_word,
-    "word unacknowledged": lambda: unacknowledged(DeltaOffered, AT_CALL),
+    "upload done, no message": before_word,
+    "message unacknowledged": lambda: unacknowledged(DeltaOffered, AT_CALL),
     "join unacknowledged": lambda: unacknowledged(LearnerJoined, 1),
     "joined, no step": mid_join,
     "mid adoption": mid_adoption,
@@ -123,16 +123,5 @@ POINTS: dict[str, Callable[[], None]] = {
 }
 
 if __name__ == "__main__":
-    import decodiloco.training.trainer  # noqa: F401  (loaded once, for all lives)
-
-    for point, plant in POINTS.items():
-        child = os.fork()
-        if child == 0:
-            plant()
-            cli.main()
-            os._exit(0)
-        _, status = os.waitpid(child, 0)
-        if not os.WIFSIGNALED(status) or os.WTERMSIG(status) != signal.SIGKILL:
-            sys.exit(f"the life that was to die at {point!r} ended with status {status}")
-        print(f"died: {point}", flush=True)
+    POINTS[sys.argv.pop(1)]()
     cli.main()

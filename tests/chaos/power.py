@@ -9,7 +9,6 @@ from __future__ import annotations
 import shutil
 import subprocess
 from pathlib import Path
-from types import TracebackType
 
 import pytest
 
@@ -36,12 +35,7 @@ class CutDisk:
     def __enter__(self) -> CutDisk:
         return self
 
-    def __exit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        trace: TracebackType | None,
-    ) -> None:
+    def __exit__(self, *_: object) -> None:
         _do("umount", str(self.place))
 
     def cut(self) -> None:

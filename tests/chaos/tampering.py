@@ -2,16 +2,12 @@
 
 from __future__ import annotations
 
-import json
 import os
 import random
 import shutil
-import subprocess
-import sys
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
 
 from blake3 import blake3
 
@@ -39,26 +35,7 @@ from streams.events import (
 )
 from streams.framing import LENGTH, SEAL_BYTES, encode_seal
 
-LIMIT_SECONDS = 120.0
 SMALL_KINDS = ("opening", "report", "snapshot")
-
-
-def replay(*arguments: object, **environment: str) -> subprocess.CompletedProcess[str]:
-    """The command as a user has it: a process of its own."""
-    return subprocess.run(
-        [sys.executable, "-m", "replay.cli", *map(str, arguments)],
-        capture_output=True,
-        text=True,
-        timeout=LIMIT_SECONDS,
-        env={**os.environ, "OMP_NUM_THREADS": "1", **environment},
-    )
-
-
-def told_by(done: subprocess.CompletedProcess[str]) -> dict[str, Any]:
-    """The JSON object on the last line of stdout."""
-    assert "Traceback" not in done.stderr, done.stderr
-    told: dict[str, Any] = json.loads(done.stdout.splitlines()[-1])
-    return told
 
 
 def linked_copy(folder: Path, to: Path) -> Path:

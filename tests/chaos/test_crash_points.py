@@ -24,7 +24,6 @@ from streams.events import (
     DeltaOffered,
     FragmentMerged,
     HorizonRaised,
-    LearnerMessage,
     RoundOpened,
     StoreSwept,
     SyncerTookOver,
@@ -65,9 +64,8 @@ class TrappedTape:
     loses: Callable[[Sequence[Envelope]], bool] = lambda batch: False
     lost: set[int] = field(default_factory=set)
 
-    @property
-    def run(self) -> str:
-        return self.tape.run
+    def __getattr__(self, name):
+        return getattr(self.tape, name)
 
     async def append(self, batch: Sequence[Envelope]) -> AppendOutcome:
         names = [name for kind, name in NAMES if any(isinstance(e.event, kind) for e in batch)]
@@ -81,9 +79,6 @@ class TrappedTape:
             return AppendUnknown("the answer was lost")
         return outcome
 
-    async def read(self, after: int, limit: int = 200) -> list[Envelope]:
-        return await self.tape.read(after, limit)
-
     async def follow(
         self, after: int, learner: str | None = None
     ) -> AsyncGenerator[Envelope, None]:
@@ -91,12 +86,6 @@ class TrappedTape:
             if isinstance(envelope.event, WindowClosed):
                 self.trap.at("window closed")
             yield envelope
-
-    async def last(self) -> int:
-        return await self.tape.last()
-
-    async def close(self) -> None:
-        await self.tape.close()
 
 
 NAMES = (
@@ -115,28 +104,14 @@ class TrappedInbox:
     inbox: Inbox
     trap: Trap
 
-    @property
-    def run(self) -> str:
-        return self.inbox.run
-
-    @property
-    def region(self) -> str:
-        return self.inbox.region
-
-    async def inbox_id(self) -> str:
-        return await self.inbox.inbox_id()
-
-    async def send(self, word: LearnerMessage) -> int:
-        return await self.inbox.send(word)
+    def __getattr__(self, name):
+        return getattr(self.inbox, name)
 
     async def follow(self, after: int) -> AsyncGenerator[InboxMessage, None]:
         async for letter in self.inbox.follow(after):
             if letter.kind == DeltaOffered.kind:
                 self.trap.at("inbox read")
             yield letter
-
-    async def close(self) -> None:
-        await self.inbox.close()
 
 
 @dataclass
@@ -146,9 +121,8 @@ class TrappedStore:
     store: BlobStore
     trap: Trap
 
-    @property
-    def url(self) -> str:
-        return self.store.url
+    def __getattr__(self, name):
+        return getattr(self.store, name)
 
     def put(self, key: str, parts: Sequence[bytes | memoryview]) -> None:
         self.store.put(key, parts)
@@ -164,18 +138,9 @@ class TrappedStore:
             self.trap.at("first byte fetched")
         return payload
 
-    def size(self, key: str) -> int | None:
-        return self.store.size(key)
-
-    def keys(self, prefix: str) -> list[str]:
-        return self.store.keys(prefix)
-
     def delete(self, key: str) -> None:
         self.store.delete(key)
         self.trap.at("blob deleted")
-
-    def close(self) -> None:
-        self.store.close()
 
 
 def trapped(story: ScriptedRun, trap: Trap) -> Backends:
@@ -292,7 +257,7 @@ def undisturbed() -> Told:
     return asyncio.run(apply("quiet", Trap("never")))
 
 
-def test_the_undisturbed_story_is_a_whole_run(undisturbed: Told) -> None:
+def test_the_undisturbed_story_is_a_whole_run(undisturbed):
     assert undisturbed.fences == 1
     assert sorted(undisturbed.blobs) == list(range(1, len(undisturbed.blobs) + 1))
     assert len(undisturbed.blobs) >= 9
@@ -301,9 +266,9 @@ def test_the_undisturbed_story_is_a_whole_run(undisturbed: Told) -> None:
             assert sum(fate.values()) == 100_000
 
 
-@pytest.mark.parametrize("nth", [1, 3])
+@pytest.mark.parametrize("nth", [pytest.param(1, marks=pytest.mark.long), 3])
 @pytest.mark.parametrize("point", POINTS)
-def test_a_syncer_may_die_at_any_point(undisturbed: Told, point: str, nth: int) -> None:
+def test_a_syncer_may_die_at_any_point(undisturbed, point, nth):
     name = f"{point} {nth}".replace(" ", "-").replace(",", "")
     trap = Trap(point, nth)
     if point.startswith("takeover") and nth > 1:
@@ -327,7 +292,7 @@ class TwoTraps(Trap):
         super().at(point)
 
 
-def test_answers_may_be_lost_without_a_death(undisturbed: Told) -> None:
+def test_answers_may_be_lost_without_a_death(undisturbed):
     async def tell_deaf() -> Told:
         story = await open_scripted_run(forgetful("deaf"), memory_backends("deaf"))
         talk = asyncio.create_task(story.learners())

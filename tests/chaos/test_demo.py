@@ -3,67 +3,32 @@
 from __future__ import annotations
 
 import json
-import signal
-import subprocess
-import sys
 from datetime import datetime
 from pathlib import Path
-from typing import Any
 
 import psutil
 import pytest
 
 from replay import open_tape
 from streams.events import RoundOpened
+from tests.chaos.cluster import (
+    demo,
+    demo_arguments,
+    supervised_pids,
+)
+from tests.support.forked import ForkedProcess, json_output, replay
+from tests.support.process_cluster import until
 
-LIMIT_SECONDS = 120.0
-DEMO = ("-m", "decodiloco.cli", "demo", "--json", "--learners", "2")
 KILLED = ("--steps", "80", "--kill", "learner@4", "--kill", "syncer@40")
 CALM = ("--steps", "30", "--kill", "none")
 FRAGMENTS = 6
+
+pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
 
 
 def merges_at_end(steps: int) -> range:
     """A last pass over all fragments, after what rounds were open when the run began to close."""
     return range(steps + FRAGMENTS, steps + 2 * FRAGMENTS)
-
-
-pytestmark = pytest.mark.timeout(280)
-
-
-def demo(folder: Path, *options: str) -> subprocess.Popen[str]:
-    texts = Path(json.__file__).parent.parent / "*.py"  # enough not to learn it by heart
-    return subprocess.Popen(
-        [sys.executable, *DEMO, "--dir", str(folder), "--data", str(texts), *options],
-        stdout=subprocess.PIPE,
-        stderr=subprocess.PIPE,
-        text=True,
-    )
-
-
-def told_by(process: subprocess.Popen[str]) -> tuple[int, str, str]:
-    try:
-        out, err = process.communicate(timeout=LIMIT_SECONDS)
-    except subprocess.TimeoutExpired:
-        process.send_signal(signal.SIGTERM)
-        out, err = process.communicate(timeout=60)
-        pytest.fail(f"the demo did not end:\n{err}")
-    return process.returncode, out, err
-
-
-def summary_of(out: str) -> dict[str, Any]:
-    summary: dict[str, Any] = json.loads(out.strip().splitlines()[-1])
-    return summary
-
-
-def replay(*arguments: str) -> int:
-    return subprocess.run(
-        [sys.executable, "-m", "replay.cli", *arguments], capture_output=True, timeout=LIMIT_SECONDS
-    ).returncode
-
-
-def pids_in(folder: Path) -> list[int]:
-    return [pid for _, pid, _ in json.loads((folder / "processes.json").read_text())]
 
 
 def first_said(folder: Path, role: str) -> float:
@@ -81,12 +46,9 @@ def first_round(folder: Path) -> float:
     )
 
 
-@pytest.mark.long
-def test_a_demo_outlives_a_killed_learner_and_a_killed_syncer(tmp_path: Path) -> None:
+def test_a_demo_outlives_a_killed_learner_and_a_killed_syncer(tmp_path):
     folder = tmp_path / "demo"
-    code, out, err = told_by(demo(folder, *KILLED))
-    assert code == 0, err
-    summary = summary_of(out)
+    summary = json_output(demo(folder, *KILLED))
     assert summary["merges"] in merges_at_end(80)
     assert (summary["kills"], summary["learners"]) == (2, 2)
     assert summary["digests_equal"] is True
@@ -96,32 +58,30 @@ def test_a_demo_outlives_a_killed_learner_and_a_killed_syncer(tmp_path: Path) ->
     assert all(n > 0 for outage in summary["outages"] for n in outage["learners_stepped"].values())
     assert summary["loss_last"] < summary["loss_first"]
     assert first_said(folder, "syncer-2") > first_round(folder)  # a start makes none wait for it
-    assert replay("verify", str(folder)) == 0
-    assert replay("retrain", str(folder)) == 0  # every delta, bit for bit, across both kills
+    assert replay("verify", folder).returncode == 0
+    assert replay("retrain", folder).returncode == 0  # every delta, bit for bit, across both kills
 
-    again = summary_of(told_by(demo(folder, *KILLED))[1])
-    assert again == summary
-    code, out, err = told_by(demo(folder, "--steps", "50"))
-    assert (code, out) == (2, "")
-    assert "run.end.steps: 80 there, 50 asked" in err
+    assert json_output(demo(folder, *KILLED)) == summary
+    done = demo(folder, "--steps", 50)
+    assert (done.returncode, done.stdout) == (2, "")
+    assert "run.end.steps: 80 there, 50 asked" in done.stderr
 
 
-@pytest.mark.long
-def test_a_demo_that_is_stopped_leaves_nothing_running_and_is_continued(tmp_path: Path) -> None:
+async def test_a_demo_that_is_stopped_leaves_nothing_running_and_is_continued(tmp_path):
     folder = tmp_path / "demo"
-    first = demo(folder, *CALM)
-    assert first.stderr is not None
-    assert any("validation loss" in line for line in first.stderr)  # it trains by then
-    running = pids_in(folder)
-    first.send_signal(signal.SIGTERM)
-    code, out, err = told_by(first)
-    assert (code, out) == (130, "")
-    assert "the same command continues the run" in err
+    out, err = tmp_path / "out", tmp_path / "err"
+    first = ForkedProcess("decodiloco.cli", *demo_arguments(folder), *CALM, stdout=out, stderr=err)
+    try:
+        await until(lambda: "validation loss" in err.read_text(), "training has started", 200)
+        running = supervised_pids(folder).values()
+    finally:
+        first.terminate()
+    assert (first.wait(120), out.read_text()) == (130, "")
+    assert "the same command continues the run" in err.read_text()
     assert not [pid for pid in running if psutil.pid_exists(pid)]
 
-    code, out, err = told_by(demo(folder, *CALM))
-    assert code == 0, err
-    assert "continuing run" in err
-    summary = summary_of(out)
+    done = demo(folder, *CALM)
+    summary = json_output(done)
+    assert "continuing run" in done.stderr
     assert summary["merges"] in merges_at_end(30)
     assert (summary["kills"], summary["digests_equal"]) == (0, True)

@@ -2,34 +2,29 @@
 
 from __future__ import annotations
 
-import asyncio
 import json
 import signal
-import subprocess
-import sys
 import urllib.request
-from pathlib import Path
 
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
-from tests.support.process_cluster import ProcessCluster, until
-
-pytestmark = pytest.mark.timeout(180)
+from tests.chaos.cluster import (
+    ForkedCluster,
+    assert_error,
+)
+from tests.support.forked import decodiloco
+from tests.support.process_cluster import until
 
 
 class Scraped:
     """An exporter process of a cluster's run, and its page."""
 
-    def __init__(self, cluster: ProcessCluster, name: str) -> None:
+    def __init__(self, cluster: ForkedCluster, name: str) -> None:
         self._log = cluster.folder / f"{name}.log"
-        place = str(cluster.folder / "run.toml")
-        command = (sys.executable, "-m", "decodiloco.cli", "exporter", place)
-        with self._log.open("ab") as log:
-            self.process = subprocess.Popen(
-                [*command, "--listen", "127.0.0.1:0"], stdout=log, stderr=log
-            )
-        cluster.processes[name] = self.process
+        options = ("--listen", "127.0.0.1:0")
+        cluster.launch(name, "decodiloco.cli", "exporter", cluster.config_path, *options)
+        self.process = cluster.processes[name]
 
     def serves(self) -> bool:
         return self._address() is not None
@@ -55,21 +50,15 @@ class Scraped:
 
 
 @pytest.mark.long
-def test_the_exporter_tells_merges_a_dead_syncer_and_a_dead_server(tmp_path: Path) -> None:
-    asyncio.run(story(tmp_path))
-
-
-async def story(tmp_path: Path) -> None:
-    with ProcessCluster(tmp_path) as cluster:
-        cluster.start("syncer", "one")
-        cluster.start("learner", "a")
-        cluster.start("learner", "b")
+async def test_the_exporter_reports_merges_a_dead_syncer_and_a_dead_server(tmp_path):
+    with ForkedCluster(tmp_path) as cluster:
+        cluster.start_all()
         exporter = Scraped(cluster, "exporter")
         await until(exporter.serves, "it serves")
 
         await until(lambda: (exporter.value("step") or 0) >= 6, "six merges")
         assert exporter.value("syncer_is_leader", syncer="one") == 1
-        await until(lambda: exporter.value("learner_heard", learner="a") == 1, "a is heard")
+        await until(lambda: exporter.value("learner_heard", learner="a") == 1, "a heartbeat of a")
         assert exporter.value("closed") == 0
         await until(  # sizes are asked for each few seconds only
             lambda: (exporter.value("stream_bytes", stream="TAPE_tiny") or 0) > 1000, "its size"
@@ -78,7 +67,8 @@ async def story(tmp_path: Path) -> None:
 
         cluster.processes["one"].kill()
         await until(
-            lambda: exporter.value("syncer_is_leader", syncer="one") == 0, "the syncer is missed"
+            lambda: exporter.value("syncer_is_leader", syncer="one") == 0,
+            "the syncer is reported down",
         )
         merged = exporter.value("merges_total", fragment="0")
         position = exporter.value("tape_position")
@@ -88,21 +78,15 @@ async def story(tmp_path: Path) -> None:
         assert again.value("merges_total", fragment="0") == merged
 
         cluster.server.kill()
-        await until(lambda: exporter.value("connected") == 0, "the server is missed")
+        await until(lambda: exporter.value("connected") == 0, "the server is reported down")
         for one in (exporter, again):
             one.process.send_signal(signal.SIGTERM)
             assert one.process.wait(20) == 0
 
 
-def test_an_exporter_that_cannot_listen_says_so_in_one_line(tmp_path: Path) -> None:
-    with ProcessCluster(tmp_path) as cluster:
+def test_an_exporter_that_cannot_listen_says_so_in_one_line(tmp_path):
+    with ForkedCluster(tmp_path) as cluster:
         taken = cluster.server.url.removeprefix("nats://")
-        done = subprocess.run(
-            [sys.executable, "-m", "decodiloco.cli", "exporter", str(tmp_path), "--listen", taken],
-            capture_output=True,
-            text=True,
-            timeout=60,
-        )
-    assert done.returncode == 2
-    (line,) = done.stderr.splitlines()
-    assert f"--listen {taken}" in line and "choose another" in line
+        done = decodiloco("exporter", tmp_path, "--listen", taken)
+    assert_error(done, 2, f"--listen {taken}")
+    assert "choose another" in done.stderr

@@ -1,6 +1,6 @@
 """Ten thousand bent messages into the inbox of a running cluster: it stays up, and merges go on.
 
-Real processes, as in `test_hostile_words`; the messages are those of `tests/fuzz`, said as fast as
+Real processes, as in `test_hostile_messages`; the messages are those of `tests/fuzz`, said as fast as
 the server takes them. A thousand without --long.
 """
 
@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import time
 from collections import Counter
-from pathlib import Path
 
 import pytest
 
@@ -23,12 +22,14 @@ from streams.events import (
     SyncerTookOver,
 )
 from streams.link import Message
-from tests.chaos.test_hostile_words import assert_rate_of_refusals, counted, watched
+from tests.chaos.cluster import (
+    watched_cluster,
+)
+from tests.chaos.test_hostile_messages import assert_rate_of_refusals, counted
 from tests.fuzz.bending import Bender
 from tests.fuzz.messages import bent, sound_words
-from tests.support.builders import closing
 from tests.support.hostile_learner import Follower
-from tests.support.process_cluster import ProcessCluster, until
+from tests.support.process_cluster import until
 
 SEED = 3
 SPEAKERS = tuple(f"fuzz-{number}" for number in range(20))
@@ -41,31 +42,18 @@ KINDS = (
 )
 ENDING = ("run_closing", "retention_asked")  # sound ones would end the story, as they should
 
-pytestmark = pytest.mark.timeout(600)
-
 
 @pytest.mark.long
-def test_a_cluster_trains_on_through_ten_thousand_bent_messages(
-    tmp_path: Path, request: pytest.FixtureRequest
-) -> None:
-    count = 10_000 if request.config.getoption("--long") else 1_000
-    with ProcessCluster(tmp_path) as cluster:
-        asyncio.run(play(cluster, count))
-        proof = cluster.verified()
-    assert proof["ok"] and proof["merges_checked"] == proof["merges"]
-
-
-async def play(cluster: ProcessCluster, count: int) -> None:
-    cluster.start("syncer", "one"), cluster.start("learner", "a"), cluster.start("learner", "b")
-    async with watched(cluster) as follower:
+async def test_a_cluster_keeps_training_through_fuzzed_messages(tmp_path, full_size):
+    count = 10_000 if full_size else 2_000
+    async with watched_cluster(tmp_path) as (cluster, follower):
+        cluster.start_all()
         await until(lambda: len(follower.state.learners) == 2, "both learners join", 120)
         await follower.merges(4)
         before, began = len(follower.tape), time.monotonic()
         outcomes = await say_all(follower, count)
-        no_words = outcomes["no word"]
-        await until(
-            lambda: counted(follower, "fuzz-") >= no_words, "what is no word is counted", 90
-        )
+        no_words = outcomes["unreadable"]
+        await until(lambda: counted(follower, "fuzz-") >= no_words, "all are counted", 90)
         seconds = time.monotonic() - began
         meanwhile = [e for e in follower.tape[before:] if isinstance(e.event, FragmentMerged)]
         print(f"{count} messages ({dict(outcomes)}) counted in {seconds:.1f} s")
@@ -73,20 +61,19 @@ async def play(cluster: ProcessCluster, count: int) -> None:
         assert meanwhile and no_words > count / 2
         await follower.merges(4)
         assert len(follower.events_of(SyncerTookOver)) == 1
-        await follower.places.inboxes["home"].send(closing())
-        for name in ("a", "b", "one"):
-            assert await cluster.ended(name, 90) == 0, cluster.log(name)[-2000:]
-            assert "Traceback" not in cluster.log(name)
+        await cluster.close_run(follower, "a", "b", "one")
         assert len(follower.events_of(RunClosed)) == 1
         assert_rate_of_refusals(follower)
         recorded = [each.reason for each in follower.events_of(MessageRefused)]
         assert all(reason.isprintable() for reason in recorded)
+        proof = cluster.verified()
+    assert proof["ok"] and proof["merges_checked"] == proof["merges"]
 
 
 async def say_all(follower: Follower, count: int) -> Counter[str]:
-    """Says bent messages; how many of them are no word, or words of which kind."""
+    """Says bent messages; how many of them are unreadable, or words of which kind."""
     outcomes: Counter[str] = Counter()
-    wire = follower.places.connections[0].wire
+    wire = follower.backends.connections[0].wire
     for number in range(count):
         bender = Bender(f"{SEED} live {number}")
         speaker = bender.chance.choice(SPEAKERS)
@@ -94,7 +81,7 @@ async def say_all(follower: Follower, count: int) -> Counter[str]:
         word = word_in(payload)
         if word is not None and word.kind in ENDING:
             payload, word = b"\xc1" + payload, None
-        outcomes["no word" if word is None else word.kind] += 1
+        outcomes["unreadable" if word is None else word.kind] += 1
         kind = bender.chance.choice(KINDS)
         link = await wire.link()
         await link.publish(Message(f"in.tiny.home.{speaker}.{kind}", payload))

@@ -25,7 +25,6 @@ from tests.chaos.power import CutDisk
 from tests.contract.witnesses import Witnesses, nothing_is_lost, witnesses
 from tests.support.nats_cluster import NatsCluster
 
-CUTS = 10
 SYNC = "sync_interval: always"
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
@@ -75,17 +74,13 @@ class Three:
 
 
 @pytest.mark.parametrize("kind", [One, Three])
-def test_ten_power_cuts_take_nothing_that_was_acknowledged(
-    tmp_path: Path, kind: type[One] | type[Three]
-) -> None:
-    for number in range(CUTS):
+def test_a_power_cut_loses_nothing_that_was_acknowledged(tmp_path, kind, full_size):
+    for number in range(10 if full_size else 2):
         with left_by_a_cut(tmp_path / str(number), kind, number) as (servers, seen):
             asyncio.run(nothing_is_lost(servers.url, seen))
 
 
-def test_a_power_cut_does_take_what_was_not_synced(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_power_cut_does_take_what_was_not_synced(tmp_path, monkeypatch):
     assert SYNC in nats_server._CONFIG
     monkeypatch.setattr(nats_server, "_CONFIG", nats_server._CONFIG.replace(SYNC, ""))
     with left_by_a_cut(tmp_path / "unsynced", One, 0) as (servers, seen):
@@ -107,7 +102,7 @@ def left_by_a_cut(
             disk.return_of_power()
             servers.start()
             facts, words = len(seen.writer.acknowledged), len(seen.speaker.acknowledged)
-            print(f"cut {seed} of {kind.__name__}: {facts} facts, {words} words acknowledged")
+            print(f"cut {seed} of {kind.__name__}: {facts} events, {words} messages acknowledged")
             yield servers, seen
         finally:
             servers.kill()

@@ -2,160 +2,115 @@
 
 from __future__ import annotations
 
-import asyncio
 import shutil
-import subprocess
-import sys
-from collections.abc import Iterator
-from contextlib import aclosing, contextmanager
-from pathlib import Path
 
 import pytest
 
 from decodiloco.archive.segments import find_archive_end, read_archive
-from decodiloco.backends import open_backends
 from decodiloco.store.open_store import open_store
 from replay.tape.source import open_tape
-from streams.events import FragmentMerged, LearnerJoined, SyncerTookOver
-from streams.nats_server import NatsServer
-from tests.support.process_cluster import ProcessCluster, until
+from streams.events import LearnerJoined, SyncerTookOver
+from tests.chaos.cluster import (
+    ForkedCluster,
+    assert_error,
+    watch,
+)
+from tests.support.forked import decodiloco, replay
+from tests.support.process_cluster import until
 
-STEPS = 28
-LEARNERS = ("a", "b")
+STEPS = 40
 
-
-@contextmanager
-def cluster(folder: Path) -> Iterator[ProcessCluster]:
-    with ProcessCluster(folder, end={"steps": STEPS}, learners_min=2) as made:
-        yield made
-
-
-def start_all(run: ProcessCluster, life: int) -> None:
-    run.start("syncer", "s1", f"s1-{life}")
-    for learner in LEARNERS:
-        run.start("learner", learner, f"{learner}-{life}")
+pytestmark = pytest.mark.long
 
 
-def start_archive(run: ProcessCluster) -> None:
-    command = [sys.executable, "-m", "decodiloco.cli", "archive", str(run.folder)]
-    with (run.folder / "archive.log").open("ab") as log:
-        process = subprocess.Popen([*command, "--seconds", "0.2"], stdout=log, stderr=log)
-    run.processes["archive"] = process
+@pytest.fixture
+def run(tmp_path):
+    with ForkedCluster(tmp_path, end={"steps": STEPS}, learners_min=2) as cluster:
+        start_with_archive(cluster)
+        yield cluster
 
 
-def archived_position(run: ProcessCluster) -> int:
+def start_with_archive(run):
+    run.start_all()
+    run.launch("archive", "decodiloco.cli", "archive", run.folder, "--seconds", 0.2)
+
+
+def archived_position(run: ForkedCluster) -> int:
     store = open_store(f"file://{run.folder}/store")
     return find_archive_end(store, run.config.run.name).position
 
 
-async def merged(run: ProcessCluster, count: int) -> None:
-    """Until so many more merges stand on the tape."""
-    places = await open_backends(run.config, "watcher")
-    try:
-        after = await places.tape.last()
-        async with asyncio.timeout(90), aclosing(places.tape.follow(after)) as facts:
-            async for one in facts:
-                count -= isinstance(one.event, FragmentMerged)
-                if count == 0:
-                    return
-    finally:
-        await places.close()
+def live_tape(run):
+    return list(open_tape(f"{run.server.url}/tiny"))
 
 
-def kill(run: ProcessCluster, *names: str) -> None:
-    for name in names:
-        if run.processes[name].poll() is None:
-            run.processes[name].kill()
-        run.processes[name].wait()
+def digests(records):
+    return [envelope.digest for envelope in records]
 
 
-def lose_the_server(run: ProcessCluster) -> None:
-    """It and all it had on its disk are gone; another starts, empty, at the same address."""
-    port = int(run.server.url.rpartition(":")[2])
+async def wait_for_merges(run, count):
+    async with watch(run.config) as follower:
+        await follower.merges(count, await follower.backends.tape.last())
+
+
+async def replace_with_empty_server(run):
     run.server.kill()
     shutil.rmtree(run.folder / "nats")
-    run.server = NatsServer.start(run.folder / "nats", port)
+    await run.restart_server()
 
 
-def command(run: ProcessCluster, name: str, *options: str) -> subprocess.CompletedProcess[str]:
-    words = [sys.executable, "-m", "decodiloco.cli", name, "--config", f"{run.folder}/run.toml"]
-    return subprocess.run([*words, *options], capture_output=True, text=True, timeout=60)
+async def test_a_run_whose_servers_are_lost_continues_from_its_archive(run, tmp_path):
+    await wait_for_merges(run, 6)
+    await until(lambda: archived_position(run) > 20, "the archive grows")
+    run.kill(*run.processes)
+    store = open_store(f"file://{tmp_path}/store")
+    kept = digests(read_archive(store, "tiny"))
+    await replace_with_empty_server(run)
+    for source in (tmp_path, f"file://{tmp_path}/store/tiny"):
+        done = replay("verify", source)  # only the archive exists at this point
+        assert done.returncode == 0, done.stderr
+
+    (tmp_path / "run.tape").write_bytes(b"a recording")
+    done = decodiloco("restore", "--config", run.config_path)
+
+    assert done.returncode == 0, done.stderr
+    assert f"positions 1 to {len(kept)}," in done.stdout
+    assert digests(live_tape(run)) == kept
+    assert (tmp_path / "run.before-1.tape").read_bytes() == b"a recording"
+    assert run.verified()["ok"] is True
+    again = decodiloco("restore", "--config", run.config_path)
+    assert_error(again, 3, f"has a tape of {len(kept)} facts")
+
+    (tmp_path / "exported.tape").unlink()
+    start_with_archive(run)
+    await run.expect_exit("a", "b", "archive")
+    proof = run.verified()
+    assert proof["ok"] is True and proof["merges"] >= STEPS
+    archived = digests(read_archive(store, "tiny"))
+    assert archived[: len(kept)] == kept
+    assert digests(live_tape(run)) == archived
 
 
-@pytest.mark.long
-def test_a_run_whose_servers_are_lost_goes_on_from_its_archive(tmp_path: Path) -> None:
-    async def story() -> None:
-        with cluster(tmp_path) as run:
-            start_all(run, 1)
-            start_archive(run)
-            await merged(run, 6)
-            await until(lambda: archived_position(run) > 20, "it is archived")
-            kill(run, *run.processes)
-            store = open_store(f"file://{tmp_path}/store")
-            kept = [one.digest for one in read_archive(store, run.config.run.name)]
-            lose_the_server(run)
-            for place in (str(tmp_path), f"file://{tmp_path}/store/tiny"):
-                proof = run.replay("verify", place)  # while there is only the archive
-                assert proof.returncode == 0, proof.stderr
+async def test_surviving_learners_detect_a_restore_and_nothing_is_counted_twice(run):
+    await until(lambda: archived_position(run) > 20, "the archive grows")
+    run.kill("archive")
+    last = archived_position(run)
+    await wait_for_merges(run, 4)  # these are not archived
+    run.kill("one")
+    await replace_with_empty_server(run)
 
-            (tmp_path / "run.tape").write_bytes(b"a recording")
-            told = command(run, "restore")
+    done = decodiloco("restore", "--config", run.config_path)
+    assert done.returncode == 0, done.stderr
+    assert f"lost with the servers: every fact after position {last}." in done.stdout
+    run.start("syncer", "one")
+    for learner in "ab":
+        assert await run.ended(learner) in (1, 3), run.log(learner)
+        assert "restore" in run.log(learner).strip().splitlines()[-1]
+    run.start_all(syncers=())
+    await run.expect_exit("a", "b")
 
-            assert told.returncode == 0, told.stderr
-            assert f"positions 1 to {len(kept)}," in told.stdout
-            assert [one.digest for one in open_tape(f"{run.server.url}/tiny")] == kept
-            assert (tmp_path / "run.before-1.tape").read_bytes() == b"a recording"
-            assert run.verified()["ok"] is True
-            again = command(run, "restore")
-            assert again.returncode == 3 and f"has a tape of {len(kept)} facts" in again.stderr
-
-            (tmp_path / "exported.tape").unlink()
-            start_all(run, 2)
-            start_archive(run)
-            for learner in LEARNERS:
-                assert await run.ended(f"{learner}-2", 120) == 0, run.log(f"{learner}-2")
-            assert await run.ended("archive", 60) == 0
-            proof = run.verified()
-            assert proof["ok"] is True and proof["merges"] >= STEPS
-            whole = [one.digest for one in read_archive(store, "tiny")]
-            assert whole[: len(kept)] == kept
-            assert [one.digest for one in open_tape(f"{run.server.url}/tiny")] == whole
-
-    asyncio.run(story())
-
-
-@pytest.mark.long
-def test_learners_that_lived_through_the_loss_notice_it_and_nothing_is_counted_twice(
-    tmp_path: Path,
-) -> None:
-    async def story() -> None:
-        with cluster(tmp_path) as run:
-            start_all(run, 1)
-            start_archive(run)
-            await until(lambda: archived_position(run) > 20, "it is archived")
-            kill(run, "archive")
-            last = archived_position(run)
-            await merged(run, 4)  # more than is archived
-            kill(run, "s1-1")
-            lose_the_server(run)
-
-            told = command(run, "restore")
-            assert told.returncode == 0, told.stderr
-            assert f"lost with the servers: every fact after position {last}." in told.stdout
-            run.start("syncer", "s1", "s1-2")
-            for learner in LEARNERS:
-                assert await run.ended(f"{learner}-1", 60) in (1, 3), run.log(f"{learner}-1")
-                said = run.log(f"{learner}-1").strip().splitlines()[-1]
-                assert "restore" in said, said
-                run.start("learner", learner, f"{learner}-2")
-            for learner in LEARNERS:
-                assert await run.ended(f"{learner}-2", 120) == 0, run.log(f"{learner}-2")
-
-            proof = run.verified()  # fates add up, or it is not ok
-            assert proof["ok"] is True and proof["merges"] >= STEPS
-            tape = list(open_tape(f"{run.server.url}/tiny"))
-            joins = [one for one in tape if isinstance(one.event, LearnerJoined)]
-            assert len(joins) == 2 * len(LEARNERS)
-            assert isinstance(tape[last].event, SyncerTookOver)
-
-    asyncio.run(story())
+    proof = run.verified()  # also checks that the token accounts add up
+    assert proof["ok"] is True and proof["merges"] >= STEPS
+    tape = live_tape(run)
+    assert sum(isinstance(envelope.event, LearnerJoined) for envelope in tape) == 4
+    assert isinstance(tape[last].event, SyncerTookOver)

@@ -3,28 +3,20 @@
 from __future__ import annotations
 
 import json
-import subprocess
-import sys
-from pathlib import Path
 
 import pytest
 
-ROOT = Path(__file__).resolve().parents[2]
-MINUTES, SEED = 2, 3
+from tests.chaos.cluster import (
+    run_python,
+)
 
 
 @pytest.mark.long
 @pytest.mark.timeout(600)
-def test_a_cluster_that_was_hurt_and_healed_has_lost_nothing(tmp_path: Path) -> None:
+def test_a_cluster_that_was_hurt_and_healed_has_lost_nothing(tmp_path, full_size):
     folder = tmp_path / "soak"
-    words = ("--minutes", str(MINUTES), "--seed", str(SEED), "--dir", str(folder))
-    done = subprocess.run(
-        [sys.executable, "-m", "tests.chaos.soak", *words],
-        capture_output=True,
-        text=True,
-        timeout=590,
-        cwd=ROOT,
-    )
+    minutes = 2 if full_size else 0.9
+    done = run_python("-m", "tests.chaos.soak", "--minutes", minutes, "--seed", 3, "--dir", folder)
 
     told = done.stdout + done.stderr
     report = json.loads((folder / "soak.json").read_text(encoding="utf-8"))

@@ -7,10 +7,8 @@ from __future__ import annotations
 
 import random
 from collections.abc import Callable, Iterable
-from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from pathlib import Path
-from typing import Any
 
 import pytest
 
@@ -34,9 +32,8 @@ from tests.chaos.tampering import (
     named_blobs,
     place_in,
     put,
-    replay,
-    told_by,
 )
+from tests.support.forked import json_output, replay
 from tests.support.sample_run import SampleRun
 from tests.unit.replay.test_replay_verify import rewritten, with_fields
 
@@ -44,11 +41,8 @@ SEED = 20261129
 PLACES_IN_EACH_KIND = 4
 PLACES_IN_THE_TAPE = 24
 KINDS = ("checkpoint", "delta", "global", "momentum", "opening", "report", "snapshot")
-AT_ONCE = 2
 
 Case = tuple[str, Path, str | None]  # what was done, to which place, and the key to be named
-
-pytestmark = pytest.mark.timeout(280)
 
 
 @pytest.fixture(scope="module")
@@ -70,17 +64,14 @@ def pieces_of(run: SampleRun) -> Pieces:
 
 def check_found_out(cases: Iterable[Case]) -> None:
     """Each case exits with 1 and names its key, or else the position."""
-
-    def verified(case: Case) -> tuple[Case, int, dict[str, Any]]:
-        done = replay("verify", case[1], "--json")
-        return case, done.returncode, told_by(done)
-
-    with ThreadPoolExecutor(AT_ONCE) as pool:
-        for (what, _, key), code, told in pool.map(verified, cases):
-            found = told["first_difference"]
-            where = f"{what}, seed {SEED}: {told}"
-            assert code == 1 and found is not None and not told["ok"], where
-            assert found["key"] == key if key else found["position"] is not None, where
+    for what, source, key in cases:
+        done = replay("verify", source, "--json")
+        where = f"{what}, seed {SEED}: {done.stdout}"
+        assert done.returncode == 1, where
+        report = json_output(done, 1)
+        found = report["first_difference"]
+        assert found is not None and not report["ok"], where
+        assert found["key"] == key if key else found["position"] is not None, where
 
 
 def changed_blobs(folder: Path, aside: Path, kinds: Iterable[str], each: int) -> Iterable[Case]:
@@ -109,28 +100,22 @@ def changed_tapes(folder: Path, aside: Path, places: Iterable[int]) -> Iterable[
         yield f"byte {at} of {len(whole)} of the tape", copy / "run.tape", None
 
 
-def test_a_run_that_nobody_touched_exits_with_zero_and_every_merge_is_made_again(
-    run: SampleRun,
-) -> None:
+def test_a_run_that_nobody_touched_exits_with_zero_and_every_merge_is_made_again(run):
     done = replay("verify", folder_of(run), "--json")
 
-    told = told_by(done)
+    told = json_output(done)
     merges = sum(isinstance(each.event, FragmentMerged) for each in run.tape)
     assert (done.returncode, told["ok"], told["first_difference"]) == (0, True, None)
     assert told["merges"] == told["merges_checked"] == merges > 8
 
 
 @pytest.mark.long
-def test_a_changed_byte_in_any_kind_of_blob_is_named_by_its_key(
-    run: SampleRun, tmp_path: Path
-) -> None:
+def test_a_changed_byte_in_any_kind_of_blob_is_named_by_its_key(run, tmp_path):
     check_found_out(changed_blobs(folder_of(run), tmp_path, KINDS, PLACES_IN_EACH_KIND))
 
 
 @pytest.mark.long
-def test_a_changed_byte_anywhere_in_the_tape_is_named_by_its_position(
-    run: SampleRun, tmp_path: Path
-) -> None:
+def test_a_changed_byte_anywhere_in_the_tape_is_named_by_its_position(run, tmp_path):
     pieces = pieces_of(run)
     size, header = len(pieces.joined()), len(pieces.header)
     seal, middle = size - len(pieces.seal), len(pieces.records) // 2
@@ -154,13 +139,7 @@ Edit = Callable[[Pieces], Pieces]
 
 
 def without(index: int) -> Edit:
-    return lambda it: replace(it, records=tuple(_but(it.records, index)))
-
-
-def _but(records: tuple[bytes, ...], index: int) -> list[bytes]:
-    left = list(records)
-    del left[index]
-    return left
+    return lambda it: replace(it, records=it.records[:index] + it.records[index:][1:])
 
 
 def swapped(one: int, other: int) -> Edit:
@@ -183,9 +162,10 @@ EDITS: dict[str, Edit] = {
 }
 
 
+@pytest.mark.long
 def test_records_removed_swapped_or_added_are_found_out_with_the_old_seal_and_a_new_one(
-    run: SampleRun, tmp_path: Path
-) -> None:
+    run, tmp_path
+):
     whole = pieces_of(run)
     files = {f"{what}, old seal": edit(whole).joined() for what, edit in EDITS.items()}
     files |= {f"{what}, new seal": edit(whole).sealed() for what, edit in EDITS.items()}
@@ -225,9 +205,7 @@ def of_a_merged_offer(run: SampleRun, **fields: object) -> Forgery:
     return change
 
 
-def test_facts_that_were_altered_and_chained_and_sealed_anew_are_found_out(
-    run: SampleRun, tmp_path: Path
-) -> None:
+def test_facts_that_were_altered_and_chained_and_sealed_anew_are_found_out(run, tmp_path):
     forgeries: dict[str, Forgery] = {
         "a weight's tokens": of_a_merged_offer(run, tokens=599),
         "a weight's steps": of_a_merged_offer(run, inner_steps=5),
@@ -279,12 +257,10 @@ def left_out_because(run: SampleRun, reason: str) -> Forgery:
 
 
 @pytest.mark.long
-def test_a_real_demo_that_was_tampered_with_is_found_out(
-    finished_demo: Path, tmp_path: Path
-) -> None:
+def test_a_real_demo_that_was_tampered_with_is_found_out(finished_demo, tmp_path):
     done = replay("verify", finished_demo, "--json")
     assert done.returncode == 0, done.stdout
-    assert told_by(done)["merges"] == told_by(done)["merges_checked"] >= 24
+    assert json_output(done)["merges"] == json_output(done)["merges_checked"] >= 24
 
     check_found_out(changed_blobs(finished_demo, tmp_path / "blobs", KINDS, 1))
     whole = (finished_demo / "run.tape").read_bytes()

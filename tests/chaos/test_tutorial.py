@@ -51,9 +51,7 @@ def missing(shown: tuple[str, ...], printed: str) -> str | None:
 
 
 @pytest.mark.long
-def test_every_line_of_the_tutorial_does_what_the_page_says(
-    finished_demo: Path, tmp_path: Path
-) -> None:
+def test_every_line_of_the_tutorial_does_what_the_page_says(finished_demo, tmp_path):
     shutil.copytree(finished_demo, tmp_path / "runs" / "demo")
     (tmp_path / "tests").symlink_to(ROOT / "tests")
     path = os.pathsep.join([str(Path(sys.executable).parent), os.environ["PATH"]])

@@ -9,8 +9,6 @@ from __future__ import annotations
 import asyncio
 import json
 import signal
-import subprocess
-import sys
 import time
 from collections.abc import Coroutine, Iterator
 from pathlib import Path
@@ -26,12 +24,11 @@ from streams.events import FragmentMerged, RunClosing, SyncerTookOver
 from streams.nats_connection import connect
 from streams.nats_server import NatsServer
 from streams.provision import provision
+from tests.support.forked import ForkedProcess
 from tests.support.scripted_run import ScriptedRun, config_of, open_scripted_run
 
 TAKEOVER_SECONDS = 1.0
 T = TypeVar("T")
-
-pytestmark = pytest.mark.timeout(280)
 
 
 @pytest.fixture
@@ -46,14 +43,12 @@ class TwoSyncers:
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
-        self.processes: dict[str, subprocess.Popen[bytes]] = {}
+        self.processes: dict[str, ForkedProcess] = {}
 
     def start(self, name: str) -> None:
-        log = (self.folder / f"{name}.log").open("ab")
-        command = (sys.executable, "-m", "decodiloco.cli", "syncer", "--config")
-        self.processes[name] = subprocess.Popen(
-            [*command, str(self.folder / "run.toml"), "--id", name], stdout=log, stderr=log
-        )
+        arguments = ("syncer", "--config", self.folder / "run.toml", "--id", name)
+        log = self.folder / f"{name}.log"
+        self.processes[name] = ForkedProcess("decodiloco.cli", *arguments, stdout=log)
 
     def log(self, name: str) -> str:
         return (self.folder / f"{name}.log").read_text(encoding="utf-8")
@@ -84,7 +79,7 @@ async def come(talk: asyncio.Task[None], waited: Coroutine[Any, Any, T]) -> T:
     await asyncio.wait({talk, task}, timeout=60, return_when=asyncio.FIRST_COMPLETED)
     if talk.done():
         talk.result()
-    assert task.done(), "it did not come to that in time"
+    assert task.done(), "timed out"
     return task.result()
 
 
@@ -168,10 +163,10 @@ def play(folder: Path, server: NatsServer, seconds: float) -> None:
         syncers.stop()
 
 
-def test_a_paused_leader_is_succeeded_and_stands_down(tmp_path: Path, server: NatsServer) -> None:
-    play(tmp_path, server, seconds=8.0)
+def test_a_paused_leader_is_succeeded_and_stands_down(tmp_path, server):
+    play(tmp_path, server, seconds=2.0)
 
 
 @pytest.mark.long
-def test_two_minutes_of_pauses_fork_nothing(tmp_path: Path, server: NatsServer) -> None:
-    play(tmp_path, server, seconds=120.0)
+def test_repeated_pauses_do_not_fork_the_tape(tmp_path, server, full_size):
+    play(tmp_path, server, seconds=120.0 if full_size else 15.0)

@@ -11,6 +11,7 @@ import gc
 import json
 import multiprocessing
 import os
+import resource
 import runpy
 import signal
 import subprocess
@@ -22,6 +23,8 @@ from functools import partial
 from multiprocessing.connection import wait
 from pathlib import Path
 
+import psutil
+
 _CONTEXT = multiprocessing.get_context("forkserver")
 _CONTEXT.set_forkserver_preload(
     [
@@ -31,7 +34,9 @@ _CONTEXT.set_forkserver_preload(
         "decodiloco.syncer.service",
         "decodiloco.training.trainer",
         "replay.state.rebuild",
+        "replay.verify.verification",
         "typer",
+        __name__,
     ]
 )
 _LOCK = threading.Lock()  # multiprocessing reads an exit code from a pipe, which works only once
@@ -40,16 +45,16 @@ _LOCK = threading.Lock()  # multiprocessing reads an exit code from a pipe, whic
 class ForkedProcess:
     """The part of `subprocess.Popen` that tests use. Output is appended to files.
 
-    `prepare` is a picklable function that the child calls first.
+    `limits`: `memory_bytes` (address space on top of the imports) and `file_bytes`.
     """
 
-    def __init__(self, module, *arguments, stdout, stderr=None, prepare=None):
+    def __init__(self, module, *arguments, stdout, stderr=None, **limits):
         self.args = [module, *map(str, arguments)]
         outputs = (stdout, stderr or stdout)
         for path in outputs:
             path.touch()
         self._process = _CONTEXT.Process(
-            target=_main, args=(self.args, outputs, dict(os.environ), prepare)
+            target=_main, args=(self.args, outputs, dict(os.environ), limits)
         )
         with _LOCK:
             self._process.start()
@@ -78,11 +83,11 @@ class ForkedProcess:
         self.send_signal(signal.SIGKILL)
 
 
-def run_forked(module, *arguments, timeout=120.0, prepare=None) -> subprocess.CompletedProcess[str]:
+def run_forked(module, *arguments, timeout=120.0, **limits) -> subprocess.CompletedProcess[str]:
     """Like `subprocess.run` with captured text. Fails if the command prints a traceback."""
     with tempfile.TemporaryDirectory() as folder:
         out, err = Path(folder, "out"), Path(folder, "err")
-        process = ForkedProcess(module, *arguments, stdout=out, stderr=err, prepare=prepare)
+        process = ForkedProcess(module, *arguments, stdout=out, stderr=err, **limits)
         try:
             code = process.wait(timeout)
         finally:
@@ -102,7 +107,7 @@ def json_output(done: subprocess.CompletedProcess[str], exit_code: int = 0) -> d
     return json.loads(done.stdout.splitlines()[-1])
 
 
-def _main(argv, outputs, environment, prepare) -> None:
+def _main(argv, outputs, environment, limits) -> None:
     gc.freeze()  # a collection would copy every inherited page
     for descriptor, path in enumerate(outputs, 1):
         with path.open("ab") as file:
@@ -110,6 +115,9 @@ def _main(argv, outputs, environment, prepare) -> None:
     os.environ.clear()
     os.environ.update(environment)
     sys.argv = argv
-    if prepare:
-        prepare()
+    if "memory_bytes" in limits:
+        total = psutil.Process().memory_info().vms + limits["memory_bytes"]
+        resource.setrlimit(resource.RLIMIT_AS, (total, total))
+    if "file_bytes" in limits:
+        resource.setrlimit(resource.RLIMIT_FSIZE, (limits["file_bytes"],) * 2)
     runpy.run_module(argv[0], run_name="__main__", alter_sys=True)

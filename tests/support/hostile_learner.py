@@ -11,6 +11,7 @@ import secrets
 from collections.abc import AsyncGenerator, Callable, Mapping
 from contextlib import aclosing, asynccontextmanager
 from dataclasses import dataclass
+from operator import attrgetter
 from typing import Any, TypeVar
 
 import numpy as np
@@ -50,15 +51,15 @@ class End:
 class Follower:
     """The tape as it comes, folded, and a way to wait for what it will say."""
 
-    def __init__(self, places: Backends, opening: Opening) -> None:
-        self.places = places
+    def __init__(self, backends: Backends, opening: Opening) -> None:
+        self.backends = backends
         self.state: RunState = initial_state(opening)
         self.tape: list[Envelope] = []
         self._news = asyncio.Condition()
 
     async def follow(self) -> None:
         """Until cancelled."""
-        async with aclosing(self.places.tape.follow(0)) as records:
+        async with aclosing(self.backends.tape.follow(0)) as records:
             async for envelope in records:
                 self.state = fold(self.state, envelope)
                 async with self._news:
@@ -81,12 +82,22 @@ class Follower:
                     while len(self.tape) == at:
                         await self._news.wait()
 
+    async def wait_for(self, kind: type, after: int = 0, seconds=60.0, **fields) -> Envelope:
+        """Waits for the first record after a position with this event type and these fields."""
+
+        def select(envelope: Envelope) -> Envelope | None:
+            event = envelope.event
+            matches = (getattr(event, name) == value for name, value in fields.items())
+            return envelope if isinstance(event, kind) and all(matches) else None
+
+        return await self.first(select, after, seconds)
+
     async def merges(self, count: int, after: int | None = None) -> list[Envelope]:
         """So many merges behind a position, as they come."""
         at = len(self.tape) if after is None else after
         merges: list[Envelope] = []
         while len(merges) < count:
-            merges.append(await self.first(merge_in, at))
+            merges.append(await self.wait_for(FragmentMerged, at))
             at = merges[-1].position
         return merges
 
@@ -94,13 +105,9 @@ class Follower:
         return [envelope.event for envelope in self.tape if isinstance(envelope.event, kind)]
 
 
-def merge_in(envelope: Envelope) -> Envelope | None:
-    return envelope if isinstance(envelope.event, FragmentMerged) else None
-
-
 @asynccontextmanager
-async def following(places: Backends, opening: Opening) -> AsyncGenerator[Follower, None]:
-    follower = Follower(places, opening)
+async def following(backends: Backends, opening: Opening) -> AsyncGenerator[Follower, None]:
+    follower = Follower(backends, opening)
     task = asyncio.create_task(follower.follow())
     try:
         yield follower
@@ -118,19 +125,19 @@ class HostileLearner:
         self.follower = follower
         self.name = name
         self.step = 0
-        self.said = 0
+        self.message_number = 0
         self.incarnation = 0
 
     @property
     def inbox(self) -> Any:
         """The home inbox: it also takes any bytes (`send_raw`)."""
-        return self.follower.places.inboxes["home"]
+        return self.follower.backends.inboxes["home"]
 
     async def join(self) -> int:
         """Begins a life, as a learner would; its incarnation."""
         state, nonce = self.follower.state, secrets.token_bytes(16)
         known = state.learners.get(self.name)
-        self.step, self.said = (known.learner_step if known else 0), 0
+        self.step, self.message_number = (known.learner_step if known else 0), 0
         word = joined(
             self.name,
             nonce=nonce,
@@ -141,13 +148,7 @@ class HostileLearner:
             tokens_trained=known.tokens_trained if known else 0,
         )
         await self.inbox.send(word)
-        self.incarnation = await self.follower.first(
-            lambda e: (
-                e.position
-                if isinstance(e.event, LearnerJoined) and e.event.nonce == nonce
-                else None
-            )
-        )
+        self.incarnation = (await self.follower.wait_for(LearnerJoined, nonce=nonce)).position
         return self.incarnation
 
     def arrays(self, fragment: int, scale: float = 1e-3) -> dict[str, np.ndarray]:
@@ -167,7 +168,7 @@ class HostileLearner:
         state = self.follower.state
         learner, fragment = state.learners[self.name], self.fragment
         begin, newest = self.step, state.versions[fragment]
-        self.step, self.said = self.step + STEPS, self.said + 1
+        self.step, self.message_number = self.step + STEPS, self.message_number + 1
         seen = ()
         if newest > learner.adopted[fragment]:
             seen = (adopted(fragment, newest, learner_step=begin, tokens_trained=TOKENS * begin),)
@@ -177,7 +178,7 @@ class HostileLearner:
             self.name,
             **{
                 "incarnation": self.incarnation,
-                "said": self.said,
+                "said": self.message_number,
                 "round": state.next_round - 1,
                 "fragment": fragment,
                 "base_version": newest,
@@ -207,7 +208,7 @@ class HostileLearner:
         word = self.word(delta, **fields)
         if stored:
             key = key_of_offer(self.follower.state.run, word)
-            await asyncio.to_thread(self.follower.places.store.put, key, delta.parts)
+            await asyncio.to_thread(self.follower.backends.store.put, key, delta.parts)
         return await self.send(word)
 
     async def send(self, word: DeltaOffered) -> End:
@@ -220,19 +221,12 @@ class HostileLearner:
         return await self.follower.first(lambda e: end_in(e, admitted.position), admitted.position)
 
 
-def _born(envelope: Envelope, nonce: bytes) -> int | None:
-    event = envelope.event
-    return envelope.position if isinstance(event, LearnerJoined) and event.nonce == nonce else None
-
-
 def _admitted(envelope: Envelope, word: DeltaOffered) -> Envelope | None:
     event = envelope.event
     if not isinstance(event, DeltaOffered | DeltaRefused):
         return None
-    same = (event.learner, event.incarnation, event.said) == (
-        word.learner, word.incarnation, word.said
-    )  # fmt: skip
-    return envelope if same else None
+    identity = attrgetter("learner", "incarnation", "said")
+    return envelope if identity(event) == identity(word) else None
 
 
 def end_in(envelope: Envelope, position: int) -> End | None:

@@ -13,7 +13,6 @@ import sys
 import time
 from collections.abc import Callable
 from pathlib import Path
-from types import TracebackType
 from typing import Any
 
 from decodiloco.config import Config
@@ -32,12 +31,14 @@ class ProcessCluster:
         self, folder: Path, server: NatsServer | NatsCluster | None = None, **settings: Any
     ):
         self.folder = folder
+        self.config_path = str(folder / "run.toml")
         self.server = server or NatsServer.start(folder / "nats")
         self.processes: dict[str, subprocess.Popen[bytes]] = {}
         here = {"store": f"file://{folder}/store", "nats": self.server.url}
         try:
             self.config: Config = write_config(folder, {"run": tiny(**settings), "here": here})
-            self.run("open")
+            self.launch("open", "decodiloco.cli", "open", "--config", self.config_path)
+            assert self.processes.pop("open").wait(120) == 0, self.log("open")
         except BaseException:
             self.server.stop()
             raise
@@ -45,12 +46,7 @@ class ProcessCluster:
     def __enter__(self) -> ProcessCluster:
         return self
 
-    def __exit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        trace: TracebackType | None,
-    ) -> None:
+    def __exit__(self, *_: object) -> None:
         for process in self.processes.values():
             if process.poll() is None:
                 process.terminate()
@@ -62,14 +58,13 @@ class ProcessCluster:
                 process.wait()
         self.server.stop()
 
-    def run(self, command: str) -> None:
-        """A command of `decodiloco` that ends by itself."""
-        done = subprocess.run(self._command(command), capture_output=True, text=True, timeout=60)
-        assert done.returncode == 0, done.stderr
-
     def start(self, role: str, name: str, process: str | None = None) -> None:
         """A syncer or a learner, as `process` if another one bears its name already."""
-        self.spawn(process or name, *self._command(role), "--id", name)
+        arguments = (role, "--config", self.config_path, "--id", name)
+        self.launch(process or name, "decodiloco.cli", *arguments)
+
+    def launch(self, name: str, module: str, *arguments: str) -> None:
+        self.spawn(name, sys.executable, "-m", module, *arguments)
 
     def spawn(self, process: str, *command: str) -> None:
         """Any command, as `process`."""
@@ -106,12 +101,7 @@ class ProcessCluster:
         store = f"file://{self.folder}/store"
         proof = self.replay("verify", str(tape), "--store", store, "--json")
         assert proof.returncode == 0, proof.stdout + proof.stderr
-        told: dict[str, Any] = json.loads(proof.stdout.splitlines()[-1])
-        return told
-
-    def _command(self, command: str) -> list[str]:
-        config = str(self.folder / "run.toml")
-        return [sys.executable, "-m", "decodiloco.cli", command, "--config", config]
+        return json.loads(proof.stdout.splitlines()[-1])
 
 
 def tiny(**settings: Any) -> dict[str, Any]:
@@ -136,9 +126,9 @@ def tiny(**settings: Any) -> dict[str, Any]:
     }
 
 
-async def until(holds: Callable[[], bool], what: str, seconds: float = 60.0) -> None:
-    """Returns when a condition of this process holds; fails after so long."""
+async def until(condition: Callable[[], bool], what: str, seconds: float = 60.0) -> None:
+    """Returns when a condition of this process condition; fails after so long."""
     deadline = time.monotonic() + seconds
-    while not holds():
-        assert time.monotonic() < deadline, f"it did not come to that in time: {what}"
+    while not condition():
+        assert time.monotonic() < deadline, f"timed out waiting for: {what}"
         await asyncio.sleep(0.01)

@@ -26,7 +26,7 @@ def main(words: Sequence[str] | None = None) -> int:
     folder = Path(tempfile.mkdtemp(prefix="failover-"))
     all_met = True
     for name, (trial, tries) in TRIALS.items():
-        if asked.learners and name not in asked.learners:
+        if asked.only and name not in asked.only:
             continue
         load = " ".join(f"{one:.1f}" for one in os.getloadavg())
         print(f"{name}: load {load} on {os.cpu_count()} cores, in {folder / name}", flush=True)

@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from streams.events import SyncerTookOver
-from tests.chaos.failover.stage import LEARNERS, SYNCERS, Stage, staged
+from tests.chaos.failover.cluster import LEARNERS, SYNCERS, Stage, staged
 from tests.support.nats_cluster import leader_of, whole
 from tests.support.process_cluster import until
 

@@ -94,6 +94,6 @@ def lives_there(folder: Path, name: str) -> list[list[float]]:
 
 def trainee(folder: Path, name: str, pace_seconds: float) -> list[str]:
     """Module and words of a learner with a pace."""
-    module, config = "tests.chaos.soak.trainee", str(folder / "run.toml")
+    module, config = "tests.chaos.soak.learner", str(folder / "run.toml")
     pace = str(pace_seconds)
     return [module, "--config", config, "--id", name, "--seat", name, "--pace", pace]

@@ -10,7 +10,6 @@ from __future__ import annotations
 import asyncio
 import math
 import statistics
-import sys
 import time
 from collections.abc import Sequence
 from dataclasses import dataclass, field
@@ -20,11 +19,12 @@ from decodiloco.local.availability import Availability
 from decodiloco.local.plan import learner_ids
 from decodiloco.local.spot_learners import run_spot_learners
 from replay.goodput.scavenging import extra_by_work, ideal_time_by_work, simulate_decoupled
-from streams.envelope import Envelope
 from streams.events import LearnerLeft, RunClosed, RunClosing
+from tests.chaos.cluster import (
+    watch,
+)
 from tests.chaos.scavenging.machines import Machines, lives_there, trainee
 from tests.chaos.soak.stepping import gaps_of, stepping
-from tests.chaos.test_takeover import watched
 from tests.support.hostile_learner import Follower
 from tests.support.process_cluster import ProcessCluster, until
 
@@ -94,13 +94,11 @@ async def scavenge(folder: Path, asked: Asked, extra: int, proved: bool = False)
     await asyncio.to_thread(folder.mkdir, parents=True)
     cluster = await asyncio.to_thread(lambda: ProcessCluster(folder, **settings(asked)))
     with cluster:
-        async with watched(cluster) as (follower, _):
+        async with watch(cluster.config) as follower:
             cluster.start("syncer", "one")
             base = learner_ids(asked.base)
             for name in base:
-                cluster.spawn(
-                    name, sys.executable, "-m", *trainee(folder, name, asked.pace_seconds)
-                )
+                cluster.launch(name, *trainee(folder, name, asked.pace_seconds))
             begun = await first_steps(folder, base)
             await accompany(folder, follower, told, begun)
             for name in base:
@@ -122,7 +120,7 @@ async def accompany(folder: Path, follower: Follower, told: Scavenged, begun: fl
     there = nights(told.asked, told.extra)
     visits = run_spot_learners(there, machines.roles, machines.come, machines.go, begun)
     visiting = asyncio.create_task(visits)
-    reached = asyncio.create_task(follower.first(closing_in, seconds=math.inf))
+    reached = asyncio.create_task(follower.wait_for(RunClosing, seconds=math.inf))
     try:
         running = [reached, visiting] if told.extra else [reached]
         await asyncio.wait(running, return_when=asyncio.FIRST_COMPLETED)
@@ -130,17 +128,13 @@ async def accompany(folder: Path, follower: Follower, told: Scavenged, begun: fl
             visiting.result()
         told.seconds = time.monotonic() - begun
         visiting.cancel()
-        await follower.first(lambda e: e.event if isinstance(e.event, RunClosed) else None)
+        await follower.wait_for(RunClosed)
         await machines.ended(END_SECONDS_MAX)
     finally:
         reached.cancel()
         visiting.cancel()
         await asyncio.gather(visiting, return_exceptions=True)
         await machines.stop()
-
-
-def closing_in(envelope: Envelope) -> RunClosing | None:
-    return envelope.event if isinstance(envelope.event, RunClosing) else None
 
 
 async def first_steps(folder: Path, base: Sequence[str]) -> float:

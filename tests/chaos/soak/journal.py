@@ -8,14 +8,14 @@ from __future__ import annotations
 
 import json
 import os
-from collections.abc import AsyncGenerator, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
 from streams.envelope import Envelope
 from streams.events import LearnerJoined, LearnerMessage, sender_of
-from streams.inbox import Inbox, InboxMessage
-from streams.tape import BATCH_MAX, Appended, AppendOutcome, Tape
+from streams.inbox import Inbox
+from streams.tape import Appended, AppendOutcome, Tape
 
 
 class Journal:
@@ -46,30 +46,22 @@ class JournalledInbox:
     """An inbox whose acknowledgements are noted: which word, of which life, at which sequence."""
 
     def __init__(self, inbox: Inbox, journal: Journal) -> None:
-        self.run, self.region = inbox.run, inbox.region
         self._inbox = inbox
         self._journal = journal
 
-    async def inbox_id(self) -> str:
-        return await self._inbox.inbox_id()
+    def __getattr__(self, name: str):
+        return getattr(self._inbox, name)
 
     async def send(self, word: LearnerMessage) -> int:
         sequence = await self._inbox.send(word)
         self._journal.note(acknowledged=sequence, **identity_of(word))
         return sequence
 
-    def follow(self, after: int) -> AsyncGenerator[InboxMessage, None]:
-        return self._inbox.follow(after)
-
-    async def close(self) -> None:
-        await self._inbox.close()
-
 
 class JournalledTape:
     """A tape whose appends are noted: the digests that were sent, and those that were stored."""
 
     def __init__(self, tape: Tape, journal: Journal) -> None:
-        self.run = tape.run
         self._tape = tape
         self._journal = journal
 
@@ -81,17 +73,8 @@ class JournalledTape:
             self._journal.note(acknowledged=records)
         return outcome
 
-    async def read(self, after: int, limit: int = BATCH_MAX) -> list[Envelope]:
-        return await self._tape.read(after, limit)
-
-    def follow(self, after: int, learner: str | None = None) -> AsyncGenerator[Envelope, None]:
-        return self._tape.follow(after, learner)
-
-    async def last(self) -> int:
-        return await self._tape.last()
-
-    async def close(self) -> None:
-        await self._tape.close()
+    def __getattr__(self, name: str):
+        return getattr(self._tape, name)
 
 
 def identity_of(word: LearnerMessage) -> dict[str, Any]:

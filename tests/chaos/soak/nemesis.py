@@ -12,11 +12,11 @@ from dataclasses import dataclass
 
 from streams.errors import Trouble
 from streams.events import HardshipInjected
-from tests.chaos.soak.arena import Arena
+from tests.chaos.soak.cluster import Arena
+from tests.chaos.soak.faults import Strikes
 from tests.chaos.soak.journal import Journal, JournalledInbox
 from tests.chaos.soak.plan import Strike
 from tests.chaos.soak.settings import REGION
-from tests.chaos.soak.strikes import Strikes
 
 SPEAKER = "nemesis"
 SAY_SECONDS_MAX = 90.0

@@ -6,7 +6,6 @@ Its words are an honest session's; only what they name is exchanged, just before
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator
 
 import numpy as np
 import numpy.typing as npt
@@ -15,7 +14,7 @@ from decodiloco.store.blobs import BlobStore
 from decodiloco.store.keys import key_of_offer
 from decodiloco.store.tensors import encode_tensors, read_tensors
 from streams.events import DeltaOffered, LearnerMessage
-from streams.inbox import Inbox, InboxMessage
+from streams.inbox import Inbox
 
 TIMES = 1000.0
 
@@ -26,24 +25,17 @@ class PoisonedInbox:
     """An inbox through which every offered delta becomes poison, the same at each resend."""
 
     def __init__(self, inbox: Inbox, store: BlobStore, poison: str) -> None:
-        self.run, self.region = inbox.run, inbox.region
         self._inbox = inbox
         self._store = store
         self._poison = poison
 
-    async def inbox_id(self) -> str:
-        return await self._inbox.inbox_id()
+    def __getattr__(self, name: str):
+        return getattr(self._inbox, name)
 
     async def send(self, word: LearnerMessage) -> int:
         if isinstance(word, DeltaOffered):
             word = await asyncio.to_thread(self._exchanged, word)
         return await self._inbox.send(word)
-
-    def follow(self, after: int) -> AsyncGenerator[InboxMessage, None]:
-        return self._inbox.follow(after)
-
-    async def close(self) -> None:
-        await self._inbox.close()
 
     def _exchanged(self, word: DeltaOffered) -> DeltaOffered:
         honest = read_tensors(self._store, key_of_offer(self.run, word), word.manifest)

@@ -19,7 +19,6 @@ from streams.nats_server import NatsServer
 NATS_MIB = 192
 STORE_MIB = 1024
 BLOCK_BYTES = 1 << 20
-STARTS_MAX = 3
 
 
 class Disk:

@@ -25,9 +25,10 @@ from replay.state.rebuild import rebuild_state
 from replay.tape.source import find_source
 from streams.errors import Failure
 from streams.events import RunClosing
-from tests.chaos.soak import checks, tape_notes
-from tests.chaos.soak.arena import EVALUATOR, RUN, Arena, arena
+from tests.chaos.soak import checks, tape_statistics
 from tests.chaos.soak.checks import Figure
+from tests.chaos.soak.cluster import EVALUATOR, RUN, Arena, arena
+from tests.chaos.soak.control_run import loss_beside, loss_of, twin
 from tests.chaos.soak.journal import Journal, JournalledInbox, entries
 from tests.chaos.soak.nemesis import BREATH_SECONDS, Nemesis
 from tests.chaos.soak.plan import KINDS, draw_plan
@@ -35,7 +36,6 @@ from tests.chaos.soak.processes import Exit
 from tests.chaos.soak.report import Report
 from tests.chaos.soak.settings import LEARNERS, PACE_SECONDS, REGION, ROGUE, SYNCERS
 from tests.chaos.soak.stepping import gaps_of, lives_of, stepping
-from tests.chaos.soak.twin import loss_beside, loss_of, twin
 
 BEGIN_SECONDS_MAX = 120.0
 AGAIN_SECONDS_MAX = 90.0
@@ -223,7 +223,7 @@ async def _check(built: Arena, report: Report) -> None:
     )
     report.notes["tokens"] = f"{tokens:,}"
     report.notes["invariants checked"] = sum(counts.values())
-    report.notes |= tape_notes.notes_of(tape)
+    report.notes |= tape_statistics.notes_of(tape)
 
 
 def _longest(moments: Sequence[float]) -> str:

@@ -14,14 +14,15 @@ from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from decodiloco.backends import open_backends
-from decodiloco.store.stored_opening import read_opening
 from streams.envelope import Envelope
 from streams.events import FragmentMerged, LearnerJoined, RoundOpened, SyncerTookOver
 from streams.nats_connection import Connection
+from tests.chaos.cluster import (
+    watch,
+)
 from tests.chaos.soak.journal import entries
 from tests.chaos.soak.stepping import gaps_of, lives_of
-from tests.support.hostile_learner import Follower, following
+from tests.support.hostile_learner import Follower
 from tests.support.nats_cluster import NatsCluster
 from tests.support.process_cluster import ProcessCluster, until
 
@@ -66,7 +67,7 @@ class Stage:
         self.lives[name] = self.lives.get(name, 0) + 1
         config = str(self.cluster.folder / "run.toml")
         words = ("--config", config, "--id", name, "--seat", name, "--pace", str(PACE_SECONDS))
-        module = "tests.chaos.soak.trainee"
+        module = "tests.chaos.soak.learner"
         self.cluster.spawn(self.process(name), sys.executable, "-m", module, *words)
 
     def signal(self, name: str, number: int) -> float:
@@ -102,21 +103,12 @@ class Stage:
 
     async def merge_of(self, round_number: int) -> None:
         """Until this round is merged."""
-
-        def merged(envelope: Envelope) -> Envelope | None:
-            event = envelope.event
-            found = isinstance(event, FragmentMerged) and event.round == round_number
-            return envelope if found else None
-
-        await self.follower.first(merged, seconds=LIMIT_SECONDS)
+        await self.follower.wait_for(FragmentMerged, 0, LIMIT_SECONDS, round=round_number)
 
     async def joins(self, name: str) -> Envelope:
         """The next life of a learner."""
-        return await self.follower.first(
-            lambda e: e if isinstance(e.event, LearnerJoined) and e.event.learner == name else None,
-            len(self.follower.tape),
-            LIMIT_SECONDS,
-        )
+        after = len(self.follower.tape)
+        return await self.follower.wait_for(LearnerJoined, after, LIMIT_SECONDS, learner=name)
 
     async def calm(self) -> None:
         """Some merges, and time in which nothing is done: what comes is measured against it."""
@@ -163,21 +155,11 @@ async def staged(folder: Path, with_trio: bool = False) -> AsyncIterator[Stage]:
     settings = {**SETTINGS, "tape_replicas": 3 if with_trio else 1}
     cluster = await asyncio.to_thread(lambda: ProcessCluster(folder, nats_cluster, **settings))
     with cluster:
-        places = await open_backends(cluster.config, "watcher")
-        try:
-            first = await places.tape.read(0, 1)
-            opening = await asyncio.to_thread(read_opening, places.store, first[0].event)
-            async with following(places, opening) as follower:
-                (connection,) = places.connections
-                assert isinstance(connection, Connection)
-                stage = Stage(cluster, follower, nats_cluster, connection)
-                for name in SYNCERS:
-                    stage.start_syncer(name)
-                for name in LEARNERS:
-                    stage.start_learner(name)
-                await until(
-                    lambda: len(follower.events_of(FragmentMerged)) >= 4, "merges", LIMIT_SECONDS
-                )
-                yield stage
-        finally:
-            await places.close()
+        async with watch(cluster.config) as follower:
+            stage = Stage(cluster, follower, nats_cluster, follower.backends.connections[0])
+            for name in SYNCERS:
+                stage.start_syncer(name)
+            for name in LEARNERS:
+                stage.start_learner(name)
+            await until(lambda: follower.state.step >= 4, "four merges", LIMIT_SECONDS)
+            yield stage

@@ -1,6 +1,6 @@
 """A syncer whose arithmetic, store or fold goes wrong in silence: `python -m` this, as a process.
 
-    python -m tests.chaos.lying_syncer parameters syncer --config run.toml --id s1
+    python -m tests.chaos.corrupt_syncer parameters syncer --config run.toml --id s1
 
 What it says agrees with what it stores: nobody who trusts it can notice. From its third merge on.
 """
@@ -54,10 +54,10 @@ class Bent:
     def __getattr__(self, name: str) -> Any:
         return getattr(self._place, name)
 
-    def settle(self, start: int, piece: Any) -> None:
+    def finalize(self, start: int, piece: Any) -> None:
         if start == 0:
             piece.view(np.uint32)[0] ^= np.uint32(1)
-        self._place.settle(start, piece)
+        self._place.finalize(start, piece)
 
 
 def wrong_store() -> None:

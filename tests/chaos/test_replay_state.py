@@ -20,11 +20,11 @@ from replay.tape.source import find_source
 from streams.envelope import Envelope
 from streams.events import EvaluationReported, FragmentMerged, LearnerLeft, RunClosed, RunOpened
 from streams.manifest import Manifest
-from tests.chaos.tampering import replay, told_by
+from tests.support.forked import json_output, replay
 
 LOSS_TOLERANCE = 1e-5  # relative
 
-pytestmark = pytest.mark.timeout(280)
+pytestmark = pytest.mark.long
 
 
 @pytest.fixture(scope="module")
@@ -39,8 +39,7 @@ def merges(tape: list[Envelope]) -> list[tuple[int, FragmentMerged]]:
 def rebuilt(folder: Path, step: int, path: Path) -> dict[str, object]:
     """What `replay state --step -o` tells; its model file is at `path` then."""
     done = replay("state", folder / "run.tape", "--step", step, "-o", path, "--json")
-    assert done.returncode == 0, done.stderr
-    return told_by(done)
+    return json_output(done)
 
 
 def recorded(tape: list[Envelope], opening: tuple[Manifest, ...], step: int) -> list[Manifest]:
@@ -51,21 +50,19 @@ def recorded(tape: list[Envelope], opening: tuple[Manifest, ...], step: int) -> 
     return newest
 
 
-def test_the_state_before_a_merge_has_the_digest_that_the_live_syncer_recorded(
-    finished_demo: Path, tape: list[Envelope]
-) -> None:
+def test_the_state_before_a_merge_has_the_digest_that_the_live_syncer_recorded(finished_demo, tape):
     made = merges(tape)
     for position, merge in (made[0], made[1], made[len(made) // 2], made[-1]):
         done = replay("state", finished_demo, "--at", position - 1, "--json")
 
-        told = told_by(done)
+        told = json_output(done)
         assert (done.returncode, told["digest"]) == (0, merge.state_digest.hex())
         assert (told["position"], told["step"]) == (position - 1, merge.step - 1)
 
 
 def test_the_model_at_a_step_has_the_digests_of_the_blobs_that_the_live_syncer_stored(
-    finished_demo: Path, tape: list[Envelope], tmp_path: Path
-) -> None:
+    finished_demo, tape, tmp_path
+):
     place = find_source(finished_demo / "run.tape")
     opened = tape[0].event
     assert isinstance(opened, RunOpened)
@@ -93,8 +90,8 @@ def test_the_model_at_a_step_has_the_digests_of_the_blobs_that_the_live_syncer_s
 
 
 def test_the_model_at_a_step_has_the_loss_that_the_evaluator_recorded_for_it(
-    finished_demo: Path, tape: list[Envelope], tmp_path: Path
-) -> None:
+    finished_demo, tape, tmp_path
+):
     run = load_config(finished_demo / "run.toml").run
     model = gpt.build_gpt(run.model)
     corpus = read_corpus(run.training, run.model.context)
@@ -116,9 +113,7 @@ def test_the_model_at_a_step_has_the_loss_that_the_evaluator_recorded_for_it(
     assert reports[-1].loss < reports[0].loss
 
 
-def test_the_last_model_is_the_one_that_every_learner_left_with(
-    finished_demo: Path, tape: list[Envelope], tmp_path: Path
-) -> None:
+def test_the_last_model_is_the_one_that_every_learner_left_with(finished_demo, tape, tmp_path):
     (closed,) = [each.event for each in tape if isinstance(each.event, RunClosed)]
     farewells = [each.event for each in tape if isinstance(each.event, LearnerLeft)]
     opened = tape[0].event

@@ -42,10 +42,10 @@ async def twin(folder: Path) -> AsyncIterator[Watcher]:
         await asyncio.to_thread(open_run, config, build_gpt(config.run.model))
         words = ("--config", str(folder / "run.toml"))
         for name in SYNCERS[:1]:
-            seat = ("-m", "tests.chaos.soak.scribe", *words, "--id", name, "--seat", name)
+            seat = ("-m", "tests.chaos.soak.syncer", *words, "--id", name, "--seat", name)
             processes.take(name, seat)
         for name in LEARNERS:
-            seat = ("-m", "tests.chaos.soak.trainee", *words, "--id", name, "--seat", name)
+            seat = ("-m", "tests.chaos.soak.learner", *words, "--id", name, "--seat", name)
             processes.take(name, (*seat, "--pace", str(PACE_SECONDS)))
         connection = await connect(server.url, "watcher")
         watcher = Watcher(connection, NAME)

@@ -11,8 +11,8 @@ from collections.abc import Awaitable, Callable, Sequence
 from random import Random
 
 from decodiloco.errors import ConfigInvalid
-from tests.chaos.soak import lines
-from tests.chaos.soak.arena import ENTER_SECONDS_MAX, PREFIX, Arena
+from tests.chaos.soak import network_faults
+from tests.chaos.soak.cluster import ENTER_SECONDS_MAX, PREFIX, Arena
 from tests.chaos.soak.plan import BY_NAME, Strike
 from tests.chaos.soak.settings import LEARNERS, ROGUE, SYNCERS
 from tests.contract.proxy import Hardship, Refusal
@@ -78,16 +78,20 @@ class Strikes:
             "the store's disk is full": self._fill_store,
             "kill the store": self._kill_store,
             "the store answers 500": lambda strike, _: self._store(
-                strike, refusal=lines.refusing("500")
+                strike, refusal=network_faults.refusing("500")
             ),
             "the store answers 503": lambda strike, _: self._store(
-                strike, refusal=lines.refusing("503")
+                strike, refusal=network_faults.refusing("503")
             ),
             "the store is slow": lambda strike, _: self._store(
-                strike, lines.slow(arena.proxy.closed)
+                strike, network_faults.slow(arena.proxy.closed)
             ),
-            "answers of the store are cut": lambda strike, _: self._store(strike, lines.cut()),
-            "answers to puts are lost": lambda strike, _: self._store(strike, lines.lose_answers()),
+            "answers of the store are cut": lambda strike, _: self._store(
+                strike, network_faults.cut()
+            ),
+            "answers to puts are lost": lambda strike, _: self._store(
+                strike, network_faults.lose_answers()
+            ),
             "deltas vanish": self._spoil_deltas,
             "deltas are altered": self._spoil_deltas,
             "words come twice": self._repeat,
@@ -223,7 +227,7 @@ class Strikes:
                 store.put(key, [bytes(held)])
             spoiled.append(key)
 
-        self._arena.proxy.hardship = lines.tampering(spoil, DELTAS_MAX)
+        self._arena.proxy.hardship = network_faults.tampering(spoil, DELTAS_MAX)
         try:
             await asyncio.sleep(strike.seconds)
             await self._arena.watcher.until(lambda: bool(spoiled), ENTER_SECONDS_MAX)

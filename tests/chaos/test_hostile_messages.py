@@ -11,20 +11,15 @@ import random
 import socket
 import time
 from collections import Counter
-from collections.abc import AsyncGenerator
-from contextlib import aclosing, asynccontextmanager
 from itertools import pairwise
-from pathlib import Path
 
 import pytest
 
-from decodiloco.backends import open_backends
 from decodiloco.config.times import INVALID_MESSAGES_SECONDS
 from decodiloco.fragments.schedule import fragment_of_round
 from decodiloco.merge.report import decode_report
 from decodiloco.store.keys import key_of_offer, report_key
 from decodiloco.store.small_blobs import read_small
-from decodiloco.store.stored_opening import read_opening
 from streams.codec import decode_message, encode_event
 from streams.errors import Unreadable
 from streams.events import (
@@ -39,43 +34,28 @@ from streams.events import (
     WindowClosed,
 )
 from streams.link import Message
-from tests.support.builders import closing, evaluated, fault_injected, joined
-from tests.support.hostile_learner import STEPS, TOKENS, End, Follower, HostileLearner, following
+from tests.chaos.cluster import (
+    ForkedCluster,
+    collect_heartbeats,
+    watched_cluster,
+)
+from tests.support.builders import evaluated, fault_injected, joined
+from tests.support.hostile_learner import STEPS, TOKENS, End, Follower, HostileLearner
 from tests.support.invalid_offers import LEFT_OUT, REFUSED
-from tests.support.process_cluster import ProcessCluster, until
+from tests.support.process_cluster import until
 
 NOISE, MUTATIONS, FLOOD = 1000, 300, 5000
 
-pytestmark = pytest.mark.timeout(290)
-
-
-@asynccontextmanager
-async def watched(cluster: ProcessCluster) -> AsyncGenerator[Follower, None]:
-    """The run's places and its tape, from outside."""
-    places = await open_backends(cluster.config, "liar")
-    try:
-        first = await places.tape.read(0, 1)
-        opening = await asyncio.to_thread(read_opening, places.store, first[0].event)
-        async with following(places, opening) as follower:
-            yield follower
-    finally:
-        await places.close()
-
 
 @pytest.mark.long
-def test_every_lie_is_refused_left_out_or_counted_and_training_goes_on(tmp_path: Path) -> None:
+async def test_bad_messages_are_refused_left_out_or_counted_and_training_continues(tmp_path):
     gates = {"strikes": 0, "norm_extreme": "none"}  # else the liar is soon not heard any more
-    with ProcessCluster(tmp_path, gates=gates) as cluster:
-        asyncio.run(play(cluster))
-
-
-async def play(cluster: ProcessCluster) -> None:
-    cluster.start("syncer", "one"), cluster.start("syncer", "two")
-    async with watched(cluster) as follower:
+    async with watched_cluster(tmp_path, gates=gates) as (cluster, follower):
+        cluster.start_all(["one", "two"], learners=())
         liar = HostileLearner(follower, "mallory")
         await liar.join()
         await nothing_but_a_missing_blob(liar)
-        cluster.start("learner", "a"), cluster.start("learner", "b")
+        cluster.start_all(syncers=())
         await until(lambda: len(follower.state.learners) == 3, "both learners join")
         await follower.merges(4)
         await lies_about_bytes(liar)
@@ -86,12 +66,13 @@ async def play(cluster: ProcessCluster) -> None:
         await noise(cluster, liar)
         await words_of_others(liar)
         await mutations(liar)
-        await flood(follower)
+        with collect_heartbeats(follower) as heartbeats:
+            await flood(follower, heartbeats)
         await close(cluster, follower)
         assert_rate_of_refusals(follower)
-    proof = cluster.verified()
+        proof = cluster.verified()
     assert proof["ok"] and proof["merges_checked"] == proof["merges"] == follower.state.step
-    print(f"verified: {proof['events']} facts, {proof['merges']} merges")
+    print(f"verified: {proof['events']} events, {proof['merges']} merges")
 
 
 async def nothing_but_a_missing_blob(liar: HostileLearner) -> None:
@@ -151,7 +132,7 @@ def refused(reason: str, end: End) -> None:
     print(f"refused: {end.reason[:90]}")
 
 
-async def a_clone(cluster: ProcessCluster, follower: Follower) -> None:
+async def a_clone(cluster: ForkedCluster, follower: Follower) -> None:
     """A second process takes a learner's id: the first one ends, the run goes on with the new."""
     before = follower.state.learners["b"].incarnation
     cluster.start("learner", "b", "clone of b")
@@ -185,7 +166,7 @@ async def a_thousand_fold_delta_is_clipped(liar: HostileLearner) -> None:
     event = end.envelope.event
     assert end.kind == "merged" and isinstance(event, FragmentMerged)
     key = report_key(liar.follower.state.run, event.round, event.report)
-    stored = await asyncio.to_thread(read_small, liar.follower.places.store, key, event.report)
+    stored = await asyncio.to_thread(read_small, liar.follower.backends.store, key, event.report)
     report = decode_report(stored)
     ours = [one.position for one in report.contributors].index(end.position)
     for tensor in report.tensors:
@@ -195,7 +176,7 @@ async def a_thousand_fold_delta_is_clipped(liar: HostileLearner) -> None:
     print(f"clipped to {report.tensors[0].clips[ours]:.2g} of itself")
 
 
-async def noise(cluster: ProcessCluster, liar: HostileLearner) -> None:
+async def noise(cluster: ForkedCluster, liar: HostileLearner) -> None:
     """Random bytes, each counted once; and subjects that are no text."""
     chance = random.Random(7)
     for _ in range(NOISE // 50):
@@ -214,7 +195,7 @@ async def noise(cluster: ProcessCluster, liar: HostileLearner) -> None:
     print(f"noise: {counted(liar.follower, 'noise-')} of {NOISE} counted")
 
 
-def publish_raw(cluster: ProcessCluster, subject: bytes) -> None:
+def publish_raw(cluster: ForkedCluster, subject: bytes) -> None:
     """Over a bare socket: no client would send this."""
     host, port = cluster.server.url.removeprefix("nats://").split(":")
     with socket.create_connection((host, int(port)), timeout=5) as server:
@@ -254,7 +235,7 @@ async def mutations(liar: HostileLearner) -> None:
     delta = liar.encoded(liar.arrays(liar.fragment))
     sound = liar.word(delta)
     key = key_of_offer(liar.follower.state.run, sound)
-    await asyncio.to_thread(liar.follower.places.store.put, key, delta.parts)
+    await asyncio.to_thread(liar.follower.backends.store.put, key, delta.parts)
     words = [sound, fault_injected(speaker="mallory"), evaluated(speaker="mallory")]
     outcomes: Counter[str] = Counter()
     for number in range(MUTATIONS):
@@ -265,24 +246,22 @@ async def mutations(liar: HostileLearner) -> None:
         try:
             read = decode_message(bytes(payload))
         except Unreadable:
-            outcomes["no word"] += 1
+            outcomes["unreadable"] += 1
         else:
             if isinstance(read, DeltaOffered) and key_of_offer("tiny", read) != key:
                 continue
             outcomes[read.kind] += 1
         await liar.inbox.send_raw("mallory", word.kind, bytes(payload))
-    print(f"mutations said: {dict(outcomes)}")
-    no_words = outcomes["no word"]
+    print(f"mutations sent: {dict(outcomes)}")
+    no_words = outcomes["unreadable"]
     await until(lambda: counted(liar.follower, "mallory") >= no_words, "mutations are counted")
 
 
-async def flood(follower: Follower) -> None:
+async def flood(follower: Follower, heartbeats) -> None:
     """Five thousand letters as fast as they go: the leader is not taken for dead."""
-    beats: list[float] = []
-    listening = asyncio.create_task(leading(follower, beats))
     fences = len(follower.events_of(SyncerTookOver))
     at, began = len(follower.tape), time.monotonic()
-    wire = follower.places.connections[0].wire
+    wire = follower.backends.connections[0].wire
     costly = encode_event(joined("flood", versions=tuple(range(256))))
     for number in range(FLOOD):
         link = await wire.link()
@@ -291,29 +270,18 @@ async def flood(follower: Follower) -> None:
     await until(lambda: counted(follower, "flood") == FLOOD, "the flood is counted", 90)
     merges = [e for e in follower.tape[at:] if isinstance(e.event, FragmentMerged)]
     seconds = time.monotonic() - began
-    listening.cancel()
-    silence = max(later - earlier for earlier, later in pairwise(beats))
-    print(f"flood: {FLOOD} letters in {seconds:.1f} s, {len(merges)} merges meanwhile")
+    arrivals = [at for at, heartbeat in heartbeats if heartbeat.values.get("leading") == 1]
+    silence = max(later - earlier for earlier, later in pairwise(arrivals))
+    print(f"flood: {FLOOD} messages in {seconds:.1f} s, {len(merges)} merges meanwhile")
     print(f"flood: the leader's longest silence was {silence:.2f} s")
     assert len(follower.events_of(SyncerTookOver)) == fences
     assert merges
 
 
-async def leading(follower: Follower, beats: list[float]) -> None:
-    """When the leader was heard."""
-    async with aclosing(follower.places.heartbeats.listen()) as heard:
-        async for beat in heard:
-            if beat.values.get("leading") == 1:
-                beats.append(time.monotonic())
-
-
-async def close(cluster: ProcessCluster, follower: Follower) -> None:
+async def close(cluster: ForkedCluster, follower: Follower) -> None:
     """The run ends in good order, and both learners hold the run's model."""
     await follower.merges(2)
-    await follower.places.inboxes["home"].send(closing())
-    for name in ("a", "clone of b", "one", "two"):
-        assert await cluster.ended(name, 90) == 0, cluster.log(name)[-2000:]
-        assert "Traceback" not in cluster.log(name)
+    await cluster.close_run(follower, "a", "clone of b", "one", "two")
     state = follower.state
     (closed,) = follower.events_of(RunClosed)
     ends = {left.learner: left.digest for left in follower.events_of(LearnerLeft)}

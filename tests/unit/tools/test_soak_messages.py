@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from pathlib import Path
-
 from streams.envelope import Envelope, Source
 from streams.events import Event
 from tests.chaos.soak.checks import Heard, appends_of, words_lost, words_of
@@ -35,23 +33,23 @@ def heard(sequence: int, word: Event, seen: int = 0) -> Heard:
     return Heard(identity, ((sequence, seen),))
 
 
-def test_a_word_that_stands_on_the_tape_is_not_lost() -> None:
+def test_a_word_that_stands_on_the_tape_is_not_lost():
     offer = offered("a", incarnation=1, said=1)
     assert words_lost([heard(5, offer)], tape_of((1, joined("a")), (5, offer))) == ([], [])
 
 
-def test_a_word_that_stands_nowhere_is_lost() -> None:
+def test_a_word_that_stands_nowhere_is_lost():
     offer, next_one = (offered("a", incarnation=1, said=said) for said in (1, 2))
     lost, _ = words_lost([heard(5, offer)], tape_of((1, joined("a")), (6, next_one)))
     assert lost == ["('delta_offered', 'a', 1, 1) in letters ((5, 0),)"]
 
 
-def test_a_refusal_is_a_fate_too() -> None:
+def test_a_refusal_is_a_fate_too():
     tape = tape_of((1, joined("a")), (5, refused("a", incarnation=1, said=1)))
     assert words_lost([heard(5, offered("a", incarnation=1, said=1))], tape) == ([], [])
 
 
-def test_words_of_a_life_are_void_behind_its_successors_join_and_only_there() -> None:
+def test_words_of_a_life_are_void_behind_its_successors_join_and_only_there():
     again = joined("a", nonce=bytes(16), seen=1)
     tape = tape_of((1, joined("a")), (7, again))
     late, early = (heard(letter, checkpointed("a", incarnation=1, said=3)) for letter in (8, 6))
@@ -59,38 +57,38 @@ def test_words_of_a_life_are_void_behind_its_successors_join_and_only_there() ->
     assert len(words_lost([early], tape)[0]) == 1
 
 
-def test_a_join_that_had_seen_the_newest_life_is_not_void() -> None:
+def test_a_join_that_had_seen_the_newest_life_is_not_void():
     tape = tape_of((1, joined("a")))
     again = joined("a", nonce=bytes(16))
     assert words_lost([heard(9, again, seen=0)], tape) == ([], [])
     assert len(words_lost([heard(9, again, seen=1)], tape)[0]) == 1
 
 
-def test_behind_the_close_only_a_farewell_is_still_heard() -> None:
+def test_behind_the_close_only_a_farewell_is_still_heard():
     tape = tape_of((1, joined("a")), (0, closed()))
     offer, farewell = offered("a", incarnation=1, said=4), left("a", incarnation=1, said=5)
     assert words_lost([heard(9, offer)], tape) == ([], [])
     assert len(words_lost([heard(9, farewell)], tape)[0]) == 1
 
 
-def test_a_hardship_that_was_said_must_stand() -> None:
+def test_a_hardship_that_was_said_must_stand():
     assert len(words_lost([heard(3, fault_injected())], tape_of((1, joined("a"))))[0]) == 1
 
 
-def test_a_word_that_stands_twice_is_told() -> None:
+def test_a_word_that_stands_twice_is_told():
     offer = offered("a", incarnation=1, said=1)
     _, twice = words_lost([], tape_of((1, joined("a")), (5, offer), (6, offer)))
     assert twice == ["('delta_offered', 'a', 1, 1) at 2 and 3"]
 
 
-def test_a_late_copy_of_an_old_lifes_word_is_recorded_as_refused_and_is_no_second_one() -> None:
+def test_a_late_copy_of_an_old_lifes_word_is_recorded_as_refused_and_is_no_second_one():
     offer = offered("a", incarnation=1, said=1)
     late = refused("a", incarnation=1, said=1, reason="old incarnation 1; 4 is the newest")
     tape = tape_of((1, joined("a")), (5, offer), (6, late))
     assert words_lost([heard(5, offer)], tape) == ([], [])
 
 
-def test_journals_are_read_as_they_were_written_without_a_torn_line(tmp_path: Path) -> None:
+def test_journals_are_read_as_they_were_written_without_a_torn_line(tmp_path):
     words = Journal(tmp_path / "journals" / "inbox-a.jsonl")
     join, offer = joined("a", seen=4), offered("a", incarnation=1, said=1)
     for sequence, word in ((3, join), (5, offer), (9, offer)):

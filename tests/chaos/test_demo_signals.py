@@ -17,12 +17,15 @@ from pathlib import Path
 
 import pytest
 
-from tests.chaos.hands import TEXTS, processes_of
+from tests.chaos.cluster import (
+    processes_of,
+)
+from tests.support.process_cluster import TEXTS
 
 LIMIT_SECONDS = 150.0
 STEPS = 30
 LEAD = (  # takes the terminal on stdin as its own, then is `decodiloco`
-    "import fcntl, runpy, sys, termios\n"
+    "import fcntl, runpy, termios\n"
     "fcntl.ioctl(0, termios.TIOCSCTTY, 0)\n"
     "runpy.run_module('decodiloco.cli', run_name='__main__', alter_sys=True)\n"
 )
@@ -49,6 +52,8 @@ class Screen:
             stderr=slave,
             start_new_session=True,
             env=environment,
+            # A background job ignores SIGINT, and its children would inherit that.
+            preexec_fn=lambda: signal.signal(signal.SIGINT, signal.SIG_DFL),
         )
         os.close(slave)
         self.text = ""
@@ -99,7 +104,7 @@ class Screen:
 
 
 @pytest.mark.long
-def test_a_demo_stopped_at_every_stage_leaves_nothing_and_is_continued(tmp_path: Path) -> None:
+def test_a_demo_stopped_at_every_stage_leaves_nothing_and_is_continued(tmp_path):
     folder = tmp_path / "demo"
     stages = (
         ("nats-server answers", "the opener runs"),
@@ -139,7 +144,7 @@ def test_a_demo_stopped_at_every_stage_leaves_nothing_and_is_continued(tmp_path:
     assert processes_of(folder) == []
 
 
-def test_a_demo_stopped_while_it_loads_leaves_nothing(tmp_path: Path) -> None:
+def test_a_demo_stopped_while_it_loads_leaves_nothing(tmp_path):
     folder = tmp_path / "demo"
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
         screen = Screen(folder)

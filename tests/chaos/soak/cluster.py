@@ -20,7 +20,7 @@ from decodiloco.local.run_folder import write_config
 from decodiloco.open_run import open_run
 from decodiloco.training.gpt import build_gpt
 from streams.nats_connection import Connection, connect
-from tests.chaos.soak.lines import SlowLine
+from tests.chaos.soak.network_faults import SlowLine
 from tests.chaos.soak.processes import Processes
 from tests.chaos.soak.servers import Servers
 from tests.chaos.soak.settings import LEARNERS, PACE_SECONDS, ROGUE, SYNCERS, tables
@@ -51,14 +51,14 @@ class Arena:
         """A learner on its seat; as a `seat` of its own it is one that nobody starts again."""
         own = bool(seat) or bool(poison)
         seat = seat or id_
-        words = [*self._process("trainee", id_, seat), "--pace", str(PACE_SECONDS)]
+        words = [*self._process("learner", id_, seat), "--pace", str(PACE_SECONDS)]
         if poison:
             words += ["--poison", poison]
         self.processes.take(seat, words, kept=not own)
 
     def start_syncer(self, id_: str, seat: str = "") -> None:
         """A syncer on its seat, or a second one of this id on another."""
-        self.processes.take(seat or id_, self._process("scribe", id_, seat or id_), kept=not seat)
+        self.processes.take(seat or id_, self._process("syncer", id_, seat or id_), kept=not seat)
 
     def start_evaluator(self) -> None:
         words = ["-m", "decodiloco.cli", "evaluator", "--config", str(self.folder / "run.toml")]

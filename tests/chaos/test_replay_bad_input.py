@@ -3,25 +3,27 @@
 from __future__ import annotations
 
 import os
-import resource
 import shutil
+import socket
 import struct
 import subprocess
-import sys
-from collections.abc import Callable
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 
 import pytest
 
 from decodiloco.store.open_store import open_store
 from replay.tape.file import MAGIC
+from tests.chaos.cluster import (
+    run_python,
+)
 from tests.chaos.tampering import Pieces
+from tests.support.forked import run_forked
 from tests.support.sample_run import SampleRun
 
-MEMORY_BYTES_MAX = 2 * 1024**3
+MEMORY_BYTES_MAX = 1536 * 1024**2  # on top of the imports
 SECONDS_MAX = 30.0
-NOBODY = "nats://127.0.0.1:9"
 
 
 @pytest.fixture(scope="module")
@@ -39,26 +41,14 @@ def run(sound: Path, tmp_path: Path) -> Path:
     return shutil.copytree(sound, tmp_path / "run")
 
 
-def replay(*arguments: object) -> subprocess.CompletedProcess[str]:
-    """The command, killed when it takes more memory or time than any of these can need."""
-    return subprocess.run(
-        [sys.executable, "-m", "replay.cli", *map(str, arguments)],
-        capture_output=True,
-        text=True,
-        timeout=SECONDS_MAX,
-        stdin=subprocess.DEVNULL,
-        env={**os.environ, "OMP_NUM_THREADS": "1", "OPENBLAS_NUM_THREADS": "1"},
-        preexec_fn=lambda: resource.setrlimit(
-            resource.RLIMIT_AS, (MEMORY_BYTES_MAX, MEMORY_BYTES_MAX)
-        ),
-    )
+replay = partial(run_forked, "replay.cli", timeout=SECONDS_MAX, memory_bytes=MEMORY_BYTES_MAX)
 
 
-def check_told(done: subprocess.CompletedProcess[str], exit_code: int, told: str) -> None:
+def check_told(done: subprocess.CompletedProcess[str], exit_code: int, expected: str) -> None:
     """It says what is wrong in one line of stderr, or as the proof's verdict."""
     assert "Traceback" not in done.stderr, done.stderr
     assert done.returncode == exit_code, done.stdout + done.stderr
-    assert told in done.stdout + done.stderr
+    assert expected in done.stdout + done.stderr
     assert done.stderr.count("\n") <= 1, done.stderr
 
 
@@ -113,7 +103,7 @@ def long_zeros(path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("spoil", "exit_code", "told"),
+    ("spoil", "exit_code", "expected"),
     [
         (no_file, 2, "there is no such file or folder"),
         (empty, 1, "does not begin as a tape file does"),
@@ -128,16 +118,14 @@ def long_zeros(path: Path) -> None:
     ],
 )
 @pytest.mark.parametrize("command", ["verify", "show"])
-def test_a_tape_that_is_none_is_told_at_once(
-    run: Path, command: str, spoil: Callable[[Path], None], exit_code: int, told: str
-) -> None:
+def test_a_tape_that_is_none_is_told_at_once(run, command, spoil, exit_code, expected):
     tape = run / "run.tape"
     spoil(tape)
 
-    check_told(replay(command, tape), exit_code, told)
+    check_told(replay(command, tape), exit_code, expected)
 
 
-def test_a_tape_by_a_link_is_the_tape(run: Path, tmp_path: Path) -> None:
+def test_a_tape_by_a_link_is_the_tape(run, tmp_path):
     (tmp_path / "link.tape").symlink_to(run / "run.tape")
     (tmp_path / "linked").symlink_to(run)
 
@@ -147,7 +135,7 @@ def test_a_tape_by_a_link_is_the_tape(run: Path, tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("spoil", [no_file, empty, folder, pipe, loop])
 @pytest.mark.parametrize("blob", ["opening", "global/f0"])
-def test_a_blob_that_is_none_is_named(run: Path, blob: str, spoil: Callable[[Path], None]) -> None:
+def test_a_blob_that_is_none_is_named(run, blob, spoil):
     path = next(
         path for path in sorted(run.rglob("*")) if f"/{blob}" in f"{path}" and path.is_file()
     )
@@ -159,16 +147,20 @@ def test_a_blob_that_is_none_is_named(run: Path, blob: str, spoil: Callable[[Pat
     check_told(done, exit_code, str(path.relative_to(run / "store")))
 
 
-def test_a_pipe_in_a_blobs_place_holds_no_state_up(run: Path) -> None:
+def test_a_pipe_in_a_blobs_place_holds_no_state_up(run):
     for path in (run / "store").rglob("global/*/*"):
         pipe(path)
 
     check_told(replay("state", run, "-o", run / "model"), 1, "is not in file://")
 
 
-def test_a_tape_of_another_run_is_not_taken_for_this_one(run: Path) -> None:
+def test_a_tape_of_another_run_is_not_taken_for_this_one(run, request):
+    closed = socket.socket()  # bound but not listening, so it refuses connections
+    request.addfinalizer(closed.close)
+    closed.bind(("127.0.0.1", 0))
+    nats = f"nats://127.0.0.1:{closed.getsockname()[1]}"
     (run / "run.toml").write_text(
-        f'[run]\nname = "other"\n[here]\nnats = "{NOBODY}"\nstore = "{(run / "store").as_uri()}"\n'
+        f'[run]\nname = "other"\n[here]\nnats = "{nats}"\nstore = "{(run / "store").as_uri()}"\n'
     )
 
     check_told(replay("verify", run), 2, "holds run real, but")
@@ -177,9 +169,8 @@ def test_a_tape_of_another_run_is_not_taken_for_this_one(run: Path) -> None:
     check_told(replay("verify", run), 1, "breaks at position 1")
 
 
-def test_a_store_that_was_moved_is_asked_for_and_taken(run: Path, sound: Path) -> None:
+def test_a_store_that_was_moved_is_asked_for_and_taken(run):
     elsewhere = (run / "store").rename(run.parent / "elsewhere")
-    (run / "other.tape").write_bytes((run / "run.tape").read_bytes().replace(b"x", b"x"))
     nowhere = run.parent / "nowhere"
 
     check_told(replay("verify", run, "--store", nowhere.as_uri()), 1, f"not in {nowhere.as_uri()}")
@@ -187,12 +178,12 @@ def test_a_store_that_was_moved_is_asked_for_and_taken(run: Path, sound: Path) -
 
 
 @pytest.mark.parametrize(
-    ("arguments", "exit_code", "told"),
+    ("arguments", "exit_code", "expected"),
     [
         (("state", "RUN", "--at", 10**24), 2, "is not on this tape"),
         (("state", "RUN", "--step", 10**9), 2, "which ends at position"),
         (("state", "RUN", "--fragment", 99, "--version", 0), 2, "with 3 fragments"),
-        (("state", "RUN", "-o", "/dev/null"), 3, "this is no file"),
+        (("state", "RUN", "-o", "RUN/pipe"), 3, "this is no file"),
         (("state", "RUN", "-o", ""), 3, "this is no file"),
         (("show", "RUN", "--fragment", 99), 2, "known: 0 to 2"),
         (("verify", "x" * 300), 2, "name too long"),
@@ -204,29 +195,23 @@ def test_a_store_that_was_moved_is_asked_for_and_taken(run: Path, sound: Path) -
             2,
             "use",
         ),
-        (("verify", "RUN", "--store", "file:///etc/passwd"), 1, "not in file:///etc/passwd"),
-        (("verify", "/dev/zero"), 2, "neither a file nor a folder"),
+        (("verify", "RUN", "--store", "file://RUN/run.tape"), 1, "not in file://RUN/run.tape"),
+        (("verify", "RUN/pipe"), 2, "neither a file nor a folder"),
         (("record", "RUN", "-o", "x.tape"), 2, "a live run is"),
     ],
 )
-def test_what_cannot_be_meant_is_told_in_one_line(
-    run: Path, arguments: tuple[object, ...], exit_code: int, told: str
-) -> None:
-    done = replay(*(run if each == "RUN" else each for each in arguments))
+def test_what_cannot_be_meant_is_told_in_one_line(run, arguments, exit_code, expected):
+    os.mkfifo(run / "pipe")
 
-    check_told(done, exit_code, told) if told != "name too long" else check_long(done)
+    done = replay(*(str(each).replace("RUN", str(run)) for each in arguments))
 
-
-def check_long(done: subprocess.CompletedProcess[str]) -> None:
-    check_told(done, 2, "ame too long")
+    check_told(done, exit_code, expected.replace("RUN", str(run)))
 
 
 @pytest.mark.parametrize(
     "arguments", [("--at", 0), ("--step", -1), ("--fragment", -1), ("--at", "three")]
 )
-def test_a_moment_that_is_no_number_is_a_question_asked_wrongly(
-    run: Path, arguments: tuple[object, ...]
-) -> None:
+def test_a_moment_that_is_no_number_is_a_question_asked_wrongly(run, arguments):
     done = replay("state", run, *arguments)
 
     assert done.returncode == 2
@@ -234,32 +219,22 @@ def test_a_moment_that_is_no_number_is_a_question_asked_wrongly(
     assert str(arguments[0]) in done.stderr
 
 
-def test_a_config_that_is_no_text_is_told(run: Path) -> None:
+def test_a_config_that_is_no_text_is_told(run):
     (run / "run.toml").write_bytes(b"\xff\xfe\x00")
 
     check_told(replay("verify", run), 2, "not text in UTF-8")
 
 
-def test_a_model_file_that_finds_no_room_leaves_nothing_behind(run: Path, tmp_path: Path) -> None:
+def test_a_model_file_that_finds_no_room_leaves_nothing_behind(run, tmp_path):
     (tmp_path / "full").mkdir()
-    code = (
-        "import resource, signal, sys; signal.signal(signal.SIGXFSZ, signal.SIG_IGN);"
-        "resource.setrlimit(resource.RLIMIT_FSIZE, (512, 512));"
-        "from replay.cli import main; main()"
-    )
     output = tmp_path / "full" / "model"
-    done = subprocess.run(
-        [sys.executable, "-c", code, "state", str(run), "-o", str(output)],
-        capture_output=True,
-        text=True,
-        timeout=SECONDS_MAX,
-    )
+    done = replay("state", run, "-o", output, file_bytes=512)
 
     check_told(done, 3, f"model file {output}")
     assert list(output.parent.iterdir()) == []
 
 
-def test_a_proof_for_a_script_is_json_even_when_the_header_is_broken(run: Path) -> None:
+def test_a_proof_for_a_script_is_json_even_when_the_header_is_broken(run):
     empty(run / "run.tape")
 
     done = replay("verify", run, "--json")
@@ -279,16 +254,11 @@ os.execv(sys.executable, [sys.executable, *sys.argv[1:]])
 """Runs a command that permissions bind, also as root."""
 
 
-@pytest.mark.parametrize(("place", "exit_code"), [("run.tape", 2), ("store", 2), (".", 2)])
-def test_what_may_not_be_read_is_told(run: Path, place: str, exit_code: int) -> None:
-    (run / place).chmod(0o000)
+@pytest.mark.parametrize("name", ["run.tape", "store", "."])
+def test_what_may_not_be_read_is_told(run, name):
+    (run / name).chmod(0o000)
 
-    done = subprocess.run(
-        [sys.executable, "-c", BOUND, "-m", "replay.cli", "verify", str(run / "run.tape")],
-        capture_output=True,
-        text=True,
-        timeout=SECONDS_MAX,
-    )
-    (run / place).chmod(0o755)
+    done = run_python("-c", BOUND, "-m", "replay.cli", "verify", run / "run.tape")
+    (run / name).chmod(0o755)
 
-    check_told(done, exit_code, "Permission denied")
+    check_told(done, 2, "Permission denied")
