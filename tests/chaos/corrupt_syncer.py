@@ -1,8 +1,6 @@
-"""A syncer whose arithmetic, store or fold goes wrong in silence: `python -m` this, as a process.
+"""A syncer that silently corrupts its arithmetic, store or state from the third merge on.
 
-    python -m tests.chaos.corrupt_syncer parameters syncer --config run.toml --id s1
-
-What it says agrees with what it stores: nobody who trusts it can notice. From its third merge on.
+Usage: python -m tests.chaos.corrupt_syncer parameters syncer --config run.toml --id s1
 """
 
 from __future__ import annotations
@@ -27,41 +25,41 @@ HONEST_MERGES = 2
 
 
 def wrong_parameters() -> None:
-    """The lowest bit of one parameter of each merge is another one, before anything is stored."""
+    """Flips the lowest bit of one parameter in each merge, before the digest is computed."""
     honest_run, honest_step = MergePass.run, merge_pass._apply_outer_step
     merges = itertools.count(1)
-    lies: list[bool] = []
+    pending: list[bool] = []
 
-    def run(self: Any, *given: Any) -> Any:
-        lies[:] = [next(merges) > HONEST_MERGES]
-        return honest_run(self, *given)
+    def run(self: Any, *args: Any) -> Any:
+        pending[:] = [next(merges) > HONEST_MERGES]
+        return honest_run(self, *args)
 
-    def step(parameters: Any, momentum: Any, places: Any, *given: Any) -> None:
-        if lies.pop() if lies else False:
-            places = (Bent(places[0]), places[1])
-        honest_step(parameters, momentum, places, *given)
+    def step(parameters: Any, momentum: Any, buffers: Any, *args: Any) -> None:
+        if pending.pop() if pending else False:
+            buffers = (BitFlippingBuffer(buffers[0]), buffers[1])
+        honest_step(parameters, momentum, buffers, *args)
 
     MergePass.run = run  # type: ignore[method-assign]
     merge_pass._apply_outer_step = step
 
 
-class Bent:
-    """A place whose first element is not what was said."""
+class BitFlippingBuffer:
+    """A tensor buffer that flips a bit of its first element."""
 
-    def __init__(self, place: Any) -> None:
-        self._place = place
+    def __init__(self, buffer: Any) -> None:
+        self._buffer = buffer
 
     def __getattr__(self, name: str) -> Any:
-        return getattr(self._place, name)
+        return getattr(self._buffer, name)
 
-    def finalize(self, start: int, piece: Any) -> None:
+    def finalize(self, start: int, tile: Any) -> None:
         if start == 0:
-            piece.view(np.uint32)[0] ^= np.uint32(1)
-        self._place.finalize(start, piece)
+            tile.view(np.uint32)[0] ^= np.uint32(1)
+        self._buffer.finalize(start, tile)
 
 
 def wrong_store() -> None:
-    """A byte of each merged fragment turns over on its way to the disk."""
+    """Flips a bit of each merged fragment as it is written to disk."""
     honest = LocalStore.put
     merges = itertools.count(1)
 
@@ -76,7 +74,7 @@ def wrong_store() -> None:
 
 
 def wrong_state() -> None:
-    """Its fold is not what the tape says, and it believes in it."""
+    """Computes a wrong state digest, both when writing and when checking."""
     honest = state_digest
 
     def digest(state: RunState) -> bytes:
@@ -87,7 +85,7 @@ def wrong_state() -> None:
         module.__dict__["state_digest"] = digest
 
 
-LIES: dict[str, Callable[[], None]] = {
+CORRUPTIONS: dict[str, Callable[[], None]] = {
     "parameters": wrong_parameters,
     "store": wrong_store,
     "state": wrong_state,
@@ -95,5 +93,5 @@ LIES: dict[str, Callable[[], None]] = {
 
 
 if __name__ == "__main__":
-    LIES[sys.argv.pop(1)]()
+    CORRUPTIONS[sys.argv.pop(1)]()
     cli.main()

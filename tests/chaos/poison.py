@@ -1,9 +1,8 @@
-"""What one bad learner of four does to a run: `python -m tests.chaos.poison [--seeds 3]`.
+"""Measures the effect of one bad learner in four: `python -m tests.chaos.poison [--seeds 3]`.
 
-A small decoder is really trained on the standard library's text by production learners and merged
-by the production syncer's machine, without clocks or servers. One learner sends deltas that are a
-thousand times too long, reversed, or random ones of the right length. One line a run: the loss on
-held-out text, what became of the bad learner, and whether an honest one was ever left out.
+The production state machines train a small decoder, without clocks or servers. One learner's deltas
+are scaled by 1000, negated, or replaced by noise of the same norm. Each run prints the held-out
+loss, what happened to the bad learner, and how many honest offers were left out.
 """
 
 from __future__ import annotations
@@ -37,7 +36,7 @@ EVALUATE_TOKENS = 16_384
 
 
 def poisoned(way: str, copy: HostCopy, seed: int) -> HostCopy:
-    """A copy whose delta is not what was trained; "" leaves it alone."""
+    """Returns a copy with a corrupted delta. An empty `way` changes nothing."""
     draw = np.random.default_rng(seed)
     live: Arrays = {}
     for name, base in copy.base.items():
@@ -54,33 +53,33 @@ def poisoned(way: str, copy: HostCopy, seed: int) -> HostCopy:
 
 
 class PoisonedRun(TrainedRun):
-    """A run one of whose learners spoils each of its deltas; who is quarantined stops."""
+    """A run in which one learner corrupts every delta. A quarantined learner stops."""
 
     def __init__(self, run: RunConfig, corpus: Corpus, way: str) -> None:
         super().__init__(run, corpus)
         self.way = way
 
     def work(self, core: LearnerCore) -> None:
-        """A learner's transfers, with its deltas as they are or as they are spoilt."""
+        """Runs a learner's transfers, corrupting the deltas of the bad learner."""
         while jobs := core.take_jobs():
             for job in jobs:
                 made = job
                 if self.way and core.state.learner == BAD and isinstance(job, OfferJob):
-                    place = f"{self.run.model.seed} {job.command.round}"
-                    seed = zlib.crc32(place.encode())
+                    label = f"{self.run.model.seed} {job.command.round}"
+                    seed = zlib.crc32(label.encode())
                     made = replace(job, copy=poisoned(self.way, job.copy, seed))
                 core.complete_job(job, made.run_on(self.store), 0.0)
 
     def merge(self) -> None:
-        """Merges, and turns away whoever has had its strikes."""
+        """Merges, then quarantines learners that have reached the strike limit."""
         super().merge()
-        for ask in self.commands(DeclareLost):
-            if isinstance(ask, DeclareLost) and ask.reason == "quarantined":
-                assert self.draft(draft_events.from_timed_command(ask, NOW, "s"))
-                self.kill(ask.learner)
+        for command in self.commands(DeclareLost):
+            if isinstance(command, DeclareLost) and command.reason == "quarantined":
+                assert self.draft(draft_events.from_timed_command(command, NOW, "s"))
+                self.kill(command.learner)
 
     def loss(self) -> float:
-        """Of the merged model, on held-out text."""
+        """The held-out loss of the merged model."""
         gpt = build_gpt(self.run.model)
         parameters: Arrays = {}
         for fragment in range(len(self.state.fragments)):
@@ -90,8 +89,8 @@ class PoisonedRun(TrainedRun):
 
 
 @dataclass(frozen=True, slots=True)
-class Told:
-    """What came of one run. `left_out` counts offers by learner; `why` is of the quarantine."""
+class PoisonResult:
+    """The result of one run. `left_out` counts offers by learner; `why` explains the quarantine."""
 
     loss: float
     left_out: dict[str, int]
@@ -101,7 +100,7 @@ class Told:
 
 
 def settings_of(seed: int, gates: bool) -> RunConfig:
-    """A decoder of 100,000 parameters, four fragments, a version each eight steps."""
+    """A decoder with 100,000 parameters in four fragments, merged every eight steps."""
     return RunConfig.model_validate(
         {
             "name": "trial",
@@ -117,8 +116,7 @@ def settings_of(seed: int, gates: bool) -> RunConfig:
     )
 
 
-def played(way: str, seed: int, gates: bool, learners: str = LEARNERS) -> Told:
-    """One run to its end."""
+def train(way: str, seed: int, gates: bool, learners: str = LEARNERS) -> PoisonResult:
     run = settings_of(seed, gates)
     poisoned_run = PoisonedRun(run, read_corpus(run.training, run.model.context), way)
     for name in learners:
@@ -127,8 +125,8 @@ def played(way: str, seed: int, gates: bool, learners: str = LEARNERS) -> Told:
     return told_of(poisoned_run)
 
 
-def told_of(run: PoisonedRun) -> Told:
-    """What the tape of a run says of its learners."""
+def told_of(run: PoisonedRun) -> PoisonResult:
+    """Counts each learner's merged and left-out offers on the tape."""
     offers = {e.position: e.event.learner for e in run.tape if e.event.kind == "delta_offered"}
     left_out, merged = dict.fromkeys(LEARNERS, 0), dict.fromkeys(LEARNERS, 0)
     quarantined: dict[str, int] = {}
@@ -144,32 +142,32 @@ def told_of(run: PoisonedRun) -> Told:
                 left_out[offers[each.position]] += 1
         if isinstance(event, LearnerLost) and event.reason == "quarantined":
             quarantined[event.learner], why = step, event.why
-    return Told(run.loss(), left_out, merged, quarantined, why)
+    return PoisonResult(run.loss(), left_out, merged, quarantined, why)
 
 
 def lines(seeds: int) -> Iterator[str]:
-    """One a run; losses are also told against the run without the poison."""
+    """Yields one line per run, with the loss relative to the clean run."""
     for seed in range(seeds):
-        clean = played("", seed, True)
+        clean = train("", seed, True)
         yield _line(seed, "clean, four learners", clean, clean.loss)
-        yield _line(seed, "clean, three learners", played("", seed, True, "abc"), clean.loss)
+        yield _line(seed, "clean, three learners", train("", seed, True, "abc"), clean.loss)
         for way in WAYS:
-            yield _line(seed, f"{way}, default gates", played(way, seed, True), clean.loss)
-            yield _line(seed, f"{way}, no gates, no clip", played(way, seed, False), clean.loss)
+            yield _line(seed, f"{way}, default gates", train(way, seed, True), clean.loss)
+            yield _line(seed, f"{way}, no gates, no clip", train(way, seed, False), clean.loss)
 
 
-def _line(seed: int, what: str, told: Told, clean: float) -> str:
-    honest = sum(count for name, count in told.left_out.items() if name != BAD)
-    out = ", ".join(f"{name} at step {step}" for name, step in told.quarantined.items())
+def _line(seed: int, what: str, result: PoisonResult, clean: float) -> str:
+    honest = sum(count for name, count in result.left_out.items() if name != BAD)
+    out = ", ".join(f"{name} at step {step}" for name, step in result.quarantined.items())
     return (
-        f"seed {seed}  {what:<26} loss {told.loss:7.3f} ({100 * (told.loss / clean - 1):+7.1f} %)  "
-        f"of {BAD} merged {told.merged[BAD]:>2}, left out {told.left_out[BAD]:>2}; of the others "
-        f"left out {honest}; quarantined: {out or 'nobody'} {told.why}"
+        f"seed {seed}  {what:<26} loss {result.loss:7.3f} "
+        f"({100 * (result.loss / clean - 1):+7.1f} %)  "
+        f"of {BAD} merged {result.merged[BAD]:>2}, left out {result.left_out[BAD]:>2}; "
+        f"of the others left out {honest}; quarantined: {out or 'nobody'} {result.why}"
     )
 
 
 def main() -> None:
-    """Plays and prints all of them."""
     parser = argparse.ArgumentParser(description=__doc__.split("\n")[0] if __doc__ else "")
     parser.add_argument("--seeds", type=int, default=3)
     torch.set_num_threads(1)

@@ -1,7 +1,7 @@
-"""A disk that keeps, when the power is cut, what had been written to it, and nothing else.
+"""Simulates a power cut with an ext4 file system in an image file.
 
-An ext4 file system in an image file. What a process writes lies in the kernel's memory until
-somebody syncs it; only then is it in the image. A copy of the image is what a power cut leaves.
+Writes stay in the page cache and reach the image only when they are synced, so a copy of the image
+holds what a power cut would leave.
 """
 
 from __future__ import annotations
@@ -16,16 +16,16 @@ SIZE_MIB = 96
 
 
 class CutDisk:
-    """A small disk at `place`. A context manager; skips the test where none can be mounted."""
+    """A small mounted disk, as a context manager. Skips the test if it cannot be mounted."""
 
     def __init__(self, folder: Path) -> None:
-        self.place = folder / "disk"
-        self.place.mkdir(parents=True)
-        self._image, self._left = folder / "disk.img", folder / "left.img"
+        self.mount_point = folder / "disk"
+        self.mount_point.mkdir(parents=True)
+        self._image, self._saved = folder / "disk.img", folder / "left.img"
         with self._image.open("wb") as image:
             image.truncate(SIZE_MIB << 20)
         try:
-            _do("mkfs.ext4", "-q", "-F", str(self._image))
+            _run("mkfs.ext4", "-q", "-F", str(self._image))
             self._mount(self._image)
         except OSError as error:
             pytest.skip(f"a power cut needs {error.filename}: {error.strerror}")
@@ -36,20 +36,20 @@ class CutDisk:
         return self
 
     def __exit__(self, *_: object) -> None:
-        _do("umount", str(self.place))
+        _run("umount", str(self.mount_point))
 
     def cut(self) -> None:
-        """Keeps what is on the disk at this moment. Nobody may be writing."""
-        shutil.copyfile(self._image, self._left)
+        """Saves what is on the disk. No process may be writing."""
+        shutil.copyfile(self._image, self._saved)
 
-    def return_of_power(self) -> None:
-        """The disk as the cut left it, in the same place. Nobody may have a file open on it."""
-        _do("umount", str(self.place))
-        self._mount(self._left)
+    def restore_power(self) -> None:
+        """Mounts the saved image instead of the disk. No file on the disk may be open."""
+        _run("umount", str(self.mount_point))
+        self._mount(self._saved)
 
     def _mount(self, image: Path) -> None:
-        _do("mount", "-o", "loop", str(image), str(self.place))
+        _run("mount", "-o", "loop", str(image), str(self.mount_point))
 
 
-def _do(*command: str) -> None:
+def _run(*command: str) -> None:
     subprocess.run(command, check=True, capture_output=True, text=True, timeout=60)

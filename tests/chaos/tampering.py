@@ -1,4 +1,4 @@
-"""A finished run and ways to tamper with it: its blobs by kind, its tape file in pieces."""
+"""Tools for tampering with the blobs and the tape file of a finished run."""
 
 from __future__ import annotations
 
@@ -39,23 +39,23 @@ SMALL_KINDS = ("opening", "report", "snapshot")
 
 
 def linked_copy(folder: Path, to: Path) -> Path:
-    """A copy of a run folder that shares its files; `put` in the copy leaves the first alone."""
+    """Copies a run folder with hard links. Change the copy only with `put`."""
     return Path(shutil.copytree(folder, to, copy_function=os.link))
 
 
 def put(path: Path, data: bytes) -> None:
-    """Puts other bytes in a file's place, without touching the bytes that others share."""
+    """Replaces a file without changing its other hard links."""
     path.unlink()
     path.write_bytes(data)
 
 
-def changed(data: bytes, at: int, chance: random.Random) -> bytes:
-    """The same bytes, but for one."""
-    return data[:at] + bytes([data[at] ^ chance.randrange(1, 256)]) + data[at + 1 :]
+def changed(data: bytes, at: int, rng: random.Random) -> bytes:
+    """Changes the byte at an offset to another random value."""
+    return data[:at] + bytes([data[at] ^ rng.randrange(1, 256)]) + data[at + 1 :]
 
 
 def named_blobs(folder: Path) -> Mapping[str, list[str]]:
-    """The keys of all blobs that a tape names and does not call broken, by kind."""
+    """The keys of all blobs on a tape by kind, except those recorded as missing or corrupt."""
     tape = list(find_source(folder / "run.tape").envelopes())
     broken = {
         each.position
@@ -96,25 +96,24 @@ def _named_by(folder: Path, envelope: Envelope) -> Iterator[tuple[str, str]]:
             pass
 
 
-def place_in(kind: str, data: bytes, part: str, chance: random.Random) -> int:
-    """A random place in a blob: in its header or its payload, where it has both."""
+def random_offset(kind: str, data: bytes, part: str, rng: random.Random) -> int:
+    """A random offset in a blob's header or payload. Small blobs have no header."""
     if kind in SMALL_KINDS:
-        return chance.randrange(len(data))
+        return rng.randrange(len(data))
     header = 8 + int.from_bytes(data[:8], "little")
-    return chance.randrange(header) if part == "header" else chance.randrange(header, len(data))
+    return rng.randrange(header) if part == "header" else rng.randrange(header, len(data))
 
 
 @dataclass(frozen=True)
-class Pieces:
-    """A tape file taken apart; each record with its length before it."""
+class TapeParts:
+    """The parts of a sealed tape file. Each record includes its length prefix."""
 
     header: bytes
     records: tuple[bytes, ...]
     seal: bytes
 
     @classmethod
-    def of(cls, data: bytes) -> Pieces:
-        """The pieces of a sealed tape file."""
+    def of(cls, data: bytes) -> TapeParts:
         start = len(MAGIC) + 2
         at = start + LENGTH.size + LENGTH.unpack_from(data, start)[0]
         header, records = data[:at], []
@@ -125,11 +124,11 @@ class Pieces:
         return cls(header, tuple(records), data[at:])
 
     def joined(self) -> bytes:
-        """The file with these pieces, and with the seal as it was."""
+        """The file's bytes with the original seal."""
         return b"".join((self.header, *self.records, self.seal))
 
     def sealed(self) -> bytes:
-        """The file with a seal that fits these records, whatever they say of one another."""
+        """The file's bytes with a recomputed seal, even if the hash chain is broken."""
         body = b"".join((self.header, *self.records))
         last = digest_of(self.records[-1][LENGTH.size :])
         return body + encode_seal(len(self.records), last, blake3(body))

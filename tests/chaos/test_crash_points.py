@@ -1,7 +1,7 @@
-"""Every point at which a syncer may die, with words and clock held.
+"""Crashes a syncer at every point of its work, with scripted learners.
 
-The syncer is killed at one point; another folds the tape, takes over and goes on. What was
-merged, from whom, to which bytes, and every token's fate must be as if nothing had happened.
+Another syncer replays the tape and takes over. The contributions and bytes of every merge, and the
+token accounts, must equal those of a run without a crash.
 """
 
 from __future__ import annotations
@@ -35,12 +35,12 @@ from tests.support.scripted_run import ScriptedRun, config_of, memory_backends, 
 
 
 class Killed(Exception):
-    """The process is gone, here and now."""
+    """Simulates the death of the process."""
 
 
 @dataclass
 class Trap:
-    """Counts how often a point is passed, and kills once, at the n-th time."""
+    """Raises Killed the n-th time that a point is reached."""
 
     point: str
     nth: int = 1
@@ -57,7 +57,7 @@ class Trap:
 
 @dataclass
 class TrappedTape:
-    """The same tape, with traps around its doors. `loses`: answers of this kind are lost."""
+    """A tape with crash points. `loses` selects the batches whose acknowledgement is lost."""
 
     tape: Tape
     trap: Trap
@@ -99,7 +99,7 @@ NAMES = (
 
 @dataclass
 class TrappedInbox:
-    """The same inbox; a syncer dies with a letter in its hand."""
+    """An inbox with a crash point after an offer is read."""
 
     inbox: Inbox
     trap: Trap
@@ -108,15 +108,15 @@ class TrappedInbox:
         return getattr(self.inbox, name)
 
     async def follow(self, after: int) -> AsyncGenerator[InboxMessage, None]:
-        async for letter in self.inbox.follow(after):
-            if letter.kind == DeltaOffered.kind:
+        async for message in self.inbox.follow(after):
+            if message.kind == DeltaOffered.kind:
                 self.trap.at("inbox read")
-            yield letter
+            yield message
 
 
 @dataclass
 class TrappedStore:
-    """The same store; a syncer dies after a byte was fetched or a blob was stored."""
+    """A store with crash points after reads, writes and deletions."""
 
     store: BlobStore
     trap: Trap
@@ -126,8 +126,8 @@ class TrappedStore:
 
     def put(self, key: str, parts: Sequence[bytes | memoryview]) -> None:
         self.store.put(key, parts)
-        for room, name in (("global", "parameters"), ("outer", "momentum"), ("report", "report")):
-            if f"/{room}/" in key:
+        for folder, name in (("global", "parameters"), ("outer", "momentum"), ("report", "report")):
+            if f"/{folder}/" in key:
                 self.trap.at(f"{name} stored")
 
     def read(
@@ -143,20 +143,20 @@ class TrappedStore:
         self.trap.at("blob deleted")
 
 
-def trapped(story: ScriptedRun, trap: Trap) -> Backends:
-    """The story's places as one syncer's process sees them."""
-    places = story.places
+def trapped(run: ScriptedRun, trap: Trap) -> Backends:
+    """The run's backends with crash points, for one syncer."""
+    backends = run.places
     return replace(
-        places,
-        tape=TrappedTape(places.tape, trap),
-        inboxes={"home": TrappedInbox(places.inboxes["home"], trap)},
-        store=TrappedStore(places.store, trap),
+        backends,
+        tape=TrappedTape(backends.tape, trap),
+        inboxes={"home": TrappedInbox(backends.inboxes["home"], trap)},
+        store=TrappedStore(backends.store, trap),
     )
 
 
 @dataclass(frozen=True)
-class Told:
-    """What must be the same in every telling."""
+class RunOutcome:
+    """What a crash must not change."""
 
     members: dict[int, list[tuple[str, int]]]
     blobs: dict[int, tuple[bytes, bytes]]
@@ -164,55 +164,50 @@ class Told:
     fences: int = field(compare=False)
 
 
-def forgetful(name: str) -> Config:
-    """The story's run, a little longer, and of few bytes that are kept."""
+def short_retention(name: str) -> Config:
+    """A config with short retention, so that blobs are deleted during the run."""
     keeps = {"retention": {"keep_merges": 1}, "snapshot_merges": 1}
     return config_of(name, **keeps, end={"steps": 15})
 
 
-async def apply(name: str, trap: Trap) -> Told:
-    """Serves the story to its end; whoever dies is followed by another syncer.
-
-    Old bytes are let go of on the way, and those that are needed must be there.
-    """
-    story = await open_scripted_run(forgetful(name), memory_backends(name))
-    talk = asyncio.create_task(story.learners())
+async def run_with_crashes(name: str, trap: Trap) -> RunOutcome:
+    """Runs to the end, starting a new syncer after each crash, and checks the store."""
+    run = await open_scripted_run(short_retention(name), memory_backends(name))
+    learners = asyncio.create_task(run.learners())
     served = False
-    for life in range(4):
-        syncer = run_syncer(story.config, f"s{life}", trapped(story, trap))
+    for attempt in range(4):
+        syncer = run_syncer(run.config, f"s{attempt}", trapped(run, trap))
         with suppress(Killed):
             await asyncio.wait_for(syncer, 30)
             served = True
             break
     assert served, "no syncer came to the run's end"
-    await asyncio.wait_for(talk, 5)
-    await check_the_store(story)
-    return await told(story)
+    await asyncio.wait_for(learners, 5)
+    await check_the_store(run)
+    return await outcome_of(run)
 
 
-async def check_the_store(story: ScriptedRun) -> None:
-    """What was swept is gone, and what no horizon let go of is there."""
-    records = await story.places.tape.read(0, 10_000)
+async def check_the_store(run: ScriptedRun) -> None:
+    """Blobs below the last completed sweep are deleted; those above the horizon exist."""
+    records = await run.places.tape.read(0, 10_000)
     swept = [each.event for each in records if isinstance(each.event, StoreSwept)]
     assert len(swept) >= 2 and swept[-1].blobs > 0
     raised = horizon_of(records)
     done = horizon_of(records[: raised.raised_at - (raised.position > swept[-1].position)])
-    opening, store = (await story.state()).opening, story.places.store
+    opening, store = (await run.state()).opening, run.places.store
     for envelope in records:
-        for key, manifest in blobs_named_by(
-            story.config.run.name, envelope.event, opening.fragments
-        ):
+        for key, manifest in blobs_named_by(run.config.run.name, envelope.event, opening.fragments):
             if raised.has_blobs_at(envelope.position):
                 assert store.size(key) == manifest.bytes, (envelope.position, key)
             elif not done.has_blobs_at(envelope.position):
                 assert store.size(key) is None, (envelope.position, key)
 
 
-async def told(story: ScriptedRun) -> Told:
+async def outcome_of(run: ScriptedRun) -> RunOutcome:
     offers: dict[int, tuple[str, int]] = {}
     members: dict[int, list[tuple[str, int]]] = {}
     blobs: dict[int, tuple[bytes, bytes]] = {}
-    for envelope in await story.places.tape.read(0, 10_000):
+    for envelope in await run.places.tape.read(0, 10_000):
         event = envelope.event
         if isinstance(event, DeltaOffered):
             offers[envelope.position] = (event.learner, event.learner_step)
@@ -220,12 +215,12 @@ async def told(story: ScriptedRun) -> Told:
             assert event.round not in blobs, "a round was merged twice"
             members[event.round] = [offers[position] for position in event.contributions]
             blobs[event.round] = (event.parameters.digest, event.momentum.digest)
-    state = await story.state()
+    state = await run.state()
     fates = {
         name: [learner.token_fates(number) for number in range(len(state.fragments))]
         for name, learner in state.learners.items()
     }
-    return Told(members, blobs, fates, state.fence)
+    return RunOutcome(members, blobs, fates, state.fence)
 
 
 POINTS = [
@@ -252,12 +247,11 @@ POINTS = [
 
 
 @pytest.fixture(scope="module")
-def undisturbed() -> Told:
-    """The story as it goes when nobody dies."""
-    return asyncio.run(apply("quiet", Trap("never")))
+def undisturbed() -> RunOutcome:
+    return asyncio.run(run_with_crashes("quiet", Trap("never")))
 
 
-def test_the_undisturbed_story_is_a_whole_run(undisturbed):
+def test_the_undisturbed_run_is_complete(undisturbed):
     assert undisturbed.fences == 1
     assert sorted(undisturbed.blobs) == list(range(1, len(undisturbed.blobs) + 1))
     assert len(undisturbed.blobs) >= 9
@@ -272,18 +266,18 @@ def test_a_syncer_may_die_at_any_point(undisturbed, point, nth):
     name = f"{point} {nth}".replace(" ", "-").replace(",", "")
     trap = Trap(point, nth)
     if point.startswith("takeover") and nth > 1:
-        trap = TwoTraps(point, 2)  # a second takeover needs a death before it
-    story = asyncio.run(apply(name, trap))
+        trap = TwoTraps(point, 2)  # a second takeover needs an earlier crash
+    run = asyncio.run(run_with_crashes(name, trap))
     assert trap.sprung, f"the point {point!r} was never reached {nth} times"
     deaths = 2 if isinstance(trap, TwoTraps) else 1
     without_fence = point == "takeover sent" or (point == "batch sent" and nth == 1)
-    assert story.fences == 1 + deaths - without_fence
-    assert story == undisturbed
+    assert run.fences == 1 + deaths - without_fence
+    assert run == undisturbed
 
 
 @dataclass
 class TwoTraps(Trap):
-    """Kills once at a merge, so that there is a second takeover to die in."""
+    """Also crashes at a merge, so that there is a second takeover to crash in."""
 
     first: Trap = field(default_factory=lambda: Trap("merge sent", 2))
 
@@ -292,14 +286,14 @@ class TwoTraps(Trap):
         super().at(point)
 
 
-def test_answers_may_be_lost_without_a_death(undisturbed):
-    async def tell_deaf() -> Told:
-        story = await open_scripted_run(forgetful("deaf"), memory_backends("deaf"))
-        talk = asyncio.create_task(story.learners())
-        places = trapped(story, Trap("never"))
-        deaf = TrappedTape(story.places.tape, Trap("never"), loses=lambda batch: True)
-        await asyncio.wait_for(run_syncer(story.config, "s", replace(places, tape=deaf)), 60)
-        await talk
-        return await told(story)
+def test_lost_acknowledgements_change_nothing(undisturbed):
+    async def run_losing_acknowledgements() -> RunOutcome:
+        run = await open_scripted_run(short_retention("deaf"), memory_backends("deaf"))
+        learners = asyncio.create_task(run.learners())
+        backends = trapped(run, Trap("never"))
+        lossy = TrappedTape(run.places.tape, Trap("never"), loses=lambda batch: True)
+        await asyncio.wait_for(run_syncer(run.config, "s", replace(backends, tape=lossy)), 60)
+        await learners
+        return await outcome_of(run)
 
-    assert asyncio.run(tell_deaf()) == undisturbed
+    assert asyncio.run(run_losing_acknowledgements()) == undisturbed

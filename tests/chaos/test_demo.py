@@ -1,4 +1,4 @@
-"""The demo as a newcomer runs it: real processes, a real server, real kills. Short settings."""
+"""Short runs of `decodiloco demo`, with real processes, a real server and real kills."""
 
 from __future__ import annotations
 
@@ -27,11 +27,11 @@ pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
 
 
 def merges_at_end(steps: int) -> range:
-    """A last pass over all fragments, after what rounds were open when the run began to close."""
+    """Closing finishes the open rounds and then merges every fragment once more."""
     return range(steps + FRAGMENTS, steps + 2 * FRAGMENTS)
 
 
-def first_said(folder: Path, role: str) -> float:
+def first_log_time(folder: Path, role: str) -> float:
     """When a process wrote the first line of its log, in seconds since 1970."""
     line = json.loads((folder / "logs" / f"{role}.log").read_text().splitlines()[0])
     return datetime.fromisoformat(line["timestamp"]).timestamp()
@@ -57,7 +57,7 @@ def test_a_demo_outlives_a_killed_learner_and_a_killed_syncer(tmp_path):
     assert summary["takeover_seconds"] < 5.0
     assert all(n > 0 for outage in summary["outages"] for n in outage["learners_stepped"].values())
     assert summary["loss_last"] < summary["loss_first"]
-    assert first_said(folder, "syncer-2") > first_round(folder)  # a start makes none wait for it
+    assert first_log_time(folder, "syncer-2") > first_round(folder)  # the standby starts later
     assert replay("verify", folder).returncode == 0
     assert replay("retrain", folder).returncode == 0  # every delta, bit for bit, across both kills
 

@@ -1,6 +1,6 @@
-"""A demo that is stopped at every stage: nothing is left running, the same command continues it.
+"""A demo that is stopped at any stage leaves nothing running and can be continued.
 
-On a terminal of its own: Ctrl-C is typed there, and the terminal is closed under it.
+It runs in a pseudo-terminal, so the tests can type Ctrl-C and close the terminal.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from tests.support.process_cluster import TEXTS
 
 LIMIT_SECONDS = 150.0
 STEPS = 30
-LEAD = (  # takes the terminal on stdin as its own, then is `decodiloco`
+LAUNCHER = (  # makes stdin the controlling terminal, then runs `decodiloco`
     "import fcntl, runpy, termios\n"
     "fcntl.ioctl(0, termios.TIOCSCTTY, 0)\n"
     "runpy.run_module('decodiloco.cli', run_name='__main__', alter_sys=True)\n"
@@ -34,7 +34,7 @@ COLOURS = re.compile(r"\x1b\[[0-9;?]*[A-Za-z]")
 pytestmark = pytest.mark.timeout(480)
 
 
-class Screen:
+class DemoTerminal:
     """A terminal of 80 x 24 with a demo in it."""
 
     def __init__(self, folder: Path) -> None:
@@ -44,7 +44,7 @@ class Screen:
         options = ("--learners", "2", "--steps", str(STEPS), "--kill", "none")
         self._demo = subprocess.Popen(
             [
-                *(sys.executable, "-c", LEAD, "demo", "--dir", str(folder)),
+                *(sys.executable, "-c", LAUNCHER, "demo", "--dir", str(folder)),
                 *("--data", str(TEXTS), *options),
             ],
             stdin=slave,
@@ -58,27 +58,27 @@ class Screen:
         os.close(slave)
         self.text = ""
 
-    def shows(self, *texts: str) -> None:
-        """Reads on until one of the texts is shown."""
+    def wait_for(self, *texts: str) -> None:
+        """Reads until one of the texts appears."""
         deadline = time.monotonic() + LIMIT_SECONDS
         while not any(text in self.text for text in texts):
             assert time.monotonic() < deadline, f"{texts} not shown:\n{self.text[-3000:]}"
             if not self._read():
                 raise AssertionError(f"ended before {texts} was shown:\n{self.text[-3000:]}")
 
-    def types(self, keys: str) -> None:
+    def press(self, keys: str) -> None:
         os.write(self._master, keys.encode())
 
-    def apply(self, number: signal.Signals) -> None:
+    def send_signal(self, number: signal.Signals) -> None:
         self._demo.send_signal(number)
 
     def close(self) -> None:
-        """The window is closed: SIGHUP, and nowhere to write to."""
+        """Closes the terminal: the demo gets SIGHUP and its writes fail."""
         os.close(self._master)
         self._master = -1
 
-    def ends(self) -> int:
-        """Its exit code; what it still shows is read meanwhile."""
+    def wait(self) -> int:
+        """Reads the remaining output and returns the exit code."""
         while self._master >= 0 and self._read():
             continue
         return self._demo.wait(LIMIT_SECONDS)
@@ -91,13 +91,13 @@ class Screen:
             os.close(self._master)
 
     def _read(self) -> bool:
-        """Takes what is there, waiting a moment for it; False at the end."""
+        """Reads available output, waiting up to a second. Returns False at the end."""
         ready, _, _ = select.select([self._master], [], [], 1.0)
         if not ready:
             return self._demo.poll() is None
         try:
             shown = os.read(self._master, 65536)
-        except OSError:  # the other side has gone
+        except OSError:  # the demo has exited
             return False
         self.text += COLOURS.sub("", shown.decode("utf-8", "replace"))
         return bool(shown)
@@ -113,44 +113,44 @@ def test_a_demo_stopped_at_every_stage_leaves_nothing_and_is_continued(tmp_path)
         ("the run is closing", "it closes"),
     )
     stops = (
-        lambda screen: screen.types("\x03"),
-        lambda screen: screen.close(),
-        lambda screen: screen.types("\x03\x03"),  # impatient
-        lambda screen: screen.apply(signal.SIGTERM),
+        lambda terminal: terminal.press("\x03"),
+        lambda terminal: terminal.close(),
+        lambda terminal: terminal.press("\x03\x03"),  # Ctrl-C twice
+        lambda terminal: terminal.send_signal(signal.SIGTERM),
     )
     for (shown, stage), stop in zip(stages, stops, strict=True):
-        screen = Screen(folder)
+        terminal = DemoTerminal(folder)
         try:
-            screen.shows(shown)
-            stop(screen)
-            code = screen.ends()
+            terminal.wait_for(shown)
+            stop(terminal)
+            code = terminal.wait()
         finally:
-            screen.stop()
+            terminal.stop()
         assert processes_of(folder) == [], stage
-        assert "Traceback" not in screen.text, screen.text
-        assert code == 130, (stage, screen.text)
-        if "stopping everything" in screen.text:  # a closed terminal is told nothing
-            assert "the same command continues the run" in screen.text
+        assert "Traceback" not in terminal.text, terminal.text
+        assert code == 130, (stage, terminal.text)
+        if "stopping everything" in terminal.text:  # a closed terminal shows nothing
+            assert "the same command continues the run" in terminal.text
 
-    screen = Screen(folder)
+    terminal = DemoTerminal(folder)
     try:
-        screen.shows("continuing run")
-        assert screen.ends() == 0, screen.text
+        terminal.wait_for("continuing run")
+        assert terminal.wait() == 0, terminal.text
     finally:
-        screen.stop()
+        terminal.stop()
     # Learners that were stopped while the run was closing come back before it is closed.
-    assert "all learners hold the same model at the end" in screen.text, screen.text
-    assert "left before the end: " not in screen.text, screen.text
+    assert "all learners hold the same model at the end" in terminal.text, terminal.text
+    assert "left before the end: " not in terminal.text, terminal.text
     assert processes_of(folder) == []
 
 
 def test_a_demo_stopped_while_it_loads_leaves_nothing(tmp_path):
     folder = tmp_path / "demo"
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
-        screen = Screen(folder)
+        terminal = DemoTerminal(folder)
         try:
-            screen.apply(number)
-            assert screen.ends() != 0
+            terminal.send_signal(number)
+            assert terminal.wait() != 0
         finally:
-            screen.stop()
+            terminal.stop()
         assert processes_of(folder) == []

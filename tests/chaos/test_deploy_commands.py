@@ -1,7 +1,4 @@
-"""The commands of deploy/compose.yaml, run without containers: the same argv, other addresses.
-
-In place of three NATS servers and an object store stand one embedded server and a folder.
-"""
+"""Runs the commands of deploy/compose.yaml without containers, on one server and a folder."""
 
 from __future__ import annotations
 
@@ -25,7 +22,7 @@ SMALL = {"layers": 1, "width": 32, "heads": 2, "context": 32}
 
 @pytest.fixture
 def config(tmp_path):
-    """deploy/run.toml with this machine's addresses, and a model that takes no time."""
+    """deploy/run.toml with local addresses and a tiny model."""
     server = NatsServer.start(tmp_path / "nats")
     tables = explicit_settings(load_config(ROOT / "deploy" / "run.toml"))
     tables["here"] = {"nats": server.url, "store": f"file://{tmp_path / 'store'}"}

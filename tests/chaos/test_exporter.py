@@ -1,4 +1,4 @@
-"""The exporter beside a real run: it tells merges as they come, a dead syncer, a dead server."""
+"""The metrics exporter on a real run."""
 
 from __future__ import annotations
 
@@ -17,8 +17,8 @@ from tests.support.forked import decodiloco
 from tests.support.process_cluster import until
 
 
-class Scraped:
-    """An exporter process of a cluster's run, and its page."""
+class ExporterProcess:
+    """An exporter process and a client for its metrics."""
 
     def __init__(self, cluster: ForkedCluster, name: str) -> None:
         self._log = cluster.folder / f"{name}.log"
@@ -30,7 +30,7 @@ class Scraped:
         return self._address() is not None
 
     def value(self, name: str, **labels: str) -> float | None:
-        """What one series says now; None where it is not there."""
+        """The current value of a series, or None if it is absent."""
         address = self._address()
         assert address is not None
         with urllib.request.urlopen(address, timeout=10) as page:
@@ -43,9 +43,9 @@ class Scraped:
 
     def _address(self) -> str | None:
         for line in self._log.read_text(encoding="utf-8").splitlines():
-            told = json.loads(line)
-            if told.get("event") == "serves metrics":
-                return str(told["at"])
+            entry = json.loads(line)
+            if entry.get("event") == "serves metrics":
+                return str(entry["at"])
         return None
 
 
@@ -53,14 +53,14 @@ class Scraped:
 async def test_the_exporter_reports_merges_a_dead_syncer_and_a_dead_server(tmp_path):
     with ForkedCluster(tmp_path) as cluster:
         cluster.start_all()
-        exporter = Scraped(cluster, "exporter")
+        exporter = ExporterProcess(cluster, "exporter")
         await until(exporter.serves, "it serves")
 
         await until(lambda: (exporter.value("step") or 0) >= 6, "six merges")
         assert exporter.value("syncer_is_leader", syncer="one") == 1
         await until(lambda: exporter.value("learner_heard", learner="a") == 1, "a heartbeat of a")
         assert exporter.value("closed") == 0
-        await until(  # sizes are asked for each few seconds only
+        await until(  # stream sizes are polled only every few seconds
             lambda: (exporter.value("stream_bytes", stream="TAPE_tiny") or 0) > 1000, "its size"
         )
         assert exporter.value("tape_lag_facts", component="exporter") is not None
@@ -72,19 +72,19 @@ async def test_the_exporter_reports_merges_a_dead_syncer_and_a_dead_server(tmp_p
         )
         merged = exporter.value("merges_total", fragment="0")
         position = exporter.value("tape_position")
-        again = Scraped(cluster, "again")
+        again = ExporterProcess(cluster, "again")
         await until(again.serves, "another serves")
         await until(lambda: again.value("tape_position") == position, "it has read the tape")
         assert again.value("merges_total", fragment="0") == merged
 
         cluster.server.kill()
         await until(lambda: exporter.value("connected") == 0, "the server is reported down")
-        for one in (exporter, again):
-            one.process.send_signal(signal.SIGTERM)
-            assert one.process.wait(20) == 0
+        for each in (exporter, again):
+            each.process.send_signal(signal.SIGTERM)
+            assert each.process.wait(20) == 0
 
 
-def test_an_exporter_that_cannot_listen_says_so_in_one_line(tmp_path):
+def test_an_exporter_that_cannot_listen_reports_it_in_one_line(tmp_path):
     with ForkedCluster(tmp_path) as cluster:
         taken = cluster.server.url.removeprefix("nats://")
         done = decodiloco("exporter", tmp_path, "--listen", taken)

@@ -1,8 +1,4 @@
-"""Ten thousand bent messages into the inbox of a running cluster: it stays up, and merges go on.
-
-Real processes, as in `test_hostile_messages`; the messages are those of `tests/fuzz`, said as fast as
-the server takes them. A thousand without --long.
-"""
+"""Floods a running cluster's inbox with mutated messages from `tests/fuzz`."""
 
 from __future__ import annotations
 
@@ -28,11 +24,11 @@ from tests.chaos.cluster import (
 from tests.chaos.test_hostile_messages import assert_rate_of_refusals, counted
 from tests.fuzz.bending import Bender
 from tests.fuzz.messages import bent, sound_words
-from tests.support.hostile_learner import Follower
+from tests.support.hostile_learner import RunObserver
 from tests.support.process_cluster import until
 
 SEED = 3
-SPEAKERS = tuple(f"fuzz-{number}" for number in range(20))
+SENDERS = tuple(f"fuzz-{number}" for number in range(20))
 KINDS = (
     "delta_offered",
     "learner_joined",
@@ -40,7 +36,7 @@ KINDS = (
     "checkpoint_stored",
     "hardship_injected",
 )
-ENDING = ("run_closing", "retention_asked")  # sound ones would end the story, as they should
+ENDING = ("run_closing", "retention_asked")  # valid ones would change the run
 
 
 @pytest.mark.long
@@ -51,14 +47,14 @@ async def test_a_cluster_keeps_training_through_fuzzed_messages(tmp_path, full_s
         await until(lambda: len(follower.state.learners) == 2, "both learners join", 120)
         await follower.merges(4)
         before, began = len(follower.tape), time.monotonic()
-        outcomes = await say_all(follower, count)
-        no_words = outcomes["unreadable"]
-        await until(lambda: counted(follower, "fuzz-") >= no_words, "all are counted", 90)
+        outcomes = await send_all(follower, count)
+        unreadable = outcomes["unreadable"]
+        await until(lambda: counted(follower, "fuzz-") >= unreadable, "all are counted", 90)
         seconds = time.monotonic() - began
         meanwhile = [e for e in follower.tape[before:] if isinstance(e.event, FragmentMerged)]
         print(f"{count} messages ({dict(outcomes)}) counted in {seconds:.1f} s")
         print(f"{len(meanwhile)} merges meanwhile")
-        assert meanwhile and no_words > count / 2
+        assert meanwhile and unreadable > count / 2
         await follower.merges(4)
         assert len(follower.events_of(SyncerTookOver)) == 1
         await cluster.close_run(follower, "a", "b", "one")
@@ -70,28 +66,28 @@ async def test_a_cluster_keeps_training_through_fuzzed_messages(tmp_path, full_s
     assert proof["ok"] and proof["merges_checked"] == proof["merges"]
 
 
-async def say_all(follower: Follower, count: int) -> Counter[str]:
-    """Says bent messages; how many of them are unreadable, or words of which kind."""
+async def send_all(follower: RunObserver, count: int) -> Counter[str]:
+    """Publishes mutated messages and counts them by decoded kind."""
     outcomes: Counter[str] = Counter()
     wire = follower.backends.connections[0].wire
     for number in range(count):
         bender = Bender(f"{SEED} live {number}")
-        speaker = bender.chance.choice(SPEAKERS)
-        payload = bent(bender, bender.chance.choice(sound_words()).payload)
-        word = word_in(payload)
-        if word is not None and word.kind in ENDING:
-            payload, word = b"\xc1" + payload, None
-        outcomes["unreadable" if word is None else word.kind] += 1
-        kind = bender.chance.choice(KINDS)
+        sender = bender.rng.choice(SENDERS)
+        payload = bent(bender, bender.rng.choice(sound_words()).payload)
+        message = try_decode(payload)
+        if message is not None and message.kind in ENDING:
+            payload, message = b"\xc1" + payload, None
+        outcomes["unreadable" if message is None else message.kind] += 1
+        kind = bender.rng.choice(KINDS)
         link = await wire.link()
-        await link.publish(Message(f"in.tiny.home.{speaker}.{kind}", payload))
-        await link.publish(Message(f"pulse.tiny.learner.{speaker}", payload))
+        await link.publish(Message(f"in.tiny.home.{sender}.{kind}", payload))
+        await link.publish(Message(f"pulse.tiny.learner.{sender}", payload))
         if number % 100 == 0:
             await asyncio.sleep(0)  # the tape is followed on this loop, too
     return outcomes
 
 
-def word_in(payload: bytes) -> LearnerMessage | None:
+def try_decode(payload: bytes) -> LearnerMessage | None:
     try:
         return decode_message(payload)
     except Unreadable:

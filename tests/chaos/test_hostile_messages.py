@@ -1,7 +1,6 @@
-"""A running cluster and a liar: every lie is refused, left out or counted, and training goes on.
+"""A hostile learner writes directly to the inbox and store of a running cluster.
 
-Real processes: a nats-server, two syncers, two tiny learners. The liar speaks to the inbox and
-the store directly, as anybody with their addresses could.
+Every bad message is refused, left out or counted, and the honest learners keep training.
 """
 
 from __future__ import annotations
@@ -40,7 +39,7 @@ from tests.chaos.cluster import (
     watched_cluster,
 )
 from tests.support.builders import evaluated, fault_injected, joined
-from tests.support.hostile_learner import STEPS, TOKENS, End, Follower, HostileLearner
+from tests.support.hostile_learner import STEPS, TOKENS, HostileLearner, OfferOutcome, RunObserver
 from tests.support.invalid_offers import LEFT_OUT, REFUSED
 from tests.support.process_cluster import until
 
@@ -49,23 +48,23 @@ NOISE, MUTATIONS, FLOOD = 1000, 300, 5000
 
 @pytest.mark.long
 async def test_bad_messages_are_refused_left_out_or_counted_and_training_continues(tmp_path):
-    gates = {"strikes": 0, "norm_extreme": "none"}  # else the liar is soon not heard any more
+    gates = {"strikes": 0, "norm_extreme": "none"}  # or it would soon be quarantined
     async with watched_cluster(tmp_path, gates=gates) as (cluster, follower):
         cluster.start_all(["one", "two"], learners=())
-        liar = HostileLearner(follower, "mallory")
-        await liar.join()
-        await nothing_but_a_missing_blob(liar)
+        hostile = HostileLearner(follower, "mallory")
+        await hostile.join()
+        await nothing_but_a_missing_blob(hostile)
         cluster.start_all(syncers=())
         await until(lambda: len(follower.state.learners) == 3, "both learners join")
         await follower.merges(4)
-        await lies_about_bytes(liar)
-        await lies_about_words(liar)
+        await invalid_blobs(hostile)
+        await invalid_offers(hostile)
         await a_clone(cluster, follower)
-        await a_missing_blob_holds_up_no_other_fragment(liar)
-        await a_thousand_fold_delta_is_clipped(liar)
-        await noise(cluster, liar)
-        await words_of_others(liar)
-        await mutations(liar)
+        await a_missing_blob_holds_up_no_other_fragment(hostile)
+        await a_thousand_fold_delta_is_clipped(hostile)
+        await noise(cluster, hostile)
+        await forged_senders(hostile)
+        await mutations(hostile)
         with collect_heartbeats(follower) as heartbeats:
             await flood(follower, heartbeats)
         await close(cluster, follower)
@@ -75,47 +74,47 @@ async def test_bad_messages_are_refused_left_out_or_counted_and_training_continu
     print(f"verified: {proof['events']} events, {proof['merges']} merges")
 
 
-async def nothing_but_a_missing_blob(liar: HostileLearner) -> None:
-    """The only contribution is missing: the round is open again, and is answered again."""
-    await liar.follower.first(lambda e: e if liar.follower.state.rounds else None)
-    end = await liar.offer(stored=False)
-    assert (end.kind, end.reason) == ("abandoned", "missing")
-    assert all(round_.is_open for round_ in liar.follower.state.rounds.values())
-    again = await liar.offer()
+async def nothing_but_a_missing_blob(hostile: HostileLearner) -> None:
+    """If the only contribution is missing, the round reopens and accepts a new offer."""
+    await hostile.follower.first(lambda e: e if hostile.follower.state.rounds else None)
+    outcome = await hostile.offer(stored=False)
+    assert (outcome.kind, outcome.reason) == ("abandoned", "missing")
+    assert all(round_.is_open for round_ in hostile.follower.state.rounds.values())
+    again = await hostile.offer()
     assert again.kind == "merged"
-    assert liar.follower.state.step == 1
+    assert hostile.follower.state.step == 1
 
 
-async def lies_about_bytes(liar: HostileLearner) -> None:
+async def invalid_blobs(hostile: HostileLearner) -> None:
     for reason, made in LEFT_OUT.items():
-        end = await liar.offer(made(liar))
-        assert end.kind in ("left_out", "abandoned"), (reason, end)
-        assert end.reason.startswith(reason), (reason, end.reason)
-        print(f"left out: {end.reason[:90]}")
+        outcome = await hostile.offer(made(hostile))
+        assert outcome.kind in ("left_out", "abandoned"), (reason, outcome)
+        assert outcome.reason.startswith(reason), (reason, outcome.reason)
+        print(f"left out: {outcome.reason[:90]}")
 
 
-async def lies_about_words(liar: HostileLearner) -> None:
+async def invalid_offers(hostile: HostileLearner) -> None:
     for reason, fields in REFUSED.items():
-        refused(reason, await liar.offer(**fields))
-    await overlapping_work(liar)
-    old = liar.incarnation
-    await liar.join()
-    refused(f"old incarnation {old}", await liar.offer(incarnation=old))
-    assert (await liar.offer()).kind == "merged"
+        refused(reason, await hostile.offer(**fields))
+    await overlapping_work(hostile)
+    old = hostile.incarnation
+    await hostile.join()
+    refused(f"old incarnation {old}", await hostile.offer(incarnation=old))
+    assert (await hostile.offer()).kind == "merged"
 
 
-async def overlapping_work(liar: HostileLearner) -> None:
-    """Steps that are merged are offered once more, from the base that they were made on."""
-    assert (await liar.offer()).kind == "merged"
-    state = liar.follower.state
-    learner = state.learners[liar.name]
+async def overlapping_work(hostile: HostileLearner) -> None:
+    """Offers steps that are already merged again, from their original base version."""
+    assert (await hostile.offer()).kind == "merged"
+    state = hostile.follower.state
+    learner = state.learners[hostile.name]
     (fragment, account) = max(enumerate(learner.accounts), key=lambda pair: pair[1].merged_step)
     begin = learner.anchor_steps[fragment]
     assert begin < account.merged_step
-    inner_steps = liar.step + STEPS - begin
+    inner_steps = hostile.step + STEPS - begin
     rounds = range(state.next_round - 1, 0, -1)
-    end = await liar.offer(
-        liar.encoded(liar.arrays(fragment)),
+    outcome = await hostile.offer(
+        hostile.encoded(hostile.arrays(fragment)),
         round=next(n for n in rounds if fragment_of_round(n, len(state.fragments)) == fragment),
         fragment=fragment,
         base_version=learner.adopted[fragment],
@@ -123,17 +122,17 @@ async def overlapping_work(liar: HostileLearner) -> None:
         tokens=TOKENS * inner_steps,
         adopted=(),
     )
-    refused(f"overlaps: begins at step {begin}; merged or merging up to", end)
+    refused(f"overlaps: begins at step {begin}; merged or merging up to", outcome)
 
 
-def refused(reason: str, end: End) -> None:
-    assert end.kind == "refused", (reason, end)
-    assert end.reason.startswith(reason), (reason, end.reason)
-    print(f"refused: {end.reason[:90]}")
+def refused(reason: str, outcome: OfferOutcome) -> None:
+    assert outcome.kind == "refused", (reason, outcome)
+    assert outcome.reason.startswith(reason), (reason, outcome.reason)
+    print(f"refused: {outcome.reason[:90]}")
 
 
-async def a_clone(cluster: ForkedCluster, follower: Follower) -> None:
-    """A second process takes a learner's id: the first one ends, the run goes on with the new."""
+async def a_clone(cluster: ForkedCluster, follower: RunObserver) -> None:
+    """A second process takes a learner's id. The first exits and the run continues."""
     before = follower.state.learners["b"].incarnation
     cluster.start("learner", "b", "clone of b")
     assert await cluster.ended("b") == 3
@@ -142,33 +141,33 @@ async def a_clone(cluster: ForkedCluster, follower: Follower) -> None:
     await follower.merges(2)
 
 
-async def a_missing_blob_holds_up_no_other_fragment(liar: HostileLearner) -> None:
-    end = await liar.offer(stored=False)
-    assert (end.kind, end.reason) == ("left_out", "missing")
-    tape, closed = liar.follower.tape, 0
-    for envelope in tape[end.position : end.envelope.position]:
+async def a_missing_blob_holds_up_no_other_fragment(hostile: HostileLearner) -> None:
+    outcome = await hostile.offer(stored=False)
+    assert (outcome.kind, outcome.reason) == ("left_out", "missing")
+    tape, closed = hostile.follower.tape, 0
+    for envelope in tape[outcome.position : outcome.envelope.position]:
         event = envelope.event
-        if isinstance(event, WindowClosed) and end.position in event.offers:
+        if isinstance(event, WindowClosed) and outcome.position in event.offers:
             closed = envelope.position
     between = [
         e.event.fragment
-        for e in tape[closed : end.envelope.position - 1]
+        for e in tape[closed : outcome.envelope.position - 1]
         if isinstance(e.event, FragmentMerged)
     ]
-    waited = end.envelope.time_seconds - tape[closed - 1].time_seconds
+    waited = outcome.envelope.time_seconds - tape[closed - 1].time_seconds
     print(f"a missing blob was waited for {waited:.2f} s; merged meanwhile: {between}")
     assert between, "no other fragment was merged meanwhile"
 
 
-async def a_thousand_fold_delta_is_clipped(liar: HostileLearner) -> None:
-    await until(lambda: min(liar.follower.state.versions) > 8, "the history of clips is full")
-    end = await liar.offer(liar.encoded(liar.arrays(liar.fragment, scale=1e3)))
-    event = end.envelope.event
-    assert end.kind == "merged" and isinstance(event, FragmentMerged)
-    key = report_key(liar.follower.state.run, event.round, event.report)
-    stored = await asyncio.to_thread(read_small, liar.follower.backends.store, key, event.report)
+async def a_thousand_fold_delta_is_clipped(hostile: HostileLearner) -> None:
+    await until(lambda: min(hostile.follower.state.versions) > 8, "the history of clips is full")
+    outcome = await hostile.offer(hostile.encoded(hostile.arrays(hostile.fragment, scale=1e3)))
+    event = outcome.envelope.event
+    assert outcome.kind == "merged" and isinstance(event, FragmentMerged)
+    key = report_key(hostile.follower.state.run, event.round, event.report)
+    stored = await asyncio.to_thread(read_small, hostile.follower.backends.store, key, event.report)
     report = decode_report(stored)
-    ours = [one.position for one in report.contributors].index(end.position)
+    ours = [each.position for each in report.contributors].index(outcome.position)
     for tensor in report.tensors:
         assert tensor.limit is not None and tensor.clips[ours] < 0.1
         assert tensor.norms[ours] * tensor.clips[ours] == pytest.approx(tensor.limit)
@@ -176,27 +175,27 @@ async def a_thousand_fold_delta_is_clipped(liar: HostileLearner) -> None:
     print(f"clipped to {report.tensors[0].clips[ours]:.2g} of itself")
 
 
-async def noise(cluster: ForkedCluster, liar: HostileLearner) -> None:
-    """Random bytes, each counted once; and subjects that are no text."""
-    chance = random.Random(7)
+async def noise(cluster: ForkedCluster, hostile: HostileLearner) -> None:
+    """Random payloads and subjects that are not text are each counted once."""
+    rng = random.Random(7)
     for _ in range(NOISE // 50):
-        payloads = [chance.randbytes(chance.randrange(8, 400)) for _ in range(50)]
-        says = (liar.inbox.send_raw(f"noise-{p[0] % 5}", "delta_offered", p) for p in payloads)
-        await asyncio.gather(*says)
+        payloads = [rng.randbytes(rng.randrange(8, 400)) for _ in range(50)]
+        sends = (hostile.inbox.send_raw(f"noise-{p[0] % 5}", "delta_offered", p) for p in payloads)
+        await asyncio.gather(*sends)
     for subject in (
         b"in.tiny.home.\xff\xfe.\xc3",
         b"in.tiny.home.a\x0b\x0c.b",
         b"in.tiny.home.\x00.c",
     ):
         publish_raw(cluster, subject)
-    await until(lambda: counted(liar.follower, "noise-") == NOISE, "all noise is counted")
-    await until(lambda: counted(liar.follower, "") >= NOISE + 3, "odd subjects are counted")
-    await liar.follower.merges(2)
-    print(f"noise: {counted(liar.follower, 'noise-')} of {NOISE} counted")
+    await until(lambda: counted(hostile.follower, "noise-") == NOISE, "all noise is counted")
+    await until(lambda: counted(hostile.follower, "") >= NOISE + 3, "odd subjects are counted")
+    await hostile.follower.merges(2)
+    print(f"noise: {counted(hostile.follower, 'noise-')} of {NOISE} counted")
 
 
 def publish_raw(cluster: ForkedCluster, subject: bytes) -> None:
-    """Over a bare socket: no client would send this."""
+    """Uses a bare socket, because a NATS client would reject this subject."""
     host, port = cluster.server.url.removeprefix("nats://").split(":")
     with socket.create_connection((host, int(port)), timeout=5) as server:
         server.sendall(b'CONNECT {"verbose":false}\r\nPUB ' + subject + b" 4\r\nboom\r\nPING\r\n")
@@ -204,45 +203,45 @@ def publish_raw(cluster: ForkedCluster, subject: bytes) -> None:
             pass
 
 
-def counted(follower: Follower, speaker: str) -> int:
-    """How many messages of speakers that begin so were counted."""
+def counted(follower: RunObserver, sender: str) -> int:
+    """The number of refused messages from senders with this prefix."""
     return sum(
-        fact.count
-        for fact in follower.events_of(MessageRefused)
-        if fact.source.startswith(f"in.tiny.home.{speaker}")
+        event.count
+        for event in follower.events_of(MessageRefused)
+        if event.source.startswith(f"in.tiny.home.{sender}")
     )
 
 
-async def words_of_others(liar: HostileLearner) -> None:
-    """A word in another's name, a joiner from nowhere: counted, and no fact comes of it."""
-    sound = liar.word(liar.encoded(liar.arrays(liar.fragment)))
-    before = len(liar.follower.tape)
-    await liar.inbox.send_raw("a", sound.kind, encode_event(sound))
-    in_anothers_name = sound.model_copy(update={"learner": "a"})
-    await liar.inbox.send_raw("thief", sound.kind, encode_event(in_anothers_name))
-    await liar.inbox.send_raw("ghost", "learner_joined", encode_event(joined("ghost")))
-    await liar.inbox.send(evaluated(speaker="gossip", step=2**53))
-    for speaker in ("a", "thief", "ghost", "gossip"):
-        await until(lambda s=speaker: counted(liar.follower, s) >= 1, f"{speaker} is counted")
-    later = liar.follower.tape[before:]
+async def forged_senders(hostile: HostileLearner) -> None:
+    """Messages with a false sender or impossible content are counted but not admitted."""
+    valid = hostile.message(hostile.encoded(hostile.arrays(hostile.fragment)))
+    before = len(hostile.follower.tape)
+    await hostile.inbox.send_raw("a", valid.kind, encode_event(valid))
+    forged = valid.model_copy(update={"learner": "a"})
+    await hostile.inbox.send_raw("thief", valid.kind, encode_event(forged))
+    await hostile.inbox.send_raw("ghost", "learner_joined", encode_event(joined("ghost")))
+    await hostile.inbox.send(evaluated(speaker="gossip", step=2**53))
+    for sender in ("a", "thief", "ghost", "gossip"):
+        await until(lambda s=sender: counted(hostile.follower, s) >= 1, f"{sender} is counted")
+    later = hostile.follower.tape[before:]
     assert not [e for e in later if e.event.kind == "delta_offered" and e.event.learner == "thief"]
-    assert "ghost" not in liar.follower.state.learners
+    assert "ghost" not in hostile.follower.state.learners
 
 
-async def mutations(liar: HostileLearner) -> None:
-    """Sound words with a few bytes changed, unless they would name bytes that are not there."""
-    chance = random.Random(11)
-    delta = liar.encoded(liar.arrays(liar.fragment))
-    sound = liar.word(delta)
-    key = key_of_offer(liar.follower.state.run, sound)
-    await asyncio.to_thread(liar.follower.backends.store.put, key, delta.parts)
-    words = [sound, fault_injected(speaker="mallory"), evaluated(speaker="mallory")]
+async def mutations(hostile: HostileLearner) -> None:
+    """Changes random bytes of valid messages. Skips offers that would name a missing blob."""
+    rng = random.Random(11)
+    delta = hostile.encoded(hostile.arrays(hostile.fragment))
+    valid = hostile.message(delta)
+    key = key_of_offer(hostile.follower.state.run, valid)
+    await asyncio.to_thread(hostile.follower.backends.store.put, key, delta.parts)
+    messages = [valid, fault_injected(speaker="mallory"), evaluated(speaker="mallory")]
     outcomes: Counter[str] = Counter()
     for number in range(MUTATIONS):
-        word = words[number % len(words)]
-        payload = bytearray(encode_event(word))
-        for _ in range(chance.randrange(1, 4)):
-            payload[chance.randrange(len(payload))] = chance.randrange(256)
+        message = messages[number % len(messages)]
+        payload = bytearray(encode_event(message))
+        for _ in range(rng.randrange(1, 4)):
+            payload[rng.randrange(len(payload))] = rng.randrange(256)
         try:
             read = decode_message(bytes(payload))
         except Unreadable:
@@ -251,14 +250,14 @@ async def mutations(liar: HostileLearner) -> None:
             if isinstance(read, DeltaOffered) and key_of_offer("tiny", read) != key:
                 continue
             outcomes[read.kind] += 1
-        await liar.inbox.send_raw("mallory", word.kind, bytes(payload))
+        await hostile.inbox.send_raw("mallory", message.kind, bytes(payload))
     print(f"mutations sent: {dict(outcomes)}")
-    no_words = outcomes["unreadable"]
-    await until(lambda: counted(liar.follower, "mallory") >= no_words, "mutations are counted")
+    unreadable = outcomes["unreadable"]
+    await until(lambda: counted(hostile.follower, "mallory") >= unreadable, "mutations are counted")
 
 
-async def flood(follower: Follower, heartbeats) -> None:
-    """Five thousand letters as fast as they go: the leader is not taken for dead."""
+async def flood(follower: RunObserver, heartbeats) -> None:
+    """A burst of messages must not delay the leader's heartbeats enough to cause a takeover."""
     fences = len(follower.events_of(SyncerTookOver))
     at, began = len(follower.tape), time.monotonic()
     wire = follower.backends.connections[0].wire
@@ -278,8 +277,8 @@ async def flood(follower: Follower, heartbeats) -> None:
     assert merges
 
 
-async def close(cluster: ForkedCluster, follower: Follower) -> None:
-    """The run ends in good order, and both learners hold the run's model."""
+async def close(cluster: ForkedCluster, follower: RunObserver) -> None:
+    """The run closes cleanly, and both learners have the final model."""
     await follower.merges(2)
     await cluster.close_run(follower, "a", "clone of b", "one", "two")
     state = follower.state
@@ -297,8 +296,8 @@ async def close(cluster: ForkedCluster, follower: Follower) -> None:
     print(f"{len(merges)} merges; the longest gap {max(gaps):.1f} s")
 
 
-def assert_rate_of_refusals(follower: Follower) -> None:
-    """At most one record a subject and ten seconds."""
+def assert_rate_of_refusals(follower: RunObserver) -> None:
+    """Refusals are recorded at most once per subject and interval."""
     last: dict[str, float] = {}
     for envelope in follower.tape:
         if isinstance(envelope.event, MessageRefused):

@@ -1,4 +1,4 @@
-"""A learner's life among real processes: killed at each point, preempted, succeeded, cut off."""
+"""Real learner processes that are killed, preempted, replaced and disconnected."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Real mergers beside a real syncer: they merge, one is killed -9, and the run is proved."""
+"""Real merger processes, one of which is killed."""
 
 from __future__ import annotations
 

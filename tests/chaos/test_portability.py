@@ -1,8 +1,4 @@
-"""The same proof, states and model files on any CPU: whole commands where abilities are hidden.
-
-Each place is a process that is told to use fewer instructions, another hash seed, or another
-number of threads. What it prints and writes must be the same to the byte.
-"""
+"""`replay` prints and writes the same bytes with any CPU features, hash seed and threads."""
 
 from __future__ import annotations
 
@@ -25,11 +21,11 @@ from tests.unit.merge.test_merge_is_portable import hideable
 
 AT_ONCE = 2
 
-Place = tuple[int, Mapping[str, str]]
+Platform = tuple[int, Mapping[str, str]]
 
 
-def places() -> list[Place]:
-    """Every pairing of threads, torch's abilities and numpy's; hash seeds taken in turn."""
+def platforms() -> list[Platform]:
+    """Every combination of thread count and CPU features of torch and numpy; hash seeds rotate."""
     seeds = itertools.cycle(("0", "1", "4242"))
     hidden: list[dict[str, str]] = [{}]
     if hideable():
@@ -42,37 +38,43 @@ def places() -> list[Place]:
     ]
 
 
-def told_at(place: Place, folder: Path, steps: Iterable[int], aside: Path) -> tuple[object, ...]:
-    """The proof, the table of tokens, and for each step the state told and its model file."""
-    threads, environment = place
+def outputs_on(
+    platform: Platform, folder: Path, steps: Iterable[int], scratch: Path
+) -> tuple[object, ...]:
+    """The output of `verify`, and for each step the output and model file of `state`."""
+    threads, environment = platform
     replay = partial(run_python, "-m", "replay.cli", env={**os.environ, **environment})
     done = replay("verify", folder, "--threads", threads, "--fragments", "--json")
-    told = [json_output(done), done.stdout]
+    outputs = [json_output(done), done.stdout]
     for step in steps:
-        model = aside / f"{id(place)}-{step}.safetensors"
+        model = scratch / f"{id(platform)}-{step}.safetensors"
         done = replay("state", folder, "--step", step, "-o", model, "--json")
-        told += [json_output(done), model.read_bytes()]
+        outputs += [json_output(done), model.read_bytes()]
         model.unlink()
-    return tuple(told)
+    return tuple(outputs)
 
 
-def check_same(everywhere: list[Place], folder: Path, steps: Iterable[int], aside: Path) -> None:
+def check_same(
+    everywhere: list[Platform], folder: Path, steps: Iterable[int], scratch: Path
+) -> None:
     with ThreadPoolExecutor(AT_ONCE) as pool:
-        told = list(pool.map(lambda place: told_at(place, folder, steps, aside), everywhere))
-    for place, one in zip(everywhere, told, strict=True):
-        assert one == told[0], (place, everywhere[0])
+        outputs = list(
+            pool.map(lambda platform: outputs_on(platform, folder, steps, scratch), everywhere)
+        )
+    for platform, each in zip(everywhere, outputs, strict=True):
+        assert each == outputs[0], (platform, everywhere[0])
 
 
 @pytest.mark.long
-def test_a_run_with_hardships_gives_the_same_proof_and_states_everywhere(tmp_path, full_size):
+def test_a_run_with_faults_gives_the_same_report_and_states_everywhere(tmp_path, full_size):
     run = SampleRun(open_store((tmp_path / "store").as_uri())).play()
     run.save_tape(tmp_path / "run.tape")
 
-    check_same(places(), tmp_path, (0, 5, run.state.step) if full_size else (5,), tmp_path)
+    check_same(platforms(), tmp_path, (0, 5, run.state.step) if full_size else (5,), tmp_path)
 
 
 @pytest.mark.long
-def test_a_real_demo_gives_the_same_proof_and_states_everywhere(finished_demo, tmp_path):
-    first, *_, last = places()  # the two that have the least in common
+def test_a_real_demo_gives_the_same_report_and_states_everywhere(finished_demo, tmp_path):
+    first, *_, last = platforms()  # the two that have the least in common
 
     check_same([first, last], finished_demo, (7, 24), tmp_path)

@@ -1,6 +1,6 @@
-"""The power is cut while facts and words are written: what a nats-server acknowledged is there.
+"""Records and messages that NATS acknowledged survive a simulated power cut.
 
-With our configuration, which syncs before each answer; without that line the same cut takes all.
+Our server config syncs before each acknowledgement. Without that setting, data is lost.
 """
 
 from __future__ import annotations
@@ -30,13 +30,13 @@ SYNC = "sync_interval: always"
 pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
 
 
-class One:
-    """A nats-server as we start it, on a disk."""
+class SingleServer:
+    """One NATS server with our config."""
 
     replicas = 1
 
     def __init__(self, disk: CutDisk) -> None:
-        self._folder = disk.place / "nats"
+        self._folder = disk.mount_point / "nats"
         self.start()
 
     @property
@@ -51,72 +51,74 @@ class One:
         self.url = self._server.url  # its port may have been lost, too
 
 
-class Three:
+class ThreeServers:
     """A cluster of three, all on the disk that loses its power."""
 
     replicas = 3
 
     def __init__(self, disk: CutDisk) -> None:
-        self._trio = NatsCluster(disk.place.parent, stores=disk.place)
-        self.url = self._trio.url
+        self._cluster = NatsCluster(disk.mount_point.parent, stores=disk.mount_point)
+        self.url = self._cluster.url
 
     @property
     def pids(self) -> Sequence[int]:
-        return [process.pid for process in self._trio.processes.values()]
+        return [process.pid for process in self._cluster.processes.values()]
 
     def kill(self) -> None:
-        self._trio.stop()
+        self._cluster.stop()
 
     def start(self) -> None:
         for number in range(3):
-            self._trio.start(number)
-        asyncio.run(self._trio.ready())
+            self._cluster.start(number)
+        asyncio.run(self._cluster.ready())
 
 
-@pytest.mark.parametrize("kind", [One, Three])
+@pytest.mark.parametrize("kind", [SingleServer, ThreeServers])
 def test_a_power_cut_loses_nothing_that_was_acknowledged(tmp_path, kind, full_size):
     for number in range(10 if full_size else 2):
-        with left_by_a_cut(tmp_path / str(number), kind, number) as (servers, seen):
+        with after_power_cut(tmp_path / str(number), kind, number) as (servers, seen):
             asyncio.run(nothing_is_lost(servers.url, seen))
 
 
-def test_a_power_cut_does_take_what_was_not_synced(tmp_path, monkeypatch):
+def test_a_power_cut_loses_what_was_not_synced(tmp_path, monkeypatch):
     assert SYNC in nats_server._CONFIG
     monkeypatch.setattr(nats_server, "_CONFIG", nats_server._CONFIG.replace(SYNC, ""))
-    with left_by_a_cut(tmp_path / "unsynced", One, 0) as (servers, seen):
+    with after_power_cut(tmp_path / "unsynced", SingleServer, 0) as (servers, seen):
         with pytest.raises((AssertionError, StreamMissing)) as lost:
             asyncio.run(nothing_is_lost(servers.url, seen))
         print(f"without {SYNC}: {lost.value}")
 
 
 @contextmanager
-def left_by_a_cut(
-    folder: Path, kind: type[One] | type[Three], seed: int
-) -> Iterator[tuple[One | Three, Witnesses]]:
-    """Servers that run again on what a cut has left of their disk, and who wrote before it."""
+def after_power_cut(
+    folder: Path, kind: type[SingleServer] | type[ThreeServers], seed: int
+) -> Iterator[tuple[SingleServer | ThreeServers, Witnesses]]:
+    """Yields servers restarted after a power cut, and the clients that wrote before it."""
     with CutDisk(folder) as disk:
         servers = kind(disk)
         try:
             seen = asyncio.run(_write_until_the_cut(servers, disk, random.Random(seed)))
             servers.kill()
-            disk.return_of_power()
+            disk.restore_power()
             servers.start()
-            facts, words = len(seen.writer.acknowledged), len(seen.speaker.acknowledged)
-            print(f"cut {seed} of {kind.__name__}: {facts} events, {words} messages acknowledged")
+            events, messages = len(seen.writer.acknowledged), len(seen.speaker.acknowledged)
+            print(
+                f"cut {seed} of {kind.__name__}: {events} events, {messages} messages acknowledged"
+            )
             yield servers, seen
         finally:
             servers.kill()
 
 
 async def _write_until_the_cut(
-    servers: One | Three, disk: CutDisk, draw: random.Random
+    servers: SingleServer | ThreeServers, disk: CutDisk, rng: random.Random
 ) -> Witnesses:
     run = "cut"
     connection = await connect(servers.url, "test")
     await provision(connection, run, ["home"], servers.replicas)
-    async with witnesses(connection, run, draw.choice((1, 20, 150))) as seen:
-        await seen.go_on(draw.randint(5, 120))
-        for pid in servers.pids:  # a moment in which nothing is written: the copy is of one moment
+    async with witnesses(connection, run, rng.choice((1, 20, 150))) as seen:
+        await seen.go_on(rng.randint(5, 120))
+        for pid in servers.pids:  # pause all writers, so that the copy is consistent
             os.kill(pid, signal.SIGSTOP)
         await seen.see(lambda: all(_stopped(pid) for pid in servers.pids))
         disk.cut()

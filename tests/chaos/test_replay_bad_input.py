@@ -1,4 +1,4 @@
-"""The command `replay` in clumsy and in hostile hands: one clear line, the right exit code."""
+"""`replay` answers bad files and arguments with one clear line and the right exit code."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from replay.tape.file import MAGIC
 from tests.chaos.cluster import (
     run_python,
 )
-from tests.chaos.tampering import Pieces
+from tests.chaos.tampering import TapeParts
 from tests.support.forked import run_forked
 from tests.support.sample_run import SampleRun
 
@@ -27,7 +27,7 @@ SECONDS_MAX = 30.0
 
 
 @pytest.fixture(scope="module")
-def sound(tmp_path_factory: pytest.TempPathFactory) -> Path:
+def intact(tmp_path_factory: pytest.TempPathFactory) -> Path:
     folder = tmp_path_factory.mktemp("attacked")
     SampleRun(open_store((folder / "store").as_uri()), steps=3).play().save_tape(
         folder / "run.tape"
@@ -36,16 +36,16 @@ def sound(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 @pytest.fixture
-def run(sound: Path, tmp_path: Path) -> Path:
-    """A run folder of this test's own."""
-    return shutil.copytree(sound, tmp_path / "run")
+def run(intact: Path, tmp_path: Path) -> Path:
+    """A copy of the run folder that the test may change."""
+    return shutil.copytree(intact, tmp_path / "run")
 
 
 replay = partial(run_forked, "replay.cli", timeout=SECONDS_MAX, memory_bytes=MEMORY_BYTES_MAX)
 
 
-def check_told(done: subprocess.CompletedProcess[str], exit_code: int, expected: str) -> None:
-    """It says what is wrong in one line of stderr, or as the proof's verdict."""
+def check_output(done: subprocess.CompletedProcess[str], exit_code: int, expected: str) -> None:
+    """The expected text is in the report or in a single line of stderr."""
     assert "Traceback" not in done.stderr, done.stderr
     assert done.returncode == exit_code, done.stdout + done.stderr
     assert expected in done.stdout + done.stderr
@@ -89,7 +89,7 @@ def long_header(path: Path) -> None:
 
 
 def long_record(path: Path) -> None:
-    whole = Pieces.of(path.read_bytes())
+    whole = TapeParts.of(path.read_bytes())
     first, second, *rest = whole.records
     second = struct.pack(">I", 2**31) + second[4:]
     path.write_bytes(replace(whole, records=(first, second, *rest)).joined())
@@ -118,40 +118,40 @@ def long_zeros(path: Path) -> None:
     ],
 )
 @pytest.mark.parametrize("command", ["verify", "show"])
-def test_a_tape_that_is_none_is_told_at_once(run, command, spoil, exit_code, expected):
+def test_a_damaged_tape_is_reported_promptly(run, command, damage, exit_code, expected):
     tape = run / "run.tape"
-    spoil(tape)
+    damage(tape)
 
-    check_told(replay(command, tape), exit_code, expected)
+    check_output(replay(command, tape), exit_code, expected)
 
 
-def test_a_tape_by_a_link_is_the_tape(run, tmp_path):
+def test_symlinks_to_a_tape_or_run_are_followed(run, tmp_path):
     (tmp_path / "link.tape").symlink_to(run / "run.tape")
     (tmp_path / "linked").symlink_to(run)
 
-    for place in (tmp_path / "link.tape", tmp_path / "linked"):
-        check_told(replay("verify", place), 0, "agreed")
+    for source in (tmp_path / "link.tape", tmp_path / "linked"):
+        check_output(replay("verify", source), 0, "agreed")
 
 
 @pytest.mark.parametrize("spoil", [no_file, empty, folder, pipe, loop])
 @pytest.mark.parametrize("blob", ["opening", "global/f0"])
-def test_a_blob_that_is_none_is_named(run, blob, spoil):
+def test_a_damaged_blob_is_named(run, blob, damage):
     path = next(
         path for path in sorted(run.rglob("*")) if f"/{blob}" in f"{path}" and path.is_file()
     )
-    spoil(path)
+    damage(path)
 
     done = replay("verify", run)
 
-    exit_code = 3 if spoil is loop else 1  # a link that leads nowhere is the file system's trouble
-    check_told(done, exit_code, str(path.relative_to(run / "store")))
+    exit_code = 3 if damage is loop else 1  # a symlink loop is a file system error
+    check_output(done, exit_code, str(path.relative_to(run / "store")))
 
 
-def test_a_pipe_in_a_blobs_place_holds_no_state_up(run):
+def test_a_pipe_instead_of_a_blob_does_not_block_replay_state(run):
     for path in (run / "store").rglob("global/*/*"):
         pipe(path)
 
-    check_told(replay("state", run, "-o", run / "model"), 1, "is not in file://")
+    check_output(replay("state", run, "-o", run / "model"), 1, "is not in file://")
 
 
 def test_a_tape_of_another_run_is_not_taken_for_this_one(run, request):
@@ -163,18 +163,20 @@ def test_a_tape_of_another_run_is_not_taken_for_this_one(run, request):
         f'[run]\nname = "other"\n[here]\nnats = "{nats}"\nstore = "{(run / "store").as_uri()}"\n'
     )
 
-    check_told(replay("verify", run), 2, "holds run real, but")
+    check_output(replay("verify", run), 2, "holds run real, but")
     tape = run / "run.tape"
     tape.write_bytes(tape.read_bytes().replace(b"real", b"reel", 1))
-    check_told(replay("verify", run), 1, "breaks at position 1")
+    check_output(replay("verify", run), 1, "breaks at position 1")
 
 
-def test_a_store_that_was_moved_is_asked_for_and_taken(run):
+def test_a_moved_store_is_found_with_the_store_option(run):
     elsewhere = (run / "store").rename(run.parent / "elsewhere")
     nowhere = run.parent / "nowhere"
 
-    check_told(replay("verify", run, "--store", nowhere.as_uri()), 1, f"not in {nowhere.as_uri()}")
-    check_told(replay("verify", run, "--store", elsewhere.as_uri()), 0, "agreed")
+    check_output(
+        replay("verify", run, "--store", nowhere.as_uri()), 1, f"not in {nowhere.as_uri()}"
+    )
+    check_output(replay("verify", run, "--store", elsewhere.as_uri()), 0, "agreed")
 
 
 @pytest.mark.parametrize(
@@ -200,18 +202,18 @@ def test_a_store_that_was_moved_is_asked_for_and_taken(run):
         (("record", "RUN", "-o", "x.tape"), 2, "a live run is"),
     ],
 )
-def test_what_cannot_be_meant_is_told_in_one_line(run, arguments, exit_code, expected):
+def test_invalid_arguments_are_reported_in_one_line(run, arguments, exit_code, expected):
     os.mkfifo(run / "pipe")
 
     done = replay(*(str(each).replace("RUN", str(run)) for each in arguments))
 
-    check_told(done, exit_code, expected.replace("RUN", str(run)))
+    check_output(done, exit_code, expected.replace("RUN", str(run)))
 
 
 @pytest.mark.parametrize(
     "arguments", [("--at", 0), ("--step", -1), ("--fragment", -1), ("--at", "three")]
 )
-def test_a_moment_that_is_no_number_is_a_question_asked_wrongly(run, arguments):
+def test_an_invalid_number_is_a_usage_error(run, arguments):
     done = replay("state", run, *arguments)
 
     assert done.returncode == 2
@@ -219,22 +221,22 @@ def test_a_moment_that_is_no_number_is_a_question_asked_wrongly(run, arguments):
     assert str(arguments[0]) in done.stderr
 
 
-def test_a_config_that_is_no_text_is_told(run):
+def test_a_binary_config_is_reported(run):
     (run / "run.toml").write_bytes(b"\xff\xfe\x00")
 
-    check_told(replay("verify", run), 2, "not text in UTF-8")
+    check_output(replay("verify", run), 2, "not text in UTF-8")
 
 
-def test_a_model_file_that_finds_no_room_leaves_nothing_behind(run, tmp_path):
+def test_a_model_file_that_cannot_be_written_leaves_nothing_behind(run, tmp_path):
     (tmp_path / "full").mkdir()
     output = tmp_path / "full" / "model"
     done = replay("state", run, "-o", output, file_bytes=512)
 
-    check_told(done, 3, f"model file {output}")
+    check_output(done, 3, f"model file {output}")
     assert list(output.parent.iterdir()) == []
 
 
-def test_a_proof_for_a_script_is_json_even_when_the_header_is_broken(run):
+def test_verify_prints_json_even_when_the_header_is_broken(run):
     empty(run / "run.tape")
 
     done = replay("verify", run, "--json")
@@ -243,7 +245,7 @@ def test_a_proof_for_a_script_is_json_even_when_the_header_is_broken(run):
     assert '"ok": false' in done.stdout and '"position": 1' in done.stdout
 
 
-BOUND = """
+UNPRIVILEGED = """
 import ctypes, os, sys
 libc = ctypes.CDLL(None, use_errno=True)
 for capability in (1, 2):  # CAP_DAC_OVERRIDE, CAP_DAC_READ_SEARCH
@@ -251,14 +253,14 @@ for capability in (1, 2):  # CAP_DAC_OVERRIDE, CAP_DAC_READ_SEARCH
         sys.exit("root cannot be bound by permissions: " + os.strerror(ctypes.get_errno()))
 os.execv(sys.executable, [sys.executable, *sys.argv[1:]])
 """
-"""Runs a command that permissions bind, also as root."""
+"""Runs Python without root's right to ignore file permissions."""
 
 
 @pytest.mark.parametrize("name", ["run.tape", "store", "."])
-def test_what_may_not_be_read_is_told(run, name):
+def test_missing_permissions_are_reported(run, name):
     (run / name).chmod(0o000)
 
-    done = run_python("-c", BOUND, "-m", "replay.cli", "verify", run / "run.tape")
+    done = run_python("-c", UNPRIVILEGED, "-m", "replay.cli", "verify", run / "run.tape")
     (run / name).chmod(0o755)
 
-    check_told(done, 2, "Permission denied")
+    check_output(done, 2, "Permission denied")

@@ -1,4 +1,4 @@
-"""`replay state` on a real run: what it rebuilds is what the live processes held and measured."""
+"""`replay state` rebuilds exactly what the live processes held and measured."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def merges(tape: list[Envelope]) -> list[tuple[int, FragmentMerged]]:
 
 
 def rebuilt(folder: Path, step: int, path: Path) -> dict[str, object]:
-    """What `replay state --step -o` tells; its model file is at `path` then."""
+    """Writes the model at a step to `path` and returns the JSON output."""
     done = replay("state", folder / "run.tape", "--step", step, "-o", path, "--json")
     return json_output(done)
 
@@ -55,26 +55,26 @@ def test_the_state_before_a_merge_has_the_digest_that_the_live_syncer_recorded(f
     for position, merge in (made[0], made[1], made[len(made) // 2], made[-1]):
         done = replay("state", finished_demo, "--at", position - 1, "--json")
 
-        told = json_output(done)
-        assert (done.returncode, told["digest"]) == (0, merge.state_digest.hex())
-        assert (told["position"], told["step"]) == (position - 1, merge.step - 1)
+        report = json_output(done)
+        assert (done.returncode, report["digest"]) == (0, merge.state_digest.hex())
+        assert (report["position"], report["step"]) == (position - 1, merge.step - 1)
 
 
 def test_the_model_at_a_step_has_the_digests_of_the_blobs_that_the_live_syncer_stored(
     finished_demo, tape, tmp_path
 ):
-    place = find_source(finished_demo / "run.tape")
+    source = find_source(finished_demo / "run.tape")
     opened = tape[0].event
     assert isinstance(opened, RunOpened)
-    opening = read_opening(place.open_store(opened), opened)
+    opening = read_opening(source.open_store(opened), opened)
     last = len(merges(tape))
 
     for step in (0, 1, 5, last // 2, last):
         path = tmp_path / f"{step}.safetensors"
-        told = rebuilt(finished_demo, step, path)
+        report = rebuilt(finished_demo, step, path)
         arrays = load_file(path)
 
-        assert told["step"] == sum(told["versions"]) == step
+        assert report["step"] == sum(report["versions"]) == step
         found = [
             encode_tensors(
                 {
@@ -100,11 +100,11 @@ def test_the_model_at_a_step_has_the_loss_that_the_evaluator_recorded_for_it(
     torch.set_num_threads(1)
 
     for report in reports:
-        told = rebuilt(finished_demo, report.step, tmp_path / "model.safetensors")
+        state = rebuilt(finished_demo, report.step, tmp_path / "model.safetensors")
         load_parameters(model, load_file(tmp_path / "model.safetensors"))
         loss = held_out_loss(model, corpus, run.training.evaluate_tokens)
 
-        assert (corpus.digest, told["versions"]) == (report.dataset_digest, list(report.versions))
+        assert (corpus.digest, state["versions"]) == (report.dataset_digest, list(report.versions))
         assert loss == pytest.approx(report.loss, rel=LOSS_TOLERANCE)
 
     torch.set_num_threads(threads)
@@ -115,7 +115,7 @@ def test_the_model_at_a_step_has_the_loss_that_the_evaluator_recorded_for_it(
 
 def test_the_last_model_is_the_one_that_every_learner_left_with(finished_demo, tape, tmp_path):
     (closed,) = [each.event for each in tape if isinstance(each.event, RunClosed)]
-    farewells = [each.event for each in tape if isinstance(each.event, LearnerLeft)]
+    leaves = [each.event for each in tape if isinstance(each.event, LearnerLeft)]
     opened = tape[0].event
     assert isinstance(opened, RunOpened)
     opening = read_opening(find_source(finished_demo).open_store(opened), opened)
@@ -125,4 +125,4 @@ def test_the_last_model_is_the_one_that_every_learner_left_with(finished_demo, t
 
     digest = model_digest(opening.layout, arrays.items())
     assert all(np.isfinite(array).all() for array in arrays.values())
-    assert [closed.digest, *(each.digest for each in farewells)] == [digest] * 3
+    assert [closed.digest, *(each.digest for each in leaves)] == [digest] * 3

@@ -1,4 +1,4 @@
-"""The NATS servers are lost with all they held; the run goes on from its archive in the store."""
+"""A run continues from its archive in the store after all NATS data is lost."""
 
 from __future__ import annotations
 

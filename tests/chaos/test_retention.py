@@ -1,4 +1,4 @@
-"""A run of real processes that lets go of its old bytes while it goes on, and all that reads it."""
+"""A real run that deletes old blobs as it trains, and the commands that read it afterwards."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ SETTINGS: dict[str, Any] = {
 
 @pytest.fixture(scope="module")
 def swept(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
-    """The folder of a closed run: swept often, joined late, led by two, asked to keep less."""
+    """A closed run with several sweeps, a late join, a takeover and a change of retention."""
     folder = tmp_path_factory.mktemp("swept")
     with ForkedCluster(folder, **SETTINGS) as cluster:
         asyncio.run(run_to_the_end(cluster))
@@ -83,8 +83,8 @@ def tape(swept: Path) -> list[Envelope]:
     return list(find_source(swept / "run.tape").envelopes())
 
 
-def test_what_was_let_go_of_is_gone_and_all_else_is_there(swept, tape):
-    reach = horizon_of(tape)
+def test_only_blobs_below_the_horizon_are_deleted(swept, tape):
+    horizon = horizon_of(tape)
     store = open_store((swept / "store").as_uri())
     opened = tape[0].event
     assert isinstance(opened, RunOpened)
@@ -94,7 +94,10 @@ def test_what_was_let_go_of_is_gone_and_all_else_is_there(swept, tape):
         for key, manifest in blobs_named_by("swept", each.event, opening.fragments):
             there = store.size(key)
             assert there in (manifest.bytes, None)
-            assert (there is None) <= (not reach.has_blobs_at(each.position)), (each.position, key)
+            assert (there is None) <= (not horizon.has_blobs_at(each.position)), (
+                each.position,
+                key,
+            )
             gone += there is None
     assert gone > 60
 
@@ -106,23 +109,23 @@ def test_the_store_holds_about_the_merges_that_are_kept(swept, tape):
     assert len(there) < len(merges) / 2
 
 
-def test_a_swept_run_is_proved_above_its_horizon_and_counted_below(swept, tape):
+def test_a_swept_run_is_verified_above_its_horizon_and_counted_below(swept, tape):
     proof = replay("verify", swept / "run.tape", "--invariants", "--json")
 
     found = json_output(proof)
-    reach = horizon_of(tape)
+    horizon = horizon_of(tape)
     above = [
         each
         for each in tape
-        if isinstance(each.event, FragmentMerged) and each.position > reach.position
+        if isinstance(each.event, FragmentMerged) and each.position > horizon.position
     ]
-    assert found["horizon"] == reach.position > 0
+    assert found["horizon"] == horizon.position > 0
     assert found["merges_checked"] == len(above) >= 6
     assert found["invariants"]["horizon keeps what is needed"] > 10
     assert "its bytes were let go of" in proof.stdout
 
 
-def test_states_are_told_everywhere_and_models_down_to_the_horizon(swept, tape, tmp_path):
+def test_states_are_available_everywhere_and_models_down_to_the_horizon(swept, tape, tmp_path):
     at, model = horizon_of(tape).position, tmp_path / "model.safetensors"
     assert replay("state", swept, "--at", at, "-o", model).returncode == 0
     assert replay("state", swept, "--at", at - 1).returncode == 0
@@ -138,8 +141,8 @@ def test_states_are_told_everywhere_and_models_down_to_the_horizon(swept, tape, 
 def test_a_swept_tape_is_shown_and_compared_with_a_copy(swept, tmp_path):
     shown = replay("show", swept)
     assert shown.returncode == 0
-    for words in ("horizon raised to position", "swept below position", "asked to keep at least 6"):
-        assert words in shown.stdout
+    for text in ("horizon raised to position", "swept below position", "asked to keep at least 6"):
+        assert text in shown.stdout
     copy = Path(shutil.copytree(swept / "store", tmp_path / "store")).as_uri()
     tape = swept / "run.tape"
     same = replay("diff", tape, tape, "--bytes", "--store-b", copy)
@@ -147,18 +150,18 @@ def test_a_swept_tape_is_shown_and_compared_with_a_copy(swept, tmp_path):
     assert "bytes beyond a horizon are not compared" in same.stderr
 
 
-def test_a_part_of_the_learners_cannot_be_trained_again_beyond_the_horizon(swept):
+def test_a_single_learner_cannot_be_retrained_beyond_the_horizon(swept):
     done = replay("retrain", swept / "run.tape", "--learner", "a", "--until", 60)
     assert (done.returncode, "beyond the horizon" in done.stderr) == (3, True), done.stderr
 
 
-def test_all_learners_are_trained_again_from_the_opening_all_the_same(swept):
+def test_all_learners_can_still_be_retrained_from_the_opening(swept):
     done = replay("retrain", swept / "run.tape", "--until", 120)
     assert done.returncode == 0, done.stdout + done.stderr
     assert "PROVED" in done.stdout
 
 
-def test_a_closed_run_keeps_what_it_has(swept):
+def test_the_retention_of_a_closed_run_cannot_be_changed(swept):
     dry = decodiloco("retain", swept, "--keep-merges", "2")
     assert dry.returncode == 0 and "nothing was asked" in dry.stdout
     assert "blobs would go" in dry.stdout
@@ -167,9 +170,9 @@ def test_a_closed_run_keeps_what_it_has(swept):
 
 
 def test_horizons_rise_one_after_the_other(tape):
-    facts = [each for each in tape if isinstance(each.event, HorizonRaised | StoreSwept)]
-    kinds = [each.event.kind for each in facts]
+    records = [each for each in tape if isinstance(each.event, HorizonRaised | StoreSwept)]
+    kinds = [each.event.kind for each in records]
     assert kinds[:4] == ["horizon_raised", "store_swept"] * 2
-    raised = [each.event.position for each in facts if isinstance(each.event, HorizonRaised)]
+    raised = [each.event.position for each in records if isinstance(each.event, HorizonRaised)]
     assert raised == sorted(set(raised)) and len(raised) >= 4
     assert sum(isinstance(each.event, RetentionAsked) for each in tape) == 1

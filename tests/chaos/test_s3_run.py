@@ -1,4 +1,4 @@
-"""A whole demo with its bytes in a real S3 server, hurt on purpose, then proved from there."""
+"""The demo with its blobs on a real S3 server."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def test_a_demo_on_s3_survives_kills_and_is_verified_there(s3, tmp_path, monkeyp
     store = ("--store", f"{s3.url}/runs", "--store-endpoint", s3.endpoint)
     done = demo(folder, "--steps", STEPS, *store, *KILLS)
     assert done.returncode == 0, done.stderr
-    summary = json.loads(done.stdout)  # nothing but the summary stands on stdout
+    summary = json.loads(done.stdout)  # stdout has only the summary
     assert [kill["step"] for kill in summary["struck"]] == [8, 20]
     assert (summary["kills"], summary["digests_equal"]) == (2, True)
     assert summary["merges"] >= STEPS

@@ -1,4 +1,4 @@
-"""Learners that come and go, as real processes: what they are worth, and how they leave."""
+"""Spot learners as real processes: the time that they save, and how they leave."""
 
 from __future__ import annotations
 
@@ -14,14 +14,14 @@ from tests.chaos.cluster import (
     watch,
 )
 from tests.chaos.scavenging.__main__ import WITHIN
-from tests.chaos.scavenging.trial import Asked, scavenge
+from tests.chaos.scavenging.trial import TrialOptions, scavenge
 from tests.support.process_cluster import until
 
 LIMIT_SECONDS = 240.0
 NOTICE_SECONDS = 30.0
-FULL_TRIAL = Asked(base=2, budget_seconds=400.0, nights=2, pace_seconds=1.0)
-SHORT_TRIAL = Asked(base=2, budget_seconds=70.0, nights=2, pace_seconds=0.5)
-STEPPING_MIN = 0.97  # less: the machine was too busy to measure anything
+FULL_TRIAL = TrialOptions(base=2, budget_seconds=400.0, nights=2, pace_seconds=1.0)
+SHORT_TRIAL = TrialOptions(base=2, budget_seconds=70.0, nights=2, pace_seconds=0.5)
+STEPPING_MIN = 0.97  # below this, the machine was too busy for a measurement
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
 
@@ -29,7 +29,7 @@ pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
 async def test_spot_learners_shorten_a_run_and_leave_within_their_notice(tmp_path, full_size):
     trial = FULL_TRIAL if full_size else SHORT_TRIAL
     alone, more = await asyncio.gather(
-        scavenge(tmp_path / "alone", trial, 0), scavenge(tmp_path / "more", trial, 2, proved=True)
+        scavenge(tmp_path / "alone", trial, 0), scavenge(tmp_path / "more", trial, 2, verify=True)
     )
 
     assert more.ideal == 0.75  # twice the learners for half of the work

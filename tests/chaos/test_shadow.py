@@ -1,4 +1,4 @@
-"""`replay follow --verify` beside real processes: silent through every kill, loud at a lie."""
+"""`replay follow --verify` on a real run: kills raise no alarm, silent corruption does."""
 
 from __future__ import annotations
 
@@ -16,11 +16,11 @@ from tests.support.forked import ForkedProcess
 from tests.support.process_cluster import until
 
 LIMIT_SECONDS = 120.0
-ALARM_SECONDS_MAX = 15.0  # some tenths of a second on a quiet machine; this one may be full
+ALARM_SECONDS_MAX = 15.0  # under a second on an idle machine
 
 
 class ShadowProcess:
-    """One `replay follow`, its streams in files."""
+    """A `replay follow --verify` process, which is stopped with the cluster."""
 
     def __init__(self, cluster: ForkedCluster, *options: str, name: str = "shadow") -> None:
         self.folder = cluster.folder
@@ -34,10 +34,10 @@ class ShadowProcess:
     async def ended(self) -> tuple[int, list[dict[str, Any]]]:
         """Its exit code and the objects that it printed."""
         code = await asyncio.to_thread(self.process.wait, LIMIT_SECONDS)
-        assert "Traceback" not in self.notes(), self.notes()
+        assert "Traceback" not in self.stderr(), self.stderr()
         return code, [json.loads(line) for line in self._out.read_text().splitlines()]
 
-    def notes(self) -> str:
+    def stderr(self) -> str:
         return self._err.read_text(encoding="utf-8")
 
 
@@ -50,26 +50,26 @@ async def test_killing_a_syncer_a_learner_and_the_server_raises_no_alarm(tmp_pat
         cluster.kill("a", follower.state.leader)
         await follower.merges(8)
         cluster.server.kill()
-        await until(lambda: "waits for the server" in shadow.notes(), "the outage is reported")
+        await until(lambda: "waits for the server" in shadow.stderr(), "the outage is reported")
         await cluster.restart_server()
         cluster.start("learner", "a")
         await follower.merges(8)
         late = ShadowProcess(cluster, "--from", "now", name="late")
-        await until(lambda: "beginning at" in late.notes(), "the second shadow has started")
+        await until(lambda: "beginning at" in late.stderr(), "the second shadow has started")
         await follower.merges(6)
         await cluster.close_run(follower)
-        code, told = await shadow.ended()
-        late_code, late_told = await late.ended()
+        code, reports = await shadow.ended()
+        late_code, late_reports = await late.ended()
 
-        assert (code, late_code) == (0, 0), shadow.notes() + late.notes()
-        assert told[-1]["ended"] == late_told[-1]["ended"] == "closed"
-        assert told[-1]["takeovers"] >= 2
-        assert "the server answers again" in shadow.notes()
+        assert (code, late_code) == (0, 0), shadow.stderr() + late.stderr()
+        assert reports[-1]["ended"] == late_reports[-1]["ended"] == "closed"
+        assert reports[-1]["takeovers"] >= 2
+        assert "the server answers again" in shadow.stderr()
         proof = cluster.verified()
-        assert told[-1]["events"] == proof["events"]
-        assert told[-1]["merges_checked"] == proof["merges_checked"] >= 28
-        assert 0 < late_told[-1]["merges_checked"] < proof["merges_checked"]
-        assert late_told[-1]["from"] > 1
+        assert reports[-1]["events"] == proof["events"]
+        assert reports[-1]["merges_checked"] == proof["merges_checked"] >= 28
+        assert 0 < late_reports[-1]["merges_checked"] < proof["merges_checked"]
+        assert late_reports[-1]["from"] > 1
         assert not shadow.alarm.exists()
 
 
@@ -81,25 +81,25 @@ async def test_silent_corruption_raises_an_alarm_within_seconds(tmp_path, corrup
         cluster.launch("s1", "tests.chaos.corrupt_syncer", corruption, *arguments)
         cluster.start_all(syncers=())
         shadow = ShadowProcess(cluster)
-        code, told = await shadow.ended()
+        code, reports = await shadow.ended()
         cluster.kill("a", "b")
 
-        assert code == 1, shadow.notes()
-        alarm, last = told
+        assert code == 1, shadow.stderr()
+        alarm, last = reports
         assert last["first_difference"] == alarm == json.loads(shadow.alarm.read_text())
         assert (last["ok"], last["ended"]) == (False, "alarm")
         assert last["merges_checked"] == 2
         assert alarm["event"] == "fragment_merged"
         assert alarm["round"] >= 1
         assert alarm["fragment"] in range(4)
-        words = {
+        expected = {
             "parameters": "1 of ",
             "state": "the state before this merge has digest",
             "store": "the stored blob differs at byte",
         }
-        assert words[corruption] in alarm["alarm"], alarm
+        assert expected[corruption] in alarm["alarm"], alarm
         assert alarm["seconds_after"] < ALARM_SECONDS_MAX
-        assert shadow.notes().count("ALARM") == 1
+        assert shadow.stderr().count("ALARM") == 1
 
 
 async def test_sigterm_ends_it_cleanly(tmp_path):
@@ -108,7 +108,7 @@ async def test_sigterm_ends_it_cleanly(tmp_path):
         cluster.start_all(learners="a")
         await follower.merges(6)
         shadow.process.terminate()
-        code, told = await shadow.ended()
+        code, reports = await shadow.ended()
 
-    assert code == 0, shadow.notes()
-    assert (told[-1]["ok"], told[-1]["ended"]) == (True, "stopped")
+    assert code == 0, shadow.stderr()
+    assert (reports[-1]["ok"], reports[-1]["ended"]) == (True, "stopped")

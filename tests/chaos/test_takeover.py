@@ -1,7 +1,6 @@
-"""Kill -9 of the leading syncer, and of the nats-server, while real learners train.
+"""Kills the leading syncer or the NATS server while real learners train.
 
-While nobody leads, or no server is there, every living learner goes on stepping; nothing that
-was acknowledged is lost; the run ends in good order and is proved.
+The learners keep stepping, nothing acknowledged is lost, and the run closes and verifies.
 """
 
 from __future__ import annotations
@@ -56,11 +55,11 @@ async def close_and_verify(cluster, follower):
     await cluster.close_run(follower, *cluster.processes)
     assert cluster.verified()["ok"]
     (closed,) = follower.events_of(RunClosed)
-    left = {fact.learner: fact.digest for fact in follower.events_of(LearnerLeft)}
+    left = {event.learner: event.digest for event in follower.events_of(LearnerLeft)}
     assert left == {"a": closed.digest, "b": closed.digest}
-    merges = [(fact.fragment, fact.version) for fact in follower.events_of(FragmentMerged)]
+    merges = [(event.fragment, event.version) for event in follower.events_of(FragmentMerged)]
     for fragment, newest in enumerate(follower.state.versions):
-        made = [version for one, version in merges if one == fragment]
+        made = [version for each, version in merges if each == fragment]
         assert made == list(range(1, newest + 1)), "every version once, in order"
 
 
@@ -68,15 +67,15 @@ async def test_the_standby_replaces_a_killed_leader_while_learners_keep_stepping
     async with training_cluster(tmp_path) as (cluster, follower, steps):
         leader = follower.state.leader
         standby = {"one": "two", "two": "one"}[leader]
-        lives = {name: one.incarnation for name, one in follower.state.learners.items()}
+        incarnations = {name: each.incarnation for name, each in follower.state.learners.items()}
         at, killed = len(follower.tape), time.monotonic()
         cluster.processes[leader].send_signal(signal.SIGKILL)
         taken = await follower.wait_for(SyncerTookOver, at)
         led_again = time.monotonic()
         for name in LEARNERS:
-            told = steps(name, killed, led_again)
-            assert told[-1] > told[0], f"{name} stalled without a leader"
-            print(f"{name} went from step {told[0]} to {told[-1]} without a leader")
+            reported = steps(name, killed, led_again)
+            assert reported[-1] > reported[0], f"{name} stalled without a leader"
+            print(f"{name} went from step {reported[0]} to {reported[-1]} without a leader")
         assert taken.event.syncer == standby
         written = [e.writer for e in follower.tape[at : taken.position]]
         assert set(written) <= {leader, standby}
@@ -86,8 +85,8 @@ async def test_the_standby_replaces_a_killed_leader_while_learners_keep_stepping
         assert merge.writer == standby
         assert cluster.processes[leader].wait() == -signal.SIGKILL
         await follower.merges(4, taken.position)
-        assert [fact.fence for fact in follower.events_of(SyncerTookOver)] == [1, 2]
-        assert {n: one.incarnation for n, one in follower.state.learners.items()} == lives
+        assert [event.fence for event in follower.events_of(SyncerTookOver)] == [1, 2]
+        assert {n: each.incarnation for n, each in follower.state.learners.items()} == incarnations
         cluster.start("syncer", leader)
         await close_and_verify(cluster, follower)
 
@@ -98,8 +97,8 @@ async def test_a_killed_nats_server_stops_no_learner_and_loses_no_message(tmp_pa
         inbox = follower.backends.inboxes["home"]
         acknowledged = []
         for number in range(1, 31):
-            word = fault_injected("sent before a kill", "nats", speaker="watcher", said=number)
-            acknowledged.append((await inbox.send(word), word))
+            message = fault_injected("sent before a kill", "nats", speaker="watcher", said=number)
+            acknowledged.append((await inbox.send(message), message))
         before = len(follower.tape)
         await asyncio.to_thread(cluster.server.kill)
         killed = time.monotonic()
@@ -123,8 +122,8 @@ async def test_a_killed_nats_server_stops_no_learner_and_loses_no_message(tmp_pa
         await until(
             lambda: follower.state.speakers.get("watcher", (0, 0))[1] == 30, "all 30 messages"
         )
-        told = [e for e in follower.tape if e.event in [word for _, word in acknowledged]]
-        assert [e.source.sequence for e in told] == [n for n, _ in acknowledged]
+        reported = [e for e in follower.tape if e.event in [message for _, message in acknowledged]]
+        assert [e.source.sequence for e in reported] == [n for n, _ in acknowledged]
         for name in ("one", "two", "a", "b"):
             assert cluster.processes[name].poll() is None, cluster.log(name)[-2000:]
         assert len(follower.state.learners) == 2
@@ -133,5 +132,4 @@ async def test_a_killed_nats_server_stops_no_learner_and_loses_no_message(tmp_pa
 
 
 def cpu_seconds(pid: int) -> float:
-    """What a process has computed so far: its own steps are the most of it."""
     return sum(psutil.Process(pid).cpu_times()[:2])

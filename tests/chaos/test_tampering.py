@@ -1,7 +1,4 @@
-"""`replay verify` as a process against a run that somebody laid hands on: it names the place.
-
-Places are drawn by a seed, which is told when one of them is not found out.
-"""
+"""`replay verify` detects tampering and names the blob or position. Failures print the seed."""
 
 from __future__ import annotations
 
@@ -26,28 +23,28 @@ from streams.events import (
 )
 from streams.framing import LENGTH
 from tests.chaos.tampering import (
-    Pieces,
+    TapeParts,
     changed,
     linked_copy,
     named_blobs,
-    place_in,
     put,
+    random_offset,
 )
 from tests.support.forked import json_output, replay
 from tests.support.sample_run import SampleRun
 from tests.unit.replay.test_replay_verify import rewritten, with_fields
 
 SEED = 20261129
-PLACES_IN_EACH_KIND = 4
-PLACES_IN_THE_TAPE = 24
+OFFSETS_PER_KIND = 4
+TAPE_OFFSETS = 24
 KINDS = ("checkpoint", "delta", "global", "momentum", "opening", "report", "snapshot")
 
-Case = tuple[str, Path, str | None]  # what was done, to which place, and the key to be named
+Case = tuple[str, Path, str | None]  # description, path to verify, expected blob key
 
 
 @pytest.fixture(scope="module")
 def run(tmp_path_factory: pytest.TempPathFactory) -> SampleRun:
-    """A run that nobody touched; tests change copies of its folder."""
+    """An intact run. Tests change copies of its folder."""
     folder = tmp_path_factory.mktemp("tampering")
     run = SampleRun(open_store((folder / "store").as_uri())).play()
     run.save_tape(folder / "run.tape")
@@ -58,11 +55,11 @@ def folder_of(run: SampleRun) -> Path:
     return Path(run.store.url.removeprefix("file://")).parent
 
 
-def pieces_of(run: SampleRun) -> Pieces:
-    return Pieces.of((folder_of(run) / "run.tape").read_bytes())
+def pieces_of(run: SampleRun) -> TapeParts:
+    return TapeParts.of((folder_of(run) / "run.tape").read_bytes())
 
 
-def check_found_out(cases: Iterable[Case]) -> None:
+def check_detected(cases: Iterable[Case]) -> None:
     """Each case exits with 1 and names its key, or else the position."""
     for what, source, key in cases:
         done = replay("verify", source, "--json")
@@ -74,44 +71,44 @@ def check_found_out(cases: Iterable[Case]) -> None:
         assert found["key"] == key if key else found["position"] is not None, where
 
 
-def changed_blobs(folder: Path, aside: Path, kinds: Iterable[str], each: int) -> Iterable[Case]:
+def changed_blobs(folder: Path, scratch: Path, kinds: Iterable[str], each: int) -> Iterable[Case]:
     """Copies of a run folder, each with one byte changed in one blob that the tape names."""
-    chance = random.Random(SEED)
+    rng = random.Random(SEED)
     named = named_blobs(folder)
     assert sorted(named) == sorted(KINDS)
     for kind in kinds:
         for number in range(each):
             part = ("header", "payload")[number % 2]
-            key = chance.choice(named[kind])
-            copy = linked_copy(folder, aside / f"{kind}-{number}")
+            key = rng.choice(named[kind])
+            copy = linked_copy(folder, scratch / f"{kind}-{number}")
             whole = (copy / "store" / key).read_bytes()
-            at = place_in(kind, whole, part, chance)
-            put(copy / "store" / key, changed(whole, at, chance))
+            at = random_offset(kind, whole, part, rng)
+            put(copy / "store" / key, changed(whole, at, rng))
             yield f"byte {at} of {len(whole)} of {key}", copy / "run.tape", key
 
 
-def changed_tapes(folder: Path, aside: Path, places: Iterable[int]) -> Iterable[Case]:
+def changed_tapes(folder: Path, scratch: Path, offsets: Iterable[int]) -> Iterable[Case]:
     """Copies of a run folder, each with one byte changed in its tape."""
-    chance = random.Random(SEED)
+    rng = random.Random(SEED)
     whole = (folder / "run.tape").read_bytes()
-    for at in places:
-        copy = linked_copy(folder, aside / f"tape-{at}")
-        put(copy / "run.tape", changed(whole, at, chance))
+    for at in offsets:
+        copy = linked_copy(folder, scratch / f"tape-{at}")
+        put(copy / "run.tape", changed(whole, at, rng))
         yield f"byte {at} of {len(whole)} of the tape", copy / "run.tape", None
 
 
-def test_a_run_that_nobody_touched_exits_with_zero_and_every_merge_is_made_again(run):
+def test_an_intact_run_exits_with_zero_and_every_merge_is_recomputed(run):
     done = replay("verify", folder_of(run), "--json")
 
-    told = json_output(done)
+    report = json_output(done)
     merges = sum(isinstance(each.event, FragmentMerged) for each in run.tape)
-    assert (done.returncode, told["ok"], told["first_difference"]) == (0, True, None)
-    assert told["merges"] == told["merges_checked"] == merges > 8
+    assert (done.returncode, report["ok"], report["first_difference"]) == (0, True, None)
+    assert report["merges"] == report["merges_checked"] == merges > 8
 
 
 @pytest.mark.long
 def test_a_changed_byte_in_any_kind_of_blob_is_named_by_its_key(run, tmp_path):
-    check_found_out(changed_blobs(folder_of(run), tmp_path, KINDS, PLACES_IN_EACH_KIND))
+    check_detected(changed_blobs(folder_of(run), tmp_path, KINDS, OFFSETS_PER_KIND))
 
 
 @pytest.mark.long
@@ -127,25 +124,25 @@ def test_a_changed_byte_anywhere_in_the_tape_is_named_by_its_position(run, tmp_p
         "lengths": (header, header + 3, length, length + 2, length + 3),
         "seal": (seal, seal + 4, seal + 11, seal + 12, seal + 44, size - 1),
     }
-    chance = random.Random(SEED)
-    places = {at for part in parts.values() for at in part}
-    while len(places) < sum(map(len, parts.values())) + PLACES_IN_THE_TAPE:
-        places.add(chance.randrange(size))
+    rng = random.Random(SEED)
+    offsets = {at for part in parts.values() for at in part}
+    while len(offsets) < sum(map(len, parts.values())) + TAPE_OFFSETS:
+        offsets.add(rng.randrange(size))
 
-    check_found_out(changed_tapes(folder_of(run), tmp_path, sorted(places)))
+    check_detected(changed_tapes(folder_of(run), tmp_path, sorted(offsets)))
 
 
-Edit = Callable[[Pieces], Pieces]
+Edit = Callable[[TapeParts], TapeParts]
 
 
 def without(index: int) -> Edit:
     return lambda it: replace(it, records=it.records[:index] + it.records[index:][1:])
 
 
-def swapped(one: int, other: int) -> Edit:
-    def edit(it: Pieces) -> Pieces:
+def swapped(first: int, other: int) -> Edit:
+    def edit(it: TapeParts) -> TapeParts:
         records = list(it.records)
-        records[one], records[other] = records[other], records[one]
+        records[first], records[other] = records[other], records[first]
         return replace(it, records=tuple(records))
 
     return edit
@@ -163,7 +160,7 @@ EDITS: dict[str, Edit] = {
 
 
 @pytest.mark.long
-def test_records_removed_swapped_or_added_are_found_out_with_the_old_seal_and_a_new_one(
+def test_records_removed_swapped_or_added_are_detected_with_the_old_seal_and_a_new_one(
     run, tmp_path
 ):
     whole = pieces_of(run)
@@ -186,7 +183,7 @@ def test_records_removed_swapped_or_added_are_found_out_with_the_old_seal_and_a_
             put(copy / "run.tape", data)
             yield what, copy / "run.tape", None
 
-    check_found_out(cases())
+    check_detected(cases())
 
 
 Forgery = Callable[[Envelope], Event]
@@ -195,7 +192,7 @@ Forgery = Callable[[Envelope], Event]
 def of_a_merged_offer(run: SampleRun, **fields: object) -> Forgery:
     """Changes these fields of the last offer that is in a merge."""
     merges = [each.event for each in run.tape if isinstance(each.event, FragmentMerged)]
-    position = max(place for merge in merges for place in merge.contributions)
+    position = max(offer for merge in merges for offer in merge.contributions)
 
     def change(envelope: Envelope) -> Event:
         if envelope.position != position:
@@ -205,7 +202,7 @@ def of_a_merged_offer(run: SampleRun, **fields: object) -> Forgery:
     return change
 
 
-def test_facts_that_were_altered_and_chained_and_sealed_anew_are_found_out(run, tmp_path):
+def test_altered_events_with_a_recomputed_chain_and_seal_are_detected(run, tmp_path):
     forgeries: dict[str, Forgery] = {
         "a weight's tokens": of_a_merged_offer(run, tokens=599),
         "a weight's steps": of_a_merged_offer(run, inner_steps=5),
@@ -231,7 +228,7 @@ def test_facts_that_were_altered_and_chained_and_sealed_anew_are_found_out(run, 
             assert (copy / "run.tape").read_bytes() != pieces_of(run).joined(), what
             yield what, copy / "run.tape", None
 
-    check_found_out(cases())
+    check_detected(cases())
 
 
 def first_members(run: SampleRun) -> tuple[int, ...]:
@@ -247,27 +244,27 @@ def left_out_because(run: SampleRun, reason: str) -> Forgery:
         event = envelope.event
         if not isinstance(event, FragmentMerged) or not event.left_out:
             return event
-        told = tuple(
+        left_out = tuple(
             each.model_copy(update={"reason": reason}) if "finite" in each.reason else each
             for each in event.left_out
         )
-        return event.model_copy(update={"left_out": told})
+        return event.model_copy(update={"left_out": left_out})
 
     return change
 
 
 @pytest.mark.long
-def test_a_real_demo_that_was_tampered_with_is_found_out(finished_demo, tmp_path):
+def test_a_real_demo_that_was_tampered_with_is_detected(finished_demo, tmp_path):
     done = replay("verify", finished_demo, "--json")
     assert done.returncode == 0, done.stdout
     assert json_output(done)["merges"] == json_output(done)["merges_checked"] >= 24
 
-    check_found_out(changed_blobs(finished_demo, tmp_path / "blobs", KINDS, 1))
+    check_detected(changed_blobs(finished_demo, tmp_path / "blobs", KINDS, 1))
     whole = (finished_demo / "run.tape").read_bytes()
     name = whole.index(b"demo", len(MAGIC))
-    chance = random.Random(SEED)
-    places = [name, len(whole) - 1, *(chance.randrange(len(whole)) for _ in range(4))]
-    check_found_out(
+    rng = random.Random(SEED)
+    offsets = [name, len(whole) - 1, *(rng.randrange(len(whole)) for _ in range(4))]
+    check_detected(
         (what, tape.parent, key)  # the whole folder, with its run.toml
-        for what, tape, key in changed_tapes(finished_demo, tmp_path / "tapes", places)
+        for what, tape, key in changed_tapes(finished_demo, tmp_path / "tapes", offsets)
     )

@@ -1,4 +1,4 @@
-"""The lines of the tutorial that reads a tape, typed as they stand there against a real demo."""
+"""Runs the commands of docs/tutorial/read-a-tape.md on a real demo and compares the output."""
 
 from __future__ import annotations
 
@@ -21,22 +21,22 @@ STATUS = "echo $?"
 
 
 @dataclass(frozen=True)
-class Typed:
+class TutorialCommand:
     """One command of the page, and the lines that must be among what it prints, in order."""
 
     command: str
     shown: tuple[str, ...]
 
 
-def typed_in(page: str) -> Iterator[Typed]:
+def typed_in(page: str) -> Iterator[TutorialCommand]:
     for block in BLOCK.findall(page):
         for part in re.split(r"^\$ ", block, flags=re.MULTILINE)[1:]:
             command, *shown = part.splitlines()
-            yield Typed(command, tuple(shown))
+            yield TutorialCommand(command, tuple(shown))
 
 
 def pattern(shown: str) -> re.Pattern[str]:
-    """A shown line as a pattern: `...` stands for anything, runs of blanks for each other."""
+    """Converts an expected line to a pattern: `...` matches anything, and spacing is ignored."""
     parts = [r"\s+".join(map(re.escape, part.split())) for part in shown.split("...")]
     return re.compile(r"\s*" + r".*".join(parts).replace(r".*\s+", ".*") + r"\s*")
 
@@ -61,7 +61,7 @@ def test_every_line_of_the_tutorial_does_what_the_page_says(finished_demo, tmp_p
 
     code = 0
     for number, typed in enumerate(commands):
-        asked_for = typed.command == STATUS
+        prints_status = typed.command == STATUS
         is_followed = number + 1 < len(commands) and commands[number + 1].command == STATUS
         done = subprocess.run(
             ["bash", "-c", f"(exit {code}); {typed.command}"],
@@ -71,9 +71,9 @@ def test_every_line_of_the_tutorial_does_what_the_page_says(finished_demo, tmp_p
             text=True,
             timeout=120,
         )
-        said = f"$ {typed.command}\n{done.stdout}{done.stderr}"
-        assert "Traceback" not in said, said
-        assert asked_for or is_followed or done.returncode == 0, said
+        output = f"$ {typed.command}\n{done.stdout}{done.stderr}"
+        assert "Traceback" not in output, output
+        assert prints_status or is_followed or done.returncode == 0, output
         gone = missing(typed.shown, done.stdout)
-        assert gone is None, f"not printed: {gone}\n{said}"
+        assert gone is None, f"not printed: {gone}\n{output}"
         code = done.returncode

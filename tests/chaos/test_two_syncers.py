@@ -1,7 +1,6 @@
-"""Two syncers at once, real processes on a real server, paused for longer than a takeover takes.
+"""Pauses the leading syncer with SIGSTOP until the standby takes over, repeatedly.
 
-The leader is stopped (SIGSTOP) again and again, and let go on when the other leads. The tape
-must not fork, nothing may be merged twice, and the loser says that it stands down.
+The tape must not fork, nothing may be merged twice, and the old leader must step down.
 """
 
 from __future__ import annotations
@@ -39,8 +38,6 @@ def server(tmp_path: Path) -> Iterator[NatsServer]:
 
 
 class TwoSyncers:
-    """Two syncer processes of one run, told apart by name."""
-
     def __init__(self, folder: Path) -> None:
         self.folder = folder
         self.processes: dict[str, ForkedProcess] = {}
@@ -73,64 +70,66 @@ def settings(folder: Path, server: NatsServer) -> Config:
     return write_config(folder, tables)
 
 
-async def come(talk: asyncio.Task[None], waited: Coroutine[Any, Any, T]) -> T:
-    """What is waited for, unless the learners fall silent first."""
+async def unless_failed(learners: asyncio.Task[None], waited: Coroutine[Any, Any, T]) -> T:
+    """Awaits a result, but fails early if the scripted learners fail."""
     task = asyncio.ensure_future(waited)
-    await asyncio.wait({talk, task}, timeout=60, return_when=asyncio.FIRST_COMPLETED)
-    if talk.done():
-        talk.result()
+    await asyncio.wait({learners, task}, timeout=60, return_when=asyncio.FIRST_COMPLETED)
+    if learners.done():
+        learners.result()
     assert task.done(), "timed out"
     return task.result()
 
 
-async def leader(places: Backends, after: int) -> tuple[str, int]:
+async def leader(backends: Backends, after: int) -> tuple[str, int]:
     """The next syncer that takes over after a position."""
-    async for envelope in places.tape.follow(after):
+    async for envelope in backends.tape.follow(after):
         if isinstance(envelope.event, SyncerTookOver):
             return envelope.event.syncer, envelope.position
     raise AssertionError
 
 
-async def next_merge(places: Backends, after: int) -> tuple[str, int]:
-    """Who writes the next merge after a position, and where."""
-    async for envelope in places.tape.follow(after):
+async def next_merge(backends: Backends, after: int) -> tuple[str, int]:
+    """The writer and position of the next merge after a position."""
+    async for envelope in backends.tape.follow(after):
         if isinstance(envelope.event, FragmentMerged):
             return envelope.writer, envelope.position
     raise AssertionError
 
 
-async def duel(config: Config, syncers: TwoSyncers, seconds: float) -> tuple[ScriptedRun, int]:
-    """Pauses whoever leads for `seconds`; the story and how often the lead changed."""
+async def pause_leaders(
+    config: Config, syncers: TwoSyncers, seconds: float
+) -> tuple[ScriptedRun, int]:
+    """Keeps pausing the leader for `seconds`. Returns the run and the number of takeovers."""
     connection = await connect(config.here.nats, "test")
     await provision(connection, config.run.name, config.run.regions)
     await connection.close()
-    places = await open_backends(config, "test")
-    story = await open_scripted_run(config, places)
-    talk = asyncio.create_task(story.learners())
+    backends = await open_backends(config, "test")
+    run = await open_scripted_run(config, backends)
+    learners = asyncio.create_task(run.learners())
     for name in ("one", "two"):
         syncers.start(name)
-    name, position = await come(talk, leader(places, 0))
+    name, position = await unless_failed(learners, leader(backends, 0))
     deadline = time.monotonic() + seconds
     changes = 0
     while time.monotonic() < deadline:
-        name, position = await come(talk, next_merge(places, position))
+        name, position = await unless_failed(learners, next_merge(backends, position))
         syncers.processes[name].send_signal(signal.SIGSTOP)
-        paused, (name, position) = name, await come(talk, leader(places, position))
+        paused, (name, position) = name, await unless_failed(learners, leader(backends, position))
         assert name != paused
         changes += 1
-        name, position = await come(talk, next_merge(places, position))
+        name, position = await unless_failed(learners, next_merge(backends, position))
         syncers.processes[paused].send_signal(signal.SIGCONT)
-    word = RunClosing(speaker="operator", life=1, said=1, reason="asked")
-    await places.inboxes["home"].send(word)
-    await asyncio.wait_for(talk, 60)
+    message = RunClosing(speaker="operator", life=1, logs=1, reason="asked")
+    await backends.inboxes["home"].send(message)
+    await asyncio.wait_for(learners, 60)
     for process in syncers.processes.values():
         assert await asyncio.to_thread(process.wait, 60) == 0
-    return story, changes
+    return run, changes
 
 
-async def check(story: ScriptedRun, syncers: TwoSyncers, changes: int) -> None:
-    state, merges, fences = initial_state(story.opening), [], []
-    while records := await story.places.tape.read(state.position):
+async def check(run: ScriptedRun, syncers: TwoSyncers, changes: int) -> None:
+    state, merges, fences = initial_state(run.opening), [], []
+    while records := await run.places.tape.read(state.position):
         for envelope in records:
             state = fold(state, envelope)
             if isinstance(envelope.event, FragmentMerged):
@@ -140,13 +139,13 @@ async def check(story: ScriptedRun, syncers: TwoSyncers, changes: int) -> None:
     assert len(set(merges)) == len(merges) == state.step > changes
     assert fences == list(range(1, len(fences) + 1)) and len(fences) > changes
     assert state.closed is not None
-    said = syncers.log("one") + syncers.log("two")
-    lines = [json.loads(line) for line in said.splitlines() if line.startswith("{")]
+    logs = syncers.log("one") + syncers.log("two")
+    lines = [json.loads(line) for line in logs.splitlines() if line.startswith("{")]
     stood_down = [line for line in lines if "standing down" in line["event"]]
     assert len(stood_down) >= changes - 1
     assert all(line["fence"] > line["my_fence"] for line in stood_down)
-    assert "Traceback" not in said
-    await story.places.close()
+    assert "Traceback" not in logs
+    await run.places.close()
 
 
 def play(folder: Path, server: NatsServer, seconds: float) -> None:
@@ -154,8 +153,8 @@ def play(folder: Path, server: NatsServer, seconds: float) -> None:
     syncers = TwoSyncers(folder)
 
     async def both() -> None:
-        story, changes = await duel(config, syncers, seconds)
-        await check(story, syncers, changes)
+        run, changes = await pause_leaders(config, syncers, seconds)
+        await check(run, syncers, changes)
 
     try:
         asyncio.run(both())
@@ -163,7 +162,7 @@ def play(folder: Path, server: NatsServer, seconds: float) -> None:
         syncers.stop()
 
 
-def test_a_paused_leader_is_succeeded_and_stands_down(tmp_path, server):
+def test_a_paused_leader_is_replaced_and_steps_down(tmp_path, server):
     play(tmp_path, server, seconds=2.0)
 
 

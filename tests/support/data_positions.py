@@ -1,7 +1,6 @@
-"""Which batches of its data each merged offer holds, told by cursors, steps and lives alone.
+"""Derives the batches in each merged offer from the tape, without the production state machines.
 
-For the built-in trainer, whose cursor counts batches and which takes one a step. Knows facts and
-nothing of the production machines.
+Assumes the built-in trainer, which reads one batch per step and counts batches in its cursor.
 """
 
 from __future__ import annotations
@@ -16,24 +15,24 @@ from streams.events import DeltaOffered, FragmentMerged, LearnerJoined, LearnerL
 
 
 @dataclass(frozen=True)
-class Life:
-    """Where a life began: its learner's step, and the batch of its data that came next."""
+class IncarnationStart:
+    """The learner step and the next batch at which an incarnation started."""
 
     step: int
     batch: int
 
     def batches(self, begin_step: int, end_step: int) -> range:
-        """What it trained between two of its steps."""
+        """The batches trained between two steps."""
         return range(begin_step - self.step + self.batch, end_step - self.step + self.batch)
 
 
 def check_data(tape: Sequence[Envelope], per_pass: Mapping[str, int]) -> dict[str, int]:
-    """Batches that were merged, by learner. Fails where one is merged twice into a fragment.
+    """Counts merged batches by learner. Fails if one is merged twice into the same fragment.
 
-    Every word's cursor, too, must be that of its step. `per_pass`: batches in a pass of each
+    Also checks each message's cursor against its step. `per_pass` is the number of batches in each
     learner's shard.
     """
-    lives: dict[int, Life] = {}
+    starts: dict[int, IncarnationStart] = {}
     offers: dict[int, DeltaOffered] = {}
     merged: dict[tuple[str, int], set[int]] = {}
     for envelope in tape:
@@ -41,12 +40,12 @@ def check_data(tape: Sequence[Envelope], per_pass: Mapping[str, int]) -> dict[st
         match event:
             case LearnerJoined():
                 batch = _batch(event.cursor, per_pass[event.learner])
-                lives[envelope.position] = Life(event.learner_step, batch)
+                starts[envelope.position] = IncarnationStart(event.learner_step, batch)
             case DeltaOffered() | LearnerLeft():
-                life = lives[event.incarnation]
-                (next_batch,) = life.batches(event.learner_step, event.learner_step + 1)
-                told = _batch(event.cursor, per_pass[event.learner])
-                assert told == next_batch, envelope
+                start = starts[event.incarnation]
+                (next_batch,) = start.batches(event.learner_step, event.learner_step + 1)
+                decoded = _batch(event.cursor, per_pass[event.learner])
+                assert decoded == next_batch, envelope
                 if isinstance(event, DeltaOffered):
                     offers[envelope.position] = event
             case FragmentMerged():
@@ -54,7 +53,7 @@ def check_data(tape: Sequence[Envelope], per_pass: Mapping[str, int]) -> dict[st
                     offer = offers[position]
                     held = merged.setdefault((offer.learner, offer.fragment), set())
                     begin = offer.learner_step - offer.inner_steps
-                    new = lives[offer.incarnation].batches(begin, offer.learner_step)
+                    new = starts[offer.incarnation].batches(begin, offer.learner_step)
                     again = held & set(new)
                     assert not again, f"{sorted(again)[:9]} of {offer.learner} are merged twice"
                     held |= set(new)
@@ -67,8 +66,8 @@ def check_data(tape: Sequence[Envelope], per_pass: Mapping[str, int]) -> dict[st
 
 
 def _batch(cursor: bytes, per_pass: int) -> int:
-    """The number of the next batch, from the first of the first pass on."""
+    """The index of the next batch, counted across passes."""
     if not cursor:
         return 0
-    told = unpack(cursor, CURSOR_BYTES_MAX)
-    return int(told["pass"]) * per_pass + int(told["batch"])
+    decoded = unpack(cursor, CURSOR_BYTES_MAX)
+    return int(decoded["pass"]) * per_pass + int(decoded["batch"])

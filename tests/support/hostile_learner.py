@@ -1,7 +1,6 @@
-"""A speaker that lies: a learner's side of the protocol over real places, with every word bent.
+"""A scripted learner that can send arbitrary offers to real backends, and a tape follower.
 
-Its sound words are sound: four steps of a hundred tokens from the newest version. What is said
-instead is up to the test.
+By default an offer is valid: four steps of a hundred tokens from the newest version.
 """
 
 from __future__ import annotations
@@ -39,8 +38,8 @@ T = TypeVar("T")
 
 
 @dataclass(frozen=True)
-class End:
-    """What became of an offer: the fact, and the reason if there is one."""
+class OfferOutcome:
+    """The outcome of an offer, with the record that decided it and the reason, if any."""
 
     kind: str
     reason: str
@@ -48,8 +47,8 @@ class End:
     position: int = 0
 
 
-class Follower:
-    """The tape as it comes, folded, and a way to wait for what it will say."""
+class RunObserver:
+    """Follows and folds a tape, and lets tests wait for records."""
 
     def __init__(self, backends: Backends, opening: Opening) -> None:
         self.backends = backends
@@ -58,7 +57,6 @@ class Follower:
         self._news = asyncio.Condition()
 
     async def follow(self) -> None:
-        """Until cancelled."""
         async with aclosing(self.backends.tape.follow(0)) as records:
             async for envelope in records:
                 self.state = fold(self.state, envelope)
@@ -69,7 +67,7 @@ class Follower:
     async def first(
         self, found: Callable[[Envelope], T | None], after: int = 0, seconds: float = 60.0
     ) -> T:
-        """The first thing that is found behind a position."""
+        """Waits for the first record after a position for which `found` returns a value."""
         at = after
         async with asyncio.timeout(seconds):
             while True:
@@ -93,7 +91,7 @@ class Follower:
         return await self.first(select, after, seconds)
 
     async def merges(self, count: int, after: int | None = None) -> list[Envelope]:
-        """So many merges behind a position, as they come."""
+        """Waits for `count` merges after a position, by default the current one."""
         at = len(self.tape) if after is None else after
         merges: list[Envelope] = []
         while len(merges) < count:
@@ -106,8 +104,8 @@ class Follower:
 
 
 @asynccontextmanager
-async def following(backends: Backends, opening: Opening) -> AsyncGenerator[Follower, None]:
-    follower = Follower(backends, opening)
+async def following(backends: Backends, opening: Opening) -> AsyncGenerator[RunObserver, None]:
+    follower = RunObserver(backends, opening)
     task = asyncio.create_task(follower.follow())
     try:
         yield follower
@@ -119,9 +117,7 @@ async def following(backends: Backends, opening: Opening) -> AsyncGenerator[Foll
 
 
 class HostileLearner:
-    """One learner id that says what it likes."""
-
-    def __init__(self, follower: Follower, name: str) -> None:
+    def __init__(self, follower: RunObserver, name: str) -> None:
         self.follower = follower
         self.name = name
         self.step = 0
@@ -130,15 +126,15 @@ class HostileLearner:
 
     @property
     def inbox(self) -> Any:
-        """The home inbox: it also takes any bytes (`send_raw`)."""
+        """The home inbox, which also accepts arbitrary bytes with `send_raw`."""
         return self.follower.backends.inboxes["home"]
 
     async def join(self) -> int:
-        """Begins a life, as a learner would; its incarnation."""
+        """Joins the run and returns the new incarnation."""
         state, nonce = self.follower.state, secrets.token_bytes(16)
         known = state.learners.get(self.name)
         self.step, self.message_number = (known.learner_step if known else 0), 0
-        word = joined(
+        message = joined(
             self.name,
             nonce=nonce,
             seen=state.position,
@@ -147,24 +143,24 @@ class HostileLearner:
             learner_step=self.step,
             tokens_trained=known.tokens_trained if known else 0,
         )
-        await self.inbox.send(word)
+        await self.inbox.send(message)
         self.incarnation = (await self.follower.wait_for(LearnerJoined, nonce=nonce)).position
         return self.incarnation
 
     def arrays(self, fragment: int, scale: float = 1e-3) -> dict[str, np.ndarray]:
-        """A delta of the right tensors: its elements follow from the step."""
-        chance = np.random.Generator(np.random.Philox(self.step))
+        """A random delta with the right shapes, seeded by the step."""
+        rng = np.random.Generator(np.random.Philox(self.step))
         return {
-            tensor.name: scale * chance.standard_normal(tensor.shape, dtype=np.float32)
+            tensor.name: scale * rng.standard_normal(tensor.shape, dtype=np.float32)
             for tensor in self.follower.state.layout.tensors_of(fragment)
         }
 
     def encoded(self, arrays: Mapping[str, np.ndarray]) -> PreparedBlob:
-        """As an honest learner codes it."""
+        """Encodes a delta as an honest learner does."""
         return encode_tensors(arrays, self.follower.state.config.codecs.delta, squares=True)
 
-    def word(self, delta: PreparedBlob, **fields: object) -> DeltaOffered:
-        """Four more steps from the newest version of the fragment of the newest round."""
+    def message(self, delta: PreparedBlob, **fields: object) -> DeltaOffered:
+        """An offer of four more steps for the newest round. `fields` override its values."""
         state = self.follower.state
         learner, fragment = state.learners[self.name], self.fragment
         begin, newest = self.step, state.versions[fragment]
@@ -202,45 +198,47 @@ class HostileLearner:
 
     async def offer(
         self, delta: PreparedBlob | None = None, stored: bool = True, **fields: object
-    ) -> End:
-        """Stores a delta (a sound one by default), offers it, and waits for what becomes of it."""
+    ) -> OfferOutcome:
+        """Stores a delta (a valid one by default), offers it, and waits for the outcome."""
         delta = delta or self.encoded(self.arrays(self.fragment))
-        word = self.word(delta, **fields)
+        message = self.message(delta, **fields)
         if stored:
-            key = key_of_offer(self.follower.state.run, word)
+            key = key_of_offer(self.follower.state.run, message)
             await asyncio.to_thread(self.follower.backends.store.put, key, delta.parts)
-        return await self.send(word)
+        return await self.send(message)
 
-    async def send(self, word: DeltaOffered) -> End:
-        """Says an offer; what the tape says of it in the end."""
+    async def send(self, message: DeltaOffered) -> OfferOutcome:
+        """Sends an offer and waits for the outcome."""
         before = len(self.follower.tape)
-        await self.inbox.send(word)
-        admitted = await self.follower.first(lambda e: _admitted(e, word), before)
+        await self.inbox.send(message)
+        admitted = await self.follower.first(lambda e: _admitted(e, message), before)
         if isinstance(admitted.event, DeltaRefused):
-            return End("refused", admitted.event.reason, admitted)
-        return await self.follower.first(lambda e: end_in(e, admitted.position), admitted.position)
+            return OfferOutcome("refused", admitted.event.reason, admitted)
+        return await self.follower.first(
+            lambda e: outcome_in(e, admitted.position), admitted.position
+        )
 
 
-def _admitted(envelope: Envelope, word: DeltaOffered) -> Envelope | None:
+def _admitted(envelope: Envelope, message: DeltaOffered) -> Envelope | None:
     event = envelope.event
     if not isinstance(event, DeltaOffered | DeltaRefused):
         return None
     identity = attrgetter("learner", "incarnation", "said")
-    return envelope if identity(event) == identity(word) else None
+    return envelope if identity(event) == identity(message) else None
 
 
-def end_in(envelope: Envelope, position: int) -> End | None:
-    """What this fact says became of the offer at a position, if it says something."""
+def outcome_in(envelope: Envelope, position: int) -> OfferOutcome | None:
+    """The outcome of the offer at a position, if this record decides it."""
     match envelope.event:
         case FragmentMerged() | MergeAbandoned() as event:
             for each in event.left_out:
                 if each.position == position:
                     kind = "left_out" if isinstance(event, FragmentMerged) else "abandoned"
-                    return End(kind, each.reason, envelope, position)
+                    return OfferOutcome(kind, each.reason, envelope, position)
             if isinstance(event, FragmentMerged) and position in event.contributions:
-                return End("merged", "", envelope, position)
+                return OfferOutcome("merged", "", envelope, position)
         case WindowClosed(superseded=superseded) if position in superseded:
-            return End("superseded", "", envelope, position)
+            return OfferOutcome("superseded", "", envelope, position)
         case _:
             pass
     return None

@@ -1,6 +1,6 @@
-"""A small run of real processes: a nats-server, syncers and tiny learners of the built-in trainer.
+"""A small run of real processes: a NATS server, syncers and tiny learners.
 
-Everything listens on 127.0.0.1 and lives in one folder; what was started is stopped by its pid.
+Everything listens on 127.0.0.1, writes into one folder and is stopped by pid.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ TEXTS = Path(json.__file__).parent / "*.py"
 
 
 class ProcessCluster:
-    """The processes of one run, by name, on a server of its own or on three. A context manager."""
+    """Opens a run and owns its processes and NATS servers. A context manager."""
 
     def __init__(
         self, folder: Path, server: NatsServer | NatsCluster | None = None, **settings: Any
@@ -59,7 +59,7 @@ class ProcessCluster:
         self.server.stop()
 
     def start(self, role: str, name: str, process: str | None = None) -> None:
-        """A syncer or a learner, as `process` if another one bears its name already."""
+        """Starts a role with an id. `process` names the process and its log, if the id is taken."""
         arguments = (role, "--config", self.config_path, "--id", name)
         self.launch(process or name, "decodiloco.cli", *arguments)
 
@@ -67,7 +67,6 @@ class ProcessCluster:
         self.spawn(name, sys.executable, "-m", module, *arguments)
 
     def spawn(self, process: str, *command: str) -> None:
-        """Any command, as `process`."""
         with (self.folder / f"{process}.log").open("ab") as log:
             self.processes[process] = subprocess.Popen(
                 command,
@@ -80,11 +79,10 @@ class ProcessCluster:
         return (self.folder / f"{name}.log").read_text(encoding="utf-8")
 
     async def ended(self, name: str, seconds: float = 60.0) -> int:
-        """The exit code of a process that ends by itself."""
+        """Waits for a process to exit and returns its exit code."""
         return await asyncio.to_thread(self.processes[name].wait, seconds)
 
     def replay(self, *arguments: str) -> subprocess.CompletedProcess[str]:
-        """A command of `replay`."""
         return subprocess.run(
             [sys.executable, "-m", "replay.cli", *arguments],
             capture_output=True,
@@ -93,7 +91,7 @@ class ProcessCluster:
         )
 
     def verified(self) -> dict[str, Any]:
-        """The exported tape, proved: what `replay verify` says of it."""
+        """Records the tape and returns the JSON report of `replay verify`, which must succeed."""
         tape = self.folder / "exported.tape"
         place = f"{self.server.url}/{self.config.run.name}"
         recorded = self.replay("record", place, "-o", str(tape))
@@ -105,7 +103,7 @@ class ProcessCluster:
 
 
 def tiny(**settings: Any) -> dict[str, Any]:
-    """A run of four fragments whose learners make a step in some milliseconds."""
+    """A run with four fragments whose steps take a few milliseconds."""
     return {
         "name": "tiny",
         "fragments": 4,
@@ -127,7 +125,7 @@ def tiny(**settings: Any) -> dict[str, Any]:
 
 
 async def until(condition: Callable[[], bool], what: str, seconds: float = 60.0) -> None:
-    """Returns when a condition of this process condition; fails after so long."""
+    """Polls a condition and fails after `seconds`."""
     deadline = time.monotonic() + seconds
     while not condition():
         assert time.monotonic() < deadline, f"timed out waiting for: {what}"

@@ -1,7 +1,7 @@
-"""`python -m tests.chaos.failover`: kills and stops real processes, and prints figures with bounds.
+"""Measures failover by killing and pausing real processes. Exits with 1 if a bound is missed.
 
-Takes about twelve minutes; `--only syncer --tries 3` is a part of it. Exit code 1 when a bound is
-not met. Run it on a machine that does nothing else: the first line says how busy it was.
+Takes about twelve minutes; `--only syncer --tries 3` runs a part. Use an idle machine: the first
+line prints the load.
 """
 
 from __future__ import annotations
@@ -18,19 +18,19 @@ from pathlib import Path
 from tests.chaos.failover.trials import TRIALS
 
 
-def main(words: Sequence[str] | None = None) -> int:
+def main(argv: Sequence[str] | None = None) -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.chaos.failover", description=__doc__)
     parser.add_argument("--only", action="append", choices=sorted(TRIALS))
-    parser.add_argument("--tries", type=int, help="of each; 10, and 20 of the stops, if not given")
-    asked = parser.parse_args(words)
+    parser.add_argument("--tries", type=int, help="per trial (default: 10, or 20 pauses)")
+    args = parser.parse_args(argv)
     folder = Path(tempfile.mkdtemp(prefix="failover-"))
     all_met = True
     for name, (trial, tries) in TRIALS.items():
-        if asked.only and name not in asked.only:
+        if args.only and name not in args.only:
             continue
-        load = " ".join(f"{one:.1f}" for one in os.getloadavg())
+        load = " ".join(f"{each:.1f}" for each in os.getloadavg())
         print(f"{name}: load {load} on {os.cpu_count()} cores, in {folder / name}", flush=True)
-        for figure in asyncio.run(trial(folder / name, asked.tries or tries)):
+        for figure in asyncio.run(trial(folder / name, args.tries or tries)):
             print(figure, flush=True)
             all_met = all_met and figure.met
     if all_met:

@@ -1,7 +1,7 @@
-"""A real cluster that is watched from outside: its tape, and when each learner's steps began.
+"""A real cluster for failover measurements, observed through its tape and step journals.
 
-Learners compute for some milliseconds and wait for the rest of their pace, as one does whose
-accelerator works; so a late step is a stall, and not a machine with too few cores.
+Learners compute for a few milliseconds and sleep for the rest of each step, as if waiting for an
+accelerator. A late step therefore means a stall and not a lack of cores.
 """
 
 from __future__ import annotations
@@ -21,14 +21,14 @@ from tests.chaos.cluster import (
     watch,
 )
 from tests.chaos.soak.journal import entries
-from tests.chaos.soak.stepping import gaps_of, lives_of
-from tests.support.hostile_learner import Follower
+from tests.chaos.soak.stepping import gaps_of, steps_by_incarnation
+from tests.support.hostile_learner import RunObserver
 from tests.support.nats_cluster import NatsCluster
 from tests.support.process_cluster import ProcessCluster, until
 
 PACE_SECONDS = 0.1
-WATCH_SECONDS = 8.0  # for as long before a kill as after it
-LIMIT_SECONDS = 240.0  # for whatever must happen some time, on the busiest machine
+WATCH_SECONDS = 8.0  # observed before and after each kill
+LIMIT_SECONDS = 240.0  # generous, for busy machines
 LEARNERS = ("a", "b", "c")
 SYNCERS = ("one", "two")
 SETTINGS = {
@@ -36,47 +36,47 @@ SETTINGS = {
     "inner_steps": 16,
     "learners_min": len(LEARNERS),
     "window": {"step_seconds": PACE_SECONDS, "upload_seconds": 0.05},
-    "times": {},  # a run's default waits
+    "times": {},  # the default time-outs
     "model": {"layers": 1, "width": 32, "heads": 2, "context": 32},
 }
 
 
 @dataclass
-class Stage:
-    """A run with learners and two syncers, and what happens on it."""
+class FailoverCluster:
+    """A run with three learners and two syncers."""
 
     cluster: ProcessCluster
-    follower: Follower
+    follower: RunObserver
     nats_cluster: NatsCluster | None
     connection: Connection
-    lives: dict[str, int] = field(default_factory=dict)
+    starts: dict[str, int] = field(default_factory=dict)
 
     @property
     def leader(self) -> str:
         return self.follower.state.leader
 
     def process(self, name: str) -> str:
-        """What the present life of a syncer or learner is called among the processes."""
-        return f"{name}-{self.lives[name]}"
+        """The process name of the current incarnation of a syncer or learner."""
+        return f"{name}-{self.starts[name]}"
 
     def start_syncer(self, name: str) -> None:
-        self.lives[name] = self.lives.get(name, 0) + 1
+        self.starts[name] = self.starts.get(name, 0) + 1
         self.cluster.start("syncer", name, self.process(name))
 
     def start_learner(self, name: str) -> None:
-        self.lives[name] = self.lives.get(name, 0) + 1
+        self.starts[name] = self.starts.get(name, 0) + 1
         config = str(self.cluster.folder / "run.toml")
-        words = ("--config", config, "--id", name, "--seat", name, "--pace", str(PACE_SECONDS))
+        arguments = ("--config", config, "--id", name, "--slot", name, "--pace", str(PACE_SECONDS))
         module = "tests.chaos.soak.learner"
-        self.cluster.spawn(self.process(name), sys.executable, "-m", module, *words)
+        self.cluster.spawn(self.process(name), sys.executable, "-m", module, *arguments)
 
     def signal(self, name: str, number: int) -> float:
-        """Sends a signal to the present life; when."""
+        """Signals the current incarnation and returns the monotonic time."""
         self.cluster.processes[self.process(name)].send_signal(number)
         return time.monotonic()
 
     async def stands_by(self, name: str) -> None:
-        """Until a syncer that was started has read the tape."""
+        """Waits until a new syncer has read the tape."""
         log = self.process(name)
         await until(lambda: "standing by" in self.cluster.log(log), log, LIMIT_SECONDS)
 
@@ -102,64 +102,65 @@ class Stage:
         )
 
     async def merge_of(self, round_number: int) -> None:
-        """Until this round is merged."""
         await self.follower.wait_for(FragmentMerged, 0, LIMIT_SECONDS, round=round_number)
 
     async def joins(self, name: str) -> Envelope:
-        """The next life of a learner."""
+        """Waits for the next incarnation of a learner."""
         after = len(self.follower.tape)
         return await self.follower.wait_for(LearnerJoined, after, LIMIT_SECONDS, learner=name)
 
-    async def calm(self) -> None:
-        """Some merges, and time in which nothing is done: what comes is measured against it."""
+    async def baseline(self) -> None:
+        """Waits through a fault-free interval, the baseline of the next measurement."""
         begun = time.monotonic()
         await self.follower.merges(3)
-        await _at(begun + WATCH_SECONDS)
+        await _sleep_until(begun + WATCH_SECONDS)
 
     async def growth_steps(self, names: Iterable[str], since: float) -> float:
-        """By how many steps the longest gap between two steps grew, against the time before."""
-        await _at(since + WATCH_SECONDS + PACE_SECONDS)
+        """How much the longest gap between steps grew compared with the baseline, in steps."""
+        await _sleep_until(since + WATCH_SECONDS + PACE_SECONDS)
         grown = []
         for name in names:
-            moments = self.moments(name)
-            before = longest_gap(moments, since - WATCH_SECONDS, since)
-            grown.append(longest_gap(moments, since, since + WATCH_SECONDS) - before)
+            times = self.times(name)
+            before = longest_gap(times, since - WATCH_SECONDS, since)
+            grown.append(longest_gap(times, since, since + WATCH_SECONDS) - before)
         return max(grown) / PACE_SECONDS
 
-    def moments(self, name: str) -> list[float]:
-        """When the steps of a learner's present life began."""
+    def times(self, name: str) -> list[float]:
+        """The start times of the steps of a learner's current incarnation."""
         steps = entries(self.cluster.folder / "steps" / f"{name}.jsonl")
-        return lives_of(steps)[-1]
+        return steps_by_incarnation(steps)[-1]
 
 
-def longest_gap(moments: Sequence[float], since: float, to: float) -> float:
-    """The longest time between two steps of which some lies in this stretch; also an open one."""
+def longest_gap(times: Sequence[float], since: float, to: float) -> float:
+    """The longest gap between steps that overlaps the interval, including an unfinished gap."""
     inside = [
         gap
-        for gap, begun in zip(gaps_of([*moments, max(to, moments[-1])], ()), moments, strict=True)
+        for gap, begun in zip(gaps_of([*times, max(to, times[-1])], ()), times, strict=True)
         if begun + gap > since and begun < to
     ]
     assert inside, "no step was made"
     return max(inside)
 
 
-async def _at(moment: float) -> None:
+async def _sleep_until(moment: float) -> None:
     await asyncio.sleep(max(0.0, moment - time.monotonic()))
 
 
 @asynccontextmanager
-async def staged(folder: Path, with_trio: bool = False) -> AsyncIterator[Stage]:
-    """A cluster in this folder at work: everybody is there, and merges are made."""
+async def failover_cluster(
+    folder: Path, three_servers: bool = False
+) -> AsyncIterator[FailoverCluster]:
+    """Starts all processes and waits for the first merges."""
     await asyncio.to_thread(folder.mkdir, parents=True)
-    nats_cluster = await asyncio.to_thread(NatsCluster, folder) if with_trio else None
-    settings = {**SETTINGS, "tape_replicas": 3 if with_trio else 1}
+    nats_cluster = await asyncio.to_thread(NatsCluster, folder) if three_servers else None
+    settings = {**SETTINGS, "tape_replicas": 3 if three_servers else 1}
     cluster = await asyncio.to_thread(lambda: ProcessCluster(folder, nats_cluster, **settings))
     with cluster:
         async with watch(cluster.config) as follower:
-            stage = Stage(cluster, follower, nats_cluster, follower.backends.connections[0])
+            run = FailoverCluster(cluster, follower, nats_cluster, follower.backends.connections[0])
             for name in SYNCERS:
-                stage.start_syncer(name)
+                run.start_syncer(name)
             for name in LEARNERS:
-                stage.start_learner(name)
+                run.start_learner(name)
             await until(lambda: follower.state.step >= 4, "four merges", LIMIT_SECONDS)
-            yield stage
+            yield run

@@ -1,7 +1,4 @@
-"""The measurements: who is killed or stopped, how soon the run merges again, who notices.
-
-Each trial is one figure of a list; bounds are the project's own promises.
-"""
+"""Failover trials: how soon a run merges again after a fault, and whether learners stall."""
 
 from __future__ import annotations
 
@@ -15,7 +12,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from streams.events import SyncerTookOver
-from tests.chaos.failover.cluster import LEARNERS, SYNCERS, Stage, staged
+from tests.chaos.failover.cluster import LEARNERS, SYNCERS, FailoverCluster, failover_cluster
 from tests.support.nats_cluster import leader_of, whole
 from tests.support.process_cluster import until
 
@@ -25,8 +22,8 @@ GROWTH_STEPS_MAX = 2.0
 
 
 @dataclass(frozen=True, slots=True)
-class Figure:
-    """What was measured in each try, and what its median (or its worst) must not pass."""
+class Measurement:
+    """One value per try, and an upper bound on their median (or maximum, if `worst`)."""
 
     name: str
     unit: str
@@ -52,131 +49,131 @@ class Figure:
         )
 
 
-async def kill_the_syncer(folder: Path, tries: int) -> list[Figure]:
+async def kill_the_syncer(folder: Path, tries: int) -> list[Measurement]:
     """`kill -9` of the syncer that leads, on one nats-server."""
     seconds, growths = [], []
-    async with staged(folder) as stage:
+    async with failover_cluster(folder) as run:
         for _ in range(tries):
-            await stage.calm()
-            leader, fence = stage.leader, stage.follower.state.fence
-            killed = stage.signal(leader, signal.SIGKILL)
-            await stage.merge_under(fence + 1)
+            await run.baseline()
+            leader, fence = run.leader, run.follower.state.fence
+            killed = run.signal(leader, signal.SIGKILL)
+            await run.merge_under(fence + 1)
             seconds.append(time.monotonic() - killed)
-            stage.start_syncer(leader)
-            growths.append(await stage.growth_steps(LEARNERS, killed))
-            await stage.stands_by(leader)
+            run.start_syncer(leader)
+            growths.append(await run.growth_steps(LEARNERS, killed))
+            await run.stands_by(leader)
     return [
-        Figure("syncer killed, one server: next merge", "s", seconds, ONE_SERVER_SECONDS_MAX),
-        Figure("  learners' longest gap grew by", "steps", growths, GROWTH_STEPS_MAX),
+        Measurement("syncer killed, one server: next merge", "s", seconds, ONE_SERVER_SECONDS_MAX),
+        Measurement("  learners' longest gap grew by", "steps", growths, GROWTH_STEPS_MAX),
     ]
 
 
-async def kill_syncer_and_server(folder: Path, tries: int) -> list[Figure]:
-    """Both at once, of three servers the one that leads the tape. It does not lead the inbox."""
+async def kill_syncer_and_server(folder: Path, tries: int) -> list[Measurement]:
+    """Kills the leading syncer and the NATS server that leads the tape but not the inbox."""
     seconds, growths = [], []
-    async with staged(folder, with_trio=True) as stage:
+    async with failover_cluster(folder, three_servers=True) as run:
         for _ in range(tries):
-            await stage.calm()
-            server = await lead_apart(stage)
-            leader, fence = stage.leader, stage.follower.state.fence
-            killed = stage.signal(leader, signal.SIGKILL)
-            await asyncio.to_thread(stage.nats_cluster.kill, server)
-            await stage.merge_under(fence + 1)
+            await run.baseline()
+            server = await lead_apart(run)
+            leader, fence = run.leader, run.follower.state.fence
+            killed = run.signal(leader, signal.SIGKILL)
+            await asyncio.to_thread(run.nats_cluster.kill, server)
+            await run.merge_under(fence + 1)
             seconds.append(time.monotonic() - killed)
-            stage.start_syncer(leader)
-            stage.nats_cluster.start(server)
-            growths.append(await stage.growth_steps(LEARNERS, killed))
-            await stage.stands_by(leader)
-            await whole(stage.connection, "TAPE_tiny")
+            run.start_syncer(leader)
+            run.nats_cluster.start(server)
+            growths.append(await run.growth_steps(LEARNERS, killed))
+            await run.stands_by(leader)
+            await whole(run.connection, "TAPE_tiny")
     return [
-        Figure(
+        Measurement(
             "syncer and the tape's leading server killed: next merge",
             "s",
             seconds,
             THREE_SERVERS_SECONDS_MAX,
         ),
-        Figure("  learners' longest gap grew by", "steps", growths, GROWTH_STEPS_MAX),
+        Measurement("  learners' longest gap grew by", "steps", growths, GROWTH_STEPS_MAX),
     ]
 
 
-async def lead_apart(stage: Stage) -> int:
-    """The server that leads the tape, once it is not the one that holds the inbox."""
-    home = await leader_of(stage.connection, "IN_tiny_home")
-    while (server := await leader_of(stage.connection, "TAPE_tiny")) == home:
+async def lead_apart(run: FailoverCluster) -> int:
+    """Moves the tape's leadership off the inbox's server. Returns the tape's leader."""
+    home = await leader_of(run.connection, "IN_tiny_home")
+    while (server := await leader_of(run.connection, "TAPE_tiny")) == home:
         body = {"placement": {"preferred": f"s{(home + 1) % 3}"}}
-        await stage.connection.link.api_request("STREAM.LEADER.STEPDOWN.TAPE_tiny", body)
-        await stage.follower.merges(2)
+        await run.connection.link.api_request("STREAM.LEADER.STEPDOWN.TAPE_tiny", body)
+        await run.follower.merges(2)
     return server
 
 
-async def kill_the_inbox(folder: Path, tries: int) -> list[Figure]:
+async def kill_the_inbox(folder: Path, tries: int) -> list[Measurement]:
     """`kill -9` of the server that holds the inbox, started again at once, as a supervisor does."""
     seconds, growths = [], []
-    async with staged(folder, with_trio=True) as stage:
+    async with failover_cluster(folder, three_servers=True) as run:
         for _ in range(tries):
-            await stage.calm()
-            home = await leader_of(stage.connection, "IN_tiny_home")
+            await run.baseline()
+            home = await leader_of(run.connection, "IN_tiny_home")
             killed = time.monotonic()
-            await asyncio.to_thread(stage.nats_cluster.kill, home)
-            stage.nats_cluster.start(home)
-            opened = await stage.next_round()
-            await stage.merge_of(opened)
+            await asyncio.to_thread(run.nats_cluster.kill, home)
+            run.nats_cluster.start(home)
+            opened = await run.next_round()
+            await run.merge_of(opened)
             seconds.append(time.monotonic() - killed)
-            growths.append(await stage.growth_steps(LEARNERS, killed))
-            await whole(stage.connection, "TAPE_tiny")
+            growths.append(await run.growth_steps(LEARNERS, killed))
+            await whole(run.connection, "TAPE_tiny")
     return [
-        Figure(
+        Measurement(
             "the inbox's server killed and started again: next round merged",
             "s",
             seconds,
             THREE_SERVERS_SECONDS_MAX,
         ),
-        Figure("  learners' longest gap grew by", "steps", growths, GROWTH_STEPS_MAX),
+        Measurement("  learners' longest gap grew by", "steps", growths, GROWTH_STEPS_MAX),
     ]
 
 
-async def kill_a_learner(folder: Path, tries: int) -> list[Figure]:
-    """`kill -9` of one learner, which is started again at once; what the others notice of it."""
+async def kill_a_learner(folder: Path, tries: int) -> list[Measurement]:
+    """Kills and restarts one learner, and measures whether the others stall."""
     growths = []
-    async with staged(folder) as stage:
+    async with failover_cluster(folder) as run:
         for name in itertools.islice(itertools.cycle(LEARNERS), tries):
-            await stage.calm()
+            await run.baseline()
             others = [other for other in LEARNERS if other != name]
-            joins = asyncio.create_task(stage.joins(name))
-            killed = stage.signal(name, signal.SIGKILL)
-            stage.start_learner(name)
-            growths.append(await stage.growth_steps(others, killed))
+            joins = asyncio.create_task(run.joins(name))
+            killed = run.signal(name, signal.SIGKILL)
+            run.start_learner(name)
+            growths.append(await run.growth_steps(others, killed))
             await joins
-    return [Figure("learner killed: others' longest gap grew by", "steps", growths, 2.0)]
+    return [Measurement("learner killed: others' longest gap grew by", "steps", growths, 2.0)]
 
 
-async def pause_the_syncer(folder: Path, tries: int) -> list[Figure]:
-    """SIGSTOP of the syncer that leads until another does, then SIGCONT: it must write nothing."""
+async def pause_the_syncer(folder: Path, tries: int) -> list[Measurement]:
+    """Pauses the leader until the standby takes over. Once resumed, it must write nothing."""
     stale, stood_down = [], 0
-    async with staged(folder) as stage:
+    async with failover_cluster(folder) as run:
         for number in range(tries):
-            await stage.follower.merges(2)
-            leader, fence = stage.leader, stage.follower.state.fence
-            said = stage.cluster.log(stage.process(leader)).count("standing down")
-            stage.signal(leader, signal.SIGSTOP)
-            taken = await stage.takeover(fence + 1)
+            await run.follower.merges(2)
+            leader, fence = run.leader, run.follower.state.fence
+            before = run.cluster.log(run.process(leader)).count("standing down")
+            run.signal(leader, signal.SIGSTOP)
+            taken = await run.takeover(fence + 1)
             if number % 2:
-                await stage.merge_under(fence + 1)
-            stage.signal(leader, signal.SIGCONT)
-            log = stage.process(leader)
+                await run.merge_under(fence + 1)
+            run.signal(leader, signal.SIGCONT)
+            log = run.process(leader)
             await until(
-                lambda log=log, said=said: stage.cluster.log(log).count("standing down") > said,
+                lambda log=log, before=before: run.cluster.log(log).count("standing down") > before,
                 f"{leader} stands down",
             )
             stood_down += 1
-            await stage.follower.merges(2)
-            later = stage.follower.tape[taken.position :]
+            await run.follower.merges(2)
+            later = run.follower.tape[taken.position :]
             stale.append(sum(envelope.fence <= fence for envelope in later))
-        fences = [envelope.fence for envelope in stage.follower.tape]
+        fences = [envelope.fence for envelope in run.follower.tape]
         assert fences == sorted(fences), "an older fence wrote after a newer one"
-        assert len(stage.follower.events_of(SyncerTookOver)) >= tries
+        assert len(run.follower.events_of(SyncerTookOver)) >= tries
     assert stood_down == tries
-    return [Figure("syncer stopped past its succession: stale facts", "", stale, 0.0, worst=True)]
+    return [Measurement("syncer paused until replaced: stale records", "", stale, 0.0, worst=True)]
 
 
 TRIALS = {

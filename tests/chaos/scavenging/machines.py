@@ -1,8 +1,8 @@
-"""Machines that come and go, one process each: started ahead or cold, let in, told to leave.
+"""Spot machines, simulated by one learner process each.
 
-A machine that is there is one whose process has loaded torch and built its model. That takes
-seconds, on a busy box many, and none of them is the run's; so the next process of a machine is
-started ahead and waits at a gate. A cold one is started only when its machine comes.
+Importing torch and building the model takes seconds that should not count against the run. A
+machine's next process is therefore started early and waits for a gate file. With `cold`, it is
+started only when the machine becomes available.
 """
 
 from __future__ import annotations
@@ -16,14 +16,14 @@ from pathlib import Path
 from decodiloco.local.plan import ProcessSpec, spot_processes
 from decodiloco.local.supervisor import Supervisor
 from tests.chaos.soak.journal import entries
-from tests.chaos.soak.stepping import lives_of
+from tests.chaos.soak.stepping import steps_by_incarnation
 from tests.support.process_cluster import until
 
 STEP_SECONDS_MAX = 240.0
 
 
-class Machines:
-    """The extra learners of a run, and how long each took to make a step and to leave."""
+class SpotMachines:
+    """The extra learners of a run, and how long each took to its first step and to exit."""
 
     def __init__(self, folder: Path, count: int, pace_seconds: float, cold: bool) -> None:
         self.roles = spot_processes(str(folder), count)
@@ -31,30 +31,34 @@ class Machines:
         self.left_seconds: list[float] = []
         self._folder, self._pace_seconds, self._cold = folder, pace_seconds, cold
         self._supervisor = Supervisor(folder / "spot", print)
-        self._lives = dict.fromkeys((role.id for role in self.roles), 0)
+        self._starts = dict.fromkeys((role.id for role in self.roles), 0)
         self._processes: dict[str, asyncio.Task[None]] = {}
 
     def prepare(self) -> None:
-        """Starts what may be started ahead."""
+        """Starts the processes early, unless `cold` is set."""
         for role in self.roles:
             if not self._cold:
                 self._start(role)
 
-    async def come(self, role: ProcessSpec) -> None:
-        """The machine is there until its process ends."""
-        begins, before = time.monotonic(), len(self._there(role))
+    async def join(self, role: ProcessSpec) -> None:
+        """Lets a machine's learner join, and waits until it exits."""
+        begins, before = time.monotonic(), len(self._step_times(role))
         if self._cold:
             self._start(role)
         process = self._processes[role.id]
         self._gate(role).touch()
         await until(
-            lambda: process.done() or len(self._there(role)) > before, role.id, STEP_SECONDS_MAX
+            lambda: process.done() or len(self._step_times(role)) > before,
+            role.id,
+            STEP_SECONDS_MAX,
         )
-        self.start_seconds += [life[0] - begins for life in self._there(role)[before:]]
+        self.start_seconds += [
+            incarnation[0] - begins for incarnation in self._step_times(role)[before:]
+        ]
         await process
 
-    async def go(self, role: ProcessSpec) -> None:
-        """SIGTERM, and SIGKILL to whoever takes longer than a spot machine's notice."""
+    async def preempt(self, role: ProcessSpec) -> None:
+        """Sends SIGTERM, then SIGKILL after a spot instance's notice period."""
         begins = time.monotonic()
         await self._supervisor.stop([role.name])
         self.left_seconds.append(time.monotonic() - begins)
@@ -63,7 +67,7 @@ class Machines:
             self._start(role)
 
     async def ended(self, seconds: float) -> None:
-        """Waits for those who train on to the end of the run, and stops those at the gate."""
+        """Waits for the learners that are training, and stops those that wait for their gate."""
         names = [role.name for role in self.roles if self._gate(role).exists()]
         await self._supervisor.wait_ended(names, seconds)
         await self.stop()
@@ -73,27 +77,31 @@ class Machines:
         await asyncio.gather(*self._processes.values(), return_exceptions=True)
 
     def _start(self, role: ProcessSpec) -> None:
-        self._lives[role.id] += 1
-        module, *words = trainee(self._folder, role.id, self._pace_seconds)
-        arguments = (*words, "--gate", str(self._gate(role)))
+        self._starts[role.id] += 1
+        module, *options = learner_command(self._folder, role.id, self._pace_seconds)
+        arguments = (*options, "--gate", str(self._gate(role)))
         process = self._supervisor.keep_running(replace(role, module=module, arguments=arguments))
         self._processes[role.id] = asyncio.create_task(process)
 
     def _gate(self, role: ProcessSpec) -> Path:
-        """The file that lets the newest process of a machine in."""
-        return self._folder / f"{role.id}-{self._lives[role.id]}.gate"
+        """The file whose creation lets a machine's newest process join."""
+        return self._folder / f"{role.id}-{self._starts[role.id]}.gate"
 
-    def _there(self, role: ProcessSpec) -> Sequence[Sequence[float]]:
-        return lives_there(self._folder, role.id)
-
-
-def lives_there(folder: Path, name: str) -> list[list[float]]:
-    """The moments at which each life of a learner made its steps, lives with a step only."""
-    return [life for life in lives_of(entries(folder / "steps" / f"{name}.jsonl")) if life]
+    def _step_times(self, role: ProcessSpec) -> Sequence[Sequence[float]]:
+        return step_times(self._folder, role.id)
 
 
-def trainee(folder: Path, name: str, pace_seconds: float) -> list[str]:
-    """Module and words of a learner with a pace."""
+def step_times(folder: Path, name: str) -> list[list[float]]:
+    """The step times of each incarnation of a learner that made at least one step."""
+    return [
+        incarnation
+        for incarnation in steps_by_incarnation(entries(folder / "steps" / f"{name}.jsonl"))
+        if incarnation
+    ]
+
+
+def learner_command(folder: Path, name: str, pace_seconds: float) -> list[str]:
+    """The module and arguments of a paced learner."""
     module, config = "tests.chaos.soak.learner", str(folder / "run.toml")
     pace = str(pace_seconds)
-    return [module, "--config", config, "--id", name, "--seat", name, "--pace", pace]
+    return [module, "--config", config, "--id", name, "--slot", name, "--pace", pace]

@@ -1,8 +1,8 @@
-"""A run of real processes whose extra learners come and go, and the time it takes to a budget.
+"""One run with spot learners, timed until it reaches a token budget.
 
-Learners compute for some milliseconds and wait for the rest of their pace, so the machine's cores
-are not what is measured. Extra learners join when their stay begins, and are told to leave by
-SIGTERM when it is over: what joining and leaving take counts against them.
+Learners sleep for most of each step, so the number of cores does not affect the result. Extra
+learners join when they become available and get SIGTERM when their time is up. The time for joining
+and leaving counts against them.
 """
 
 from __future__ import annotations
@@ -23,9 +23,9 @@ from streams.events import LearnerLeft, RunClosed, RunClosing
 from tests.chaos.cluster import (
     watch,
 )
-from tests.chaos.scavenging.machines import Machines, lives_there, trainee
+from tests.chaos.scavenging.machines import SpotMachines, learner_command, step_times
 from tests.chaos.soak.stepping import gaps_of, stepping
-from tests.support.hostile_learner import Follower
+from tests.support.hostile_learner import RunObserver
 from tests.support.process_cluster import ProcessCluster, until
 
 START_SECONDS_MAX = 240.0
@@ -36,10 +36,10 @@ TOKENS_PER_STEP = SEQUENCES * MODEL["context"]
 
 
 @dataclass(frozen=True, slots=True)
-class Asked:
-    """A base of learners, how long it alone takes to the budget, and in how many days and nights.
+class TrialOptions:
+    """The `base` learners alone need `budget_seconds`. Extra learners come `nights` times.
 
-    A learner makes a step each `pace_seconds`. `cold`: a process is started when its machine comes.
+    A step takes `pace_seconds`. With `cold`, processes are not started early.
     """
 
     base: int
@@ -54,14 +54,13 @@ class Asked:
 
 
 @dataclass(slots=True)
-class Scavenged:
-    """What one run came to, with each start of an extra learner and each leave.
+class TrialResult:
+    """The timings of one run.
 
-    `start_seconds`: from the beginning of its stay to its first step; `left_seconds`: from SIGTERM
-    to the end of the process.
+    `start_seconds`: from availability to the first step. `left_seconds`: from SIGTERM to exit.
     """
 
-    asked: Asked
+    options: TrialOptions
     extra: int
     seconds: float = 0.0
     start_seconds: list[float] = field(default_factory=list)
@@ -71,62 +70,66 @@ class Scavenged:
 
     @property
     def ideal(self) -> float:
-        return ideal_time_by_work(self.asked.base, self.extra)
+        return ideal_time_by_work(self.options.base, self.extra)
 
     @property
     def with_starts(self) -> float:
-        """What the model of `replay goodput` says to newcomers that take as long to start."""
+        """The relative time that `replay goodput` predicts with the measured start-up delay."""
         begun = statistics.fmean(self.start_seconds) if self.start_seconds else 0.0
-        there = nights(self.asked, self.extra)
+        availability = nights(self.options, self.extra)
         return simulate_decoupled(
-            self.asked.base, there, self.asked.budget_seconds, begun
+            self.options.base, availability, self.options.budget_seconds, begun
         ).relative_time
 
 
-def nights(asked: Asked, extra: int) -> Availability:
+def nights(options: TrialOptions, extra: int) -> Availability:
     """Extra learners during half of the work of each night, as in the paper's section 5.3."""
-    return extra_by_work(asked.base, extra, asked.budget_seconds / asked.nights)
+    return extra_by_work(options.base, extra, options.budget_seconds / options.nights)
 
 
-async def scavenge(folder: Path, asked: Asked, extra: int, proved: bool = False) -> Scavenged:
-    """Runs to the budget; `proved`: its tape is held against every stored byte, too."""
-    told = Scavenged(asked, extra)
+async def scavenge(
+    folder: Path, options: TrialOptions, extra: int, verify: bool = False
+) -> TrialResult:
+    """Runs until the budget is reached, and optionally verifies the tape and all blobs."""
+    result = TrialResult(options, extra)
     await asyncio.to_thread(folder.mkdir, parents=True)
-    cluster = await asyncio.to_thread(lambda: ProcessCluster(folder, **settings(asked)))
+    cluster = await asyncio.to_thread(lambda: ProcessCluster(folder, **settings(options)))
     with cluster:
         async with watch(cluster.config) as follower:
             cluster.start("syncer", "one")
-            base = learner_ids(asked.base)
+            base = learner_ids(options.base)
             for name in base:
-                cluster.launch(name, *trainee(folder, name, asked.pace_seconds))
+                cluster.launch(name, *learner_command(folder, name, options.pace_seconds))
             begun = await first_steps(folder, base)
-            await accompany(folder, follower, told, begun)
+            await run_spot_machines(folder, follower, result, begun)
             for name in base:
                 assert await cluster.ended(name, END_SECONDS_MAX) == 0, cluster.log(name)
-            told.preempted = sum(
+            result.preempted = sum(
                 left.reason == "preempted" for left in follower.events_of(LearnerLeft)
             )
-        if proved:
+        if verify:
             assert (await asyncio.to_thread(cluster.verified))["ok"]
-    told.stepping_share = share_of_stepping(folder, base, asked.pace_seconds)
-    return told
+    result.stepping_share = share_of_stepping(folder, base, options.pace_seconds)
+    return result
 
 
-async def accompany(folder: Path, follower: Follower, told: Scavenged, begun: float) -> None:
-    """Lets the extra learners come and go until the budget is reached, and all end."""
-    machines = Machines(folder, told.extra, told.asked.pace_seconds, told.asked.cold)
-    told.start_seconds, told.left_seconds = machines.start_seconds, machines.left_seconds
+async def run_spot_machines(
+    folder: Path, follower: RunObserver, result: TrialResult, begun: float
+) -> None:
+    """Starts and preempts extra learners until the budget is reached and the run is closed."""
+    machines = SpotMachines(folder, result.extra, result.options.pace_seconds, result.options.cold)
+    result.start_seconds, result.left_seconds = machines.start_seconds, machines.left_seconds
     machines.prepare()
-    there = nights(told.asked, told.extra)
-    visits = run_spot_learners(there, machines.roles, machines.come, machines.go, begun)
+    availability = nights(result.options, result.extra)
+    visits = run_spot_learners(availability, machines.roles, machines.join, machines.preempt, begun)
     visiting = asyncio.create_task(visits)
     reached = asyncio.create_task(follower.wait_for(RunClosing, seconds=math.inf))
     try:
-        running = [reached, visiting] if told.extra else [reached]
+        running = [reached, visiting] if result.extra else [reached]
         await asyncio.wait(running, return_when=asyncio.FIRST_COMPLETED)
         if not reached.done():
             visiting.result()
-        told.seconds = time.monotonic() - begun
+        result.seconds = time.monotonic() - begun
         visiting.cancel()
         await follower.wait_for(RunClosed)
         await machines.ended(END_SECONDS_MAX)
@@ -138,26 +141,28 @@ async def accompany(folder: Path, follower: Follower, told: Scavenged, begun: fl
 
 
 async def first_steps(folder: Path, base: Sequence[str]) -> float:
-    """When the base's learners began, on the mean: they do not begin at one moment."""
-    await until(lambda: all(lives_there(folder, name) for name in base), "steps", START_SECONDS_MAX)
-    return statistics.fmean(lives_there(folder, name)[0][0] for name in base)
+    """The mean time of the base learners' first steps."""
+    await until(lambda: all(step_times(folder, name) for name in base), "steps", START_SECONDS_MAX)
+    return statistics.fmean(step_times(folder, name)[0][0] for name in base)
 
 
 def share_of_stepping(folder: Path, names: Sequence[str], pace_seconds: float) -> float:
-    """Part of these learners' time that was not stalled: 1 if the machine was never too busy."""
-    lives = [life for name in names for life in lives_there(folder, name)]
-    return stepping([gap for life in lives for gap in gaps_of(life, ())], pace_seconds).share
+    """The fraction of these learners' time without stalls: 1 on an idle machine."""
+    incarnations = [incarnation for name in names for incarnation in step_times(folder, name)]
+    return stepping(
+        [gap for incarnation in incarnations for gap in gaps_of(incarnation, ())], pace_seconds
+    ).share
 
 
-def settings(asked: Asked) -> dict[str, object]:
-    """What differs from the tiny run: the size, the pace, and the end."""
+def settings(options: TrialOptions) -> dict[str, object]:
+    """Overrides of the `tiny` run: model size, pace and token budget."""
     return {
         "name": "scavenging",
         "inner_steps": 4,
-        "learners_min": asked.base,
-        "window": {"step_seconds": asked.pace_seconds, "upload_seconds": 0.05},
-        "times": {},  # a run's default waits
+        "learners_min": options.base,
+        "window": {"step_seconds": options.pace_seconds, "upload_seconds": 0.05},
+        "times": {},  # the default time-outs
         "model": MODEL,
         "training": {"shards": 16, "batch_sequences": SEQUENCES, "checkpoint_steps": 64},
-        "end": {"tokens": asked.budget_tokens},
+        "end": {"tokens": options.budget_tokens},
     }

@@ -1,7 +1,4 @@
-"""What must hold after a soak: the tape against the journals, the invariants, the proof, the end.
-
-Each check gives figures with their bounds. Knows tapes, stores and journals; no process.
-"""
+"""The checks after a soak, on the tape, store and journals. Each returns figures with bounds."""
 
 from __future__ import annotations
 
@@ -35,10 +32,10 @@ Identity = tuple[str, str, object, object]
 
 
 @dataclass(frozen=True, slots=True)
-class Figure:
-    """One line of the report: what was found, and what it must be.
+class SoakFigure:
+    """One line of the report: a value and its bound.
 
-    A `timed` one depends on the machine, too: it is a measurement, and no test.
+    A `timed` figure also depends on the machine, so tests do not assert it.
     """
 
     name: str
@@ -50,27 +47,27 @@ class Figure:
 
 
 @dataclass(frozen=True, slots=True)
-class Heard:
-    """An acknowledged word: which, and its letters: each one's sequence and what it had seen."""
+class AcknowledgedMessage:
+    """An acknowledged message, with (inbox sequence, tape position seen) of each stored copy."""
 
     identity: Identity
-    letters: tuple[tuple[int, int], ...]
+    copies: tuple[tuple[int, int], ...]
 
 
-def words_of(folder: Path) -> list[Heard]:
-    """All words that inboxes acknowledged, each once, from the publishers' journals."""
-    letters: dict[Identity, set[tuple[int, int]]] = {}
+def acknowledged_messages(folder: Path) -> list[AcknowledgedMessage]:
+    """Reads the distinct acknowledged messages from the senders' journals."""
+    copies: dict[Identity, set[tuple[int, int]]] = {}
     for path in sorted((folder / "journals").glob("inbox-*.jsonl")):
         for entry in entries(path):
-            life = entry.get("nonce", entry.get("life"))
-            identity = (entry["kind"], entry["speaker"], life, entry.get("said"))
-            letter = (entry["acknowledged"], entry.get("seen", 0))
-            letters.setdefault(identity, set()).add(letter)
-    return [Heard(key, tuple(sorted(letters[key]))) for key in sorted(letters, key=str)]
+            incarnation = entry.get("nonce", entry.get("life"))
+            identity = (entry["kind"], entry["speaker"], incarnation, entry.get("said"))
+            copy = (entry["acknowledged"], entry.get("seen", 0))
+            copies.setdefault(identity, set()).add(copy)
+    return [AcknowledgedMessage(key, tuple(sorted(copies[key]))) for key in sorted(copies, key=str)]
 
 
 def appends_of(folder: Path) -> tuple[dict[bytes, int], dict[bytes, int]]:
-    """Digest to position of every record that a syncer sent, and of those it was told of."""
+    """Maps digest to position for the attempted appends, and for the acknowledged ones."""
     attempted: dict[bytes, int] = {}
     acknowledged: dict[bytes, int] = {}
     for path in sorted((folder / "journals").glob("tape-*.jsonl")):
@@ -82,7 +79,7 @@ def appends_of(folder: Path) -> tuple[dict[bytes, int], dict[bytes, int]]:
 
 
 def identity_on_tape(event: Event) -> Identity | None:
-    """The word that a fact was, if it was one. An offer and its refusal are the same word."""
+    """Identifies the message that an event records, if any. A refusal stands for its offer."""
     match event:
         case LearnerJoined():
             return (event.kind, event.learner, event.nonce.hex(), None)
@@ -98,22 +95,24 @@ def identity_on_tape(event: Event) -> Identity | None:
             return None
 
 
-def words_lost(heard: Sequence[Heard], tape: Sequence[Envelope]) -> tuple[list[str], list[str]]:
-    """Acknowledged words that do not stand on the tape, and words that stand there twice.
+def lost_and_duplicated(
+    messages: Sequence[AcknowledgedMessage], tape: Sequence[Envelope]
+) -> tuple[list[str], list[str]]:
+    """Returns acknowledged messages that are missing from the tape, and those recorded twice.
 
-    Only these may be missing: what a life said behind its successor's join in the inbox, a join
-    that had not seen a join before it, and words but farewells behind the run's close.
+    A message may be missing only if it follows the join of a newer incarnation in the inbox, is a
+    join that had not seen the previous join, or follows the close and is not a `LearnerLeft`.
     """
-    standing: dict[Identity, int] = {}
+    recorded: dict[Identity, int] = {}
     twice: list[str] = []
-    lives: dict[str, list[tuple[int, int]]] = {}
+    incarnations: dict[str, list[tuple[int, int]]] = {}
     closed, read_to = False, 0
     for envelope in tape:
         identity = identity_on_tape(envelope.event)
         if identity is not None:
-            if identity in standing and not _of_old_life(envelope.event):
-                twice.append(f"{identity} at {standing[identity]} and {envelope.position}")
-            standing[identity] = envelope.position
+            if identity in recorded and not _of_old_incarnation(envelope.event):
+                twice.append(f"{identity} at {recorded[identity]} and {envelope.position}")
+            recorded[identity] = envelope.position
         closed = closed or isinstance(envelope.event, RunClosed)
         if envelope.source is None:
             continue
@@ -121,77 +120,77 @@ def words_lost(heard: Sequence[Heard], tape: Sequence[Envelope]) -> tuple[list[s
             read_to = max(read_to, envelope.source.sequence)
         if isinstance(envelope.event, LearnerJoined):
             joined = (envelope.position, envelope.source.sequence)
-            lives.setdefault(envelope.event.learner, []).append(joined)
+            incarnations.setdefault(envelope.event.learner, []).append(joined)
     lost = []
-    for word in heard:
-        joins = lives.get(word.identity[1], ())
-        late = read_to if closed and word.identity[0] != "learner_left" else None
-        if word.identity not in standing and not all(
-            _excused(word.identity, letter, joins, late) for letter in word.letters
+    for message in messages:
+        joins = incarnations.get(message.identity[1], ())
+        late = read_to if closed and message.identity[0] != "learner_left" else None
+        if message.identity not in recorded and not all(
+            _excused(message.identity, copy, joins, late) for copy in message.copies
         ):
-            lost.append(f"{word.identity} in letters {word.letters}")
+            lost.append(f"{message.identity} in copies {message.copies}")
     return lost, twice
 
 
-def _of_old_life(event: Event) -> bool:
-    """A late copy of a word of a life that is over: recorded as refused, and counted by nobody."""
+def _of_old_incarnation(event: Event) -> bool:
+    """Whether this refuses a late copy from an old incarnation, which is not a duplicate."""
     return isinstance(event, DeltaRefused) and event.reason.startswith("old incarnation")
 
 
 def _excused(
     identity: Identity,
-    letter: tuple[int, int],
+    copy: tuple[int, int],
     joins: Iterable[tuple[int, int]],
     late: int | None,
 ) -> bool:
-    """Whether a letter may have been passed over; `late` is the last one read before the close."""
-    sequence, seen = letter
+    """Whether the syncer may skip this copy. `late` is the last sequence read before the close."""
+    sequence, seen = copy
     if late is not None and sequence > late:
         return True
-    kind, _, life, _ = identity
-    newer_than = seen if kind == "learner_joined" else life
+    kind, _, incarnation, _ = identity
+    newer_than = seen if kind == "learner_joined" else incarnation
     assert isinstance(newer_than, int)
     return any(position > newer_than and earlier < sequence for position, earlier in joins)
 
 
-def invariants_hold(place: TapeSource, folder: Path) -> tuple[Figure, Mapping[str, int]]:
-    """Every invariant over facts and bytes, with the journals of the syncers."""
+def invariants_hold(source: TapeSource, folder: Path) -> tuple[SoakFigure, Mapping[str, int]]:
+    """Checks every invariant on the tape, the blobs and the syncers' journals."""
     invariants: InvariantChecker | None = None
     try:
-        for envelope in place.envelopes():
+        for envelope in source.envelopes():
             if invariants is None:
-                opened = opening_event(envelope, place)
-                store = place.open_store(opened)
+                opened = opening_event(envelope, source)
+                store = source.open_store(opened)
                 invariants = InvariantChecker(read_opening(store, opened), store)
             invariants.check(envelope)
         assert invariants is not None, "a soak's tape is not empty"
         invariants.finish(*appends_of(folder))
     except InvariantBroken as broken:
-        return Figure("invariants", "one broke", "all hold", False, str(broken)), {}
+        return SoakFigure("invariants", "one broke", "all hold", False, str(broken)), {}
     counts = {name: count for name, count in sorted(invariants.counts().items()) if count}
-    return Figure("invariants", f"{len(counts)} checked, all hold", "all hold", True), counts
+    return SoakFigure("invariants", f"{len(counts)} checked, all hold", "all hold", True), counts
 
 
-def proved(place: TapeSource) -> tuple[Figure, Figure, VerificationResult]:
-    """`replay verify`, in this process; and its table of fates, added up."""
-    proof = verify_run(place, 1, ignore_progress)
+def verification_figures(source: TapeSource) -> tuple[SoakFigure, SoakFigure, VerificationResult]:
+    """Runs `replay verify` in this process and checks that the token accounts add up."""
+    proof = verify_run(source, 1, ignore_progress)
     difference = proof.first_difference
-    told = "" if difference is None else f"position {difference.position}: {difference.what}"
-    found = f"{proof.merges_checked} of {proof.merges} merges, {proof.events} facts"
-    verified = Figure("replay verify", found, "agrees", proof.ok and proof.closed, told)
+    detail = "" if difference is None else f"position {difference.position}: {difference.what}"
+    found = f"{proof.merges_checked} of {proof.merges} merges, {proof.events} events"
+    verified = SoakFigure("replay verify", found, "agrees", proof.ok and proof.closed, detail)
     odd = [
         f"{row.learner}, fragment {row.fragment}: {row.tokens_by_outcome} of {row.trained}"
         for row in proof.token_accounts
         if sum(row.tokens_by_outcome[name] for name in COLUMNS) != row.trained
     ]
     rows = f"{len(proof.token_accounts) - len(odd)} of {len(proof.token_accounts)} rows"
-    adds_up = Figure(
+    adds_up = SoakFigure(
         "tokens add up", rows, "all", bool(proof.token_accounts) and not odd, "; ".join(odd)
     )
     return verified, adds_up, proof
 
 
-def ended_alike(tape: Sequence[Envelope], learners: Sequence[str]) -> Figure:
+def same_final_model(tape: Sequence[Envelope], learners: Sequence[str]) -> SoakFigure:
     """Every learner left with exactly the model that the run was closed with."""
     closed = [each.event for each in tape if isinstance(each.event, RunClosed)]
     left = {
@@ -200,7 +199,7 @@ def ended_alike(tape: Sequence[Envelope], learners: Sequence[str]) -> Figure:
         if isinstance(each.event, LearnerLeft) and each.event.reason == "finished"
     }
     same = [name for name in learners if closed and left.get(name) == closed[0].digest]
-    return Figure(
+    return SoakFigure(
         "learners that end with the run's model",
         f"{len(same)} of {len(learners)}",
         "all",
@@ -209,29 +208,29 @@ def ended_alike(tape: Sequence[Envelope], learners: Sequence[str]) -> Figure:
     )
 
 
-def said_before(tape: Sequence[Envelope], faults: int) -> Figure:
-    """Each fault that was carried out stands on the tape as a hardship."""
-    told = sum(isinstance(each.event, HardshipInjected) for each in tape)
-    return Figure("faults that the tape names", f"{told} of {faults}", "all", told == faults)
+def faults_recorded(tape: Sequence[Envelope], faults: int) -> SoakFigure:
+    """Every injected fault is recorded on the tape."""
+    count = sum(isinstance(each.event, HardshipInjected) for each in tape)
+    return SoakFigure("faults recorded on the tape", f"{count} of {faults}", "all", count == faults)
 
 
-def none_lost(folder: Path, tape: Sequence[Envelope]) -> list[Figure]:
-    """The tape against the journals of all who spoke and all who wrote."""
-    heard = words_of(folder)
-    lost, twice = words_lost(heard, tape)
+def none_lost(folder: Path, tape: Sequence[Envelope]) -> list[SoakFigure]:
+    """Compares the tape with the journals of all senders and syncers."""
+    messages = acknowledged_messages(folder)
+    lost, twice = lost_and_duplicated(messages, tape)
     attempted, acknowledged = appends_of(folder)
-    standing = {envelope.digest for envelope in tape}
-    gone = sum(digest not in standing for digest in acknowledged)
+    recorded = {envelope.digest for envelope in tape}
+    gone = sum(digest not in recorded for digest in acknowledged)
     return [
-        Figure(
-            f"acknowledged words lost, of {len(heard)}", str(len(lost)), "0", not lost,
+        SoakFigure(
+            f"acknowledged messages lost, of {len(messages)}", str(len(lost)), "0", not lost,
             "; ".join(lost[:3]),
         ),
-        Figure("words on the tape twice", str(len(twice)), "0", not twice, "; ".join(twice[:3])),
-        Figure(
+        SoakFigure("duplicate messages", str(len(twice)), "0", not twice, "; ".join(twice[:3])),
+        SoakFigure(
             f"acknowledged records lost, of {len(acknowledged)}", str(gone), "0", gone == 0
         ),
-        Figure(
+        SoakFigure(
             "records that nobody sent",
             str(sum(each.digest not in attempted for each in tape[1:])),
             "0",

@@ -1,6 +1,6 @@
-"""The twin of a soak: the same run at the same pace beside it, which nobody hurts.
+"""The control run of a soak: the same config, at the same time, without faults.
 
-Its model is looked at as it stood when it had trained as many tokens as the soak in the end.
+Its loss is evaluated at the token count at which the soak ended.
 """
 
 from __future__ import annotations
@@ -24,31 +24,31 @@ from streams.errors import Trouble
 from streams.events import RoundOpened
 from streams.nats_connection import connect
 from streams.nats_server import NatsServer
-from tests.chaos.soak.processes import Processes
+from tests.chaos.soak.processes import SoakProcesses
 from tests.chaos.soak.settings import LEARNERS, PACE_SECONDS, SYNCERS, tables
-from tests.chaos.soak.watcher import Watcher
+from tests.chaos.soak.watcher import SoakWatcher
 
-NAME = "twin"
+NAME = "control"
 
 
 @asynccontextmanager
-async def twin(folder: Path) -> AsyncIterator[Watcher]:
-    """Runs a twin in this folder while the body runs; then its tape is `run.tape` there."""
+async def control_run(folder: Path) -> AsyncIterator[SoakWatcher]:
+    """Runs the control in this folder. On exit, records its tape there as `run.tape`."""
     server = await asyncio.to_thread(NatsServer.start, folder / "nats")
-    processes = Processes(folder / "logs")
+    processes = SoakProcesses(folder / "logs")
     try:
         here = {"nats": server.url, "store": f"file://{folder}/store"}
         config = write_config(folder, {"run": tables(NAME), "here": here})
         await asyncio.to_thread(open_run, config, build_gpt(config.run.model))
-        words = ("--config", str(folder / "run.toml"))
+        arguments = ("--config", str(folder / "run.toml"))
         for name in SYNCERS[:1]:
-            seat = ("-m", "tests.chaos.soak.syncer", *words, "--id", name, "--seat", name)
-            processes.take(name, seat)
+            slot = ("-m", "tests.chaos.soak.syncer", *arguments, "--id", name, "--slot", name)
+            processes.start(name, slot)
         for name in LEARNERS:
-            seat = ("-m", "tests.chaos.soak.learner", *words, "--id", name, "--seat", name)
-            processes.take(name, (*seat, "--pace", str(PACE_SECONDS)))
+            slot = ("-m", "tests.chaos.soak.learner", *arguments, "--id", name, "--slot", name)
+            processes.start(name, (*slot, "--pace", str(PACE_SECONDS)))
         connection = await connect(server.url, "watcher")
-        watcher = Watcher(connection, NAME)
+        watcher = SoakWatcher(connection, NAME)
         watching = asyncio.create_task(watcher.follow())
         try:
             yield watcher
@@ -65,11 +65,11 @@ async def twin(folder: Path) -> AsyncIterator[Watcher]:
 
 
 def position_at(tokens: int, tape: Iterable[Envelope]) -> int:
-    """Where a run had trained so many tokens, as its rounds tell; Trouble if it never had."""
+    """The position of the first round with this many tokens trained. Raises Trouble if none."""
     for envelope in tape:
         if isinstance(envelope.event, RoundOpened) and envelope.event.tokens >= tokens:
             return envelope.position
-    raise Trouble(f"the twin never trained {tokens:,} tokens; see its logs")
+    raise Trouble(f"the control run never trained {tokens:,} tokens; see its logs")
 
 
 def loss_of(config: Config, state: StateAt) -> float:
@@ -81,8 +81,8 @@ def loss_of(config: Config, state: StateAt) -> float:
     return held_out_loss(gpt, corpus, run.training.evaluate_tokens)
 
 
-def loss_beside(config: Config, tokens: int, folder: Path) -> float:
-    """The loss of the twin in this folder when it had trained so many tokens."""
+def control_loss(config: Config, tokens: int, folder: Path) -> float:
+    """The loss of the control run in this folder after this many tokens."""
     position = position_at(tokens, find_source(folder / "run.tape").envelopes())
     state = state_at(folder / "run.tape", position)
     try:

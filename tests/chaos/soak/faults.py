@@ -1,7 +1,7 @@
-"""How each kind of fault strikes an arena, and how it is taken back. One method a kind.
+"""Injects and reverts each kind of fault.
 
-A strike returns when it is over: everything it did is undone by then, or undoes itself, as a
-killed process does whose seat is taken again.
+A method returns when its fault has been reverted or will heal without help, as when a killed
+process is restarted.
 """
 
 from __future__ import annotations
@@ -12,8 +12,8 @@ from random import Random
 
 from decodiloco.errors import ConfigInvalid
 from tests.chaos.soak import network_faults
-from tests.chaos.soak.cluster import ENTER_SECONDS_MAX, PREFIX, Arena
-from tests.chaos.soak.plan import BY_NAME, Strike
+from tests.chaos.soak.cluster import ENTER_SECONDS_MAX, PREFIX, SoakCluster
+from tests.chaos.soak.plan import BY_NAME, PlannedFault
 from tests.chaos.soak.settings import LEARNERS, ROGUE, SYNCERS
 from tests.contract.proxy import Hardship, Refusal
 
@@ -26,48 +26,46 @@ POISONS = {
     "poison: another shape": "shape",
 }
 
-Act = Callable[[Strike, Random], Awaitable[None]]
+Act = Callable[[PlannedFault, Random], Awaitable[None]]
 
 
-class Strikes:
-    """Faults for one arena."""
-
-    def __init__(self, arena: Arena) -> None:
-        self._arena = arena
-        self._processes = arena.processes
+class FaultInjector:
+    def __init__(self, cluster: SoakCluster) -> None:
+        self._cluster = cluster
+        self._processes = cluster.processes
         self._acts = self._all_acts()
-        assert sorted(self._acts) == sorted(BY_NAME), "every kind has its act"
+        assert sorted(self._acts) == sorted(BY_NAME), "a fault kind has no handler"
 
     def why_not(self, kind: str) -> str:
-        """Why this kind cannot strike here; empty when it can."""
-        servers = self._arena.servers
+        """Why this fault cannot be injected on this machine, or an empty string."""
+        servers = self._cluster.servers
         disks = {
             "nats-server's disk is full": servers.nats_disk,
             "the store's disk is full": servers.store_disk,
         }
         return disks[kind].why_not if kind in disks else ""
 
-    async def carry_out(self, strike: Strike) -> None:
-        """Strikes, lasts, and is taken back."""
-        if strike.kind not in self._acts:
-            raise ConfigInvalid(f"{strike.kind!r} is no kind of fault")
-        await self._acts[strike.kind](strike, Random(strike.seed))
+    async def inject(self, fault: PlannedFault) -> None:
+        """Injects a fault, waits for its duration and reverts it."""
+        if fault.kind not in self._acts:
+            raise ConfigInvalid(f"{fault.kind!r} is no kind of fault")
+        await self._acts[fault.kind](fault, Random(fault.seed))
 
     def _all_acts(self) -> dict[str, Act]:
-        arena, leader = self._arena, self._arena.leader
+        cluster, leader = self._cluster, self._cluster.leader
         return {
-            "kill a learner": lambda strike, _: self._empty([strike.target], strike),
-            "kill the leading syncer": lambda strike, _: self._empty([leader()], strike),
-            "kill the standby": lambda strike, _: self._empty([arena.standby()], strike),
-            "kill both syncers": lambda strike, _: self._empty(SYNCERS, strike),
-            "kill all learners": lambda strike, _: self._empty(LEARNERS, strike),
-            "kill half of the learners": lambda strike, chance: self._empty(
-                chance.sample(LEARNERS, len(LEARNERS) // 2), strike
+            "kill a learner": lambda fault, _: self._kill([fault.target], fault),
+            "kill the leading syncer": lambda fault, _: self._kill([leader()], fault),
+            "kill the standby": lambda fault, _: self._kill([cluster.standby()], fault),
+            "kill both syncers": lambda fault, _: self._kill(SYNCERS, fault),
+            "kill all learners": lambda fault, _: self._kill(LEARNERS, fault),
+            "kill half of the learners": lambda fault, rng: self._kill(
+                rng.sample(LEARNERS, len(LEARNERS) // 2), fault
             ),
             "kill everything": self._kill_everything,
             "spot notice to a learner": self._notice,
-            "stop the leading syncer": lambda strike, _: self._pause(leader(), strike),
-            "stop a learner": lambda strike, _: self._pause(strike.target, strike),
+            "stop the leading syncer": lambda fault, _: self._pause(leader(), fault),
+            "stop a learner": lambda fault, _: self._pause(fault.target, fault),
             "slow a learner": self._slow,
             "clone a learner": self._clone,
             "a second syncer of one id": self._second_syncer,
@@ -77,208 +75,211 @@ class Strikes:
             "nats-server's disk is full": self._fill_nats,
             "the store's disk is full": self._fill_store,
             "kill the store": self._kill_store,
-            "the store answers 500": lambda strike, _: self._store(
-                strike, refusal=network_faults.refusing("500")
+            "the store answers 500": lambda fault, _: self._store(
+                fault, refusal=network_faults.refusing("500")
             ),
-            "the store answers 503": lambda strike, _: self._store(
-                strike, refusal=network_faults.refusing("503")
+            "the store answers 503": lambda fault, _: self._store(
+                fault, refusal=network_faults.refusing("503")
             ),
-            "the store is slow": lambda strike, _: self._store(
-                strike, network_faults.slow(arena.proxy.closed)
+            "the store is slow": lambda fault, _: self._store(
+                fault, network_faults.slow(cluster.proxy.closed)
             ),
-            "answers of the store are cut": lambda strike, _: self._store(
-                strike, network_faults.cut()
+            "answers of the store are cut": lambda fault, _: self._store(
+                fault, network_faults.cut()
             ),
-            "answers to puts are lost": lambda strike, _: self._store(
-                strike, network_faults.lose_answers()
+            "answers to puts are lost": lambda fault, _: self._store(
+                fault, network_faults.lose_answers()
             ),
-            "deltas vanish": self._spoil_deltas,
-            "deltas are altered": self._spoil_deltas,
-            "words come twice": self._repeat,
-            "old words come late": self._repeat,
-            "a learner's line is slow": self._delay,
-            "a learner's line is cut": lambda strike, _: self._cut(strike.target, strike),
-            "a learner hears nothing": self._deafen,
-            "the leading syncer's line is cut": lambda strike, _: self._cut(leader(), strike),
+            "deltas vanish": self._corrupt_deltas,
+            "deltas are altered": self._corrupt_deltas,
+            "messages are duplicated": self._repeat,
+            "old messages are replayed": self._repeat,
+            "a learner's connection is slow": self._delay,
+            "a learner's connection is cut": lambda fault, _: self._cut(fault.target, fault),
+            "a learner receives nothing": self._deafen,
+            "the leading syncer's connection is cut": lambda fault, _: self._cut(leader(), fault),
             **dict.fromkeys(POISONS, self._poison),
         }
 
-    async def _empty(self, names: Sequence[str], strike: Strike) -> None:
-        """Kills, and leaves the seats empty for so long."""
+    async def _kill(self, names: Sequence[str], fault: PlannedFault) -> None:
+        """Kills processes and delays their restart by the fault's duration."""
         for name in names:
             self._processes.hold(name)
             self._processes.kill(name)
         try:
-            await asyncio.sleep(strike.seconds)
+            await asyncio.sleep(fault.seconds)
         finally:
             for name in names:
-                self._processes.let(name)
+                self._processes.release(name)
 
-    async def _kill_everything(self, strike: Strike, _: Random) -> None:
-        servers = self._arena.servers
+    async def _kill_everything(self, fault: PlannedFault, _: Random) -> None:
+        servers = self._cluster.servers
         servers.nats.kill()
         servers.kill_store()
-        everyone = [name for name, seat in self._processes.seats.items() if seat.kept]
-        await self._empty(everyone, strike)
+        everyone = [name for name, slot in self._processes.slots.items() if slot.restart]
+        await self._kill(everyone, fault)
         await asyncio.to_thread(servers.start_nats)
         await self._start_store()
 
-    async def _notice(self, strike: Strike, _: Random) -> None:
-        self._processes.hold(strike.target)
-        self._processes.ask_to_leave(strike.target)
+    async def _notice(self, fault: PlannedFault, _: Random) -> None:
+        self._processes.hold(fault.target)
+        self._processes.terminate(fault.target)
         try:
-            await asyncio.sleep(strike.seconds)
+            await asyncio.sleep(fault.seconds)
         finally:
-            self._processes.let(strike.target)
+            self._processes.release(fault.target)
 
-    async def _pause(self, name: str, strike: Strike) -> None:
+    async def _pause(self, name: str, fault: PlannedFault) -> None:
         self._processes.pause(name)
         try:
-            await asyncio.sleep(strike.seconds)
+            await asyncio.sleep(fault.seconds)
         finally:
             self._processes.resume(name)
 
-    async def _slow(self, strike: Strike, chance: Random) -> None:
-        await self._processes.slow(strike.target, chance.uniform(2.0, 10.0), strike.seconds)
+    async def _slow(self, fault: PlannedFault, rng: Random) -> None:
+        await self._processes.slow(fault.target, rng.uniform(2.0, 10.0), fault.seconds)
 
-    async def _clone(self, strike: Strike, _: Random) -> None:
-        """Another process of the same id; the first ends, is started again and ends the clone."""
-        seat = f"{strike.target}-clone"
+    async def _clone(self, fault: PlannedFault, _: Random) -> None:
+        """Starts a duplicate. The original exits, is restarted, and replaces the duplicate."""
+        slot = f"{fault.target}-clone"
         try:
-            with self._arena.entering(f"steps/{seat}.jsonl") as entered:
-                self._arena.start_learner(strike.target, seat)
+            with self._cluster.entering(f"steps/{slot}.jsonl") as entered:
+                self._cluster.start_learner(fault.target, slot)
                 await entered()
-            await asyncio.sleep(strike.seconds)
+            await asyncio.sleep(fault.seconds)
         finally:
-            self._processes.kill(seat)
+            self._processes.kill(slot)
 
-    async def _second_syncer(self, strike: Strike, _: Random) -> None:
-        leader = self._arena.leader()
-        seat = f"{leader}-second"
+    async def _second_syncer(self, fault: PlannedFault, _: Random) -> None:
+        leader = self._cluster.leader()
+        slot = f"{leader}-second"
         try:
-            with self._arena.entering(f"logs/{seat}.log") as entered:
-                self._arena.start_syncer(leader, seat)
+            with self._cluster.entering(f"logs/{slot}.log") as entered:
+                self._cluster.start_syncer(leader, slot)
                 await entered()
-            await asyncio.sleep(strike.seconds)
+            await asyncio.sleep(fault.seconds)
         finally:
-            self._processes.kill(seat)
+            self._processes.kill(slot)
 
-    async def _restart_nats(self, strike: Strike, _: Random) -> None:
-        await asyncio.to_thread(self._arena.servers.nats.stop)
-        await asyncio.to_thread(self._arena.servers.start_nats)
+    async def _restart_nats(self, fault: PlannedFault, _: Random) -> None:
+        await asyncio.to_thread(self._cluster.servers.nats.stop)
+        await asyncio.to_thread(self._cluster.servers.start_nats)
 
-    async def _kill_nats(self, strike: Strike, _: Random) -> None:
-        self._arena.servers.nats.kill()
-        await asyncio.sleep(strike.seconds)
-        await asyncio.to_thread(self._arena.servers.start_nats)
+    async def _kill_nats(self, fault: PlannedFault, _: Random) -> None:
+        self._cluster.servers.nats.kill()
+        await asyncio.sleep(fault.seconds)
+        await asyncio.to_thread(self._cluster.servers.start_nats)
 
-    async def _fill_nats(self, strike: Strike, _: Random) -> None:
-        """A server that could not write freezes what it could not write, until it is restarted."""
-        servers = self._arena.servers
+    async def _fill_nats(self, fault: PlannedFault, _: Random) -> None:
+        """NATS disables a stream after a failed write, so the server is restarted afterwards."""
+        servers = self._cluster.servers
         await asyncio.to_thread(servers.nats_disk.fill)
         try:
-            await asyncio.sleep(strike.seconds)
+            await asyncio.sleep(fault.seconds)
         finally:
             await asyncio.to_thread(servers.nats_disk.empty)
         await asyncio.to_thread(servers.nats.stop)
         await asyncio.to_thread(servers.start_nats)
 
-    async def _fill_store(self, strike: Strike, _: Random) -> None:
-        """A volume that found its disk full stays read-only; a new start looks again."""
-        servers = self._arena.servers
+    async def _fill_store(self, fault: PlannedFault, _: Random) -> None:
+        """A volume stays read-only after its disk was full, so the server is restarted."""
+        servers = self._cluster.servers
         await asyncio.to_thread(servers.store_disk.fill)
         try:
-            await asyncio.sleep(strike.seconds)
+            await asyncio.sleep(fault.seconds)
         finally:
             await asyncio.to_thread(servers.store_disk.empty)
         await self._start_store()
 
-    async def _kill_store(self, strike: Strike, _: Random) -> None:
-        self._arena.servers.kill_store()
-        await asyncio.sleep(strike.seconds)
+    async def _kill_store(self, fault: PlannedFault, _: Random) -> None:
+        self._cluster.servers.kill_store()
+        await asyncio.sleep(fault.seconds)
         await self._start_store()
 
     async def _start_store(self) -> None:
-        await asyncio.to_thread(self._arena.servers.start_store)
-        self._arena.proxy.turn_to(self._arena.servers.store.endpoint)
+        await asyncio.to_thread(self._cluster.servers.start_store)
+        self._cluster.proxy.turn_to(self._cluster.servers.store.endpoint)
 
     async def _store(
-        self, strike: Strike, hardship: Hardship | None = None, refusal: Refusal | None = None
+        self,
+        fault: PlannedFault,
+        response_fault: Hardship | None = None,
+        refusal: Refusal | None = None,
     ) -> None:
-        proxy = self._arena.proxy
-        proxy.hardship = hardship or proxy.hardship
+        proxy = self._cluster.proxy
+        proxy.hardship = response_fault or proxy.hardship
         proxy.refusal = refusal or proxy.refusal
         try:
-            await asyncio.sleep(strike.seconds)
+            await asyncio.sleep(fault.seconds)
         finally:
-            self._arena.calm_store()
+            self._cluster.heal_store()
 
-    async def _spoil_deltas(self, strike: Strike, chance: Random) -> None:
-        """Spoils the next deltas, in the store itself; lasts until it has got some."""
-        spoiled: list[str] = []
-        store = self._arena.servers.store.store(PREFIX, limit_seconds=5.0)
+    async def _corrupt_deltas(self, fault: PlannedFault, rng: Random) -> None:
+        """Deletes or alters the next deltas in the store. Waits for at least one."""
+        corrupted: list[str] = []
+        store = self._cluster.servers.store.store(PREFIX, limit_seconds=5.0)
 
-        def spoil(path: str) -> None:
+        def corrupt(path: str) -> None:
             key = path.removeprefix(f"/{store.bucket}/{PREFIX}/")
             held = bytearray(store.read(key, 0, store.size(key) or 0))
             store.delete(key)
-            if strike.kind == "deltas are altered":
-                held[-1 - chance.randrange(64)] ^= 1 << chance.randrange(8)
+            if fault.kind == "deltas are altered":
+                held[-1 - rng.randrange(64)] ^= 1 << rng.randrange(8)
                 store.put(key, [bytes(held)])
-            spoiled.append(key)
+            corrupted.append(key)
 
-        self._arena.proxy.hardship = network_faults.tampering(spoil, DELTAS_MAX)
+        self._cluster.proxy.hardship = network_faults.tampering(corrupt, DELTAS_MAX)
         try:
-            await asyncio.sleep(strike.seconds)
-            await self._arena.watcher.until(lambda: bool(spoiled), ENTER_SECONDS_MAX)
+            await asyncio.sleep(fault.seconds)
+            await self._cluster.watcher.until(lambda: bool(corrupted), ENTER_SECONDS_MAX)
         finally:
-            self._arena.calm_store()
+            self._cluster.heal_store()
             await asyncio.to_thread(store.close)
-        assert spoiled, f"{strike.kind}: no delta was stored in {ENTER_SECONDS_MAX:.0f} s"
+        assert corrupted, f"{fault.kind}: no delta was stored in {ENTER_SECONDS_MAX:.0f} s"
 
-    async def _repeat(self, strike: Strike, chance: Random) -> None:
-        """Says words of others again, as letters of their own: new ones, or of long ago."""
-        letters = list(self._arena.watcher.letters)
-        if strike.kind == "words come twice":
-            letters = letters[-REPEATED:]
-        elif len(letters) > REPEATED:
-            letters = chance.sample(letters, REPEATED)
-        run = self._arena.config.run.name
-        async with self._arena.raw_client() as client:
-            for letter in letters:
-                subject = f"in.{run}.{letter.source.inbox}.{letter.sender}.{letter.kind}"
-                await client.request(subject, letter.payload, timeout=5)
+    async def _repeat(self, fault: PlannedFault, rng: Random) -> None:
+        """Publishes copies of recent or old inbox messages."""
+        messages = list(self._cluster.watcher.messages)
+        if fault.kind == "messages are duplicated":
+            messages = messages[-REPEATED:]
+        elif len(messages) > REPEATED:
+            messages = rng.sample(messages, REPEATED)
+        run = self._cluster.config.run.name
+        async with self._cluster.raw_client() as client:
+            for message in messages:
+                subject = f"in.{run}.{message.source.inbox}.{message.sender}.{message.kind}"
+                await client.request(subject, message.payload, timeout=5)
 
-    async def _delay(self, strike: Strike, chance: Random) -> None:
-        line = self._arena.lines[strike.target]
-        line.delay_seconds = chance.uniform(*DELAY_SECONDS)
+    async def _delay(self, fault: PlannedFault, rng: Random) -> None:
+        line = self._cluster.lines[fault.target]
+        line.delay_seconds = rng.uniform(*DELAY_SECONDS)
         try:
-            await asyncio.sleep(strike.seconds)
+            await asyncio.sleep(fault.seconds)
         finally:
             line.delay_seconds = 0.0
 
-    async def _cut(self, name: str, strike: Strike) -> None:
-        line = self._arena.lines[name]
+    async def _cut(self, name: str, fault: PlannedFault) -> None:
+        line = self._cluster.lines[name]
         line.down = True
         line.cut()
         try:
-            await asyncio.sleep(strike.seconds)
+            await asyncio.sleep(fault.seconds)
         finally:
             line.down = False
 
-    async def _deafen(self, strike: Strike, _: Random) -> None:
-        line = self._arena.lines[strike.target]
+    async def _deafen(self, fault: PlannedFault, _: Random) -> None:
+        line = self._cluster.lines[fault.target]
         line.deaf = True
         try:
-            await asyncio.sleep(strike.seconds)
+            await asyncio.sleep(fault.seconds)
         finally:
             line.deaf = False
 
-    async def _poison(self, strike: Strike, _: Random) -> None:
+    async def _poison(self, fault: PlannedFault, _: Random) -> None:
         try:
-            with self._arena.entering(f"steps/{ROGUE}.jsonl") as entered:
-                self._arena.start_learner(ROGUE, poison=POISONS[strike.kind])
+            with self._cluster.entering(f"steps/{ROGUE}.jsonl") as entered:
+                self._cluster.start_learner(ROGUE, poison=POISONS[fault.kind])
                 await entered()
-            await asyncio.sleep(strike.seconds)
+            await asyncio.sleep(fault.seconds)
         finally:
             self._processes.kill(ROGUE)

@@ -1,7 +1,6 @@
-"""Journals of those who publish: what they sent, and what they were told is stored.
+"""Wrappers of inbox and tape that journal what was sent and what was acknowledged.
 
-The ports are wrapped, nothing is changed: each call goes through and is noted before and after.
-A line is one write to the kernel, so it outlives a `kill -9` of whoever wrote it.
+Each line is a single write system call, so it survives a `kill -9` of the writer.
 """
 
 from __future__ import annotations
@@ -19,19 +18,18 @@ from streams.tape import Appended, AppendOutcome, Tape
 
 
 class Journal:
-    """Lines of JSON in a file that several lives of one seat append to."""
+    """A JSON Lines file that successive processes of one slot append to."""
 
     def __init__(self, path: Path) -> None:
         path.parent.mkdir(parents=True, exist_ok=True)
         self._descriptor = os.open(path, os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o644)
 
     def note(self, **entry: Any) -> None:
-        """One line, handed to the kernel before this returns."""
         os.write(self._descriptor, json.dumps(entry).encode() + b"\n")
 
 
 def entries(path: Path, after_bytes: int = 0) -> Iterator[dict[str, Any]]:
-    """The whole lines of a journal, behind its first so many bytes."""
+    """Yields the complete lines of a journal from a byte offset."""
     if not path.exists():
         return
     with path.open("rb") as file:
@@ -43,7 +41,7 @@ def entries(path: Path, after_bytes: int = 0) -> Iterator[dict[str, Any]]:
 
 
 class JournalledInbox:
-    """An inbox whose acknowledgements are noted: which word, of which life, at which sequence."""
+    """An inbox that journals the identity and sequence of each acknowledged message."""
 
     def __init__(self, inbox: Inbox, journal: Journal) -> None:
         self._inbox = inbox
@@ -52,14 +50,14 @@ class JournalledInbox:
     def __getattr__(self, name: str):
         return getattr(self._inbox, name)
 
-    async def send(self, word: LearnerMessage) -> int:
-        sequence = await self._inbox.send(word)
-        self._journal.note(acknowledged=sequence, **identity_of(word))
+    async def send(self, message: LearnerMessage) -> int:
+        sequence = await self._inbox.send(message)
+        self._journal.note(acknowledged=sequence, **identity_of(message))
         return sequence
 
 
 class JournalledTape:
-    """A tape whose appends are noted: the digests that were sent, and those that were stored."""
+    """A tape that journals the digests of attempted and of acknowledged appends."""
 
     def __init__(self, tape: Tape, journal: Journal) -> None:
         self._tape = tape
@@ -77,10 +75,20 @@ class JournalledTape:
         return getattr(self._tape, name)
 
 
-def identity_of(word: LearnerMessage) -> dict[str, Any]:
-    """What makes a word one word, however often it is sent."""
-    if isinstance(word, LearnerJoined):
-        nonce = word.nonce.hex()
-        return {"kind": word.kind, "speaker": word.learner, "nonce": nonce, "seen": word.seen}
-    life = getattr(word, "incarnation", None) or getattr(word, "life", 0)
-    return {"kind": word.kind, "speaker": sender_of(word), "life": life, "said": word.said}
+def identity_of(message: LearnerMessage) -> dict[str, Any]:
+    """The fields that identify a message across retries."""
+    if isinstance(message, LearnerJoined):
+        nonce = message.nonce.hex()
+        return {
+            "kind": message.kind,
+            "speaker": message.learner,
+            "nonce": nonce,
+            "seen": message.seen,
+        }
+    incarnation = getattr(message, "incarnation", None) or getattr(message, "life", 0)
+    return {
+        "kind": message.kind,
+        "speaker": sender_of(message),
+        "life": incarnation,
+        "said": message.said,
+    }

@@ -1,8 +1,8 @@
 """One learner process of a soak: the built-in model in a paced loop around `decodiloco.join`.
 
-It writes when each step began, and what its inbox acknowledged. A step computes for some
-milliseconds and waits for the rest of its pace, so a late step is a stall and not a busy machine.
-Never faster than its pace: a stall is not made good by steps that come closer.
+It journals step times and acknowledged messages. A step computes for a few milliseconds and sleeps
+for the rest of its pace, so a late step means a stall and not a busy machine. It never speeds up to
+make up for a stall.
 """
 
 from __future__ import annotations
@@ -41,38 +41,38 @@ from tests.chaos.soak.poison import PoisonedInbox
 GATE_SECONDS = 0.02
 
 
-def main(words: Sequence[str] | None = None) -> None:
-    asked = _asked(words)
-    config = load_config(asked.config, asked.set)
-    configure_logging(run=config.run.name, role="learner", id=asked.id)
+def main(argv: Sequence[str] | None = None) -> None:
+    args = _parse_args(argv)
+    config = load_config(args.config, args.set)
+    configure_logging(run=config.run.name, role="learner", id=args.id)
     try:
-        _learn(config, asked)
+        _learn(config, args)
     except Failure as failure:
-        print(f"learner {asked.id}: {type(failure).__name__}: {failure}", file=sys.stderr)
+        print(f"learner {args.id}: {type(failure).__name__}: {failure}", file=sys.stderr)
         sys.exit(failure.exit_code)
 
 
-def _learn(config: Config, asked: argparse.Namespace) -> None:
+def _learn(config: Config, args: argparse.Namespace) -> None:
     run, notice = config.run, threading.Event()
     signal.signal(signal.SIGTERM, lambda *_: notice.set())
     torch.set_num_threads(1)
     corpus = read_corpus(run.training, run.model.context)
     gpt = build_gpt(run.model)
     optimizer = build_adamw(gpt, run.training)
-    seed_random_states(run, asked.id)
-    folder = Path(asked.config).parent
-    _journal_words(Journal(folder / "journals" / f"inbox-{asked.seat}.jsonl"), asked.poison)
-    steps = Journal(folder / "steps" / f"{asked.seat}.jsonl")
-    while asked.gate is not None and not asked.gate.exists():
+    seed_random_states(run, args.id)
+    folder = Path(args.config).parent
+    _journal_messages(Journal(folder / "journals" / f"inbox-{args.slot}.jsonl"), args.poison)
+    steps = Journal(folder / "steps" / f"{args.slot}.jsonl")
+    while args.gate is not None and not args.gate.exists():
         if notice.wait(GATE_SECONDS):
             return
-    with join(config, learner=asked.id, model=gpt, optimizer=optimizer) as session:
-        steps.note(life=os.getpid(), incarnation=session.incarnation, at=time.monotonic())
+    with join(config, learner=args.id, model=gpt, optimizer=optimizer) as session:
+        steps.note(pid=os.getpid(), incarnation=session.incarnation, at=time.monotonic())
         batches = open_batches(run.training, run.model.context, corpus, session.slot)
         if session.cursor is not None:
             batches.resume(session.cursor)
         step = _Step(gpt, optimizer, batches, run.training.clip)
-        _train(session, step, steps, asked.pace, notice)
+        _train(session, step, steps, args.pace, notice)
 
 
 class _Step:
@@ -109,32 +109,32 @@ def _train(
     steps.note(finished=True, at=time.monotonic())
 
 
-def _journal_words(journal: Journal, poison: str | None) -> None:
-    """From now on a session of this process speaks through inboxes that keep a journal."""
+def _journal_messages(journal: Journal, poison: str | None) -> None:
+    """Makes the sessions of this process send through journalled inboxes."""
 
     async def open_journalled(config: Config, name: str) -> Backends:
-        places = await open_backends(config, name)
+        backends = await open_backends(config, name)
         inboxes: dict[str, Inbox] = {}
-        for region, inbox in places.inboxes.items():
+        for region, inbox in backends.inboxes.items():
             inboxes[region] = JournalledInbox(inbox, journal)
             if poison is not None:
-                inboxes[region] = PoisonedInbox(inboxes[region], places.store, poison)
-        return replace(places, inboxes=inboxes)
+                inboxes[region] = PoisonedInbox(inboxes[region], backends.store, poison)
+        return replace(backends, inboxes=inboxes)
 
     assert hasattr(runtime, "open_backends")
     runtime.open_backends = open_journalled
 
 
-def _asked(words: Sequence[str] | None) -> argparse.Namespace:
+def _parse_args(argv: Sequence[str] | None) -> argparse.Namespace:
     parser = argparse.ArgumentParser(description="One learner of a soak.")
     parser.add_argument("--config", required=True)
     parser.add_argument("--id", required=True)
-    parser.add_argument("--seat", required=True, help="name of its journals")
+    parser.add_argument("--slot", required=True, help="name of its journals")
     parser.add_argument("--pace", type=float, required=True, help="seconds from step to step")
     parser.add_argument("--poison", choices=("nan", "huge", "shape"))
-    parser.add_argument("--gate", type=Path, help="it is ready, but joins once this file is there")
+    parser.add_argument("--gate", type=Path, help="wait for this file before joining")
     parser.add_argument("--set", action="append", default=[])
-    return parser.parse_args(words)
+    return parser.parse_args(argv)
 
 
 if __name__ == "__main__":

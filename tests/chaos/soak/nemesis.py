@@ -1,6 +1,6 @@
-"""Carries out a plan: says each fault into the run's inbox first, then strikes, then heals.
+"""Executes a fault plan: announces each fault in the run's inbox, injects it and reverts it.
 
-What it said and did stands in its own journal, with the moments, whatever becomes of the run.
+It also writes its own journal with timestamps, which survives a broken run.
 """
 
 from __future__ import annotations
@@ -12,44 +12,44 @@ from dataclasses import dataclass
 
 from streams.errors import Trouble
 from streams.events import HardshipInjected
-from tests.chaos.soak.cluster import Arena
-from tests.chaos.soak.faults import Strikes
+from tests.chaos.soak.cluster import SoakCluster
+from tests.chaos.soak.faults import FaultInjector
 from tests.chaos.soak.journal import Journal, JournalledInbox
-from tests.chaos.soak.plan import Strike
+from tests.chaos.soak.plan import PlannedFault
 from tests.chaos.soak.settings import REGION
 
-SPEAKER = "nemesis"
-SAY_SECONDS_MAX = 90.0
-BREATH_SECONDS = 2.0
+SENDER = "nemesis"
+SEND_SECONDS_MAX = 90.0
+REST_SECONDS = 2.0
 
 
 @dataclass(frozen=True, slots=True)
-class Struck:
-    """A fault that was carried out, by the monotonic clock."""
+class InjectedFault:
+    """An injected fault, with monotonic start and end times."""
 
-    strike: Strike
+    fault: PlannedFault
     began_seconds: float
     ended_seconds: float
 
 
 class Nemesis:
-    """What a soak does to an arena. `struck` and `skipped` are its account."""
+    """Injects faults into a cluster, and lists them in `injected` and `skipped`."""
 
-    def __init__(self, arena: Arena, seed: int) -> None:
-        self.struck: list[Struck] = []
+    def __init__(self, cluster: SoakCluster, seed: int) -> None:
+        self.injected: list[InjectedFault] = []
         self.skipped: dict[str, str] = {}
         self._seed = seed
-        self._said = 0
-        journals = arena.folder / "journals"
+        self._message_number = 0
+        journals = cluster.folder / "journals"
         self._journal = Journal(journals / "nemesis.jsonl")
-        inbox = arena.connection.inbox(arena.config.run.name, REGION)
+        inbox = cluster.connection.inbox(cluster.config.run.name, REGION)
         self._inbox = JournalledInbox(inbox, Journal(journals / "inbox-nemesis.jsonl"))
-        self._strikes = Strikes(arena)
+        self._faults = FaultInjector(cluster)
 
     async def run(
-        self, plan: Sequence[Sequence[Strike]], period_seconds: float, seconds: float
+        self, plan: Sequence[Sequence[PlannedFault]], period_seconds: float, seconds: float
     ) -> None:
-        """One mix a period, until so long has passed; what has begun is finished."""
+        """Injects one mix per period for `seconds`, and finishes the last period."""
         ends_at = time.monotonic() + seconds
         for mix in plan:
             began = time.monotonic()
@@ -57,48 +57,46 @@ class Nemesis:
                 break
             await self._period(mix)
             rest = period_seconds - (time.monotonic() - began)
-            await asyncio.sleep(max(BREATH_SECONDS, rest))
+            await asyncio.sleep(max(REST_SECONDS, rest))
 
-    async def _period(self, mix: Sequence[Strike]) -> None:
+    async def _period(self, mix: Sequence[PlannedFault]) -> None:
         possible = []
-        for strike in mix:
-            why_not = self._strikes.why_not(strike.kind)
+        for fault in mix:
+            why_not = self._faults.why_not(fault.kind)
             if why_not:
-                self.skipped[strike.kind] = why_not
+                self.skipped[fault.kind] = why_not
                 continue
-            await self._say(strike)
-            possible.append(strike)
+            await self._announce(fault)
+            possible.append(fault)
         async with asyncio.TaskGroup() as group:
-            for strike in possible:
-                group.create_task(self._carry_out(strike), name=strike.kind)
+            for fault in possible:
+                group.create_task(self._inject(fault), name=fault.kind)
 
-    async def _say(self, strike: Strike) -> None:
-        """Into the inbox, acknowledged, before it strikes."""
-        self._said += 1
-        word = HardshipInjected(
-            speaker=SPEAKER,
+    async def _announce(self, fault: PlannedFault) -> None:
+        """Sends the fault's event to the inbox and waits for the acknowledgement."""
+        self._message_number += 1
+        message = HardshipInjected(
+            speaker=SENDER,
             life=1 + self._seed,
-            said=self._said,
-            hardship=strike.kind,
-            target=strike.target,
-            seed=strike.seed,
+            said=self._message_number,
+            hardship=fault.kind,
+            target=fault.target,
+            seed=fault.seed,
         )
-        deadline = time.monotonic() + SAY_SECONDS_MAX
+        deadline = time.monotonic() + SEND_SECONDS_MAX
         while True:
             try:
-                await self._inbox.send(word)
+                await self._inbox.send(message)
                 return
             except Trouble:
                 if time.monotonic() > deadline:
                     raise
 
-    async def _carry_out(self, strike: Strike) -> None:
-        await asyncio.sleep(strike.offset_seconds)
+    async def _inject(self, fault: PlannedFault) -> None:
+        await asyncio.sleep(fault.offset_seconds)
         began = time.monotonic()
-        self._journal.note(
-            at=began, strikes=strike.kind, target=strike.target, seconds=strike.seconds
-        )
-        await self._strikes.carry_out(strike)
+        self._journal.note(at=began, faults=fault.kind, target=fault.target, seconds=fault.seconds)
+        await self._faults.inject(fault)
         ended = time.monotonic()
-        self._journal.note(at=ended, over=strike.kind, target=strike.target)
-        self.struck.append(Struck(strike, began, ended))
+        self._journal.note(at=ended, over=fault.kind, target=fault.target)
+        self.injected.append(InjectedFault(fault, began, ended))

@@ -1,8 +1,4 @@
-"""What lies between the processes and their servers: lines that delay, cut, refuse and lose.
-
-To NATS each process has a line of its own. To the store there is one proxy for all, and the
-hardships that it puts on answers and requests are here.
-"""
+"""Faults for the proxies in front of NATS and the store: delay, truncate, refuse and drop."""
 
 from __future__ import annotations
 
@@ -24,7 +20,7 @@ BODY = b"<Error><Code>%s</Code><Message>on purpose</Message></Error>"
 
 
 class SlowLine(Line):
-    """A line whose bytes come later, in order, both ways."""
+    """A TCP proxy that delays both directions and preserves order."""
 
     def __init__(self, target_port: int) -> None:
         super().__init__(target_port)
@@ -43,7 +39,7 @@ class SlowLine(Line):
 
 
 def refusing(status: str, one_in: int = 2) -> Refusal:
-    """Every so many-th request is refused without being carried out."""
+    """Refuses one request in `one_in` without forwarding it."""
     numbers = count()
     code = b"InternalError" if status == "500" else b"SlowDown"
     body = BODY % code
@@ -56,7 +52,7 @@ def refusing(status: str, one_in: int = 2) -> Refusal:
 
 
 def slow(closed: threading.Event) -> Hardship:
-    """Each piece of an answer comes late."""
+    """Delays each chunk of a response."""
 
     def wait(head: bytes, piece: bytes) -> bytes | None:
         closed.wait(SLOW_SECONDS)
@@ -66,7 +62,7 @@ def slow(closed: threading.Event) -> Hardship:
 
 
 def cut(one_in: int = 2) -> Hardship:
-    """Of every so many-th answer only the first half arrives."""
+    """Truncates one response in `one_in` to its first half."""
     numbers = count()
 
     def halve(head: bytes, piece: bytes) -> bytes | None:
@@ -78,7 +74,7 @@ def cut(one_in: int = 2) -> Hardship:
 
 
 def lose_answers(one_in: int = 2) -> Hardship:
-    """Every so many-th PUT is carried out, and nobody hears of it."""
+    """Drops the response to one successful PUT in `one_in`."""
     numbers = count()
 
     def lose(head: bytes, piece: bytes) -> bytes | None:
@@ -89,11 +85,8 @@ def lose_answers(one_in: int = 2) -> Hardship:
     return lose
 
 
-def tampering(spoil: Callable[[str], None], times: int) -> Hardship:
-    """`spoil` is called for deltas that were just stored, before their learner hears of it.
-
-    So whatever it does is done before the delta is offered, and no merge has read it.
-    """
+def tampering(corrupt: Callable[[str], None], times: int) -> Hardship:
+    """Calls `corrupt` on stored deltas before the PUT returns, so before any merge reads them."""
     left = [times]
     lock = threading.Lock()
 
@@ -102,7 +95,7 @@ def tampering(spoil: Callable[[str], None], times: int) -> Hardship:
             with lock:
                 if left[0]:
                     left[0] -= 1
-                    spoil(head.split()[1].decode().partition("?")[0])
+                    corrupt(head.split()[1].decode().partition("?")[0])
         return piece
 
     return tamper

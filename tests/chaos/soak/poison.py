@@ -1,7 +1,4 @@
-"""A learner that lies about its deltas: each offer names bytes that are stored, sound, and wrong.
-
-Its words are an honest session's; only what they name is exchanged, just before they are said.
-"""
+"""Replaces a learner's deltas with well-formed but wrong blobs just before they are offered."""
 
 from __future__ import annotations
 
@@ -22,7 +19,7 @@ Arrays = dict[str, npt.NDArray[np.float32]]
 
 
 class PoisonedInbox:
-    """An inbox through which every offered delta becomes poison, the same at each resend."""
+    """An inbox that poisons every offered delta, identically on each retry."""
 
     def __init__(self, inbox: Inbox, store: BlobStore, poison: str) -> None:
         self._inbox = inbox
@@ -32,26 +29,26 @@ class PoisonedInbox:
     def __getattr__(self, name: str):
         return getattr(self._inbox, name)
 
-    async def send(self, word: LearnerMessage) -> int:
-        if isinstance(word, DeltaOffered):
-            word = await asyncio.to_thread(self._exchanged, word)
-        return await self._inbox.send(word)
+    async def send(self, message: LearnerMessage) -> int:
+        if isinstance(message, DeltaOffered):
+            message = await asyncio.to_thread(self._exchanged, message)
+        return await self._inbox.send(message)
 
-    def _exchanged(self, word: DeltaOffered) -> DeltaOffered:
-        honest = read_tensors(self._store, key_of_offer(self.run, word), word.manifest)
-        made = encode_tensors(poisoned(honest, self._poison), word.manifest.codec, squares=True)
-        lie = word.model_copy(update={"manifest": made.manifest})
-        self._store.put(key_of_offer(self.run, lie), made.parts)
-        return lie
+    def _exchanged(self, message: DeltaOffered) -> DeltaOffered:
+        honest = read_tensors(self._store, key_of_offer(self.run, message), message.manifest)
+        made = encode_tensors(poisoned(honest, self._poison), message.manifest.codec, squares=True)
+        forged = message.model_copy(update={"manifest": made.manifest})
+        self._store.put(key_of_offer(self.run, forged), made.parts)
+        return forged
 
 
 def poisoned(delta: Arrays, poison: str) -> Arrays:
     """A delta with a NaN in each tensor, of a thousand times its norm, or of other shapes."""
     if poison == "nan":
-        spoiled = {name: array.copy() for name, array in delta.items()}
-        for array in spoiled.values():
+        corrupted = {name: array.copy() for name, array in delta.items()}
+        for array in corrupted.values():
             array.reshape(-1)[0] = np.nan
-        return spoiled
+        return corrupted
     if poison == "huge":
         return {name: np.float32(TIMES) * array for name, array in delta.items()}
     return {name: array.reshape(-1)[:-1].copy() for name, array in delta.items()}

@@ -1,4 +1,4 @@
-"""A soak's report: a table for people, JSON for scripts. Knows figures, not where they are from."""
+"""Formats the report of a soak as tables and as JSON."""
 
 from __future__ import annotations
 
@@ -9,20 +9,18 @@ from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Any
 
-from tests.chaos.soak.checks import Figure
+from tests.chaos.soak.checks import SoakFigure
 from tests.chaos.soak.stepping import Stepping, bins
 
 
 @dataclass(slots=True)
-class Report:
-    """All that a soak found."""
-
+class SoakReport:
     seed: int
     minutes: float
     folder: Path
     faults: Counter[str] = field(default_factory=Counter)
     skipped: Mapping[str, str] = field(default_factory=dict)
-    figures: list[Figure] = field(default_factory=list)
+    figures: list[SoakFigure] = field(default_factory=list)
     stepping: Stepping | None = None
     notes: dict[str, Any] = field(default_factory=dict)
 
@@ -33,12 +31,11 @@ class Report:
 
     @property
     def command(self) -> str:
-        """What to type to run this soak again."""
+        """The command that repeats this soak."""
         return f"make soak MINUTES={self.minutes:g} SEED={self.seed}"
 
 
-def lines_of(report: Report, pace_seconds: float) -> list[str]:
-    """The tables, a line each."""
+def lines_of(report: SoakReport, pace_seconds: float) -> list[str]:
     lines = [f"soak of {report.minutes:g} minutes, seed {report.seed}, in {report.folder}", ""]
     lines += _table(
         ("fault", "times"),
@@ -57,14 +54,13 @@ def lines_of(report: Report, pace_seconds: float) -> list[str]:
         share = [f"{100 * count / max(1, sum(found)):.3f} %" for count in found]
         counted = zip(bins(pace_seconds), (f"{count:,}" for count in found), share, strict=True)
         lines += ["", *_table(("between two steps", "times", "share"), list(counted))]
-    lines += ["", *(f"{name}: {told}" for name, told in report.notes.items())]
+    lines += ["", *(f"{name}: {value}" for name, value in report.notes.items())]
     if not report.ok:
         lines += ["", f"FAILED; everything is kept in {report.folder}", f"again: {report.command}"]
     return lines
 
 
-def write_json(report: Report) -> Path:
-    """The report as one JSON object, in its folder."""
+def write_json(report: SoakReport) -> Path:
     path = report.folder / "soak.json"
     whole = {
         "ok": report.ok,

@@ -1,7 +1,7 @@
-"""The servers of a soak, each on a small disk of its own that can be filled.
+"""The servers of a soak, each on a small disk that can be filled.
 
-A disk is a tmpfs where we may mount one (root on Linux), else a plain folder that cannot be
-filled: the reason is kept for the report. Knows servers and disks; nothing of runs.
+A disk is a tmpfs if one can be mounted (root on Linux). Otherwise it is a plain folder, and the
+report explains why disk faults were skipped.
 """
 
 from __future__ import annotations
@@ -21,8 +21,8 @@ STORE_MIB = 1024
 BLOCK_BYTES = 1 << 20
 
 
-class Disk:
-    """A folder with a limit. `why_not` says why it cannot be filled, if it cannot."""
+class LimitedDisk:
+    """A folder with a size limit. `why_not` is the reason if it cannot be filled."""
 
     def __init__(self, folder: Path, size_mib: int) -> None:
         folder.mkdir(parents=True, exist_ok=True)
@@ -38,7 +38,6 @@ class Disk:
             self.why_not = f"no tmpfs can be mounted: {done.stderr.strip()}"
 
     def fill(self) -> None:
-        """Writes until nothing more goes onto it."""
         assert not self.why_not, self.why_not
         with self._ballast.open("wb", buffering=0) as ballast, suppress(OSError):
             while True:
@@ -48,11 +47,10 @@ class Disk:
                 pass
 
     def empty(self) -> None:
-        """Takes back what `fill` wrote."""
         self._ballast.unlink(missing_ok=True)
 
     def close(self, keep_at: Path | None = None) -> None:
-        """Lets go of the disk; what is on it is copied to a folder that stays, if one is named."""
+        """Unmounts the disk, after copying its content to `keep_at` if that is given."""
         if self.why_not:
             return
         self.empty()
@@ -65,14 +63,14 @@ class Disk:
         return self.folder / "ballast"
 
 
-class Servers:
-    """A nats-server and an S3 server; each can be killed and started again as the same."""
+class SoakServers:
+    """A NATS server and an S3 server that can be killed and restarted with their data."""
 
     def __init__(self, folder: Path) -> None:
         folder.mkdir(parents=True, exist_ok=True)
         self._folder = folder
-        self.nats_disk = Disk(folder / "nats" / "store", NATS_MIB)
-        self.store_disk = Disk(folder / "weed", STORE_MIB)
+        self.nats_disk = LimitedDisk(folder / "nats" / "store", NATS_MIB)
+        self.store_disk = LimitedDisk(folder / "weed", STORE_MIB)
         try:
             self.nats = NatsServer.start(folder / "nats")
             try:
@@ -90,9 +88,9 @@ class Servers:
         return int(self.nats.url.rpartition(":")[2])
 
     def start_nats(self) -> None:
-        """Starts nats-server where it was, if it does not run."""
+        """Restarts the NATS server if it is not running."""
         if not self.nats.is_running():
-            self.nats.kill()  # only lets go of what the dead one held
+            self.nats.kill()  # releases the resources of the dead process
             self.nats = NatsServer.start(self._folder / "nats")
 
     def kill_store(self) -> None:
@@ -101,13 +99,13 @@ class Servers:
             os.kill(self.store.pid, signal.SIGKILL)
 
     def start_store(self) -> None:
-        """Starts an S3 server over the same files with the same keys; its port is another."""
+        """Restarts the S3 server with the same files and keys, on a new port."""
         old = self.store
         old.stop()
         self.store = S3Server.start(self._folder / "weed", old.bucket, keys=(old.key, old.secret))
 
     def stop(self, keep: bool) -> None:
-        """Ends both; with `keep` what they stored stays in the folder."""
+        """Stops both servers. With `keep`, their data stays in the folder."""
         self.nats.stop()
         self.store.stop()
         self.nats_disk.close(self._folder / "kept-nats" if keep else None)

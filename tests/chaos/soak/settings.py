@@ -1,7 +1,4 @@
-"""The run that is soaked: a small model, paced learners, and waits short enough to be tried often.
-
-Numbers and tables only. The twin is the same run, without faults.
-"""
+"""The config of a soak: a small model, paced learners, and time-outs that expire often."""
 
 from __future__ import annotations
 
@@ -15,7 +12,7 @@ ROGUE = "x"
 REGION = "home"
 
 PACE_SECONDS = 0.25
-"""Between the beginnings of two steps: a step computes for a few milliseconds, then waits."""
+"""The interval between steps. A step computes for a few milliseconds, then sleeps."""
 
 TAKEOVER_SECONDS = 2.0
 LEARNING_RATE = 2e-3
@@ -24,7 +21,7 @@ TEXTS = Path(json.__file__).parent.parent / "*.py"
 
 
 def tables(name: str) -> dict[str, Any]:
-    """`[run]` of a soak, or of its twin."""
+    """The `[run]` table of a soak or its control run."""
     return {
         "name": name,
         "fragments": 4,

@@ -1,7 +1,4 @@
-"""One soak from its opening to its report: hurt, heal, drain, check, and compare with a twin.
-
-Knows the order of things; how each is done stands in the files beside this one.
-"""
+"""The phases of a soak: inject faults, heal, close, check, and compare with a control run."""
 
 from __future__ import annotations
 
@@ -26,24 +23,24 @@ from replay.tape.source import find_source
 from streams.errors import Failure
 from streams.events import RunClosing
 from tests.chaos.soak import checks, tape_statistics
-from tests.chaos.soak.checks import Figure
-from tests.chaos.soak.cluster import EVALUATOR, RUN, Arena, arena
-from tests.chaos.soak.control_run import loss_beside, loss_of, twin
+from tests.chaos.soak.checks import SoakFigure
+from tests.chaos.soak.cluster import EVALUATOR, RUN, SoakCluster, soak_cluster
+from tests.chaos.soak.control_run import control_loss, control_run, loss_of
 from tests.chaos.soak.journal import Journal, JournalledInbox, entries
-from tests.chaos.soak.nemesis import BREATH_SECONDS, Nemesis
+from tests.chaos.soak.nemesis import REST_SECONDS, Nemesis
 from tests.chaos.soak.plan import KINDS, draw_plan
-from tests.chaos.soak.processes import Exit
-from tests.chaos.soak.report import Report
+from tests.chaos.soak.processes import ProcessExit
+from tests.chaos.soak.report import SoakReport
 from tests.chaos.soak.settings import LEARNERS, PACE_SECONDS, REGION, ROGUE, SYNCERS
-from tests.chaos.soak.stepping import gaps_of, lives_of, stepping
+from tests.chaos.soak.stepping import gaps_of, stepping, steps_by_incarnation
 
 BEGIN_SECONDS_MAX = 120.0
-AGAIN_SECONDS_MAX = 90.0
+RECOVERY_SECONDS_MAX = 90.0
 CLOSE_SECONDS_MAX = 120.0
 LEAVE_SECONDS_MAX = 90.0
-TWIN_SECONDS_MAX = 300.0
+CONTROL_SECONDS_MAX = 300.0
 ALLOWED = ("LifeEnded", "start one there, or correct the address")
-"""Last words of processes that ended as they should: an id taken over, no server at the start."""
+"""Errors of expected exits: replaced by a newer incarnation, or no server at start-up."""
 ALLOWED_TO_THE_ROGUE = "Quarantined"
 
 SHARE_MIN = 0.977
@@ -52,8 +49,8 @@ LONG_MINUTES = 10.0
 
 
 @dataclass(frozen=True, slots=True)
-class Asked:
-    """What a soak is asked for; `kinds` narrows the faults down, none means all."""
+class SoakOptions:
+    """The options of a soak. `kinds` restricts the faults; None means all."""
 
     seed: int
     minutes: float
@@ -61,163 +58,166 @@ class Asked:
     kinds: Sequence[str] | None = None
 
 
-async def soak(asked: Asked) -> Report:
-    """Runs it; whatever goes wrong is a figure of the report."""
-    report = Report(asked.seed, asked.minutes, asked.folder)
+async def soak(options: SoakOptions) -> SoakReport:
+    """Runs a soak. A failure becomes a figure in the report."""
+    report = SoakReport(options.seed, options.minutes, options.folder)
     try:
-        async with arena(asked.folder) as built:
-            async with twin(asked.folder / "twin") as beside:
-                await _live_through(asked, built, report)
-                closed = built.watcher.closed
+        async with soak_cluster(options.folder) as cluster:
+            async with control_run(options.folder / "control") as control:
+                await _inject_and_heal(options, cluster, report)
+                closed = cluster.watcher.closed
                 tokens = 0 if closed is None else closed.tokens
-                await beside.until(lambda: beside.tokens >= tokens, TWIN_SECONDS_MAX)
-            await _check(built, report)
-            built.failed = not report.ok
+                await control.until(lambda: control.tokens >= tokens, CONTROL_SECONDS_MAX)
+            await _check(cluster, report)
+            cluster.failed = not report.ok
     except (Failure, BaseExceptionGroup, AssertionError, OSError) as error:
-        (asked.folder / "failure.txt").write_text(traceback.format_exc(), encoding="utf-8")
-        told = _first(error)
+        (options.folder / "failure.txt").write_text(traceback.format_exc(), encoding="utf-8")
+        cause = _first(error)
         report.figures.append(
-            Figure("the soak itself", "broke off", "ends", False, f"{type(told).__name__}: {told}")
+            SoakFigure(
+                "the soak itself", "broke off", "ends", False, f"{type(cause).__name__}: {cause}"
+            )
         )
     return report
 
 
-async def _live_through(asked: Asked, built: Arena, report: Report) -> None:
-    """The hurt, the healing, and how everybody came through it."""
-    watcher = built.watcher
+async def _inject_and_heal(options: SoakOptions, cluster: SoakCluster, report: SoakReport) -> None:
+    """Injects the faults, heals the cluster and closes the run."""
+    watcher = cluster.watcher
     begun = await watcher.until(lambda: watcher.step >= 4, BEGIN_SECONDS_MAX)
-    assert begun, f"no four merges in {BEGIN_SECONDS_MAX:.0f} s: nothing was hurt yet"
+    assert begun, f"under four merges in {BEGIN_SECONDS_MAX:.0f} s, before any fault"
     psutil.cpu_percent()
-    nemesis = Nemesis(built, asked.seed)
-    is_long = asked.minutes >= LONG_MINUTES
-    wanted = [kind for kind in KINDS if not asked.kinds or kind.name in asked.kinds]
+    nemesis = Nemesis(cluster, options.seed)
+    is_long = options.minutes >= LONG_MINUTES
+    wanted = [kind for kind in KINDS if not options.kinds or kind.name in options.kinds]
     plan = draw_plan(
-        asked.seed,
-        periods=1 + math.ceil(asked.minutes * 60 / BREATH_SECONDS),
+        options.seed,
+        periods=1 + math.ceil(options.minutes * 60 / REST_SECONDS),
         learners=LEARNERS,
         kinds=wanted,
         longest_seconds=60.0 if is_long else 15.0,
     )
-    await nemesis.run(plan, 20.0 if is_long else 12.0, asked.minutes * 60)
-    report.notes["box busy"] = f"{psutil.cpu_percent():.0f} % of {os.cpu_count()} cores"
-    report.faults = Counter(struck.strike.kind for struck in nemesis.struck)
+    await nemesis.run(plan, 20.0 if is_long else 12.0, options.minutes * 60)
+    report.notes["CPU use"] = f"{psutil.cpu_percent():.0f} % of {os.cpu_count()} cores"
+    report.faults = Counter(injected.fault.kind for injected in nemesis.injected)
     report.skipped = nemesis.skipped
-    await built.heal()
-    report.figures += [await _all_step_again(built), *await _drain(built)]
-    report.figures.append(_ended_by_themselves(built.processes.exits))
-    _tell_steps(built, report)
+    await cluster.heal()
+    report.figures += [await _all_step_again(cluster), *await _drain(cluster)]
+    report.figures.append(_unexpected_exits(cluster.processes.exits))
+    _report_steps(cluster, report)
     report.notes["longest time without a merge"] = _longest(watcher.merged_at)
 
 
-async def _all_step_again(built: Arena) -> Figure:
+async def _all_step_again(cluster: SoakCluster) -> SoakFigure:
     """Every learner makes a step that begins after the last heal."""
     healed = time.monotonic()
-    paths = [built.folder / "steps" / f"{name}.jsonl" for name in LEARNERS]
+    paths = [cluster.folder / "steps" / f"{name}.jsonl" for name in LEARNERS]
     ends = {path: path.stat().st_size for path in paths}
 
     def stepping_again() -> int:
         fresh = [entries(path, ends[path]) for path in paths]
-        return sum(any("life" not in each for each in one) for one in fresh)
+        return sum(any("pid" not in each for each in journal) for journal in fresh)
 
-    met = await built.watcher.until(lambda: stepping_again() == len(LEARNERS), AGAIN_SECONDS_MAX)
-    return Figure(
+    met = await cluster.watcher.until(
+        lambda: stepping_again() == len(LEARNERS), RECOVERY_SECONDS_MAX
+    )
+    return SoakFigure(
         "from the last heal until all learners step",
         f"{time.monotonic() - healed:.1f} s",
-        f"{AGAIN_SECONDS_MAX:.0f} s",
+        f"{RECOVERY_SECONDS_MAX:.0f} s",
         met,
     )
 
 
-async def _drain(built: Arena) -> list[Figure]:
-    """Closes the run, and waits until everybody has ended well."""
-    watcher, asked = built.watcher, time.monotonic()
+async def _drain(cluster: SoakCluster) -> list[SoakFigure]:
+    """Closes the run and waits until all processes have exited cleanly."""
+    watcher, started = cluster.watcher, time.monotonic()
     inbox = JournalledInbox(
-        built.connection.inbox(RUN, REGION),
-        Journal(built.folder / "journals" / "inbox-operator.jsonl"),
+        cluster.connection.inbox(RUN, REGION),
+        Journal(cluster.folder / "journals" / "inbox-operator.jsonl"),
     )
-    life = 1 + secrets.randbelow(2**53 - 1)
-    await inbox.send(RunClosing(speaker="operator", life=life, said=1, reason="asked"))
+    incarnation = 1 + secrets.randbelow(2**53 - 1)
+    await inbox.send(RunClosing(speaker="operator", life=incarnation, said=1, reason="asked"))
     closed = await watcher.until(lambda: watcher.closed is not None, CLOSE_SECONDS_MAX)
-    took = f"{time.monotonic() - asked:.1f} s"
+    took = f"{time.monotonic() - started:.1f} s"
     everybody = [*LEARNERS, *SYNCERS, EVALUATOR]
-    late = await built.processes.done(everybody, LEAVE_SECONDS_MAX)
+    late = await cluster.processes.done(everybody, LEAVE_SECONDS_MAX)
     return [
-        Figure(
-            "from the word to close until RunClosed", took, f"{CLOSE_SECONDS_MAX:.0f} s", closed,
+        SoakFigure(
+            "from the close request until RunClosed", took, f"{CLOSE_SECONDS_MAX:.0f} s", closed,
             "" if closed else f"leader {watcher.leader}, position {watcher.position}",
         ),
-        Figure(
-            "processes that ended well after it",
+        SoakFigure(
+            "processes that exited cleanly",
             f"{len(everybody) - len(late)} of {len(everybody)}", "all", not late, ", ".join(late),
         ),
     ]  # fmt: skip
 
 
-def _ended_by_themselves(exits: Sequence[Exit]) -> Figure:
-    """Nobody may die of what was done to others; an id taken over by a newer life must.
-
-    A process that finds no server when it starts ends, too, and is started again.
-    """
+def _unexpected_exits(exits: Sequence[ProcessExit]) -> SoakFigure:
+    """No process may die of a fault in another one, except with an error in `ALLOWED`."""
     odd = [
-        f"{each.seat} with code {each.code}: {each.last_words}"
+        f"{each.slot} with code {each.code}: {each.last_error}"
         for each in exits
-        if not each.struck and each.code != 0 and not _as_it_should(each)
+        if not each.injected and each.code != 0 and not _is_expected(each)
     ]
-    name = f"processes that died unstruck, of {len(exits)} ends"
-    return Figure(name, str(len(odd)), "0", not odd, "; ".join(odd[:6]))
+    name = f"processes that died unexpectedly, of {len(exits)} exits"
+    return SoakFigure(name, str(len(odd)), "0", not odd, "; ".join(odd[:6]))
 
 
-def _as_it_should(ended: Exit) -> bool:
-    if ended.seat == ROGUE and ALLOWED_TO_THE_ROGUE in ended.last_words:
+def _is_expected(ended: ProcessExit) -> bool:
+    if ended.slot == ROGUE and ALLOWED_TO_THE_ROGUE in ended.last_error:
         return True
-    return any(words in ended.last_words for words in ALLOWED)
+    return any(text in ended.last_error for text in ALLOWED)
 
 
-def _tell_steps(built: Arena, report: Report) -> None:
+def _report_steps(cluster: SoakCluster, report: SoakReport) -> None:
     gaps: list[float] = []
-    for path in sorted((built.folder / "steps").glob("*.jsonl")):
-        pauses = built.processes.seats[path.stem].pauses
-        for moments in lives_of(entries(path)):
-            gaps += gaps_of(moments, pauses)
-    told = report.stepping = stepping(gaps, PACE_SECONDS)
+    for path in sorted((cluster.folder / "steps").glob("*.jsonl")):
+        pauses = cluster.processes.slots[path.stem].pauses
+        for times in steps_by_incarnation(entries(path)):
+            gaps += gaps_of(times, pauses)
+    stats = report.stepping = stepping(gaps, PACE_SECONDS)
     report.figures.append(
-        Figure(
-            "living learners' stepping time",
-            f"{100 * told.share:.2f} %",
+        SoakFigure(
+            "share of uptime spent stepping",
+            f"{100 * stats.share:.2f} %",
             f"over {100 * SHARE_MIN:.1f} %",
-            told.share > SHARE_MIN,
+            stats.share > SHARE_MIN,
             timed=True,
         )
     )
-    report.notes["steps"] = f"{told.steps:,} in {told.living_seconds:.0f} s of living time"
-    report.notes["longest gap between two steps"] = f"{told.longest_gap_seconds:.2f} s"
+    report.notes["steps"] = f"{stats.steps:,} in {stats.uptime_seconds:.0f} s of uptime"
+    report.notes["longest gap between two steps"] = f"{stats.longest_gap_seconds:.2f} s"
 
 
-async def _check(built: Arena, report: Report) -> None:
-    """The tape as it is on the server, written to the folder, and all that must hold of it."""
-    path = built.folder / "run.tape"
-    await record_tape(built.connection.tape(RUN), path, RecordOutput(lambda note: None))
-    store = built.servers.store
-    place = find_source(path, f"{store.url}/soak", store.endpoint)
-    tape = list(place.envelopes())
-    report.figures += checks.none_lost(built.folder, tape)
-    report.figures.append(checks.said_before(tape, report.faults.total()))
-    report.figures.append(checks.ended_alike(tape, LEARNERS))
-    held, counts = await asyncio.to_thread(checks.invariants_hold, place, built.folder)
-    verified, adds_up, _ = await asyncio.to_thread(checks.proved, place)
+async def _check(cluster: SoakCluster, report: SoakReport) -> None:
+    """Records the tape into the folder and runs all checks on it."""
+    path = cluster.folder / "run.tape"
+    await record_tape(cluster.connection.tape(RUN), path, RecordOutput(lambda note: None))
+    store = cluster.servers.store
+    source = find_source(path, f"{store.url}/soak", store.endpoint)
+    tape = list(source.envelopes())
+    report.figures += checks.none_lost(cluster.folder, tape)
+    report.figures.append(checks.faults_recorded(tape, report.faults.total()))
+    report.figures.append(checks.same_final_model(tape, LEARNERS))
+    held, counts = await asyncio.to_thread(checks.invariants_hold, source, cluster.folder)
+    verified, adds_up, _ = await asyncio.to_thread(checks.verification_figures, source)
     report.figures += [held, verified, adds_up]
-    ended = await asyncio.to_thread(rebuild_state, place, END)
-    loss = await asyncio.to_thread(loss_of, built.config, ended)
+    ended = await asyncio.to_thread(rebuild_state, source, END)
+    loss = await asyncio.to_thread(loss_of, cluster.config, ended)
     ended.close()
-    closed = built.watcher.closed
+    closed = cluster.watcher.closed
     tokens = 0 if closed is None else closed.tokens
-    beside = await asyncio.to_thread(loss_beside, built.config, tokens, built.folder / "twin")
+    control = await asyncio.to_thread(
+        control_loss, cluster.config, tokens, cluster.folder / "control"
+    )
     report.figures.append(
-        Figure(
-            "last held-out loss against the twin's",
-            f"{loss:.4f} and {beside:.4f}: {100 * (loss / beside - 1):+.2f} %",
+        SoakFigure(
+            "last held-out loss compared with the control run",
+            f"{loss:.4f} and {control:.4f}: {100 * (loss / control - 1):+.2f} %",
             f"within {100 * LOSS_SHARE_MAX:.0f} %",
-            abs(loss / beside - 1) <= LOSS_SHARE_MAX,
+            abs(loss / control - 1) <= LOSS_SHARE_MAX,
             timed=True,
         )
     )
@@ -226,8 +226,8 @@ async def _check(built: Arena, report: Report) -> None:
     report.notes |= tape_statistics.notes_of(tape)
 
 
-def _longest(moments: Sequence[float]) -> str:
-    gaps = [later - earlier for earlier, later in itertools.pairwise(moments)]
+def _longest(times: Sequence[float]) -> str:
+    gaps = [later - earlier for earlier, later in itertools.pairwise(times)]
     return f"{max(gaps, default=0.0):.1f} s"
 
 

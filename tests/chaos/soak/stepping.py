@@ -1,7 +1,7 @@
-"""How much of their living time learners spent stepping, from the moments at which steps began.
+"""Computes the fraction of their uptime that learners spent stepping.
 
-Pure. Time in which a process was dead, joined, or was stopped by a signal of ours is no living
-time. A step takes its pace; what a gap takes beyond the pace is a stall, and is never made good.
+Uptime excludes the time in which a process was dead, joining or paused by us. The part of a gap
+between steps that exceeds the pace is a stall, and faster steps do not offset it.
 """
 
 from __future__ import annotations
@@ -18,52 +18,51 @@ Pauses = Sequence[tuple[float, float]]
 
 @dataclass(frozen=True, slots=True)
 class Stepping:
-    """What the step records of some learners say; times in seconds."""
+    """Statistics of the gaps between steps."""
 
     steps: int
-    living_seconds: float
+    uptime_seconds: float
     stalled_seconds: float
     longest_gap_seconds: float
     histogram: tuple[int, ...]
 
     @property
     def share(self) -> float:
-        """Part of the living time that was not stalled, 0 to 1; 1 for no time."""
-        if self.living_seconds == 0:
+        """The fraction of uptime without stalls; 1 if there was no uptime."""
+        if self.uptime_seconds == 0:
             return 1.0
-        return 1.0 - self.stalled_seconds / self.living_seconds
+        return 1.0 - self.stalled_seconds / self.uptime_seconds
 
 
-def lives_of(entries: Iterable[Mapping[str, object]]) -> list[list[float]]:
-    """The moments of each life's steps, in the order of a seat's journal."""
-    lives: list[list[float]] = []
+def steps_by_incarnation(entries: Iterable[Mapping[str, object]]) -> list[list[float]]:
+    """Splits a slot's journal into the step times of each incarnation."""
+    incarnations: list[list[float]] = []
     for entry in entries:
-        if "life" in entry:
-            lives.append([])
-        elif "finished" not in entry and "left" not in entry and lives:
+        if "pid" in entry:
+            incarnations.append([])
+        elif "finished" not in entry and "left" not in entry and incarnations:
             moment = entry["at"]
             assert isinstance(moment, float)
-            lives[-1].append(moment)
-    return lives
+            incarnations[-1].append(moment)
+    return incarnations
 
 
-def gaps_of(moments: Sequence[float], pauses: Pauses) -> list[float]:
-    """Seconds between the beginnings of steps, without those in which the process was stopped."""
+def gaps_of(times: Sequence[float], pauses: Pauses) -> list[float]:
+    """The seconds between step starts, minus the time in which the process was paused."""
     gaps = []
-    for begin, end in itertools.pairwise(moments):
+    for begin, end in itertools.pairwise(times):
         stopped = sum(max(0.0, min(end, to) - max(begin, since)) for since, to in pauses)
         gaps.append(max(0.0, end - begin - stopped))
     return gaps
 
 
 def stepping(gaps: Sequence[float], pace_seconds: float) -> Stepping:
-    """The account of these gaps."""
     counts = [0] * (len(EDGES) + 1)
     for gap in gaps:
         counts[sum(gap > edge * pace_seconds for edge in EDGES)] += 1
     return Stepping(
         steps=len(gaps),
-        living_seconds=sum(gaps),
+        uptime_seconds=sum(gaps),
         stalled_seconds=sum(max(0.0, gap - pace_seconds) for gap in gaps),
         longest_gap_seconds=max(gaps, default=0.0),
         histogram=tuple(counts),
@@ -71,7 +70,7 @@ def stepping(gaps: Sequence[float], pace_seconds: float) -> Stepping:
 
 
 def bins(pace_seconds: float) -> list[str]:
-    """What the histogram's bins are called."""
+    """The labels of the histogram's bins."""
     edges = [f"{edge * pace_seconds:.2f}" for edge in EDGES]
     names = [f"to {edges[0]} s"]
     names += [f"{low} to {high} s" for low, high in itertools.pairwise(edges)]

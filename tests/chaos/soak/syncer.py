@@ -17,30 +17,30 @@ from streams.errors import Failure
 from tests.chaos.soak.journal import Journal, JournalledTape
 
 
-def main(words: Sequence[str] | None = None) -> None:
+def main(argv: Sequence[str] | None = None) -> None:
     parser = argparse.ArgumentParser(description="One syncer of a soak.")
     parser.add_argument("--config", required=True)
     parser.add_argument("--id", required=True)
-    parser.add_argument("--seat", required=True, help="name of its journal")
+    parser.add_argument("--slot", required=True, help="name of its journal")
     parser.add_argument("--set", action="append", default=[])
-    asked = parser.parse_args(words)
-    config = load_config(asked.config, asked.set)
-    configure_logging(run=config.run.name, role="syncer", id=asked.id)
-    journal = Journal(Path(asked.config).parent / "journals" / f"tape-{asked.seat}.jsonl")
+    args = parser.parse_args(argv)
+    config = load_config(args.config, args.set)
+    configure_logging(run=config.run.name, role="syncer", id=args.id)
+    journal = Journal(Path(args.config).parent / "journals" / f"tape-{args.slot}.jsonl")
     try:
-        run_until_stopped(_serve(config, asked.id, journal))
+        run_until_stopped(_serve(config, args.id, journal))
     except Failure as failure:
-        print(f"syncer {asked.id}: {type(failure).__name__}: {failure}", file=sys.stderr)
+        print(f"syncer {args.id}: {type(failure).__name__}: {failure}", file=sys.stderr)
         sys.exit(failure.exit_code)
 
 
 async def _serve(config: Config, name: str, journal: Journal) -> None:
-    places = await open_backends(config, f"syncer-{name}")
+    backends = await open_backends(config, f"syncer-{name}")
     try:
-        tape = JournalledTape(places.tape, journal)
-        await run_syncer(config, name, replace(places, tape=tape))
+        tape = JournalledTape(backends.tape, journal)
+        await run_syncer(config, name, replace(backends, tape=tape))
     finally:
-        await places.close()
+        await backends.close()
 
 
 if __name__ == "__main__":

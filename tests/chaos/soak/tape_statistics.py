@@ -1,4 +1,4 @@
-"""What a tape tells beside its figures: how often what happened, and reasons. Pure."""
+"""Event counts and refusal reasons for the report of a soak."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def notes_of(tape: Sequence[Envelope]) -> dict[str, object]:
             case _:
                 pass
     return {
-        "facts": len(tape),
+        "events": len(tape),
         **{name: kinds[kind.kind] for name, kind in COUNTED.items()},
         "deltas left out": dict(left_out),
         "offers refused": dict(refused),
@@ -56,5 +56,5 @@ def notes_of(tape: Sequence[Envelope]) -> dict[str, object]:
 
 def _plain(reason: str) -> str:
     """A reason without the numbers and keys that make each one different."""
-    words = [word for word in reason.split() if not any(sign.isdigit() for sign in word)]
-    return " ".join(words)[:REASON_LENGTH]
+    parts = [part for part in reason.split() if not any(sign.isdigit() for sign in part)]
+    return " ".join(parts)[:REASON_LENGTH]

@@ -1,7 +1,4 @@
-"""Reads what a run says, over a connection that no fault touches but those of the server itself.
-
-Keeps the tape's facts and the last letters of the inbox; says nothing and decides nothing.
-"""
+"""Observes a run's tape and inbox over a direct connection that bypasses the fault proxies."""
 
 from __future__ import annotations
 
@@ -17,16 +14,14 @@ from streams.inbox import InboxMessage
 from streams.nats_connection import Connection
 from tests.chaos.soak.settings import REGION
 
-LETTERS_MAX = 4000
+MESSAGES_MAX = 4000
 
 
-class Watcher:
-    """A follower of one run's tape and inbox."""
-
+class SoakWatcher:
     def __init__(self, connection: Connection, run: str) -> None:
         self._tape = connection.tape(run)
         self._inbox = connection.inbox(run, REGION)
-        self.letters: deque[InboxMessage] = deque(maxlen=LETTERS_MAX)
+        self.messages: deque[InboxMessage] = deque(maxlen=MESSAGES_MAX)
         self.leader = ""
         self.step = 0
         self.tokens = 0
@@ -35,27 +30,27 @@ class Watcher:
         self.merged_at: list[float] = []
 
     async def follow(self) -> None:
-        """The tape, until cancelled."""
-        async with aclosing(self._tape.follow(0)) as facts:
-            async for envelope in facts:
-                self._hear(envelope)
+        """Follows the tape until cancelled."""
+        async with aclosing(self._tape.follow(0)) as records:
+            async for envelope in records:
+                self._apply(envelope)
 
     async def listen(self) -> None:
-        """The inbox, until cancelled."""
-        async with aclosing(self._inbox.follow(0)) as letters:
-            async for letter in letters:
-                self.letters.append(letter)
+        """Collects inbox messages until cancelled."""
+        async with aclosing(self._inbox.follow(0)) as messages:
+            async for message in messages:
+                self.messages.append(message)
 
-    async def until(self, holds: Callable[[], bool], seconds: float) -> bool:
-        """Whether it came to hold within so long."""
+    async def until(self, condition: Callable[[], bool], seconds: float) -> bool:
+        """Waits for a condition. Returns False on a time-out."""
         deadline = time.monotonic() + seconds
-        while not holds():
+        while not condition():
             if time.monotonic() > deadline:
                 return False
             await asyncio.sleep(0.02)
         return True
 
-    def _hear(self, envelope: Envelope) -> None:
+    def _apply(self, envelope: Envelope) -> None:
         self.position = envelope.position
         match envelope.event:
             case SyncerTookOver(syncer=syncer):
