@@ -1,4 +1,4 @@
-"""The method: decoupled DiLoCo.
+"""Decoupled DiLoCo for PyTorch.
 
     decodiloco.open_run("run.toml", model)     opens a run with your model
     decodiloco.join("run.toml", ...)           joins it from any training loop

@@ -1,4 +1,4 @@
-"""The layout of a run: each trained tensor, its fragment and its merge rule. Knows no torch."""
+"""The layout of a run: each trained tensor, its fragment and its merge rule. Needs no torch."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ TensorName = Annotated[str, StringConstraints(min_length=1, max_length=300)]
 
 
 class LayoutTensor(EventPart):
-    """One trained tensor: how it lives in the model, and where it belongs in the run.
+    """One trained tensor: its shape and dtype in the model, its fragment and rule in the run.
 
     `dtype` is that of the live parameter; deltas and merged fragments are float32 always.
     `aliases` are further names of the same memory (tied weights).
@@ -39,13 +39,13 @@ class LayoutTensor(EventPart):
 
 
 class Layout(EventPart):
-    """All trained tensors, sorted by name, dealt to `fragments` fragments, none of them empty."""
+    """All trained tensors, sorted by name, split into `fragments` fragments, none of them empty."""
 
     fragments: Annotated[int, Field(ge=1)]
     tensors: Annotated[tuple[LayoutTensor, ...], Field(min_length=1, max_length=TENSORS_MAX)]
 
     @model_validator(mode="after")
-    def _sound(self) -> Layout:
+    def _validate(self) -> Layout:
         names = [tensor.name for tensor in self.tensors]
         if names != sorted(set(names)):
             raise ValueError("tensors must be sorted by name, each once")
@@ -54,16 +54,16 @@ class Layout(EventPart):
         return self
 
     def tensors_of(self, fragment: int) -> tuple[LayoutTensor, ...]:
-        """The tensors of one fragment, sorted by name; of one that is not, none."""
-        return self._dealt[fragment] if 0 <= fragment < self.fragments else ()
+        """The tensors of one fragment, sorted by name; empty for an index out of range."""
+        return self._by_fragment[fragment] if 0 <= fragment < self.fragments else ()
 
     @cached_property
-    def _dealt(self) -> tuple[tuple[LayoutTensor, ...], ...]:
-        """Of each fragment. A large model has thousands of tensors, and each offer asks for it."""
-        dealt: list[list[LayoutTensor]] = [[] for _ in range(self.fragments)]
+    def _by_fragment(self) -> tuple[tuple[LayoutTensor, ...], ...]:
+        """Cached: a large model has thousands of tensors, and every offer needs this."""
+        groups: list[list[LayoutTensor]] = [[] for _ in range(self.fragments)]
         for tensor in self.tensors:
-            dealt[tensor.fragment].append(tensor)
-        return tuple(map(tuple, dealt))
+            groups[tensor.fragment].append(tensor)
+        return tuple(map(tuple, groups))
 
     def elements(self, fragment: int) -> int:
         """How many numbers one fragment holds."""
@@ -75,5 +75,5 @@ class Layout(EventPart):
         return blake3(pack(self.as_plain())).digest()
 
     def as_plain(self) -> dict[str, Any]:
-        """Plain values, as they stand in the opening."""
+        """The layout as stored in the run's opening."""
         return self.model_dump()

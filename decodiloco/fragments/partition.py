@@ -1,7 +1,4 @@
-"""How tensors are dealt to fragments (paper section C): balanced, by layer, by tensor.
-
-Works on names and shapes alone; knows no torch and no model.
-"""
+"""Assigns tensors to fragments by name and shape (paper section C). Needs no torch."""
 
 from __future__ import annotations
 
@@ -16,7 +13,7 @@ from decodiloco.fragments.layout import Dtype, Layout, LayoutTensor
 
 @dataclass(frozen=True, slots=True)
 class TensorSpec:
-    """One trained tensor before it has a fragment. `embedding`: its rows are looked up."""
+    """A trained tensor before it is assigned to a fragment."""
 
     name: str
     shape: tuple[int, ...]
@@ -30,27 +27,26 @@ class TensorSpec:
         return math.prod(self.shape)
 
 
-def partition(pieces: Sequence[TensorSpec], run: RunConfig) -> Layout:
-    """The layout of a run: each piece with its fragment and its merge rule.
+def partition(specs: Sequence[TensorSpec], run: RunConfig) -> Layout:
+    """Gives each tensor a fragment and a merge rule, independently of the order of `specs`.
 
-    Depends on the set of pieces only, not on their order. Raises ConfigInvalid naming the most
-    fragments that fit when `run.fragments` would leave one empty.
+    Raises ConfigInvalid, naming the maximum, if `run.fragments` would leave a fragment empty.
     """
-    ordered = sorted(pieces, key=lambda piece: piece.name)
-    deal = _STRATEGIES[run.partition]
-    fragments = deal(ordered, run.fragments)
+    ordered = sorted(specs, key=lambda spec: spec.name)
+    assign = _STRATEGIES[run.partition]
+    fragments = assign(ordered, run.fragments)
     return Layout(
         fragments=run.fragments,
         tensors=tuple(
             LayoutTensor(
-                name=piece.name,
-                shape=piece.shape,
-                dtype=piece.dtype,
-                fragment=fragments[piece.name],
-                rule=run.merge.embedding_rule if piece.is_embedding else run.merge.rule,
-                aliases=piece.aliases,
+                name=spec.name,
+                shape=spec.shape,
+                dtype=spec.dtype,
+                fragment=fragments[spec.name],
+                rule=run.merge.embedding_rule if spec.is_embedding else run.merge.rule,
+                aliases=spec.aliases,
             )
-            for piece in ordered
+            for spec in ordered
         ),
     )
 
@@ -61,77 +57,75 @@ def layer_of(name: str) -> tuple[str, int] | None:
     The first part that is a number counts; None for a tensor outside all layers.
     """
     parts = name.split(".")
-    for place, part in enumerate(parts):
+    for index, part in enumerate(parts):
         if part.isascii() and part.isdigit():
-            return ".".join(parts[:place]), int(part)
+            return ".".join(parts[:index]), int(part)
     return None
 
 
-def _balanced(pieces: Sequence[TensorSpec], fragments: int) -> dict[str, int]:
-    """Largest first, each into the fragment that holds least (the paper's choice).
+def _balanced(specs: Sequence[TensorSpec], fragments: int) -> dict[str, int]:
+    """Largest first, each into the smallest fragment (the paper's choice).
 
-    Size is counted in elements, because every tensor travels in the same codec.
+    Size is counted in elements, because every tensor uses the same codec.
     """
-    _check_room(fragments, len(pieces), "balanced")
-    held = [0] * fragments
-    dealt: dict[str, int] = {}
-    for piece in sorted(pieces, key=lambda piece: (-piece.elements, piece.name)):
-        least = min(range(fragments), key=lambda fragment: (held[fragment], fragment))
-        dealt[piece.name] = least
-        held[least] += piece.elements
-    return dealt
+    _check_fragment_count(fragments, len(specs), "balanced")
+    sizes = [0] * fragments
+    assigned: dict[str, int] = {}
+    for spec in sorted(specs, key=lambda spec: (-spec.elements, spec.name)):
+        smallest = min(range(fragments), key=lambda fragment: (sizes[fragment], fragment))
+        assigned[spec.name] = smallest
+        sizes[smallest] += spec.elements
+    return assigned
 
 
-def _by_layer(pieces: Sequence[TensorSpec], fragments: int) -> dict[str, int]:
+def _by_layer(specs: Sequence[TensorSpec], fragments: int) -> dict[str, int]:
     """Fragment 0 holds what is outside all layers; layers go to the others by stride."""
-    layers = _layers(pieces)
-    inside = [piece for piece in pieces if layer_of(piece.name) is not None]
-    return _strided(
-        pieces, fragments, {piece.name: layers[_layer(piece)] for piece in inside}, "layer"
-    )
+    layers = _layers(specs)
+    inside = [spec for spec in specs if layer_of(spec.name) is not None]
+    return _strided(specs, fragments, {spec.name: layers[_layer(spec)] for spec in inside}, "layer")
 
 
-def _by_tensor(pieces: Sequence[TensorSpec], fragments: int) -> dict[str, int]:
+def _by_tensor(specs: Sequence[TensorSpec], fragments: int) -> dict[str, int]:
     """Fragment 0 holds what is outside all layers; the tensors go to the others by stride."""
-    layers = _layers(pieces)
-    inside = [piece for piece in pieces if layer_of(piece.name) is not None]
-    inside.sort(key=lambda piece: (layers[_layer(piece)], piece.name))
+    layers = _layers(specs)
+    inside = [spec for spec in specs if layer_of(spec.name) is not None]
+    inside.sort(key=lambda spec: (layers[_layer(spec)], spec.name))
     return _strided(
-        pieces, fragments, {piece.name: place for place, piece in enumerate(inside)}, "tensor"
+        specs, fragments, {spec.name: index for index, spec in enumerate(inside)}, "tensor"
     )
 
 
 def _strided(
-    pieces: Sequence[TensorSpec], fragments: int, places: Mapping[str, int], strategy: str
+    specs: Sequence[TensorSpec], fragments: int, indexes: Mapping[str, int], strategy: str
 ) -> dict[str, int]:
-    """Tensors without a place go to fragment 0, place n to the n-th of the rest, by stride."""
-    outside = len(places) < len(pieces)
-    _check_room(fragments, len(set(places.values())) + outside, strategy)
+    """Assigns tensors without an index to fragment 0, the others round-robin to the rest."""
+    outside = len(indexes) < len(specs)
+    _check_fragment_count(fragments, len(set(indexes.values())) + outside, strategy)
     first = 1 if outside and fragments > 1 else 0
     rest = fragments - first
     return {
-        piece.name: first + places[piece.name] % rest if piece.name in places else 0
-        for piece in pieces
+        spec.name: first + indexes[spec.name] % rest if spec.name in indexes else 0
+        for spec in specs
     }
 
 
-def _layers(pieces: Sequence[TensorSpec]) -> dict[tuple[str, int], int]:
-    """Each layer's place in the model: lists of layers by name, then the number in the list."""
-    found = sorted({layer for piece in pieces if (layer := layer_of(piece.name)) is not None})
-    return {layer: place for place, layer in enumerate(found)}
+def _layers(specs: Sequence[TensorSpec]) -> dict[tuple[str, int], int]:
+    """Numbers the layers, sorted by the name of their list and then their index in it."""
+    found = sorted({layer for spec in specs if (layer := layer_of(spec.name)) is not None})
+    return {layer: index for index, layer in enumerate(found)}
 
 
-def _layer(piece: TensorSpec) -> tuple[str, int]:
-    layer = layer_of(piece.name)
+def _layer(spec: TensorSpec) -> tuple[str, int]:
+    layer = layer_of(spec.name)
     assert layer is not None
     return layer
 
 
-def _check_room(fragments: int, most: int, strategy: str) -> None:
-    if fragments > most:
+def _check_fragment_count(fragments: int, maximum: int, strategy: str) -> None:
+    if fragments > maximum:
         raise ConfigInvalid(
             f"run.fragments = {fragments}: with partition {strategy!r} this model gives at most "
-            f"{most}; set run.fragments to {most} or less"
+            f"{maximum}; set run.fragments to {maximum} or less"
         )
 
 

@@ -13,7 +13,7 @@ def fragment_of_round(round_number: int, fragments: int) -> int:
 
 
 def pace_steps(inner_steps: int, fragments: int) -> float:
-    """Steps of the pacing learner between two openings: H / P.
+    """Steps of the pacing learner between the starts of two rounds: H / P.
 
     A fragment then gets a version each H inner steps, whatever P is.
     """

@@ -1,7 +1,4 @@
-"""What of a torch module is trained, as names and tensors, and the layout that this gives.
-
-The only room that looks into a module. Knows nothing of runs, rounds or stores.
-"""
+"""Finds the trained tensors of a torch module and checks that a run can train them."""
 
 from __future__ import annotations
 
@@ -29,7 +26,7 @@ _NAME_LENGTH_MAX = 300
 
 @dataclass(frozen=True, slots=True)
 class TrainedTensors:
-    """The trained tensors of a module: what they are, and the live parameters by name."""
+    """The trained tensors of a module: their specs, and the live parameters by name."""
 
     pieces: tuple[TensorSpec, ...]
     tensors: dict[str, nn.Parameter]
@@ -40,11 +37,11 @@ class TrainedTensors:
 
 
 def trained_tensors(model: nn.Module) -> TrainedTensors:
-    """The trainable parameters of a module, each piece of memory once.
+    """The trainable parameters of a module, with shared memory counted once.
 
-    Tied weights stand under the first of their names in sorted order, the others as aliases.
-    Buffers and frozen parameters are left out: each learner has its own. Raises ModelUnfit with
-    the name of a tensor that cannot be trained in a run, and why.
+    Tied weights get the first of their sorted names; the others become aliases. Buffers and frozen
+    parameters are excluded and stay local to each learner. Raises ModelUnfit with the name of an
+    unsupported tensor and the reason.
     """
     names: dict[int, list[str]] = {}
     parameters: dict[int, nn.Parameter] = {}
@@ -74,7 +71,7 @@ def trained_tensors(model: nn.Module) -> TrainedTensors:
             )
         )
         tensors[known_as[0]] = parameter
-    return TrainedTensors(tuple(sorted(pieces, key=lambda piece: piece.name)), tensors)
+    return TrainedTensors(tuple(sorted(pieces, key=lambda spec: spec.name)), tensors)
 
 
 def _embeddings(model: nn.Module) -> frozenset[int]:
@@ -87,11 +84,11 @@ def _embeddings(model: nn.Module) -> frozenset[int]:
 
 
 def _by_memory(parameters: dict[int, nn.Parameter], names: dict[int, list[str]]) -> list[list[int]]:
-    """Parameters in groups that are the same memory; ModelUnfit when two overlap in part."""
+    """Groups parameters that are the same memory. Raises ModelUnfit for a partial overlap."""
     groups: dict[int, list[int]] = {}
     for identity, parameter in parameters.items():
         groups.setdefault(parameter.untyped_storage().data_ptr(), []).append(identity)
-    whole: list[list[int]] = []
+    tied: list[list[int]] = []
     for group in groups.values():
         same: dict[tuple[object, ...], list[int]] = {}
         spans: list[tuple[int, int, str]] = []
@@ -111,8 +108,8 @@ def _by_memory(parameters: dict[int, nn.Parameter], names: dict[int, list[str]])
             if start <= last:
                 first, second = sorted((name, other))
                 raise ModelUnfit(f"{first} and {second} share part of their memory")
-        whole.extend(same.values())
-    return whole
+        tied.extend(same.values())
+    return tied
 
 
 def _check(name: str, parameter: nn.Parameter) -> None:
@@ -120,7 +117,7 @@ def _check(name: str, parameter: nn.Parameter) -> None:
     kinds |= {kind.__name__ for kind in type(parameter.data).__mro__}
     why = None
     if any(kind in kinds for kind in _SHARDED) or hasattr(parameter, "ds_id"):
-        why = "is sharded or not yet made; a learner trains whole, plain tensors"
+        why = "is sharded or uninitialized; a learner trains whole, plain tensors"
     elif len(name) > _NAME_LENGTH_MAX:
         why = f"has a name of more than {_NAME_LENGTH_MAX} characters"
     elif parameter.is_meta:
@@ -131,7 +128,7 @@ def _check(name: str, parameter: nn.Parameter) -> None:
         why = f"is {parameter.layout}; only dense tensors can be trained"
     elif parameter.dtype not in _DTYPES:
         known = ", ".join(_DTYPES.values())
-        why = f"is {str(parameter.dtype).removeprefix('torch.')}; known are {known}"
+        why = f"is {str(parameter.dtype).removeprefix('torch.')}; supported are {known}"
     elif parameter.numel() == 0:
         why = "holds no elements"
     if why:
@@ -143,8 +140,8 @@ def _check_one_device(parameters: dict[str, nn.Parameter]) -> None:
     for name in sorted(parameters):
         devices.setdefault(str(parameters[name].device), name)
     if len(devices) > 1:
-        places = ", ".join(f"{name} on {device}" for device, name in devices.items())
-        raise ModelUnfit(f"the model lies on several devices ({places}); put it on one")
+        locations = ", ".join(f"{name} on {device}" for device, name in devices.items())
+        raise ModelUnfit(f"the model is on several devices ({locations}); put it on one")
 
 
 def layout_difference(ours: Layout, theirs: Layout) -> str | None:
@@ -155,9 +152,9 @@ def layout_difference(ours: Layout, theirs: Layout) -> str | None:
     other = {tensor.name: tensor for tensor in theirs.tensors}
     for name in sorted(mine.keys() | other.keys()):
         if name not in mine:
-            return f"the run has {name}, this model has not"
+            return f"the run has {name}, this model does not"
         if name not in other:
-            return f"this model has {name}, the run has not"
+            return f"this model has {name}, the run does not"
         if mine[name] != other[name]:
             for field in cast(Iterable[str], type(mine[name]).model_fields):
                 here, there = getattr(mine[name], field), getattr(other[name], field)

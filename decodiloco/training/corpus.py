@@ -1,7 +1,6 @@
-"""Text as byte tokens: what is read, what is held out. Knows no model and no run.
+"""Reads text as byte tokens and splits it into a training and a held-out part.
 
-The default text needs no download: the source of Python's own standard library, as it lies on
-this machine. The token of a byte is the byte.
+The default text needs no download: it is the source of this machine's Python standard library.
 """
 
 from __future__ import annotations
@@ -37,18 +36,17 @@ class Corpus:
 
 
 def read_corpus(training: TrainingConfig, context: int) -> Corpus:
-    """The text that `training.data` names, split, and checked to be enough.
+    """Reads and splits the text that `training.data` names.
 
-    A file is held out when blake3 of its path below the glob's fixed part falls under
-    `held_out_share`; a split that leaves one side too short for a window holds out the end of
-    each file instead. Raises AskedWrongly when nothing matches or when there is too little
-    text, and Trouble when it cannot be read.
+    Files are held out by a hash of their path relative to the glob's fixed prefix. If that leaves
+    either part shorter than a window, the end of each file is held out instead. Raises AskedWrongly
+    if nothing matches or there is too little text, and Trouble if it cannot be read.
     """
     texts = list(_stdlib() if training.data == STDLIB else _matching(training.data))
     if not texts:
         raise AskedWrongly(
             f"training.data {training.data!r} matches no file; "
-            "name text files by a glob such as 'texts/**/*.txt', or take 'stdlib'"
+            "name text files by a glob such as 'texts/**/*.txt', or use 'stdlib'"
         )
     kept, held = _split_by_file(texts, training.held_out_share)
     if min(len(kept), len(held)) <= context:
@@ -62,7 +60,7 @@ def read_corpus(training: TrainingConfig, context: int) -> Corpus:
 
 
 def is_held_out(path: str, share: float) -> bool:
-    """Whether the file at this relative path is held out: by its name alone, so for good."""
+    """Depends only on the relative path, so adding files never moves one to the other part."""
     draw = int.from_bytes(blake3(path.encode("utf-8", "surrogateescape")).digest()[:8], "big")
     return draw < share * 2**64
 
@@ -88,12 +86,12 @@ def _check_enough(training: TrainingConfig, context: int, kept: int, held: int) 
         raise AskedWrongly(
             f"training.data {training.data!r} has {kept:,} bytes to train on, but one batch for "
             f"each of {training.shards} shards ({training.batch_sequences} sequences of {size}) "
-            f"takes {needed:,}; name more text, or set training.shards lower"
+            f"takes {needed:,}; add more text, or set training.shards lower"
         )
     if held < size:
         raise AskedWrongly(
             f"training.data {training.data!r} leaves {held:,} bytes for evaluation, of {size} "
-            "needed; name more text, or set training.held_out_share higher"
+            "needed; add more text, or set training.held_out_share higher"
         )
 
 
@@ -120,13 +118,13 @@ def _read_local(path: Path) -> bytes:
 def _matching(pattern: str) -> Iterator[tuple[str, bytes]]:
     """Relative path and bytes of each file that matches an fsspec glob, sorted by path."""
     try:
-        files, place = fsspec.core.url_to_fs(pattern)
-        found = files.glob(place, detail=True)
+        files, glob = fsspec.core.url_to_fs(pattern)
+        found = files.glob(glob, detail=True)
     except FileNotFoundError:
         return
     except (ValueError, ImportError) as error:
         raise AskedWrongly(f"training.data {pattern!r}: {error}") from None
-    except Exception as error:  # each of fsspec's places has errors of its own
+    except Exception as error:  # each fsspec backend has its own error classes
         raise Trouble(f"training.data {pattern!r}: {type(error).__name__}: {error}") from None
     sizes = {path: entry["size"] or 0 for path, entry in found.items() if entry["type"] == "file"}
     total = sum(sizes.values())
@@ -135,7 +133,7 @@ def _matching(pattern: str) -> Iterator[tuple[str, bytes]]:
             f"training.data {pattern!r} matches {len(sizes):,} files of {total:,} bytes; at most "
             f"{FILES_MAX:,} and {TEXT_BYTES_MAX:,} are held in memory"
         )
-    fixed = _fixed_part(place)
+    fixed = _fixed_part(glob)
     for path in sorted(sizes):
         try:
             yield path.removeprefix(fixed).lstrip("/"), files.cat_file(path)
@@ -147,6 +145,6 @@ def _fixed_part(pattern: str) -> str:
     """The folders of a glob before its first wildcard: they differ from machine to machine."""
     parts = pattern.split("/")
     for index, part in enumerate(parts):
-        if any(mark in part for mark in "*?["):
+        if any(wildcard in part for wildcard in "*?["):
             return "/".join(parts[:index])
     return "/".join(parts[:-1])

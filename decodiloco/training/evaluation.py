@@ -1,4 +1,4 @@
-"""The loss of given parameters on held-out text: deterministic, in float32. Knows no run."""
+"""The loss of given parameters on held-out text: deterministic, in float32."""
 
 from __future__ import annotations
 

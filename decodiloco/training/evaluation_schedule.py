@@ -1,7 +1,4 @@
-"""Which cut of the merged model to evaluate next, folded from the tape.
-
-Pure: no clock, no store, no torch. A cut is named by the run's step, since every merge makes one.
-"""
+"""Decides from the tape which step of the merged model to evaluate next. Pure."""
 
 from __future__ import annotations
 
@@ -24,21 +21,21 @@ class MergedModel:
     tokens: int
     parameters: tuple[Manifest, ...]
 
-    def after_merge(self, fact: FragmentMerged) -> MergedModel:
-        """The cut after one more merge."""
+    def after_merge(self, event: FragmentMerged) -> MergedModel:
+        """The model after one more merge."""
         return replace(
             self,
-            step=fact.step,
-            versions=_with(self.versions, fact.fragment, fact.version),
-            parameters=_with(self.parameters, fact.fragment, fact.parameters),
+            step=event.step,
+            versions=_with(self.versions, event.fragment, event.version),
+            parameters=_with(self.parameters, event.fragment, event.parameters),
         )
 
 
 @dataclass(slots=True)
 class EvaluationSchedule:
-    """What the tape has told so far, and which cut is to be evaluated next.
+    """The newest merged model, and the steps that were evaluated on this dataset.
 
-    `reported` holds the steps that were evaluated on our data: those on the tape, and our own.
+    `admitted` has the steps on the tape; `reported` also has those that this evaluator has sent.
     """
 
     every_merges: int
@@ -50,24 +47,23 @@ class EvaluationSchedule:
     closed: RunClosed | None = None
 
     def fold(self, envelope: Envelope) -> None:
-        """Takes in the next fact."""
+        """Applies the next record."""
         match envelope.event:
-            case FragmentMerged() as fact:
-                self.newest = self.newest.after_merge(fact)
+            case FragmentMerged() as event:
+                self.newest = self.newest.after_merge(event)
             case RoundOpened(tokens=tokens):
                 self.newest = replace(self.newest, tokens=tokens)
-            case EvaluationReported() as fact if fact.dataset_digest == self.dataset_digest:
-                self.reported.add(fact.step)
-                self.admitted.add(fact.step)
-            case RunClosed() as fact:
-                self.newest = replace(self.newest, tokens=fact.tokens)
-                self.closed = fact
+            case EvaluationReported() as event if event.dataset_digest == self.dataset_digest:
+                self.reported.add(event.step)
+                self.admitted.add(event.step)
+            case RunClosed() as event:
+                self.newest = replace(self.newest, tokens=event.tokens)
+                self.closed = event
 
     def next_to_evaluate(self, is_caught_up: bool) -> MergedModel | None:
-        """The cut to evaluate now: the opening once, then only ever the newest.
+        """The initial model once, then always the newest: a slow evaluator skips steps.
 
-        One that falls behind skips cuts, and one that reads old facts waits until it has read
-        them all.
+        Returns None until the evaluator has caught up with the tape.
         """
         if not is_caught_up:
             return None
@@ -75,17 +71,17 @@ class EvaluationSchedule:
             return self.opening
         if self.newest.step in self.reported:
             return None
-        ripe = self.newest.step >= max(self.reported) + self.every_merges
-        return self.newest if ripe or self.closed is not None else None
+        is_due = self.newest.step >= max(self.reported) + self.every_merges
+        return self.newest if is_due or self.closed is not None else None
 
     @property
     def is_all_evaluated(self) -> bool:
-        """Whether the run is closed and its last cut is evaluated, on the tape or on its way."""
+        """Whether the run is closed and the final model's evaluation was sent."""
         return self.closed is not None and self.newest.step in self.reported
 
     @property
     def is_finished(self) -> bool:
-        """Whether the run is closed and its last cut stands evaluated on the tape."""
+        """Whether the run is closed and the final model's evaluation is on the tape."""
         return self.closed is not None and self.newest.step in self.admitted
 
 

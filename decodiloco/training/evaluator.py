@@ -1,6 +1,6 @@
-"""The evaluator: a process that follows the tape and says the merged model's held-out loss.
+"""The evaluator: a process that follows the tape and reports the merged model's held-out loss.
 
-It reads tape and store and speaks to an inbox like a learner; syncer and learners never wait
+It reads tape and store and sends to an inbox like a learner; syncer and learners never wait
 for it. It evaluates on the CPU in float32 with one thread, whatever the learners train on, so
 that `replay` finds the same loss from the same bytes.
 """
@@ -38,26 +38,26 @@ Result = TypeVar("Result")
 
 
 class Evaluator:
-    """One life of an evaluator, from the first fact it reads to the run's end."""
+    """One incarnation of an evaluator."""
 
-    def __init__(self, config: Config, places: Backends, speaker: str, corpus: Corpus) -> None:
+    def __init__(self, config: Config, backends: Backends, name: str, corpus: Corpus) -> None:
         self._config = config
-        self._places = places
-        self._speaker = check_name(speaker, "evaluator")
+        self._backends = backends
+        self._name = check_name(name, "evaluator")
         self._corpus = corpus
-        self._life = 1 + secrets.randbelow(2**53 - 1)
-        self._said = 0
+        self._incarnation = 1 + secrets.randbelow(2**53 - 1)
+        self._message_number = 0
         self._position = 0
         self._caught_up_at = 0
-        self._grown = asyncio.Event()
+        self._new_record = asyncio.Event()
         self._gpt = build_gpt(config.run.model)
         self._log = get_logger("evaluator").bind(run=config.run.name)
 
     async def run(self) -> None:
-        """Evaluates until the run is closed and its last evaluation stands on the tape.
+        """Evaluates until the run is closed and its last evaluation is on the tape.
 
         Raises ConfigDiffers for a run opened with another config, Corrupt when what was stored
-        cannot be read, and Trouble when no syncer admits the last word within a minute.
+        cannot be read, and Trouble when no syncer admits the last evaluation within a minute.
         """
         try:
             await self._run()
@@ -65,92 +65,92 @@ class Evaluator:
             raise first_error(group) from None
 
     async def _run(self) -> None:
-        self._caught_up_at = await self._places.tape.last()
-        facts = self._places.tape.follow(0)
-        async with contextlib.aclosing(facts), asyncio.TaskGroup() as group:
-            beating = group.create_task(self._beat())
-            watch = await self._opened(facts)
-            following = group.create_task(self._follow(facts, watch))
-            await self._evaluate(watch)
-            beating.cancel()
+        self._caught_up_at = await self._backends.tape.last()
+        records = self._backends.tape.follow(0)
+        async with contextlib.aclosing(records), asyncio.TaskGroup() as group:
+            heartbeats = group.create_task(self._send_heartbeats())
+            schedule = await self._read_opening(records)
+            following = group.create_task(self._follow(records, schedule))
+            await self._evaluate(schedule)
+            heartbeats.cancel()
             following.cancel()
 
-    async def _opened(self, facts: AsyncGenerator[Envelope, None]) -> EvaluationSchedule:
-        """Reads the first fact and the opening that it names."""
-        envelope = await anext(facts)
+    async def _read_opening(self, records: AsyncGenerator[Envelope, None]) -> EvaluationSchedule:
+        """Reads the first record and the opening that it names."""
+        envelope = await anext(records)
         opened = envelope.event
         run = self._config.run
         if not isinstance(opened, RunOpened):
             raise ChainBroken(envelope.position, "the first record opens no run")
-        opening = await asyncio.to_thread(read_opening, self._places.store, run, opened)
+        opening = await asyncio.to_thread(read_opening, self._backends.store, run, opened)
         self._position = envelope.position
-        cut = MergedModel(0, (0,) * run.fragments, 0, opening.fragments)
-        return EvaluationSchedule(run.evaluate_every_merges, self._corpus.digest, cut, cut)
+        model = MergedModel(0, (0,) * run.fragments, 0, opening.fragments)
+        return EvaluationSchedule(run.evaluate_every_merges, self._corpus.digest, model, model)
 
     async def _follow(
-        self, facts: AsyncGenerator[Envelope, None], watch: EvaluationSchedule
+        self, records: AsyncGenerator[Envelope, None], schedule: EvaluationSchedule
     ) -> None:
-        async for envelope in facts:
-            watch.fold(envelope)
+        async for envelope in records:
+            schedule.fold(envelope)
             self._position = envelope.position
-            self._grown.set()
+            self._new_record.set()
 
-    async def _beat(self) -> None:
+    async def _send_heartbeats(self) -> None:
         while True:
-            beat = Heartbeat("evaluator", self._speaker, {"position": self._position})
-            await self._places.heartbeats.send(beat)
+            heartbeat = Heartbeat("evaluator", self._name, {"position": self._position})
+            await self._backends.heartbeats.send(heartbeat)
             await asyncio.sleep(self._config.run.times.heartbeat_seconds)
 
-    async def _evaluate(self, watch: EvaluationSchedule) -> None:
-        while not watch.is_finished:
-            self._grown.clear()
-            cut = watch.next_to_evaluate(self._position >= self._caught_up_at)
-            if cut is not None:
-                await self._report(cut, watch)
-            elif watch.is_all_evaluated:
-                await self._farewell(watch)
+    async def _evaluate(self, schedule: EvaluationSchedule) -> None:
+        while not schedule.is_finished:
+            self._new_record.clear()
+            model = schedule.next_to_evaluate(self._position >= self._caught_up_at)
+            if model is not None:
+                await self._report(model, schedule)
+            elif schedule.is_all_evaluated:
+                await self._wait_recorded(schedule)
             else:
-                await self._grown.wait()
+                await self._new_record.wait()
 
-    async def _report(self, cut: MergedModel, watch: EvaluationSchedule) -> None:
-        """Evaluates one cut and says its loss. Admission ignores a word's second arrival.
+    async def _report(self, model: MergedModel, schedule: EvaluationSchedule) -> None:
+        """Evaluates a model and sends its loss; the syncer ignores a duplicate message.
 
-        After a pause of ours a horizon may have let go of the cut: then a newer one is due.
+        If retention has deleted the model meanwhile, returns so that a newer one is evaluated.
         """
         try:
-            loss = await self._patiently(lambda: asyncio.to_thread(self._loss, cut))
+            loss = await self._retry(lambda: asyncio.to_thread(self._loss, model))
         except BlobMissing:
-            await self._read_on()
-            if cut.step in (0, watch.newest.step):
+            await self._catch_up()
+            if model.step in (0, schedule.newest.step):
                 raise
             return
-        self._said += 1
-        word = EvaluationReported(
-            speaker=self._speaker,
-            life=self._life,
-            said=self._said,
-            step=cut.step,
-            versions=cut.versions,
-            tokens=cut.tokens,
+        self._message_number += 1
+        message = EvaluationReported(
+            speaker=self._name,
+            life=self._incarnation,
+            said=self._message_number,
+            step=model.step,
+            versions=model.versions,
+            tokens=model.tokens,
             loss=loss,
             dataset_digest=self._corpus.digest,
         )
-        inbox = self._places.inboxes[self._config.here.region]
-        await self._patiently(lambda: inbox.send(word))
-        watch.reported.add(cut.step)
-        self._log.info("evaluated", step=cut.step, tokens=cut.tokens, loss=round(loss, 4))
+        inbox = self._backends.inboxes[self._config.here.region]
+        await self._retry(lambda: inbox.send(message))
+        schedule.reported.add(model.step)
+        self._log.info("evaluated", step=model.step, tokens=model.tokens, loss=round(loss, 4))
 
-    async def _read_on(self) -> None:
-        """Until all that the tape holds now is folded."""
-        last = await self._patiently(self._places.tape.last)
+    async def _catch_up(self) -> None:
+        """Waits until all current records are folded."""
+        last = await self._retry(self._backends.tape.last)
         while self._position < last:
-            self._grown.clear()
-            await self._grown.wait()
+            self._new_record.clear()
+            await self._new_record.wait()
 
-    async def _patiently(self, attempt: Callable[[], Awaitable[Result]]) -> Result:
-        """Tries again on trouble outside, for as long as a learner would."""
-        patience_seconds = self._config.run.times.orphan_seconds_max
-        deadline = asyncio.get_running_loop().time() + patience_seconds
+    async def _retry(self, attempt: Callable[[], Awaitable[Result]]) -> Result:
+        """Retries on Trouble for `orphan_seconds_max`, like a learner."""
+        timeout_seconds = self._config.run.times.orphan_seconds_max
+        deadline = asyncio.get_running_loop().time() + timeout_seconds
         while True:
             try:
                 return await attempt()
@@ -160,41 +160,41 @@ class Evaluator:
                 self._log.warning("trying again", reason=str(trouble))
                 await asyncio.sleep(EVALUATOR_RETRY_SECONDS)
 
-    def _loss(self, cut: MergedModel) -> float:
+    def _loss(self, model: MergedModel) -> float:
         run = self._config.run
         arrays = {}
-        for fragment, manifest in enumerate(cut.parameters):
-            key = global_key(run.name, fragment, cut.versions[fragment], manifest)
-            arrays.update(read_tensors(self._places.store, key, manifest))
+        for fragment, manifest in enumerate(model.parameters):
+            key = global_key(run.name, fragment, model.versions[fragment], manifest)
+            arrays.update(read_tensors(self._backends.store, key, manifest))
         load_parameters(self._gpt, arrays)
         return held_out_loss(self._gpt, self._corpus, run.training.evaluate_tokens)
 
-    async def _farewell(self, watch: EvaluationSchedule) -> None:
+    async def _wait_recorded(self, schedule: EvaluationSchedule) -> None:
         """Waits for a syncer to put the last evaluation on the tape."""
         try:
             async with asyncio.timeout(EVALUATION_RECORDED_SECONDS_MAX):
-                while not watch.is_finished:
-                    self._grown.clear()
-                    await self._grown.wait()
+                while not schedule.is_finished:
+                    self._new_record.clear()
+                    await self._new_record.wait()
         except TimeoutError:
             raise Trouble(
-                f"run {self._config.run.name}: the last evaluation (step {watch.newest.step}) "
+                f"run {self._config.run.name}: the last evaluation (step {schedule.newest.step}) "
                 f"was not admitted within {EVALUATION_RECORDED_SECONDS_MAX:.0f} s; is a syncer "
                 "running?"
             ) from None
 
 
-def run_evaluator(config: Config, speaker: str = "evaluator") -> None:
+def run_evaluator(config: Config, name: str = "evaluator") -> None:
     """Runs an evaluator of the built-in model until the run's end, SIGTERM or SIGINT."""
     torch.set_num_threads(1)
-    run_until_stopped(_run(config, speaker))
+    run_until_stopped(_run(config, name))
 
 
-async def _run(config: Config, speaker: str) -> None:
+async def _run(config: Config, name: str) -> None:
     run = config.run
     corpus = await asyncio.to_thread(read_corpus, run.training, run.model.context)
-    places = await open_backends(config, speaker)
+    backends = await open_backends(config, name)
     try:
-        await Evaluator(config, places, speaker, corpus).run()
+        await Evaluator(config, backends, name, corpus).run()
     finally:
-        await places.close()
+        await backends.close()

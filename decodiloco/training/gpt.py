@@ -1,7 +1,7 @@
-"""A small decoder over bytes: the built-in model. Knows nothing of runs, data or optimizers.
+"""The built-in model: a small decoder over bytes.
 
-The first parameters are drawn from `model.seed` by a generator of its own. Only the opener's
-draw counts: it is stored as bytes, so that other versions of torch need not draw the same.
+The initial parameters are drawn from `model.seed` and stored when the run is opened, so learners
+with another version of torch need not draw the same values.
 """
 
 from __future__ import annotations
@@ -78,12 +78,12 @@ class Gpt(nn.Module):
 
 
 def build_gpt(model: ModelConfig) -> Gpt:
-    """The decoder with its first parameters, drawn in order of name from `model.seed`.
+    """Builds the decoder and initializes its parameters from `model.seed`, in order of name.
 
-    Matrices and embeddings are normal with deviation 0.02; the two layers of a block that
-    write to the stream are scaled by 1 / sqrt(2 layers), as in GPT-2. Norms begin at one.
-    The global random state is as it was. What torch draws by itself is drawn over: to build on its
-    meta device draws nothing, but loads torch's compiler, which takes as long as torch itself.
+    Matrices and embeddings are normal with deviation 0.02; layers that write to the residual stream
+    are scaled by 1 / sqrt(2 layers), as in GPT-2. Norms start at one. The global random state is
+    unchanged. Building on the meta device would skip torch's own initialization, but imports
+    torch's compiler, which takes as long as importing torch.
     """
     with torch.random.fork_rng(devices=()):
         gpt = Gpt(model)

@@ -1,4 +1,4 @@
-"""The inner learning rate as a pure function of the run's clock. Knows no optimizer.
+"""The inner learning rate as a pure function of the run's clock.
 
 The clock is the run's, not the learner's: a learner that joins late, or is slow, trains at the
 rate that the run was at when the newest merge in its model was made.
@@ -10,7 +10,7 @@ import math
 
 from decodiloco.config import EndConfig, RunConfig
 
-RATE_FLOOR = 0.1  # share of the peak at both ends: the clock stands at 0 until the first merge
+RATE_FLOOR = 0.1  # share of the peak at both ends: the clock stays at 0 until the first merge
 ENDLESS_WARMUP_VERSIONS = 4
 
 

@@ -20,9 +20,9 @@ Tokens = NDArray[np.uint8]
 def shard_windows(tokens: Tokens, context: int, shard: int, shards: int) -> Tokens:
     """The windows (rows of context + 1 tokens) of one shard of a text.
 
-    The text is cut into windows that share no token, and these are dealt in turn: shard s gets
-    windows s, s + shards, s + 2 shards ... So shards are disjoint, and each sees all of the
-    text's kinds. Tokens after the last whole window belong to nobody.
+    The text is cut into windows that share no token, and assigned round-robin: shard s gets
+    windows s, s + shards, s + 2 shards ... So shards are disjoint, and each samples the whole
+    text. Tokens after the last whole window are unused.
     """
     assert 0 <= shard < shards and tokens.ndim == 1
     size = context + 1
@@ -42,10 +42,9 @@ def window_order(shard: int, number: int, windows: int) -> NDArray[np.int64]:
 
 
 class Batches:
-    """An endless walk over a shard, pass after pass, that can be continued exactly.
+    """Endless batches of a shard, resumable from a cursor.
 
-    A pass yields each window at most once, in batches of `sequences`; those that fill no batch
-    sit this pass out.
+    A pass (epoch) yields each window at most once and drops the last incomplete batch.
     """
 
     def __init__(self, windows: Tokens, shard: int, sequences: int) -> None:
@@ -68,30 +67,30 @@ class Batches:
         return {"pass": self._pass, "batch": self._batch}
 
     def resume(self, cursor: Any) -> None:
-        """Goes to where `cursor` stood. Raises AskedWrongly for what is no cursor of ours."""
+        """Continues at `cursor`. Raises AskedWrongly if it is malformed or out of range."""
         match cursor:
             case {"pass": int(number), "batch": int(batch), **rest} if not rest:
                 pass
             case _:
-                raise AskedWrongly(f"{str(cursor)[:80]!r} is no cursor of the built-in trainer")
+                raise AskedWrongly(f"{str(cursor)[:80]!r} is not a cursor of the built-in trainer")
         if not (0 <= number <= 2**53 and 0 <= batch < self.batches_per_pass):
             raise AskedWrongly(
                 f"a cursor at pass {number}, batch {batch}, but a pass of this shard has "
                 f"{self.batches_per_pass} batches; is this the text that the run was trained on?"
             )
-        self._enter(number, batch)
+        self._seek(number, batch)
 
     def next_batch(self) -> NDArray[np.int64]:
-        """The next batch, (sequences, context + 1), and one step on."""
+        """Returns the next batch, (sequences, context + 1), and advances the cursor."""
         first = self._batch * self._sequences
         batch = self._windows[self._order[first : first + self._sequences]].astype(np.int64)
         if self._batch + 1 < self.batches_per_pass:
             self._batch += 1
         else:
-            self._enter(self._pass + 1, 0)
+            self._seek(self._pass + 1, 0)
         return batch
 
-    def _enter(self, number: int, batch: int) -> None:
+    def _seek(self, number: int, batch: int) -> None:
         if number != self._pass:
             self._order = window_order(self._shard, number, len(self._windows))
         self._pass = number

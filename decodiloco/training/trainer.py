@@ -1,7 +1,6 @@
 """The built-in trainer: one learner that trains the built-in decoder on its shard of the text.
 
-A plain loop around a session. It must not know the protocol: rounds, deltas and adoptions are
-the session's business.
+A plain loop around a `Session`, which handles rounds, deltas and adoptions.
 """
 
 from __future__ import annotations
@@ -34,11 +33,10 @@ BETAS = (0.9, 0.95)
 
 
 def run_learner(config: Config, learner_id: str) -> None:
-    """Trains as `learner_id` until the run is finished or a signal asks it to stop.
+    """Trains as `learner_id` until the run is finished or a stop signal arrives.
 
-    Raises ConfigInvalid when `here.device` cannot be used, AskedWrongly when the text is too
-    little, and whatever ends a session. Asked to stop, it ends the process: with exit code 3
-    where it could not say so.
+    Raises ConfigInvalid if `here.device` is unusable, AskedWrongly if there is too little text, and
+    the session's errors. A signal exits the process, with code 3 if `LearnerLeft` is not delivered.
     """
     stop = StopNotice()
     torch.set_num_threads(config.here.threads)
@@ -68,9 +66,9 @@ def _train(
     device = next(gpt.parameters()).device
     gpt.train()
     logger = get_logger("trainer")
-    tell_at_seconds = time.monotonic()
+    log_at_seconds = time.monotonic()
     while not session.finished:
-        clock = session.clock  # one reading a step: what the tape can tell again
+        clock = session.clock  # read once per step, so that the tape reproduces the rate
         rate = learning_rate(run, clock.step, clock.tokens)
         for group in optimizer.param_groups:
             group["lr"] = rate
@@ -78,31 +76,31 @@ def _train(
         loss = train_one_step(gpt, optimizer, windows, run.training.clip)
         tokens = windows[:, 1:].numel()
         session.step(tokens=tokens, loss=loss, cursor=batches.cursor)
-        if time.monotonic() >= tell_at_seconds:
+        if time.monotonic() >= log_at_seconds:
             logger.info("training", run_step=clock.step, loss=round(loss, 4))
-            tell_at_seconds = time.monotonic() + TRAINER_LOG_SECONDS
+            log_at_seconds = time.monotonic() + TRAINER_LOG_SECONDS
         if stop.reason is not None:
             _leave(session, stop, run)
     logger.info("finished: this model is the run's last", run_step=session.clock.step)
 
 
 def _leave(session: Session, stop: StopNotice, run: RunConfig) -> NoReturn:
-    """Says farewell in what is left of the notice, and ends the process."""
+    """Leaves the run within the rest of the notice period, and exits."""
     assert stop.reason is not None
     seconds = max(1.0, min(LEAVE_SECONDS_MAX, stop.remaining_seconds - STOP_NOTICE_MARGIN_SECONDS))
     if not session.leave(stop.reason, seconds):
         stop.exit_process(
             3,
-            f"run {run.name}: this learner stopped ({stop.reason}), but no inbox took its "
-            f"farewell; it counts as lost after {run.times.lost_seconds:.0f} s; the same command "
-            "joins again",
+            f"run {run.name}: this learner stopped ({stop.reason}), but could not deliver "
+            f"LearnerLeft; it counts as lost after {run.times.lost_seconds:.0f} s; "
+            "the same command joins again",
         )
     get_logger("trainer").info("left the run; the same command joins again", reason=stop.reason)
     stop.exit_process(0)
 
 
 def open_batches(training: TrainingConfig, context: int, corpus: Corpus, slot: int) -> Batches:
-    """The batches of the learner that joined as number `slot`: more learners than shards share."""
+    """The batches of the learner in `slot`. With more learners than shards, shards are shared."""
     shard = slot % training.shards
     windows = shard_windows(corpus.training, context, shard, training.shards)
     return Batches(windows, shard, training.batch_sequences)
@@ -122,8 +120,7 @@ def build_adamw(gpt: nn.Module, training: TrainingConfig) -> torch.optim.AdamW:
 def seed_random_states(run: RunConfig, learner: str) -> None:
     """Sets the random states of Python, numpy and torch by the run's seed and the learner's id.
 
-    The built-in trainer draws nothing, but its checkpoints hold these states; so they can be made
-    again, byte for byte.
+    The trainer draws nothing, but checkpoints contain these states and must be reproducible.
     """
     drawn = blake3(b"decodiloco draws 1 %d " % run.model.seed + learner.encode()).digest()
     random.seed(drawn)
@@ -144,10 +141,10 @@ def train_one_step(
 
 
 def usable_device(name: str) -> torch.device:
-    """The device of this name, tried out. Raises ConfigInvalid when it is not here.
+    """Tests the device with a small operation. Raises ConfigInvalid if that fails.
 
-    A name that torch does not know, or a driver that is missing, is a RuntimeError to it; a build
-    without that backend an AssertionError; a backend that lacks an operation NotImplementedError.
+    Torch raises RuntimeError for an unknown name or a missing driver, AssertionError for a build
+    without the backend, and NotImplementedError for a missing operation.
     """
     try:
         device = torch.device(name)
@@ -156,6 +153,6 @@ def usable_device(name: str) -> torch.device:
         first_line = str(error).strip().splitlines()[0][:160]
         raise ConfigInvalid(
             f"here.device {name!r} cannot be used on this machine ({first_line}); "
-            "use 'cpu', or name one that is here, such as 'cuda'"
+            "use 'cpu', or an available device such as 'cuda'"
         ) from None
     return device
