@@ -30,7 +30,7 @@ DEPTH_MAX = 6
 
 _encode_plain = msgspec.msgpack.Encoder().encode
 _SCALARS = frozenset((bool, int, float, str, bytes, type(None)))
-_MESSAGE_KINDS = frozenset(word.kind for word in LEARNER_MESSAGES)
+_MESSAGE_KINDS = frozenset(message.kind for message in LEARNER_MESSAGES)
 
 
 def pack(value: Any) -> bytes:
@@ -185,11 +185,11 @@ def _decode_event(schema: Any, kind: str, fields: Any) -> Event:
 
 def _decode_source(value: Any) -> Source:
     _check_field(isinstance(value, tuple) and len(value) == 3, "source")
-    inbox, life, sequence = value
+    inbox, inbox_id, sequence = value
     _check_field(isinstance(inbox, str) and len(inbox) <= 64, "source inbox")
-    _check_field(isinstance(life, str) and len(life) <= 64, "source life")
+    _check_field(isinstance(inbox_id, str) and len(inbox_id) <= 64, "source life")
     _check_field(_is_count(sequence), "source sequence")
-    return Source(inbox, life, sequence)
+    return Source(inbox, inbox_id, sequence)
 
 
 def _is_count(value: Any) -> bool:

@@ -1,4 +1,4 @@
-"""Follows a stream through an ephemeral pull consumer, which is made again whenever it is lost.
+"""Follows a stream through an ephemeral pull consumer, which is recreated whenever it is lost.
 
 The consumer keeps no state worth saving (in memory, no acknowledgements): the reader's cursor
 decides where to continue.
@@ -50,7 +50,7 @@ async def follow_stream(
     """Yields the messages after a sequence as they arrive, in order, none twice, without end.
 
     Survives lost connections and server restarts. A gap in the consumer's own numbering shows that
-    a message was lost, also for filtered readers; then the consumer is made again at the cursor.
+    a message was lost, also for filtered readers; then the consumer is recreated at the cursor.
     `on_open` is awaited after each such creation, before any message is yielded: only there can a
     stream that was recreated or truncated be noticed. `region` names the JetStream domain of the
     stream if it is not the server's own. Raises ApiError (stream not found), PermissionDenied, and

@@ -105,11 +105,11 @@ class SubscriptionQueue:
 class Link:
     """See the module's docstring."""
 
-    def __init__(self, name: str, door: Endpoint, on_end: Callable[[], None]) -> None:
+    def __init__(self, name: str, endpoint: Endpoint, on_end: Callable[[], None]) -> None:
         self.client = TolerantClient()
         self.ended = asyncio.Event()
         self.reason = ""
-        self.endpoint = door
+        self.endpoint = endpoint
         self._name = name
         self._on_end = on_end
         self._inbox = ""

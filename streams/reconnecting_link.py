@@ -54,9 +54,7 @@ class ReconnectingLink:
         self._reconnect_task = asyncio.create_task(
             self._keep_connected(), name=f"nats link of {self.name}"
         )
-        self._reconnect_task.add_done_callback(
-            lambda _: self._ready.set()
-        )  # wakes `live_link` to report it
+        self._reconnect_task.add_done_callback(lambda _: self._ready.set())  # wakes `live_link`
 
     async def close(self) -> None:
         """Closes the link; its followers raise Trouble."""
