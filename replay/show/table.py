@@ -15,7 +15,7 @@ from streams.envelope import Envelope
 from streams.events import DeltaOffered, Event, FragmentMerged, MergeAbandoned, RoundOpened
 from streams.sanitize import sanitize
 
-CELL_WIDTH = 40
+CELL_WIDTH = 46
 RUN_WIDTH = 46
 RUN_WIDTH_MAX = 64
 GAP = "  "

@@ -1,10 +1,9 @@
-"""Writes the golden tapes: `python -m tests.golden.make_tapes` (`live` or `world` for one of them).
+"""Writes the golden tapes: `python -m tests.golden.make_tapes [live] [world]`.
 
-`live` is a run of real processes on a real nats-server with a model of 3,000 parameters: a
-learner is killed and comes back, and the leading syncer is killed and succeeded. `world` is one
-simulated run under many hardships. For each there is a tape, its blobs in an archive, and in
-`tapes.json` what they must come to. Make them anew only when a new version of the rules or of
-the formats says so: that old records still replay is what they are kept for.
+`live` runs real processes on a real nats-server with a model of 3,000 parameters: a learner is
+killed and restarted, and the leading syncer is killed. `world` is a simulated run with many faults.
+Each has a tape, a zip file of its blobs, and expected numbers in `tapes.json`. They prove that old
+tapes still replay, so regenerate them only for a new version of the rules or formats.
 """
 
 from __future__ import annotations
@@ -37,14 +36,26 @@ NUMBERS = FOLDER / "tapes.json"
 LIVE, WORLD = "live", "world"
 TEXT = "text.txt"  # what the live run trains on; kept with its blobs, for `retrain --data`
 SEED, MERGES = 57, 20
-WORDS = ("a", "learner", "offers", "its", "delta", "and", "the", "syncer", "merges", "what", "came")
+VOCABULARY = (
+    "a",
+    "learner",
+    "offers",
+    "its",
+    "delta",
+    "and",
+    "the",
+    "syncer",
+    "merges",
+    "what",
+    "came",
+)
 ZIP_TIME = (1980, 1, 1, 0, 0, 0)
 
 
 def make_live(folder: Path) -> None:
-    """A real run in `folder`: its tape and its store are what it leaves behind."""
+    """Runs real processes and leaves their tape and store in `folder`."""
     random = Random(0)
-    text = " ".join(random.choice(WORDS) for _ in range(8000))
+    text = " ".join(random.choice(VOCABULARY) for _ in range(8000))
     (folder / TEXT).write_text(text, encoding="utf-8")
     settings = {
         "name": "golden",
@@ -52,29 +63,25 @@ def make_live(folder: Path) -> None:
         "inner_steps": 600,
         "learners_min": 2,
         "model": {"layers": 1, "width": 8, "heads": 2, "context": 16},
-        "training": {
-            "data": str(folder / TEXT),
-            "batch_sequences": 2,
-            "checkpoint_steps": 1500,
-        },
+        "training": {"data": str(folder / TEXT), "batch_sequences": 2, "checkpoint_steps": 1500},
     }
     with ProcessCluster(folder, **settings) as cluster:
-        asyncio.run(_story(cluster))
+        asyncio.run(_run_scenario(cluster))
 
 
-async def _story(cluster: ProcessCluster) -> None:
+async def _run_scenario(cluster: ProcessCluster) -> None:
     for syncer in ("one", "two"):
         cluster.start("syncer", syncer)
     for learner in ("a", "b"):
         cluster.start("learner", learner)
-    await _until_told(cluster, FragmentMerged, 3)
+    await _until_recorded(cluster, FragmentMerged, 3)
     cluster.processes["a"].send_signal(signal.SIGKILL)
     cluster.start("learner", "a", "a-again")
-    await _until_told(cluster, LearnerJoined, 3)
+    await _until_recorded(cluster, LearnerJoined, 3)
     await _until_merges_more(cluster, 2)
-    leader = _told(cluster, SyncerTookOver)[-1].writer
+    leader = _recorded(cluster, SyncerTookOver)[-1].writer
     cluster.processes[leader].send_signal(signal.SIGKILL)
-    await _until_told(cluster, SyncerTookOver, 2)
+    await _until_recorded(cluster, SyncerTookOver, 2)
     await _until_merges_more(cluster, 2)
     print(await close_run(resolve_run(str(cluster.folder / "run.toml"), None)))
     for process in ("a-again", "b", "one" if leader == "two" else "two"):
@@ -87,44 +94,44 @@ async def _story(cluster: ProcessCluster) -> None:
 
 
 def make_world(folder: Path) -> None:
-    """One simulated run under many hardships."""
+    """Simulates a run with many faults."""
     world = create_world(SEED, merges=MERGES)
-    told = world.play()
-    assert told.broken is None, told.broken
+    outcome = world.play()
+    assert outcome.broken is None, outcome.broken
     save_record(world, folder)
 
 
 def keep_golden(name: str, folder: Path) -> None:
-    """Puts a run's tape and blobs among the golden ones, and says what they come to.
+    """Saves a run's tape, blobs and numbers as golden files.
 
-    Only a run that is proved is kept: of a world whose store lost a blob, that is another seed.
+    The run must verify. If a simulated store lost a blob, choose another seed.
     """
-    proof = verify_run(find_source(folder / "run.tape"), 1, ignore_progress)
-    assert proof.ok, f"{name}: {proof.first_difference}"
+    result = verify_run(find_source(folder / "run.tape"), 1, ignore_progress)
+    assert result.ok, f"{name}: {result.first_difference}"
     FOLDER.mkdir(exist_ok=True)
     shutil.copy(folder / "run.tape", FOLDER / f"{name}.tape")
     with zipfile.ZipFile(FOLDER / f"{name}.zip", "w", zipfile.ZIP_DEFLATED) as archive:
         for path in (*sorted((folder / "store").rglob("*")), folder / TEXT):
             if path.is_file():
-                told = zipfile.ZipInfo(str(path.relative_to(folder)), ZIP_TIME)
-                archive.writestr(told, path.read_bytes(), zipfile.ZIP_DEFLATED)
+                entry = zipfile.ZipInfo(str(path.relative_to(folder)), ZIP_TIME)
+                archive.writestr(entry, path.read_bytes(), zipfile.ZIP_DEFLATED)
     numbers = json.loads(NUMBERS.read_text(encoding="utf-8")) if NUMBERS.exists() else {}
     numbers[name] = numbers_of(find_source(folder / "run.tape"))
     NUMBERS.write_text(json.dumps(numbers, indent=2, sort_keys=True) + "\n", encoding="utf-8")
 
 
-def numbers_of(place: TapeSource) -> dict[str, Any]:
-    """What a tape comes to: its length, its last digest, and states along it."""
-    records = list(place.envelopes())
+def numbers_of(source: TapeSource) -> dict[str, Any]:
+    """A tape's length, its last digest, and digests of states along it."""
+    records = list(source.envelopes())
     last = len(records)
     positions = sorted({*range(1, last, max(1, last // 8)), last})
     merges = sum(isinstance(each.event, FragmentMerged) for each in records)
     states = {}
     for position in positions:
-        state = state_at(str(place.path), position)
+        state = state_at(str(source.path), position)
         states[str(position)] = state.digest
         state.close()
-    closed = state_at(str(place.path))
+    closed = state_at(str(source.path))
     model = closed.model_digest()
     closed.close()
     return {
@@ -136,17 +143,17 @@ def numbers_of(place: TapeSource) -> dict[str, Any]:
     }
 
 
-def _told(cluster: ProcessCluster, kind: type) -> list[Envelope]:
-    place = TapeSource(cluster.config.run.name, url=cluster.server.url)
-    return [each for each in place.envelopes() if isinstance(each.event, kind)]
+def _recorded(cluster: ProcessCluster, kind: type) -> list[Envelope]:
+    source = TapeSource(cluster.config.run.name, url=cluster.server.url)
+    return [each for each in source.envelopes() if isinstance(each.event, kind)]
 
 
-async def _until_told(cluster: ProcessCluster, kind: type, count: int) -> None:
-    await until(lambda: len(_told(cluster, kind)) >= count, f"{count} {kind.__name__}")
+async def _until_recorded(cluster: ProcessCluster, kind: type, count: int) -> None:
+    await until(lambda: len(_recorded(cluster, kind)) >= count, f"{count} {kind.__name__}")
 
 
 async def _until_merges_more(cluster: ProcessCluster, more: int) -> None:
-    await _until_told(cluster, FragmentMerged, len(_told(cluster, FragmentMerged)) + more)
+    await _until_recorded(cluster, FragmentMerged, len(_recorded(cluster, FragmentMerged)) + more)
 
 
 MAKERS: dict[str, Callable[[Path], None]] = {LIVE: make_live, WORLD: make_world}

@@ -1,7 +1,7 @@
-"""Golden tapes: one live run and one simulated, kept in git, that must replay for ever.
+"""Golden tapes: a live and a simulated run, kept in git, that every release must replay.
 
-A change here means that old records no longer say what they said: it is a new version of the
-rules or of a format, with a way to read the old one. `python -m tests.golden.make_tapes` made them.
+A failure means that old tapes changed their meaning. That needs a new version of the rules or of a
+format, and a reader for the old one. `python -m tests.golden.make_tapes` writes the tapes.
 """
 
 from __future__ import annotations
@@ -13,7 +13,6 @@ import subprocess
 import sys
 import zipfile
 from pathlib import Path
-from typing import Any
 
 import pytest
 
@@ -33,10 +32,8 @@ BYTES_MAX = 600_000
 
 
 @pytest.fixture(scope="module", params=NAMES)
-def golden(
-    request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
-) -> tuple[Path, dict[str, Any]]:
-    """A tape with its blobs beside it, and what it must come to."""
+def golden(request, tmp_path_factory):
+    """A tape with its blobs beside it, and its expected numbers."""
     name: str = request.param
     folder = tmp_path_factory.mktemp(name)
     tape = Path(shutil.copy(FOLDER / f"{name}.tape", folder / "run.tape"))
@@ -45,49 +42,43 @@ def golden(
     return tape, json.loads(NUMBERS.read_text(encoding="utf-8"))[name]
 
 
-def test_every_merge_and_fact_of_a_golden_tape_is_proved_again(
-    golden: tuple[Path, dict[str, Any]],
-) -> None:
+def test_a_golden_tape_verifies(golden):
     tape, numbers = golden
 
-    proof = verify_run(find_source(tape), 1, ignore_progress)
+    result = verify_run(find_source(tape), 1, ignore_progress)
 
-    assert proof.first_difference is None
-    assert (proof.events, proof.merges) == (numbers["facts"], numbers["merges"])
-    assert proof.merges_checked == proof.merges > 6
-    assert proof.closed and proof.bytes_checked > 10_000
+    assert result.first_difference is None
+    assert (result.events, result.merges) == (numbers["facts"], numbers["merges"])
+    assert result.merges_checked == result.merges > 6
+    assert result.closed and result.bytes_checked > 10_000
 
 
-def test_every_invariant_holds_on_a_golden_tape(golden: tuple[Path, dict[str, Any]]) -> None:
+def test_every_invariant_holds_on_a_golden_tape(golden):
     invariants, broken = check_recorded_run(find_source(golden[0]), ignore_progress)
 
     assert broken is None
-    assert sum(bool(one.checked) for one in invariants.all) >= 15
+    assert sum(bool(each.checked) for each in invariants.all) >= 15
 
 
-def test_a_golden_tape_comes_to_the_digests_that_are_kept(
-    golden: tuple[Path, dict[str, Any]],
-) -> None:
+def test_a_golden_tape_gives_the_recorded_digests(golden):
     tape, numbers = golden
     assert len(numbers["states"]) >= 8
     assert numbers_of(find_source(tape)) == numbers
 
 
-def test_every_position_behind_a_stored_snapshot_has_the_state_of_a_whole_fold(
-    golden: tuple[Path, dict[str, Any]],
-) -> None:
-    """Snapshots of an older build are read, and lead to the very states of their tape."""
-    place = find_source(golden[0])
-    tape = list(place.envelopes())
+def test_a_fold_from_a_stored_snapshot_equals_a_full_fold(golden):
+    """The snapshots were written by an older build."""
+    source = find_source(golden[0])
+    tape = list(source.envelopes())
     begun_at = 0
-    opened = opening_event(tape[0], place)
-    opening = read_opening(place.open_store(opened), opened)
+    opened = opening_event(tape[0], source)
+    opening = read_opening(source.open_store(opened), opened)
     for folded in fold_checked(tape, opening):
         if isinstance(folded.envelope.event, SnapshotStored):
             begun_at = folded.envelope.event.position
         if not begun_at:
             continue
-        state = rebuild_state(place, Moment(folded.after.position))
+        state = rebuild_state(source, Moment(folded.after.position))
         assert state.begun.snapshot == begun_at
         assert state.digest == state_digest(folded.after).hex()
         assert state._state == folded.after
@@ -95,9 +86,8 @@ def test_every_position_behind_a_stored_snapshot_has_the_state_of_a_whole_fold(
     assert begun_at
 
 
-def test_another_process_with_another_order_of_hashes_comes_to_the_same(
-    golden: tuple[Path, dict[str, Any]],
-) -> None:
+@pytest.mark.long
+def test_a_process_with_another_hash_order_gives_the_same_results(golden):
     tape, numbers = golden
     position, digest = max(numbers["states"].items(), key=lambda item: int(item[0]))
     for arguments, field, expected in (
@@ -115,26 +105,24 @@ def test_another_process_with_another_order_of_hashes_comes_to_the_same(
         assert json.loads(done.stdout.splitlines()[-1])[field] == expected
 
 
-def test_the_live_tape_holds_a_killed_learner_that_came_back_and_a_takeover() -> None:
-    facts = [envelope.event for envelope in find_source(FOLDER / f"{LIVE}.tape").envelopes()]
+def test_the_live_tape_holds_a_killed_learner_that_came_back_and_a_takeover():
+    events = [envelope.event for envelope in find_source(FOLDER / f"{LIVE}.tape").envelopes()]
 
-    lives = [fact.learner for fact in facts if isinstance(fact, LearnerJoined)]
-    assert sorted(lives) == ["a", "a", "b"]
-    again = [fact for fact in facts if isinstance(fact, LearnerJoined)][-1]
+    joins = [event.learner for event in events if isinstance(event, LearnerJoined)]
+    assert sorted(joins) == ["a", "a", "b"]
+    again = [event for event in events if isinstance(event, LearnerJoined)][-1]
     assert again.learner == "a" and again.learner_step > 0
-    assert [fact.fence for fact in facts if isinstance(fact, SyncerTookOver)] == [1, 2]
-    assert any(isinstance(fact, RunClosed) for fact in facts)
+    assert [event.fence for event in events if isinstance(event, SyncerTookOver)] == [1, 2]
+    assert any(isinstance(event, RunClosed) for event in events)
 
 
-def test_a_golden_tape_stays_small() -> None:
+def test_a_golden_tape_stays_small():
     for name in NAMES:
         sizes = [(FOLDER / f"{name}.{ending}").stat().st_size for ending in ("tape", "zip")]
         assert sum(sizes) < BYTES_MAX, name
 
 
-def test_a_golden_state_can_be_asked_for_by_the_library(
-    golden: tuple[Path, dict[str, Any]],
-) -> None:
+def test_state_at_returns_the_golden_model(golden):
     tape, numbers = golden
     state = state_at(tape)
     try:

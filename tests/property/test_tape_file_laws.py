@@ -1,4 +1,4 @@
-"""Laws of tape files: there and back, and no change of any kind goes unseen."""
+"""Laws of tape files: they round-trip, and every change is detected."""
 
 from __future__ import annotations
 
@@ -39,18 +39,18 @@ WHOLE = file_of(TAPE)
 
 
 @given(length=st.integers(0, len(TAPE)))
-def test_there_and_back(length: int) -> None:
+def test_a_tape_round_trips(length: int) -> None:
     assert read(file_of(TAPE[:length])) == TAPE[:length]
 
 
 @given(at=st.integers(0, len(WHOLE) - 1), flip=st.integers(1, 255))
-def test_no_changed_byte_goes_unseen(at: int, flip: int) -> None:
+def test_any_changed_byte_is_detected(at: int, flip: int) -> None:
     with pytest.raises(Corrupt):
         read(WHOLE[:at] + bytes([WHOLE[at] ^ flip]) + WHOLE[at + 1 :])
 
 
 @given(data=st.data())
-def test_no_removed_doubled_or_moved_stretch_goes_unseen(data: st.DataObject) -> None:
+def test_any_removed_repeated_or_moved_range_is_detected(data: st.DataObject) -> None:
     start = data.draw(st.integers(0, len(WHOLE) - 1))
     stop = data.draw(st.integers(start + 1, len(WHOLE)))
     to = data.draw(st.integers(0, len(WHOLE)))

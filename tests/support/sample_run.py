@@ -1,8 +1,7 @@
-"""A whole small run on the production machines, with real blobs and no clock, thread or server.
+"""A small complete run on the real state machines, with real blobs and no clock or server.
 
-Its tape is what a live run of three learners would have written; every blob that it names is in
-the store. One learner is refused once, some offers are left out, one learner comes back in a
-new life, one syncer takes over from another, and one merge is abandoned and made again.
+Three learners train. One offer is refused, some are left out, one learner restarts, one syncer
+takes over from another, and one merge is abandoned and repeated.
 """
 
 from __future__ import annotations
@@ -64,12 +63,12 @@ ROWS = 40
 
 
 @dataclass
-class Pupil:
-    """A learner of the run: what it would hold, without a model."""
+class SampleLearner:
+    """A learner's counters, without a model."""
 
     name: str
     incarnation: int = 0
-    said: int = 0
+    message_number: int = 0
     step: int = 0
     versions: list[int] = field(default_factory=list)
     anchors: list[int] = field(default_factory=list)
@@ -80,128 +79,133 @@ class SampleRun:
     """Plays a run to its end; then `tape` is the record and `store` holds the blobs."""
 
     rows = ROWS
+    keep_merges: int | None = None  # a subclass that sets it executes the retention commands
 
     def __init__(self, store: BlobStore, steps: int = 8, fragments: int = 3, name: str = "real"):
         self.store = store
         self.name = name
         self.tape: list[Envelope] = []
         self.sequence = 0
-        self.pen = TapeWriter("opener", 0)
+        self.tape_writer = TapeWriter("opener", 0)
         self.opening = self._opening(steps, fragments)
         self.state: RunState = initial_state(self.opening)
-        self.pupils = {learner: Pupil(learner) for learner in "abc"}
+        self.learners = {name: SampleLearner(name) for name in "abc"}
         self._open()
 
     def play(self) -> SampleRun:
-        """Everything from the first takeover to the last farewell."""
+        """Everything from the first takeover until all learners have left."""
         self.take_over("syncer-1")
-        for pupil in self.pupils.values():
-            self.join(pupil)
-        hardships = self._hardships()
+        for learner in self.learners.values():
+            self.join(learner)
+        faults = self._hardships()
         while self.state.closed is None:
-            self._carry_out(hardships)
-        for pupil in self.pupils.values():
-            self._leave(pupil)
+            self._execute_next(faults)
+        for learner in self.learners.values():
+            self._leave(learner)
         return self
 
     def take_over(self, syncer: str) -> None:
-        """A syncer begins to write."""
-        self.pen = TapeWriter(syncer, self.state.fence + 1)
+        self.tape_writer = TapeWriter(syncer, self.state.fence + 1)
         answer = self_test()
         self.write(
             SyncerTookOver(
-                syncer=syncer, fence=self.pen.fence, rules=1, self_test=answer, fingerprint="test"
+                syncer=syncer,
+                fence=self.tape_writer.fence,
+                rules=1,
+                self_test=answer,
+                fingerprint="test",
             )
         )
 
-    def join(self, pupil: Pupil) -> None:
-        """A learner's life begins, at the newest versions."""
-        known = self.state.learners.get(pupil.name)
-        pupil.step = known.learner_step if known else 0
+    def join(self, learner: SampleLearner) -> None:
+        """Starts a new incarnation at the newest versions."""
+        known = self.state.learners.get(learner.name)
+        learner.step = known.learner_step if known else 0
         self.send(
             LearnerJoined(
-                learner=pupil.name,
+                learner=learner.name,
                 slot=0,
-                nonce=f"{pupil.name} {self.state.position}".rjust(16).encode()[-16:],
+                nonce=f"{learner.name} {self.state.position}".rjust(16).encode()[-16:],
                 seen=self.state.position,
                 region="home",
                 layout_digest=self.opening.layout.digest,
                 fingerprint="test",
                 cursor=b"",
-                learner_step=pupil.step,
-                tokens_trained=TOKENS_PER_STEP * pupil.step,
+                learner_step=learner.step,
+                tokens_trained=TOKENS_PER_STEP * learner.step,
                 versions=self.state.versions,
                 moments=Moments(source="zero", age_steps=0),
             )
         )
-        pupil.incarnation, pupil.said = self.state.position, 0
-        pupil.versions = list(self.state.versions)
-        pupil.anchors = [pupil.step] * len(pupil.versions)
-        pupil.adoptions = []
+        learner.incarnation, learner.message_number = self.state.position, 0
+        learner.versions = list(self.state.versions)
+        learner.anchors = [learner.step] * len(learner.versions)
+        learner.adoptions = []
 
-    def offer(self, pupil: Pupil, round_number: int, spoil: str = "") -> None:
-        """A learner trains two steps and answers a round; `spoil` says what is wrong with it."""
-        pupil.step += 2
+    def offer(self, learner: SampleLearner, round_number: int, defect: str = "") -> None:
+        """A learner trains two steps and answers a round; `defect` names what is wrong."""
+        learner.step += 2
         round_ = self.state.rounds[round_number]
-        fragment, inner_steps = round_.fragment, pupil.step - pupil.anchors[round_.fragment]
-        blob = encode_tensors(self._delta(pupil, fragment, spoil), "bf16", squares=True)
+        fragment, inner_steps = round_.fragment, learner.step - learner.anchors[round_.fragment]
+        blob = encode_tensors(self._delta(learner, fragment, defect), "bf16", squares=True)
         key = delta_key(
-            self.name, pupil.name, pupil.incarnation, fragment, pupil.step, blob.manifest
+            self.name, learner.name, learner.incarnation, fragment, learner.step, blob.manifest
         )
-        if spoil not in ("missing", "base"):  # a refusal does not name the bytes it refused
+        if defect not in ("missing", "base"):  # a refusal does not name the bytes it refused
             self.store.put(key, blob.parts)
-        pupil.said += 1
-        word = DeltaOffered(
-            learner=pupil.name,
-            incarnation=pupil.incarnation,
-            said=pupil.said,
+        learner.message_number += 1
+        message = DeltaOffered(
+            learner=learner.name,
+            incarnation=learner.incarnation,
+            said=learner.message_number,
             seen=self.state.position,
             round=round_number,
             fragment=fragment,
-            base_version=pupil.versions[fragment] + (7 if spoil == "base" else 0),
-            learner_step=pupil.step,
+            base_version=learner.versions[fragment] + (7 if defect == "base" else 0),
+            learner_step=learner.step,
             inner_steps=inner_steps,
             tokens=TOKENS_PER_STEP * inner_steps,
-            tokens_trained=TOKENS_PER_STEP * pupil.step,
+            tokens_trained=TOKENS_PER_STEP * learner.step,
             step_seconds=1.0,
             upload_seconds=0.5,
             loss=4.0,
             cursor=b"",
-            adopted=tuple(pupil.adoptions),
+            adopted=tuple(learner.adoptions),
             manifest=blob.manifest,
         )
-        if spoil != "base":
-            pupil.adoptions = []
-        self.send(word)
+        if defect != "base":
+            learner.adoptions = []
+        self.send(message)
 
-    def checkpoint(self, pupil: Pupil) -> None:
-        """A learner's inner state is stored."""
+    def checkpoint(self, learner: SampleLearner) -> None:
         moments = np.arange(6, dtype=np.float32).reshape(2, 3)
         blob = encode_raw({"moments": moments, "random": np.arange(5, dtype=np.uint8)})
-        self.store.put(checkpoint_key(self.name, pupil.name, pupil.step, blob.manifest), blob.parts)
-        pupil.said += 1
+        self.store.put(
+            checkpoint_key(self.name, learner.name, learner.step, blob.manifest), blob.parts
+        )
+        learner.message_number += 1
         self.send(
             CheckpointStored(
-                learner=pupil.name,
-                incarnation=pupil.incarnation,
-                said=pupil.said,
-                learner_step=pupil.step,
+                learner=learner.name,
+                incarnation=learner.incarnation,
+                said=learner.message_number,
+                learner_step=learner.step,
                 step=self.state.step,
                 manifest=blob.manifest,
             )
         )
 
-    def send(self, word: LearnerMessage) -> None:
-        """A word through admission and onto the tape."""
+    def send(self, message: LearnerMessage) -> None:
+        """Passes a message through admission onto the tape."""
         self.sequence += 1
         source = Source("home", "life", self.sequence)
-        letter = InboxMessage(source, sender_of(word), word.kind, encode_event(word))
+        received = InboxMessage(source, sender_of(message), message.kind, encode_event(message))
         before = self.state.position
-        self._put(draft_events.from_message(letter, _must_read))
-        assert self.state.position == before + 1, f"{word} became nothing"
+        self._put(draft_events.from_message(received, _fail_on_invalid))
+        assert self.state.position == before + 1, f"{message} was not recorded"
 
     def write(self, event: Event) -> None:
-        """A fact of the syncer's own."""
+        """Records an event of the syncer."""
         self._put(EventDraft(lambda _: event))
 
     def save_tape(self, path: Path) -> Path:
@@ -222,6 +226,7 @@ class SampleRun:
                 "window": {"overlap": 1},
                 "times": {"fetch_seconds_max": 0.01},
                 "end": {"steps": steps},
+                "retention": {"keep_merges": self.keep_merges},
             }
         )
         tensors = tuple(
@@ -240,9 +245,9 @@ class SampleRun:
         return Opening(run, layout, first)
 
     def _put_fragment(self, layout: Layout, fragment: int) -> Manifest:
-        draw = np.random.default_rng(fragment)
+        rng = np.random.default_rng(fragment)
         arrays = {
-            tensor.name: draw.standard_normal(tensor.shape, dtype=np.float32)
+            tensor.name: rng.standard_normal(tensor.shape, dtype=np.float32)
             for tensor in layout.tensors_of(fragment)
         }
         blob = encode_tensors(arrays, "fp32")
@@ -265,21 +270,21 @@ class SampleRun:
 
     def _hardships(self) -> Iterator[Callable[[int], None]]:
         """What goes wrong in the n-th round, in order."""
-        a, b, c = self.pupils.values()
+        a, b, c = self.learners.values()
 
         def refused(number: int) -> None:
-            self.offer(a, number, spoil="base")
+            self.offer(a, number, defect="base")
 
         def left_out(number: int) -> None:
-            self.offer(c, number, spoil="not finite")
+            self.offer(c, number, defect="not finite")
 
         def absent(number: int) -> None:
-            self.offer(b, number, spoil="missing")
+            self.offer(b, number, defect="missing")
 
         def early(number: int) -> None:
             self.offer(a, number)
 
-        def reborn(number: int) -> None:
+        def restarted(number: int) -> None:
             self.join(b)
             self.checkpoint(b)
 
@@ -287,19 +292,21 @@ class SampleRun:
             self.take_over("syncer-2")
 
         def abandoned(number: int) -> None:
-            self.offer(b, number, spoil="not finite")
-            self.offer(c, number, spoil="missing")
+            self.offer(b, number, defect="not finite")
+            self.offer(c, number, defect="missing")
 
-        yield from (refused, left_out, early, reborn, taken_over, absent, abandoned)
+        yield from (refused, left_out, early, restarted, taken_over, absent, abandoned)
 
-    def _carry_out(self, hardships: Iterator[Callable[[int], None]]) -> None:
-        """What the state owes, without waiting for any clock."""
-        asks = [ask for ask in pending_commands(self.state) if not isinstance(ask, DeclareLost)]
-        assert asks, "a run that owes nothing is stuck"
-        ask = next((ask for ask in asks if isinstance(ask, StoreSnapshot)), asks[0])
-        match ask:
+    def _execute_next(self, faults: Iterator[Callable[[int], None]]) -> None:
+        """Executes one pending command without waiting for its time."""
+        commands = [
+            each for each in pending_commands(self.state) if not isinstance(each, DeclareLost)
+        ]
+        assert commands, "the run is stuck: no command is pending"
+        command = next((each for each in commands if isinstance(each, StoreSnapshot)), commands[0])
+        match command:
             case MergeFragment():
-                self._merge(ask)
+                self._merge(command)
             case StoreSnapshot():
                 payload, state = encode_state(self.state), self.state
                 manifest = put_small(
@@ -312,62 +319,59 @@ class SampleRun:
                 digest = model_digest(self.opening.layout, self._newest())
                 self._put(draft_events.from_close(self.state.versions, digest))
             case _:
-                self._timed(ask, hardships)
+                self._execute_timed(command, faults)
 
-    def _timed(self, ask: Command, hardships: Iterator[Callable[[int], None]]) -> None:
-        assert not isinstance(ask, MergeFragment | StoreSnapshot | CloseRun)
-        self._put(
-            draft_events.from_timed_command(
-                ask, draft_events.MeasuredWaits(0.5, 1.0), self.pen.writer
-            )
-        )
-        if isinstance(ask, OpenRound):
-            next(hardships, lambda number: None)(ask.round)
-            answered = {offer.learner for offer in self.state.waiting_offers(ask.fragment)}
-            for pupil in self.pupils.values():
-                if pupil.name not in answered:
-                    self.offer(pupil, ask.round)
-        assert isinstance(ask, OpenRound | CloseWindow) or self.state.closing
+    def _execute_timed(self, command: Command, faults: Iterator[Callable[[int], None]]) -> None:
+        assert not isinstance(command, MergeFragment | StoreSnapshot | CloseRun)
+        waits = draft_events.MeasuredWaits(0.5, 1.0)
+        self._put(draft_events.from_timed_command(command, waits, self.tape_writer.writer))
+        if isinstance(command, OpenRound):
+            next(faults, lambda number: None)(command.round)
+            answered = {offer.learner for offer in self.state.waiting_offers(command.fragment)}
+            for learner in self.learners.values():
+                if learner.name not in answered:
+                    self.offer(learner, command.round)
+        assert isinstance(command, OpenRound | CloseWindow) or self.state.closing
 
-    def _merge(self, ask: MergeFragment) -> None:
-        order = merge_order(self.state, ask.round)
-        made = merge_and_store(order, self.store, sleep=lambda seconds: None)
-        self._put(draft_events.from_merge(ask, made, 0.25))
-        if isinstance(made, AbandonedMerge):
-            left_out = [each.position for each in made.left_out]
+    def _merge(self, command: MergeFragment) -> None:
+        order = merge_order(self.state, command.round)
+        result = merge_and_store(order, self.store, sleep=lambda seconds: None)
+        self._put(draft_events.from_merge(command, result, 0.25))
+        if isinstance(result, AbandonedMerge):
+            left_out = [each.position for each in result.left_out]
             for each in order.contributions:
                 if each.position in left_out:
-                    self.offer(self.pupils[each.learner], ask.round)
+                    self.offer(self.learners[each.learner], command.round)
             return
-        for pupil in self.pupils.values():
-            self._adopt(pupil, order.fragment, order.version)
+        for learner in self.learners.values():
+            self._adopt(learner, order.fragment, order.version)
 
-    def _adopt(self, pupil: Pupil, fragment: int, version: int) -> None:
-        pupil.versions[fragment], pupil.anchors[fragment] = version, pupil.step
-        pupil.adoptions.append(
+    def _adopt(self, learner: SampleLearner, fragment: int, version: int) -> None:
+        learner.versions[fragment], learner.anchors[fragment] = version, learner.step
+        learner.adoptions.append(
             Adoption(
                 fragment=fragment,
                 version=version,
-                learner_step=pupil.step,
-                tokens_trained=TOKENS_PER_STEP * pupil.step,
+                learner_step=learner.step,
+                tokens_trained=TOKENS_PER_STEP * learner.step,
                 fetch_seconds=0.25,
             )
         )
 
-    def _leave(self, pupil: Pupil) -> None:
+    def _leave(self, learner: SampleLearner) -> None:
         assert self.state.closed is not None
-        pupil.said += 1
+        learner.message_number += 1
         self.send(
             LearnerLeft(
-                learner=pupil.name,
-                incarnation=pupil.incarnation,
-                said=pupil.said,
+                learner=learner.name,
+                incarnation=learner.incarnation,
+                said=learner.message_number,
                 seen=self.state.position,
                 reason="finished",
-                learner_step=pupil.step,
-                tokens_trained=TOKENS_PER_STEP * pupil.step,
+                learner_step=learner.step,
+                tokens_trained=TOKENS_PER_STEP * learner.step,
                 cursor=b"",
-                adopted=tuple(pupil.adoptions),
+                adopted=tuple(learner.adoptions),
                 digest=self.state.closed.digest,
             )
         )
@@ -377,21 +381,23 @@ class SampleRun:
             key = global_key(self.name, fragment, self.state.versions[fragment], manifest)
             yield from read_tensors(self.store, key, manifest).items()
 
-    def _delta(self, pupil: Pupil, fragment: int, spoil: str) -> dict[str, np.ndarray]:
-        draw = np.random.default_rng([ord(pupil.name), fragment, pupil.step])
+    def _delta(self, learner: SampleLearner, fragment: int, defect: str) -> dict[str, np.ndarray]:
+        rng = np.random.default_rng([ord(learner.name), fragment, learner.step])
         deltas = {
-            tensor.name: draw.standard_normal(tensor.shape, dtype=np.float32) / 100
+            tensor.name: rng.standard_normal(tensor.shape, dtype=np.float32) / 100
             for tensor in self.opening.layout.tensors_of(fragment)
         }
-        if spoil == "not finite":
+        if defect == "not finite":
             next(iter(deltas.values()))[0] = np.nan
         return deltas
 
     def _put(self, draft: EventDraft) -> None:
-        for envelope in compose_batch(self.state, [draft], self.pen, 1000.0 + self.state.position):
+        for envelope in compose_batch(
+            self.state, [draft], self.tape_writer, 1000.0 + self.state.position
+        ):
             self.state = fold(self.state, envelope)
             self.tape.append(envelope)
 
 
-def _must_read(letter: InboxMessage, verdict: object) -> None:
-    raise AssertionError(f"{letter.kind} by {letter.sender}: {verdict}")
+def _fail_on_invalid(received: InboxMessage, verdict: object) -> None:
+    raise AssertionError(f"{received.kind} by {received.sender}: {verdict}")

@@ -1,4 +1,4 @@
-"""The command `replay diff` on tape files: broken ones, unfinished ones, and what they name."""
+"""The `replay diff` command on corrupt and unfinished tape files, and on their blobs."""
 
 from __future__ import annotations
 
@@ -8,13 +8,13 @@ import re
 import shutil
 import subprocess
 import sys
+from functools import partial
 from pathlib import Path
 
 import pytest
 
-from decodiloco.store.open_store import open_store
-from replay.world.campaign import create_world, save_record
 from streams.framing import SEAL_BYTES
+from tests.support.forged_tapes import flip_byte, saved_run, store_path, tape_path
 from tests.support.sample_run import SampleRun
 
 PROBE = (
@@ -25,41 +25,23 @@ PROBE = (
 )
 
 
-def played(folder: Path, name: str = "real", steps: int = 4) -> Path:
-    folder.mkdir()
-    run = SampleRun(open_store((folder / "store").as_uri()), steps=steps, name=name).play()
-    return run.save_tape(folder / "run.tape")
-
-
 @pytest.fixture(scope="module")
-def tape(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    return played(tmp_path_factory.mktemp("diff") / "one")
+def shorter(tmp_path_factory):
+    return tape_path(saved_run(tmp_path_factory.mktemp("shorter"), steps=4))
 
 
-@pytest.fixture(scope="module")
-def longer(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    return played(tmp_path_factory.mktemp("diff") / "two", steps=8)
+@pytest.fixture
+def diff(replay):
+    return partial(replay, "diff")
 
 
-def diff(*arguments: object) -> subprocess.CompletedProcess[str]:
-    return subprocess.run(
-        [sys.executable, "-m", "replay.cli", "diff", *map(str, arguments)],
-        capture_output=True,
-        text=True,
-        timeout=60,
-    )
+@pytest.fixture
+def copy(tape, tmp_path):
+    """The tape in another folder, with a copy of its store."""
+    return shutil.copytree(tape.parent, tmp_path / "copy") / tape.name
 
 
-def copied(tape: Path, folder: Path) -> Path:
-    """The run in another folder, with blobs of its own."""
-    shutil.copytree(tape.parent, folder)
-    return folder / tape.name
-
-
-def test_a_tape_agrees_with_its_copy_also_in_bytes_and_without_torch(
-    tape: Path, tmp_path: Path
-) -> None:
-    copy = copied(tape, tmp_path / "copy")
+def test_a_tape_agrees_with_its_copy_also_in_bytes_and_without_torch(copy, tape):
     done = subprocess.run(
         [sys.executable, "-c", PROBE, "diff", str(tape), str(copy), "--bytes", "--json"],
         capture_output=True,
@@ -67,59 +49,49 @@ def test_a_tape_agrees_with_its_copy_also_in_bytes_and_without_torch(
         timeout=60,
     )
 
-    *lines, told, code, torch = done.stdout.splitlines()
+    *lines, report, code, torch = done.stdout.splitlines()
     assert (code, torch, done.stderr) == ("0", "False", "")
-    assert "and end there, both of them" in lines
-    found = json.loads(told)
+    assert "both tapes end there" in lines
+    found = json.loads(report)
     assert (found["agrees"], found["same_run"], found["parting"]) == (True, True, None)
     assert found["bytes"]["blobs"] > 20 and found["bytes"]["differ"] == 0
 
 
-def test_a_recording_without_its_seal_agrees_as_far_as_it_goes(tape: Path, tmp_path: Path) -> None:
+def test_a_recording_without_its_seal_agrees_as_far_as_it_goes(diff, tape, tmp_path):
     part = tmp_path / "part.tape"
     part.write_bytes(tape.read_bytes()[: -SEAL_BYTES - 100])
 
     done = diff(tape, part)
 
     assert done.returncode == 0, done.stdout
-    assert "A goes on for 1 fact more" in done.stdout
+    assert "A continues for 1 event" in done.stdout
     assert "part.tape: no seal yet" in done.stderr
 
 
-def test_a_spoilt_byte_of_a_tape_is_a_parting_and_breaks_the_chain_after_it(
-    tape: Path, tmp_path: Path
-) -> None:
-    broken = tmp_path / "broken.tape"
-    payload = bytearray(tape.read_bytes())
-    payload[len(payload) // 2] ^= 1
-    broken.write_bytes(payload)
+def test_a_changed_byte_is_a_divergence_and_breaks_the_chain_after_it(diff, copy, tape):
+    flip_byte(copy, tape.read_bytes().index(b"all answered"))
 
-    done = diff(tape, broken, "--json")
+    done = diff(tape, copy, "--json")
 
     assert done.returncode == 1
-    told = json.loads(done.stdout.splitlines()[-1])
-    at = told["parting"]["position"]
-    assert f"they part at position {at}" in done.stdout
+    report = done.json()
+    at = report["parting"]["position"]
+    assert f"they diverge at position {at}" in done.stdout
     assert f"BROKEN: B cannot be read further: the tape breaks at position {at + 1}" in done.stdout
-    assert (told["agrees"], told["broken"][0]) == (False, None)
+    assert (report["agrees"], report["broken"][0]) == (False, None)
 
 
-def test_a_record_that_cannot_be_read_is_no_agreement_though_nothing_contradicts(
-    tape: Path, tmp_path: Path
-) -> None:
-    broken = tmp_path / "broken.tape"
-    payload = bytearray(tape.read_bytes())
-    payload[payload.rindex(b"fragment_merged")] ^= 1
-    broken.write_bytes(payload)
+def test_an_unreadable_record_is_no_agreement_even_without_a_divergence(diff, copy, tape):
+    flip_byte(copy, tape.read_bytes().rindex(b"fragment_merged"))
 
-    done = diff(tape, broken, "--json")
+    done = diff(tape, copy, "--json")
 
-    told = json.loads(done.stdout.splitlines()[-1])
-    assert (done.returncode, told["agrees"], told["parting"]) == (1, False, None)
+    report = done.json()
+    assert (done.returncode, report["agrees"], report["parting"]) == (1, False, None)
     assert "BROKEN: B cannot be read further: the tape breaks at position" in done.stdout
 
 
-def test_a_tape_cut_in_its_header_or_first_record_is_refused(tape: Path, tmp_path: Path) -> None:
+def test_a_tape_cut_in_its_header_or_first_record_is_refused(diff, tape, tmp_path):
     cut = tmp_path / "cut.tape"
     for size in (10, 100):
         cut.write_bytes(tape.read_bytes()[:size])
@@ -127,40 +99,39 @@ def test_a_tape_cut_in_its_header_or_first_record_is_refused(tape: Path, tmp_pat
         assert (done.returncode in (1, 2), len(done.stderr.splitlines())) == (True, 1), done.stderr
 
 
-def test_two_runs_of_one_model_differ_in_a_named_setting(tape: Path, longer: Path) -> None:
-    done = diff(tape, longer, "--bytes", "--json", "--merges", 1)
+def test_two_runs_of_one_model_differ_in_a_named_setting(shorter, diff, tape):
+    done = diff(shorter, tape, "--bytes", "--json", "--merges", 1)
 
     assert done.returncode == 1
     assert "    run.end.steps: 4 -> 8" in done.stdout
-    told = json.loads(done.stdout.splitlines()[-1])
-    assert (told["same_run"], told["agrees"]) == (False, False)
-    assert told["opening"][0] == {"path": "run.end.steps", "a": "4", "b": "8"}
-    assert told["agreed_position"] > 10
+    report = done.json()
+    assert (report["same_run"], report["agrees"]) == (False, False)
+    assert report["opening"][0] == {"path": "run.end.steps", "a": "4", "b": "8"}
+    assert report["agreed_position"] > 10
 
 
-def test_two_simulated_seeds_part_in_named_elements_of_their_merges(tmp_path: Path) -> None:
-    places = []
-    for seed in (3, 4):
-        world = create_world(seed, merges=20)
-        assert world.play().broken is None
-        places.append(save_record(world, tmp_path / str(seed)))
+class OtherDataRun(SampleRun):
+    def _delta(self, *arguments):
+        return {name: -delta for name, delta in super()._delta(*arguments).items()}
 
-    done = diff(*places, "--bytes", "--merges", 1)
+
+def test_two_runs_on_different_data_differ_in_named_elements_of_their_merges(diff, tape, tmp_path):
+    other = saved_run(tmp_path, OtherDataRun)
+
+    done = diff(tape, tape_path(other), "--bytes", "--merges", 1)
 
     assert done.returncode == 1
-    assert re.search(r"^they part at position \d$", done.stdout, re.MULTILINE)
-    *_, count, unlike = done.stdout.splitlines()
+    assert re.search(r"^they diverge at position \d$", done.stdout, re.MULTILINE)
+    *_, count, differing = done.stdout.splitlines()
     assert count.startswith("1 blobs compared")
     assert re.match(
-        r"    f\d v1 parameters: part\d\.\w+\[\d+\] is the first that differs, ", unlike
+        r"    f\d v1 parameters: layer\d\.\w+\[\d+\] is the first that differs, ", differing
     )
 
 
-def test_a_spoilt_element_of_a_copy_is_named_with_its_tensor(tape: Path, tmp_path: Path) -> None:
-    copy = copied(tape, tmp_path / "copy")
-    path = next(path for path in sorted(copy.parent.rglob("store/**/f1/2-*")))
-    whole = path.read_bytes()
-    path.write_bytes(whole[:-1] + bytes([whole[-1] ^ 0x40]))
+def test_a_corrupt_element_of_a_copy_is_named_with_its_tensor(diff, copy, tape):
+    path = min(copy.parent.rglob("store/**/f1/2-*"))
+    flip_byte(path, mask=0x40)
 
     done = diff(tape, copy, "--bytes")
 
@@ -169,27 +140,21 @@ def test_a_spoilt_element_of_a_copy_is_named_with_its_tensor(tape: Path, tmp_pat
     assert path.name in line
     assert "layer1.weight[119] is the first that differs" in line
     assert "|A - B| / |A| = " in line
-    assert line.endswith("; A's is what the tape names, B's is not")
+    assert line.endswith("; only A's copy matches the tape")
 
 
-def test_a_broken_tape_with_a_store_of_its_own_is_compared_as_far_as_it_can_be_read(
-    tape: Path, tmp_path: Path
-) -> None:
-    broken = copied(tape, tmp_path / "broken")
-    payload = bytearray(tape.read_bytes())
-    payload[payload.rindex(b"fragment_merged")] ^= 1
-    broken.write_bytes(payload)
+def test_blobs_of_a_corrupt_tape_are_compared_as_far_as_it_is_readable(diff, copy, tape):
+    flip_byte(copy, tape.read_bytes().rindex(b"fragment_merged"))
 
-    done = diff(tape, broken, "--bytes", "--json")
+    done = diff(tape, copy, "--bytes", "--json")
 
     assert done.returncode == 1
     assert "BROKEN: B cannot be read further: the tape breaks at position" in done.stdout
-    told = json.loads(done.stdout.splitlines()[-1])["bytes"]
-    assert (told["blobs"] > 20, told["differ"]) == (True, 0)
+    report = done.json()["bytes"]
+    assert (report["blobs"] > 20, report["differ"]) == (True, 0)
 
 
-def test_a_missing_blob_and_one_of_another_size_are_named(tape: Path, tmp_path: Path) -> None:
-    copy = copied(tape, tmp_path / "copy")
+def test_a_missing_blob_and_one_of_another_size_are_named(diff, copy, tape):
     first, second, third = sorted(copy.parent.rglob("store/**/outer/f0/*"))[:3]
     first.unlink()
     second.write_bytes(second.read_bytes()[:-1])
@@ -197,45 +162,35 @@ def test_a_missing_blob_and_one_of_another_size_are_named(tape: Path, tmp_path: 
 
     done = diff(copy, tape, "--bytes", "--json")
 
-    unlike = {
-        Path(each["key"]).name: each["what"]
-        for each in json.loads(done.stdout.splitlines()[-1])["bytes"]["unlike"]
-    }
-    assert unlike[first.name] == "only B has it"
-    assert "bytes in A," in unlike[second.name]
-    assert unlike[third.name].endswith("; B's is what the tape names, A's is not")
+    differing = {Path(each["key"]).name: each["what"] for each in done.json()["bytes"]["unlike"]}
+    assert differing[first.name] == "only B has it"
+    assert "bytes in A," in differing[second.name]
+    assert differing[third.name].endswith("; only B's copy matches the tape")
 
 
-def test_a_spoilt_report_is_told_by_its_byte_and_whose_it_is(tape: Path, tmp_path: Path) -> None:
-    copy = copied(tape, tmp_path / "copy")
-    path = next(path for path in sorted(copy.parent.rglob("store/**/report/*")))
-    whole = path.read_bytes()
-    path.write_bytes(whole[:7] + bytes([whole[7] ^ 1]) + whole[8:])
+def test_a_corrupt_report_is_named_with_its_byte_and_its_side(diff, copy, tape):
+    path = min(copy.parent.rglob("store/**/report/*"))
+    flip_byte(path, 7)
 
     done = diff(copy, tape, "--bytes")
 
     assert done.returncode == 1
     assert done.stdout.endswith(
-        f"{path.name}: byte 7 is the first that differs; B's is what the tape names, A's is not\n"
+        f"{path.name}: byte 7 is the first that differs; only B's copy matches the tape\n"
     )
 
 
-def test_without_any_blobs_the_facts_are_compared_all_the_same(tape: Path, tmp_path: Path) -> None:
-    alone = shutil.copy(tape, tmp_path / "alone.tape")
-    other = shutil.copy(tape, tmp_path / "other.tape")
-    hidden = tape.parent / "store"
-    hidden.rename(tape.parent / "hidden")
-    try:
-        done = diff(alone, other, "--bytes")
-    finally:
-        (tape.parent / "hidden").rename(hidden)
+def test_events_are_compared_even_without_a_store(diff, own_run):
+    shutil.rmtree(store_path(own_run))
+
+    done = diff(tape_path(own_run), tape_path(own_run), "--bytes")
 
     assert done.returncode == 0, done.stderr
-    assert "what its syncer knew cannot be told" in done.stderr
+    assert "the syncer's state is unavailable" in done.stderr
     assert "no bytes are compared: a store is not found" in done.stderr
 
 
-def test_one_store_is_not_compared_with_itself(tape: Path) -> None:
+def test_one_store_is_not_compared_with_itself(diff, tape):
     done = diff(tape, tape, "--bytes")
 
     assert done.returncode == 0
@@ -243,10 +198,10 @@ def test_one_store_is_not_compared_with_itself(tape: Path) -> None:
     assert "0 blobs compared" in done.stdout
 
 
-def test_a_reader_that_has_seen_enough_changes_no_verdict(tape: Path, longer: Path) -> None:
+def test_a_closed_pipe_does_not_change_the_exit_code(shorter, tape):
     left, stdout = os.pipe()
     os.close(left)
-    for other, code in ((tape, 0), (longer, 1)):
+    for other, code in ((tape, 0), (shorter, 1)):
         done = subprocess.run(
             [sys.executable, "-m", "replay.cli", "diff", str(tape), str(other), "--json"],
             stdout=stdout,
@@ -259,7 +214,7 @@ def test_a_reader_that_has_seen_enough_changes_no_verdict(tape: Path, longer: Pa
 
 
 @pytest.mark.parametrize("arguments", [("nowhere",), ("nowhere", "--json")])
-def test_a_place_that_is_not_there_is_asked_wrongly(tape: Path, arguments: tuple[str, ...]) -> None:
+def test_a_missing_tape_is_a_usage_error(diff, tape, arguments):
     done = diff(tape, *arguments)
 
     assert (done.returncode, done.stdout) == (2, "")

@@ -1,98 +1,61 @@
-"""A shadow of a run that grows: it agrees with a sound one, and names the first lie of another."""
+"""`replay follow --verify` accepts an intact growing run and names the first difference."""
 
 from __future__ import annotations
 
 import asyncio
 import json
-from collections.abc import Callable, Sequence
-from dataclasses import dataclass, field
-from pathlib import Path
+from collections.abc import Sequence
 
 import pytest
 
 from decodiloco.errors import RulesUnknown, StoreUnreachable
 from decodiloco.store.blobs import BlobStore
-from decodiloco.store.keys import global_key, snapshot_key
-from decodiloco.store.open_store import open_store
+from decodiloco.store.keys import snapshot_key
+from decodiloco.syncer.stored_snapshot import UNUSABLE
 from replay.errors import BeyondHorizon, NotReached
 from replay.follow.live_verifier import FollowOutput, LiveVerifier
-from replay.follow.report import FollowResult
 from replay.follow.shadow import ShadowSyncer
 from replay.follow.startup import parse_first, start_shadow
-from replay.state.rebuild import read_opening
 from streams.codec import make_envelope
 from streams.envelope import Envelope
 from streams.errors import Trouble
-from streams.events import (
-    Event,
-    FragmentMerged,
-    HorizonRaised,
-    RunOpened,
-    SnapshotStored,
-    SyncerTookOver,
-)
+from streams.events import FragmentMerged, HorizonRaised, SnapshotStored, SyncerTookOver
 from streams.memory import MemoryTape
+from tests.support.forged_tapes import (
+    blob_key,
+    chained,
+    flip_byte,
+    records_of,
+    store_path,
+    with_event,
+    with_fields,
+)
 from tests.support.process_cluster import until
-from tests.support.sample_run import SampleRun
-from tests.unit.replay.test_replay_verify import chained, with_fields
 
 LIMIT_SECONDS = 60.0
 
 
-@pytest.fixture(scope="module")
-def sound(tmp_path_factory: pytest.TempPathFactory) -> SampleRun:
-    """A run that nobody touched."""
-    folder = tmp_path_factory.mktemp("sound")
-    return SampleRun(open_store((folder / "store").as_uri())).play()
+def follow(run, tape=None, store=None, start="1", threads=1, stop_at=None):
+    """Verifies a tape while it grows, and stops at position `stop_at`. Returns result and notes."""
+    tape, store, notes = tape or run.tape, store or run.store, []
 
-
-@dataclass
-class Seen:
-    """What a shadow noted and how it ended."""
-
-    watched: FollowResult | None = None
-    notes: list[str] = field(default_factory=list)
-
-
-def opened_of(tape: Sequence[Envelope]) -> RunOpened:
-    opened = tape[0].event
-    assert isinstance(opened, RunOpened)
-    return opened
-
-
-def watched(
-    run: str,
-    tape: Sequence[Envelope],
-    store: BlobStore,
-    asked: str = "1",
-    threads: int = 1,
-    during: Callable[[LiveVerifier, MemoryTape], object] | None = None,
-) -> Seen:
-    """Follows a tape that is written piece by piece while it is followed."""
-    seen = Seen()
-
-    async def follow() -> None:
-        memory = MemoryTape(run)
-        await memory.append(tape[:1])
-        if asked != "1":
-            await memory.append(tape[1:])
-        first = await parse_first(memory, asked)
-        shadow = await start_shadow(memory, store, opened_of(tape), first, seen.notes.append)
-        watch = LiveVerifier(memory, shadow, threads, FollowOutput(seen.notes.append))
-        watching = asyncio.create_task(watch.run())
-        for start in range(1, len(tape), 7) if asked == "1" else ():
-            await memory.append(tape[start : start + 7])
+    async def work():
+        memory = MemoryTape(run.name)
+        written = 1 if start == "1" else len(tape)
+        await memory.append(tape[:written])
+        first = await parse_first(memory, start)
+        shadow = await start_shadow(memory, store, tape[0].event, first, notes.append)
+        verifier = LiveVerifier(memory, shadow, threads, FollowOutput(notes.append))
+        task = asyncio.create_task(verifier.run())
+        for offset in range(written, len(tape), 7):
+            await memory.append(tape[offset : offset + 7])
             await asyncio.sleep(0)
-        if during is not None:
-            during(watch, memory)
-        seen.watched = await watching
+        if stop_at is not None:
+            await until(lambda: verifier.result.position >= stop_at, "the events are checked")
+            verifier.stop.set()
+        return await task
 
-    async def limited() -> None:
-        async with asyncio.timeout(LIMIT_SECONDS):
-            await follow()
-
-    asyncio.run(limited())
-    return seen
+    return asyncio.run(asyncio.wait_for(work(), LIMIT_SECONDS)), notes
 
 
 def merges_of(tape: Sequence[Envelope], after: int = 0) -> int:
@@ -100,186 +63,144 @@ def merges_of(tape: Sequence[Envelope], after: int = 0) -> int:
 
 
 @pytest.mark.parametrize("threads", [1, 3])
-def test_a_sound_run_is_followed_to_its_close(sound: SampleRun, threads: int) -> None:
-    seen = watched(sound.name, sound.tape, sound.store, threads=threads)
+def test_an_intact_run_is_followed_until_it_closes(run, threads):
+    result, notes = follow(run, threads=threads)
 
-    told = seen.watched
-    assert told is not None and told.alarm is None, told
-    assert seen.notes == []
-    assert (told.ended, told.position, told.events) == (
+    assert (result.alarm, notes) == (None, [])
+    assert (result.ended, result.position, result.events) == (
         "closed",
-        len(sound.tape),
-        len(sound.tape),
+        len(run.tape),
+        len(run.tape),
     )
-    assert told.merges_checked == merges_of(sound.tape)
-    assert told.takeovers == sum(isinstance(e.event, SyncerTookOver) for e in sound.tape) > 1
-    assert told.unchecked_snapshots == 0
-    assert told.bytes_checked > 0
-    assert told.format().endswith(
-        "agreed: the run is closed, and every merge that was watched is what it says"
+    assert result.merges_checked == merges_of(run.tape)
+    assert result.takeovers == sum(isinstance(e.event, SyncerTookOver) for e in run.tape) > 1
+    assert result.unchecked_snapshots == 0
+    assert result.bytes_checked > 0
+    assert result.format().endswith(
+        "agreed: the run is closed, and every recomputed merge matches the tape"
     )
 
 
-def test_a_shadow_may_begin_anywhere_and_folds_from_the_nearest_snapshot(sound: SampleRun) -> None:
-    snapshots = [e.event.position for e in sound.tape if isinstance(e.event, SnapshotStored)]
+def test_a_shadow_may_begin_anywhere_and_folds_from_the_nearest_snapshot(run):
+    snapshots = [e.event.position for e in run.tape if isinstance(e.event, SnapshotStored)]
     assert snapshots
 
-    for first in sorted({*range(2, len(sound.tape) + 1, 5), *snapshots}):
-        seen = watched(sound.name, sound.tape, sound.store, asked=str(first))
-        told = seen.watched
-        assert told is not None and told.alarm is None, (first, told)
+    for first in sorted({*range(2, len(run.tape) + 1, 5), *snapshots}):
+        result, _ = follow(run, start=str(first))
+        assert result.alarm is None, (first, result)
         before = [position for position in snapshots if position < first]
-        assert told.first == (before[-1] + 1 if before else 1)
-        assert told.merges_checked == merges_of(sound.tape, first - 1)
-        assert told.ended == "closed"
+        assert result.first == (before[-1] + 1 if before else 1)
+        assert result.merges_checked == merges_of(run.tape, first - 1)
+        assert result.ended == "closed"
 
 
-def test_now_is_the_tapes_end(sound: SampleRun) -> None:
-    told = watched(sound.name, sound.tape, sound.store, asked="now").watched
+def test_now_is_the_tapes_end(run):
+    result, _ = follow(run, start="now")
 
-    assert told is not None
-    assert (told.ended, told.merges_checked) == ("closed", 0)
+    assert (result.ended, result.merges_checked) == ("closed", 0)
 
 
-@pytest.mark.parametrize("asked", ["0", "-3", "x", "100000", "1.5", ""])
-def test_a_position_that_is_none_is_asked_wrongly(sound: SampleRun, asked: str) -> None:
+@pytest.mark.parametrize("start", ["0", "-3", "x", "100000", "1.5", ""])
+def test_an_invalid_start_position_is_refused(run, start):
     with pytest.raises(NotReached, match="--from"):
-        watched(sound.name, sound.tape, sound.store, asked=asked)
+        follow(run, start=start)
 
 
-def test_a_snapshot_that_is_gone_is_passed_over_for_an_older_one(tmp_path: Path) -> None:
-    run = SampleRun(open_store((tmp_path / "store").as_uri())).play()
-    stored = [e for e in run.tape if isinstance(e.event, SnapshotStored)][-1]
-    assert isinstance(stored.event, SnapshotStored)
-    key = snapshot_key(run.name, stored.event.position, stored.event.manifest)
-    (tmp_path / "store" / key).unlink()
+def test_a_missing_snapshot_is_skipped_for_an_older_one(own_run):
+    stored = records_of(own_run, SnapshotStored)[-1]
+    own_run.store.delete(blob_key(own_run, stored.position))
 
-    seen = watched(run.name, run.tape, run.store, asked=str(stored.position + 1))
+    result, notes = follow(own_run, start=str(stored.position + 1))
 
-    assert seen.watched is not None and seen.watched.ended == "closed"
-    assert "cannot be used" in seen.notes[0]
-    assert seen.watched.first < stored.event.position
+    assert result.ended == "closed"
+    assert notes[0].startswith(UNUSABLE)
+    assert result.first < stored.event.position
 
 
-def test_a_snapshot_of_another_position_than_it_says_is_passed_over(tmp_path: Path) -> None:
-    """Else a lying one, of a later position, would keep a shadow from what it was to check."""
-    run = SampleRun(open_store((tmp_path / "store").as_uri())).play()
-    first, last = [e for e in run.tape if isinstance(e.event, SnapshotStored)][:2]
-    assert isinstance(first.event, SnapshotStored) and isinstance(last.event, SnapshotStored)
-    other = first.event.manifest
-    path = tmp_path / "store" / snapshot_key(run.name, last.event.position, other)
-    stored = tmp_path / "store" / snapshot_key(run.name, first.event.position, other)
-    path.write_bytes(stored.read_bytes())
+def test_a_snapshot_of_the_wrong_position_is_skipped(own_run):
+    """Otherwise a forged snapshot of a later position would make the verifier skip events."""
+    first, last = records_of(own_run, SnapshotStored)[:2]
+    forged = last.event.model_copy(update={"manifest": first.event.manifest})
+    payload = (store_path(own_run) / blob_key(own_run, first.position)).read_bytes()
+    own_run.store.put(snapshot_key(own_run.name, forged.position, forged.manifest), [payload])
+    tape = chained(own_run, with_event(last.position, forged))
 
-    def change(envelope: Envelope) -> Event:
-        event = envelope.event
-        return event.model_copy(update={"manifest": other}) if envelope == last else event
+    result, notes = follow(own_run, tape, start=str(last.position + 1))
 
-    seen = watched(run.name, chained(run, change), run.store, asked=str(last.position + 1))
-
-    assert seen.watched is not None and seen.watched.first == first.event.position + 1
-    assert f"it is of position {first.event.position}" in seen.notes[0]
+    assert result.first == first.event.position + 1
+    assert f"it is of position {first.event.position}" in notes[0]
 
 
-def test_a_stored_fragment_that_was_changed_is_named_with_its_blob(tmp_path: Path) -> None:
-    run = SampleRun(open_store((tmp_path / "store").as_uri())).play()
-    merged = [e for e in run.tape if isinstance(e.event, FragmentMerged)][3]
-    event = merged.event
-    assert isinstance(event, FragmentMerged)
-    key = global_key(run.name, event.fragment, event.version, event.parameters)
-    path = tmp_path / "store" / key
-    whole = path.read_bytes()
-    path.write_bytes(whole[:-1] + bytes([whole[-1] ^ 1]))
+def test_a_changed_fragment_is_named_with_its_blob(own_run):
+    merged = records_of(own_run, FragmentMerged)[3]
+    event, key = merged.event, blob_key(own_run, merged.position)
+    flip_byte(store_path(own_run) / key)
 
-    told = watched(run.name, run.tape, run.store).watched
+    result, _ = follow(own_run)
 
-    assert told is not None and told.alarm is not None
-    alarm = told.alarm
+    alarm = result.alarm
     assert (alarm.position, alarm.event) == (merged.position, "fragment_merged")
     assert (alarm.round, alarm.fragment) == (event.round, event.fragment)
     assert (alarm.key, alarm.bytes) == (key, event.parameters.bytes)
-    assert alarm.what == f"the stored blob differs at byte {len(whole) - 1}"
-    assert told.merges_checked == 3
+    assert alarm.what == f"the stored blob differs at byte {event.parameters.bytes - 1}"
+    assert result.merges_checked == 3
     line = alarm.format()
     assert "\n" not in line
     assert f"position {merged.position} (fragment_merged), round {event.round}" in line
-    assert json.loads(json.dumps(told.as_json()))["first_difference"]["key"] == key
+    assert json.loads(json.dumps(result.as_json()))["first_difference"]["key"] == key
 
 
-def test_a_wrong_state_digest_is_named_before_anything_that_follows(sound: SampleRun) -> None:
-    lie = chained(sound, with_fields(FragmentMerged, state_digest=bytes(32)))
+def test_a_wrong_state_digest_is_named_before_anything_that_follows(run):
+    forged = chained(run, with_fields(FragmentMerged, state_digest=bytes(32)))
 
-    told = watched(sound.name, lie, sound.store).watched
+    result, _ = follow(run, forged)
 
-    assert told is not None and told.alarm is not None
-    assert "the state before this merge has digest" in told.alarm.what
-    first = next(e for e in sound.tape if isinstance(e.event, FragmentMerged))
-    assert told.alarm.position == first.position == told.position + 1
-
-
-def test_a_lie_behind_a_sound_stretch_waits_for_the_checks_before_it(tmp_path: Path) -> None:
-    """Of two differences the earlier one is told, also when it takes longer to find."""
-    run = SampleRun(open_store((tmp_path / "store").as_uri())).play()
-    merged = next(e for e in run.tape if isinstance(e.event, FragmentMerged))
-    assert isinstance(merged.event, FragmentMerged)
-    event = merged.event
-    key = global_key(run.name, event.fragment, event.version, event.parameters)
-    (tmp_path / "store" / key).unlink()
-    tape = list(run.tape[: merged.position + 3])
-    tape.append(tape[-1])  # a record twice: the chain breaks there
-
-    shadow = ShadowSyncer(run.store, read_opening(run.store, opened_of(tape)))
-    told = shadow.fold(tape)
-    assert told.error is not None and told.failed_at is tape[-1]
-    assert [owed.envelope.position for owed in told.pending] == list(range(1, merged.position + 4))
-
-    alarm = watched(run.name, run.tape, run.store).watched
-    assert alarm is not None and alarm.alarm is not None
-    assert alarm.alarm.position == merged.position
-    assert "is not in" in alarm.alarm.what
+    assert "the state before this merge has digest" in result.alarm.what
+    first = next(e for e in run.tape if isinstance(e.event, FragmentMerged))
+    assert result.alarm.position == first.position == result.position + 1
 
 
-def test_facts_by_other_rules_are_not_judged(sound: SampleRun) -> None:
-    lie = chained(sound, with_fields(SyncerTookOver, rules=99))
+def test_the_earlier_of_two_differences_is_reported_even_if_found_later(own_run):
+    position = records_of(own_run, FragmentMerged)[0].position
+    own_run.store.delete(blob_key(own_run, position))
+    tape = own_run.tape[: position + 3]
+    tape.append(tape[-1])  # a duplicate record breaks the chain
 
+    folded = ShadowSyncer(own_run.store, own_run.opening).fold(tape)
+    assert folded.error is not None and folded.failed_at is tape[-1]
+    assert [each.envelope.position for each in folded.pending] == list(range(1, position + 4))
+
+    result, _ = follow(own_run)
+    assert result.alarm.position == position
+    assert "is not in" in result.alarm.what
+
+
+def test_events_of_unknown_rules_are_not_checked(run):
     with pytest.raises(RulesUnknown):
-        watched(sound.name, lie, sound.store)
+        follow(run, chained(run, with_fields(SyncerTookOver, rules=99)))
 
 
-def test_bytes_that_a_horizon_let_go_of_are_no_difference(tmp_path: Path) -> None:
-    run = SampleRun(open_store((tmp_path / "store").as_uri())).play()
-    merged = next(e for e in run.tape if isinstance(e.event, FragmentMerged))
-    assert isinstance(merged.event, FragmentMerged)
-    event = merged.event
-    key = global_key(run.name, event.fragment, event.version, event.parameters)
-    (tmp_path / "store" / key).unlink()
-    tape = with_horizon(run.tape[: merged.position + 4])
+def test_a_blob_deleted_by_retention_is_no_difference(own_run):
+    position = records_of(own_run, FragmentMerged)[0].position
+    own_run.store.delete(blob_key(own_run, position))
 
-    with pytest.raises(BeyondHorizon, match=f"position {merged.position}, which was to be"):
-        watched(run.name, tape, run.store)
+    with pytest.raises(BeyondHorizon, match=f"position {position} is beyond the horizon"):
+        follow(own_run, with_horizon(own_run.tape[: position + 4]))
 
 
-def test_a_lie_that_could_be_read_is_told_also_below_a_horizon(tmp_path: Path) -> None:
-    run = SampleRun(open_store((tmp_path / "store").as_uri())).play()
-    merged = next(e for e in run.tape if isinstance(e.event, FragmentMerged))
-    assert isinstance(merged.event, FragmentMerged)
-    short = merged.position + 4
-    wrong = chained(run, with_fields(FragmentMerged, state_digest=bytes(32)))
-    told = watched(run.name, with_horizon(wrong[:short]), run.store).watched
-    assert told is not None and told.alarm is not None
-    assert "the state before this merge has digest" in told.alarm.what
+def test_a_difference_in_readable_data_is_reported_even_below_the_horizon(own_run):
+    position = records_of(own_run, FragmentMerged)[0].position
+    forged = chained(own_run, with_fields(FragmentMerged, state_digest=bytes(32)))
+    result, _ = follow(own_run, with_horizon(forged[: position + 4]))
+    assert "the state before this merge has digest" in result.alarm.what
 
-    event = merged.event
-    key = global_key(run.name, event.fragment, event.version, event.parameters)
-    path = tmp_path / "store" / key
-    path.write_bytes(path.read_bytes()[:-1] + b"?")
-    told = watched(run.name, with_horizon(run.tape[:short]), run.store).watched
-    assert told is not None and told.alarm is not None
-    assert told.alarm.what.startswith("the stored blob differs at byte")
+    flip_byte(store_path(own_run) / blob_key(own_run, position))
+    result, _ = follow(own_run, with_horizon(own_run.tape[: position + 4]))
+    assert result.alarm.what.startswith("the stored blob differs at byte")
 
 
 def with_horizon(tape: Sequence[Envelope]) -> list[Envelope]:
-    """The tape, and behind it a horizon over nearly all of it."""
+    """The tape, followed by a horizon that covers nearly all of it."""
     last = tape[-1]
     merged = next(e.event for e in tape if isinstance(e.event, FragmentMerged))
     raised = HorizonRaised(position=last.position - 1, kept=(), snapshot=merged.report)
@@ -287,8 +208,8 @@ def with_horizon(tape: Sequence[Envelope]) -> list[Envelope]:
     return [*tape, make_envelope(position, previous, last.fence, last.writer, None, 1.0, raised)]
 
 
-class Away:
-    """A store that does not answer at first."""
+class FlakyStore:
+    """A store that is unreachable for its first requests."""
 
     def __init__(self, store: BlobStore, times: int) -> None:
         self._store = store
@@ -305,62 +226,41 @@ class Away:
         return getattr(self._store, name)
 
 
-def test_a_store_that_is_away_is_waited_for_and_said_once(
-    sound: SampleRun, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_an_unreachable_store_is_retried_and_reported_once(run, monkeypatch):
     monkeypatch.setattr("replay.follow.live_verifier.SHADOW_STORE_SECONDS", 0.01)
-    away = Away(sound.store, times=5)
 
-    seen = watched(sound.name, sound.tape, away)  # type: ignore[arg-type]
+    result, notes = follow(run, store=FlakyStore(run.store, times=5))
 
-    assert seen.watched is not None and seen.watched.ended == "closed"
-    assert seen.watched.merges_checked == merges_of(sound.tape)
-    assert len(seen.notes) == 2
-    assert seen.notes[0].startswith("waits for the store: ")
-    assert seen.notes[1] == "the store answers again"
+    assert (result.ended, result.merges_checked) == ("closed", merges_of(run.tape))
+    assert notes[0].startswith("waiting for the store: ")
+    assert notes[1:] == ["the store answers again"]
 
 
-def test_told_to_stop_it_stops_also_while_the_store_is_away(sound: SampleRun) -> None:
-    away = Away(sound.store, times=10**9)
+def test_a_verifier_stops_while_the_store_is_unreachable(run):
+    result, _ = follow(run, store=FlakyStore(run.store, times=10**9), stop_at=0)
 
-    seen = watched(
-        sound.name,
-        sound.tape,
-        away,  # type: ignore[arg-type]
-        during=lambda watch, tape: watch.stop.set(),
-    )
-
-    assert seen.watched is not None
-    assert (seen.watched.ended, seen.watched.alarm) == ("stopped", None)
+    assert (result.ended, result.alarm) == ("stopped", None)
 
 
-def test_a_run_that_is_not_closed_is_followed_until_told(sound: SampleRun) -> None:
-    half = sound.tape[: len(sound.tape) // 2]
+def test_an_open_run_is_followed_until_stopped(run):
+    half = run.tape[: len(run.tape) // 2]
 
-    def stop(watch: LiveVerifier, tape: MemoryTape) -> None:
-        async def later() -> None:
-            await until(lambda: watch.result.position >= len(half), "all of it is checked")
-            watch.stop.set()
+    result, _ = follow(run, half, stop_at=len(half))
 
-        watch.stopping = asyncio.create_task(later())  # type: ignore[attr-defined]
-
-    told = watched(sound.name, half, sound.store, during=stop).watched
-
-    assert told is not None
-    assert (told.ended, told.merges_checked) == ("stopped", merges_of(half))
-    assert "stopped when told to" in told.format()
+    assert (result.ended, result.merges_checked) == ("stopped", merges_of(half))
+    assert "stopped on request" in result.format()
 
 
-def test_a_tape_that_cannot_be_read_is_trouble(sound: SampleRun) -> None:
-    class Torn(MemoryTape):
-        async def follow(self, after: int, learner: str | None = None):  # type: ignore[no-untyped-def]
+def test_an_error_of_the_tape_subscription_is_raised(run):
+    class FailingTape(MemoryTape):
+        async def follow(self, after, learner=None):
             raise Trouble("the stream is gone")
             yield
 
     async def work() -> None:
-        tape = Torn(sound.name)
-        await tape.append(sound.tape[:3])
-        shadow = ShadowSyncer(sound.store, read_opening(sound.store, opened_of(sound.tape)))
+        tape = FailingTape(run.name)
+        await tape.append(run.tape[:3])
+        shadow = ShadowSyncer(run.store, run.opening)
         await LiveVerifier(tape, shadow, 1, FollowOutput(lambda text: None)).run()
 
     with pytest.raises(Trouble, match="the stream is gone"):

@@ -2,26 +2,17 @@
 
 from __future__ import annotations
 
-import json
 import os
 import subprocess
 import sys
-from pathlib import Path
+from importlib.metadata import version
 
 import pytest
 
-from decodiloco.store.open_store import open_store
-from tests.support.sample_run import SampleRun
+from tests.support.forged_tapes import flip_byte, store_path, tape_path
 
 
-@pytest.fixture(scope="module")
-def tape(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    folder = tmp_path_factory.mktemp("cli")
-    run = SampleRun(open_store((folder / "store").as_uri()), steps=3).play()
-    return run.save_tape(folder / "run.tape")
-
-
-def replay(*arguments: object, **environment: str) -> subprocess.CompletedProcess[str]:
+def in_subprocess(*arguments, **environment):
     return subprocess.run(
         [sys.executable, "-m", "replay.cli", *map(str, arguments)],
         capture_output=True,
@@ -31,21 +22,22 @@ def replay(*arguments: object, **environment: str) -> subprocess.CompletedProces
     )
 
 
-def last_json(done: subprocess.CompletedProcess[str]) -> dict[str, object]:
-    return json.loads(done.stdout.splitlines()[-1])
+def test_the_version_is_that_of_the_package(replay):
+    assert replay("--version") == (0, f"replay {version('decodiloco')}\n", "")
 
 
-def test_a_sound_run_exits_with_zero_and_tells_it_in_json(tape: Path) -> None:
+def test_an_intact_run_exits_with_zero_and_prints_json(replay, tape):
     done = replay("verify", tape, "--json", "--threads", 2)
 
     assert (done.returncode, done.stderr) == (0, "")
-    told = last_json(done)
-    assert list(told) == [
+    result = done.json()
+    assert list(result) == [
         *("ok", "events", "merges", "merges_checked", "bytes_checked", "first_difference")
     ]
-    assert told["ok"] is True and told["merges_checked"] == told["merges"]
+    assert result["ok"] is True and result["merges_checked"] == result["merges"]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "environment",
     [
@@ -56,34 +48,26 @@ def test_a_sound_run_exits_with_zero_and_tells_it_in_json(tape: Path) -> None:
     ],
     ids=lambda environment: "-".join(environment),
 )
-def test_the_proof_is_the_same_on_any_processor_and_order_of_hashes(
-    tape: Path, environment: dict[str, str]
-) -> None:
-    here, elsewhere = replay("verify", tape), replay("verify", tape, **environment)
-
-    assert (elsewhere.returncode, elsewhere.stdout) == (0, here.stdout)
-    told = [replay("state", tape, "--step", 2, "--json", **each) for each in ({}, environment)]
-    assert told[0].stdout == told[1].stdout
+def test_results_do_not_depend_on_cpu_features_or_hash_order(replay, tape, environment):
+    for arguments in (("verify", tape), ("state", tape, "--step", 2, "--json")):
+        elsewhere = in_subprocess(*arguments, **environment)
+        assert (elsewhere.returncode, elsewhere.stdout) == (0, replay(*arguments).stdout)
 
 
-def test_a_difference_exits_with_one_and_names_the_blob(tape: Path) -> None:
-    path = next(path for path in sorted(tape.parent.rglob("store/**/f0/1-*")))
-    whole = path.read_bytes()
-    path.write_bytes(whole[:-1] + bytes([whole[-1] ^ 1]))
+def test_a_difference_exits_with_one_and_names_the_blob(replay, own_run):
+    path = min(store_path(own_run).rglob("f0/1-*"))
+    flip_byte(path)
 
-    done = replay("verify", tape, "--json")
-    path.write_bytes(whole)
+    done = replay("verify", tape_path(own_run), "--json")
 
     assert done.returncode == 1
-    told = last_json(done)
-    assert told["ok"] is False
-    assert path.name in str(told["first_difference"])
+    result = done.json()
+    assert result["ok"] is False
+    assert path.name in str(result["first_difference"])
     assert "restore it" in done.stdout
 
 
-def test_a_broken_tape_is_shown_as_far_as_it_reads_and_exits_with_one(
-    tape: Path, tmp_path: Path
-) -> None:
+def test_a_broken_tape_is_shown_as_far_as_it_reads_and_exits_with_one(replay, tape, tmp_path):
     broken = tmp_path / "run.tape"
     broken.write_bytes(tape.read_bytes()[:-1])
 
@@ -91,24 +75,24 @@ def test_a_broken_tape_is_shown_as_far_as_it_reads_and_exits_with_one(
 
     assert done.returncode == 1
     assert done.stderr.count("\n") == 1 and "Traceback" not in done.stderr
-    assert "leaves: finished" in done.stdout.splitlines()[-1]
+    assert "left (finished)" in done.stdout.splitlines()[-1]
 
 
-def test_a_state_is_told_in_json_and_written_to_a_file(tape: Path, tmp_path: Path) -> None:
+def test_a_state_is_printed_as_json_and_written_to_a_file(replay, tape, tmp_path):
     done = replay("state", tape, "--step", 2, "-o", tmp_path / "m.safetensors", "--json")
 
     assert done.returncode == 0
-    assert list(last_json(done)) == ["position", "step", "tokens", "versions", "digest"]
-    assert last_json(done)["step"] == 2
+    assert list(done.json()) == ["position", "step", "tokens", "versions", "digest"]
+    assert done.json()["step"] == 2
     assert (tmp_path / "m.safetensors").is_file()
 
 
 @pytest.mark.parametrize(
-    ("arguments", "exit_code", "told"),
+    ("arguments", "exit_code", "message"),
     [
         (("show", "/nowhere"), 2, "/nowhere: there is no such file or folder"),
-        (("verify", "nats://127.0.0.1:9/demo"), 3, "127.0.0.1:9"),
-        (("verify", "nats://127.0.0.1:9"), 2, "nats://host:port/run"),
+        (("verify", "URL/demo"), 3, "URL"),
+        (("verify", "URL"), 2, "nats://host:port/run"),
         (("record", "/nowhere", "-o", "x.tape"), 2, "a live run is"),
         (("state", "TAPE", "--step", 99), 2, "step 99 is not on this tape"),
         (("show", "TAPE", "--learner", "zoe"), 2, "known: a, b, c"),
@@ -118,17 +102,19 @@ def test_a_state_is_told_in_json_and_written_to_a_file(tape: Path, tmp_path: Pat
     ],
 )
 def test_each_mistake_has_its_exit_code_and_one_line(
-    tape: Path, arguments: tuple[object, ...], exit_code: int, told: str
-) -> None:
-    done = replay(*(tape if each == "TAPE" else each for each in arguments))
+    replay, tape, dead_url, arguments, exit_code, message
+):
+    done = replay(
+        *(tape if each == "TAPE" else str(each).replace("URL", dead_url) for each in arguments)
+    )
 
     assert done.returncode == exit_code
-    assert told in done.stderr + done.stdout
+    assert message.replace("URL", dead_url) in done.stderr + done.stdout
     assert done.stderr.count("\n") <= 1 and "Traceback" not in done.stderr
 
 
 @pytest.mark.parametrize("command", [(), ("record",), ("show",), ("state",), ("verify",)])
-def test_help_ends_with_two_examples(command: tuple[str, ...]) -> None:
+def test_help_ends_with_two_examples(replay, command):
     done = replay(*command, "--help")
 
     assert done.returncode == 0
@@ -137,7 +123,7 @@ def test_help_ends_with_two_examples(command: tuple[str, ...]) -> None:
     assert all(line.strip().startswith("replay ") for line in examples)
 
 
-def test_help_answers_without_loading_what_is_heavy() -> None:
+def test_help_imports_no_heavy_module():
     code = (
         "import sys, replay.cli\n"
         "print(sorted({'torch', 'numpy', 'nats', 's3fs', 'pydantic'} & set(sys.modules)))"
@@ -148,7 +134,7 @@ def test_help_answers_without_loading_what_is_heavy() -> None:
     assert done.stdout.strip() == "[]"
 
 
-def test_a_reader_that_has_seen_enough_is_no_failure(tape: Path) -> None:
+def test_a_closed_pipe_is_no_failure(tape):
     command = f"{sys.executable} -m replay.cli show {tape} | head -n 1"
     done = subprocess.run(
         ["bash", "-o", "pipefail", "-c", command], capture_output=True, text=True, timeout=60

@@ -1,10 +1,8 @@
-"""A recorder follows a tape into a file, survives its own death, and never mixes two runs."""
+"""A recorder copies a tape into a file, continues after a kill, and never mixes two runs."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
-from pathlib import Path
 
 import pytest
 
@@ -27,176 +25,110 @@ async def tape_with(tape: tuple[Envelope, ...], run: str = RUN) -> MemoryTape:
     return memory
 
 
-def run_limited(work: Callable[[], Awaitable[None]]) -> None:
-    async def limited() -> None:
-        async with asyncio.timeout(LIMIT_SECONDS):
-            await work()
+def record(path, tape, note=pytest.fail, name=RUN):
+    async def work():
+        return await record_tape(await tape_with(tape, name), path, RecordOutput(note))
 
-    asyncio.run(limited())
-
-
-def silent(text: str) -> None:
-    raise AssertionError(f"nothing is to be noted, but: {text}")
+    return asyncio.run(asyncio.wait_for(work(), LIMIT_SECONDS))
 
 
-def test_a_tape_is_recorded_whole_and_sealed(tmp_path: Path) -> None:
-    async def work() -> None:
-        recorded = await record_tape(
-            await tape_with(TAPE), tmp_path / "run.tape", RecordOutput(silent)
-        )
-        assert (recorded.run, recorded.events, recorded.added) == (RUN, len(TAPE), len(TAPE))
-        assert recorded.digest == TAPE[-1].digest
+def follow(path, tape, later=(), is_stopped=False):
+    """Records with --follow; the records of `later` are appended meanwhile."""
 
-    run_limited(work)
-    assert tuple(read_tape_file(tmp_path / "run.tape")) == TAPE
-    assert read_header(tmp_path / "run.tape").store == "memory://trial"
+    async def work():
+        memory, stop = await tape_with(tape), asyncio.Event()
+        output = RecordOutput(pytest.fail)
+        task = asyncio.create_task(record_until_closed(memory, path, stop, output, 0.2))
+        if is_stopped:
+            stop.set()
+        for envelope in later:
+            await asyncio.sleep(0)
+            await memory.append([envelope])
+        return await task
 
-
-def test_what_is_new_is_added_to_a_sealed_file(tmp_path: Path) -> None:
-    async def work() -> None:
-        await record_tape(await tape_with(TAPE[:7]), tmp_path / "run.tape", RecordOutput(silent))
-        recorded = await record_tape(
-            await tape_with(TAPE), tmp_path / "run.tape", RecordOutput(silent)
-        )
-        assert (recorded.events, recorded.added) == (len(TAPE), len(TAPE) - 7)
-
-    run_limited(work)
-    assert tuple(read_tape_file(tmp_path / "run.tape")) == TAPE
+    return asyncio.run(asyncio.wait_for(work(), LIMIT_SECONDS))
 
 
-def test_a_killed_recorders_torn_tail_is_cut_with_a_note(tmp_path: Path) -> None:
-    path, notes = tmp_path / "run.tape", []
+@pytest.fixture
+def path(tmp_path):
+    return tmp_path / "run.tape"
 
-    async def work() -> None:
-        await record_tape(await tape_with(TAPE), path, RecordOutput(silent))
-        path.write_bytes(path.read_bytes()[: -SEAL_BYTES - 5])
-        recorded = await record_tape(await tape_with(TAPE), path, RecordOutput(notes.append))
-        assert recorded.added == 1
 
-    run_limited(work)
+def test_a_tape_is_recorded_completely_and_sealed(path):
+    recorded = record(path, TAPE)
+
+    assert (recorded.run, recorded.events, recorded.added) == (RUN, len(TAPE), len(TAPE))
+    assert recorded.digest == TAPE[-1].digest
     assert tuple(read_tape_file(path)) == TAPE
-    assert len(notes) == 1
-    assert f"going on after position {len(TAPE) - 1}" in notes[0]
+    assert read_header(path).store == "memory://trial"
 
 
-def test_a_file_of_another_run_is_left_as_it_is(tmp_path: Path) -> None:
-    path = tmp_path / "run.tape"
-    twin = tape_of((opened(store="memory://other"), joined(), offered()))
-    stranger = tape_of((opened("stranger"),), "stranger")
+def test_new_records_are_appended_to_a_sealed_file(path):
+    record(path, TAPE[:7])
 
-    async def work() -> None:
-        await record_tape(await tape_with(TAPE), path, RecordOutput(silent))
-        whole = path.read_bytes()
-        with pytest.raises(Differs, match="another run named trial"):
-            await record_tape(await tape_with(twin), path, RecordOutput(silent))
-        with pytest.raises(Differs, match="holds run trial, not stranger"):
-            await record_tape(await tape_with(stranger, "stranger"), path, RecordOutput(silent))
-        assert path.read_bytes() == whole
+    recorded = record(path, TAPE)
 
-    run_limited(work)
+    assert (recorded.events, recorded.added) == (len(TAPE), len(TAPE) - 7)
+    assert tuple(read_tape_file(path)) == TAPE
 
 
-def test_a_shorter_tape_under_the_same_opening_is_another_tape(tmp_path: Path) -> None:
-    async def work() -> None:
-        await record_tape(await tape_with(TAPE), tmp_path / "run.tape", RecordOutput(silent))
-        with pytest.raises(Differs, match="not on this tape"):
-            await record_tape(
-                await tape_with(TAPE[:5]), tmp_path / "run.tape", RecordOutput(silent)
-            )
+def test_a_torn_tail_is_removed_with_a_note(path):
+    record(path, TAPE)
+    path.write_bytes(path.read_bytes()[: -SEAL_BYTES - 5])
+    notes = []
 
-    run_limited(work)
-
-
-def test_an_empty_tape_is_not_recorded(tmp_path: Path) -> None:
-    async def work() -> None:
-        with pytest.raises(NotReached, match="empty"):
-            await record_tape(await tape_with(()), tmp_path / "run.tape", RecordOutput(silent))
-
-    run_limited(work)
-    assert list(tmp_path.iterdir()) == []
+    assert record(path, TAPE, notes.append).added == 1
+    assert tuple(read_tape_file(path)) == TAPE
+    assert len(notes) == 1 and f"continuing after position {len(TAPE) - 1}" in notes[0]
 
 
-def test_a_follower_waits_for_the_opening_and_seals_when_the_closed_run_is_quiet(
-    tmp_path: Path,
-) -> None:
-    path = tmp_path / "run.tape"
+def test_a_file_of_another_tape_is_not_changed(path):
+    record(path, TAPE)
+    whole = path.read_bytes()
+
+    with pytest.raises(Differs, match="another run named trial"):
+        record(path, tape_of((opened(store="memory://other"), joined(), offered())))
+    with pytest.raises(Differs, match="holds run trial, not stranger"):
+        record(path, tape_of((opened("stranger"),), "stranger"), name="stranger")
+    with pytest.raises(Differs, match="not on this tape"):
+        record(path, TAPE[:5])
+    assert path.read_bytes() == whole
+
+
+def test_an_empty_tape_is_not_recorded(path):
+    with pytest.raises(NotReached, match="empty"):
+        record(path, ())
+    assert list(path.parent.iterdir()) == []
+
+
+def test_a_follower_waits_for_the_opening_and_seals_when_the_closed_run_is_quiet(path):
     tape = tape_of((opened(), joined(), offered(), closed(), left()))
 
-    async def work() -> None:
-        memory = await tape_with(())
-        follower = asyncio.create_task(
-            record_until_closed(
-                memory, path, asyncio.Event(), RecordOutput(silent), quiet_seconds=0.5
-            )
-        )
-        for envelope in tape:
-            await memory.append([envelope])
-            await asyncio.sleep(0)
-        recorded = await follower
-        assert recorded.events == len(tape)
-
-    run_limited(work)
+    assert follow(path, (), later=tape).events == len(tape)
     assert tuple(read_tape_file(path)) == tape
 
 
-def test_a_follower_that_is_told_to_stop_seals_what_stands_on_the_tape(tmp_path: Path) -> None:
-    path = tmp_path / "run.tape"
-
-    async def work() -> None:
-        stop = asyncio.Event()
-        stop.set()
-        recorded = await record_until_closed(
-            await tape_with(TAPE[:4]), path, stop, RecordOutput(silent)
-        )
-        assert recorded.events == 4
-
-    run_limited(work)
+def test_a_stopped_follower_catches_up_and_seals(path):
+    assert follow(path, TAPE[:4], is_stopped=True).events == 4
     assert tuple(read_tape_file(path)) == TAPE[:4]
 
 
-def test_a_follower_stopped_before_the_opening_writes_nothing(tmp_path: Path) -> None:
-    async def work() -> None:
-        stop = asyncio.Event()
-        follower = asyncio.create_task(
-            record_until_closed(
-                await tape_with(()), tmp_path / "run.tape", stop, RecordOutput(silent)
-            )
-        )
-        stop.set()
-        with pytest.raises(NotReached, match="before the run was opened"):
-            await follower
-
-    run_limited(work)
-    assert list(tmp_path.iterdir()) == []
+def test_a_follower_stopped_before_the_opening_writes_nothing(path):
+    with pytest.raises(NotReached, match="before the run was opened"):
+        follow(path, (), is_stopped=True)
+    assert list(path.parent.iterdir()) == []
 
 
-def test_a_follower_goes_on_with_the_file_of_a_killed_one(tmp_path: Path) -> None:
-    path = tmp_path / "run.tape"
+def test_a_follower_continues_the_file_of_a_killed_one(path):
+    record(path, TAPE[:6])
+    path.write_bytes(path.read_bytes()[:-SEAL_BYTES])
 
-    async def work() -> None:
-        await record_tape(await tape_with(TAPE[:6]), path, RecordOutput(silent))
-        path.write_bytes(path.read_bytes()[:-SEAL_BYTES])
-        stop = asyncio.Event()
-        follower = asyncio.create_task(
-            record_until_closed(
-                await tape_with(TAPE), path, stop, RecordOutput(silent), quiet_seconds=0.2
-            )
-        )
-        assert (await follower).added == len(TAPE) - 6
-
-    run_limited(work)
+    assert follow(path, TAPE).added == len(TAPE) - 6
     assert tuple(read_tape_file(path)) == TAPE
 
 
-def test_a_follower_of_a_run_that_was_closed_long_ago_seals_at_once(tmp_path: Path) -> None:
-    path = tmp_path / "run.tape"
+def test_a_follower_exits_when_its_file_already_has_the_closed_run(path):
+    record(path, TAPE)
 
-    async def work() -> None:
-        await record_tape(await tape_with(TAPE), path, RecordOutput(silent))
-        recorded = await record_until_closed(
-            await tape_with(TAPE), path, asyncio.Event(), RecordOutput(silent), quiet_seconds=0.1
-        )
-        assert recorded.added == 0
-
-    run_limited(work)
+    assert follow(path, TAPE).added == 0
     assert tuple(read_tape_file(path)) == TAPE

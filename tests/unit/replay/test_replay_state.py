@@ -2,52 +2,33 @@
 
 from __future__ import annotations
 
-from pathlib import Path
-
 import numpy as np
 import pytest
-import torch
 from safetensors.numpy import load_file, save_file
 
 import replay
 from decodiloco.config import ModelConfig
-from decodiloco.fragments.trained_tensors import trained_tensors
 from decodiloco.store.keys import global_key, outer_key
-from decodiloco.store.open_store import open_store
 from decodiloco.store.tensors import read_tensors
-from decodiloco.training import gpt
 from replay.errors import NotReached
 from replay.state.rebuild import state_at
 from streams.events import FragmentMerged, RunClosed
+from tests.support.forged_tapes import records_of
 from tests.support.sample_run import SampleRun
 
 
-@pytest.fixture(scope="module")
-def run(tmp_path_factory: pytest.TempPathFactory) -> SampleRun:
-    folder = tmp_path_factory.mktemp("run")
-    run = SampleRun(open_store((folder / "store").as_uri()), steps=5).play()
-    run.save_tape(folder / "run.tape")
-    return run
-
-
-def tape_of(run: SampleRun) -> Path:
-    return Path(run.store.url.removeprefix("file://")).parent / "run.tape"
-
-
 def merges(run: SampleRun) -> list[tuple[int, FragmentMerged]]:
-    return [
-        (each.position, each.event) for each in run.tape if isinstance(each.event, FragmentMerged)
-    ]
+    return [(each.position, each.event) for each in records_of(run, FragmentMerged)]
 
 
-def test_every_state_before_a_merge_has_the_digest_that_the_syncer_recorded(run: SampleRun) -> None:
+def test_every_state_before_a_merge_has_the_digest_that_the_syncer_recorded(run, tape):
     for position, merge in merges(run):
-        assert state_at(tape_of(run), position - 1).digest == merge.state_digest.hex()
+        assert state_at(tape, position - 1).digest == merge.state_digest.hex()
 
 
-def test_the_state_at_a_step_holds_the_bytes_of_that_merge(run: SampleRun) -> None:
+def test_the_state_at_a_step_holds_the_bytes_of_that_merge(run, tape):
     for position, merge in merges(run):
-        state = state_at(tape_of(run), step=merge.step)
+        state = state_at(tape, step=merge.step)
 
         assert (state.position, state.step) == (position, merge.step)
         assert state.versions[merge.fragment] == merge.version
@@ -60,9 +41,9 @@ def test_the_state_at_a_step_holds_the_bytes_of_that_merge(run: SampleRun) -> No
             assert np.array_equal(momentum[name], array)
 
 
-def test_the_last_state_is_the_model_that_the_run_closed_with(run: SampleRun) -> None:
+def test_the_last_state_is_the_model_that_the_run_closed_with(run, tape):
     (closed,) = [each.event for each in run.tape if isinstance(each.event, RunClosed)]
-    state = replay.state_at(tape_of(run))
+    state = replay.state_at(tape)
 
     assert state.position == len(run.tape)
     assert (state.step, state.tokens, state.versions) == (
@@ -73,8 +54,8 @@ def test_the_last_state_is_the_model_that_the_run_closed_with(run: SampleRun) ->
     assert state.model_digest() == closed.digest.hex()
 
 
-def test_step_zero_is_the_opening_with_momentum_zero(run: SampleRun) -> None:
-    state = state_at(tape_of(run), step=0)
+def test_step_zero_is_the_opening_with_momentum_zero(run, tape):
+    state = state_at(tape, step=0)
 
     assert (state.position, state.tokens, state.versions) == (1, 0, (0, 0, 0))
     assert list(state.momentum()) == [tensor.name for tensor in run.opening.layout.tensors]
@@ -82,16 +63,16 @@ def test_step_zero_is_the_opening_with_momentum_zero(run: SampleRun) -> None:
     assert all(array.any() for array in state.parameters().values())
 
 
-def test_a_fragments_version_is_the_state_right_after_its_merge(run: SampleRun) -> None:
+def test_a_fragments_version_is_the_state_right_after_its_merge(run, tape):
     position, merge = merges(run)[3]
 
-    state = state_at(tape_of(run), fragment=merge.fragment, version=merge.version)
+    state = state_at(tape, fragment=merge.fragment, version=merge.version)
 
     assert state.position == position
 
 
-def test_the_model_file_holds_every_tensor_under_its_name(run: SampleRun, tmp_path: Path) -> None:
-    state = state_at(tape_of(run), step=3)
+def test_the_model_file_holds_every_tensor_under_its_name(run, tape, tmp_path):
+    state = state_at(tape, step=3)
     state.save(tmp_path / "model.safetensors")
 
     arrays = load_file(tmp_path / "model.safetensors")
@@ -103,12 +84,12 @@ def test_the_model_file_holds_every_tensor_under_its_name(run: SampleRun, tmp_pa
     assert [path.name for path in tmp_path.iterdir()] == ["model.safetensors"]
 
 
-def test_iterating_a_tape_gives_its_envelopes(run: SampleRun) -> None:
-    assert list(replay.open_tape(tape_of(run))) == run.tape
+def test_iterating_a_tape_gives_its_envelopes(run, tape):
+    assert list(replay.open_tape(tape)) == run.tape
 
 
 @pytest.mark.parametrize(
-    ("asked", "told"),
+    ("moment", "message"),
     [
         ({"position": 10_000}, "position 10000 is not on this tape"),
         ({"step": 99}, "step 99 is not on this tape"),
@@ -117,14 +98,17 @@ def test_iterating_a_tape_gives_its_envelopes(run: SampleRun) -> None:
         ({"position": 3, "step": 1}, "one of them"),
     ],
 )
-def test_a_moment_that_the_tape_does_not_hold_is_told(
-    run: SampleRun, asked: dict[str, int], told: str
-) -> None:
-    with pytest.raises(NotReached, match=told):
-        state_at(tape_of(run), **asked)
+def test_an_invalid_or_absent_moment_is_refused(tape, moment, message):
+    with pytest.raises(NotReached, match=message):
+        state_at(tape, **moment)
 
 
-def test_the_names_of_a_layout_are_all_that_the_built_in_model_needs(tmp_path: Path) -> None:
+def test_the_tensors_of_a_layout_load_into_the_built_in_model(tmp_path):
+    import torch  # slow to import, and only this test needs it
+
+    from decodiloco.fragments.trained_tensors import trained_tensors
+    from decodiloco.training import gpt
+
     model = gpt.build_gpt(ModelConfig(layers=1, width=8, heads=1, context=8))
     path = tmp_path / "model.safetensors"
     arrays = {

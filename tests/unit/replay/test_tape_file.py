@@ -1,4 +1,4 @@
-"""A tape file: strict to read, append-only to write, continued after any death."""
+"""Tape files: any damage is detected, and a writer continues after a crash."""
 
 from __future__ import annotations
 
@@ -34,13 +34,19 @@ def written(path: Path, tape: tuple[Envelope, ...] = SMALL) -> Path:
     return path
 
 
+@pytest.fixture
+def path(tmp_path):
+    """A sealed file of SMALL."""
+    return written(tmp_path / "run.tape")
+
+
 def parts_of(tape: tuple[Envelope, ...], whole: bytes) -> tuple[bytes, list[bytes], bytes]:
     """Header, records and seal of a file."""
     records = [encode_record(encode_envelope(envelope)) for envelope in tape]
     return encode_header(HEADER), records, whole[-SEAL_BYTES:]
 
 
-def test_what_is_written_is_read_again(tmp_path: Path) -> None:
+def test_a_written_tape_is_read_back(tmp_path):
     tape = tape_of(one_of_each())
 
     path = written(tmp_path / "run.tape", tape)
@@ -50,33 +56,28 @@ def test_what_is_written_is_read_again(tmp_path: Path) -> None:
     assert read_header(path) == HEADER
 
 
-def test_the_same_tape_gives_the_same_bytes_however_it_was_written(tmp_path: Path) -> None:
+def test_the_same_tape_gives_the_same_bytes_however_it_was_written(tmp_path):
     tape = tape_of(one_of_each())
     at_once = written(tmp_path / "at_once.tape", tape)
 
     for number in range(len(tape)):
-        writer = open_writer(tmp_path / "piecewise.tape", HEADER)
-        writer.append(tape[number : number + 1])
-        writer.seal()
+        written(tmp_path / "piecewise.tape", tape[number : number + 1])
 
     assert (tmp_path / "piecewise.tape").read_bytes() == at_once.read_bytes()
 
 
-def test_a_tape_that_is_hashed_in_many_goes_is_continued_and_read_again(tmp_path: Path) -> None:
+def test_a_tape_longer_than_one_hash_batch_is_continued_and_read_back(tmp_path):
     at_once = UNHASHED_PIECES_MAX // 2  # a record is two pieces, the first of them its length
-    words = (offered(said=said) for said in range(1, 2 * at_once + 7))
-    tape = tape_of([opened(), joined(), *words])
+    offers = (offered(said=number) for number in range(1, 2 * at_once + 7))
+    tape = tape_of([opened(), joined(), *offers])
     path = written(tmp_path / "run.tape", tape[: at_once + 3])
 
-    writer = open_writer(path, HEADER)
-    writer.append(tape[at_once + 3 :])
-    writer.seal()
+    written(path, tape[at_once + 3 :])
 
     assert tuple(read_tape_file(path)) == tape
 
 
-def test_any_changed_byte_is_corrupt(tmp_path: Path) -> None:
-    path = written(tmp_path / "run.tape")
+def test_any_changed_byte_is_corrupt(path):
     whole = path.read_bytes()
 
     for at in range(len(whole)):
@@ -85,8 +86,7 @@ def test_any_changed_byte_is_corrupt(tmp_path: Path) -> None:
             tuple(read_tape_file(path))
 
 
-def test_a_changed_byte_names_its_record_or_the_next(tmp_path: Path) -> None:
-    path = written(tmp_path / "run.tape")
+def test_a_changed_byte_names_its_record_or_the_next(path):
     whole = path.read_bytes()
     header, records, _ = parts_of(SMALL, whole)
     start = len(header) + len(records[0])
@@ -97,8 +97,7 @@ def test_a_changed_byte_names_its_record_or_the_next(tmp_path: Path) -> None:
             tuple(read_tape_file(path))
 
 
-def test_a_file_cut_anywhere_is_corrupt(tmp_path: Path) -> None:
-    path = written(tmp_path / "run.tape")
+def test_a_file_cut_anywhere_is_corrupt(path):
     whole = path.read_bytes()
 
     for length in range(len(whole)):
@@ -108,8 +107,7 @@ def test_a_file_cut_anywhere_is_corrupt(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("removed", range(len(SMALL)))
-def test_a_removed_record_is_named(tmp_path: Path, removed: int) -> None:
-    path = written(tmp_path / "run.tape")
+def test_a_removed_record_is_named(path, removed):
     header, records, seal = parts_of(SMALL, path.read_bytes())
 
     path.write_bytes(header + b"".join(records[:removed] + records[removed + 1 :]) + seal)
@@ -119,8 +117,7 @@ def test_a_removed_record_is_named(tmp_path: Path, removed: int) -> None:
 
 
 @pytest.mark.parametrize(("one", "other"), [(0, 1), (0, 2), (1, 2)])
-def test_swapped_records_are_named(tmp_path: Path, one: int, other: int) -> None:
-    path = written(tmp_path / "run.tape")
+def test_swapped_records_are_named(path, one, other):
     header, records, seal = parts_of(SMALL, path.read_bytes())
 
     records[one], records[other] = records[other], records[one]
@@ -130,7 +127,7 @@ def test_swapped_records_are_named(tmp_path: Path, one: int, other: int) -> None
         tuple(read_tape_file(path))
 
 
-def test_a_file_without_its_seal_says_how_to_go_on(tmp_path: Path) -> None:
+def test_the_error_for_an_unsealed_file_explains_how_to_continue(tmp_path):
     writer = open_writer(tmp_path / "run.tape", HEADER)
     writer.append(SMALL)
     writer.close()
@@ -139,16 +136,14 @@ def test_a_file_without_its_seal_says_how_to_go_on(tmp_path: Path) -> None:
         tuple(read_tape_file(tmp_path / "run.tape"))
 
 
-def test_bytes_after_the_seal_are_corrupt(tmp_path: Path) -> None:
-    path = written(tmp_path / "run.tape")
+def test_bytes_after_the_seal_are_corrupt(path):
     path.write_bytes(path.read_bytes() + b"\0")
 
     with pytest.raises(TapeCorrupt, match="after the seal"):
         tuple(read_tape_file(path))
 
 
-def test_another_runs_header_does_not_fit_the_chain(tmp_path: Path) -> None:
-    path = written(tmp_path / "run.tape")
+def test_another_runs_header_does_not_fit_the_chain(path):
     _, records, seal = parts_of(SMALL, path.read_bytes())
     path.write_bytes(
         encode_header(TapeFileHeader("other", HEADER.store)) + b"".join(records) + seal
@@ -158,8 +153,7 @@ def test_another_runs_header_does_not_fit_the_chain(tmp_path: Path) -> None:
         tuple(read_tape_file(path))
 
 
-def test_another_store_in_the_header_does_not_fit_the_seal(tmp_path: Path) -> None:
-    path = written(tmp_path / "run.tape")
+def test_another_store_in_the_header_does_not_fit_the_seal(path):
     _, records, seal = parts_of(SMALL, path.read_bytes())
     path.write_bytes(
         encode_header(TapeFileHeader(RUN, "file:///elsewhere")) + b"".join(records) + seal
@@ -169,7 +163,7 @@ def test_another_store_in_the_header_does_not_fit_the_seal(tmp_path: Path) -> No
         tuple(read_tape_file(path))
 
 
-def test_a_later_version_is_refused_by_its_number(tmp_path: Path) -> None:
+def test_a_later_version_is_refused_by_its_number(tmp_path):
     path = tmp_path / "run.tape"
     path.write_bytes(MAGIC + b"\x00\x02" + bytes(4))
 
@@ -177,12 +171,12 @@ def test_a_later_version_is_refused_by_its_number(tmp_path: Path) -> None:
         read_header(path)
 
 
-def test_a_file_that_is_not_there_is_no_known_place(tmp_path: Path) -> None:
+def test_a_missing_file_is_reported(tmp_path):
     with pytest.raises(PlaceUnknown, match="No such file"):
         tuple(read_tape_file(tmp_path / "none.tape"))
 
 
-def test_a_torn_tail_is_cut_back_to_the_last_whole_record(tmp_path: Path) -> None:
+def test_a_torn_tail_is_cut_back_to_the_last_whole_record(tmp_path):
     path = tmp_path / "run.tape"
     sealed = written(path).read_bytes()
     header, records, _ = parts_of(SMALL, sealed)
@@ -199,7 +193,7 @@ def test_a_torn_tail_is_cut_back_to_the_last_whole_record(tmp_path: Path) -> Non
         assert path.read_bytes() == sealed
 
 
-def test_room_that_a_power_cut_left_blank_is_a_torn_tail(tmp_path: Path) -> None:
+def test_zeros_left_by_a_power_loss_are_a_torn_tail(tmp_path):
     path = tmp_path / "run.tape"
     sealed = written(path).read_bytes()
     path.write_bytes(sealed[:-SEAL_BYTES] + bytes(5000))
@@ -211,8 +205,7 @@ def test_room_that_a_power_cut_left_blank_is_a_torn_tail(tmp_path: Path) -> None
     assert path.read_bytes() == sealed
 
 
-def test_a_file_that_is_only_opened_stays_as_it_is(tmp_path: Path) -> None:
-    path = written(tmp_path / "run.tape")
+def test_a_file_that_is_only_opened_stays_as_it_is(path):
     whole = path.read_bytes()
 
     open_writer(path, HEADER).close()
@@ -221,7 +214,7 @@ def test_a_file_that_is_only_opened_stays_as_it_is(tmp_path: Path) -> None:
     assert path.read_bytes() == whole
 
 
-def test_a_record_that_does_not_follow_is_never_written(tmp_path: Path) -> None:
+def test_a_record_that_does_not_follow_is_never_written(tmp_path):
     path = written(tmp_path / "run.tape", SMALL[:1])
     whole = path.read_bytes()
     writer = open_writer(path, HEADER)
@@ -233,8 +226,7 @@ def test_a_record_that_does_not_follow_is_never_written(tmp_path: Path) -> None:
     assert path.read_bytes() == whole
 
 
-def test_a_corrupt_file_is_not_continued(tmp_path: Path) -> None:
-    path = written(tmp_path / "run.tape")
+def test_a_corrupt_file_is_not_continued(path):
     whole = bytearray(path.read_bytes())
     whole[len(encode_header(HEADER)) + 60] ^= 1
     path.write_bytes(whole)
@@ -244,7 +236,7 @@ def test_a_corrupt_file_is_not_continued(tmp_path: Path) -> None:
     assert path.read_bytes() == bytes(whole)
 
 
-def test_one_process_at_a_time_records_into_a_file(tmp_path: Path) -> None:
+def test_one_process_at_a_time_records_into_a_file(tmp_path):
     writer = open_writer(tmp_path / "run.tape", HEADER)
 
     with pytest.raises(TapeFileBusy, match="another process"):
@@ -254,6 +246,6 @@ def test_one_process_at_a_time_records_into_a_file(tmp_path: Path) -> None:
     open_writer(tmp_path / "run.tape", HEADER).close()
 
 
-def test_a_folder_that_is_not_there_is_told_at_once(tmp_path: Path) -> None:
+def test_a_missing_folder_is_reported_at_once(tmp_path):
     with pytest.raises(Unwritable, match="No such file or directory"):
         open_writer(tmp_path / "none" / "run.tape", HEADER)
