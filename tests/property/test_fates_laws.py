@@ -1,4 +1,4 @@
-"""An account against the plainest model there is: one record for every single token."""
+"""Compares `FragmentAccount` with a naive model that has an object per token."""
 
 from __future__ import annotations
 
@@ -8,11 +8,11 @@ from hypothesis import strategies as st
 from decodiloco.syncer.token_accounts import TOKEN_FATES, FragmentAccount, TokenFate
 
 
-class Token:
-    """One token of one fragment, and all that ever happened to it."""
+class NaiveToken:
+    """A token of one fragment and its full history."""
 
     def __init__(self) -> None:
-        self.covered: list[tuple[int, TokenFate | None]] = []  # (offer, its end) in order of speech
+        self.covered: list[tuple[int, TokenFate | None]] = []  # (offer, its fate), oldest first
         self.gone = ""
 
     def fate(self) -> str:
@@ -25,18 +25,18 @@ class Token:
         return self.covered[-1][1] or "open" if self.covered else "dropped"
 
 
-class PlainLearner:
-    """A learner that keeps to the protocol, with its account and its plain tokens side by side."""
+class AccountPair:
+    """Applies each action of a correct learner to an account and to the naive model."""
 
     def __init__(self) -> None:
         self.account = FragmentAccount()
-        self.tokens: list[Token] = []
+        self.tokens: list[NaiveToken] = []
         self.anchor = 0
         self.open: list[tuple[int, int, int]] = []  # (offer, begin, end)
         self.position = 0
 
     def train(self, count: int) -> None:
-        self.tokens += [Token() for _ in range(count)]
+        self.tokens += [NaiveToken() for _ in range(count)]
 
     def offer(self, refused: bool) -> None:
         begin, end = self.anchor, len(self.tokens)
@@ -79,7 +79,7 @@ class PlainLearner:
         self.anchor = len(self.tokens)
 
 
-happenings = st.lists(
+actions = st.lists(
     st.one_of(
         st.integers(1, 4).map(lambda n: ("train", n)),
         st.just(("offer", False)),
@@ -92,21 +92,14 @@ happenings = st.lists(
 )
 
 
-@given(happenings)
-def test_an_account_counts_as_if_it_knew_every_token(steps: list[tuple[object, ...]]) -> None:
-    learner = PlainLearner()
+@given(actions)
+def test_an_account_matches_the_naive_model_and_stays_small(steps):
+    learner = AccountPair()
     for name, *arguments in steps:
         getattr(learner, str(name))(*arguments)
         trained = len(learner.tokens)
         totals = learner.account.totals()
-        plain = [token.fate() for token in learner.tokens]
-        assert totals == {fate: plain.count(fate) for fate in TOKEN_FATES}
-        assert trained - sum(totals.values()) == plain.count("open")
-
-
-@given(happenings)
-def test_an_account_stays_small(steps: list[tuple[object, ...]]) -> None:
-    learner = PlainLearner()
-    for name, *arguments in steps:
-        getattr(learner, str(name))(*arguments)
+        expected = [token.fate() for token in learner.tokens]
+        assert totals == {fate: expected.count(fate) for fate in TOKEN_FATES}
+        assert trained - sum(totals.values()) == expected.count("open")
     assert len(learner.account.spans) <= 2 * len(steps) + 1

@@ -6,6 +6,7 @@ import os
 import subprocess
 import sys
 from dataclasses import fields, replace
+from functools import reduce
 
 import pytest
 
@@ -16,12 +17,12 @@ from decodiloco.syncer.pending_offers import PendingOffers
 from decodiloco.syncer.snapshot import decode_state, encode_state, state_digest
 from decodiloco.syncer.state import RunState
 from streams.errors import ChainBroken
-from tests.property.test_protocol_laws import wild
+from tests.property.test_protocol_laws import random_history
 from tests.support.builders import closed
 from tests.support.random_run import RandomRun
-from tests.support.syncer_driver import SyncerDriver
+from tests.support.syncer_driver import with_open_round
 
-SEEDS = range(7)  # one of each kind of run
+SEEDS = range(7)  # each selects other settings
 IN_THE_DIGEST = {
     "run", "position", "fence", "step", "fragments", "rounds", "offers", "learners", "inboxes",
 }  # fmt: skip
@@ -29,10 +30,10 @@ IN_THE_DIGEST = {
 
 @pytest.fixture(scope="module", params=SEEDS)
 def run(request: pytest.FixtureRequest) -> RandomRun:
-    return wild(request.param, 1500)
+    return random_history(request.param, 1500)
 
 
-def test_folding_from_any_snapshot_is_folding_from_the_start(run: RandomRun) -> None:
+def test_folding_from_any_snapshot_is_folding_from_the_start(run):
     tape = run.syncer.tape
     state = initial_state(run.opening)
     for number, envelope in enumerate(tape):
@@ -40,18 +41,16 @@ def test_folding_from_any_snapshot_is_folding_from_the_start(run: RandomRun) -> 
         if number % 40 == 17:
             again = decode_state(run.opening, encode_state(state))
             assert (again, pending_commands(again)) == (state, pending_commands(state))
-            for later in tape[number + 1 :]:
-                again = fold(again, later)
-            assert again == run.syncer.state
+            assert reduce(fold, tape[number + 1 :], again) == run.syncer.state
     assert state == run.syncer.state
 
 
-def test_a_record_that_comes_twice_is_no_successor_of_itself(run: RandomRun) -> None:
+def test_a_duplicate_record_breaks_the_chain(run):
     with pytest.raises(ChainBroken):
         fold(run.syncer.state, run.syncer.tape[-1])
 
 
-def test_a_learner_folds_a_record_once_and_needs_no_other_learner_s(run: RandomRun) -> None:
+def test_a_learner_ignores_duplicates_and_records_of_other_learners(run):
     for name in "abc":
         once = learner_machine.begin(run.opening, name)
         twice = once
@@ -63,7 +62,7 @@ def test_a_learner_folds_a_record_once_and_needs_no_other_learner_s(run: RandomR
         assert replace(once, **theirs) == twice
 
 
-def test_what_is_kept_stays_small(run: RandomRun) -> None:
+def test_the_states_stay_bounded(run):
     state, fragments = run.syncer.state, len(run.opening.fragments)
     assert len(state.rounds) <= fragments
     assert len(state.offers) <= 2 * fragments * len(state.learners), "one waits, one is merged"
@@ -73,21 +72,13 @@ def test_what_is_kept_stays_small(run: RandomRun) -> None:
     for learner in state.learners.values():
         for account in learner.accounts:
             assert len(account.spans) <= 20
-    for life in run.lives:
-        assert len(life.state.drafts) + len(life.state.making) <= 4 * fragments
-        assert len(life.state.sent) <= 4 * fragments
-
-
-def desk_state() -> RunState:
-    driver = SyncerDriver(quorum=2)
-    driver.join("a"), driver.join("b")
-    driver.open_round()
-    driver.answer("a", 1)
-    return driver.state
+    for learner in run.learners:
+        assert len(learner.state.drafts) + len(learner.state.making) <= 4 * fragments
+        assert len(learner.state.sent) <= 4 * fragments
 
 
 def _another(value: object) -> object:
-    """A value of the same kind that a run could hold in the place of this one."""
+    """A different valid value of the same type."""
     match value:
         case int():
             return value + 7
@@ -100,14 +91,16 @@ def _another(value: object) -> object:
 
 
 @pytest.mark.parametrize("name", sorted({field.name for field in fields(RunState)} - {"opening"}))
-def test_a_snapshot_holds_every_field_and_the_digest_those_of_the_design(name: str) -> None:
-    state = desk_state()
+def test_a_snapshot_has_every_field_and_the_digest_the_documented_ones(name):
+    driver = with_open_round("ab", quorum=2)
+    driver.answer("a", 1)
+    state = driver.state
     a = state.learners["a"]
     others: dict[str, object] = {
         "fragments": (replace(state.fragments[0], version=9), *state.fragments[1:]),
         "rounds": {},
         "offers": PendingOffers(),
-        "inboxes": {"home": ("life", 999)},
+        "inboxes": {"home": ("inbox-1", 999)},
         "learners": {**state.learners, "a": replace(a, incarnation=99)},
         "superseded": ((1, 0),),
         "speakers": {"operator": (1, 1)},
@@ -124,18 +117,17 @@ def test_a_snapshot_holds_every_field_and_the_digest_those_of_the_design(name: s
 
 
 PROGRAM = """
-from tests.property.test_protocol_laws import wild
-from decodiloco.syncer.pending_offers import Offers
+from tests.property.test_protocol_laws import random_history
 from decodiloco.syncer.snapshot import encode_state
 from blake3 import blake3
 for seed in (0, 4, 11):
-    state = wild(seed, 1500).syncer.state
+    state = random_history(seed, 1500).syncer.state
     print(state.position, state.digest.hex(), blake3(encode_state(state)).hexdigest())
 """
 
 
-def test_the_order_of_hashes_decides_nothing() -> None:
-    told = [
+def test_the_hash_seed_does_not_change_a_history():
+    outputs = [
         subprocess.run(
             [sys.executable, "-c", PROGRAM],
             env={**os.environ, "PYTHONHASHSEED": seed},
@@ -145,4 +137,4 @@ def test_the_order_of_hashes_decides_nothing() -> None:
         ).stdout
         for seed in ("1", "2")
     ]
-    assert told[0] == told[1] and len(told[0].splitlines()) == 3
+    assert outputs[0] == outputs[1] and len(outputs[0].splitlines()) == 3

@@ -1,7 +1,8 @@
-"""The laws of the protocol over random histories: production machines, an independent count."""
+"""Laws of the protocol, checked on random histories of the production state machines."""
 
 from __future__ import annotations
 
+import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
@@ -9,21 +10,21 @@ from decodiloco.store.opening import Opening
 from decodiloco.syncer.commands import pending_commands
 from streams.events import DeltaOffered, FragmentMerged, LearnerLeft, RoundOpened
 from tests.support.builders import closing
-from tests.support.random_run import Life, RandomRun
+from tests.support.random_run import RandomLearner, RandomRun
 from tests.support.syncer_driver import opening_of
 
-# What a sound learner may be told, and nothing else.
+# The only reasons for which a correct learner's offer may be refused.
 EXPECTED = {"old incarnation", "not finite", "overlaps", "too old", "the run is closed"}
-# Where gates count strikes also this: what a wild delta is left out for, its life is ended for.
+# With strikes enabled, left-out deltas can also lead to a quarantine.
 QUARANTINED = {"quarantined (direction", "quarantined (not finite"}
 JOIN_RACES = ("joins at step", "the run is closed")
 
 seeds = st.integers(0, 2**32)
-wildly = settings(deadline=None, max_examples=30)
+few_examples = settings(deadline=None, max_examples=30)
 
 
-def wild_opening(seed: int) -> Opening:
-    """One of several kinds of run."""
+def random_opening(seed: int) -> Opening:
+    """The seed selects the run's settings."""
     kinds: list[dict[str, object]] = [
         {"fragments": 3, "quorum": 1},
         {"fragments": 3, "quorum": 2},
@@ -47,17 +48,17 @@ def wild_opening(seed: int) -> Opening:
     return opening_of(chosen.pop("fragments"), **chosen)
 
 
-def wild(seed: int, happenings: int = 3000) -> RandomRun:
-    run = RandomRun(wild_opening(seed), seed)
+def random_history(seed: int, actions: int = 3000) -> RandomRun:
+    run = RandomRun(random_opening(seed), seed)
     for name in "abc":
-        run.begin_life(name)
-    for _ in range(happenings):
-        run.happen()
+        run.start_learner(name)
+    for _ in range(actions):
+        run.act()
     return run
 
 
 def no_step_is_merged_twice(run: RandomRun) -> None:
-    """By what the deltas really held, whatever the words said."""
+    """Judged by the real content of the deltas, not by what the offers claim."""
     offers = {e.position: e.event for e in run.syncer.tape if isinstance(e.event, DeltaOffered)}
     merged: set[tuple[int, object]] = set()
     for envelope in run.syncer.tape:
@@ -73,56 +74,59 @@ def no_step_is_merged_twice(run: RandomRun) -> None:
                     merged.add((offer.fragment, unit))
 
 
-@wildly
+@few_examples
 @given(seeds)
-@example(9226632)  # a life is ended for its direction
-@example(2265601302)  # and one for what is not finite
-def test_no_history_merges_a_step_twice_or_breaks_the_count(seed: int) -> None:
-    run = wild(seed)
+@example(9226632)  # a quarantine for direction
+@example(2265601302)  # a quarantine for non-finite deltas
+def test_every_history_keeps_the_safety_laws(seed):
+    run = random_history(seed)
     no_step_is_merged_twice(run)
+    offers_report_all_earlier_adoptions(run)
+    clocks_match_the_newest_adopted_merge(run)
     ended = QUARANTINED if run.opening.run.gates.strikes else set()
-    assert set(run.syncer.plain.refusals) <= EXPECTED | ended
+    assert set(run.syncer.reference.refusals) <= EXPECTED | ended
     assert [r for r in run.syncer.unreadable if not r.startswith(JOIN_RACES)] == []
 
 
-@wildly
+@pytest.mark.long
+@few_examples
 @given(seeds)
-def test_after_any_history_the_run_goes_on(seed: int) -> None:
-    run = wild(seed)
+def test_after_any_history_the_run_makes_progress(seed):
+    run = random_history(seed)
     run.settle(3)
     if seed % 2 or len(run.syncer.state.live_learners) < run.opening.run.quorum:
         for name in "abc":
-            run.begin_life(name)
+            run.start_learner(name)
         run.settle(3)
     before = run.syncer.state.versions
     run.settle(12)
     after = run.syncer.state.versions
     if run.syncer.state.closed is None:
-        assert all(new > old for old, new in zip(before, after, strict=True)), pending_commands(
-            run.syncer.state
-        )
+        pending = pending_commands(run.syncer.state)
+        assert all(new > old for old, new in zip(before, after, strict=True)), pending
     no_step_is_merged_twice(run)
 
 
-@wildly
+@pytest.mark.long
+@few_examples
 @given(seeds)
-def test_after_any_history_a_run_can_be_closed(seed: int) -> None:
-    run = wild(seed)
+def test_after_any_history_a_run_can_be_closed(seed):
+    run = random_history(seed)
     if seed % 5:
         for name in "abc":
-            run.begin_life(name)
+            run.start_learner(name)
     run.syncer.receive("home", closing())
     run.settle(15)
     state = run.syncer.state
     assert state.closed is not None, pending_commands(state)
-    for life in run.lives:
-        assert life.over or not life.state.incarnation
-        assert life.state.ended_by or life.state.in_flight is None
+    for process in run.learners:
+        assert process.has_ended or not process.state.incarnation
+        assert process.state.ended_by or process.state.in_flight is None
     run.settle(2)
     assert (state.live_learners, dict(state.offers), dict(state.rounds)) == ((), {}, {})
     for name, learner in state.learners.items():
         for fragment in range(len(state.fragments)):
-            assert learner.token_fates(fragment) == run.syncer.plain.fates(name, fragment)
+            assert learner.token_fates(fragment) == run.syncer.reference.fates(name, fragment)
             assert learner.token_fates(fragment)["open"] == 0
     no_step_is_merged_twice(run)
 
@@ -130,59 +134,60 @@ def test_after_any_history_a_run_can_be_closed(seed: int) -> None:
 Write = tuple[int, int, int]  # fragment, version, learner step
 
 
-def told_by(run: RandomRun, life: Life) -> list[tuple[DeltaOffered | LearnerLeft, list[Write]]]:
-    """The words of a life that were admitted, each with the adoptions that it tells."""
+def messages_of(
+    run: RandomRun, learner: RandomLearner
+) -> list[tuple[DeltaOffered | LearnerLeft, list[Write]]]:
+    """The admitted messages of an incarnation, each with the adoptions that it reports."""
     return [
-        (word, [(each.fragment, each.version, each.learner_step) for each in word.adopted])
-        for word in (envelope.event for envelope in run.syncer.tape)
-        if isinstance(word, DeltaOffered | LearnerLeft) and word.learner == life.name
-        and word.incarnation == life.state.incarnation
+        (message, [(each.fragment, each.version, each.learner_step) for each in message.adopted])
+        for message in (envelope.event for envelope in run.syncer.tape)
+        if isinstance(message, DeltaOffered | LearnerLeft) and message.learner == learner.name
+        and message.incarnation == learner.state.incarnation
     ]  # fmt: skip
 
 
-@wildly
+@pytest.mark.long
+@few_examples
 @given(seeds)
-def test_a_tape_tells_every_adoption_of_a_life_up_to_its_last_word_in_order(seed: int) -> None:
-    run = wild(seed)
+def test_adoptions_are_reported_in_order_and_without_gaps(seed):
+    run = random_history(seed)
     if seed % 2:
         run.syncer.receive("home", closing())
         run.settle(15)
-    for life in run.everyone:
-        if not life.state.incarnation or life.untold_most > 64:
+    for learner in run.everyone:
+        if not learner.state.incarnation or learner.unreported_max > 64:
             continue
-        told: dict[int, list[Write]] = {fragment: [] for fragment in range(run.fragments)}
-        for word, adoptions in told_by(run, life):
+        reported: dict[int, list[Write]] = {fragment: [] for fragment in range(run.fragments)}
+        for message, adoptions in messages_of(run, learner):
             assert [step for _, _, step in adoptions] == sorted(step for _, _, step in adoptions)
             for write in adoptions:
-                told[write[0]].append(write)
-            for fragment, writes in told.items():
-                made = [write for write in life.writes if write[0] == fragment]
-                assert writes == made[: len(writes)], "nothing is passed over"
-                is_last = isinstance(word, LearnerLeft)
-                if is_last or fragment == word.fragment:
-                    reach = [w for w in made if w[2] < word.learner_step or is_last]
-                    assert len(writes) >= len(reach), "a word tells what its work stands on"
+                reported[write[0]].append(write)
+            for fragment, writes in reported.items():
+                made = [write for write in learner.writes if write[0] == fragment]
+                assert writes == made[: len(writes)], "an adoption was skipped"
+                is_last = isinstance(message, LearnerLeft)
+                if is_last or fragment == message.fragment:
+                    reach = [w for w in made if w[2] < message.learner_step or is_last]
+                    assert len(writes) >= len(reach), "an earlier adoption is missing"
 
 
-@wildly
-@given(seeds)
-def test_an_offer_leaves_no_adoption_untold_that_its_work_stands_on(seed: int) -> None:
-    run = wild(seed)
-    for life in run.everyone:
-        if not life.state.incarnation or life.untold_most > 64:
+def offers_report_all_earlier_adoptions(run: RandomRun) -> None:
+    for learner in run.everyone:
+        if not learner.state.incarnation or learner.unreported_max > 64:
             continue
-        told: set[Write] = set()
-        for word, adoptions in told_by(run, life):
-            told |= set(adoptions)
-            if isinstance(word, DeltaOffered):
-                told |= {(each.fragment, each.version, each.learner_step) for each in word.held}
-                assert told >= {write for write in life.writes if write[2] < word.learner_step}
+        reported: set[Write] = set()
+        for message, adoptions in messages_of(run, learner):
+            reported |= set(adoptions)
+            if isinstance(message, DeltaOffered):
+                reported |= {
+                    (each.fragment, each.version, each.learner_step) for each in message.held
+                }
+                assert reported >= {
+                    write for write in learner.writes if write[2] < message.learner_step
+                }
 
 
-@wildly
-@given(seeds)
-def test_a_learner_s_clock_is_that_of_the_newest_merge_that_it_holds(seed: int) -> None:
-    run = wild(seed)
+def clocks_match_the_newest_adopted_merge(run: RandomRun) -> None:
     tokens: dict[int, int] = {}
     clocks = {(fragment, 0): (0, 0) for fragment in range(run.fragments)}
     for event in (envelope.event for envelope in run.syncer.tape):
@@ -190,8 +195,8 @@ def test_a_learner_s_clock_is_that_of_the_newest_merge_that_it_holds(seed: int) 
             tokens[event.round] = event.tokens
         if isinstance(event, FragmentMerged):
             clocks[event.fragment, event.version] = event.step, tokens[event.round]
-    for life in run.everyone:
-        held = [clocks[key] for key in enumerate(life.based_on)]
-        clock = life.state.clock
+    for learner in run.everyone:
+        held = [clocks[key] for key in enumerate(learner.based_on)]
+        clock = learner.state.clock
         assert clock.step == max(step for step, _ in held)
         assert clock.tokens == max(count for _, count in held)

@@ -1,4 +1,4 @@
-"""Laws of letting go, whatever facts came before: nothing goes that anything still names."""
+"""For any events, retention deletes no blob that a retained event references."""
 
 from __future__ import annotations
 
@@ -33,47 +33,41 @@ EVENTS = st.one_of(
     ),
     st.builds(snapshot_stored, st.integers(1, 6)),
 )
-FACTS = st.lists(EVENTS, max_size=25).map(
+HISTORIES = st.lists(EVENTS, max_size=25).map(
     lambda events: [PositionedBlobEvent(at, event) for at, event in enumerate(events, 2)]
 )
 POSITIONS = st.integers(0, 30)
 
 
-@given(FACTS, POSITIONS, st.frozensets(POSITIONS))
-def test_what_goes_is_named_only_by_facts_that_are_let_go_of(
-    facts: list[PositionedBlobEvent], horizon: int, kept: frozenset[int]
-) -> None:
-    gone = dict(deletable_blobs(RUN, facts, horizon, kept))
-    for position, event in facts:
+@given(HISTORIES, POSITIONS, st.frozensets(POSITIONS))
+def test_no_blob_of_a_retained_event_is_deleted(events, horizon, kept):
+    deleted = dict(deletable_blobs(RUN, events, horizon, kept))
+    for position, event in events:
         for key, _ in blobs_named_by(RUN, event):
             if position > horizon or position in kept:
-                assert key not in gone
-    names = {key for _, event in facts for key, _ in blobs_named_by(RUN, event)}
-    assert set(gone) <= names
+                assert key not in deleted
+    names = {key for _, event in events for key, _ in blobs_named_by(RUN, event)}
+    assert set(deleted) <= names
 
 
-@given(FACTS, POSITIONS, POSITIONS, st.frozensets(POSITIONS))
-def test_two_sweeps_let_go_of_just_what_one_to_the_later_horizon_does(
-    facts: list[PositionedBlobEvent], one: int, other: int, offers: frozenset[int]
-) -> None:
-    """What the first kept may go at the second: nothing is forgotten, and nothing lost."""
-    first, second = sorted((one, other))
+@given(HISTORIES, POSITIONS, POSITIONS, st.frozensets(POSITIONS))
+def test_two_sweeps_delete_the_same_as_one_to_the_later_horizon(events, horizon, other, offers):
+    """The second sweep must also consider what the first one kept."""
+    first, second = sorted((horizon, other))
     needs = RetainedVersions(offers, (1, 2), (3, 4))
-    kept_before = positions_kept(facts, first, needs)
-    left = [each for each in facts if each.position > first or each.position in kept_before]
+    kept_before = positions_kept(events, first, needs)
+    left = [each for each in events if each.position > first or each.position in kept_before]
     kept = positions_kept(left, second, needs)
-    gone = {
-        *dict(deletable_blobs(RUN, facts, first, kept_before)),
+    deleted = {
+        *dict(deletable_blobs(RUN, events, first, kept_before)),
         *dict(deletable_blobs(RUN, left, second, kept)),
     }
-    assert gone == set(dict(deletable_blobs(RUN, facts, second, kept)))
+    assert deleted == set(dict(deletable_blobs(RUN, events, second, kept)))
 
 
-@given(FACTS, POSITIONS, st.frozensets(POSITIONS))
-def test_kept_facts_stand_below_the_horizon_in_order_and_each_once(
-    facts: list[PositionedBlobEvent], horizon: int, offers: frozenset[int]
-) -> None:
-    kept = positions_kept(facts, horizon, RetainedVersions(offers, (1, 2), (3, 4)))
+@given(HISTORIES, POSITIONS, st.frozensets(POSITIONS))
+def test_kept_positions_are_sorted_unique_and_below_the_horizon(events, horizon, offers):
+    kept = positions_kept(events, horizon, RetainedVersions(offers, (1, 2), (3, 4)))
     assert kept == tuple(sorted(set(kept)))
     assert all(position <= horizon for position in kept)
-    assert positions_kept(facts, horizon, RetainedVersions(offers, (1, 2), (3, 4))) == kept
+    assert positions_kept(events, horizon, RetainedVersions(offers, (1, 2), (3, 4))) == kept

@@ -1,8 +1,8 @@
-"""A run gone wild: the production machines of syncer and learners, and all that can go wrong.
+"""Random histories of the production state machines of syncer and learners, with faults.
 
-No clock, tensor or thread: a seeded draw picks what happens next. Lives fall behind the tape,
-die, come back and speak twice; uploads fail; the syncer is replaced in the middle of a merge.
-`settle` then stops all hardship and lets everybody do what is owed.
+There is no clock, tensor or thread: a seeded generator picks the next action. Learners lag, die,
+restart and send duplicates; uploads fail; the syncer is replaced during a merge. `settle` then runs
+all pending commands without faults.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from functools import reduce
 from random import Random
 
 from decodiloco.learner import commands, machine, outbox
-from decodiloco.learner import state as learner_asks
+from decodiloco.learner import state as learner_state
 from decodiloco.learner.local_events import (
     CheckpointCaptured,
     CheckpointFailed,
@@ -47,222 +47,217 @@ from tests.support.builders import digest, manifest
 from tests.support.random_syncer import RandomSyncer
 from tests.support.syncer_driver import delta_manifest
 
-Unit = tuple[str, int, int]  # learner, life, step of that life
+StepId = tuple[str, int, int]  # learner id, incarnation, step
 
 
 @dataclass(frozen=True)
-class Content:
-    """What a stored delta really holds: the steps in it, and the version that it started from."""
+class DeltaContent:
+    """What a delta really contains, whatever its offer claims."""
 
     base_version: int
-    units: tuple[Unit, ...]
+    units: tuple[StepId, ...]
     tokens: int
 
 
 @dataclass
-class Life:
-    """One process of a learner: its machine, what it has under way, and what its tensors hold."""
+class RandomLearner:
+    """One incarnation: its state, its transfers in progress, and the steps in its parameters."""
 
     name: str
     number: int
     region: str
-    state: learner_asks.LearnerState
+    state: learner_state.LearnerState
     folded: int = 0
-    uploads: list[tuple[learner_asks.OfferDelta, Content]] = field(default_factory=list)
-    fetches: list[learner_asks.FetchVersion] = field(default_factory=list)
+    uploads: list[tuple[learner_state.OfferDelta, DeltaContent]] = field(default_factory=list)
+    fetches: list[learner_state.FetchVersion] = field(default_factory=list)
     checkpoints: list[int] = field(default_factory=list)
-    held: list[list[tuple[Unit, int]]] = field(default_factory=list)
+    held: list[list[tuple[StepId, int]]] = field(default_factory=list)
     based_on: list[int] = field(default_factory=list)
-    copies: dict[int, Content] = field(default_factory=dict)
-    at_hand: dict[int, learner_asks.FetchVersion] = field(default_factory=dict)
+    copies: dict[int, DeltaContent] = field(default_factory=dict)
+    fetched: dict[int, learner_state.FetchVersion] = field(default_factory=dict)
     writes: list[tuple[int, int, int]] = field(default_factory=list)  # fragment, version, step
-    untold_most: int = 0
-    tells_join: bool = True
+    unreported_max: int = 0
 
     @property
-    def over(self) -> bool:
-        """Nothing more is to be expected of it."""
+    def has_ended(self) -> bool:
         return bool(self.state.left or self.state.ended_by)
 
-    def apply(self, happening: object) -> None:
-        self.state = machine.fold(self.state, happening)
-        self.untold_most = max(self.untold_most, len(self.state.adoptions))
+    def apply(self, event: object) -> None:
+        self.state = machine.fold(self.state, event)
+        self.unreported_max = max(self.unreported_max, len(self.state.adoptions))
 
     def fold(self, tape: list[Envelope], count: int) -> None:
         for envelope in tape[self.folded : self.folded + count]:
             if learner_of(envelope.event) in (None, self.name):
                 self.state = machine.fold(self.state, envelope)
-                self.untold_most = max(self.untold_most, len(self.state.adoptions))
+                self.unreported_max = max(self.unreported_max, len(self.state.adoptions))
             self.folded += 1
 
 
-def clock_of(clocks: Iterable[learner_asks.RunClock]) -> learner_asks.RunClock:
-    """The latest of several."""
-    return reduce(learner_asks.RunClock.later, clocks)
+def latest_clock(clocks: Iterable[learner_state.RunClock]) -> learner_state.RunClock:
+    return reduce(learner_state.RunClock.later, clocks)
 
 
 class RandomRun:
-    """All of it, from one seed."""
+    """A syncer and its learners, driven by one seed."""
 
     def __init__(self, opening: Opening, seed: int) -> None:
         self.random = Random(seed)
         self.opening = opening
         self.syncer = RandomSyncer(opening, self.random)
-        self.breaks_share = self.random.choice((0.0, 0.03, 0.7))  # of steps: a loss of NaN
-        self.lives: list[Life] = []
-        self.everyone: list[Life] = []  # the dead among them
-        self.begun = 0
-        self.contents: dict[bytes, Content] = {}
+        self.nan_share = self.random.choice((0.0, 0.03, 0.7))  # share of steps with a NaN loss
+        self.learners: list[RandomLearner] = []
+        self.everyone: list[RandomLearner] = []  # including killed incarnations
+        self.contents: dict[bytes, DeltaContent] = {}
         self.fragments = opening.layout.fragments
 
-    # What may happen, one at a time.
-
-    def happen(self) -> None:
-        """One thing, drawn."""
+    def act(self) -> None:
+        """Performs one random action."""
         chance = self.random.random()
         if chance < 0.004:
-            self.begin_life(self.random.choice("abcd"))
-        elif chance < 0.006 and self.lives:
-            self.lives.remove(self.random.choice(self.lives))  # killed: nothing more is heard
-        elif chance < 0.007 and self.lives:
-            self.random.choice(self.lives).apply(LeaveRequested(Leaving("preempted")))
+            self.start_learner(self.random.choice("abcd"))
+        elif chance < 0.006 and self.learners:
+            self.learners.remove(self.random.choice(self.learners))  # kill -9
+        elif chance < 0.007 and self.learners:
+            self.random.choice(self.learners).apply(LeaveRequested(Leaving("preempted")))
         elif chance < 0.01:
             self.syncer.take_over()
         elif chance < 0.011:
-            self.syncer.make_inbox_anew(self.random.choice(self.opening.run.regions))
+            self.syncer.recreate_inbox(self.random.choice(self.opening.run.regions))
         elif chance < 0.3:
-            self.syncer.happen()
-        elif self.lives:
-            self.live(self.random.choice(self.lives))
+            self.syncer.act()
+        elif self.learners:
+            self.act_as(self.random.choice(self.learners))
 
-    def begin_life(self, name: str) -> Life:
-        """A process starts, whether or not an older one of this id still runs."""
-        self.begun += 1
-        number = self.begun
+    def start_learner(self, name: str) -> RandomLearner:
+        """Starts an incarnation, even if an older one with this id is still running."""
+        number = len(self.everyone) + 1
         state = machine.begin(self.opening, name)
-        life = Life(name, number, self.random.choice(self.opening.run.regions), state)
-        life.fold(self.syncer.tape, len(self.syncer.tape))
-        versions = tuple(fragment.newest for fragment in life.state.fragments)
+        learner = RandomLearner(name, number, self.random.choice(self.opening.run.regions), state)
+        learner.fold(self.syncer.tape, len(self.syncer.tape))
+        versions = tuple(fragment.newest for fragment in learner.state.fragments)
         nonce = digest(f"{name} {number} {self.random.random()}")[:16]
-        life.apply(
-            ModelLoaded(versions, nonce, clock_of(each.clock for each in life.state.fragments))
+        learner.apply(
+            ModelLoaded(
+                versions, nonce, latest_clock(each.clock for each in learner.state.fragments)
+            )
         )
-        life.held = [[] for _ in range(self.fragments)]
-        life.based_on = list(versions)
-        self.lives.append(life)
-        self.everyone.append(life)
-        return life
+        learner.held = [[] for _ in range(self.fragments)]
+        learner.based_on = list(versions)
+        self.learners.append(learner)
+        self.everyone.append(learner)
+        return learner
 
-    def live(self, life: Life) -> None:
-        """One thing happens to one life."""
+    def act_as(self, learner: RandomLearner) -> None:
+        """Performs one random action of a learner."""
         draw = self.random.random()
         if draw < 0.2:
-            life.fold(self.syncer.tape, self.random.choice((1, 2, 5, 10**6)))
+            learner.fold(self.syncer.tape, self.random.choice((1, 2, 5, 10**6)))
         elif draw < 0.4:
-            self.boundary(life, self.random.random() < self.breaks_share)
-            self.beside(life)
+            self.boundary(learner, self.random.random() < self.nan_share)
+            self.start_transfers(learner)
         elif draw < 0.5:
-            self.beside(life)
+            self.start_transfers(learner)
         elif draw < 0.8:
-            self.finish_one(life, self.random.random() < 0.05)
+            self.finish_one(learner, self.random.random() < 0.05)
         else:
-            self.speak(life, self.random.random() < 0.1)
+            self.send(learner, self.random.random() < 0.1)
 
-    def boundary(self, life: Life, breaks: bool = False) -> None:
-        """A step is trained and its boundary is done."""
-        if life.over or not life.state.incarnation:
+    def boundary(self, learner: RandomLearner, has_nan: bool = False) -> None:
+        """Trains a step and runs the commands at its boundary."""
+        if learner.has_ended or not learner.state.incarnation:
             return
-        if life.state.final:
-            if life.state.leaving is None:
-                closed = life.state.closed
-                assert closed is not None and tuple(life.based_on) == closed.versions
-                life.apply(LeaveRequested(Leaving("finished", closed.digest)))
+        if learner.state.final:
+            if learner.state.leaving is None:
+                closed = learner.state.closed
+                assert closed is not None and tuple(learner.based_on) == closed.versions
+                learner.apply(LeaveRequested(Leaving("finished", closed.digest)))
             return
         tokens = self.random.randint(0, 3)
-        loss = float("nan") if breaks else 2.0
-        life.apply(StepTrained(tokens, loss, b"", self.random.uniform(0.5, 2.0)))
-        unit = (life.name, life.number, life.state.learner_step)
-        for held in life.held:
+        loss = float("nan") if has_nan else 2.0
+        learner.apply(StepTrained(tokens, loss, b"", self.random.uniform(0.5, 2.0)))
+        unit = (learner.name, learner.number, learner.state.learner_step)
+        for held in learner.held:
             held.append((unit, tokens))
-        first = life.state.round + 1
+        first = learner.state.round + 1
         ahead = range(first, first + self.random.randint(0, self.fragments))
-        for ask in commands.boundary_commands(life.state, ahead):
-            match ask:
-                case learner_asks.CopyFragments():
-                    life.copies = {f: self._content(life, f) for f in ask.fragments}
-                    life.apply(FragmentsCopied(ask.fragments))
-                case learner_asks.AdoptVersions():
-                    self._adopt(life, ask)
-                case learner_asks.StoreCheckpoint():
-                    life.apply(CheckpointCaptured(ask.learner_step))
-                    life.checkpoints.append(ask.learner_step)
+        for command in commands.boundary_commands(learner.state, ahead):
+            match command:
+                case learner_state.CopyFragments():
+                    learner.copies = {f: self._content(learner, f) for f in command.fragments}
+                    learner.apply(FragmentsCopied(command.fragments))
+                case learner_state.AdoptVersions():
+                    self._adopt(learner, command)
+                case learner_state.StoreCheckpoint():
+                    learner.apply(CheckpointCaptured(command.learner_step))
+                    learner.checkpoints.append(command.learner_step)
 
-    def beside(self, life: Life) -> None:
-        """What may be done beside training is begun."""
-        for ask in commands.background_commands(life.state):
-            if isinstance(ask, learner_asks.FetchVersion):
-                life.apply(FetchStarted(ask.fragment, ask.version))
-                life.fetches.append(ask)
+    def start_transfers(self, learner: RandomLearner) -> None:
+        """Starts the pending uploads and fetches."""
+        for command in commands.background_commands(learner.state):
+            if isinstance(command, learner_state.FetchVersion):
+                learner.apply(FetchStarted(command.fragment, command.version))
+                learner.fetches.append(command)
             else:
-                life.apply(OfferStarted(ask.round, ask.copy))
-                life.uploads.append((ask, life.copies[ask.copy.fragment]))
+                learner.apply(OfferStarted(command.round, command.copy))
+                learner.uploads.append((command, learner.copies[command.copy.fragment]))
 
-    def finish_one(self, life: Life, fails: bool = False) -> None:
-        """One upload, download or checkpoint comes to its end."""
-        kinds = [kind for kind in (life.uploads, life.fetches, life.checkpoints) if kind]
+    def finish_one(self, learner: RandomLearner, fails: bool = False) -> None:
+        """Finishes one upload, fetch or checkpoint."""
+        kinds = [kind for kind in (learner.uploads, learner.fetches, learner.checkpoints) if kind]
         if not kinds:
             return
         kind = self.random.choice(kinds)
-        if kind is life.uploads:
-            ask, content = life.uploads.pop(self.random.randrange(len(life.uploads)))
-            name = f"{life.name} {life.number} f{ask.copy.fragment} {ask.copy.learner_step}"
-            blob = delta_manifest(name)
+        if kind is learner.uploads:
+            command, content = learner.uploads.pop(self.random.randrange(len(learner.uploads)))
+            copied = f"f{command.copy.fragment} {command.copy.learner_step}"
+            blob = delta_manifest(f"{learner.name} {learner.number} {copied}")
             self.contents[blob.digest] = content
             ended = OfferFailed if fails else OfferStored
-            life.apply(ended(ask.round, ask.copy, *(() if fails else (blob, 0.5))))
-        elif kind is life.fetches:
-            fetch = life.fetches.pop(self.random.randrange(len(life.fetches)))
-            if fails or life.state.fragments[fetch.fragment].newest != fetch.version:
-                life.apply(FetchFailed(fetch.fragment, fetch.version))
+            learner.apply(ended(command.round, command.copy, *(() if fails else (blob, 0.5))))
+        elif kind is learner.fetches:
+            fetch = learner.fetches.pop(self.random.randrange(len(learner.fetches)))
+            if fails or learner.state.fragments[fetch.fragment].newest != fetch.version:
+                learner.apply(FetchFailed(fetch.fragment, fetch.version))
             else:
-                life.at_hand[fetch.fragment] = fetch
-                life.apply(FetchCompleted(fetch.fragment, fetch.version, 0.25))
+                learner.fetched[fetch.fragment] = fetch
+                learner.apply(FetchCompleted(fetch.fragment, fetch.version, 0.25))
         else:
-            step = life.checkpoints.pop()
-            blob = manifest(f"checkpoint {life.name} {step}")
-            life.apply(CheckpointFailed() if fails else CheckpointSaved(step, 0, blob))
+            step = learner.checkpoints.pop()
+            blob = manifest(f"checkpoint {learner.name} {step}")
+            learner.apply(CheckpointFailed() if fails else CheckpointSaved(step, 0, blob))
 
-    def speak(self, life: Life, doubled: bool = False) -> None:
-        """The next word goes into the inbox, or the one in flight once more."""
-        word: LearnerMessage | None = life.state.in_flight
-        if not life.state.incarnation and life.tells_join and not life.state.closed:
+    def send(self, learner: RandomLearner, doubled: bool = False) -> None:
+        """Sends the next message, or resends the one in flight."""
+        message: LearnerMessage | None = learner.state.in_flight
+        if not learner.state.incarnation and not learner.state.closed:
             moments = Moments(source="zero", age_steps=0)
-            word = outbox.join_message(life.state, life.region, "test", moments)
-        elif word is None:
-            word = outbox.next_message(life.state)
-            if word is None:
+            message = outbox.join_message(learner.state, learner.region, "test", moments)
+        elif message is None:
+            message = outbox.next_message(learner.state)
+            if message is None:
                 return
-            life.apply(MessageSent(word))
-            assert isinstance(word, DeltaOffered | CheckpointStored | LearnerLeft)
+            learner.apply(MessageSent(message))
+            assert isinstance(message, DeltaOffered | CheckpointStored | LearnerLeft)
         for _ in range(2 if doubled else 1):
-            self.syncer.receive(life.region, word) if word is not None else None
+            self.syncer.receive(learner.region, message)
 
-    def _adopt(self, life: Life, ask: learner_asks.AdoptVersions) -> None:
-        for fragment, version in ask.versions:
-            kept: list[tuple[Unit, int]] = []
-            if self.opening.run.adoption.carry and not ask.refresh:
+    def _adopt(self, learner: RandomLearner, command: learner_state.AdoptVersions) -> None:
+        for fragment, version in command.versions:
+            kept: list[tuple[StepId, int]] = []
+            if self.opening.run.adoption.carry and not command.refresh:
                 merged = self._merged_units(fragment, version)
-                kept = [each for each in life.held[fragment] if each[0] not in merged]
-            if version > life.based_on[fragment] or ask.refresh == "heal":
-                life.writes.append((fragment, version, life.state.learner_step))
-            life.held[fragment], life.based_on[fragment] = kept, version
-        clock = clock_of(life.at_hand[fragment].clock for fragment, _ in ask.versions)
-        life.apply(VersionsAdopted(ask.versions, ask.refresh, clock))
+                kept = [each for each in learner.held[fragment] if each[0] not in merged]
+            if version > learner.based_on[fragment] or command.refresh == "heal":
+                learner.writes.append((fragment, version, learner.state.learner_step))
+            learner.held[fragment], learner.based_on[fragment] = kept, version
+        clock = latest_clock(learner.fetched[fragment].clock for fragment, _ in command.versions)
+        learner.apply(VersionsAdopted(command.versions, command.refresh, clock))
 
-    def _merged_units(self, fragment: int, version: int) -> set[Unit]:
-        """All steps that are in a fragment's versions up to this one, by what the deltas held."""
+    def _merged_units(self, fragment: int, version: int) -> set[StepId]:
+        """The steps that were really merged into a fragment, up to this version."""
         offers = {e.position: e.event for e in self.syncer.tape}
-        found: set[Unit] = set()
+        found: set[StepId] = set()
         for event in offers.values():
             if isinstance(event, FragmentMerged) and event.fragment == fragment:
                 for position in event.contributions if event.version <= version else ():
@@ -271,26 +266,22 @@ class RandomRun:
                     found.update(self.contents[offer.manifest.digest].units)
         return found
 
-    def _content(self, life: Life, fragment: int) -> Content:
-        held = life.held[fragment]
-        return Content(
-            life.based_on[fragment],
-            tuple(unit for unit, _ in held),
-            sum(tokens for _, tokens in held),
+    def _content(self, learner: RandomLearner, fragment: int) -> DeltaContent:
+        held = learner.held[fragment]
+        return DeltaContent(
+            learner.based_on[fragment], tuple(unit for unit, _ in held), sum(n for _, n in held)
         )
 
-    # All hardship over: everybody does what is owed.
-
     def settle(self, cycles: int) -> None:
-        """So many times around, each life trains a step and all words and bytes arrive."""
+        """In each cycle every learner trains a step, and all messages and blobs arrive."""
         for _ in range(cycles):
-            for life in self.lives:
-                life.fold(self.syncer.tape, len(self.syncer.tape))
-                if life.over:
+            for learner in self.learners:
+                learner.fold(self.syncer.tape, len(self.syncer.tape))
+                if learner.has_ended:
                     continue
-                self.boundary(life)
-                self.beside(life)
-                while life.uploads or life.fetches or life.checkpoints:
-                    self.finish_one(life)
-                self.speak(life)
-            self.syncer.settle({life.name for life in self.lives if not life.over})
+                self.boundary(learner)
+                self.start_transfers(learner)
+                while learner.uploads or learner.fetches or learner.checkpoints:
+                    self.finish_one(learner)
+                self.send(learner)
+            self.syncer.settle({learner.name for learner in self.learners if not learner.has_ended})

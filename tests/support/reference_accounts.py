@@ -1,6 +1,6 @@
-"""A run counted again from its tape, as plainly as can be: a record for every single token.
+"""Independent, naive token accounting from a tape, with an object per token.
 
-Knows the facts and the words of the design, and nothing of the production machines.
+It uses the events, and none of the production state machine.
 """
 
 from __future__ import annotations
@@ -10,7 +10,6 @@ from collections import Counter
 from dataclasses import dataclass, field
 
 from streams.envelope import Envelope
-from streams.event_parts import Adoption
 from streams.events import (
     DeltaOffered,
     DeltaRefused,
@@ -28,7 +27,7 @@ FATES = ("merged", "left_out", "refused", "superseded", "dropped", "lost", "open
 
 @dataclass
 class Token:
-    """One token of one fragment: the offers that covered it, and how its work went away."""
+    """A token of one fragment: the offers that covered it, and how it left the parameters."""
 
     covered: list[int] = field(default_factory=list)  # positions, in order
     gone: str = ""
@@ -45,7 +44,7 @@ class Token:
 
 
 class ReferenceAccounts:
-    """All tokens of all learners, and what the tape says of them."""
+    """The fates of all tokens of all learners."""
 
     def __init__(self, fragments: int, staleness_versions_max: int, carry: bool = False) -> None:
         self.carry = carry
@@ -53,7 +52,7 @@ class ReferenceAccounts:
         self.staleness_versions_max = staleness_versions_max
         self.tokens: dict[tuple[str, int], list[Token]] = {}
         self.trained: dict[str, int] = {}
-        self.lives: dict[str, int] = {}
+        self.incarnations: dict[str, int] = {}
         self.lost: set[str] = set()
         self.quarantined: set[str] = set()
         self.ends: dict[int, str] = {}  # offer or refusal -> its end, "" while it has none
@@ -61,12 +60,12 @@ class ReferenceAccounts:
         self.windows: dict[int, tuple[int, ...]] = {}
         self.versions = [0] * fragments
         self.adopted: dict[str, list[int]] = {}
-        self.untold: set[int] = set()  # superseded, and no WindowClosed has said so
+        self.unreported: set[int] = set()  # superseded, but in no WindowClosed yet
         self.merged_steps: set[tuple[str, int, int]] = set()
         self.refusals: Counter[str] = Counter()
 
     def apply(self, envelope: Envelope) -> None:
-        """One fact more. Raises AssertionError where it breaks a law of the run."""
+        """Raises AssertionError if the event violates the protocol."""
         event, position = envelope.event, envelope.position
         match event:
             case LearnerJoined():
@@ -79,7 +78,7 @@ class ReferenceAccounts:
                 self.lost.discard(event.learner)
                 self.quarantined.add(event.learner)
                 self._die(event.learner)
-                self._turn_away()
+                self._drop_quarantined()
             case LearnerLost():
                 self.lost.add(event.learner)
             case DeltaOffered():
@@ -101,7 +100,6 @@ class ReferenceAccounts:
             self.lost.discard(event.learner)
 
     def fates(self, learner: str, fragment: int) -> dict[str, int]:
-        """How many tokens have which fate."""
         tokens = self.tokens[learner, fragment][: self.trained[learner]]
         found = Counter(token.fate(self.ends) for token in tokens)
         if learner in self.lost:
@@ -109,7 +107,7 @@ class ReferenceAccounts:
         return {fate: found[fate] for fate in FATES}
 
     def waiting(self, learner: str, fragment: int) -> list[int]:
-        """Offers of a learner that are in no window and have no end."""
+        """A learner's unsettled offers that are in no window."""
         inside = {position for window in self.windows.values() for position in window}
         return [
             position
@@ -124,25 +122,25 @@ class ReferenceAccounts:
             assert event.tokens_trained == self.trained[event.learner]
             self._die(event.learner)
         else:
-            assert event.slot == len(self.lives)
+            assert event.slot == len(self.incarnations)
             self.trained[event.learner] = 0
             for fragment in range(self.fragments):
                 self.tokens[event.learner, fragment] = []
-        self.lives[event.learner] = position
+        self.incarnations[event.learner] = position
         self.quarantined.discard(event.learner)
         self.adopted[event.learner] = list(event.versions)
 
     def _offered(self, event: DeltaOffered, position: int) -> None:
-        assert event.incarnation == self.lives[event.learner], "said by an older life"
+        assert event.incarnation == self.incarnations[event.learner], "sent by an older incarnation"
         self._adopt(
             event.learner, (a for a in event.adopted if a.learner_step < event.learner_step)
         )
         for older in self.waiting(event.learner, event.fragment):
             self.ends[older] = "superseded"
-            self.untold.add(older)
+            self.unreported.add(older)
         self._trained(event.learner, event.tokens_trained)
         self.offers[position] = event
-        if self.carry:  # an offer holds all that is there: what is before it is there no more
+        if self.carry:  # an offer has all unmerged work, so earlier tokens are gone
             self._overwrite(event.learner, event.fragment, event.tokens_trained - event.tokens)
         self._cover(event.learner, event.fragment, event.tokens_trained, event.tokens, position, "")
         later = (a for a in event.adopted if a.learner_step >= event.learner_step)
@@ -150,7 +148,7 @@ class ReferenceAccounts:
 
     def _refused(self, event: DeltaRefused, position: int) -> None:
         self.refusals[re.split(r"[:;]| \d", event.reason)[0]] += 1
-        if event.incarnation == self.lives[event.learner]:
+        if event.incarnation == self.incarnations[event.learner]:
             self.lost.discard(event.learner)
             self._grow(event.learner, event.tokens_trained)
             self._cover(
@@ -164,30 +162,30 @@ class ReferenceAccounts:
         for position in event.offers:
             assert self.ends[position] == ""
             assert position in self.waiting(self.offers[position].learner, event.fragment)
-        assert self.untold >= set(event.superseded)
-        self.untold -= set(event.superseded)
+        assert self.unreported >= set(event.superseded)
+        self.unreported -= set(event.superseded)
         self.windows[event.round] = event.offers
 
     def _abandoned(self, event: MergeAbandoned) -> None:
         window = self.windows.pop(event.round)
-        for one in event.left_out:
-            self.ends[one.position] = "left_out"
+        for each in event.left_out:
+            self.ends[each.position] = "left_out"
         for position in window:
             offer = self.offers[position]
             older = self.waiting(offer.learner, offer.fragment)[:-1]
             self.ends.update(dict.fromkeys(older, "superseded"))
-            self.untold.update(older)
-        self._turn_away()
+            self.unreported.update(older)
+        self._drop_quarantined()
 
-    def _turn_away(self) -> None:
-        """Nothing of a quarantined life comes into another window."""
+    def _drop_quarantined(self) -> None:
+        """Leaves out the waiting offers of quarantined learners."""
         for learner in self.quarantined:
             for fragment in range(self.fragments):
                 self.ends.update(dict.fromkeys(self.waiting(learner, fragment), "left_out"))
 
     def _merged(self, event: FragmentMerged) -> None:
         inside = self.windows.pop(event.round)
-        judged = [*event.contributions, *(one.position for one in event.left_out)]
+        judged = [*event.contributions, *(each.position for each in event.left_out)]
         assert sorted(judged) == sorted(inside)
         assert event.version == self.versions[event.fragment] + 1
         for position in event.contributions:
@@ -199,18 +197,18 @@ class ReferenceAccounts:
                 assert unit not in self.merged_steps, f"{unit} is merged twice"
                 self.merged_steps.add(unit)
             self.ends[position] = "merged"
-        for one in event.left_out:
-            self.ends[one.position] = "left_out"
+        for each in event.left_out:
+            self.ends[each.position] = "left_out"
         self.versions[event.fragment] = event.version
         assert event.step == sum(self.versions)
 
     def _adopt(self, learner: str, adoptions: object, is_end: bool = False) -> None:
-        for one in sorted(adoptions, key=_step_of):
-            assert self.adopted[learner][one.fragment] <= one.version, "an adoption goes back"
-            self.adopted[learner][one.fragment] = one.version
-            self._trained(learner, one.tokens_trained)
+        for each in sorted(adoptions, key=lambda adoption: adoption.learner_step):
+            assert self.adopted[learner][each.fragment] <= each.version, "an adoption goes back"
+            self.adopted[learner][each.fragment] = each.version
+            self._trained(learner, each.tokens_trained)
             if is_end or not self.carry:
-                self._overwrite(learner, one.fragment, one.tokens_trained)
+                self._overwrite(learner, each.fragment, each.tokens_trained)
 
     def _overwrite(self, learner: str, fragment: int, end: int) -> None:
         for token in self.tokens[learner, fragment][:end]:
@@ -219,7 +217,7 @@ class ReferenceAccounts:
     def _die(self, learner: str) -> None:
         for fragment in range(self.fragments):
             tokens = self.tokens[learner, fragment]
-            del tokens[self.trained[learner] :]  # told in a refusal only: never counted
+            del tokens[self.trained[learner] :]  # only in a refused offer: never counted
             for token in tokens:
                 token.gone = token.gone or "died"
 
@@ -238,7 +236,3 @@ class ReferenceAccounts:
         self.ends[position] = fate
         for token in self.tokens[learner, fragment][end - count : end]:
             token.covered.append(position)
-
-
-def _step_of(adoption: Adoption) -> int:
-    return adoption.learner_step

@@ -1,6 +1,6 @@
-"""The fold a second time, as plainly as can be: an array element for every single token.
+"""An independent, naive implementation of the fold, with an array element per token.
 
-Knows the facts and the layout of the state digest, and nothing of the production machines.
+It uses the events and the layout of the state digest, and none of the production state machine.
 """
 
 from __future__ import annotations
@@ -32,42 +32,42 @@ from streams.events import (
 )
 
 FATES = ("merged", "left_out", "refused", "superseded", "dropped", "lost")
-THERE, MERGED, OVERWRITTEN, DIED = range(4)  # how a token's work left the live parameters
-UNBELIEVED = ("counters", "old incarnation", "adopted")
-NOT_THEIR_FAULT = ("missing", "unreachable", "corrupt")
+PRESENT, MERGED, OVERWRITTEN, DIED = range(4)  # how a token's work left the live parameters
+BAD_COUNTER_REASONS = ("counters", "old incarnation", "adopted")
+STORE_REASONS = ("missing", "unreachable", "corrupt")
 
 
 @dataclass
-class Tokens:
-    """The tokens of one learner for one fragment, in the order in which they were trained.
+class TokenArrays:
+    """A learner's tokens for one fragment, in training order.
 
-    `offer`: the offer in flight that covers a token; `fate`: the number of the fate that the last
-    ended offer gave it (-1: none did), and `by`: that offer's position.
+    Per token, `offer` is the pending offer that covers it, `fate` the index of the fate from the
+    last settled offer (-1: none), and `by` that offer's position.
     """
 
     gone: np.ndarray = field(default_factory=lambda: np.zeros(0, np.int64))
     offer: np.ndarray = field(default_factory=lambda: np.zeros(0, np.int64))
     fate: np.ndarray = field(default_factory=lambda: np.zeros(0, np.int64))
     by: np.ndarray = field(default_factory=lambda: np.zeros(0, np.int64))
-    frozen: int = 0  # so many tokens at the front have their last fate, and nothing moves it
+    frozen: int = 0  # length of the prefix whose fates are final
     merged_step: int = 0
 
-    def reach(self, count: int) -> None:
+    def grow(self, count: int) -> None:
         more = max(0, count - len(self.gone))
-        self.gone = np.append(self.gone, np.full(more, THERE))
+        self.gone = np.append(self.gone, np.full(more, PRESENT))
         self.offer = np.append(self.offer, np.zeros(more, np.int64))
         self.fate = np.append(self.fate, np.full(more, -1))
         self.by = np.append(self.by, np.zeros(more, np.int64))
 
     def part(self, begin: int, end: int) -> np.ndarray:
-        """Which tokens between begin and end may still be told something new."""
-        self.reach(end)
+        """Mask of the tokens in [begin, end) whose fate can still change."""
+        self.grow(end)
         inside = np.zeros(len(self.gone), bool)
         inside[max(begin, self.frozen) : end] = True
         return inside & (self.gone != MERGED)
 
     def freeze(self) -> None:
-        settled = (self.gone == MERGED) | ((self.gone != THERE) & (self.offer == 0))
+        settled = (self.gone == MERGED) | ((self.gone != PRESENT) & (self.offer == 0))
         left = np.flatnonzero(~settled[self.frozen :])
         self.frozen = self.frozen + int(left[0]) if len(left) else len(settled)
 
@@ -82,7 +82,7 @@ class Tokens:
         self.freeze()
 
     def end(self, position: int, fate: str, step: int) -> None:
-        """An offer in flight came to its end."""
+        """Settles a pending offer."""
         covered = self.offer == position
         self.offer[covered] = 0
         if fate == "merged":
@@ -94,13 +94,13 @@ class Tokens:
         self.freeze()
 
     def leave(self, count: int, how: int) -> None:
-        """The work of the first `count` tokens is gone, if it was not before."""
+        """Removes the work of the first `count` tokens from the live parameters."""
         inside = self.part(0, count)
-        self.gone[inside & (self.gone == THERE)] = how
+        self.gone[inside & (self.gone == PRESENT)] = how
         self.freeze()
 
     def cut(self, count: int) -> None:
-        """What was told of tokens beyond these is forgotten: only a refusal told it."""
+        """Drops the tokens after `count`, which only a refused offer reported."""
         if self.frozen <= count:
             for name in ("gone", "offer", "fate", "by"):
                 setattr(self, name, getattr(self, name)[:count])
@@ -110,25 +110,25 @@ class Tokens:
         found = np.where(self.fate >= 0, self.fate, FATES.index("dropped"))
         found[self.gone == DIED] = FATES.index("lost")
         found[self.gone == MERGED] = FATES.index("merged")
-        settled = (self.gone == MERGED) | ((self.gone != THERE) & (self.offer == 0))
+        settled = (self.gone == MERGED) | ((self.gone != PRESENT) & (self.offer == 0))
         return [int(n) for n in np.bincount(found[settled], minlength=len(FATES))]
 
 
 @dataclass
-class Life:
-    """A learner: its newest life, and its tokens for each fragment."""
+class ReferenceLearner:
+    """A learner's newest incarnation, and its tokens for each fragment."""
 
     incarnation: int = 0
     said: int = 0
     trained: int = 0
     is_lost: bool = False
     is_quarantined: bool = False
-    marks: int = 0
-    tokens: list[Tokens] = field(default_factory=list)
+    points: int = 0
+    tokens: list[TokenArrays] = field(default_factory=list)
 
 
 @dataclass
-class Round:
+class ReferenceRound:
     """A round that is not merged. `window`: its offers while it is closed."""
 
     fragment: int
@@ -138,7 +138,7 @@ class Round:
 
 
 class ReferenceFold:
-    """All that the state digest says, from the facts alone."""
+    """Computes everything that the state digest covers."""
 
     def __init__(self, opening: Opening) -> None:
         self.run = opening.run.name
@@ -148,13 +148,13 @@ class ReferenceFold:
         self.versions = [0] * count
         self.parameters = [manifest.digest for manifest in opening.fragments]
         self.momentum = [b""] * count
-        self.rounds: dict[int, Round] = {}
+        self.rounds: dict[int, ReferenceRound] = {}
         self.offers: dict[int, DeltaOffered] = {}
-        self.lives: dict[str, Life] = {}
+        self.learners: dict[str, ReferenceLearner] = {}
         self.inboxes: dict[str, tuple[str, int]] = {}
 
     def digest(self) -> bytes:
-        """State digest v1 of the facts so far."""
+        """State digest v1 of the events so far."""
         plain = [
             1,
             self.run,
@@ -165,49 +165,51 @@ class ReferenceFold:
             self.parameters,
             self.momentum,
             [self._round(number) for number in sorted(self.rounds)],
-            [self._life(name) for name in sorted(self.lives)],
+            [self._learner(name) for name in sorted(self.learners)],
             [[inbox, *self.inboxes[inbox]] for inbox in sorted(self.inboxes)],
         ]
         return blake3(pack(plain)).digest()
 
     def apply(self, envelope: Envelope) -> None:
-        """One fact more."""
         self.position = envelope.position
         if envelope.source is not None:
-            inbox, life = envelope.source.inbox, envelope.source.life
+            inbox, inbox_id = envelope.source.inbox, envelope.source.life
             before = self.inboxes.get(inbox, ("", 0))
-            read = before[1] if before[0] == life else 0
-            self.inboxes[inbox] = life, max(read, envelope.source.sequence)
+            read = before[1] if before[0] == inbox_id else 0
+            self.inboxes[inbox] = inbox_id, max(read, envelope.source.sequence)
         match envelope.event:
             case SyncerTookOver(fence=fence):
                 self.fence = fence
             case LearnerJoined() as event:
-                life = self.lives.setdefault(event.learner, Life())
-                self._die(life)
-                life.incarnation, life.said, life.is_lost = self.position, 0, False
-                life.marks, life.is_quarantined = 0, False
-                life.tokens = life.tokens or [Tokens() for _ in self.versions]
-                life.trained = event.tokens_trained
+                learner = self.learners.setdefault(event.learner, ReferenceLearner())
+                self._die(learner)
+                learner.incarnation, learner.said, learner.is_lost = self.position, 0, False
+                learner.points, learner.is_quarantined = 0, False
+                learner.tokens = learner.tokens or [TokenArrays() for _ in self.versions]
+                learner.trained = event.tokens_trained
             case LearnerLeft() as event:
-                life = self.lives[event.learner]
-                self._adopt(life, event.adopted, event.reason == "finished")
-                life.said, life.trained = event.said, max(life.trained, event.tokens_trained)
-                life.is_lost = False
-                self._die(life)
+                learner = self.learners[event.learner]
+                self._adopt(learner, event.adopted, event.reason == "finished")
+                learner.said, learner.trained = (
+                    event.said,
+                    max(learner.trained, event.tokens_trained),
+                )
+                learner.is_lost = False
+                self._die(learner)
             case LearnerLost(learner=name, reason="quarantined"):
-                self.lives[name].is_lost, self.lives[name].is_quarantined = False, True
-                self._turn_away()
-                self._die(self.lives[name])
+                self.learners[name].is_lost, self.learners[name].is_quarantined = False, True
+                self._drop_quarantined()
+                self._die(self.learners[name])
             case LearnerLost(learner=name):
-                self.lives[name].is_lost = True
+                self.learners[name].is_lost = True
             case CheckpointStored(learner=name, said=said):
-                self.lives[name].said, self.lives[name].is_lost = said, False
+                self.learners[name].said, self.learners[name].is_lost = said, False
             case DeltaOffered() as event:
                 self._offered(event)
             case DeltaRefused() as event:
                 self._refused(event)
             case RoundOpened(round=number, fragment=fragment, version=version):
-                self.rounds[number] = Round(fragment, version)
+                self.rounds[number] = ReferenceRound(fragment, version)
             case WindowClosed(round=number, offers=offers):
                 self.rounds[number].closed_at = self.position
                 self.rounds[number].window = list(offers)
@@ -219,38 +221,38 @@ class ReferenceFold:
                     self._end(each.position, "left_out")
                 self.rounds[number].closed_at, self.rounds[number].window = 0, []
                 self._keep_newest(self.rounds[number].fragment)
-                self._turn_away()
+                self._drop_quarantined()
             case RunClosed():
                 for position in sorted(self.offers):
                     self._end(position, "left_out")
                 self.rounds = {}
 
     def _offered(self, event: DeltaOffered) -> None:
-        life = self.lives[event.learner]
+        learner = self.learners[event.learner]
         begin, step = event.tokens_trained - event.tokens, event.learner_step
-        self._adopt(life, (each for each in event.adopted if each.learner_step < step))
-        tokens = life.tokens[event.fragment]
+        self._adopt(learner, (each for each in event.adopted if each.learner_step < step))
+        tokens = learner.tokens[event.fragment]
         if self.carries:  # an offer holds all that its learner has
             tokens.leave(begin, OVERWRITTEN)
         tokens.offered(begin, event.tokens_trained, self.position)
-        self._adopt(life, (each for each in event.adopted if each.learner_step >= step))
-        life.said, life.is_lost = event.said, False
-        life.trained = max(life.trained, event.tokens_trained)
+        self._adopt(learner, (each for each in event.adopted if each.learner_step >= step))
+        learner.said, learner.is_lost = event.said, False
+        learner.trained = max(learner.trained, event.tokens_trained)
         self.offers[self.position] = event
         self._keep_newest(event.fragment)
 
     def _refused(self, event: DeltaRefused) -> None:
-        life = self.lives.get(event.learner)
-        if life is None or life.incarnation != event.incarnation:
+        learner = self.learners.get(event.learner)
+        if learner is None or learner.incarnation != event.incarnation:
             return
-        life.said, life.is_lost = max(life.said, event.said), False
-        if not event.reason.startswith(UNBELIEVED) and event.fragment < len(self.versions):
+        learner.said, learner.is_lost = max(learner.said, event.said), False
+        if not event.reason.startswith(BAD_COUNTER_REASONS) and event.fragment < len(self.versions):
             begin, end = event.tokens_trained - event.tokens, event.tokens_trained
-            life.tokens[event.fragment].refused(begin, end, self.position)
+            learner.tokens[event.fragment].refused(begin, end, self.position)
 
     def _merged(self, event: FragmentMerged) -> None:
         for position in event.contributions:
-            self._mark(position, 1 if position in event.doubted else -1)
+            self._add_points(position, 1 if position in event.doubted else -1)
             self._end(position, "merged")
         for each in event.left_out:
             self._strike(each)
@@ -261,38 +263,40 @@ class ReferenceFold:
         self.momentum[event.fragment] = event.momentum.digest
         del self.rounds[event.round]
 
-    def _adopt(self, life: Life, adoptions: Iterable[Adoption], at_end: bool = False) -> None:
-        for each in sorted(adoptions, key=lambda one: (one.learner_step, one.fragment)):
+    def _adopt(
+        self, learner: ReferenceLearner, adoptions: Iterable[Adoption], at_end: bool = False
+    ) -> None:
+        for each in sorted(adoptions, key=lambda a: (a.learner_step, a.fragment)):
             if at_end or not self.carries:
-                life.tokens[each.fragment].leave(each.tokens_trained, OVERWRITTEN)
-            life.trained = max(life.trained, each.tokens_trained)
+                learner.tokens[each.fragment].leave(each.tokens_trained, OVERWRITTEN)
+            learner.trained = max(learner.trained, each.tokens_trained)
 
-    def _die(self, life: Life) -> None:
-        for tokens in life.tokens:
-            tokens.leave(life.trained, DIED)
-            tokens.cut(life.trained)
+    def _die(self, learner: ReferenceLearner) -> None:
+        for tokens in learner.tokens:
+            tokens.leave(learner.trained, DIED)
+            tokens.cut(learner.trained)
 
     def _strike(self, each: LeftOut) -> None:
-        if not each.reason.startswith(NOT_THEIR_FAULT):
-            self._mark(each.position, 4)
+        if not each.reason.startswith(STORE_REASONS):
+            self._add_points(each.position, 4)
 
-    def _mark(self, position: int, marks: int) -> None:
-        """Marks are of the life that offered, and of no later one."""
+    def _add_points(self, position: int, points: int) -> None:
+        """Penalty points go to the incarnation that offered, never to a later one."""
         offer = self.offers[position]
-        life = self.lives[offer.learner]
-        if offer.incarnation == life.incarnation:
-            life.marks = min(1000, max(0, life.marks + marks))
+        learner = self.learners[offer.learner]
+        if offer.incarnation == learner.incarnation:
+            learner.points = min(1000, max(0, learner.points + points))
 
-    def _turn_away(self) -> None:
-        """Nothing of a quarantined life comes into another window."""
+    def _drop_quarantined(self) -> None:
+        """Leaves out the waiting offers of quarantined learners."""
         for fragment in range(len(self.versions)):
             for position in self._waiting(fragment):
-                if self.lives[self.offers[position].learner].is_quarantined:
+                if self.learners[self.offers[position].learner].is_quarantined:
                     self._end(position, "left_out")
 
     def _end(self, position: int, fate: str) -> None:
         offer = self.offers.pop(position)
-        tokens = self.lives[offer.learner].tokens[offer.fragment]
+        tokens = self.learners[offer.learner].tokens[offer.fragment]
         tokens.end(position, fate, offer.learner_step)
 
     def _waiting(self, fragment: int) -> list[int]:
@@ -313,18 +317,18 @@ class ReferenceFold:
                 self._end(older, "superseded")
 
     def _round(self, number: int) -> list[object]:
-        one = self.rounds[number]
-        positions = one.window or self._waiting(one.fragment)
-        return [number, one.fragment, one.version, one.closed_at, positions]
+        round_ = self.rounds[number]
+        positions = round_.window or self._waiting(round_.fragment)
+        return [number, round_.fragment, round_.version, round_.closed_at, positions]
 
-    def _life(self, name: str) -> list[object]:
-        life = self.lives[name]
+    def _learner(self, name: str) -> list[object]:
+        learner = self.learners[name]
         accounts = []
-        for tokens in life.tokens:
+        for tokens in learner.tokens:
             totals = tokens.totals()
-            open_tokens = life.trained - sum(totals)
-            if life.is_lost:
+            open_tokens = learner.trained - sum(totals)
+            if learner.is_lost:
                 totals[FATES.index("lost")] += open_tokens
                 open_tokens = 0
             accounts.append([tokens.merged_step, *totals, open_tokens])
-        return [name, life.incarnation, life.said, life.marks, accounts]
+        return [name, learner.incarnation, learner.said, learner.points, accounts]

@@ -1,8 +1,7 @@
-"""A run in memory with real bytes and scripted learners, for a real syncer to serve.
+"""A run with real blobs and two scripted learners, for a real syncer to serve.
 
-Two learners answer every round at learner step four times its number, from deltas that follow
-from learner, fragment and round alone. Their words are the same in every telling of the story,
-so two tellings may be compared by what was merged.
+Both answer round n at learner step 4n, with a delta that depends only on learner and round, so two
+executions can be compared by what they merged.
 """
 
 from __future__ import annotations
@@ -10,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import time
 from dataclasses import dataclass
+from functools import wraps
 
 import numpy as np
 
@@ -24,21 +24,17 @@ from decodiloco.syncer.machine import fold, initial_state
 from decodiloco.syncer.state import RULES_VERSION, RunState
 from streams.codec import make_envelope
 from streams.envelope import genesis_digest
-from streams.event_parts import Adoption
-from streams.events import (
-    DeltaOffered,
-    FragmentMerged,
-    LearnerJoined,
-    LearnerLeft,
-    RoundOpened,
-    RunClosed,
-    RunOpened,
-)
+from streams.events import DeltaOffered, LearnerJoined, RoundOpened, RunClosed, RunOpened
 from streams.heartbeats import Heartbeat
 from streams.memory import MemoryHeartbeats, MemoryInbox, MemoryTape
-from tests.support.builders import digest, joined
+from tests.support.builders import adopted, digest, joined, left, offered
 
 FRAGMENTS, ELEMENTS, STEPS, TOKENS = 3, 1000, 4, 100
+
+
+def async_test(test):
+    """Runs an async test in a new event loop, for at most a minute."""
+    return wraps(test)(lambda **fixtures: asyncio.run(asyncio.wait_for(test(**fixtures), 60)))
 
 
 def config_of(name: str, here: dict[str, str] | None = None, **settings: object) -> Config:
@@ -63,41 +59,39 @@ def config_of(name: str, here: dict[str, str] | None = None, **settings: object)
 
 
 def values(*names: object) -> np.ndarray:
-    """Numbers that follow from names."""
+    """Random values, seeded by the arguments."""
     seed = int.from_bytes(digest(" ".join(map(str, names)))[:8], "big")
     return np.random.Generator(np.random.Philox(seed)).standard_normal(ELEMENTS, dtype=np.float32)
 
 
 @dataclass
 class ScriptedRun:
-    """One telling: its places, and the learners' side of it."""
+    """An opened run, and the learners' side of it."""
 
     config: Config
     places: Backends
     opening: Opening
 
     async def learners(self) -> None:
-        """Says what both learners say, as the tape goes on, until the run is closed."""
-        beats = asyncio.create_task(self.beat())
+        """Plays both learners until the run is closed."""
+        heartbeats = asyncio.create_task(self.send_heartbeats())
         try:
             await self.send_messages()
         finally:
-            beats.cancel()
+            heartbeats.cancel()
 
-    async def beat(self) -> None:
-        """Both are alive."""
+    async def send_heartbeats(self) -> None:
         while True:
             for name in ("a", "b"):
                 await self.places.heartbeats.send(Heartbeat("learner", name, {"learner_step": 0}))
             await asyncio.sleep(self.config.run.times.heartbeat_seconds)
 
     async def send_messages(self) -> None:
-        """The words of both, one after another."""
+        """Joins, answers every round and leaves, without heartbeats."""
         inbox = self.places.inboxes["home"]
-        versions = [0] * FRAGMENTS
-        lives: dict[str, int] = {}
-        said = {"a": 0, "b": 0}
-        told = {"a": [0] * FRAGMENTS, "b": [0] * FRAGMENTS}
+        incarnations: dict[str, int] = {}
+        sent = {"a": 0, "b": 0}
+        reported = {"a": [0] * FRAGMENTS, "b": [0] * FRAGMENTS}
         for name in ("a", "b"):
             await inbox.send(
                 joined(name, layout_digest=self.opening.layout.digest, versions=(0,) * FRAGMENTS)
@@ -105,46 +99,41 @@ class ScriptedRun:
         async for envelope in self.places.tape.follow(0):
             event = envelope.event
             if isinstance(event, LearnerJoined):
-                lives[event.learner] = envelope.position
-            elif isinstance(event, FragmentMerged):
-                versions[event.fragment] = event.version
+                incarnations[event.learner] = envelope.position
             elif isinstance(event, RoundOpened):
                 for name in ("a", "b"):
-                    said[name] += 1
-                    word = self.offer(name, lives[name], event, said[name], told[name])
-                    await inbox.send(word)
+                    sent[name] += 1
+                    message = self.offer(
+                        name, incarnations[name], event, sent[name], reported[name]
+                    )
+                    await inbox.send(message)
             elif isinstance(event, RunClosed):
                 for name in ("a", "b"):
-                    await inbox.send(self.farewell(name, lives[name], said[name] + 1))
+                    last = {"said": sent[name] + 1, "seen": 0, "incarnation": incarnations[name]}
+                    await inbox.send(
+                        left(name, **last, learner_step=1000, tokens_trained=1000 * TOKENS)
+                    )
                 return
 
     def offer(
-        self, name: str, life: int, event: RoundOpened, said: int, told: list[int]
+        self, name: str, incarnation: int, event: RoundOpened, number: int, reported: list[int]
     ) -> DeltaOffered:
-        """The delta is stored, then named: four steps since the last version was adopted."""
+        """Stores a delta and returns its offer; `reported` tracks the adopted versions."""
         step, fragment = STEPS * event.round, event.fragment
         delta = encode_tensors(
             {f"t{fragment}": values(name, event.round)}, self.config.run.codecs.delta, squares=True
         )
-        key = delta_key(self.config.run.name, name, life, fragment, step, delta.manifest)
+        key = delta_key(self.config.run.name, name, incarnation, fragment, step, delta.manifest)
         self.places.store.put(key, delta.parts)
-        adopted = ()
-        if event.version - 1 > told[fragment]:
-            told[fragment] = event.version - 1
-            adopted = (
-                Adoption(
-                    fragment=fragment,
-                    version=event.version - 1,
-                    learner_step=step - STEPS,
-                    tokens_trained=TOKENS * (step - STEPS),
-                    fetch_seconds=0.01,
-                ),
-            )
-        inner = STEPS if adopted else step
-        return DeltaOffered(
-            learner=name,
-            incarnation=life,
-            said=said,
+        adoptions, inner = (), step
+        if event.version - 1 > reported[fragment]:
+            reported[fragment], inner = event.version - 1, STEPS
+            at = {"learner_step": step - STEPS, "tokens_trained": TOKENS * (step - STEPS)}
+            adoptions = (adopted(fragment, event.version - 1, **at, fetch_seconds=0.01),)
+        return offered(
+            name,
+            incarnation=incarnation,
+            said=number,
             seen=0,
             round=event.round,
             fragment=fragment,
@@ -156,28 +145,12 @@ class ScriptedRun:
             step_seconds=0.02,
             upload_seconds=0.01,
             loss=3.0,
-            cursor=b"",
-            adopted=adopted,
+            adopted=adoptions,
             manifest=delta.manifest,
         )
 
-    def farewell(self, name: str, life: int, said: int) -> LearnerLeft:
-        """Both have finished, at a step beyond all rounds."""
-        return LearnerLeft(
-            learner=name,
-            incarnation=life,
-            said=said,
-            seen=0,
-            reason="finished",
-            learner_step=1000,
-            tokens_trained=1000 * TOKENS,
-            cursor=b"",
-            adopted=(),
-            digest=digest("model"),
-        )
-
     async def state(self) -> RunState:
-        """The tape, folded from its start by nobody but this test."""
+        """Folds the whole tape, independently of any syncer."""
         state = initial_state(self.opening)
         while records := await self.places.tape.read(state.position):
             for envelope in records:
@@ -186,14 +159,13 @@ class ScriptedRun:
 
 
 def memory_backends(name: str) -> Backends:
-    """A run's four places in memory."""
     store = open_store(f"memory://{name}")
     return Backends(MemoryTape(name), {"home": MemoryInbox(name)}, MemoryHeartbeats(name), store)
 
 
-async def open_scripted_run(config: Config, places: Backends) -> ScriptedRun:
+async def open_scripted_run(config: Config, backends: Backends) -> ScriptedRun:
     """Stores an opening and puts RunOpened on an empty tape."""
-    name, store = config.run.name, places.store
+    name, store = config.run.name, backends.store
     tensors = tuple(
         LayoutTensor(
             name=f"t{number}",
@@ -221,7 +193,7 @@ async def open_scripted_run(config: Config, places: Backends) -> ScriptedRun:
         opening=manifest,
         rules=RULES_VERSION,
     )
-    await places.tape.append(
+    await backends.tape.append(
         [make_envelope(1, genesis_digest(name), 0, "opener", None, time.time(), first)]
     )
-    return ScriptedRun(config, places, opening)
+    return ScriptedRun(config, backends, opening)

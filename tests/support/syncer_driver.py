@@ -1,10 +1,12 @@
-"""A syncer's driver without a syncer: the production machine, a pen, and an inbox in hand.
+"""Drives the syncer's state machine step by step, without clocks, threads or I/O.
 
-`driver.join("a")`, `driver.open_round()`, `driver.offer("a", 1)` read as the history of a run. Every
-fact passes through admission and fold as in a live run; only clocks and threads are missing.
+`driver.join("a")`, `driver.open_round()`, `driver.answer("a", 1)` build the history of a run.
+Messages pass through the production admission and fold.
 """
 
 from __future__ import annotations
+
+from collections.abc import Iterable
 
 from decodiloco.config import RunConfig
 from decodiloco.fragments.layout import Layout, LayoutTensor
@@ -19,10 +21,21 @@ from decodiloco.syncer.snapshot import state_digest
 from decodiloco.syncer.state import RunState
 from streams.codec import encode_event
 from streams.envelope import Envelope, Source
-from streams.events import DeltaOffered, Event, FragmentMerged, LearnerMessage, sender_of
+from streams.events import DeltaOffered, DeltaRefused, Event, LearnerMessage, sender_of
 from streams.inbox import InboxMessage
 from streams.manifest import Manifest
-from tests.support.builders import abandoned, digest, joined, manifest, offered, opened, took_over
+from tests.support.builders import (
+    abandoned,
+    adopted,
+    digest,
+    joined,
+    lost,
+    manifest,
+    merged,
+    offered,
+    opened,
+    took_over,
+)
 
 ELEMENTS = 64
 
@@ -47,12 +60,11 @@ def opening_of(fragments: int = 4, **settings: object) -> Opening:
 
 
 def delta_manifest(name: str) -> Manifest:
-    """A delta of a whole fragment, as an offer names it."""
     return manifest(name, size_bytes=2 * ELEMENTS + 200, codec="bf16")
 
 
 class SyncerDriver:
-    """The state of a run, and everything that was written to reach it."""
+    """A run's state and its tape. Methods that append an event return its position."""
 
     def __init__(self, fragments: int = 4, **settings: object) -> None:
         self.opening = opening_of(fragments, **settings)
@@ -65,42 +77,45 @@ class SyncerDriver:
         self.write(took_over())
 
     def write(self, event: Event, fence: int | None = None) -> int:
-        """Puts a fact on the tape as the leader would; its position."""
-        pen = TapeWriter("syncer-1", self.state.fence if fence is None else fence)
-        return self._put(EventDraft(lambda _: event), pen)
+        """Appends an event without admission."""
+        return self.put(EventDraft(lambda _: event), fence)
 
-    def inbox_message(self, word: LearnerMessage) -> InboxMessage:
-        """A word as the next letter of the home inbox."""
+    def inbox_message(self, message: LearnerMessage) -> InboxMessage:
+        """Wraps a message as the next entry of the home inbox."""
         self.sequence += 1
         source = Source("home", "life", self.sequence)
-        return InboxMessage(source, sender_of(word), word.kind, encode_event(word))
+        return InboxMessage(source, sender_of(message), message.kind, encode_event(message))
 
-    def send(self, word: LearnerMessage) -> AdmissionResult:
-        """A word through admission, and onto the tape if it becomes a fact."""
-        letter = self.inbox_message(word)
-        verdict = admit(self.state, letter)
+    def send(self, message: LearnerMessage) -> AdmissionResult:
+        """Passes a message through admission, and appends the event if there is one."""
+        received = self.inbox_message(message)
+        verdict = admit(self.state, received)
         if isinstance(verdict, Admitted):
-            draft = from_message(letter, lambda *_: None)
-            self._put(draft, TapeWriter("syncer-1", self.state.fence))
+            self.put(from_message(received, lambda *_: None))
         return verdict
 
+    def refusal(self, offer: DeltaOffered) -> str:
+        """Sends an offer that must be refused; returns the reason."""
+        verdict = self.send(offer)
+        assert isinstance(verdict, Admitted) and isinstance(verdict.event, DeltaRefused)
+        assert verdict.event.said == offer.said
+        return verdict.event.reason
+
+    def lose(self, name: str, **fields: object) -> int:
+        return self.write(lost(name, incarnation=self.state.learners[name].incarnation, **fields))
+
     def join(self, name: str, **fields: object) -> int:
-        """A learner joins at the newest versions; its incarnation."""
+        """Joins a learner at the newest versions; returns its incarnation."""
         known = self.state.learners.get(name)
-        self.send(
-            joined(
-                name,
-                **{
-                    "layout_digest": self.opening.layout.digest,
-                    "nonce": digest(f"{name} {self.state.position}")[:16],
-                    "seen": self.state.position,
-                    "versions": self.state.versions,
-                    "learner_step": known.learner_step if known else 0,
-                    "tokens_trained": known.tokens_trained if known else 0,
-                    **fields,
-                },
-            )
-        )
+        defaults = {
+            "layout_digest": self.opening.layout.digest,
+            "nonce": digest(f"{name} {self.state.position}")[:16],
+            "seen": self.state.position,
+            "versions": self.state.versions,
+            "learner_step": known.learner_step if known else 0,
+            "tokens_trained": known.tokens_trained if known else 0,
+        }
+        self.send(joined(name, **(defaults | fields)))
         self.said[name] = 0
         self.steps[name] = self.state.learners[name].learner_step
         return self.state.learners[name].incarnation
@@ -110,27 +125,36 @@ class SyncerDriver:
         self.steps[name] += steps
 
     def offer(self, name: str, round_number: int, **fields: object) -> DeltaOffered:
-        """The word with which a learner answers a round, from its anchor to its present step."""
+        """Builds, without sending it, the offer of a learner's steps since its anchor."""
         learner = self.state.learners[name]
         fragment = fragment_of_round(round_number, len(self.state.fragments))
         begin_step, step = learner.anchor_steps[fragment], self.steps[name]
         self.said[name] += 1
-        return offered(
-            name,
-            **{
-                "incarnation": learner.incarnation,
-                "said": self.said[name],
-                "seen": self.state.position,
-                "round": round_number,
-                "fragment": fragment,
-                "base_version": learner.adopted[fragment],
-                "learner_step": step,
-                "inner_steps": step - begin_step,
-                "tokens": 100 * (step - begin_step),
-                "tokens_trained": 100 * step,
-                "manifest": delta_manifest(f"{name} f{fragment} {step}"),
-                **fields,
-            },
+        defaults = {
+            "incarnation": learner.incarnation,
+            "said": self.said[name],
+            "seen": self.state.position,
+            "round": round_number,
+            "fragment": fragment,
+            "base_version": learner.adopted[fragment],
+            "learner_step": step,
+            "inner_steps": step - begin_step,
+            "tokens": 100 * (step - begin_step),
+            "tokens_trained": 100 * step,
+            "manifest": delta_manifest(f"{name} f{fragment} {step}"),
+        }
+        return offered(name, **(defaults | fields))
+
+    def adopt_and_offer(self, name: str, round_number: int) -> DeltaOffered:
+        """Adopts the fragment's newest version, trains four steps, and builds the offer."""
+        fragment = fragment_of_round(round_number, len(self.state.fragments))
+        newest, step = self.state.versions[fragment], self.steps[name]
+        self.train(name)
+        if newest == self.state.learners[name].adopted[fragment]:
+            return self.offer(name, round_number)
+        adoption = adopted(fragment, newest, learner_step=step, tokens_trained=100 * step)
+        return self.offer(
+            name, round_number, adopted=(adoption,), base_version=newest, inner_steps=4, tokens=400
         )
 
     def answer(self, name: str, round_number: int, **fields: object) -> AdmissionResult:
@@ -139,65 +163,69 @@ class SyncerDriver:
         return self.send(self.offer(name, round_number, **fields))
 
     def commands(self, kind: type) -> list[Command]:
-        """What is owed of one kind."""
-        return [ask for ask in pending_commands(self.state) if isinstance(ask, kind)]
+        return [command for command in pending_commands(self.state) if isinstance(command, kind)]
 
     def open_round(self) -> int:
-        """Opens the round that is owed; its number."""
-        (ask,) = self.commands(OpenRound)
-        assert isinstance(ask, OpenRound)
-        self._put(
-            from_timed_command(ask, MeasuredWaits(), "syncer-1"),
-            TapeWriter("syncer-1", self.state.fence),
-        )
-        return ask.round
+        """Opens the pending round; returns its number."""
+        (command,) = self.commands(OpenRound)
+        self.put(from_timed_command(command, MeasuredWaits(), "syncer-1"))
+        return command.round
 
     def close_window(self, round_number: int) -> None:
-        """Closes a window that may be closed."""
-        (ask,) = [a for a in self.commands(CloseWindow) if a.round == round_number]
-        assert isinstance(ask, CloseWindow)
-        self._put(
-            from_timed_command(ask, MeasuredWaits(0.5, 1.0), "syncer-1"), TapeWriter("syncer-1", 1)
-        )
+        (command,) = [a for a in self.commands(CloseWindow) if a.round == round_number]
+        self.put(from_timed_command(command, MeasuredWaits(0.5, 1.0), "syncer-1"))
+
+    def collect(self, names: Iterable[str]) -> int:
+        """Opens a round, lets these learners answer, and closes it; returns its number."""
+        number = self.open_round()
+        for name in names:
+            self.answer(name, number)
+        self.close_window(number)
+        return number
+
+    def close_and_merge(self, round_number: int) -> int:
+        self.close_window(round_number)
+        return self.merge(round_number)
 
     def merge(
-        self,
-        round_number: int,
-        left_out: tuple[object, ...] = (),
-        doubted: tuple[int, ...] = (),
+        self, round_number: int, left_out: tuple[object, ...] = (), doubted: tuple[int, ...] = ()
     ) -> int:
-        """Records the merge of a closed round; the position."""
+        """Records the merge of a closed window."""
         round_ = self.state.rounds[round_number]
         out = {item.position for item in left_out}
-        name = f"f{round_.fragment} version {round_.version}"
-        return self.write(
-            FragmentMerged(
-                round=round_number,
-                fragment=round_.fragment,
-                version=round_.version,
-                step=self.state.step + 1,
-                contributions=tuple(p for p in round_.offers if p not in out),
-                doubted=doubted,
-                left_out=left_out,
-                parameters=manifest(f"parameters {name}"),
-                momentum=manifest(f"momentum {name}"),
-                report=manifest(f"report {round_number}", codec="msgpack"),
-                outer_gradient_norm=0.125,
-                merge_seconds=0.25,
-                state_digest=state_digest(self.state),
-            )
+        kept = [position for position in round_.offers if position not in out]
+        event = merged(
+            round_number,
+            round_.fragment,
+            round_.version,
+            kept,
+            step=self.state.step + 1,
+            doubted=doubted,
+            left_out=left_out,
+            state_digest=state_digest(self.state),
         )
+        return self.write(event)
 
     def abandon(self, round_number: int, left_out: tuple[object, ...]) -> int:
-        """Records that a merge had too few sound offers."""
         return self.write(abandoned(round_number, left_out=left_out))
 
-    def put(self, draft: EventDraft) -> int:
-        """Writes a draft as the leader would; its position."""
-        return self._put(draft, TapeWriter("syncer-1", self.state.fence))
-
-    def _put(self, draft: EventDraft, pen: TapeWriter) -> int:
-        (envelope,) = compose_batch(self.state, [draft], pen, float(self.state.position + 1))
+    def put(self, draft: EventDraft, fence: int | None = None) -> int:
+        writer = TapeWriter("syncer-1", self.state.fence if fence is None else fence)
+        (envelope,) = compose_batch(self.state, [draft], writer, float(self.state.position + 1))
         self.state = fold(self.state, envelope)
         self.tape.append(envelope)
         return self.state.position
+
+
+def with_learners(names: Iterable[str], **settings: object) -> SyncerDriver:
+    """`with_learners("ab")` is a run that learners a and b have joined."""
+    driver = SyncerDriver(**settings)
+    for name in names:
+        driver.join(name)
+    return driver
+
+
+def with_open_round(names: Iterable[str], **settings: object) -> SyncerDriver:
+    driver = with_learners(names, **settings)
+    driver.open_round()
+    return driver

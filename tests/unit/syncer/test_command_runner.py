@@ -1,113 +1,88 @@
-"""Long asks in threads: started once, forgotten when owed no more, begun anew when it is needed."""
+"""`CommandRunner` starts each pending command once, and again after it was dropped."""
 
 from __future__ import annotations
 
-import asyncio
+from contextlib import asynccontextmanager
+from dataclasses import replace
 
 import pytest
 
-from decodiloco.backends import Backends
 from decodiloco.errors import BlobMissing
 from decodiloco.merge import kernel_loading
 from decodiloco.store.memory import MemoryStore
-from decodiloco.syncer.batches import EventDraft
 from decodiloco.syncer.command_runner import CommandRunner
-from decodiloco.syncer.commands import CloseRun, StoreSnapshot
+from decodiloco.syncer.commands import CloseRun, RaiseHorizon, StoreSnapshot
+from decodiloco.syncer.state import RetentionState, SnapshotReference
 from streams.errors import Trouble
-from streams.memory import MemoryHeartbeats, MemoryInbox, MemoryTape
-from tests.support.scripted_run import config_of, memory_backends, open_scripted_run
+from tests.support.builders import manifest
+from tests.support.process_cluster import until
+from tests.support.scripted_run import async_test, config_of, memory_backends, open_scripted_run
 
 CLOSE = CloseRun(0, 1, 0.0)
+SNAPSHOT = StoreSnapshot(0)
 
 
-class SyncerDriver:
-    """What a carrier gives back, and a bell."""
+@asynccontextmanager
+async def running(name: str, **replaced):
+    """Yields a runner, a new run's state, and a function that awaits the next finished key."""
+    backends, done = memory_backends(name), []
+    state = await (await open_scripted_run(config_of(name), backends)).state()
+    runner = CommandRunner(replace(backends, **replaced), 2, lambda key, _: done.append(key))
 
-    def __init__(self, places: Backends) -> None:
-        self.drafts: list[tuple[str, EventDraft]] = []
-        self.bell = asyncio.Event()
-        self.carrier = CommandRunner(places, 2, self.take)
+    async def finished() -> str:
+        await until(lambda: runner.raise_failures() or bool(done), "a job has finished")
+        return done.pop(0)
 
-    def take(self, key: str, draft: EventDraft) -> None:
-        self.drafts.append((key, draft))
-        self.bell.set()
-
-    async def until(self, count: int) -> None:
-        async with asyncio.timeout(20):
-            while len(self.drafts) < count:
-                self.bell.clear()
-                await self.bell.wait()
+    yield runner, state, finished
+    await runner.close()
+    assert done == []
 
 
-def test_an_ask_is_carried_out_once_until_it_is_forgotten() -> None:
-    async def story() -> None:
-        places = memory_backends("carried")
-        state = await (await open_scripted_run(config_of("carried"), places)).state()
-        driver = SyncerDriver(places)
-        driver.carrier.reconcile(state, (CLOSE,))
-        await driver.until(1)
-        driver.carrier.reconcile(state, (CLOSE, StoreSnapshot(0)))
-        await driver.until(2)
-        assert [key for key, _ in driver.drafts] == [CLOSE.key, StoreSnapshot(0).key]
-        driver.carrier.forget(CLOSE.key)
-        driver.carrier.reconcile(state, (CLOSE, StoreSnapshot(0)))
-        await driver.until(3)
-        assert driver.drafts[2][0] == CLOSE.key, "still owed after its draft came to nothing"
-        await driver.carrier.close()
-
-    asyncio.run(story())
+@async_test
+async def test_a_command_runs_once_until_it_is_forgotten():
+    async with running("forgotten") as (runner, state, finished):
+        runner.reconcile(state, (CLOSE,))
+        assert await finished() == CLOSE.key
+        runner.reconcile(state, (CLOSE, SNAPSHOT))
+        assert await finished() == SNAPSHOT.key
+        runner.forget(CLOSE.key)
+        runner.reconcile(state, (CLOSE, SNAPSHOT))
+        assert await finished() == CLOSE.key
 
 
-def test_an_ask_that_is_owed_no_more_and_again_is_carried_out_again() -> None:
-    async def story() -> None:
-        places = memory_backends("again")
-        state = await (await open_scripted_run(config_of("again"), places)).state()
-        driver = SyncerDriver(places)
-        for count in (1, 2):
-            driver.carrier.reconcile(state, (CLOSE,))
-            await driver.until(count)
-            driver.carrier.reconcile(state, ())
-        await driver.carrier.close()
-
-    asyncio.run(story())
+@async_test
+async def test_a_command_that_becomes_pending_again_runs_again():
+    async with running("again") as (runner, state, finished):
+        for _ in range(2):
+            runner.reconcile(state, (CLOSE,))
+            assert await finished() == CLOSE.key
+            runner.reconcile(state, ())
 
 
-def test_what_merges_nothing_needs_no_loops(monkeypatch: pytest.MonkeyPatch) -> None:
+@async_test
+async def test_a_snapshot_needs_no_compiled_kernels(monkeypatch):
     def missing() -> bool:
-        raise Trouble("the loops could not be loaded")
+        raise Trouble("the kernels could not be loaded")
 
-    async def story() -> None:
-        places = memory_backends("loopless")
-        state = await (await open_scripted_run(config_of("loopless"), places)).state()
+    async with running("no-kernels") as (runner, state, finished):
         monkeypatch.setattr(kernel_loading, "are_ready", missing)
-        driver = SyncerDriver(places)
-        driver.carrier.reconcile(state, (StoreSnapshot(0),))
-        while not driver.drafts:
-            driver.carrier.raise_failures()
-            await asyncio.sleep(0.01)
-        await driver.carrier.close()
-
-    asyncio.run(story())
+        runner.reconcile(state, (SNAPSHOT,))
+        assert await finished() == SNAPSHOT.key
 
 
-def test_what_a_job_dies_of_is_raised() -> None:
-    async def story() -> None:
-        places = memory_backends("broken")
-        state = await (await open_scripted_run(config_of("broken"), places)).state()
-        empty = Backends(
-            MemoryTape("broken"),
-            {"home": MemoryInbox("broken")},
-            MemoryHeartbeats("broken"),
-            MemoryStore("empty"),
-        )
-        driver = SyncerDriver(empty)
-        driver.carrier.reconcile(state, (CLOSE,))
-        async with asyncio.timeout(20):
-            with pytest.raises(BlobMissing):
-                while True:
-                    driver.carrier.raise_failures()
-                    await asyncio.sleep(0)
-        assert driver.drafts == []
-        await driver.carrier.close()
+@async_test
+async def test_the_error_of_a_job_is_raised():
+    async with running("broken", store=MemoryStore("empty")) as (runner, state, finished):
+        runner.reconcile(state, (CLOSE,))
+        with pytest.raises(BlobMissing):
+            await finished()
 
-    asyncio.run(story())
+
+@async_test
+async def test_a_failed_retention_job_stops_neither_the_runner_nor_other_jobs():
+    async with running("troubled") as (runner, state, finished):
+        missing = RetentionState(next=SnapshotReference(1, 0, manifest("gone")))
+        for _ in range(2):
+            runner.reconcile(replace(state, retention=missing), (RaiseHorizon(1), CLOSE))
+            assert await finished() == CLOSE.key
+            runner.forget(CLOSE.key)

@@ -1,4 +1,4 @@
-"""A merge given away: who is asked next, how often, and when it is given up."""
+"""`MergeRequest`: choice of the merger, polling interval and timeout."""
 
 from __future__ import annotations
 
@@ -16,83 +16,73 @@ TAKEOVER_SECONDS = 2.0
 WORKING = encode_answer(MergeRunning())
 
 
-def errand_of(name: str, burden: Counter[str] | None = None) -> MergeRequest:
+def request_of(name: str, load: Counter[str] | None = None) -> MergeRequest:
     order = FragmentBench(name).order({"a": filled(1), "b": filled(2)})
-    return MergeRequest(order, Counter() if burden is None else burden, TAKEOVER_SECONDS)
+    return MergeRequest(order, Counter() if load is None else load, TAKEOVER_SECONDS)
 
 
-def test_each_merger_is_tried_once_and_who_has_least_to_do_first() -> None:
-    burden = Counter({"m1": 2, "m2": 1, "m3": 1})
-    errand = errand_of("least", burden)
-    turns = [errand.next_merger({"m3", "m2", "m1"}, 0.0) for _ in range(4)]
+def test_each_merger_is_tried_once_least_loaded_first():
+    load = Counter({"m1": 2, "m2": 1, "m3": 1})
+    request = request_of("least", load)
+    turns = [request.next_merger({"m3", "m2", "m1"}, 0.0) for _ in range(4)]
     assert {*turns[:2]} == {"m2", "m3"} and turns[2:] == ["m1", None]
-    assert burden == Counter({"m1": 2, "m2": 1, "m3": 1}), "who is asked no more has less to do"
+    assert load == Counter({"m1": 2, "m2": 1, "m3": 1}), "the load is released"
 
 
-def test_of_equals_the_order_draws_one_and_always_the_same() -> None:
-    order = errand_of("lots").order
+def test_ties_are_broken_evenly_and_deterministically():
+    order = request_of("lots").order
     orders = [replace(order, round=number) for number in range(200)]
-    asked = [
+    chosen = [
         [
-            MergeRequest(one, Counter(), TAKEOVER_SECONDS).next_merger({"m1", "m2", "m3"}, 0.0)
-            for one in orders
+            MergeRequest(each, Counter(), TAKEOVER_SECONDS).next_merger({"m1", "m2", "m3"}, 0.0)
+            for each in orders
         ]
         for _ in range(2)
     ]
-    assert asked[0] == asked[1]
-    assert all(45 < Counter(asked[0])[name] < 90 for name in ("m1", "m2", "m3"))
+    assert chosen[0] == chosen[1]
+    assert all(45 < Counter(chosen[0])[name] < 90 for name in ("m1", "m2", "m3"))
 
 
-def test_an_errand_that_ends_takes_its_burden_back_once() -> None:
-    burden: Counter[str] = Counter()
-    errand = errand_of("ends", burden)
-    errand.next_merger({"m1"}, 0.0)
-    assert burden["m1"] == 1
-    errand.release_merger()
-    errand.release_merger()
-    assert burden["m1"] == 0
+def test_releasing_a_merger_is_idempotent():
+    load: Counter[str] = Counter()
+    request = request_of("ends", load)
+    request.next_merger({"m1"}, 0.0)
+    assert load["m1"] == 1
+    request.release_merger()
+    request.release_merger()
+    assert load["m1"] == 0
 
 
-def test_the_same_is_asked_again_ever_later_and_sooner_of_the_next() -> None:
-    errand = errand_of("later")
-    errand.next_merger({"m1"}, 0.0)
-    told = [errand.handle_answer(WORKING, 0.0) for _ in range(8)]
-    assert told[:2] == [AskLater(MERGER_POLL_SECONDS), AskLater(2 * MERGER_POLL_SECONDS)]
-    assert told[-1] == AskLater(MERGER_POLL_SECONDS_MAX)
-    errand.next_merger({"m2"}, 0.0)
-    assert errand.handle_answer(WORKING, 0.0) == AskLater(MERGER_POLL_SECONDS)
+def test_the_polling_interval_doubles_and_resets_for_the_next_merger():
+    request = request_of("later")
+    request.next_merger({"m1"}, 0.0)
+    outcome = [request.handle_answer(WORKING, 0.0) for _ in range(8)]
+    assert outcome[:2] == [AskLater(MERGER_POLL_SECONDS), AskLater(2 * MERGER_POLL_SECONDS)]
+    assert outcome[-1] == AskLater(MERGER_POLL_SECONDS_MAX)
+    request.next_merger({"m2"}, 0.0)
+    assert request.handle_answer(WORKING, 0.0) == AskLater(MERGER_POLL_SECONDS)
 
 
-def test_silence_counts_from_the_last_sign_of_work() -> None:
-    errand = errand_of("silence")
-    errand.next_merger({"m1"}, 100.0)
+def test_silence_counts_from_the_last_sign_of_work():
+    request = request_of("silence")
+    request.next_merger({"m1"}, 100.0)
     for _ in range(UNANSWERED_MAX):
-        assert isinstance(errand.handle_answer(None, 100.0), AskLater)
-    assert isinstance(errand.handle_answer(WORKING, 109.0), AskLater)
+        assert isinstance(request.handle_answer(None, 100.0), AskLater)
+    assert isinstance(request.handle_answer(WORKING, 109.0), AskLater)
     for _ in range(UNANSWERED_MAX + 3):
-        assert isinstance(errand.handle_answer(None, 111.0), AskLater), (
-            "not yet silent for long enough"
-        )
-    assert errand.handle_answer(None, 111.1) == MergeFailed("no answer for 2.1 s")
+        assert isinstance(request.handle_answer(None, 111.0), AskLater), "too early"
+    assert request.handle_answer(None, 111.1) == MergeFailed("no answer for 2.1 s")
 
 
-def test_an_answer_to_another_order_is_a_failure() -> None:
+def test_an_answer_to_another_order_is_a_failure():
     bench = FragmentBench("another")
     order = bench.order({"a": filled(1), "b": filled(2)})
     result = merge_and_store(order, bench.store)
-    errand = MergeRequest(order, Counter(), TAKEOVER_SECONDS)
-    errand.next_merger({"m1"}, 0.0)
-    assert errand.handle_answer(encode_answer(MergeDone.from_result(result)), 0.0) == result
+    request = MergeRequest(order, Counter(), TAKEOVER_SECONDS)
+    request.next_merger({"m1"}, 0.0)
+    assert request.handle_answer(encode_answer(MergeDone.from_result(result)), 0.0) == result
 
     assert isinstance(result, StoredMerge)
-    other = StoredMerge(
-        contributions=tuple(position + 1 for position in result.contributions),
-        left_out=(),
-        parameters=result.parameters,
-        momentum=result.momentum,
-        report=result.report,
-        outer_gradient_norm=result.outer_gradient_norm,
-        doubted=(),
-    )
-    told = errand.handle_answer(encode_answer(MergeDone.from_result(other)), 0.0)
-    assert isinstance(told, MergeFailed) and "not those of the order" in told.why
+    other = replace(result, contributions=tuple(at + 1 for at in result.contributions))
+    outcome = request.handle_answer(encode_answer(MergeDone.from_result(other)), 0.0)
+    assert isinstance(outcome, MergeFailed) and "not those of the order" in outcome.why

@@ -1,8 +1,7 @@
-"""Orders and answers as bytes: the same back, or a clear refusal; and what can be no result."""
+"""Round trips of merge requests and answers, and validation of results."""
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from dataclasses import replace
 
 import pytest
@@ -10,11 +9,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from decodiloco.merge.fragment import merge_fragment
-from decodiloco.merge.order import AbandonedMerge, MergedFragment, MergeOrder, StoredMerge
+from decodiloco.merge.order import AbandonedMerge, MergedFragment, StoredMerge
 from decodiloco.merger.messages import (
     MergeDone,
     MergeFailed,
-    MergeResult,
     MergeRunning,
     decode_answer,
     decode_order,
@@ -41,7 +39,7 @@ def left_out(*positions: int) -> tuple[LeftOut, ...]:
 
 
 @pytest.mark.parametrize("order", [FIRST, NEXT, replace(NEXT, settled=True, quorum=7)])
-def test_an_order_is_the_same_back(order: MergeOrder) -> None:
+def test_an_order_round_trips(order):
     payload = encode_order(order)
 
     assert decode_order(payload) == order
@@ -52,17 +50,17 @@ def test_an_order_is_the_same_back(order: MergeOrder) -> None:
     "answer",
     [
         MergeRunning(),
-        MergeFailed("no room"),
+        MergeFailed("disk full"),
         MergeDone.from_result(STORED),
         MergeDone.from_result(AbandonedMerge(left_out(11, 12))),
         MergeDone.from_result(AbandonedMerge(())),
     ],
 )
-def test_an_answer_is_the_same_back(answer: MergeRunning | MergeFailed | MergeDone) -> None:
+def test_an_answer_round_trips(answer):
     assert decode_answer(encode_answer(answer)) == answer
 
 
-def test_other_rules_are_for_another_build() -> None:
+def test_an_order_of_another_rules_version_is_refused():
     schema, rules, plain = unpack(encode_order(FIRST), 10**6, 8)
 
     with pytest.raises(Unreadable, match="rules 2; this merger follows 1 and 1"):
@@ -70,13 +68,13 @@ def test_other_rules_are_for_another_build() -> None:
 
 
 @given(st.binary(max_size=200) | st.builds(pack, st.lists(st.none() | st.integers(0, 3))))
-def test_any_bytes_are_read_or_refused(payload: bytes) -> None:
+def test_arbitrary_bytes_are_unreadable(payload):
     for decode in (decode_order, decode_answer):
         with pytest.raises(Unreadable):
             decode(payload)
 
 
-def test_an_answer_that_is_done_with_nothing_is_none() -> None:
+def test_a_done_answer_without_a_result_is_unreadable():
     with pytest.raises(Unreadable, match="has no result"):
         _ = MergeDone(None, None).result
 
@@ -89,25 +87,25 @@ def test_an_answer_that_is_done_with_nothing_is_none() -> None:
         AbandonedMerge(left_out(11, 12)),
     ],
 )
-def test_what_may_be_a_result_passes(result: MergeResult) -> None:
+def test_a_consistent_result_passes(result):
     assert result_error(FIRST, result) is None
 
 
 @pytest.mark.parametrize(
-    ("change", "told"),
+    ("result", "expected"),
     [
-        (lambda: replace(STORED, contributions=(11, 13)), "not those of the order"),
-        (lambda: replace(STORED, contributions=(11, 11)), "not those of the order"),
-        (lambda: replace(STORED, contributions=(11,)), "not those of the order"),
-        (lambda: replace(STORED, left_out=left_out(12)), "not those of the order"),
-        (lambda: replace(STORED, contributions=(), left_out=left_out(11, 12)), "are a quorum"),
-        (lambda: replace(STORED, doubted=(13,)), "doubts what is not in it"),
-        (lambda: replace(STORED, outer_gradient_norm=float("inf")), "not finite"),
-        (lambda: AbandonedMerge(left_out(13)), "leaves out what was not in the order"),
-        (lambda: AbandonedMerge(left_out(11, 11)), "leaves out what was not in the order"),
-        (lambda: AbandonedMerge(left_out(11)), "a quorum is left"),
+        (replace(STORED, contributions=(11, 13)), "not those of the order"),
+        (replace(STORED, contributions=(11, 11)), "not those of the order"),
+        (replace(STORED, contributions=(11,)), "not those of the order"),
+        (replace(STORED, left_out=left_out(12)), "not those of the order"),
+        (replace(STORED, contributions=(), left_out=left_out(11, 12)), "are a quorum"),
+        (replace(STORED, doubted=(13,)), "doubts what is not in it"),
+        (replace(STORED, outer_gradient_norm=float("inf")), "not finite"),
+        (AbandonedMerge(left_out(13)), "leaves out what was not in the order"),
+        (AbandonedMerge(left_out(11, 11)), "leaves out what was not in the order"),
+        (AbandonedMerge(left_out(11)), "a quorum is left"),
     ],
 )
-def test_what_can_be_no_result_is_told(change: Callable[[], MergeResult], told: str) -> None:
-    fault = result_error(FIRST, change())
-    assert fault is not None and told in fault
+def test_an_inconsistent_result_is_refused_with_its_reason(result, expected):
+    fault = result_error(FIRST, result)
+    assert fault is not None and expected in fault

@@ -1,4 +1,4 @@
-"""Offers in flight: a frozen map, whatever is done to it."""
+"""`PendingOffers` behaves like an immutable dict."""
 
 from __future__ import annotations
 
@@ -19,35 +19,35 @@ def offer(position: int, fragment: int) -> PendingOffer:
 
 
 @given(st.lists(st.tuples(st.integers(0, 3), st.booleans()), max_size=30))
-def test_offers_are_what_a_plain_map_of_them_is(steps: list[tuple[int, bool]]) -> None:
+def test_pending_offers_match_a_dict(steps):
     plain: dict[int, PendingOffer] = {}
     offers, before = PendingOffers(), []
-    for position, (fragment, comes) in enumerate(steps, 1):
+    for position, (fragment, adds) in enumerate(steps, 1):
         before.append((offers, dict(plain)))
-        if comes or not plain:
+        if adds or not plain:
             plain[position] = offer(position, fragment)
             offers = offers.with_offer(plain[position])
         else:
-            gone = [one for one in plain.values() if one.fragment <= fragment]
-            plain = {key: one for key, one in plain.items() if one not in gone}
-            offers = offers.without(gone)
+            removed = [each for each in plain.values() if each.fragment <= fragment]
+            plain = {key: each for key, each in plain.items() if each not in removed}
+            offers = offers.without(removed)
         assert dict(offers) == plain and list(offers) == sorted(plain)
         assert len(offers) == len(plain) and offers == PendingOffers(plain)
         for number in range(4):
-            ours = {key: one for key, one in plain.items() if one.fragment == number}
+            ours = {key: each for key, each in plain.items() if each.fragment == number}
             assert offers.of_fragment(number) == ours
     assert all(dict(old) == as_it_was for old, as_it_was in before), "none was changed"
 
 
-def test_an_offer_that_is_not_there_cannot_go_nor_can_one_go_twice() -> None:
+def test_a_missing_offer_raises_key_error():
     offers = PendingOffers({5: offer(5, 0)})
-    for gone in ([offer(6, 0)], [offer(5, 1)], [offer(5, 0)] * 2):
+    for removed in ([offer(6, 0)], [offer(5, 1)], [offer(5, 0)] * 2):
         with pytest.raises(KeyError):
-            offers.without(gone)
+            offers.without(removed)
     with pytest.raises(KeyError, match="6"):
         offers[6]
     assert 6 not in offers and "5" in repr(offers)
 
 
-def test_every_kind_of_fact_has_its_transition() -> None:
+def test_every_kind_of_event_has_its_transition():
     assert TRANSITIONS.keys() == set(EVENTS)

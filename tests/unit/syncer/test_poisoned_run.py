@@ -2,15 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-
 import pytest
 
 from decodiloco.merge.self_test import self_test
 from replay.state.checked_fold import fold_checked
 from replay.verify.event_blobs import CheckContext, blob_checks
 from replay.verify.event_checks import EventChecker
-from streams.event_parts import LeftOut
 from streams.events import FragmentMerged, LearnerLost
 from tests.chaos.poison import BAD, PoisonedRun, told_of
 from tests.support.reference_fold import ReferenceFold
@@ -19,34 +16,32 @@ from tests.support.trained_run import CORPUS, small_run
 ROUNDS = 5
 
 
-def left_out_of(run: PoisonedRun) -> Iterable[LeftOut]:
-    for envelope in run.tape:
-        yield from getattr(envelope.event, "left_out", ())
+def poisoned(rounds: int) -> PoisonedRun:
+    run = PoisonedRun(small_run(), CORPUS, "1000x")
+    for name in "abcd":
+        run.begin(name)
+    run.go(rounds)
+    return run
 
 
 @pytest.fixture(scope="module")
 def run() -> PoisonedRun:
-    made = PoisonedRun(small_run(), CORPUS, "1000x")
-    for name in "abcd":
-        made.begin(name)
-    made.go(ROUNDS)
-    return made
+    return poisoned(ROUNDS)
 
 
-def test_only_the_bad_learner_is_quarantined_after_three_strikes(
-    run: PoisonedRun,
-) -> None:
-    told = told_of(run)
-    assert told.left_out == {"a": 0, "b": 0, "c": 0, BAD: 3}
-    assert told.merged == {"a": ROUNDS, "b": ROUNDS, "c": ROUNDS, BAD: 0}
-    assert list(told.quarantined) == [BAD]
+def test_only_the_bad_learner_is_quarantined_after_three_strikes(run):
+    summary = told_of(run)
+    assert summary.left_out == {"a": 0, "b": 0, "c": 0, BAD: 3}
+    assert summary.merged == {"a": ROUNDS, "b": ROUNDS, "c": ROUNDS, BAD: 0}
+    assert list(summary.quarantined) == [BAD]
     assert run.state.learners[BAD].status == "quarantined"
-    (lost,) = [fact for fact in run.events_of(LearnerLost) if isinstance(fact, LearnerLost)]
+    (lost,) = [event for event in run.events_of(LearnerLost) if isinstance(event, LearnerLost)]
     assert lost.why.startswith("extreme norm: ")
 
 
-def test_every_merge_is_recomputed_from_the_stored_deltas(run: PoisonedRun) -> None:
-    left_out = {each.position: each.reason for each in left_out_of(run)}
+def test_every_merge_is_recomputed_from_the_stored_deltas(run):
+    groups = [getattr(envelope.event, "left_out", ()) for envelope in run.tape]
+    left_out = {each.position: each.reason for group in groups for each in group}
     context, checker = CheckContext(run.store, run.opening, left_out), EventChecker(self_test())
     merges = 0
     for folded in fold_checked(run.tape, run.opening, checker.check):
@@ -56,7 +51,7 @@ def test_every_merge_is_recomputed_from_the_stored_deltas(run: PoisonedRun) -> N
     assert merges == ROUNDS
 
 
-def test_an_independent_fold_reaches_the_same_state(run: PoisonedRun) -> None:
+def test_an_independent_fold_reaches_the_same_state(run):
     second, merges = ReferenceFold(run.opening), 0
     for envelope in run.tape:
         if isinstance(envelope.event, FragmentMerged):
@@ -66,11 +61,8 @@ def test_an_independent_fold_reaches_the_same_state(run: PoisonedRun) -> None:
     assert merges == ROUNDS
 
 
-def test_a_repaired_learner_is_merged_again_after_it_rejoins() -> None:
-    run = PoisonedRun(small_run(), CORPUS, "1000x")
-    for name in "abcd":
-        run.begin(name)
-    run.go(4)
+def test_a_repaired_learner_is_merged_again_after_it_rejoins():
+    run = poisoned(4)
     assert run.state.learners[BAD].status == "quarantined"
     run.way = ""
     run.begin(BAD)

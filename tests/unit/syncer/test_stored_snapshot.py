@@ -1,4 +1,4 @@
-"""The one door to stored snapshots: the newest that is sound is taken, and nothing else passes."""
+"""The search for stored snapshots returns the newest valid one and rejects all others."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import asyncio
 import shutil
 from collections.abc import Callable, Sequence
 from dataclasses import replace
+from functools import reduce
 from pathlib import Path
 
 import pytest
@@ -38,136 +39,107 @@ def run(tmp_path_factory: pytest.TempPathFactory) -> SampleRun:
 
 @pytest.fixture
 def store(run: SampleRun, tmp_path: Path) -> BlobStore:
-    """A copy of the run's store, to be hurt."""
+    """A copy of the run's store that a test may damage."""
     shutil.copytree(run.store.url.removeprefix("file://"), tmp_path / "store")
     return open_store((tmp_path / "store").as_uri())
 
 
 def snapshots(run: SampleRun) -> list[Envelope]:
-    return [one for one in run.tape if isinstance(one.event, SnapshotStored)]
+    return [each for each in run.tape if isinstance(each.event, SnapshotStored)]
 
 
-async def _held(run: SampleRun, tape: Sequence[Envelope]) -> MemoryTape:
+async def _in_memory(run: SampleRun, tape: Sequence[Envelope]) -> MemoryTape:
     memory = MemoryTape(run.name)
     for start in range(0, len(tape), BATCH_MAX):
         await memory.append(tape[start : start + BATCH_MAX])
     return memory
 
 
-def found(
-    run: SampleRun, store: BlobStore, tape: Sequence[Envelope]
-) -> tuple[RunState | None, list[str]]:
-    """What the search comes to at the end of a tape, and what it noted."""
-    notes: list[str] = []
+def search_from_end(run: SampleRun, store: BlobStore, tape: Sequence[Envelope]):
+    """The result of a search from the tape's end, and its warnings."""
+    warnings: list[str] = []
 
     async def search() -> RunState | None:
-        memory, end = await _held(run, tape), len(tape)
-        return await newest_stored_state(memory, store, run.opening, end, end + 1, notes.append)
+        memory, end = await _in_memory(run, tape), len(tape)
+        return await newest_stored_state(memory, store, run.opening, end, end + 1, warnings.append)
 
-    return asyncio.run(search()), notes
+    return asyncio.run(search()), warnings
 
 
 def key_of(run: SampleRun, envelope: Envelope) -> str:
-    event = envelope.event
-    assert isinstance(event, SnapshotStored)
-    return snapshot_key(run.name, event.position, event.manifest)
+    return snapshot_key(run.name, envelope.event.position, envelope.event.manifest)
 
 
 def folded(run: SampleRun, position: int) -> RunState:
-    state = initial_state(run.opening)
-    for envelope in run.tape[:position]:
-        state = fold(state, envelope)
-    return state
+    return reduce(fold, run.tape[:position], initial_state(run.opening))
 
 
-def named_anew(
-    run: SampleRun, store: BlobStore, change: Callable[[RunState], RunState], at: int = 0
-) -> list[Envelope]:
-    """The tape with its newest snapshot changed, and named as what it then is."""
+def with_changed_snapshot(run: SampleRun, store: BlobStore, /, **changes) -> list[Envelope]:
+    """The tape with a modified newest snapshot, stored under its new digest."""
     newest = snapshots(run)[-1]
-    assert isinstance(newest.event, SnapshotStored)
     position = newest.event.position
-    payload = encode_state(change(folded(run, position)))
-    manifest = put_small(
-        store, lambda named: snapshot_key(run.name, at or position, named), payload
-    )
-    anew = SnapshotStored(position=at or position, manifest=manifest)
-    return chained(run, lambda one: anew if one == newest else one.event)
+    at = changes.pop("recorded_as", position)
+    payload = encode_state(replace(folded(run, position), **changes))
+    manifest = put_small(store, lambda stored: snapshot_key(run.name, at, stored), payload)
+    changed = SnapshotStored(position=at, manifest=manifest)
+    return chained(run, lambda each: changed if each == newest else each.event)
 
 
-async def _come(run: SampleRun, store: BlobStore, tape: Sequence[Envelope]) -> RunState:
-    memory = await _held(run, tape)
+async def _catch_up(run: SampleRun, store: BlobStore, tape: Sequence[Envelope]) -> RunState:
+    memory = await _in_memory(run, tape)
     return await catch_up(Backends(memory, {}, MemoryHeartbeats(run.name), store))
 
 
-def test_a_syncer_comes_to_the_same_state_whatever_snapshots_are_left(
-    run: SampleRun, store: BlobStore
-) -> None:
+def test_a_syncer_comes_to_the_same_state_whatever_snapshots_are_left(run, store):
     whole = folded(run, len(run.tape))
-    for one in reversed(snapshots(run)):
-        assert asyncio.run(_come(run, store, run.tape)) == whole
-        store.delete(key_of(run, one))
-    assert asyncio.run(_come(run, store, run.tape)) == whole
+    for each in reversed(snapshots(run)):
+        assert asyncio.run(_catch_up(run, store, run.tape)) == whole
+        store.delete(key_of(run, each))
+    assert asyncio.run(_catch_up(run, store, run.tape)) == whole
 
 
-def test_one_that_is_gone_is_noted_and_the_one_before_it_taken(
-    run: SampleRun, store: BlobStore
-) -> None:
+def test_a_missing_snapshot_is_skipped_with_a_warning(run, store):
     *_, older, newest = snapshots(run)
-    state, notes = found(run, store, run.tape)
-    assert notes == [] and state == folded(run, newest.event.position)
+    state, warnings = search_from_end(run, store, run.tape)
+    assert warnings == [] and state == folded(run, newest.event.position)
 
     store.delete(key_of(run, newest))
 
-    state, notes = found(run, store, run.tape)
+    state, warnings = search_from_end(run, store, run.tape)
     assert state == folded(run, older.event.position)
-    (note,) = notes
-    assert "a snapshot cannot be used" in note and key_of(run, newest) in note
+    (warning,) = warnings
+    assert "a snapshot cannot be used" in warning and key_of(run, newest) in warning
 
 
-def test_after_a_few_that_are_gone_the_search_ends(run: SampleRun, store: BlobStore) -> None:
+def test_the_search_gives_up_after_a_few_missing_snapshots(run, store):
     assert len(snapshots(run)) > SNAPSHOTS_TRIED_MAX
-    for one in snapshots(run)[-SNAPSHOTS_TRIED_MAX:]:
-        store.delete(key_of(run, one))
+    for each in snapshots(run)[-SNAPSHOTS_TRIED_MAX:]:
+        store.delete(key_of(run, each))
 
-    state, notes = found(run, store, run.tape)
+    state, warnings = search_from_end(run, store, run.tape)
 
-    assert state is None and len(notes) == SNAPSHOTS_TRIED_MAX
-
-
-@pytest.mark.parametrize(
-    ("change", "told"),
-    [
-        (lambda state: replace(state, run="other"), "it is of run other"),
-        (lambda state: replace(state, position=7), "it is of position 7, and named as of"),
-    ],
-)
-def test_a_state_of_something_else_is_passed_over(
-    run: SampleRun, store: BlobStore, change: Callable[[RunState], RunState], told: str
-) -> None:
-    state, (note,) = found(run, store, named_anew(run, store, change))
-
-    assert told in note
-    assert state == folded(run, snapshots(run)[-2].event.position)
+    assert state is None and len(warnings) == SNAPSHOTS_TRIED_MAX
 
 
-def test_one_of_a_position_that_is_still_to_come_is_passed_over(
-    run: SampleRun, store: BlobStore
-) -> None:
-    named = snapshots(run)[-1].position
-    later = named_anew(run, store, lambda state: replace(state, position=named), at=named)
+def test_a_snapshot_of_another_run_or_position_is_skipped(run, store):
+    *_, older, newest = snapshots(run)
+    cases = {
+        "it is of run other": {"run": "other"},
+        "it is of position 7, expected": {"position": 7},
+        "which does not precede it": {"position": newest.position, "recorded_as": newest.position},
+    }
+    for expected, changes in cases.items():
+        tape = with_changed_snapshot(run, store, **changes)
+        state, (warning,) = search_from_end(run, store, tape)
+        assert expected in warning
+        assert state == folded(run, older.event.position)
 
-    state, (note,) = found(run, store, later)
 
-    assert "which was not there yet" in note
-    assert state == folded(run, snapshots(run)[-2].event.position)
-
-
-def test_a_state_by_other_rules_is_for_another_build(run: SampleRun, store: BlobStore) -> None:
-    tape = named_anew(run, store, lambda state: replace(state, rules=9))
+def test_a_snapshot_of_other_rules_is_refused(run, store):
+    tape = with_changed_snapshot(run, store, rules=9)
 
     with pytest.raises(RulesUnknown, match=r"written by rules 9.*install"):
-        found(run, store, tape)
+        search_from_end(run, store, tape)
 
 
 def with_rules(kind: type[Event], rules: int) -> Callable[[Envelope], Event]:
@@ -178,14 +150,14 @@ def with_rules(kind: type[Event], rules: int) -> Callable[[Envelope], Event]:
     return change
 
 
-def test_a_syncer_refuses_a_run_of_other_rules_at_once(run: SampleRun, store: BlobStore) -> None:
+def test_a_syncer_refuses_a_run_of_other_rules_at_once(run, store):
     tape = chained(run, with_rules(RunOpened, 9))
 
     with pytest.raises(RulesUnknown, match=rf"run {run.name}: written by rules 9.*install"):
-        asyncio.run(_come(run, store, tape))
+        asyncio.run(_catch_up(run, store, tape))
 
 
-def test_a_standby_refuses_a_takeover_by_other_rules(run: SampleRun) -> None:
+def test_a_standby_refuses_a_takeover_by_other_rules(run):
     tape = chained(run, with_rules(SyncerTookOver, 9))
     state = fold(initial_state(run.opening), tape[0])
 

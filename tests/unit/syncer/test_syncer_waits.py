@@ -15,7 +15,7 @@ from streams.envelope import Envelope
 from streams.heartbeats import Heartbeat, Heartbeats
 from streams.memory import MemoryHeartbeats, MemoryInbox, MemoryTape
 from streams.tape import AppendOutcome
-from tests.support.scripted_run import config_of, open_scripted_run
+from tests.support.scripted_run import async_test, config_of, open_scripted_run
 
 TIMES = {"heartbeat_seconds": 0.02, "takeover_seconds": 0.1, "lost_seconds": 20.0}
 
@@ -44,25 +44,22 @@ async def next_heartbeat(heartbeats: Heartbeats, waits: bool) -> Heartbeat:
     raise AssertionError("the heartbeats ended")
 
 
-def test_status_shows_that_the_leader_waits_for_the_tape() -> None:
-    async def scenario() -> None:
-        name = "stuck"
-        tape, heartbeats = StuckTape(name), MemoryHeartbeats(name)
-        backends = Backends(tape, {"home": MemoryInbox(name)}, heartbeats, memory_store(name))
-        config = config_of(name, times=TIMES)
-        run = await open_scripted_run(config, backends)
-        async with asyncio.timeout(60):
-            playing = asyncio.gather(run.learners(), run_syncer(config, "s", backends))
-            waiting = await next_heartbeat(heartbeats, waits=True)
-            assert waiting.text("waiting") == "tape"
-            view = empty_view(run.opening)
-            for envelope in await tape.read(0):
-                view.apply(envelope)
-            lines = format_report(status_report(view, {"syncer/s": waiting}, 0.0))
-            assert "s leads (fence 1), waits for the tape; standby: none" in lines[1]
-            tape.unblocked.set()
-            assert (await next_heartbeat(heartbeats, waits=False)).values["fence"] == 1
-            await playing
-        assert (await run.state()).closed is not None
-
-    asyncio.run(scenario())
+@async_test
+async def test_status_shows_that_the_leader_waits_for_the_tape():
+    name = "stuck"
+    tape, heartbeats = StuckTape(name), MemoryHeartbeats(name)
+    backends = Backends(tape, {"home": MemoryInbox(name)}, heartbeats, memory_store(name))
+    config = config_of(name, times=TIMES)
+    run = await open_scripted_run(config, backends)
+    playing = asyncio.gather(run.learners(), run_syncer(config, "s", backends))
+    waiting = await next_heartbeat(heartbeats, waits=True)
+    assert waiting.text("waiting") == "tape"
+    view = empty_view(run.opening)
+    for envelope in await tape.read(0):
+        view.apply(envelope)
+    lines = format_report(status_report(view, {"syncer/s": waiting}, 0.0))
+    assert "s leads (fence 1), waits for the tape; standby: none" in lines[1]
+    tape.unblocked.set()
+    assert (await next_heartbeat(heartbeats, waits=False)).values["fence"] == 1
+    await playing
+    assert (await run.state()).closed is not None

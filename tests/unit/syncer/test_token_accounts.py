@@ -1,11 +1,11 @@
-"""An account of tokens keeps apart only what may still come to different ends."""
+"""A token account keeps separate spans only where their fates can still differ."""
 
 from __future__ import annotations
 
 from decodiloco.syncer.token_accounts import FragmentAccount
 
 
-def test_a_learner_that_is_refused_for_ever_leaves_no_span_behind_for_each_refusal() -> None:
+def test_repeated_refusals_share_one_span():
     account = FragmentAccount()
     for number in range(1, 1000):
         account = account.with_refusal(10 * number - 10, 10 * number, position=number)
@@ -13,11 +13,11 @@ def test_a_learner_that_is_refused_for_ever_leaves_no_span_behind_for_each_refus
     assert account.with_adoption(9990).totals()["refused"] == 9990
 
 
-def test_a_refusal_after_an_offer_in_flight_is_the_last_word_about_its_tokens() -> None:
+def test_a_refusal_after_an_offer_in_flight_decides_the_fate():
     account = FragmentAccount().with_offer(0, 10, position=5).with_refusal(0, 10, position=6)
     assert account.settle(5, "left_out").with_adoption(10).totals()["refused"] == 10
 
 
-def test_an_offer_after_a_refusal_is_the_last_word_about_its_tokens() -> None:
+def test_an_offer_after_a_refusal_decides_the_fate():
     account = FragmentAccount().with_refusal(0, 10, position=5).with_offer(0, 10, position=6)
     assert account.settle(6, "left_out").with_adoption(10).totals()["left_out"] == 10

@@ -1,4 +1,4 @@
-"""A merge that waits for bytes holds up no other: it gives its room away meanwhile."""
+"""A merge that waits for a blob frees its compute slot in the meantime."""
 
 from __future__ import annotations
 
@@ -8,49 +8,49 @@ from threading import Event
 
 import pytest
 
-from decodiloco.syncer.command_runner import ComputeSlots
+from decodiloco.merge.compute_slots import ComputeSlots
 
 LIMIT_SECONDS = 20.0
 
 
-def test_who_waits_gives_its_room_to_another() -> None:
-    room, inside, told = ComputeSlots(1), Event(), []
+def test_a_waiting_job_frees_its_slot():
+    slots, inside, finished = ComputeSlots(1), Event(), []
 
     def first() -> None:
-        with room:
+        with slots:
             inside.set()
             with pytest.raises(asyncio.CancelledError):
-                room.sleep_without_slot(LIMIT_SECONDS)
-            told.append("first")
+                slots.sleep_without_slot(LIMIT_SECONDS)
+            finished.append("first")
 
     def second() -> None:
         assert inside.wait(LIMIT_SECONDS)
-        with room:
-            told.append("second")
-        room.close()
+        with slots:
+            finished.append("second")
+        slots.close()
 
     with ThreadPoolExecutor(2) as pool:
         for done in [pool.submit(first), pool.submit(second)]:
             done.result(LIMIT_SECONDS)
-    assert told == ["second", "first"]
+    assert finished == ["second", "first"]
 
 
-def test_who_computes_keeps_its_room() -> None:
-    room, computing, go_on, told = ComputeSlots(1), Event(), Event(), []
+def test_a_computing_job_keeps_its_slot():
+    slots, computing, go_on, finished = ComputeSlots(1), Event(), Event(), []
 
     def first() -> None:
-        with room:
+        with slots:
             computing.set()
             assert go_on.wait(LIMIT_SECONDS)
-            told.append("first")
+            finished.append("first")
 
     def second() -> None:
         assert computing.wait(LIMIT_SECONDS)
         go_on.set()
-        with room:
-            told.append("second")
+        with slots:
+            finished.append("second")
 
     with ThreadPoolExecutor(2) as pool:
         for done in [pool.submit(first), pool.submit(second)]:
             done.result(LIMIT_SECONDS)
-    assert told == ["first", "second"]
+    assert finished == ["first", "second"]
