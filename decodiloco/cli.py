@@ -1,7 +1,7 @@
-"""The `decodiloco` command: options in, one call into the right room, an exit code out.
+"""The `decodiloco` command line: parses options, calls the implementation, sets the exit code.
 
-Only typer loads here; each command imports what it needs, so that --help answers at once, and
-reads its config before torch loads, so that a mistake is told at once, too.
+Only typer loads here. Each command imports its own code, so that --help is fast, and checks its
+config before it loads torch, so that mistakes are reported immediately.
 """
 
 from __future__ import annotations
@@ -30,13 +30,30 @@ if TYPE_CHECKING:
     from decodiloco.config import Config
 
 app = typer.Typer(
-    help="Train one model on machines that may fail, and prove what happened. "
-    "--debug, anywhere, shows the traceback of a failure.",
+    help="Decoupled DiLoCo: train one model on machines that may fail. "
+    "Add --debug to any command to see the traceback of an error.",
     no_args_is_help=True,
     rich_markup_mode=None,
     pretty_exceptions_enable=False,
     context_settings={"help_option_names": ["-h", "--help"]},
 )
+
+
+def _print_version(requested: bool) -> None:
+    if requested:
+        from importlib.metadata import version
+
+        typer.echo(f"decodiloco {version('decodiloco')}")
+        raise typer.Exit
+
+
+@app.callback()
+def _global_options(
+    version: Annotated[
+        bool, typer.Option("--version", callback=_print_version, help="Print the version and exit.")
+    ] = False,
+) -> None:
+    pass
 
 
 app.command(
@@ -59,7 +76,7 @@ app.command(
     ),
 )
 def open_(config: ConfigFile, settings: Settings = None) -> None:
-    """Open a run with the built-in model: its first fact and its first bytes. Once, by anyone."""
+    """Open a run: store the built-in model as version 0 and write the first event. Run it once."""
     loaded, _ = _prepare_process(config, settings, "open", "opener")
     from decodiloco.open_run import open_run
     from decodiloco.training.gpt import build_gpt
@@ -76,13 +93,13 @@ def open_(config: ConfigFile, settings: Settings = None) -> None:
 )
 def syncer(config: ConfigFile, id_: ProcessId = None, settings: Settings = None) -> None:
     """Run a syncer: it leads, or stands by to take over, until the run is closed."""
-    loaded, named = _prepare_process(config, settings, "syncer", id_)
+    loaded, process_id = _prepare_process(config, settings, "syncer", id_)
     from decodiloco.merge import kernel_loading
     from decodiloco.process.signals import run_until_stopped
     from decodiloco.syncer.service import run_syncer
 
-    kernel_loading.defer()  # who stands by needs none, and who leads must not wait for a compiler
-    run_until_stopped(run_syncer(loaded, named))
+    kernel_loading.defer()  # a standby needs no kernels, and a leader must not wait for the JIT
+    run_until_stopped(run_syncer(loaded, process_id))
 
 
 @app.command(
@@ -92,12 +109,12 @@ def syncer(config: ConfigFile, id_: ProcessId = None, settings: Settings = None)
     )
 )
 def merger(config: ConfigFile, id_: ProcessId = None, settings: Settings = None) -> None:
-    """Carry out merges for the leading syncer, here or on another host, until the run is closed."""
-    loaded, named = _prepare_process(config, settings, "merger", id_)
+    """Compute merges for the leading syncer, on any host, until the run is closed."""
+    loaded, process_id = _prepare_process(config, settings, "merger", id_)
     from decodiloco.merger.service import run_merger
     from decodiloco.process.signals import run_until_stopped
 
-    run_until_stopped(run_merger(loaded, named))
+    run_until_stopped(run_merger(loaded, process_id))
 
 
 @app.command(
@@ -107,11 +124,11 @@ def merger(config: ConfigFile, id_: ProcessId = None, settings: Settings = None)
     )
 )
 def learner(config: ConfigFile, id_: ProcessId = None, settings: Settings = None) -> None:
-    """Train with the built-in trainer until the run is closed. SIGTERM leaves in good order."""
-    loaded, named = _prepare_process(config, settings, "learner", id_)
+    """Train with the built-in trainer until the run is closed. SIGTERM stops it gracefully."""
+    loaded, process_id = _prepare_process(config, settings, "learner", id_)
     from decodiloco.training.trainer import run_learner
 
-    run_learner(loaded, named)
+    run_learner(loaded, process_id)
 
 
 @app.command(
@@ -122,21 +139,21 @@ def learner(config: ConfigFile, id_: ProcessId = None, settings: Settings = None
 )
 def evaluator(
     config: ConfigFile,
-    id_: Annotated[str, typer.Option("--id", help="Under which id it speaks.")] = "evaluator",
+    id_: Annotated[str, typer.Option("--id", help="Id of this process.")] = "evaluator",
     settings: Settings = None,
 ) -> None:
     """Report the merged model's loss on held-out text until the run is closed."""
-    loaded, named = _prepare_process(config, settings, "evaluator", id_)
+    loaded, process_id = _prepare_process(config, settings, "evaluator", id_)
     from decodiloco.training.evaluator import run_evaluator
 
-    run_evaluator(loaded, named)
+    run_evaluator(loaded, process_id)
 
 
 @app.command(
     epilog=examples("decodiloco close runs/demo", "decodiloco close nats://127.0.0.1:4222/demo")
 )
 def close(run: RunArgument, store_endpoint: StoreEndpoint = None) -> None:
-    """End a run in good order: one last round of each fragment, then it is closed."""
+    """Close a run gracefully, after one last round for each fragment."""
     import asyncio
 
     from decodiloco.commands.close import close_run
@@ -155,23 +172,21 @@ def close(run: RunArgument, store_endpoint: StoreEndpoint = None) -> None:
 def retain(
     run: RunArgument,
     keep_merges: Annotated[
-        int, typer.Option(min=0, help="Keep the bytes of at least so many newest merges; 0: all.")
+        int, typer.Option(min=0, help="Keep the blobs of at least this many merges; 0 keeps all.")
     ],
-    apply: Annotated[
-        bool, typer.Option("--apply", help="Ask the syncer for it, from now on.")
-    ] = False,
+    apply: Annotated[bool, typer.Option("--apply", help="Send the setting to the syncer.")] = False,
     as_json: AsJson = False,
     store_endpoint: StoreEndpoint = None,
 ) -> None:
-    """Tell what bytes a run would let go of, and what stays exact; with --apply, ask for it."""
+    """Show which blobs a retention setting would delete; with --apply, set it."""
     import asyncio
     import json
 
-    from decodiloco.commands import retain as room
+    from decodiloco.commands.retain import retain as retain_run
     from decodiloco.commands.run_connection import resolve_run
 
-    told = asyncio.run(room.retain(resolve_run(run, store_endpoint), keep_merges, apply))
-    typer.echo(json.dumps(told.as_plain()) if as_json else "\n".join(told.lines()))
+    plan = asyncio.run(retain_run(resolve_run(run, store_endpoint), keep_merges, apply))
+    typer.echo(json.dumps(plan.as_plain()) if as_json else "\n".join(plan.lines()))
 
 
 @app.command(
@@ -179,24 +194,24 @@ def retain(
 )
 def status(
     run: RunArgument,
-    watch: Annotated[bool, typer.Option("--watch", help="Again each second.")] = False,
+    watch: Annotated[bool, typer.Option("--watch", help="Refresh every second.")] = False,
     as_json: AsJson = False,
     store_endpoint: StoreEndpoint = None,
 ) -> None:
-    """Show learners, fragments, rounds, tokens, loss, who is missed, share merged, goodput."""
+    """Show the learners, fragments, open rounds, tokens, loss and goodput of a live run."""
     import asyncio
     import json
 
     from decodiloco.commands.run_connection import resolve_run
     from decodiloco.process.signals import run_until_stopped
-    from decodiloco.status import watch as room
     from decodiloco.status.report import format_report
+    from decodiloco.status.watch import read_status, watch_status
 
     address = resolve_run(run, store_endpoint)
     if watch:
-        run_until_stopped(room.watch_status(address, as_json))
+        run_until_stopped(watch_status(address, as_json))
         return
-    report = asyncio.run(room.read_status(address))
+    report = asyncio.run(read_status(address))
     typer.echo(json.dumps(report) if as_json else "\n".join(format_report(report)))
 
 
@@ -225,7 +240,7 @@ app.command(
     )
 )
 def doctor(config: ConfigFile, settings: Settings = None, as_json: AsJson = False) -> None:
-    """Check what a run needs from here: server, store, rights, times, and this installation."""
+    """Check the installation, time-outs, NATS server, store and permissions from this machine."""
     from decodiloco.config import load_config
 
     loaded = load_config(config, settings or ())
@@ -261,51 +276,51 @@ def keys(
     ] = None,
     apply: Annotated[
         bool,
-        typer.Option("--apply", help="Make the learners' readers on the server of an open run."),
+        typer.Option("--apply", help="Create the learners' NATS consumers; the run must be open."),
     ] = False,
     s3_policies: Annotated[
-        bool, typer.Option("--s3-policies", help="Print an S3 policy for each, as JSON.")
+        bool, typer.Option("--s3-policies", help="Print an S3 policy for each key, as JSON.")
     ] = False,
     settings: Settings = None,
 ) -> None:
-    """Make keys for a run, and the accounts file by which its NATS servers know them.
+    """Create the NATS keys of a run and the accounts file for its servers.
 
-    The first time also the operator, two syncers s1 and s2, an evaluator and a viewer get one.
-    A learner speaks to one region: here.region, or that after its @. With a leaf's key the inbox
-    and a copy of the tape are on that region's own NATS server (docs/how-to/regions.md).
+    The first call also creates keys for the operator, syncers s1 and s2, an evaluator and a viewer.
+    A learner sends to one region: here.region, or REGION in ID@REGION. A region with a leaf key has
+    its inbox and a mirror of the tape on its own NATS server (docs/how-to/regions.md).
     """
     import asyncio
     import json
 
-    from decodiloco.commands import keys as room
+    from decodiloco.commands import keys as command
     from decodiloco.config import load_config
     from streams.errors import AskedWrongly
 
     loaded = load_config(config, settings or ())
-    wanted = [room.KeyRequest("learner", text) for text in learners or ()]
-    wanted += [room.KeyRequest("syncer", text) for text in syncers or ()]
-    wanted += [room.KeyRequest("evaluator", text) for text in evaluators or ()]
-    wanted += [room.KeyRequest("viewer", text) for text in viewers or ()]
-    wanted += [room.KeyRequest("merger", text) for text in mergers or ()]
-    wanted += [room.KeyRequest("leaf", text) for text in leaves or ()]
+    wanted = [command.KeyRequest("learner", text) for text in learners or ()]
+    wanted += [command.KeyRequest("syncer", text) for text in syncers or ()]
+    wanted += [command.KeyRequest("evaluator", text) for text in evaluators or ()]
+    wanted += [command.KeyRequest("viewer", text) for text in viewers or ()]
+    wanted += [command.KeyRequest("merger", text) for text in mergers or ()]
+    wanted += [command.KeyRequest("leaf", text) for text in leaves or ()]
     if s3_policies:
         if wanted or apply:
-            raise AskedWrongly("--s3-policies only prints: make keys and readers first, without it")
-        typer.echo(json.dumps(room.store_policies(loaded, out), indent=1))
+            raise AskedWrongly("--s3-policies only prints; create and apply the keys first")
+        typer.echo(json.dumps(command.store_policies(loaded, out), indent=1))
         return
     if wanted or not apply:
-        for path in room.make_keys(loaded, out, wanted):
-            typer.echo(f"{path}  (secret: give it to nobody else)")
+        for path in command.make_keys(loaded, out, wanted):
+            typer.echo(f"{path}  (secret: give it only to its owner)")
         typer.echo(
-            f"{out / room.ACCOUNTS_FILE}  (for the NATS servers: include it, then reload them)"
+            f"{out / command.ACCOUNTS_FILE}  (for the NATS servers: include it, then reload them)"
         )
     if apply:
-        ids = asyncio.run(room.apply_keys(loaded, out))
-        typer.echo(f"run {loaded.run.name} has readers for {', '.join(ids) or 'no learner'}")
+        ids = asyncio.run(command.apply_keys(loaded, out))
+        typer.echo(f"run {loaded.run.name} has consumers for {', '.join(ids) or 'no learner'}")
 
 
 def main() -> None:
-    """The entry of the console script: a Failure is one clear line and its exit code."""
+    """Entry point of the console script. Turns a Failure into a message and an exit code."""
     from streams.errors import Failure
     from streams.sanitize import sanitize_lines
 
@@ -320,14 +335,14 @@ def main() -> None:
         sys.exit(failure.exit_code)
     except KeyboardInterrupt:
         sys.exit(130)
-    except BrokenPipeError:  # whoever reads our lines has seen enough
+    except BrokenPipeError:  # the reader, such as `head`, has exited
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
 
 
 def _prepare_process(
     path: Path, settings: list[str] | None, role: str, id_: str | None
 ) -> tuple[Config, str]:
-    """The config and the id of a process, checked as far as that takes no time, and its logs."""
+    """Load the config, run the quick checks and set up logging. Returns config and process id."""
     from decodiloco.backends import check_backends, check_key
     from decodiloco.config import load_config
     from decodiloco.errors import ConfigInvalid
@@ -335,14 +350,14 @@ def _prepare_process(
     from streams.subjects import check_name
 
     config = load_config(path, settings or ())
-    named = id_ or config.here.id
-    if named is None:
+    process_id = id_ or config.here.id
+    if process_id is None:
         raise ConfigInvalid("this process has no id: give --id, or set here.id in the config")
-    check_name(named, "id")
+    check_name(process_id, "id")
     check_backends(config)
-    check_key(config, role, named)
-    configure_logging(run=config.run.name, role=role, id=named)
-    return config, named
+    check_key(config, role, process_id)
+    configure_logging(run=config.run.name, role=role, id=process_id)
+    return config, process_id
 
 
 if __name__ == "__main__":

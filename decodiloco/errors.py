@@ -1,4 +1,4 @@
-"""What can go wrong in the method, drawn on top of the record's tree (`streams.errors`).
+"""The errors of `decodiloco` with their exit codes. The base classes are in `streams.errors`.
 
 Failure
 ├── Corrupt                    1
@@ -10,13 +10,13 @@ Failure
 │   ├── ConfigDiffers             this config is not the one that the run was opened with
 │   ├── LayoutDiffers             this model is not the one that the run was opened with
 │   ├── ModelUnfit                a model that cannot be trained here, and why
-│   └── RulesUnknown              written by rules that this build does not follow
+│   └── RulesUnknown              the run uses a rules version that this build does not support
 └── Trouble                    3
     ├── StoreUnreachable          the object store does not answer, or not in time
-    ├── StoreDenied               the object store does not know us, or does not allow this
-    ├── LifeEnded                 a newer life of this learner has joined the run
+    ├── StoreDenied               the object store rejects the credentials or the operation
+    ├── LifeEnded                 a newer incarnation of this learner has joined the run
     │   └── Quarantined               too many of its deltas could not be merged
-    └── Orphaned                  nothing was heard from the run for too long
+    └── Orphaned                  the learner had no contact with the run for too long
 """
 
 from __future__ import annotations
@@ -53,7 +53,7 @@ class ModelUnfit(AskedWrongly):
 
 
 class RulesUnknown(AskedWrongly):
-    """Written by rules of fold, merge and digest that this build does not follow."""
+    """The run uses a version of the fold, merge and digest rules that this build lacks."""
 
 
 class StoreUnreachable(Trouble):
@@ -61,16 +61,16 @@ class StoreUnreachable(Trouble):
 
 
 class StoreDenied(Trouble):
-    """The object store does not know us, or does not allow this."""
+    """The object store rejects the credentials or the operation."""
 
 
 class LifeEnded(Trouble):
-    """A newer life of this learner has joined the run."""
+    """A newer incarnation of this learner has joined the run."""
 
 
 class Quarantined(LifeEnded):
-    """Too many deltas of this life could not be merged: the run listens to it no more."""
+    """Too many deltas of this incarnation could not be merged, so the run ignores it."""
 
 
 class Orphaned(Trouble):
-    """Nothing was heard from the run for too long."""
+    """The learner had no contact with the run for too long."""

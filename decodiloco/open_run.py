@@ -1,7 +1,4 @@
-"""Opens a run: the first bytes into the store, the first fact onto its empty tape. Once, by anyone.
-
-The model is the user's own or the built-in one; its parameters as they stand are version 0.
-"""
+"""Opens a run: stores the model's parameters as version 0, then writes the first event."""
 
 from __future__ import annotations
 
@@ -31,22 +28,22 @@ from streams.tape import AppendRefused, Tape, append_confirmed
 
 
 def open_run(config: Path | str | Config, model: nn.Module, places: Backends | None = None) -> None:
-    """Opens the run that the config describes, with this model's parameters as version 0.
+    """Open the run that the config describes, with this model's parameters as version 0.
 
     Raises StreamExists when the run is open already, ConfigDiffers when it is open under another
     config, StreamMissing when its tape is lost and its archive is not, ConfigInvalid when the model
     has too few tensors for `run.fragments`, ModelUnfit for a model that cannot be trained here.
-    `places` are used in place of the config's addresses, and left open.
+    If `places` is given, its connections replace the config's addresses and are left open.
     """
     config = as_config(config)
-    ours = trained_tensors(model)
-    ours.layout(config.run)  # a model that does not fit is refused before anything is made
-    asyncio.run(_open(config, ours, places))
+    trained = trained_tensors(model)
+    trained.layout(config.run)  # reject an unsuitable model before anything is created
+    asyncio.run(_open(config, trained, places))
 
 
-async def _open(config: Config, ours: TrainedTensors, places: Backends | None) -> None:
+async def _open(config: Config, trained: TrainedTensors, places: Backends | None) -> None:
     if places is not None:
-        await _append_opening(config, ours, places.tape, places.store)
+        await _append_opening(config, trained, places.tape, places.store)
         return
     from streams.nats_connection import connect  # the NATS client loads only where it is used
     from streams.provision import provision
@@ -56,18 +53,18 @@ async def _open(config: Config, ours: TrainedTensors, places: Backends | None) -
     try:
         run = config.run
         await provision(connection, run.name, run.regions, run.tape_replicas)
-        await _append_opening(config, ours, connection.tape(config.run.name), store)
+        await _append_opening(config, trained, connection.tape(config.run.name), store)
     finally:
         await connection.close()
         await asyncio.to_thread(store.close)
 
 
 async def _append_opening(
-    config: Config, ours: TrainedTensors, tape: Tape, store: BlobStore
+    config: Config, trained: TrainedTensors, tape: Tape, store: BlobStore
 ) -> None:
     await _check_empty(config, tape, store)
     await asyncio.to_thread(_check_not_archived, config.run.name, store)
-    opening = await asyncio.to_thread(store_opening, config.run, ours, store)
+    opening = await asyncio.to_thread(store_opening, config.run, trained, store)
     event = run_opened_event(opening, store.url, RULES_VERSION)
     first = make_envelope(
         1, genesis_digest(event.run), 0, config.here.id or "opener", None, time.time(), event
@@ -77,34 +74,33 @@ async def _append_opening(
 
 
 async def _check_empty(config: Config, tape: Tape, store: BlobStore) -> None:
-    """Raises what a second opening is told."""
+    """Raise StreamExists or ConfigDiffers if the run is already open."""
     records = await tape.read(0, 1)
     if not records:
         return
     opened = records[0].event
     if isinstance(opened, RunOpened) and opened.config_digest != config.run.digest:
-        await asyncio.to_thread(read_opening, store, config.run, opened)  # what differs is told
+        await asyncio.to_thread(read_opening, store, config.run, opened)  # raises ConfigDiffers
     raise StreamExists(f"run {config.run.name} is open already; learners may join it")
 
 
 def _check_not_archived(run: str, store: BlobStore) -> None:
-    """Raises StreamMissing for a run that had a tape before: it is lost, and would begin anew."""
+    """Raise StreamMissing if the run has an archive: its tape is lost and should be restored."""
     prefix = prefixes_of(run)["archive"]
     if store.keys(prefix):
         raise StreamMissing(
-            f"run {run} has no tape any more, and an archive of it in {store.url}: bring it back "
-            "with `decodiloco restore`. To begin anew choose another run.name, or delete "
-            f"{prefix} there"
+            f"run {run} has no tape, but has an archive in {store.url}: recover it with "
+            f"`decodiloco restore`. To start over, choose another run.name or delete {prefix} there"
         )
 
 
-def store_opening(run: RunConfig, ours: TrainedTensors, store: BlobStore) -> Opening:
-    """The opening of this run with these first parameters, durable before it is named."""
-    layout = ours.layout(run)
+def store_opening(run: RunConfig, trained: TrainedTensors, store: BlobStore) -> Opening:
+    """Store version 0 of every fragment, then the opening that refers to them."""
+    layout = trained.layout(run)
     manifests: list[Manifest] = []
     for fragment in range(layout.fragments):
         names = [tensor.name for tensor in layout.tensors_of(fragment)]
-        encoded = encode_tensors(copy_to_host(ours.tensors, names), run.codecs.fragment)
+        encoded = encode_tensors(copy_to_host(trained.tensors, names), run.codecs.fragment)
         store.put(global_key(run.name, fragment, 0, encoded.manifest), encoded.parts)
         manifests.append(encoded.manifest)
     opening = Opening(run, layout, tuple(manifests))

@@ -1,1 +1,1 @@
-"""What the commands of `decodiloco` do, one module a command, and what they share."""
+"""Implementations of `decodiloco close`, `keys` and `retain`, and code that commands share."""

@@ -1,4 +1,4 @@
-"""`decodiloco close`: asks a run to end in good order, and waits until that is on its tape."""
+"""`decodiloco close`: requests a graceful end of a run and waits until the request is recorded."""
 
 from __future__ import annotations
 
@@ -16,50 +16,52 @@ SENDER = "operator"
 
 
 async def close_run(address: RunAddress) -> str:
-    """Says RunClosing and waits for it on the tape; a line that tells what stands there.
+    """Send RunClosing and wait until it is on the tape. Returns a status line.
 
     A run that is closing or closed already is left as it is. Raises Trouble when no syncer
-    takes the word up in time.
+    records the message in time.
     """
-    async with connect_run(address, SENDER) as visit:
-        last = await visit.tape.last()
-        told = None
-        async for envelope in read_events(visit.tape, last):
-            told = _closing_status(envelope.event, envelope.position) or told
-        if told is not None:
-            return f"run {address.run}: {told} already"
-        word = RunClosing(speaker=SENDER, life=random_incarnation(), said=1, reason="asked")
-        return f"run {address.run}: {await send_and_wait(visit, word, _closing_status, last)}"
+    async with connect_run(address, SENDER) as connection:
+        last = await connection.tape.last()
+        status = None
+        async for envelope in read_events(connection.tape, last):
+            status = _closing_status(envelope.event, envelope.position) or status
+        if status is not None:
+            return f"run {address.run}: {status} already"
+        message = RunClosing(speaker=SENDER, life=random_incarnation(), said=1, reason="asked")
+        return (
+            f"run {address.run}: {await send_and_wait(connection, message, _closing_status, last)}"
+        )
 
 
 def random_incarnation() -> int:
-    """The life of somebody who says one word: no word of another life is taken for it."""
+    """An incarnation for a one-off sender; random, so that its message is not deduplicated."""
     return 1 + secrets.randbelow(2**53 - 1)
 
 
 async def send_and_wait(
-    visit: RunConnection,
-    word: LearnerMessage,
-    told: Callable[[object, int], str | None],
+    connection: RunConnection,
+    message: LearnerMessage,
+    describe: Callable[[object, int], str | None],
     after: int,
 ) -> str:
-    """Says a word, and waits behind this position for a fact that `told` can tell of.
+    """Send a message; return the first text that `describe` gives for an event after `after`.
 
-    Raises Trouble when no syncer takes the word up in time.
+    Raises Trouble when no syncer records the message in time.
     """
-    await visit.inbox.send(word)
-    seconds = close_seconds(visit.opening.run.times)
+    await connection.inbox.send(message)
+    seconds = close_seconds(connection.opening.run.times)
     try:
-        async with asyncio.timeout(seconds), aclosing(visit.tape.follow(after)) as facts:
-            async for envelope in facts:
-                line = told(envelope.event, envelope.position)
+        async with asyncio.timeout(seconds), aclosing(connection.tape.follow(after)) as envelopes:
+            async for envelope in envelopes:
+                line = describe(envelope.event, envelope.position)
                 if line is not None:
                     return line
     except TimeoutError:
         pass
     raise Trouble(
-        f"run {visit.tape.run}: the word is left in the inbox, but no syncer took it up in "
-        f"{seconds:.0f} s; start one and it will"
+        f"run {connection.tape.run}: no syncer recorded the request within {seconds:.0f} s; it stays "
+        "in the inbox and takes effect when you start a syncer"
     )
 
 

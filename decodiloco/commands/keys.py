@@ -1,7 +1,7 @@
-"""`decodiloco keys`: keys for those who take part in a run, and what its servers must know of them.
+"""`decodiloco keys`: creates the NATS keys of a run and the matching server configuration.
 
-Writes a folder: one key file each, `roster.json` with the public keys, and `accounts.conf` for
-the NATS servers. Only the key files are secret.
+Writes one key file per process, `roster.json` with the public keys, and `accounts.conf` for the
+NATS servers. Only the key files are secret.
 """
 
 from __future__ import annotations
@@ -36,13 +36,13 @@ DEFAULT_KEYS: tuple[tuple[Role, str], ...] = (
 
 @dataclass(frozen=True, slots=True)
 class KeyRequest:
-    """Somebody to make a key for: a role, and an id or `id@region`."""
+    """A key to create. `text` is an id or `id@region`."""
 
     role: Role
     text: str
 
     def identity(self, config: Config) -> Identity:
-        """A learner speaks to one region, its own; a leaf server is one; the others to any."""
+        """The key's identity. Learners and leaf servers have one region, other roles have all."""
         id_, at, region = self.text.partition("@")
         if at and self.role != "learner":
             raise AskedWrongly(f"{self.text!r}: only a learner has a region")
@@ -59,19 +59,19 @@ class KeyRequest:
 
 
 def make_keys(config: Config, folder: Path, wanted: Sequence[KeyRequest]) -> list[str]:
-    """Makes the keys that are wanted, and at first those that every run needs; their files.
+    """Create the requested keys, plus DEFAULT_KEYS on the first call. Returns their paths.
 
-    Nothing is written when one of them is there already, or two would speak under one id.
+    Writes nothing if one of the keys exists or two senders would share an id.
     """
     roster = read_roster(folder, config.run.name)
-    first = [KeyRequest(role, id_) for role, id_ in DEFAULT_KEYS] if not roster else []
-    new = [each.identity(config) for each in (*first, *wanted)]
+    defaults = [KeyRequest(role, id_) for role, id_ in DEFAULT_KEYS] if not roster else []
+    new = [each.identity(config) for each in (*defaults, *wanted)]
     _check_no_duplicates(folder, list(roster.values()), new)
     try:
         folder.mkdir(parents=True, exist_ok=True, mode=0o700)
     except OSError as error:
         raise AskedWrongly(
-            f"folder {folder} cannot be made: {error.strerror}; choose another one with --out"
+            f"cannot create folder {folder}: {error.strerror}; choose another one with --out"
         ) from None
     paths = []
     for identity in new:
@@ -84,32 +84,32 @@ def make_keys(config: Config, folder: Path, wanted: Sequence[KeyRequest]) -> lis
 
 
 def read_roster(folder: Path, run: str) -> dict[str, Identity]:
-    """Who has a key in this folder, by public key; empty if there is no roster yet."""
+    """The identities in this folder by public key; empty if there is no roster yet."""
     path = folder / ROSTER_FILE
     try:
-        told = json.loads(path.read_text(encoding="utf-8"))
+        stored = json.loads(path.read_text(encoding="utf-8"))
         roster = {
             str(each["public"]): Identity(
-                told["run"], each["role"], each["id"], tuple(each["regions"])
+                stored["run"], each["role"], each["id"], tuple(each["regions"])
             )
-            for each in told["keys"]
+            for each in stored["keys"]
         }
     except FileNotFoundError:
         return {}
     except (OSError, ValueError, LookupError, TypeError) as error:
         raise AskedWrongly(
-            f"{path} is no roster of keys: {error}; `decodiloco keys` writes it: put back a copy, "
-            "or choose another folder"
+            f"{path} is not a valid roster of keys: {error}; restore it from a backup, or choose "
+            "another folder"
         ) from None
-    if told["run"] != run:
+    if stored["run"] != run:
         raise AskedWrongly(
-            f"{folder} holds the keys of run {told['run']}, not of {run}: use another folder"
+            f"{folder} holds the keys of run {stored['run']}, not of {run}: use another folder"
         )
     return roster
 
 
 async def apply_keys(config: Config, folder: Path) -> list[str]:
-    """Makes on the server the readers of every learner in the roster; their ids.
+    """Create the NATS consumers of every learner in the roster. Returns the learner ids.
 
     Needs the operator's key, which it takes from the folder. Raises StreamMissing for a run that
     is not open.
@@ -129,7 +129,7 @@ async def apply_keys(config: Config, folder: Path) -> list[str]:
 
 
 def roster_learners(folder: Path, run: str) -> list[Identity]:
-    """The learners that have a key in this folder. Raises AskedWrongly if nobody at all has."""
+    """The learners that have a key in this folder. Raises AskedWrongly if it has no keys."""
     return [each for each in _roster_identities(folder, run) if each.role == "learner"]
 
 
@@ -140,25 +140,24 @@ def operator_endpoint(config: Config, folder: Path) -> str:
 
 
 def store_policies(config: Config, folder: Path) -> dict[str, Any]:
-    """A policy for each in the roster, by role and id, and one for the bucket."""
+    """An S3 policy for each key, by the name of its file, and one for the bucket."""
     from decodiloco.store.s3 import parse_s3_url  # s3fs loads only where it is used
 
     store = config.here.store
     if not store.startswith("s3://"):
         raise ConfigInvalid(
-            f"here.store {hide_credentials(store)} is no S3 place: policies need s3://bucket/prefix"
+            f"here.store {hide_credentials(store)} is not on S3: policies need s3://bucket/prefix"
         )
     bucket, prefix = parse_s3_url(store)
     policies = {
         key_path(folder, identity).stem: policy_of(identity, bucket, prefix)
         for identity in _roster_identities(folder, config.run.name)
-        if identity.role != "leaf"  # a NATS server: it touches no store
+        if identity.role != "leaf"  # a NATS server does not use the store
     }
     return {**policies, "bucket": deny_overwrites(bucket, prefix)}
 
 
 def _roster_identities(folder: Path, run: str) -> list[Identity]:
-    """Who has a key in this folder; AskedWrongly if nobody has."""
     roster = read_roster(folder, run)
     if not roster:
         raise AskedWrongly(
@@ -174,16 +173,16 @@ def _check_no_duplicates(folder: Path, old: Sequence[Identity], new: Sequence[Id
         path = key_path(folder, identity)
         if identity.name in names or path.exists():
             raise AskedWrongly(
-                f"{identity} has a key already, {path}: it is never overwritten; to change it, "
-                f"take it out of {ROSTER_FILE} and away, and make it again"
+                f"{identity} has a key already, {path}, and keys are never overwritten; to replace "
+                f"it, delete the file and its entry in {ROSTER_FILE}, then run this command again"
             )
         names.append(identity.name)
 
 
 def _roster_text(run: str, roster: dict[str, Identity]) -> str:
-    everybody = sorted(roster.items(), key=lambda one: (ROLES.index(one[1].role), one[1].id))
+    entries = sorted(roster.items(), key=lambda item: (ROLES.index(item[1].role), item[1].id))
     keys = [
         {"public": public, "role": each.role, "id": each.id, "regions": list(each.regions)}
-        for public, each in everybody
+        for public, each in entries
     ]
     return json.dumps({"run": run, "keys": keys}, indent=1) + "\n"

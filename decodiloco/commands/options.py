@@ -1,7 +1,4 @@
-"""What the commands of `decodiloco` have in common: options of one name and one help.
-
-Must not know what any command does; only typer loads here.
-"""
+"""Options that several commands share. Imports only typer, so that `--help` is fast."""
 
 from __future__ import annotations
 
@@ -12,7 +9,7 @@ import typer
 
 
 def examples(*lines: str) -> str:
-    """The end of a command's help, its lines kept as they are."""
+    """A help epilog whose lines are not rewrapped."""
     return "\b\nExamples:\n" + "\n".join(f"  {line}" for line in lines)
 
 

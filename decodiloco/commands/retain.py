@@ -1,7 +1,7 @@
-"""`decodiloco retain`: what bytes a run would let go of, told; and asked for, with --apply.
+"""`decodiloco retain`: shows which blobs a retention setting would delete, and applies it.
 
-Reads the tape alone. Nothing is deleted here: the word goes to an inbox, and the syncer that
-leads raises the horizon and sweeps.
+This command deletes nothing itself. It sends a message to an inbox; the leading syncer then raises
+the horizon and deletes the blobs.
 """
 
 from __future__ import annotations
@@ -27,10 +27,10 @@ from streams.events import RetentionAsked
 
 @dataclass(frozen=True, slots=True)
 class RetentionPlan:
-    """What would go, were the run's last fact so far the horizon.
+    """What would be deleted if the last event became the horizon. The fields are `--json` keys.
 
-    `bytes` and `blobs` are those that facts name and no horizon let go of yet; of these
-    `going_bytes` and `going_blobs` would go. `asked` says what stands on the tape, if it was asked.
+    `blobs` and `bytes` count what is still retained, `going_blobs` and `going_bytes` the part that
+    would be deleted. `asked` is the confirmation of `--apply`, else empty.
     """
 
     run: str
@@ -50,64 +50,64 @@ class RetentionPlan:
         return asdict(self)
 
     def lines(self) -> Iterator[str]:
-        """The same for people."""
+        """The plan as text."""
         before = _format_merges(self.keep_merges_before)
         yield (
-            f"run {self.run} at step {self.step}, position {self.position}: keeps {before}, exact "
-            f"from position {self.horizon or 1} on; {self.blobs:,} blobs, {_format_size(self.bytes)}"
+            f"run {self.run} at step {self.step}, position {self.position}: keeps {before}, "
+            f"replayable from position {self.horizon or 1}; {self.blobs:,} blobs, "
+            f"{_format_size(self.bytes)}"
         )
         if self.keep_merges:
             yield (
-                f"to keep {_format_merges(self.keep_merges)}: the next snapshot becomes the horizon once "
-                f"{self.keep_merges} merges stand behind it, and so on, about every "
-                f"{self.keep_merges} merges"
+                f"to keep {_format_merges(self.keep_merges)}: a snapshot becomes the horizon once "
+                f"{self.keep_merges} merges follow it, about every {self.keep_merges} merges"
             )
             yield (
-                f"from what is there now {self.going_blobs:,} blobs would go, "
+                f"{self.going_blobs:,} of the current blobs would be deleted, "
                 f"{_format_size(self.going_bytes)} of {_format_size(self.bytes)}"
             )
             yield (
-                "exact stay: every fact, count and digest from the first on; every merge, model "
-                "and momentum from the horizon on. Older ones cannot be made again"
+                "kept: all events, counts and digests; merges, models and momentum from the "
+                "horizon on. Older ones cannot be recomputed"
             )
         else:
-            yield "to keep everything: no horizon is raised any more; what is gone stays gone"
-        yield self.asked or "nothing was asked: give --apply to ask for it"
+            yield "to keep everything: the horizon stops moving; deleted blobs are not restored"
+        yield self.asked or "dry run: add --apply to apply this setting"
 
 
 async def retain(address: RunAddress, keep_merges: int, apply: bool) -> RetentionPlan:
-    """Tells what would go, and asks the syncer for it if `apply`.
+    """Compute what would be deleted; if `apply`, send the setting to the syncer.
 
-    Raises AskedWrongly for a run that closes, and Trouble when no syncer takes the word up.
+    Applying raises AskedWrongly if the run is closing or closed, Trouble if no syncer records it.
     """
-    async with connect_run(address, SENDER) as visit:
-        state, facts = await _read_run(visit)
-        told = plan_retention(state, facts, keep_merges)
+    async with connect_run(address, SENDER) as connection:
+        state, events = await _read_run(connection)
+        plan = plan_retention(state, events, keep_merges)
         if not apply:
-            return told
+            return plan
         if state.closing is not None:
             raise AskedWrongly(
-                f"run {state.run}: it is {'closed' if state.closed else 'closing'}, and keeps what "
-                "it has. Its prefix in the store can be deleted as a whole, once nobody asks"
+                f"run {state.run} is {'closed' if state.closed else 'closing'}, so its retention "
+                "cannot change. Delete its whole prefix in the store when you no longer need it"
             )
-        word = RetentionAsked(
+        message = RetentionAsked(
             speaker=SENDER, life=random_incarnation(), said=1, keep_merges=keep_merges
         )
         asked = await send_and_wait(
-            visit, word, lambda *fact: _recorded_message(word, *fact), state.position
+            connection, message, lambda *record: _recorded_message(message, *record), state.position
         )
-        return replace(told, asked=asked)
+        return replace(plan, asked=asked)
 
 
 def plan_retention(
-    state: RunState, facts: list[PositionedBlobEvent], keep_merges: int
+    state: RunState, events: list[PositionedBlobEvent], keep_merges: int
 ) -> RetentionPlan:
-    """What these facts' blobs come to; `facts` name all that may go and is not gone yet."""
+    """Count the retained and the deletable blobs of `events`, which must not be deleted yet."""
     needs = RetainedVersions(frozenset(state.offers), state.versions, state.versions)
-    gone = deletable_blobs(
-        state.run, facts, state.position, positions_kept(facts, state.position, needs)
+    deletable = deletable_blobs(
+        state.run, events, state.position, positions_kept(events, state.position, needs)
     )
-    every = deletable_blobs(state.run, facts, state.position, ())
+    retained = deletable_blobs(state.run, events, state.position, ())
     horizon = state.retention.horizon
     return RetentionPlan(
         run=state.run,
@@ -116,30 +116,30 @@ def plan_retention(
         horizon=horizon.position if horizon else 0,
         position=state.position,
         step=state.step,
-        blobs=len(every),
-        bytes=sum(manifest.bytes for _, manifest in every),
-        going_blobs=len(gone) if keep_merges else 0,
-        going_bytes=sum(manifest.bytes for _, manifest in gone) if keep_merges else 0,
+        blobs=len(retained),
+        bytes=sum(manifest.bytes for _, manifest in retained),
+        going_blobs=len(deletable) if keep_merges else 0,
+        going_bytes=sum(manifest.bytes for _, manifest in deletable) if keep_merges else 0,
     )
 
 
-async def _read_run(visit: RunConnection) -> tuple[RunState, list[PositionedBlobEvent]]:
-    """The run as it stands, and the facts whose bytes no horizon let go of."""
-    state, facts = initial_state(visit.opening), []
-    last = await visit.tape.last()
-    async for envelope in read_events(visit.tape, last):
+async def _read_run(connection: RunConnection) -> tuple[RunState, list[PositionedBlobEvent]]:
+    """The current state of the run, and the events whose blobs are still retained."""
+    state, events = initial_state(connection.opening), []
+    last = await connection.tape.last()
+    async for envelope in read_events(connection.tape, last):
         state = fold(state, envelope)
         if has_deletable_blobs(envelope.event):
-            facts.append(PositionedBlobEvent(envelope.position, envelope.event))
+            events.append(PositionedBlobEvent(envelope.position, envelope.event))
     horizon = state.retention.horizon
     if horizon is not None:
         kept = frozenset(horizon.kept)
-        facts = [each for each in facts if each[0] > horizon.position or each[0] in kept]
-    return state, facts
+        events = [each for each in events if each[0] > horizon.position or each[0] in kept]
+    return state, events
 
 
-def _recorded_message(word: RetentionAsked, event: object, position: int) -> str | None:
-    return f"asked: it stands on the tape at position {position}" if event == word else None
+def _recorded_message(message: RetentionAsked, event: object, position: int) -> str | None:
+    return f"applied: recorded on the tape at position {position}" if event == message else None
 
 
 def _format_merges(keep_merges: int) -> str:

@@ -1,7 +1,4 @@
-"""A run found by its address and looked at from outside: its tape, an inbox, its opening.
-
-An address is a run folder, a run.toml or `nats://host:port/run`. Nothing else is guessed.
-"""
+"""Connects a command to a run given as a run folder, a run.toml or `nats://host:port/run`."""
 
 from __future__ import annotations
 
@@ -32,11 +29,10 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class RunAddress:
-    """Where a run's server is, and its name; a run.toml also tells its store.
+    """The server and name of a run, and its store if the address came from a run.toml.
 
     `nats` may name key and CA files in its query: `nats://host:port/run?key=FILE&ca=FILE`.
-
-    `recorded` is the run folder, if it holds a tape file that can be read without the server.
+    `recorded_folder` is the run folder, if it has a tape file that can be read without the server.
     """
 
     nats: str = field(repr=False)
@@ -49,7 +45,7 @@ class RunAddress:
 
 @dataclass(frozen=True, slots=True)
 class RunConnection:
-    """A run as a visitor holds it. `inbox` is that of the visitor's region."""
+    """Open connections to a run. `inbox` belongs to the caller's region."""
 
     opening: Opening
     connection: Connection
@@ -59,20 +55,21 @@ class RunConnection:
     store: BlobStore
 
 
-def resolve_run(place: str, store_endpoint: str | None = None) -> RunAddress:
-    """The address that RUN means; AskedWrongly when it is no place of a run."""
-    if "://" in place:
-        url, run = parse_run_address(place)
+def resolve_run(location: str, store_endpoint: str | None = None) -> RunAddress:
+    """Parse the RUN argument. Raises AskedWrongly if it does not refer to a run."""
+    if "://" in location:
+        url, run = parse_run_address(location)
         return RunAddress(url, run, store_endpoint=store_endpoint)
-    path = Path(place)
+    path = Path(location)
     try:
         toml = path / "run.toml" if path.is_dir() else path
-        is_there = toml.is_file()
+        exists = toml.is_file()
     except OSError:  # a name that no file can have
-        is_there = False
-    if not is_there:
+        exists = False
+    if not exists:
         raise AskedWrongly(
-            f"{strip_credentials(place)}: no run is there; name a run folder, a run.toml or nats://host:port/run"
+            f"{strip_credentials(location)}: no run found; give a run folder, a run.toml or "
+            "nats://host:port/run"
         )
     config = load_config(toml)
     here = config.here
@@ -85,7 +82,7 @@ def resolve_run(place: str, store_endpoint: str | None = None) -> RunAddress:
 
 @asynccontextmanager
 async def connect_run(address: RunAddress, name: str) -> AsyncIterator[RunConnection]:
-    """Connects to a run that is open. Raises ServerUnreachable or StreamMissing, with its name."""
+    """Connect to an open run. Raises ServerUnreachable or StreamMissing."""
     from streams.nats_connection import connect
 
     try:
@@ -94,25 +91,24 @@ async def connect_run(address: RunAddress, name: str) -> AsyncIterator[RunConnec
         if address.recorded_folder is None:
             raise
         raise ServerUnreachable(
-            f"{error}; what was recorded is told by `replay show {address.recorded_folder}`"
+            f"{error}; `replay show {address.recorded_folder}` prints the recorded events"
         ) from None
     try:
         tape = connection.tape(address.run)
         first = await tape.read(0, 1)
         if not first or not isinstance(first[0].event, RunOpened):
             raise StreamMissing(
-                f"run {address.run} at {connection.address} is not opened; "
-                "`decodiloco open` does that"
+                f"run {address.run} at {connection.address} is not open; run `decodiloco open`"
             )
         opened = first[0].event
-        place = address.store or opened.store
-        store = await asyncio.to_thread(open_store, place, address.store_endpoint)
+        location = address.store or opened.store
+        store = await asyncio.to_thread(open_store, location, address.store_endpoint)
         try:
             opening = await _read_opening(store, address, opened)
             region = address.region or opening.run.regions[0]
             inbox = connection.inbox(address.run, region)
-            pulse = connection.heartbeats(address.run)
-            yield RunConnection(opening, connection, tape, inbox, pulse, store)
+            heartbeats = connection.heartbeats(address.run)
+            yield RunConnection(opening, connection, tape, inbox, heartbeats, store)
         finally:
             await asyncio.to_thread(store.close)
     finally:
@@ -120,7 +116,7 @@ async def connect_run(address: RunAddress, name: str) -> AsyncIterator[RunConnec
 
 
 async def read_events(tape: Tape, last: int, after: int = 0) -> AsyncIterator[Envelope]:
-    """The records behind a position, up to another. Raises ChainBroken where one is missing."""
+    """Yield the records at positions `after + 1` to `last`. Raises ChainBroken at a gap."""
     while after < last:
         records = await read_existing(tape, after, min(BATCH_MAX, last - after))
         for envelope in records:
@@ -135,6 +131,6 @@ async def _read_opening(store: BlobStore, address: RunAddress, opened: RunOpened
         if address.store is not None:
             raise
         raise type(error)(
-            f"{error}. {opened.store} is what the tape names; if it is reached another way from "
-            "here, name the run's run.toml instead, or its S3 server with --store-endpoint"
+            f"{error}. The tape gives the store as {opened.store}; if this machine reaches it "
+            "differently, pass the run's run.toml, or the S3 server with --store-endpoint"
         ) from None

@@ -13,8 +13,10 @@ def apply_override(tables: dict[str, Any], setting: str) -> None:
     """Writes `key=value` into nested tables. Raises ConfigInvalid for what is none."""
     path, equals, text = setting.partition("=")
     if not equals or not path:
-        told = strip_credentials(setting)  # an address may have been written where a key is missing
-        raise ConfigInvalid(f"--set {told!r}: write it as key=value, such as outer.lr=0.4")
+        redacted = strip_credentials(
+            setting
+        )  # an address may have been written where a key is missing
+        raise ConfigInvalid(f"--set {redacted!r}: write it as key=value, such as outer.lr=0.4")
     keys = path.split(".")
     if keys[0] not in ("run", "here"):
         keys.insert(0, "run")

@@ -24,11 +24,13 @@ def validation_messages(error: ValidationError, origin: str, root: type[BaseMode
 
     `origin` is where the config came from, `root` the model of its outermost table.
     """
-    told: dict[str, list[str]] = {}
+    by_key: dict[str, list[str]] = {}
     for fault in error.errors(include_url=False):
-        place = sanitize(".".join(_setting_path(fault["loc"], root)))
-        told.setdefault(place, []).append(_message(fault, root))
-    return [f"{origin}: {place}: {', or: '.join(reasons)}" for place, reasons in told.items()]
+        location = sanitize(".".join(_setting_path(fault["loc"], root)))
+        by_key.setdefault(location, []).append(_message(fault, root))
+    return [
+        f"{origin}: {location}: {', or: '.join(reasons)}" for location, reasons in by_key.items()
+    ]
 
 
 def first_difference(ours: BaseModel, theirs: BaseModel) -> str | None:

@@ -1,4 +1,4 @@
-"""The checks of `doctor` that touch the world: this installation, the server, the store."""
+"""The checks of `doctor` that do I/O: installation, NATS server and store."""
 
 from __future__ import annotations
 
@@ -32,23 +32,21 @@ from streams.subjects import heartbeat_subject, inbox_stream, inbox_subject, tap
 
 APPENDS = 5
 PROBE_BYTES_MAX = 64 * 1024 * 1024
-UNREACHABLE_SEQUENCE = (
-    2**53
-)  # no stream ends here: a message that expects it is refused and stored nowhere
+UNREACHABLE_SEQUENCE = 2**53  # a message that expects this sequence is always rejected
 WRONG_LAST_SEQUENCE = 10071
 
 CheckOutcome = tuple[str, dict[str, float]]
 
 
 def describe_installation() -> list[str]:
-    """Versions and the torch build; Trouble when another package took one of our names."""
+    """Package versions. Raises Trouble if another package shadows `streams` or `replay`."""
     home = Path(decodiloco.__file__).parent.parent
     for name in ("streams", "replay"):
         module = importlib.import_module(name)
         if Path(module.__file__ or "").parent.parent != home:
             raise Trouble(
-                f"the package {name} is taken from {module.__file__}, not from {home}: another "
-                "installed package has its name; use a virtual environment of our own"
+                f"the package {name} is imported from {module.__file__}, not from {home}: another "
+                "installed package has the same name; use a separate virtual environment"
             )
     import torch
 
@@ -60,36 +58,38 @@ def describe_installation() -> list[str]:
 
 
 async def check_server(config: Config) -> CheckOutcome:
-    """JetStream, this run's streams and rights, and the round trip of an append."""
+    """Check JetStream and the run's streams and permissions, and time an append."""
     connection = await connect(config.here.nats_endpoint, "doctor")
     try:
         identity = connection.identity
         if identity is None or identity.role == "operator":
             await connection.link.api_request("INFO")
-            told = [f"JetStream answers at {connection.address}"]
+            report = [f"JetStream answers at {connection.address}"]
         else:
-            told = [f"{connection.address} knows us as {identity}"]
+            report = [f"authenticated at {connection.address} as {identity}"]
         run, mirror = config.run, None
         if identity is not None and identity.role == "merger":
             await _check_heartbeats(connection, run.name)
-            told.append("it may hear syncers, and has no more to ask")
+            report.append("may subscribe to syncer heartbeats")
         elif last := await _last_position(connection, run.name):
-            mirror, how = await describe_mirror(connection, run.name)
-            told.append(await _check_run(connection, config, last, mirror is not None) + how)
+            mirror, mirror_text = await describe_mirror(connection, run.name)
+            report.append(
+                await _check_run(connection, config, last, mirror is not None) + mirror_text
+            )
         else:
-            told.append(f"run {run.name} is not open yet: `decodiloco open` does that")
+            report.append(f"run {run.name} is not open yet: run `decodiloco open`")
         times = {"tape_seconds": await _time_scratch_run(connection)}
         trips = await measure_round_trips(connection, run.name, run.regions, mirror)
-        told += [f"{1000 * seconds:.1f} ms to {region}" for region, seconds in trips.items()]
+        report += [f"{1000 * seconds:.1f} ms to {region}" for region, seconds in trips.items()]
         if trips:
             times["link_seconds"] = max(trips.values())
-        return "; ".join(told), times
+        return "; ".join(report), times
     finally:
         await connection.close()
 
 
 def check_store(config: Config) -> CheckOutcome:
-    """One random blob of a delta's size is put, read and put again; it stays in the store."""
+    """Put, read and put again a random blob of a delta's size. The blob stays in the store."""
     store = open_store(config.here.store, config.here.store_endpoint)
     try:
         size = _delta_bytes(config)
@@ -99,12 +99,12 @@ def check_store(config: Config) -> CheckOutcome:
         download = _time_seconds(
             lambda: _check_equal(bytes(store.read(key, 0, size)), payload, key)
         )
-        store.put(key, [payload])  # the same key again is nothing new, and must be allowed
-        told = (
-            f"{store.url}: put, read and put again {size:,} bytes ({_format_rate(size, upload)} up, "
-            f"{_format_rate(size, download)} down); {key} stays there"
+        store.put(key, [payload])  # retries repeat a put, so the store must allow it
+        report = (
+            f"{store.url}: put, read and put again {size:,} bytes ({_format_rate(size, upload)} "
+            f"up, {_format_rate(size, download)} down); {key} stays there"
         )
-        return told, {"upload_seconds": upload, "download_seconds": download}
+        return report, {"upload_seconds": upload, "download_seconds": download}
     finally:
         store.close()
 
@@ -118,9 +118,9 @@ async def _last_position(connection: Connection, run: str) -> int:
 
 
 async def _check_run(connection: Connection, config: Config, last: int, is_mirror: bool) -> str:
-    """Whether this run's streams are fit, and whether we may speak to them."""
+    """Check the configuration of the run's streams and the permission to publish to its inbox."""
     run, region = config.run.name, config.here.region
-    told = f"run {run} is open, its tape ends at {last}"
+    report = f"run {run} is open, its tape ends at {last}"
     identity = connection.identity
     if identity is None or identity.role in ("learner", "syncer", "operator"):
         regions = identity.regions if identity else config.run.regions
@@ -128,27 +128,27 @@ async def _check_run(connection: Connection, config: Config, last: int, is_mirro
             await provision(connection, run, regions)
         await _check_heartbeats(connection, run)
     if identity is None or identity.role in SENDING_ROLES:
-        speaker = identity.id if identity else config.here.id or "doctor"
+        sender = identity.id if identity else config.here.id or "doctor"
         kind = (
             MESSAGES_OF[identity.role][0] if identity and identity.has_own_account else RunClosing
         )
-        subject = inbox_subject(run, region, speaker, kind)
+        subject = inbox_subject(run, region, sender, kind)
         await _check_may_publish(connection, subject, inbox_stream(run, region))
-        told += f"; its inbox {region} may be spoken to"
-    return told
+        report += f"; may publish to inbox {region}"
+    return report
 
 
 async def _check_heartbeats(connection: Connection, run: str) -> None:
-    """Whether heartbeats may be listened to."""
+    """Check the permission to subscribe to heartbeats."""
     link = await connection.link.live_link()
-    pulse = heartbeat_subject(run, "syncer", "doctor-listens")
-    mailbox = await link.subscribe(pulse, 1)
+    subject = heartbeat_subject(run, "syncer", "doctor-listens")
+    mailbox = await link.subscribe(subject, 1)
     await mailbox.take(0.1)
     await link.unsubscribe(mailbox)
 
 
 async def _check_may_publish(connection: Connection, subject: str, stream: str) -> None:
-    """Publishes what the stream must refuse: the refusal shows the right, and nothing is said."""
+    """Prove the permission to publish without storing anything: the stream rejects the message."""
     link = await connection.link.live_link()
     headers = {"Nats-Expected-Last-Sequence": str(UNREACHABLE_SEQUENCE)}
     try:
@@ -161,14 +161,14 @@ async def _check_may_publish(connection: Connection, subject: str, stream: str) 
 
 
 async def _time_scratch_run(connection: Connection) -> float:
-    """Makes a scratch run, appends and reads back a few facts, removes it: the median seconds."""
+    """The median seconds to append an event and read it back, in a temporary run."""
     run = f"doctor-{secrets.token_hex(6)}"
     region = (await connection.link.live_link()).client.domain or "home"
     try:
         await provision(connection, run, [region])
     except PermissionDenied:
         link = await connection.link.live_link()
-        return float(await link.client.rtt(5))  # only who opens runs needs to make streams
+        return float(await link.client.rtt(5))  # only the operator needs to create streams
     try:
         tape = connection.tape(run)
         seconds = []

@@ -1,7 +1,4 @@
-"""What measured times mean for a run: the overlap it needs and the work that overwriting loses.
-
-Pure arithmetic on seconds; it must not know how they were measured.
-"""
+"""Derives from measured transfer times the overlap that a run needs and the work it loses. Pure."""
 
 from __future__ import annotations
 
@@ -12,17 +9,15 @@ from typing import Any
 from decodiloco.config import RunConfig
 from decodiloco.fragments.schedule import pace_steps
 
-LOST_SHARE_NEGLIGIBLE = 0.05  # below, a remedy is not worth telling
+LOST_SHARE_NEGLIGIBLE = 0.05  # below this share, no remedy is suggested
 
 
 @dataclass(frozen=True, slots=True)
 class NetworkNeeds:
-    """The overlap that leaves one step of slack, what the run has, and the share lost.
+    """The overlap that leaves one step of slack, the configured one, and the share of work lost.
 
-    `inner_steps_needed`: the least H with which that overlap fits, and with which each fragment is
-    across before its next turn.
-
-    `carries`: the run keeps what is not merged, so that nothing is lost to overwrite.
+    `inner_steps_needed` is the smallest H that allows this overlap and lets each fragment be
+    transferred before its next round. `keeps_unmerged_work` is `adoption.carry`.
     """
 
     overlap_needed: int
@@ -33,7 +28,7 @@ class NetworkNeeds:
     inner_steps_needed: int = 1
 
     def lines(self) -> list[str]:
-        """For people, with what to do when it does not fit."""
+        """The result as text, with advice if the network is too slow."""
         lines = [
             f"overlap needed: {self.overlap_needed} rounds (at most {self.overlap_max} fit); "
             f"inner_steps (H) needed: {self.inner_steps_needed}",
@@ -57,10 +52,10 @@ class NetworkNeeds:
         line = f"work lost to overwrite: about {100 * self.lost_share:.0f} %"
         if self.lost_share < LOST_SHARE_NEGLIGIBLE:
             return line
-        return f"{line}; adoption.carry = true keeps it, a larger inner_steps (H) makes it less"
+        return f"{line}; adoption.carry = true keeps it, a larger inner_steps (H) reduces it"
 
     def as_json(self) -> dict[str, Any]:
-        """For a machine."""
+        """The fields that --json prints."""
         return {
             "overlap_needed": self.overlap_needed,
             "inner_steps_needed": self.inner_steps_needed,
@@ -69,7 +64,7 @@ class NetworkNeeds:
 
 
 def network_needs(run: RunConfig, upload_seconds: float, download_seconds: float) -> NetworkNeeds:
-    """What a run needs of a network with these times for one fragment's delta and fragment.
+    """What a run needs, given the times to upload one delta and to download one fragment.
 
     slack = overlap * pace * step - (quorum + merge + fetch) >= one step  (paper Eq. 3), with
     quorum = one step (the next boundary) + upload. The share that overwriting loses is the

@@ -1,7 +1,4 @@
-"""The links between a hub and its regions, as `doctor` measures them from where it runs.
-
-Round trips of requests to the JetStream of other domains. Knows nothing of the store.
-"""
+"""Measures round trips between a hub and its regions, with requests to their JetStream domains."""
 
 from __future__ import annotations
 
@@ -17,12 +14,12 @@ REQUESTS = 5
 
 
 async def describe_mirror(connection: Connection, run: str) -> tuple[Mirror | None, str]:
-    """The copy of the tape that this server has in its place, if so, and what to say of it."""
+    """This server's mirror of the tape, if it has one, and a description to append."""
     mirror = await find_mirror(connection, run)
     if mirror is None:
         return None, ""
     return mirror, (
-        f"; it is a copy of the tape of {mirror.domain or 'another server'}, "
+        f"; it is a mirror of the tape of {mirror.domain or 'another server'}, "
         f"{mirror.records_behind} records behind"
     )
 
@@ -30,10 +27,10 @@ async def describe_mirror(connection: Connection, run: str) -> tuple[Mirror | No
 async def measure_round_trips(
     connection: Connection, run: str, regions: Sequence[str], mirror: Mirror | None
 ) -> dict[str, float]:
-    """Median seconds of a request to each region that is elsewhere; from a region, to the hub.
+    """Median seconds of a request from the hub to each other region, or from a region to the hub.
 
-    Empty where the server is in no domain, and for who may not ask: a learner, an evaluator, a
-    viewer and a merger. Raises ServerUnreachable for a region that does not answer.
+    Empty if the server has no domain, or for roles without the permission: learner, evaluator,
+    viewer and merger. Raises ServerUnreachable for a region that does not answer.
     """
     identity = connection.identity
     here = (await connection.link.live_link()).client.domain

@@ -1,7 +1,6 @@
-"""`decodiloco doctor`: what a run needs, tried from this machine, a line a check.
+"""`decodiloco doctor`: runs the checks and prints one line for each, ok or FAILED with a remedy.
 
-Each check ends in ok or FAILED with the next thing to do. It writes to no run: what it tries
-on the server is a scratch run of its own that it removes again, and in the store one blob.
+It writes to no existing tape. It creates and deletes a temporary run, and stores one blob.
 """
 
 from __future__ import annotations
@@ -22,7 +21,7 @@ from streams.errors import Failure
 
 @dataclass(frozen=True, slots=True)
 class CheckResult:
-    """One thing that was tried, how it went, and what to do when it failed."""
+    """The result of one check. If it failed, `message` includes the remedy."""
 
     name: str
     ok: bool
@@ -38,8 +37,8 @@ class DoctorReport:
     needs: NetworkNeeds | None = None
     exit_code: int = 0
 
-    def add_success(self, name: str, told: str) -> None:
-        self.checks.append(CheckResult(name, True, told))
+    def add_success(self, name: str, message: str) -> None:
+        self.checks.append(CheckResult(name, True, message))
 
     def add_failure(self, name: str, failure: Failure) -> None:
         self.checks.append(CheckResult(name, False, str(failure)))
@@ -47,68 +46,68 @@ class DoctorReport:
 
 
 def run_checks(config: Config) -> DoctorReport:
-    """Runs every check; one that fails does not keep the others from being tried."""
-    found = DoctorReport()
-    _run_check(found, "times", lambda: (_describe_times(config.run), {}))
-    _run_check(found, "installation", lambda: ("; ".join(describe_installation()), {}))
-    _run_check(found, "server", lambda: asyncio.run(check_server(config)))
-    _run_check(found, "store", lambda: check_store(config))
-    if {"upload_seconds", "download_seconds", "tape_seconds"} <= found.durations.keys():
-        # A word crosses the link on its way to the syncer, a fact on its way back.
-        said_seconds = (
-            found.durations["tape_seconds"] + found.durations.get("link_seconds", 0.0) / 2
+    """Run every check, also after one has failed."""
+    report = DoctorReport()
+    _run_check(report, "times", lambda: (_describe_times(config.run), {}))
+    _run_check(report, "installation", lambda: ("; ".join(describe_installation()), {}))
+    _run_check(report, "server", lambda: asyncio.run(check_server(config)))
+    _run_check(report, "store", lambda: check_store(config))
+    if {"upload_seconds", "download_seconds", "tape_seconds"} <= report.durations.keys():
+        # A message crosses the link on its way to the syncer, an event on its way back.
+        message_seconds = (
+            report.durations["tape_seconds"] + report.durations.get("link_seconds", 0.0) / 2
         )
-        found.needs = network_needs(
+        report.needs = network_needs(
             config.run,
-            found.durations["upload_seconds"] + said_seconds,
-            found.durations["download_seconds"] + said_seconds,
+            report.durations["upload_seconds"] + message_seconds,
+            report.durations["download_seconds"] + message_seconds,
         )
-    return found
+    return report
 
 
 def _describe_times(run: RunConfig) -> str:
-    """The waits that a run may set, in their order, and what wastes work all the same."""
+    """The configured time-outs, with warnings about valid settings that waste work."""
     times = run.times
-    told = (
+    message = (
         f"heartbeat {times.heartbeat_seconds:g} s, takeover {times.takeover_seconds:g} s, "
         f"lost {times.lost_seconds:g} s, orphan {times.orphan_seconds_max:g} s: in order"
     )
-    return "; but ".join((told, *time_warnings(run)))
+    return "; but ".join((message, *time_warnings(run)))
 
 
-def print_report(found: DoctorReport, as_json: bool) -> int:
-    """Prints an examination; the exit code of the first check that failed, else 0."""
+def print_report(report: DoctorReport, as_json: bool) -> int:
+    """Print the report. Returns the exit code of the first failed check, else 0."""
     if as_json:
-        print(json.dumps(_as_json(found)))
-        return found.exit_code
-    for check in found.checks:
+        print(json.dumps(_as_json(report)))
+        return report.exit_code
+    for check in report.checks:
         print(f"{'ok    ' if check.ok else 'FAILED'}  {check.name}: {check.message}")
-    for name, seconds in found.durations.items():
+    for name, seconds in report.durations.items():
         print(f"        {name.replace('_', ' ')}: {1000 * seconds:.1f} ms")
-    if found.needs is not None:
-        print("\n".join(f"        {line}" for line in found.needs.lines()))
-    return found.exit_code
+    if report.needs is not None:
+        print("\n".join(f"        {line}" for line in report.needs.lines()))
+    return report.exit_code
 
 
 def _run_check(
-    found: DoctorReport, name: str, check: Callable[[], tuple[str, dict[str, float]]]
+    report: DoctorReport, name: str, check: Callable[[], tuple[str, dict[str, float]]]
 ) -> None:
     began_seconds = time.monotonic()
     try:
-        told, times = check()
+        message, times = check()
     except Failure as failure:
-        found.add_failure(name, failure)
+        report.add_failure(name, failure)
         return
-    found.durations.update(times)
-    found.add_success(name, f"{told} ({time.monotonic() - began_seconds:.1f} s)")
+    report.durations.update(times)
+    report.add_success(name, f"{message} ({time.monotonic() - began_seconds:.1f} s)")
 
 
-def _as_json(found: DoctorReport) -> dict[str, Any]:
+def _as_json(report: DoctorReport) -> dict[str, Any]:
     return {
-        "ok": found.exit_code == 0,
+        "ok": report.exit_code == 0,
         "checks": [
-            {"name": check.name, "ok": check.ok, "told": check.message} for check in found.checks
+            {"name": check.name, "ok": check.ok, "told": check.message} for check in report.checks
         ],
-        **found.durations,
-        **(found.needs.as_json() if found.needs else {}),
+        **report.durations,
+        **(report.needs.as_json() if report.needs else {}),
     }

@@ -285,7 +285,6 @@ class LocalCluster:
     async def _stop(self) -> None:
         """Stop learners first, so that a syncer records that they leave, and the recorder last.
 
-
         While the run is closing, syncers stop first, or they would close it without the learners.
         Learners of a closed run exit by themselves. Mergers stop after the syncers, because a
         leader waits for their answers.

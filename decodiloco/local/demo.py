@@ -112,7 +112,7 @@ def run_name(folder: Path) -> str:
     config = existing_config(folder)
     if config is not None:
         return config.run.name
-    valid = [letter if letter.isalnum() and letter.isascii() else "-" for letter in folder.name]
+    valid = [char if char.isalnum() and char.isascii() else "-" for char in folder.name]
     return "".join(valid).lower().strip("-")[:48] or "demo"
 
 
@@ -156,5 +156,4 @@ def print_summary(summary: dict[str, Any], as_json: bool) -> int:
         print("\n".join(f"  {command}" for command in next_commands(summary, _replay_command())))
     if summary["digests_equal"] is False:
         raise Disagreement(f"run {summary['run']}: the learners ended with different models")
-
     return 0

@@ -1,6 +1,6 @@
 """How the demo shows a run: one screen on a terminal, plain lines elsewhere.
 
-Knows the progress report and rich. States are shown in words, never by colour alone.
+Every state is shown as text, never by colour alone.
 """
 
 from __future__ import annotations
@@ -50,9 +50,12 @@ def progress_line(report: StatusReport) -> str:
 
 def versions_text(report: StatusReport) -> str:
     """The version of each fragment; + marks an open round, * one that is being merged."""
-    marks = {each["fragment"]: "+" if each["phase"] == "open" else "*" for each in report["rounds"]}
+    symbols = {
+        each["fragment"]: "+" if each["phase"] == "open" else "*" for each in report["rounds"]
+    }
     return " ".join(
-        f"{version}{marks.get(fragment, '')}" for fragment, version in enumerate(report["versions"])
+        f"{version}{symbols.get(fragment, '')}"
+        for fragment, version in enumerate(report["versions"])
     )
 
 

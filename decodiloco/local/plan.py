@@ -17,9 +17,9 @@ _KILL_PATTERN = re.compile(r"([a-z0-9][a-z0-9-]{0,47})@([0-9]{1,9})")
 
 @dataclass(frozen=True, slots=True)
 class Kill:
-    """A `kill -9` at syncer step `step`. `target` is an id, or
+    """A `kill -9` at syncer step `step`.
 
-    `learner` for the live learner with the last id, or `syncer` for the leading one.
+    `target` is an id, `learner` for the live learner with the last id, or `syncer` for the leader.
     """
 
     target: str

@@ -1,7 +1,4 @@
-"""A run folder: its lock, its run.toml, its summary, and the embedded server that lives in it.
-
-Knows files and the server's process. It must not know rounds, learners or what is shown.
-"""
+"""A run folder: its lock, run.toml, summary and embedded NATS server."""
 
 from __future__ import annotations
 
@@ -26,9 +23,9 @@ LOOPBACK_HOSTS = ("127.0.0.1", "localhost", "::1")
 
 @contextmanager
 def lock_folder(folder: Path) -> Iterator[None]:
-    """Holds a run folder for one start at a time; makes it if it is not there.
+    """Create the run folder if needed, and lock it.
 
-    Raises Trouble for a folder that cannot be written, AskedWrongly when another start holds it.
+    Raises Trouble if it is not writable, AskedWrongly if another process has the lock.
     """
     try:
         (folder / "logs").mkdir(parents=True, exist_ok=True)
@@ -50,18 +47,16 @@ def lock_folder(folder: Path) -> Iterator[None]:
 
 @contextmanager
 def embedded_server(folder: Path, nats_url: str, wanted: bool) -> Iterator[None]:
-    """The server of a run folder, at the address that its run.toml has, if it is `wanted`.
+    """If `wanted`, run the folder's embedded NATS server at `nats_url`.
 
-    Raises AskedWrongly when a demo or up runs in the folder, or another answers there already.
+    Raises AskedWrongly if the folder is locked, or the address is in use or not local.
     """
     if not wanted:
         yield
         return
     if not needs_embedded_server(nats_url):
-        raise AskedWrongly(
-            f"{nats_url} answers, or is no address of this machine: leave out --local"
-        )
-    from streams.nats_server import NatsServer  # a process of its own, where it is needed
+        raise AskedWrongly(f"{nats_url} is in use or is not a local address: omit --local")
+    from streams.nats_server import NatsServer
 
     with lock_folder(folder):
         server = NatsServer.start(folder / "nats", urlsplit(nats_url).port)
@@ -72,38 +67,38 @@ def embedded_server(folder: Path, nats_url: str, wanted: bool) -> Iterator[None]
 
 
 def existing_config(folder: Path) -> Config | None:
-    """The config of the run that is in this folder already."""
+    """The config in the folder's run.toml, if there is one."""
     path = folder / "run.toml"
     return load_config(path) if path.exists() else None
 
 
-def check_same_run(folder: Path, asked: Config) -> None:
-    """Raises ConfigDiffers, with every field that differs, when another run is in the folder."""
-    there = existing_config(folder)
-    if there is None:
+def check_same_run(folder: Path, requested: Config) -> None:
+    """Raise ConfigDiffers, listing the differences, if the folder holds another run."""
+    existing = existing_config(folder)
+    if existing is None:
         return
-    parted = config_differences(there, asked)
-    if parted:
+    differences = config_differences(existing, requested)
+    if differences:
         raise ConfigDiffers(
-            f"folder {folder} holds run {there.run.name} with other settings:\n"
-            + "\n".join(f"  {line}" for line in parted)
-            + "\nask for the same settings to continue it, or choose another folder with --dir"
+            f"folder {folder} holds run {existing.run.name} with other settings:\n"
+            + "\n".join(f"  {line}" for line in differences)
+            + "\nuse the same settings to continue it, or choose another folder with --dir"
         )
 
 
 def write_config(folder: Path, tables: Mapping[str, Any]) -> Config:
-    """Writes run.toml whole or not at all, and reads it back."""
+    """Write run.toml atomically and read it back."""
     write_atomically(folder / "run.toml", to_toml(tables))
     return load_config(folder / "run.toml")
 
 
 def delete_config(folder: Path) -> None:
-    """Takes back the config of a run that could not be opened: the next may be another."""
+    """Delete the config of a run that failed to open, so that the folder can be reused."""
     (folder / "run.toml").unlink(missing_ok=True)
 
 
 def write_summary(folder: Path, summary: Mapping[str, Any]) -> None:
-    """Keeps a finished run's summary: some of it was heard and stands on no tape."""
+    """Store a finished run's summary. Parts of it come from heartbeats and are not on the tape."""
     write_atomically(folder / "summary.json", json.dumps(summary, indent=2) + "\n")
 
 
@@ -118,11 +113,11 @@ def existing_summary(folder: Path) -> dict[str, Any] | None:
 
 def is_reachable(nats_url: str) -> bool:
     """Whether anything listens at a server's address, or at one of several."""
-    return any(_accepts_connections(one) for one in nats_url.split(","))
+    return any(_accepts_connections(url) for url in nats_url.split(","))
 
 
 def needs_embedded_server(nats_url: str) -> bool:
-    """Whether an address is this machine's own and nobody answers there."""
+    """Whether the address is local and no server listens there."""
     return urlsplit(nats_url).hostname in LOOPBACK_HOSTS and not is_reachable(nats_url)
 
 
@@ -137,10 +132,10 @@ def _accepts_connections(nats_url: str) -> bool:
 
 
 def write_atomically(path: Path, text: str) -> None:
-    """Writes a file whole or not at all: somebody may read it at any moment."""
+    """Write a file by renaming, so that a concurrent reader never sees part of it."""
     draft = path.with_name(path.name + ".new")
     try:
         draft.write_text(text, encoding="utf-8")
         draft.replace(path)
     except OSError as error:
-        raise Trouble(f"cannot write {path}: {error.strerror or error}; see to its disk") from None
+        raise Trouble(f"cannot write {path}: {error.strerror or error}; check the disk") from None

@@ -1,7 +1,4 @@
-"""The demo's run settings, in one place, and how they are written into a run folder's run.toml.
-
-Knows what a demo trains. It must not know how processes are started or watched.
-"""
+"""The settings of the demo, and their serialization to a run.toml."""
 
 from __future__ import annotations
 
@@ -11,18 +8,17 @@ from typing import Any
 from decodiloco.config import Config
 
 LEARNERS = 3
-STEPS = 150  # with these a learner makes some 400 inner steps; a killed one some 240
+STEPS = 150  # about 400 inner steps per learner, 240 for one that is killed
 SYNCERS = 2
 TOML_HEADER = "# Written by `decodiloco demo` or `up`. The address of an embedded server changes.\n"
 
 
 def demo_tables(
-    name: str, learners: int, steps: int, data: str | None, places: Mapping[str, str]
+    name: str, learners: int, steps: int, data: str | None, here: Mapping[str, str]
 ) -> dict[str, Any]:
-    """The tables of a demo's run.toml; `places` are the settings of `[here]`.
+    """The tables of a demo's run.toml: a small decoder in six fragments, with H = 12.
 
-    A small decoder, six fragments with a version each twelve inner steps, and outer momentum
-    0.5: a fragment gets too few versions here for 0.9 to pay back.
+    Outer momentum is 0.5, because a fragment gets too few versions here for 0.9 to pay off.
     """
     training: dict[str, Any] = {
         "batch_sequences": 4,
@@ -45,7 +41,7 @@ def demo_tables(
             "model": {"layers": 4, "width": 128, "heads": 4, "context": 64},
             "training": training,
         },
-        "here": dict(places),
+        "here": dict(here),
     }
 
 
@@ -55,20 +51,17 @@ def to_toml(tables: Mapping[str, Any]) -> str:
 
 
 def explicit_settings(config: Config) -> dict[str, Any]:
-    """What a config's author wrote, without defaults: what a run folder's run.toml holds."""
+    """The settings that were given explicitly, without defaults."""
     return _without_none(config.model_dump(mode="json", exclude_unset=True))
 
 
-def config_differences(there: Config, asked: Config) -> list[str]:
-    """Settings in which two configs of one run part, one a line; where things lie is not one.
-
-    The store is compared too: a run's bytes are in one place.
-    """
-    old = dict(_flat(there.run.model_dump(mode="json"), "run"))
-    new = dict(_flat(asked.run.model_dump(mode="json"), "run"))
-    old["here.store"], new["here.store"] = there.here.store, asked.here.store
+def config_differences(existing: Config, requested: Config) -> list[str]:
+    """One line for each setting that differs. Of `[here]`, only the store is compared."""
+    old = dict(_flat(existing.run.model_dump(mode="json"), "run"))
+    new = dict(_flat(requested.run.model_dump(mode="json"), "run"))
+    old["here.store"], new["here.store"] = existing.here.store, requested.here.store
     return [
-        f"{key}: {old.get(key)!r} there, {new.get(key)!r} asked"
+        f"{key}: {old.get(key)!r} in the folder, {new.get(key)!r} requested"
         for key in sorted(old.keys() | new.keys())
         if old.get(key) != new.get(key)
     ]
@@ -91,14 +84,14 @@ def _literal(value: Any) -> str:
     if isinstance(value, int | float):
         return repr(value)
     if isinstance(value, str):
-        return '"' + "".join(_escape(letter) for letter in value) + '"'
+        return '"' + "".join(_escape(char) for char in value) + '"'
     return "[" + ", ".join(_literal(item) for item in value) + "]"
 
 
-def _escape(letter: str) -> str:
-    if letter in '"\\':
-        return "\\" + letter
-    return letter if letter.isprintable() else f"\\U{ord(letter):08x}"
+def _escape(char: str) -> str:
+    if char in '"\\':
+        return "\\" + char
+    return char if char.isprintable() else f"\\U{ord(char):08x}"
 
 
 def _flat(table: Mapping[str, Any], path: str) -> Iterator[tuple[str, Any]]:

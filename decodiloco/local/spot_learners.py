@@ -1,8 +1,4 @@
-"""Learners on machines that come and go, as a trace of spot machines or a schedule says.
-
-Knows roles and moments. How a role is started and told to leave is handed in; it must not know
-processes, nor the run.
-"""
+"""Starts and stops spot learners as a trace prescribes, through callbacks."""
 
 from __future__ import annotations
 
@@ -18,39 +14,41 @@ ProcessAction = Callable[[ProcessSpec], Coroutine[Any, Any, None]]
 
 
 async def run_spot_learners(
-    there: Availability,
-    roles: Sequence[ProcessSpec],
-    come: ProcessAction,
-    go: ProcessAction,
+    availability: Availability,
+    processes: Sequence[ProcessSpec],
+    start: ProcessAction,
+    stop: ProcessAction,
     begun_seconds: float,
 ) -> None:
-    """Lets each role come and go as the availability says; ends only if nobody ever has to go.
+    """Start and stop one process per slot. Returns only if the trace never stops a learner.
 
-    One role a seat. `come` lasts as long as the role runs; `go` ends when the role has ended.
-    Second 0 of the trace is the moment `begun_seconds` on the loop's clock.
+    `start` runs as long as the process does; `stop` returns when the process has exited.
+    `begun_seconds` is second 0 of the trace on the event loop's clock.
     """
-    assert len(roles) == there.learners_max
+    assert len(processes) == availability.learners_max
     async with asyncio.TaskGroup() as group:
-        for seat, role in enumerate(roles):
-            group.create_task(_run_slot(role, there.presence(seat), come, go, begun_seconds))
+        for slot, process in enumerate(processes):
+            group.create_task(
+                _run_slot(process, availability.presence(slot), start, stop, begun_seconds)
+            )
 
 
 async def _run_slot(
-    role: ProcessSpec,
-    stays: Iterator[tuple[float, float]],
-    come: ProcessAction,
-    go: ProcessAction,
+    process: ProcessSpec,
+    periods: Iterator[tuple[float, float]],
+    start: ProcessAction,
+    stop: ProcessAction,
     begun_seconds: float,
 ) -> None:
-    """One seat. A stay that is over before the last one has ended is left out."""
+    """Run one slot. Skips a period that ends before the previous process has exited."""
     clock = asyncio.get_running_loop().time
-    for begin, end in stays:
+    for begin, end in periods:
         await asyncio.sleep(begun_seconds + begin - clock())
         left_seconds = begun_seconds + end - clock()
         if left_seconds <= 0:
             continue
         async with asyncio.TaskGroup() as group:
-            group.create_task(come(role))
+            group.create_task(start(process))
             if not math.isinf(end):
                 await asyncio.sleep(left_seconds)
-                await go(role)
+                await stop(process)

@@ -1,4 +1,4 @@
-"""The summary of a finished run: as plain values for `--json`, and in words. Pure."""
+"""The summary of a finished run: as plain values for `--json`, and as text. Pure."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def summarize(progress: RunProgress, folder: str) -> dict[str, Any]:
 
 
 def summary_lines(summary: Mapping[str, Any]) -> list[str]:
-    """The summary in words."""
+    """The summary as text."""
     steps = ", ".join(f"{id_} {count}" for id_, count in summary["learner_steps"].items())
     lines = [
         f"{summary['learners']} learners trained {summary['tokens']:,} tokens in "
