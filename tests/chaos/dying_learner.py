@@ -8,7 +8,7 @@ from __future__ import annotations
 import os
 import signal
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -85,16 +85,13 @@ def mid_adoption() -> None:
 def mid_checkpoint() -> None:
     """A checkpoint is partly written."""
 
-    def half(_original: Any, path: Path, views: Sequence[memoryview], _size: int) -> None:
-        path.with_name(f".half-{os.getpid()}").write_bytes(bytes(views[0])[:9])
-
     original = local._write
 
-    def patched(path: Path, views: Sequence[memoryview], size_bytes: int) -> int:
+    def patched(path: Path, body: Any) -> int:
         if "/checkpoint/" in str(path):
-            half(original, path, views, size_bytes)
+            path.with_name(f".half-{os.getpid()}").write_bytes(bytes(next(iter(body)))[:9])
             die()
-        return original(path, views, size_bytes)
+        return original(path, body)
 
     local._write = patched
 

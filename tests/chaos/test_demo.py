@@ -72,12 +72,12 @@ async def test_a_demo_that_is_stopped_leaves_nothing_running_and_is_continued(tm
     out, err = tmp_path / "out", tmp_path / "err"
     first = ForkedProcess("decodiloco.cli", *demo_arguments(folder), *CALM, stdout=out, stderr=err)
     try:
-        await until(lambda: "validation loss" in err.read_text(), "training has started", 200)
+        await until(lambda: "held-out loss" in err.read_text(), "training has started", 200)
         running = supervised_pids(folder).values()
     finally:
         first.terminate()
     assert (first.wait(120), out.read_text()) == (130, "")
-    assert "the same command continues the run" in err.read_text()
+    assert "run the same command to continue" in err.read_text()
     assert not [pid for pid in running if psutil.pid_exists(pid)]
 
     done = demo(folder, *CALM)

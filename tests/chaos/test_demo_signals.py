@@ -107,9 +107,9 @@ class DemoTerminal:
 def test_a_demo_stopped_at_every_stage_leaves_nothing_and_is_continued(tmp_path):
     folder = tmp_path / "demo"
     stages = (
-        ("nats-server answers", "the opener runs"),
+        ("nats-server is ready", "the opener runs"),
         ("leads (fence", "syncers are there, learners are not"),
-        ("validation loss", "it trains"),
+        ("held-out loss", "it trains"),
         ("the run is closing", "it closes"),
     )
     stops = (
@@ -130,7 +130,7 @@ def test_a_demo_stopped_at_every_stage_leaves_nothing_and_is_continued(tmp_path)
         assert "Traceback" not in terminal.text, terminal.text
         assert code == 130, (stage, terminal.text)
         if "stopping everything" in terminal.text:  # a closed terminal shows nothing
-            assert "the same command continues the run" in terminal.text
+            assert "run the same command to continue" in terminal.text
 
     terminal = DemoTerminal(folder)
     try:
@@ -139,7 +139,7 @@ def test_a_demo_stopped_at_every_stage_leaves_nothing_and_is_continued(tmp_path)
     finally:
         terminal.stop()
     # Learners that were stopped while the run was closing come back before it is closed.
-    assert "all learners hold the same model at the end" in terminal.text, terminal.text
+    assert "all learners ended with the same model" in terminal.text, terminal.text
     assert "left before the end: " not in terminal.text, terminal.text
     assert processes_of(folder) == []
 

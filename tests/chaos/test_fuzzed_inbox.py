@@ -69,17 +69,17 @@ async def test_a_cluster_keeps_training_through_fuzzed_messages(tmp_path, full_s
 async def send_all(follower: RunObserver, count: int) -> Counter[str]:
     """Publishes mutated messages and counts them by decoded kind."""
     outcomes: Counter[str] = Counter()
-    wire = follower.backends.connections[0].wire
+    wire = follower.backends.connections[0].link
     for number in range(count):
         bender = Bender(f"{SEED} live {number}")
-        sender = bender.rng.choice(SENDERS)
-        payload = bent(bender, bender.rng.choice(sound_words()).payload)
+        sender = bender.chance.choice(SENDERS)
+        payload = bent(bender, bender.chance.choice(sound_words()).payload)
         message = try_decode(payload)
         if message is not None and message.kind in ENDING:
             payload, message = b"\xc1" + payload, None
         outcomes["unreadable" if message is None else message.kind] += 1
-        kind = bender.rng.choice(KINDS)
-        link = await wire.link()
+        kind = bender.chance.choice(KINDS)
+        link = await wire.live_link()
         await link.publish(Message(f"in.tiny.home.{sender}.{kind}", payload))
         await link.publish(Message(f"pulse.tiny.learner.{sender}", payload))
         if number % 100 == 0:

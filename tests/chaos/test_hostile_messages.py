@@ -136,7 +136,7 @@ async def a_clone(cluster: ForkedCluster, follower: RunObserver) -> None:
     before = follower.state.learners["b"].incarnation
     cluster.start("learner", "b", "clone of b")
     assert await cluster.ended("b") == 3
-    assert "a newer life of learner b joined" in cluster.log("b")
+    assert "a newer incarnation of learner b joined" in cluster.log("b")
     assert follower.state.learners["b"].incarnation > before
     await follower.merges(2)
 
@@ -260,10 +260,10 @@ async def flood(follower: RunObserver, heartbeats) -> None:
     """A burst of messages must not delay the leader's heartbeats enough to cause a takeover."""
     fences = len(follower.events_of(SyncerTookOver))
     at, began = len(follower.tape), time.monotonic()
-    wire = follower.backends.connections[0].wire
+    wire = follower.backends.connections[0].link
     costly = encode_event(joined("flood", versions=tuple(range(256))))
     for number in range(FLOOD):
-        link = await wire.link()
+        link = await wire.live_link()
         payload = costly[:-1] + bytes([number % 128])
         await link.publish(Message(f"in.tiny.home.flood.{number}", payload))
     await until(lambda: counted(follower, "flood") == FLOOD, "the flood is counted", 90)

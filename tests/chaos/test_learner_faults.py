@@ -85,12 +85,12 @@ async def test_a_preempted_learner_exits_in_time_with_or_without_a_server(tmp_pa
 
         cluster.start("learner", "b", "b again")
         await cluster.expect_exit("b", code=3)
-        assert "a newer life of learner b joined at position" in cluster.log("b")
+        assert "a newer incarnation of learner b joined at position" in cluster.log("b")
         await wait_for_offers(follower, "b")
 
         cluster.server.kill()
         assert await preempt(cluster, "c") == 3
-        assert "stopped (preempted), but no inbox took its farewell" in cluster.log("c")
+        assert "stopped (preempted), but could not deliver" in cluster.log("c")
         # Two signals in quick succession may be delivered as one, so keep sending.
         last = cluster.processes["d"]
         await until(lambda: last.terminate() or last.poll() is not None, "d exits")

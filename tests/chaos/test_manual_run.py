@@ -56,7 +56,7 @@ async def test_a_manual_run_is_opened_taken_over_closed_and_verified(cluster):
     status = decodiloco("status", config)
     assert status.returncode == 0
     assert "nobody leads; start one" in status.stdout
-    assert "2 learners have joined; 0 have" in status.stdout
+    assert "waiting for learners: 0 of 2 have joined" in status.stdout
 
     cluster.start("learner", "a")
     await cluster.wait_for_log("a", "waits for the syncer")
@@ -119,7 +119,7 @@ async def test_a_newer_incarnation_of_a_learner_ends_the_older_one(cluster):
         cluster.start("learner", "a", name)
         await cluster.wait_for_log(name, '"training"')
     await cluster.expect_exit("older", code=3)
-    assert "a newer life of learner a joined at position" in cluster.log("older")
+    assert "a newer incarnation of learner a joined at position" in cluster.log("older")
     cluster.processes["newer"].terminate()
     await cluster.expect_exit("newer")
     assert "the same command joins again" in cluster.log("newer")

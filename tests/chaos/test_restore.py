@@ -18,7 +18,7 @@ from tests.chaos.cluster import (
 from tests.support.forked import decodiloco, replay
 from tests.support.process_cluster import until
 
-STEPS = 40
+STEPS = 60
 
 pytestmark = pytest.mark.long
 
@@ -79,7 +79,7 @@ async def test_a_run_whose_servers_are_lost_continues_from_its_archive(run, tmp_
     assert (tmp_path / "run.before-1.tape").read_bytes() == b"a recording"
     assert run.verified()["ok"] is True
     again = decodiloco("restore", "--config", run.config_path)
-    assert_error(again, 3, f"has a tape of {len(kept)} facts")
+    assert_error(again, 3, f"has a tape of {len(kept)} events")
 
     (tmp_path / "exported.tape").unlink()
     start_with_archive(run)
@@ -101,7 +101,7 @@ async def test_surviving_learners_detect_a_restore_and_nothing_is_counted_twice(
 
     done = decodiloco("restore", "--config", run.config_path)
     assert done.returncode == 0, done.stderr
-    assert f"lost with the servers: every fact after position {last}." in done.stdout
+    assert f"lost with the servers: every event after position {last}." in done.stdout
     run.start("syncer", "one")
     for learner in "ab":
         assert await run.ended(learner) in (1, 3), run.log(learner)

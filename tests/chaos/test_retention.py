@@ -133,7 +133,7 @@ def test_states_are_available_everywhere_and_models_down_to_the_horizon(swept, t
     beyond = replay("state", swept, "--at", at // 2, "-o", model)
 
     assert beyond.returncode == 3
-    assert f"beyond the horizon: bytes up to position {at} were let go of" in beyond.stderr
+    assert f"beyond the horizon: blobs up to position {at} were deleted" in beyond.stderr
     assert f"Ask for position {at} or later" in beyond.stderr
     assert beyond.stderr.count("\n") == 1
 
@@ -141,7 +141,7 @@ def test_states_are_available_everywhere_and_models_down_to_the_horizon(swept, t
 def test_a_swept_tape_is_shown_and_compared_with_a_copy(swept, tmp_path):
     shown = replay("show", swept)
     assert shown.returncode == 0
-    for text in ("horizon raised to position", "swept below position", "asked to keep at least 6"):
+    for text in ("horizon raised to position", "deleted below position", "asked to keep at least 6"):
         assert text in shown.stdout
     copy = Path(shutil.copytree(swept / "store", tmp_path / "store")).as_uri()
     tape = swept / "run.tape"

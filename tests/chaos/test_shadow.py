@@ -50,7 +50,7 @@ async def test_killing_a_syncer_a_learner_and_the_server_raises_no_alarm(tmp_pat
         cluster.kill("a", follower.state.leader)
         await follower.merges(8)
         cluster.server.kill()
-        await until(lambda: "waits for the server" in shadow.stderr(), "the outage is reported")
+        await until(lambda: "waiting for the server" in shadow.stderr(), "the outage is reported")
         await cluster.restart_server()
         cluster.start("learner", "a")
         await follower.merges(8)

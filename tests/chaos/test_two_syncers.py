@@ -119,7 +119,7 @@ async def pause_leaders(
         changes += 1
         name, position = await unless_failed(learners, next_merge(backends, position))
         syncers.processes[paused].send_signal(signal.SIGCONT)
-    message = RunClosing(speaker="operator", life=1, logs=1, reason="asked")
+    message = RunClosing(speaker="operator", life=1, said=1, reason="asked")
     await backends.inboxes["home"].send(message)
     await asyncio.wait_for(learners, 60)
     for process in syncers.processes.values():

@@ -77,7 +77,7 @@ class RunObserver:
                     if thing is not None:
                         return thing
                 async with self._news:
-                    while len(self.tape) == at:
+                    while len(self.tape) <= at:
                         await self._news.wait()
 
     async def wait_for(self, kind: type, after: int = 0, seconds=60.0, **fields) -> Envelope:

@@ -58,7 +58,7 @@ def table(alone: TrialResult, found: Sequence[TrialResult]) -> list[str]:
         mean = f"{len(starts)} of {sum(starts) / len(starts):.1f} s" if starts else "-"
         worst = f"{len(each.left_seconds)}, {max(each.left_seconds):.1f} s" if starts else "-"
         lines.append(
-            f"+{100 * each.extra // each.args.base} % | {each.seconds:.1f} | {relative:.3f} | "
+            f"+{100 * each.extra // each.options.base} % | {each.seconds:.1f} | {relative:.3f} | "
             f"{each.ideal:.3f} | {relative / each.ideal:.3f} | {each.with_starts:.3f} | "
             f"{mean} | {worst} | {100 * each.stepping_share:.2f} %"
         )

@@ -114,7 +114,7 @@ class SoakCluster:
         await asyncio.to_thread(servers.start_nats)
 
     def heal_store(self) -> None:
-        self.proxy.hardship, self.proxy.refusal = unharmed, let_through
+        self.proxy.fault, self.proxy.refusal = unharmed, let_through
 
     def _process(self, module: str, id_: str, slot: str) -> list[str]:
         return [

@@ -207,7 +207,7 @@ class FaultInjector:
         refusal: Refusal | None = None,
     ) -> None:
         proxy = self._cluster.proxy
-        proxy.hardship = response_fault or proxy.hardship
+        proxy.fault = response_fault or proxy.fault
         proxy.refusal = refusal or proxy.refusal
         try:
             await asyncio.sleep(fault.seconds)
@@ -228,7 +228,7 @@ class FaultInjector:
                 store.put(key, [bytes(held)])
             corrupted.append(key)
 
-        self._cluster.proxy.hardship = network_faults.tampering(corrupt, DELTAS_MAX)
+        self._cluster.proxy.fault = network_faults.tampering(corrupt, DELTAS_MAX)
         try:
             await asyncio.sleep(fault.seconds)
             await self._cluster.watcher.until(lambda: bool(corrupted), ENTER_SECONDS_MAX)
