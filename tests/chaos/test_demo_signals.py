@@ -110,7 +110,7 @@ def test_a_demo_stopped_at_every_stage_leaves_nothing_and_is_continued(tmp_path)
         ("nats-server is ready", "the opener runs"),
         ("leads (fence", "syncers are there, learners are not"),
         ("held-out loss", "it trains"),
-        ("the run is closing", "it closes"),
+        ("run closing (", "it closes"),
     )
     stops = (
         lambda terminal: terminal.press("\x03"),
@@ -129,7 +129,7 @@ def test_a_demo_stopped_at_every_stage_leaves_nothing_and_is_continued(tmp_path)
         assert processes_of(folder) == [], stage
         assert "Traceback" not in terminal.text, terminal.text
         assert code == 130, (stage, terminal.text)
-        if "stopping everything" in terminal.text:  # a closed terminal shows nothing
+        if "stopping all processes" in terminal.text:  # a closed terminal shows nothing
             assert "run the same command to continue" in terminal.text
 
     terminal = DemoTerminal(folder)

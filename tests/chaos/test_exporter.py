@@ -44,7 +44,7 @@ class ExporterProcess:
     def _address(self) -> str | None:
         for line in self._log.read_text(encoding="utf-8").splitlines():
             entry = json.loads(line)
-            if entry.get("event") == "serves metrics":
+            if entry.get("event") == "serving metrics":
                 return str(entry["at"])
         return None
 

@@ -103,17 +103,17 @@ def long_zeros(path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("spoil", "exit_code", "expected"),
+    ("damage", "exit_code", "expected"),
     [
         (no_file, 2, "there is no such file or folder"),
-        (empty, 1, "does not begin as a tape file does"),
+        (empty, 1, "does not start with a tape file header"),
         (folder, 2, "neither run.toml nor run.tape"),
         (pipe, 2, "neither a file nor a folder"),
         (loop, 2, "symbolic links"),
-        (cut_in_its_magic, 1, "does not begin as a tape file does"),
+        (cut_in_its_magic, 1, "does not start with a tape file header"),
         (cut_in_its_header, 1, "the header"),
         (long_header, 1, "the header"),
-        (long_record, 1, "2147483648 bytes, which none has"),
+        (long_record, 1, "2147483648 bytes is above the limit"),
         (long_zeros, 1, "the seal"),
     ],
 )
@@ -133,7 +133,7 @@ def test_symlinks_to_a_tape_or_run_are_followed(run, tmp_path):
         check_output(replay("verify", source), 0, "agreed")
 
 
-@pytest.mark.parametrize("spoil", [no_file, empty, folder, pipe, loop])
+@pytest.mark.parametrize("damage", [no_file, empty, folder, pipe, loop])
 @pytest.mark.parametrize("blob", ["opening", "global/f0"])
 def test_a_damaged_blob_is_named(run, blob, damage):
     path = next(

@@ -122,7 +122,7 @@ def test_a_swept_run_is_verified_above_its_horizon_and_counted_below(swept, tape
     assert found["horizon"] == horizon.position > 0
     assert found["merges_checked"] == len(above) >= 6
     assert found["invariants"]["horizon keeps what is needed"] > 10
-    assert "its bytes were let go of" in proof.stdout
+    assert "their blobs were deleted" in proof.stdout
 
 
 def test_states_are_available_everywhere_and_models_down_to_the_horizon(swept, tape, tmp_path):
@@ -141,7 +141,7 @@ def test_states_are_available_everywhere_and_models_down_to_the_horizon(swept, t
 def test_a_swept_tape_is_shown_and_compared_with_a_copy(swept, tmp_path):
     shown = replay("show", swept)
     assert shown.returncode == 0
-    for text in ("horizon raised to position", "deleted below position", "asked to keep at least 6"):
+    for text in ("horizon raised to position", "deleted below position", "keep at least 6"):
         assert text in shown.stdout
     copy = Path(shutil.copytree(swept / "store", tmp_path / "store")).as_uri()
     tape = swept / "run.tape"
