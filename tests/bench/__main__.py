@@ -1,6 +1,6 @@
-"""`make bench`: one line a figure, and all of them as JSON. Compare only what one run has taken.
+"""`make bench`: prints one line per figure and writes all as JSON. Compare within one run only.
 
-python -m tests.bench [--quick] [--room merge --room record] [--json bench.json]
+python -m tests.bench [--quick] [--suite merge --suite record] [--json bench.json]
 """
 
 from __future__ import annotations
@@ -32,9 +32,9 @@ from tests.bench import (
 )
 from tests.bench.figures import Figure
 
-Room = Callable[[bool], Iterator[Figure]]
+Suite = Callable[[bool], Iterator[Figure]]
 
-ROOMS: dict[str, Room] = {
+SUITES: dict[str, Suite] = {
     "record": bench_record.figures,
     "replay": bench_replay.figures,
     "load": bench_load.figures,
@@ -47,32 +47,30 @@ ROOMS: dict[str, Room] = {
     "torchft": bench_torchft.figures,
     "hivemind": bench_hivemind.figures,
 }
-"""Each gives its figures; told to be quick, a part of them."""
+"""Each yields its figures, or a subset if its argument `quick` is true."""
 
 
 def main() -> None:
-    """Takes and prints the figures of the rooms."""
-    asked = _asked()
+    options = _parse_options()
     begun = time.monotonic()
-    taken: list[Figure] = []
-    for room in asked.room or ROOMS:
-        for figure in ROOMS[room](asked.quick):
+    results: list[Figure] = []
+    for suite in options.suite or SUITES:
+        for figure in SUITES[suite](options.quick):
             print(figure, flush=True)
-            taken.append(figure)
+            results.append(figure)
     seconds = time.monotonic() - begun
-    missed = [figure.name for figure in taken if figure.met is False]
-    print(f"{len(taken)} figures in {seconds:.0f} s; {len(missed)} targets missed")
-    told = {
+    missed = [figure.name for figure in results if figure.met is False]
+    print(f"{len(results)} figures in {seconds:.0f} s; {len(missed)} targets missed")
+    report = {
         "command": ["python", "-m", "tests.bench", *sys.argv[1:]],
         "machine": machine(),
         "seconds": round(seconds, 1),
-        "figures": [figure.as_json() for figure in taken],
+        "figures": [figure.as_json() for figure in results],
     }
-    asked.json.write_text(json.dumps(told, indent=1) + "\n")
+    options.json.write_text(json.dumps(report, indent=1) + "\n")
 
 
 def machine() -> dict[str, Any]:
-    """What the figures were taken on."""
     return {
         "processor": _processor(),
         "cores": psutil.cpu_count(),
@@ -85,17 +83,19 @@ def machine() -> dict[str, Any]:
 
 
 def _processor() -> str:
-    """The processor's name, where the system tells it."""
-    told = Path("/proc/cpuinfo")
-    lines = told.read_text().splitlines() if told.exists() else []
+    cpuinfo = Path("/proc/cpuinfo")
+    lines = cpuinfo.read_text().splitlines() if cpuinfo.exists() else []
     names = [line.partition(":")[2].strip() for line in lines if line.startswith("model name")]
     return names[0] if names else platform.processor() or platform.machine()
 
 
-def _asked() -> argparse.Namespace:
+def _parse_options() -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="python -m tests.bench", description=__doc__)
-    parser.add_argument("--quick", action="store_true", help="a part, in under 3 minutes")
-    parser.add_argument("--room", action="append", choices=ROOMS, help="only this; may be repeated")
+    parser.add_argument("--quick", action="store_true", help="a subset, in under 3 minutes")
+    parser.add_argument("--suite", action="append", choices=SUITES, help="only this; repeatable")
+    parser.add_argument(
+        "--room", dest="suite", action="append", choices=SUITES, help=argparse.SUPPRESS
+    )
     parser.add_argument("--json", type=Path, default=Path("bench.json"), help="where to write")
     return parser.parse_args()
 

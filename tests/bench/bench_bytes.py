@@ -2,7 +2,7 @@
 
 Two learners of the built-in decoder, H = 24, P = 12. All-reduce data parallelism among M learners
 sends 2 (M - 1) / M gradients a step (a ring), and receives as many. Counts do not depend on the
-machine. `python -m tests.bench.bench_bytes` also says what a region's line must carry for them.
+machine. `python -m tests.bench.bench_bytes` also prints the bandwidth needed between regions.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ WIDTH = 256
 
 
 @dataclass(frozen=True, slots=True)
-class Bytes:
+class BytesPerStep:
     """Bytes for each parameter and inner step of one learner."""
 
     deltas: float
@@ -40,8 +40,8 @@ def all_reduced(learners: int, gradients: str) -> float:
     return 2 * (learners - 1) / learners * GRADIENT_BYTES[gradients]
 
 
-def counted(codec: str, learners: int = 2) -> Bytes:
-    """From the manifests of what one of the learners stored and adopted, headers and all."""
+def counted(codec: str, learners: int = 2) -> BytesPerStep:
+    """From the manifests of what one of the learners stored and adopted, including headers."""
     settings = small_run(
         fragments=FRAGMENTS,
         inner_steps=INNER_STEPS,
@@ -54,50 +54,46 @@ def counted(codec: str, learners: int = 2) -> Bytes:
     for number in range(learners):
         run.begin(string.ascii_lowercase[number])
     run.go(ROUNDS)
-    events = [one.event for one in run.tape]
     merged = {
-        (one.fragment, one.version): one.parameters.bytes
-        for one in events
-        if isinstance(one, FragmentMerged)
+        (merge.fragment, merge.version): merge.parameters.bytes
+        for merge in run.events_of(FragmentMerged)
     }
-    offers = [one for one in events if isinstance(one, DeltaOffered) and one.learner == "a"]
-    adopted = [(each.fragment, each.version) for one in offers for each in one.adopted]
+    offers = [offer for offer in run.events_of(DeltaOffered) if offer.learner == "a"]
+    adopted = [(each.fragment, each.version) for offer in offers for each in offer.adopted]
     stored = [
-        one.manifest.bytes
-        for one in events
-        if isinstance(one, CheckpointStored) and one.learner == "a"
+        each.manifest.bytes for each in run.events_of(CheckpointStored) if each.learner == "a"
     ]
     steps = run.pupils["a"].core.state.learner_step
     elements = sum(tensor.elements for tensor in run.opening.layout.tensors)
     each = elements * steps
-    return Bytes(
-        sum(one.manifest.bytes for one in offers) / each,
-        sum(merged[one] for one in adopted) / each,
+    return BytesPerStep(
+        sum(offer.manifest.bytes for offer in offers) / each,
+        sum(merged[version] for version in adopted) / each,
         sum(stored) / each,
     )
 
 
-def table(counts: Mapping[str, Bytes]) -> Iterator[str]:
-    """As it stands in `docs/explanation/performance.md`; counts by codec."""
+def table(counts: Mapping[str, BytesPerStep]) -> Iterator[str]:
+    """The table in `docs/explanation/performance.md`, from counts by codec."""
     yield (
         "| deltas in | deltas | fragments | checkpoints | less sent than all-reduce of bf16, "
         "of fp32 | with fragments, both ways | with checkpoints, too |"
     )
     yield "|" + "---|" * 7
     reduced, wide = (all_reduced(LEARNERS, kind) for kind in GRADIENT_BYTES)
-    for codec, one in counts.items():
-        both = one.deltas + one.fragments
+    for codec, count in counts.items():
+        both = count.deltas + count.fragments
         yield (
-            f"| {codec} | {one.deltas:.4f} | {one.fragments:.4f} | {one.checkpoints:.4f} "
-            f"| {reduced / one.deltas:.0f} x, {wide / one.deltas:.0f} x "
+            f"| {codec} | {count.deltas:.4f} | {count.fragments:.4f} | {count.checkpoints:.4f} "
+            f"| {reduced / count.deltas:.0f} x, {wide / count.deltas:.0f} x "
             f"| {2 * reduced / both:.0f} x, {2 * wide / both:.0f} x "
-            f"| {2 * reduced / (both + one.checkpoints):.1f} x, "
-            f"{2 * wide / (both + one.checkpoints):.1f} x |"
+            f"| {2 * reduced / (both + count.checkpoints):.1f} x, "
+            f"{2 * wide / (both + count.checkpoints):.1f} x |"
         )
 
 
-def methods(counts: Mapping[str, Bytes], parameters: float) -> list[Traffic]:
-    """What crosses a region's line: of two others, and of ours with two learners in the region."""
+def methods(counts: Mapping[str, BytesPerStep], parameters: float) -> list[Traffic]:
+    """The traffic between regions of two baselines, and of two decodiloco learners per region."""
     bf16, int4 = counts["bf16"], counts["int4"]
     ours_of = {
         "in: fragments": REGION_LEARNERS * bf16.fragments,
@@ -109,12 +105,12 @@ def methods(counts: Mapping[str, Bytes], parameters: float) -> list[Traffic]:
     return [
         gradients_reduced(parameters),
         *(streamed(parameters, bits, FRAGMENTS, INNER_STEPS) for bits in (16, 4)),
-        *(ours(f"ours, {name}", parameters * each) for name, each in ours_of.items()),
+        *(ours(f"decodiloco, {name}", parameters * each) for name, each in ours_of.items()),
     ]
 
 
 def figures(quick: bool) -> Iterator[Figure]:
-    """How many times less deltas send than an all-reduce of bf16 gradients; quick: of bf16."""
+    """The bytes of an all-reduce of bf16 gradients divided by those of the deltas."""
     reduced = all_reduced(LEARNERS, "bf16")
     for codec, times in {"bf16": 40, "int4": 150}.items():
         if quick and codec != "bf16":

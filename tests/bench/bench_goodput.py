@@ -1,4 +1,4 @@
-"""How fast millions of chips are simulated: failures a second, and days of a cluster a second."""
+"""The speed of the goodput simulation, in failures and merges per second."""
 
 from __future__ import annotations
 
@@ -15,13 +15,16 @@ DAYS = 28
 def figures(quick: bool) -> Iterator[Figure]:
     """28 days of 2.4 million chips (quick: 7), and rounds on top for a quarter of a day."""
     days = DAYS // 4 if quick else DAYS
-    told = scenario("cluster.chips=2400000")
-    failures = outcome(told, days * DAY_SECONDS).failures
+    settings = scenario("cluster.chips=2400000")
+    failures = outcome(settings, days * DAY_SECONDS).failures
     yield rate_of(
         f"goodput: 2.4 M chips, {days} days", "failures/s", failures,
-        lambda: outcome(told, days * DAY_SECONDS),
+        lambda: outcome(settings, days * DAY_SECONDS),
     )  # fmt: skip
-    merges = simulate_rounds(told, 0.25, 0).merges
+    merges = simulate_rounds(settings, 0.25, 0).merges
     yield rate_of(
-        "goodput: rounds of 8 learners", "merges/s", merges, lambda: simulate_rounds(told, 0.25, 0)
+        "goodput: rounds of 8 learners",
+        "merges/s",
+        merges,
+        lambda: simulate_rounds(settings, 0.25, 0),
     )

@@ -1,8 +1,7 @@
-"""What one syncer carries: words admitted a second, learners at an offer a second, memory.
+"""The capacity of one syncer: messages per second, learners at 1 offer/s each, and memory.
 
-A real nats-server, a real syncer and, in a third process, learners of the production machine with
-small tensors (`tests.bench.load`). Who shares the machine with others measures their share by the
-wall; so what a fact costs is told in seconds of the syncer's own processor time as well.
+Runs a real nats-server, a real syncer and a process of simulated learners (`tests.bench.load`).
+Wall time depends on other load, so costs are also reported in the syncer's CPU time.
 """
 
 from __future__ import annotations
@@ -15,114 +14,113 @@ from typing import Any
 from tests.bench.figures import Figure, at_least, at_most
 from tests.bench.load.cluster import LoadCluster
 from tests.bench.load.flood import flooded
-from tests.bench.load.play import Played, Tally
+from tests.bench.load.play import LoadCounts, LoadResult
 
 GOAL = 256
 SIZES = (16, 64, GOAL, 512, 768, 1024)  # as many as a run may have
 STEP_SECONDS = 1.0
 WARM_SECONDS, SECONDS, SECONDS_QUICK = 2.0, 7.0, 3.0
-WORDS, WORDS_QUICK = 3200, 1280
-FAST_STEP_SECONDS = 0.02  # fifty offers a second of each learner, if the machine gives them
+MESSAGES, MESSAGES_QUICK = 3200, 1280
+FAST_STEP_SECONDS = 0.02  # fifty offers a second of each learner, if the machine keeps up
 GROWTH_SECONDS = 30.0
 HOUR_LEARNERS = 8
 HOUR_OFFERS = HOUR_LEARNERS * 3600
 
 
 def figures(quick: bool) -> Iterator[Figure]:
-    """Learners of several numbers, words by the thousand, and the memory of both sides."""
     sizes, seconds = ((SIZES[0],), SECONDS_QUICK) if quick else (SIZES, SECONDS)
     with LoadCluster(STEP_SECONDS) as cluster:
         cluster.start_syncer()
         for learners in sizes:
             yield from _load(cluster, learners, seconds)
-    yield from _flood(WORDS_QUICK if quick else WORDS, is_synced=True)
+    yield from _flood(MESSAGES_QUICK if quick else MESSAGES, is_synced=True)
     if not quick:
-        yield from _flood(WORDS, is_synced=False)
+        yield from _flood(MESSAGES, is_synced=False)
         yield from growth(GROWTH_SECONDS)
 
 
 def growth(seconds: float) -> Iterator[Figure]:
-    """Memory of a syncer and of a real learner over traffic as fast as it goes."""
+    """Memory growth of a syncer and a real learner under the highest possible traffic."""
     alone = LoadCluster(FAST_STEP_SECONDS, is_on_disk=False)
     with alone as cluster, ThreadPoolExecutor() as pool:
         cluster.start_syncer()
         times = FAST_STEP_SECONDS, WARM_SECONDS, seconds
         processes = cluster.syncer.pid, cluster.nats.pid
-        learning = pool.submit(cluster.told_by, "learner", cluster.path, "real", *times)
+        learning = pool.submit(cluster.run_module, "learner", cluster.path, "real", *times)
         played = _played(
-            cluster.told_by("play", cluster.path, HOUR_LEARNERS - 1, *times, *processes)
+            cluster.run_module("play", cluster.path, HOUR_LEARNERS - 1, *times, *processes)
         )
         learner = learning.result()
-    offers, share = played.tally.offers, played.tally.offers / HOUR_OFFERS
+    offers, share = played.counts.offers, played.counts.offers / HOUR_OFFERS
     traffic = f"{offers:,} offers, {share:.0%} of an hour of {HOUR_LEARNERS} learners"
-    yield _grown("syncer", played.syncer_bytes, f"{traffic}; {played.tally.merges:,} merges")
+    yield _grown("syncer", played.syncer_bytes, f"{traffic}; {played.counts.merges:,} merges")
     more = f"{learner['steps']:,} steps, {learner['merges']:,} merges"
     yield _grown("learner", learner["sizes"], more)
 
 
 def _grown(name: str, sizes: Sequence[int], more: str) -> Figure:
-    told = ", ".join(f"{size / 1e6:.0f}" for size in sizes)
+    megabytes = ", ".join(f"{size / 1e6:.0f}" for size in sizes)
     return Figure(
-        f"load: {name}'s memory at the end over a quarter's",
+        f"load: {name}'s memory, end / first quarter",
         sizes[-1] / sizes[0],
         "x",
         at_most(1.05),
-        f"{told} MB at each quarter; {more}",
+        f"{megabytes} MB after each quarter; {more}",
     )
 
 
 def _load(cluster: LoadCluster, learners: int, seconds: float) -> Iterator[Figure]:
-    told = cluster.told_by(
+    result = cluster.run_module(
         "play", cluster.path, learners, STEP_SECONDS, WARM_SECONDS, seconds,
         cluster.syncer.pid, cluster.nats.pid,
     )  # fmt: skip
-    played = _played(told)
-    tally, name = played.tally, f"load: {learners} learners at an offer a second"
-    contributions = tally.contributions / max(1, tally.merges)
+    played = _played(result)
+    counts, name = played.counts, f"load: {learners} learners, 1 offer/s each"
+    contributions = counts.contributions / max(1, counts.merges)
     median, worst = played.wait_seconds
     wanted = learners / STEP_SECONDS
     yield Figure(
         f"{name}: admitted",
-        tally.offers / tally.wall_seconds,
+        counts.offers / counts.wall_seconds,
         "offers/s",
         at_least(0.95 * wanted) if learners == GOAL else None,
-        f"{median * 1e3:.0f} ms from word to fact, 1 % over {worst * 1e3:.0f}; {played.lag} on "
-        f"their way at the end; {tally.merges} merges of {contributions:.0f}; "
-        f"{tally.refused} refused; cores: {_cores(tally)}",
+        f"{median * 1e3:.0f} ms from message to event, 1 % over {worst * 1e3:.0f}; "
+        f"{played.lag} in flight at the end; {counts.merges} merges of {contributions:.0f}; "
+        f"{counts.refused} refused; cores: {_cores(counts)}",
     )
     yield Figure(
-        f"{name}: what a core carries",
-        tally.offers / tally.syncer_seconds,
+        f"{name}: capacity of a core",
+        counts.offers / counts.syncer_seconds,
         "learners",
         at_least(GOAL) if learners == GOAL else None,
-        f"{1e3 * tally.syncer_seconds / tally.offers:.2f} ms of the syncer an offer, all that it "
-        f"does counted; {1e3 * tally.server_seconds / tally.offers:.2f} of the server",
+        f"CPU time per offer: syncer {1e3 * counts.syncer_seconds / counts.offers:.2f} ms, "
+        f"server {1e3 * counts.server_seconds / counts.offers:.2f} ms",
     )
 
 
-def _cores(tally: Tally) -> str:
+def _cores(counts: LoadCounts) -> str:
     """How much of a core each of the three had."""
     used = {
-        "syncer": tally.syncer_seconds,
-        "server": tally.server_seconds,
-        "learners": tally.player_seconds,
+        "syncer": counts.syncer_seconds,
+        "server": counts.server_seconds,
+        "learners": counts.player_seconds,
     }
-    return ", ".join(f"{who} {spent / tally.wall_seconds:.2f}" for who, spent in used.items())
+    return ", ".join(f"{who} {spent / counts.wall_seconds:.2f}" for who, spent in used.items())
 
 
-def _played(told: dict[str, Any]) -> Played:
-    return Played(**{**told, "tally": Tally(**told["tally"])})
+def _played(result: dict[str, Any]) -> LoadResult:
+    return LoadResult(**{**result, "counts": LoadCounts(**result["counts"])})
 
 
-def _flood(words: int, is_synced: bool) -> Iterator[Figure]:
+def _flood(messages: int, is_synced: bool) -> Iterator[Figure]:
     with LoadCluster(STEP_SECONDS, is_synced) as cluster:
-        told = asyncio.run(flooded(cluster, words))
+        result = asyncio.run(flooded(cluster, messages))
     name = f"load: {'synced to disk' if is_synced else 'not synced'}"
-    yield Figure(f"{name}: words into an inbox", words / told.said_seconds, "words/s")
+    yield Figure(f"{name}: messages into an inbox", messages / result.sent_seconds, "messages/s")
     yield Figure(
-        f"{name}: facts from inbox to tape",
-        told.facts / told.admitted_seconds,
-        "facts/s",
-        detail=f"{told.facts / told.syncer_seconds:,.0f} in a second of the syncer's processor; "
-        f"{1e3 * told.server_seconds / told.facts:.2f} ms of the server a fact",
+        f"{name}: events from inbox to tape",
+        result.events / result.admitted_seconds,
+        "events/s",
+        detail=f"{result.events / result.syncer_seconds:,.0f} per CPU second of the syncer; "
+        f"{1e3 * result.server_seconds / result.events:.2f} ms of server CPU per event",
     )

@@ -1,7 +1,7 @@
-"""A tensor merged and stepped: the exact arithmetic beside the obvious one in torch, in memory.
+"""Merge and outer step of one tensor in memory, compared with the naive PyTorch baseline.
 
-Ours is what a merge does with one tensor: sums of squares told by headers and counted on the way,
-one pass over the deltas, the outer step. Reading the same bytes once is the third to take turns.
+Ours takes the sums of squares from the headers and verifies them in its one pass over the deltas.
+The second baseline only reads the same bytes.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ RATES = (0.7, 0.9)
 
 
 @dataclass(frozen=True, slots=True)
-class Case:
+class MergeCase:
     """One tensor of `learners` deltas, and how it is merged."""
 
     rule: Rule
@@ -47,55 +47,52 @@ class Case:
     threads: int
 
     def __str__(self) -> str:
-        told = f"{self.rule} {self.codec} {self.learners} x {self.millions} M"
-        return f"{told}, {self.threads} thread{'s' * (self.threads > 1)}"
+        text = f"{self.rule} {self.codec} {self.learners} x {self.millions} M"
+        return f"{text}, {self.threads} thread{'s' * (self.threads > 1)}"
 
 
 def figures(quick: bool) -> Iterator[Figure]:
     """Two figures a case: the time as a share of torch's, and the rate as one of reading's."""
     for case in _cases(quick):
-        yield from _figures_of(case, goes=3 if quick or case.millions > 8 else 5)
+        yield from _figures_of(case, repeats=3 if quick or case.millions > 8 else 5)
 
 
-def _cases(quick: bool) -> Iterator[Case]:
-    """The radial rule, and the mean of what is not large, so that the room fits into its time.
-
-    Cases of the same deltas come together.
-    """
+def _cases(quick: bool) -> Iterator[MergeCase]:
+    """Cases with the same deltas are adjacent. To save time, the mean skips large sizes."""
     for millions, learners in ({8: (2, 8)} if quick else LEARNERS).items():
         for count, codec, threads in product(learners, ("bf16", "fp32"), (1, 2)):
-            yield Case("radial", codec, count, millions, threads)
+            yield MergeCase("radial", codec, count, millions, threads)
             if millions <= MEAN_MILLIONS_MAX:
-                yield Case("mean", codec, count, millions, threads)
+                yield MergeCase("mean", codec, count, millions, threads)
 
 
-def _figures_of(case: Case, goes: int) -> Iterator[Figure]:
-    arrays = Arrays.drawn(case.codec, case.learners, case.millions * MILLION)
+def _figures_of(case: MergeCase, repeats: int) -> Iterator[Figure]:
+    arrays = MergeInputs.drawn(case.codec, case.learners, case.millions * MILLION)
     pool = ThreadPoolExecutor(case.threads)
-    crew = TileExecutor(pool, case.threads) if case.threads > 1 else TileExecutor()
+    executor = TileExecutor(pool, case.threads) if case.threads > 1 else TileExecutor()
     torch.set_num_threads(case.threads)
-    taken = interleaved(
+    results = interleaved(
         {
-            "ours": arrays.merging(case.rule, crew),
-            "torch": _obvious(case, arrays),
+            "ours": arrays.merging(case.rule, executor),
+            "torch": _naive_torch(case, arrays),
             "read": lambda: list(pool.map(np.max, arrays.split(case.threads))),
         },
-        goes,
+        repeats,
         time.process_time if case.threads == 1 else time.perf_counter,
     )
     pool.shutdown()
-    ours, other, read = taken["ours"], taken["torch"], taken["read"]
+    ours, other, read = results["ours"], results["torch"], results["read"]
     yield Figure(
         f"merge: {case}", ours.over(other), "of torch", at_most(0.2),
         f"{1e3 * ours.least:.1f} ms, torch {1e3 * other.least:.1f} ms",
     )  # fmt: skip
     rate = arrays.nbytes / ours.least / 1e9
-    told = f"{rate:.1f} GB/s, reading {arrays.nbytes / read.least / 1e9:.1f}"
-    yield Figure(f"merge: {case}", read.over(ours), "of reading", at_least(0.2), told)
+    text = f"{rate:.1f} GB/s, reading {arrays.nbytes / read.least / 1e9:.1f}"
+    yield Figure(f"merge: {case}", read.over(ours), "of reading", at_least(0.2), text)
 
 
 @dataclass(frozen=True, slots=True)
-class Arrays:
+class MergeInputs:
     """What one tensor's merge reads."""
 
     deltas: list[EncodedElements]
@@ -104,7 +101,7 @@ class Arrays:
 
     @classmethod
     @lru_cache(maxsize=1)
-    def drawn(cls, codec: str, learners: int, size: int) -> Arrays:
+    def drawn(cls, codec: str, learners: int, size: int) -> MergeInputs:
         draw = np.random.default_rng(0)
         floats = [draw.standard_normal(size, np.float32) for _ in range(learners + 2)]
         *deltas, parameter, momentum = floats
@@ -116,41 +113,41 @@ class Arrays:
         return sum(delta.nbytes for delta in self.deltas) + 2 * self.parameter.nbytes
 
     def split(self, threads: int) -> list[npt.NDArray[np.uint32]]:
-        """All of them as words of 32 bits, each in as many parts as there are threads."""
-        words = [each.view(np.uint32) for each in (*self.deltas, self.parameter, self.momentum)]
-        return [part for each in words for part in np.array_split(each, threads)]
+        """All of them as 32-bit integers, each in as many parts as there are threads."""
+        views = [each.view(np.uint32) for each in (*self.deltas, self.parameter, self.momentum)]
+        return [part for each in views for part in np.array_split(each, threads)]
 
-    def merging(self, rule: Rule, crew: TileExecutor) -> Callable[[], object]:
+    def merging(self, rule: Rule, executor: TileExecutor) -> Callable[[], object]:
         """The work of merging these and of the outer step."""
-        weights = [Fraction(1 + place) for place in range(len(self.deltas))]
+        weights = [Fraction(1 + index) for index in range(len(self.deltas))]
         squares = [square_sum(_decoded(delta)) for delta in self.deltas]
 
         def merge() -> object:
             plan = plan_merge(rule, weights, squares, Clipping(None))
             streams = [_streamed(delta) for delta in self.deltas]
             made = (
-                ArrayBuffer(_room(self.parameter.nbytes)),
-                ArrayBuffer(_room(self.parameter.nbytes)),
+                ArrayBuffer(_allocate(self.parameter.nbytes)),
+                ArrayBuffer(_allocate(self.parameter.nbytes)),
             )
-            sums, _ = tensor_compiled.sum_deltas(streams, plan, made[1], crew)
+            sums, _ = tensor_compiled.sum_deltas(streams, plan, made[1], executor)
             assert list(sums.delta_squares) == squares
             factor, _ = compute_factor_and_norm(plan, sums)
             before = split_tiles(self.parameter), split_tiles(self.momentum)
-            tensor_compiled.apply_outer_step(*before, made, factor, RATES, crew)
+            tensor_compiled.apply_outer_step(*before, made, factor, RATES, executor)
             return made
 
         return merge
 
 
-def _room(nbytes: int) -> Floats:
-    """Memory for a result as a merge has it: lent again, merge after merge, if it is not long."""
+def _allocate(nbytes: int) -> Floats:
+    """Allocates a result as a merge does: from the pool, unless it is too large."""
     if nbytes <= MEMORY_BYTES_MAX:
         return MemoryBuffer(nbytes).reserve(0, nbytes).view(np.float32)
     return np.empty(nbytes // 4, np.float32)
 
 
-def _obvious(case: Case, arrays: Arrays) -> Callable[[], object]:
-    """What one would write: a stack, norms and directions, and torch's own optimizer."""
+def _naive_torch(case: MergeCase, arrays: MergeInputs) -> Callable[[], object]:
+    """The naive PyTorch baseline: stack, norms, directions and `torch.optim.SGD`."""
     weights = torch.arange(1.0, 1.0 + case.learners)
     shares = (weights / weights.sum())[:, None]
     held = torch.from_numpy(arrays.parameter.copy())
@@ -158,7 +155,7 @@ def _obvious(case: Case, arrays: Arrays) -> Callable[[], object]:
     optimizer.state[held]["momentum_buffer"] = torch.from_numpy(arrays.momentum.copy())
     offered = [torch.from_numpy(delta) for delta in arrays.deltas]
     if case.codec == "bf16":
-        offered = [words.view(torch.bfloat16) for words in offered]
+        offered = [bits.view(torch.bfloat16) for bits in offered]
 
     def merge() -> object:
         stack = torch.stack(offered).float()

@@ -1,7 +1,6 @@
-"""How long it takes to look back: a state of a long tape, and a proof beside the merges alone.
+"""The time of `replay state` on a long tape, and of verification relative to its merges.
 
-The state is that of a process of its own, its imports among its seconds. The proof is in this one,
-whose imports every run pays once.
+`replay state` runs in a new process, so its time includes imports. Verification runs in this one.
 """
 
 from __future__ import annotations
@@ -28,15 +27,15 @@ from replay.tape.file_reader import TapeFileReader
 from replay.tape.source import find_source
 from replay.verify.verification import verify_run
 from streams.events import FragmentMerged
-from tests.bench.figures import Figure, Target, Times, at_most, interleaved, seconds_of
+from tests.bench.figures import Figure, Target, Timings, at_most, interleaved, seconds_of
 from tests.bench.long_tape import LongTape
 from tests.support.sample_run import SampleRun
 
-FACTS = 1_000_000
-FACTS_QUICK = 20_000
+EVENTS = 1_000_000
+EVENTS_QUICK = 20_000
 STEPS = 24
 STEPS_QUICK = 12
-GOES = 3
+REPEATS = 3
 
 
 class SmoothRun(SampleRun):
@@ -53,49 +52,48 @@ class SmallSmoothRun(SmoothRun):
 
 
 def figures(quick: bool) -> Iterator[Figure]:
-    """Seconds of one state, and how much longer than its merges a proof takes."""
     with tempfile.TemporaryDirectory() as folder:
-        yield _state(Path(folder), FACTS_QUICK if quick else FACTS)
+        yield _state(Path(folder), EVENTS_QUICK if quick else EVENTS)
     with tempfile.TemporaryDirectory() as folder:
-        if quick:  # of fragments so small that the facts weigh more than they do in a run
-            yield from _proof(Path(folder), SmallSmoothRun, STEPS_QUICK, None)
+        if quick:  # no target: with fragments this small, the events dominate
+            yield from _verification(Path(folder), SmallSmoothRun, STEPS_QUICK, None)
         else:
-            yield from _proof(Path(folder), SmoothRun, STEPS, at_most(1.2))
+            yield from _verification(Path(folder), SmoothRun, STEPS, at_most(1.2))
 
 
-def _state(folder: Path, facts: int) -> Figure:
+def _state(folder: Path, events: int) -> Figure:
     """The state that is farthest from the snapshot before it, near the end of the tape.
 
-    What grows with the tape is the pass over its bytes: of a shorter one, this is multiplied.
+    Only the scan of the file grows with the tape, so it is extrapolated for a shorter one.
     """
-    tape = LongTape(folder).write(facts)
-    asked = tape.stretches[-1]
-    goes = [_asked(tape.path, asked) for _ in range(GOES)]
-    processor, wall = (min(each) for each in zip(*goes, strict=True))
-    pass_ = min(
-        seconds_of(lambda: TapeFileReader(tape.path).close(), time.process_time) for _ in goes
+    tape = LongTape(folder).write(events)
+    position = tape.snapshot_positions[-1]
+    repeats = [_time_state(tape.path, position) for _ in range(REPEATS)]
+    processor, wall = (min(each) for each in zip(*repeats, strict=True))
+    scan = min(
+        seconds_of(lambda: TapeFileReader(tape.path).close(), time.process_time) for _ in repeats
     )
-    more = pass_ * (FACTS / facts - 1.0)
-    told = (
-        f"processor, imports in it; wall {wall:.2f}; {facts:,} facts, of which {pass_:.2f} s for "
-        f"the pass over {tape.path.stat().st_size / 1e6:.0f} MB"
+    more = scan * (EVENTS / events - 1.0)
+    detail = (
+        f"CPU time with imports; wall {wall:.2f} s; {events:,} events; "
+        f"{scan:.2f} s to scan {tape.path.stat().st_size / 1e6:.0f} MB"
     )
     if more > 0.0:
-        told += f"; {more:.2f} s added for the rest of a million"
+        detail += f"; {more:.2f} s added for the rest of a million"
     return Figure(
-        "replay: state of a million facts from a snapshot", processor + more, "s", at_most(2.0),
-        told,
+        "replay: state of a million events from a snapshot", processor + more, "s", at_most(2.0),
+        detail,
     )  # fmt: skip
 
 
-def _asked(tape: Path, position: int) -> tuple[float, float]:
+def _time_state(tape: Path, position: int) -> tuple[float, float]:
     """Processor and wall seconds of `replay state`."""
     command = [sys.executable, "-m", "replay.cli", "state", str(tape), "--at", str(position)]
     before, begun = _children_seconds(), time.perf_counter()
     done = subprocess.run([*command, "--json"], capture_output=True, text=True, check=True)
     wall = time.perf_counter() - begun
-    told = json.loads(done.stdout)
-    assert told["position"] == position and 0 < told["snapshot"] < position, told
+    state = json.loads(done.stdout)
+    assert state["position"] == position and 0 < state["snapshot"] < position, state
     return _children_seconds() - before, wall
 
 
@@ -104,16 +102,15 @@ def _children_seconds() -> float:
     return used.ru_utime + used.ru_stime
 
 
-def _proof(
+def _verification(
     folder: Path, kind: type[SmoothRun], steps: int, target: Target | None
 ) -> Iterator[Figure]:
-    """A proof's seconds over those of its merges, made again as many at once.
+    """The time of verification divided by that of its merges alone, at equal concurrency.
 
-    Both clocks are read in the same goes. The processor's is the sounder one beside other work; the
-    wall's also counts what one core waits for while the other does what is not a merge.
+    CPU time is less affected by other load; wall time also counts cores that are idle.
     """
     run = kind(open_store((folder / "store").as_uri()), steps=steps).play()
-    place, cores = find_source(run.save_tape(folder / "run.tape")), usable_cores()
+    source, cores = find_source(run.save_tape(folder / "run.tape")), usable_cores()
     orders = list(_orders(run))
     with ThreadPoolExecutor(cores, initializer=self_test) as pool:
 
@@ -121,27 +118,27 @@ def _proof(
             made = pool.map(lambda order: _merged(order, run.store), orders)
             assert all(made)
 
-        def prove() -> None:
-            proof = verify_run(place, cores, ignore_progress)
-            assert proof.ok and proof.merges_checked == len(orders), proof
+        def verify() -> None:
+            result = verify_run(source, cores, ignore_progress)
+            assert result.ok and result.merges_checked == len(orders), result
 
         spent: dict[str, list[float]] = {"proof": [], "merges": []}
         works = {
-            "proof": lambda: spent["proof"].append(seconds_of(prove, time.process_time)),
+            "proof": lambda: spent["proof"].append(seconds_of(verify, time.process_time)),
             "merges": lambda: spent["merges"].append(seconds_of(merge, time.process_time)),
         }
-        walls = interleaved(works, GOES)
-    processor = {name: Times(tuple(each[1:])) for name, each in spent.items()}
-    for clock, taken in (("wall", walls), ("processor", processor)):
-        told = ", ".join(f"{work} {times.least:.2f} s" for work, times in taken.items())
+        walls = interleaved(works, REPEATS)
+    processor = {name: Timings(tuple(each[1:])) for name, each in spent.items()}
+    for clock, results in (("wall", walls), ("processor", processor)):
+        detail = ", ".join(f"{work} {times.least:.2f} s" for work, times in results.items())
         yield Figure(
-            f"replay: verify on {cores} cores, {clock} time", taken["proof"].over(taken["merges"]),
-            "of merges", target, f"{len(orders)} merges of 3 deltas; {told}",
+            f"replay: verify on {cores} cores, {clock} time",
+            results["proof"].over(results["merges"]),
+            "of merges", target, f"{len(orders)} merges of 3 deltas; {detail}",
         )  # fmt: skip
 
 
 def _orders(run: SampleRun) -> Iterator[MergeOrder]:
-    """The merges of a run, as they were asked for."""
     state = initial_state(run.opening)
     for envelope in run.tape:
         if isinstance(envelope.event, FragmentMerged):

@@ -1,8 +1,7 @@
-"""What a start costs: commands over an interpreter that does nothing, a demo's way to a merge.
+"""Start-up times: of commands relative to an idle interpreter, and of the demo to a merge.
 
-A command's figure is processor time, as the system counts it for a child: other work on the machine
-changes that less than the wall. A demo is many processes that wait for each other: only the wall
-tells how long one waits for its first merge, and only on a quiet machine.
+Commands are measured in CPU time, which other load affects less. The demo's processes wait for each
+other, so it is measured in wall time and needs a quiet machine.
 """
 
 from __future__ import annotations
@@ -36,7 +35,7 @@ from tests.bench.figures import Figure, at_most
 from tests.tidy.house import ROOT
 
 TAPE = str(ROOT / "tests/golden/tapes/live.tape")
-NOTHING = "-c", "pass"
+IDLE = "-c", "pass"
 COMMANDS: Mapping[str, tuple[str, ...]] = {
     "decodiloco --help": ("decodiloco.cli", "--help"),
     "replay --help": ("replay.cli", "--help"),
@@ -55,60 +54,57 @@ DEMO_SECONDS_MAX = 300.0
 
 
 @dataclass(frozen=True, slots=True)
-class Go:
-    """One child's seconds, by the wall and of the processor."""
-
+class ProcessTimes:
     wall_seconds: float
     processor_seconds: float
 
 
 def figures(quick: bool) -> Iterator[Figure]:
-    """Commands and roles; in full also the demo, with the loops compiled before and without."""
+    """Commands; unless quick, also the roles' imports and the demo, with and without a cache."""
     if quick:
-        yield from _commands(["decodiloco --help", "replay show"], goes=3)
+        yield from _commands(["decodiloco --help", "replay show"], repeats=3)
         return
-    yield from _commands([*COMMANDS, *IMPORTED], goes=4)
+    yield from _commands([*COMMANDS, *IMPORTED], repeats=4)
     with tempfile.TemporaryDirectory() as cache:
         fresh = demo_parts({"NUMBA_CACHE_DIR": cache})
-    for name, parts in (("", demo_parts({})), (", nothing compiled before", fresh)):
-        told = ", ".join(f"{part} {seconds:.1f}" for part, seconds in parts.items())
-        yield Figure(f"start: demo to its first merge{name}", parts["merge"], "s", None, told)
+    for name, parts in (("", demo_parts({})), (", empty compiler cache", fresh)):
+        detail = ", ".join(f"{part} {seconds:.1f}" for part, seconds in parts.items())
+        yield Figure(f"start: demo to its first merge{name}", parts["merge"], "s", None, detail)
 
 
-def _commands(names: Sequence[str], goes: int) -> Iterator[Figure]:
-    taken: dict[str, list[Go]] = {name: [] for name in ("nothing", *names)}
-    for number in range(goes + 1):
-        for name, each in taken.items():
-            go = _run(_program(name))
+def _commands(names: Sequence[str], repeats: int) -> Iterator[Figure]:
+    results: dict[str, list[ProcessTimes]] = {name: [] for name in ("nothing", *names)}
+    for number in range(repeats + 1):
+        for name, each in results.items():
+            times = _run(_program(name))
             if number:  # the first fills the caches
-                each.append(go)
+                each.append(times)
     for name in names:
-        pairs = zip(taken[name], taken["nothing"], strict=True)
-        ratio = median(one.processor_seconds / none.processor_seconds for one, none in pairs)
-        busy = min(go.processor_seconds for go in taken[name])
-        wall = min(go.wall_seconds for go in taken[name])
+        pairs = zip(results[name], results["nothing"], strict=True)
+        ratio = median(times.processor_seconds / idle.processor_seconds for times, idle in pairs)
+        busy = min(times.processor_seconds for times in results[name])
+        wall = min(times.wall_seconds for times in results[name])
         yield Figure(
-            f"start: {name}", ratio, "x nothing", at_most(SHOW_MAX) if "show" in name else None,
-            f"{1e3 * busy:.0f} ms of the processor, {1e3 * wall:.0f} by the wall, "
-            f"{_modules(name)} modules",
+            f"start: {name}", ratio, "x idle python", at_most(SHOW_MAX) if "show" in name else None,
+            f"CPU {1e3 * busy:.0f} ms, wall {1e3 * wall:.0f} ms, {_modules(name)} modules",
         )  # fmt: skip
 
 
 def _program(name: str) -> tuple[str, ...]:
     if name in COMMANDS:
         return "-m", *COMMANDS[name]
-    return ("-c", f"import {IMPORTED[name]}") if name in IMPORTED else NOTHING
+    return ("-c", f"import {IMPORTED[name]}") if name in IMPORTED else IDLE
 
 
-def _run(program: Sequence[str]) -> Go:
-    """Runs a program of this interpreter; what it prints and how it ends are not looked at."""
+def _run(program: Sequence[str]) -> ProcessTimes:
+    """Times a Python process, ignoring its output and exit code."""
     began = time.perf_counter()
     child = subprocess.Popen(
         [sys.executable, *program], stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL
     )
     _, status, used = os.wait4(child.pid, 0)
     child.returncode = os.waitstatus_to_exitcode(status)
-    return Go(time.perf_counter() - began, used.ru_utime + used.ru_stime)
+    return ProcessTimes(time.perf_counter() - began, used.ru_utime + used.ru_stime)
 
 
 def _modules(name: str) -> int:
@@ -122,29 +118,21 @@ def _modules(name: str) -> int:
             f"import sys, {module}\nsys.argv = {[name, *arguments]}\n"
             f"try:\n    {module}.main()\nexcept SystemExit:\n    pass\n{count}"
         )
-    told = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True)
-    return int(told.stdout.splitlines()[-1])
+    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True)
+    return int(done.stdout.splitlines()[-1])
 
 
 def demo_parts(environment: Mapping[str, str]) -> dict[str, float]:
-    """Seconds from a demo's start to each part of its way to the first merge.
+    """Seconds from a demo's start to each milestone up to the first merge.
 
-    And `processor`: what all of its processes together had taken when two merges were stored.
+    `processor` is the CPU time of all its processes until two merges were stored.
     """
-    with tempfile.TemporaryDirectory() as place:
-        folder = Path(place) / "demo"
+    with tempfile.TemporaryDirectory() as temporary:
+        folder = Path(temporary) / "demo"
         began = time.time()
+        options = "--dir", str(folder), "--kill", "none"
         demo = subprocess.Popen(
-            [
-                sys.executable,
-                "-m",
-                "decodiloco.cli",
-                "demo",
-                "--dir",
-                str(folder),
-                "--kill",
-                "none",
-            ],
+            [sys.executable, "-m", "decodiloco.cli", "demo", *options],
             env={**os.environ, **environment},
             stdout=subprocess.DEVNULL,
             stderr=subprocess.DEVNULL,
@@ -161,7 +149,7 @@ def demo_parts(environment: Mapping[str, str]) -> dict[str, float]:
 
 
 def _until_merged(folder: Path, demo: subprocess.Popen[bytes]) -> None:
-    """Waits until two merges are stored: the first then stands on the tape."""
+    """Waits until two merges are stored: the first is then on the tape."""
     watch = threading.Event()  # never set: something to wait on
     deadline = time.monotonic() + DEMO_SECONDS_MAX
     while sum(1 for _ in folder.glob("store/*/global/f*/1-*")) < 2:
@@ -171,7 +159,7 @@ def _until_merged(folder: Path, demo: subprocess.Popen[bytes]) -> None:
 
 
 def _processor_seconds(pid: int) -> float:
-    """Of a process, of those of its children that have ended, and of those that live."""
+    """The CPU time of a process and all its children, running or exited."""
     demo = psutil.Process(pid)
     ended = demo.cpu_times()
     seconds = ended.children_user + ended.children_system
@@ -183,7 +171,7 @@ def _processor_seconds(pid: int) -> float:
 
 
 def _parts(folder: Path, began: float) -> dict[str, float]:
-    """When each of the first facts was written; of the joins, the last before the first round."""
+    """When the first event of each kind was written; for joins, the last before round 1."""
     names: dict[type[Event], str] = {
         RunOpened: "opened",
         SyncerTookOver: "syncer leads",

@@ -1,4 +1,4 @@
-"""How a figure is taken and written: in goes that take turns, with its unit and its target."""
+"""Timing helpers, and measured figures with their units and targets."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from dataclasses import asdict, dataclass
 from statistics import median
 from typing import Any, Literal
 
-GOES = 5
+REPEATS = 5
 
 Clock = Callable[[], float]
 Side = Literal["at least", "at most"]
@@ -16,8 +16,6 @@ Side = Literal["at least", "at most"]
 
 @dataclass(frozen=True, slots=True)
 class Target:
-    """What a figure should come to."""
-
     side: Side
     value: float
 
@@ -27,7 +25,7 @@ class Target:
 
 @dataclass(frozen=True, slots=True)
 class Figure:
-    """One measured number. `detail` says of what it was made: the raw times behind a ratio, say."""
+    """One measured number. `detail` has its background, such as the times behind a ratio."""
 
     name: str
     value: float
@@ -41,14 +39,13 @@ class Figure:
         return None if self.target is None else self.target.met_by(self.value)
 
     def __str__(self) -> str:
-        told = f"{self.name:<58} {written(self.value):>10} {self.unit:<12}"
+        line = f"{self.name:<58} {format_number(self.value):>10} {self.unit:<12}"
         if self.target is not None:
-            mark = "met" if self.met else "MISSED"
-            told += f" {self.target.side} {written(self.target.value)}: {mark}"
-        return f"{told}  {self.detail}".rstrip()
+            verdict = "met" if self.met else "MISSED"
+            line += f" {self.target.side} {format_number(self.target.value)}: {verdict}"
+        return f"{line}  {self.detail}".rstrip()
 
     def as_json(self) -> dict[str, Any]:
-        """What a machine reads: the fields, and whether the target is met."""
         return asdict(self) | {"met": self.met}
 
 
@@ -60,16 +57,16 @@ def at_most(value: float) -> Target:
     return Target("at most", value)
 
 
-def written(value: float) -> str:
-    """A number with three digits that count."""
+def format_number(value: float) -> str:
+    """Formats a number with at least three significant digits."""
     return f"{value:,.0f}" if abs(value) >= 100 else f"{value:.3g}"
 
 
 def rate_of(
     name: str, unit: str, amount: float, work: Callable[[], object], target: Target | None = None
 ) -> Figure:
-    """`amount` per second of the fastest go: the others were disturbed."""
-    return Figure(name, amount / min(seconds_of(work) for _ in range(GOES)), unit, target)
+    """`amount` per second in the fastest repeat, which other load disturbed least."""
+    return Figure(name, amount / min(seconds_of(work) for _ in range(REPEATS)), unit, target)
 
 
 def seconds_of(work: Callable[[], object], clock: Clock = time.perf_counter) -> float:
@@ -80,27 +77,25 @@ def seconds_of(work: Callable[[], object], clock: Clock = time.perf_counter) -> 
 
 def interleaved(
     works: Mapping[str, Callable[[], object]],
-    goes: int = GOES,
+    repeats: int = REPEATS,
     clock: Clock = time.perf_counter,
-) -> dict[str, Times]:
-    """The works' seconds, taken in turns after one go each that is not counted.
+) -> dict[str, Timings]:
+    """Times the functions in turns after one warm-up each, so that other load affects all alike.
 
-    What disturbs the machine for a while so disturbs all of them, and a ratio of two is sound.
-    `time.process_time` is the better clock for works of one thread that wait for nothing: what
-    else the machine does then hardly counts.
+    Use `time.process_time` as the clock for single-threaded functions that never wait.
     """
     for work in works.values():
         work()
-    taken: dict[str, list[float]] = {name: [] for name in works}
-    for _ in range(goes):
+    results: dict[str, list[float]] = {name: [] for name in works}
+    for _ in range(repeats):
         for name, work in works.items():
-            taken[name].append(seconds_of(work, clock))
-    return {name: Times(tuple(each)) for name, each in taken.items()}
+            results[name].append(seconds_of(work, clock))
+    return {name: Timings(tuple(each)) for name, each in results.items()}
 
 
 @dataclass(frozen=True, slots=True)
-class Times:
-    """Seconds of one work's goes, in the order in which they were taken."""
+class Timings:
+    """The seconds of each repeat, in order."""
 
     seconds: tuple[float, ...]
 
@@ -108,6 +103,6 @@ class Times:
     def least(self) -> float:
         return min(self.seconds)
 
-    def over(self, other: Times) -> float:
-        """The median over the goes of this work's time as a ratio of the other's."""
+    def over(self, other: Timings) -> float:
+        """The median ratio of these times to the other's, repeat by repeat."""
         return median(a / b for a, b in zip(self.seconds, other.seconds, strict=True))

@@ -1,4 +1,4 @@
-"""Laws of growth, fitted to measured points: sums of products of sizes, none below zero."""
+"""Fits growth laws to measured points: sums of products of sizes, with non-negative factors."""
 
 from __future__ import annotations
 
@@ -25,10 +25,7 @@ TERMS: Mapping[str, Term] = {
 
 @dataclass(frozen=True, slots=True)
 class Law:
-    """What a figure comes to at any size, as far as the measured ones tell.
-
-    `residual`: the largest share by which it misses a point that it was fitted to.
-    """
+    """A fitted law. `residual` is its largest relative error on the measured points."""
 
     factors: Mapping[str, float]
     residual: float
@@ -40,8 +37,7 @@ class Law:
 def law_of(points: Sequence[Point], figure: str, terms: Sequence[str]) -> Law:
     """Least squares of the relative error, so that small sizes count as much as large ones.
 
-    A term whose factor comes out below zero is left out, the most negative first: what costs
-    nothing cannot pay back.
+    Terms with a negative factor are removed, the most negative first: a cost cannot be negative.
     """
     assert len(points) > len(terms)
     values = np.array([point[figure] for point in points])

@@ -31,7 +31,7 @@ LAWS: Mapping[str, tuple[str, str, tuple[str, ...], float, str]] = {
     "tape, per merge": ("record", "tape_bytes", ("1", "M", "M/P"), 1.0, "bytes"),
     "of that, read by one learner": ("record", "heard_bytes", ("1", "M", "M/P"), 1.0, "bytes"),
 }
-"""What is fitted: of which points, which figure, by which terms; its factor and unit as told."""
+"""For each law: its points, figure and terms, and the factor and unit for display."""
 
 AT = {
     "learners": float(LEARNERS),
@@ -40,26 +40,27 @@ AT = {
 }
 
 
-def tables_of(taken: Mapping[str, Any]) -> dict[str, str]:
+def tables_of(results: Mapping[str, Any]) -> dict[str, str]:
     """The page's tables by name."""
     laws = {
-        name: law_of(taken[room], what, terms) for name, (room, what, terms, _, _) in LAWS.items()
+        name: law_of(results[suite], what, terms)
+        for name, (suite, what, terms, _, _) in LAWS.items()
     }
     return {
-        "machine": machine_told(taken["machine"]),
-        "merge": "\n".join(_merges(taken)),
-        "moved": "\n".join(_moved(taken)),
-        "record": "\n".join(_records(taken)),
-        "events": "\n".join(_events(taken)),
+        "machine": describe_machine(results["machine"]),
+        "merge": "\n".join(_merges(results)),
+        "moved": "\n".join(_moved(results)),
+        "record": "\n".join(_records(results)),
+        "events": "\n".join(_events(results)),
         "laws": "\n".join(_laws(laws)),
         "size": "\n".join(_at_size(laws)),
         "changes": "\n".join(_changes()),
     }
 
 
-def pictures_of(taken: Mapping[str, Any]) -> dict[str, str]:
+def pictures_of(results: Mapping[str, Any]) -> dict[str, str]:
     """One plot: the state digest, whose time grows with M times P."""
-    points = taken["record"]
+    points = results["record"]
     ticks = tuple((float(m), f"{m:g}") for m in sorted({p["learners"] for p in points}))
     lines = tuple(
         Series(
@@ -76,7 +77,7 @@ def pictures_of(taken: Mapping[str, Any]) -> dict[str, str]:
     return {"digest": svg_of(Chart(title, "learners", unit, ticks, lines))}
 
 
-def machine_told(machine: Mapping[str, Any]) -> str:
+def describe_machine(machine: Mapping[str, Any]) -> str:
     releases = ", ".join(f"{name} {version}" for name, version in machine["releases"].items())
     return (
         f"Measured on {machine['cores']} cores of {machine['processor']} (load "
@@ -93,13 +94,13 @@ def row(*cells: object) -> str:
     return "| " + " | ".join(str(cell) for cell in cells) + " |"
 
 
-def _merges(taken: Mapping[str, Any]) -> Iterator[str]:
+def _merges(results: Mapping[str, Any]) -> Iterator[str]:
     yield from table("", "parameters", "K", "ms", "ns per parameter and delta")
-    for room, told in (("added", "in memory, bf16"), ("stored", "from files, fp32")):
-        for p in taken[room]:
+    for suite, label in (("added", "in memory, bf16"), ("stored", "from files, fp32")):
+        for p in results[suite]:
             each = 1e9 * p["seconds"] / p["parameters"] / p["learners"]
             yield row(
-                told,
+                label,
                 f"{p['parameters'] / 1e6:.0f} M",
                 p["learners"],
                 f"{1e3 * p['seconds']:.0f}",
@@ -107,18 +108,18 @@ def _merges(taken: Mapping[str, Any]) -> Iterator[str]:
             )
 
 
-def _moved(taken: Mapping[str, Any]) -> Iterator[str]:
+def _moved(results: Mapping[str, Any]) -> Iterator[str]:
     yield from table("M", "sent: deltas, bf16", "fetched: fragments, fp32", "stored: checkpoints")
-    for p in taken["moved"]:
+    for p in results["moved"]:
         each = (f"{p[f'{name}_bytes']:.4f}" for name in ("sent", "fetched", "checkpoint"))
         yield row(p["learners"], *each)
 
 
-def _records(taken: Mapping[str, Any]) -> Iterator[str]:
+def _records(results: Mapping[str, Any]) -> Iterator[str]:
     times, sizes = ("decode", "fold", "admit", "digest"), ("snapshot", "tape", "heard")
     heads = "snapshot, kB", "tape per merge, kB", "read by a learner, kB"
     yield from table("M", "P", *(f"{name}, µs" for name in times), *heads)
-    for p in taken["record"]:
+    for p in results["record"]:
         yield row(
             p["learners"],
             p["fragments"],
@@ -127,8 +128,8 @@ def _records(taken: Mapping[str, Any]) -> Iterator[str]:
         )
 
 
-def _events(taken: Mapping[str, Any]) -> Iterator[str]:
-    points = taken["events"]
+def _events(results: Mapping[str, Any]) -> Iterator[str]:
+    points = results["events"]
     yield from table("events", "decode and fold, s", "µs per event", "snapshot, kB")
     for p in points:
         each = p["decode_seconds"] + p["fold_seconds"]
@@ -161,7 +162,7 @@ def _at_size(laws: Mapping[str, Law]) -> Iterator[str]:
     elements = AT["parameters"]
     cores = laws["merge from files, fp32"](AT) / STEP_SECONDS
     read = (LEARNERS * BF16 + 2 * FP32) * elements
-    facts = (LEARNERS + 3) / STEP_SECONDS
+    events = (LEARNERS + 3) / STEP_SECONDS
     syncer = (
         LEARNERS * laws["admit an offer"](AT) + laws["state digest, per merge"](AT)
     ) / STEP_SECONDS
@@ -183,7 +184,7 @@ def _at_size(laws: Mapping[str, Law]) -> Iterator[str]:
     yield row(
         "events",
         f"{LEARNERS + 3}",
-        f"{facts:.0f} per second: {100 * syncer:.1f} % of a core to admit and digest",
+        f"{events:.0f} per second: {100 * syncer:.1f} % of a core to admit and digest",
     )
     yield row(
         "tape",
@@ -195,8 +196,8 @@ def _at_size(laws: Mapping[str, Law]) -> Iterator[str]:
 
 
 @dataclass(frozen=True, slots=True)
-class Plan:
-    """Bytes for each parameter of a fragment: over a region's link, and into whoever merges."""
+class Topology:
+    """Bytes for each parameter of a fragment: over a region's link, and into the mergers."""
 
     name: str
     up: float
@@ -205,17 +206,17 @@ class Plan:
     root: float = 0.0
 
 
-def _plans() -> tuple[Plan, ...]:
+def _topologies() -> tuple[Topology, ...]:
     own = LEARNERS / REGIONS
     all_read, own_read = LEARNERS * BF16 + 2 * FP32, own * BF16
     root = REGIONS * FP32 + 2 * FP32
     return (
-        Plan("today: one store, one merger", own * BF16, own * FP32, all_read),
-        Plan("+ a cache in each region", own * BF16, FP32, all_read),
-        Plan("+ merged fragments in bf16", own * BF16, BF16, all_read),
-        Plan("+ a merge tree: one sum per region crosses", FP32, BF16, own_read, root),
-        Plan("+ deltas in int4", FP32, BF16, own * INT4, root),
-        Plan("+ sums in bf16", BF16, BF16, own * INT4, REGIONS * BF16 + 2 * FP32),
+        Topology("today: one store, one merger", own * BF16, own * FP32, all_read),
+        Topology("+ a cache in each region", own * BF16, FP32, all_read),
+        Topology("+ merged fragments in bf16", own * BF16, BF16, all_read),
+        Topology("+ a merge tree: one sum per region crosses", FP32, BF16, own_read, root),
+        Topology("+ deltas in int4", FP32, BF16, own * INT4, root),
+        Topology("+ sums in bf16", BF16, BF16, own * INT4, REGIONS * BF16 + 2 * FP32),
     )
 
 
@@ -229,15 +230,15 @@ def _changes() -> Iterator[str]:
         "into a region's merger",
         "into the last merger",
     )
-    for plan in _plans():
-        widest = max(_gbit(plan.up * elements), _gbit(plan.down * elements))
+    for topology in _topologies():
+        widest = max(_gbit(topology.up * elements), _gbit(topology.down * elements))
         yield row(
-            plan.name,
-            *(f"{_gbit(each * elements):,.0f}" for each in (plan.up, plan.down)),
+            topology.name,
+            *(f"{_gbit(each * elements):,.0f}" for each in (topology.up, topology.down)),
             f"{INNER_STEPS * max(1.0, widest / LINK_GBIT):,.0f}",
             *(
                 f"{_gbit(each * elements):,.0f}" if each else ""
-                for each in (plan.merger, plan.root)
+                for each in (topology.merger, topology.root)
             ),
         )
 

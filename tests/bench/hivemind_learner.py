@@ -1,8 +1,7 @@
-"""A hivemind peer whose steps are naps: run by the Python of hivemind's own environment.
+"""A hivemind peer that sleeps in place of steps. Runs in hivemind's venv until it is killed.
 
-hivemind_learner.py NAME FIRST STEP_SECONDS FOLDER waits|delays. Knows nothing of this project: for
-each inner step it appends to FOLDER/NAME.steps its monotonic time, the rounds averaged so far and
-the seconds that training stood still for averaging; it runs until it is killed with what it forks.
+hivemind_learner.py NAME FIRST STEP_SECONDS FOLDER waits|delays. Each step appends to
+FOLDER/NAME.steps the monotonic time, the rounds averaged so far, and the seconds spent averaging.
 """
 
 from __future__ import annotations
@@ -26,31 +25,31 @@ LOOPBACK = ["/ip4/127.0.0.1/tcp/0"]
 ROUND_SECONDS_MAX = 6.0  # over min_matchmaking_time, 5 by default, as it must be; by default None
 
 
-class Waiting:
+class BlockingAverager:
     """Averages the parameters in place and waits for it, as `DecentralizedAverager.step` does."""
 
-    def __init__(self, table: DHT, parameters: list[torch.Tensor]) -> None:
-        self._averager = _averager_of(parameters, table)
+    def __init__(self, dht: DHT, parameters: list[torch.Tensor]) -> None:
+        self._averager = _averager_of(parameters, dht)
 
     def is_averaged(self) -> bool:
         """Whether a group was found in time."""
         return _is_averaged(self._averager.step(timeout=ROUND_SECONDS_MAX, wait=False))
 
 
-class Delayed:
+class DelayedAverager:
     """Averages copies while training goes on, by the delta rule of `TrainingStateAverager`.
 
     Parameters get what the average has changed when the next round begins: x += mean - copy.
     """
 
-    def __init__(self, table: DHT, parameters: list[torch.Tensor]) -> None:
+    def __init__(self, dht: DHT, parameters: list[torch.Tensor]) -> None:
         self._parameters = parameters
-        self._averager = _averager_of([each.clone() for each in parameters], table)
+        self._averager = _averager_of([each.clone() for each in parameters], dht)
         self._copies = [each.clone() for each in parameters]
         self._pending: StepControl | None = None
 
     def is_averaged(self) -> bool:
-        """Whether a round that was begun before has been taken in; begins the next."""
+        """Applies the previous round and starts the next; returns whether there was a result."""
         taken = self._pending is not None and _is_averaged(self._pending)
         with self._averager.get_tensors() as averaged:
             for live, mean, copy in zip(self._parameters, averaged, self._copies, strict=True):
@@ -63,19 +62,18 @@ class Delayed:
 
 
 def main() -> None:
-    """Finds the peers by way of the first and steps for ever."""
-    name, first, step_seconds, folder, way = sys.argv[1:]
+    name, first, step_seconds, folder, mode = sys.argv[1:]
     torch.set_num_threads(1)
     torch.manual_seed(0)
     P2P._UNIX_SOCKET_PREFIX = f"/unix{folder}/"  # a killed peer's sockets would stay in /tmp
     nap = Event()
     model = nn.Sequential(*(nn.Linear(WIDTH, WIDTH, bias=False) for _ in range(10)))
     inner = torch.optim.SGD(model.parameters(), lr=1e-6)
-    table = _table_of(Path(folder) / f"{first}.address", is_first=name == first)
+    dht = _start_dht(Path(folder) / f"{first}.address", is_first=name == first)
     parameters = [each.data for each in model.parameters()]
-    averaging = (Waiting if way == "waits" else Delayed)(table, parameters)
+    averaging = (BlockingAverager if mode == "waits" else DelayedAverager)(dht, parameters)
     averaged = 0
-    with (Path(folder) / f"{name}.steps").open("a", buffering=1) as told:
+    with (Path(folder) / f"{name}.steps").open("a", buffering=1) as log:
         for step in count(1):
             for parameter in model.parameters():
                 parameter.grad = torch.ones_like(parameter)
@@ -85,24 +83,24 @@ def main() -> None:
             if step % STEPS_PER_ROUND == 0:
                 averaged += averaging.is_averaged()
             ended = time.monotonic()
-            print(ended, averaged, ended - begun, file=told)
+            print(ended, averaged, ended - begun, file=log)
 
 
-def _table_of(address: Path, is_first: bool) -> DHT:
-    """The table of peers: begun by the first, which leaves its address in a file for the others."""
+def _start_dht(address: Path, is_first: bool) -> DHT:
+    """The first peer starts the DHT and writes its address to a file for the others."""
     if is_first:
-        table = DHT(host_maddrs=LOOPBACK, start=True)
+        dht = DHT(host_maddrs=LOOPBACK, start=True)
         written = address.with_suffix(".part")
-        written.write_text("\n".join(map(str, table.get_visible_maddrs())))
+        written.write_text("\n".join(map(str, dht.get_visible_maddrs())))
         written.rename(address)
-        return table
+        return dht
     while not address.exists():
         Event().wait(0.05)
     return DHT(address.read_text().split(), host_maddrs=LOOPBACK, start=True)
 
 
-def _averager_of(tensors: list[torch.Tensor], table: DHT) -> DecentralizedAverager:
-    return DecentralizedAverager(tensors, table, start=True, prefix="bench", target_group_size=2)
+def _averager_of(tensors: list[torch.Tensor], dht: DHT) -> DecentralizedAverager:
+    return DecentralizedAverager(tensors, dht, start=True, prefix="bench", target_group_size=2)
 
 
 def _is_averaged(begun: StepControl) -> bool:

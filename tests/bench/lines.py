@@ -1,10 +1,9 @@
-"""What a region's line must carry for a compute utilisation: the paper's table 13, for our bytes.
+"""The bandwidth between two regions that a compute utilisation u needs (the paper's table 13).
 
-The formula is that of `replay.goodput.bandwidth`, for two regions: each method sends a payload
-every `spread` steps, hidden behind `hidden` steps of computing, and what is not hidden is waited
-for. Ours waits for nothing, so what a thin line costs it is its pace: u means that fragments get
-their versions at u times the pace that was set, and that is bytes / step * u, the same formula with
-one step for both. The busier direction counts; a line carries both at once.
+Uses the formula of `replay.goodput.bandwidth`: a method sends a payload every `spread` steps,
+overlaps it with `hidden` steps, and waits for the rest. Decodiloco never waits, so u is the share
+of the configured merge rate: it needs bytes / step * u, the same formula with hidden = spread = 1.
+Links are full duplex, so the busier direction counts.
 """
 
 from __future__ import annotations
@@ -12,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 
 from replay.goodput.bandwidth import Traffic, gigabits_needed, traffics
-from tests.bench.figures import written
+from tests.bench.figures import format_number
 
 REGIONS = 2
 UTILISATIONS = (0.5, 0.8, 0.9, 0.95, 0.99)
@@ -41,24 +40,23 @@ def needed(traffic: Traffic, step_seconds: float) -> list[float]:
     return [gigabits_needed(traffic, each, step_seconds, REGIONS) for each in UTILISATIONS]
 
 
-def by_utilisation(what: Sequence[Traffic], step_seconds: float) -> Iterator[str]:
-    """A table of one model: a line a method, a column a utilisation; Gbit/s."""
+def by_utilisation(methods: Sequence[Traffic], step_seconds: float) -> Iterator[str]:
+    """A table in Gbit/s with a row per method and a column per utilisation."""
     yield "| Gbit/s | " + " | ".join(f"{each:.0%}" for each in UTILISATIONS) + " |"
     yield "|---" * (1 + len(UTILISATIONS)) + "|"
-    for each in what:
-        figures = (written(value) for value in needed(each, step_seconds))
+    for each in methods:
+        figures = (format_number(value) for value in needed(each, step_seconds))
         yield f"| {each.name} | " + " | ".join(figures) + " |"
 
 
-def by_model(what: Sequence[Traffic], utilisation: float) -> Iterator[str]:
-    """A table of one utilisation: a line a method, a column a model; `what` is of 1 B parameters.
-
-    All of it grows with parameters over seconds a step, so one such column would do.
-    """
+def by_model(methods: Sequence[Traffic], utilisation: float) -> Iterator[str]:
+    """A table with a row per method and a column per model, scaled from 1 B parameters."""
     heads = (f"{parameters / 1e9:.0f} B, {seconds:.0f} s" for parameters, seconds in MODELS)
     yield f"| Gbit/s at {utilisation:.0%} | " + " | ".join(heads) + " |"
     yield "|---" * (1 + len(MODELS)) + "|"
-    for each in what:
-        one = gigabits_needed(each, utilisation, 1.0, REGIONS)
-        figures = (written(one * parameters / 1e9 / seconds) for parameters, seconds in MODELS)
+    for each in methods:
+        gigabits = gigabits_needed(each, utilisation, 1.0, REGIONS)
+        figures = (
+            format_number(gigabits * parameters / 1e9 / seconds) for parameters, seconds in MODELS
+        )
         yield f"| {each.name} | " + " | ".join(figures) + " |"

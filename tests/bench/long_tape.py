@@ -1,7 +1,6 @@
-"""A long tape as a syncer would have written it, with the snapshots that it would have stored.
+"""Streams a long tape to a file, with the snapshots that a syncer would have stored.
 
-Every fact follows from those before it by the real fold; the deltas and merges that it names were
-never made, so a fold can be measured on it, and no merge. Written at once, never held in memory.
+The events pass the real fold, but their deltas and merged blobs do not exist.
 """
 
 from __future__ import annotations
@@ -44,19 +43,19 @@ RUN = "long"
 LEARNERS = 32
 FRAGMENTS = 8
 SNAPSHOT_MERGES = 10
-CHECKPOINTS = 8  # of each learner in each round: facts of the usual size that are quick to make
+CHECKPOINTS = 8  # of each learner in each round: events of the usual size that are quick to make
 STEP_TOKENS = 100
 
 
 class LongTape:
-    """Writes `folder`/run.tape and `folder`/store. `stretches`: positions just before a snapshot.
+    """Writes `folder`/run.tape and `folder`/store.
 
-    A state there is the farthest from the snapshot before it.
+    The states at `snapshot_positions` are the farthest from the previous snapshot.
     """
 
     def __init__(self, folder: Path) -> None:
         self.path = folder / "run.tape"
-        self.stretches: list[int] = []
+        self.snapshot_positions: list[int] = []
         self._store: BlobStore = open_store((folder / "store").as_uri())
         self._opening = _opening(self._store)
         self._state: RunState = initial_state(self._opening)
@@ -64,13 +63,13 @@ class LongTape:
         self._hasher = blake3()
         self._put(encode_header(TapeFileHeader(RUN, self._store.url)))
 
-    def write(self, facts_min: int) -> LongTape:
-        """At least so many facts, the last of them a merge."""
+    def write(self, events_min: int) -> LongTape:
+        """At least so many events, the last of them a merge."""
         self._append(run_opened_event(self._opening, self._store.url, RULES_VERSION), fence=0)
         self._append(took_over(fence=1))
-        self._lives = [self._join(place) for place in range(LEARNERS)]
+        self._incarnations = [self._join(slot) for slot in range(LEARNERS)]
         number = 0
-        while self._state.position < facts_min:
+        while self._state.position < events_min:
             number += 1
             self._round(number)
         seal = encode_seal(self._state.position, self._state.digest, self._hasher)
@@ -78,9 +77,9 @@ class LongTape:
         self._file.close()
         return self
 
-    def _join(self, place: int) -> int:
-        name = _name(place)
-        self._append(joined(name, slot=place, versions=(0,) * FRAGMENTS))
+    def _join(self, slot: int) -> int:
+        name = _name(slot)
+        self._append(joined(name, slot=slot, versions=(0,) * FRAGMENTS))
         return self._state.position
 
     def _round(self, number: int) -> None:
@@ -104,14 +103,14 @@ class LongTape:
         inner_steps = min(number, FRAGMENTS)
         before = fragment_of_round(number - 1, FRAGMENTS) if number > 1 else None
         delta = manifest("delta", codec="bf16")
-        for place in range(LEARNERS):
+        for slot in range(LEARNERS):
             adoptions = () if before is None else (self._adoption(before, number - 1),)
             yield offered(
-                _name(place),
+                _name(slot),
                 number,
                 fragment,
                 STEP_TOKENS * inner_steps,
-                incarnation=self._lives[place],
+                incarnation=self._incarnations[slot],
                 said=1 + (number - 1) * (1 + CHECKPOINTS),
                 seen=self._state.position,
                 base_version=version - 1,
@@ -125,10 +124,10 @@ class LongTape:
     def _checkpoints(self, number: int) -> Iterator[Event]:
         stored = manifest("checkpoint")
         for more in range(2, 2 + CHECKPOINTS):
-            for place in range(LEARNERS):
+            for slot in range(LEARNERS):
                 yield CheckpointStored(
-                    learner=_name(place),
-                    incarnation=self._lives[place],
+                    learner=_name(slot),
+                    incarnation=self._incarnations[slot],
                     said=more + (number - 1) * (1 + CHECKPOINTS),
                     learner_step=number,
                     step=number - 1,
@@ -144,7 +143,7 @@ class LongTape:
         )
 
     def _snapshot(self) -> None:
-        self.stretches.append(self._state.position)
+        self.snapshot_positions.append(self._state.position)
         position = self._state.position
         stored = put_small(
             self._store, lambda named: snapshot_key(RUN, position, named), encode_state(self._state)
@@ -167,8 +166,8 @@ class LongTape:
         self._hasher.update(data)
 
 
-def _name(place: int) -> str:
-    return f"l{place:02}"
+def _name(slot: int) -> str:
+    return f"l{slot:02}"
 
 
 def _opening(store: BlobStore) -> Opening:

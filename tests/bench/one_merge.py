@@ -13,9 +13,9 @@ from tests.bench.stored import order_of
 
 
 def peak() -> int:
-    """The most that was in memory at once, in KiB. `getrusage` would tell of who started this."""
-    told = Path("/proc/self/status").read_text().splitlines()
-    return next(int(line.split()[1]) for line in told if line.startswith("VmHWM"))
+    """Peak resident memory in KiB. `getrusage` would include that of the parent before exec."""
+    status = Path("/proc/self/status").read_text().splitlines()
+    return next(int(line.split()[1]) for line in status if line.startswith("VmHWM"))
 
 
 def main() -> None:

@@ -1,13 +1,13 @@
-"""A tape as a steady run leaves it, as long as wanted: made by hand, in far less time than a run.
+"""Generates the tape of a steady run of any length, quickly and without admission.
 
-Each round is opened, every learner offers and tells what it adopted, and the round of a while ago
-is closed and merged; now and then each learner stores a checkpoint. Admission is not asked.
+In each round every learner offers and reports its adoptions, and an earlier round is merged. Every
+P rounds each learner stores a checkpoint.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
-from itertools import count
+from collections.abc import Iterator
+from itertools import count, islice
 from pathlib import Path
 
 from decodiloco.fragments.schedule import fragment_of_round
@@ -43,8 +43,6 @@ BATCH = 500
 
 
 class SteadyTape:
-    """Facts of a run of so many learners, one after the other, without end."""
-
     def __init__(self, learners: int, store_url: str = "memory://bench") -> None:
         self.opening: Opening = opening_of(FRAGMENTS, inner_steps=FRAGMENTS, learners_min=learners)
         self._names = [f"l{number:03d}" for number in range(learners)]
@@ -57,10 +55,10 @@ class SteadyTape:
         yield self._sealed(run_opened_event(self.opening, self._store_url, RULES_VERSION))
         yield self._sealed(took_over(self_test=self_test()))
         for slot, name in enumerate(self._names):
-            life = joined(
+            join = joined(
                 name, slot=slot, versions=(0,) * FRAGMENTS, layout_digest=self.opening.layout.digest
             )
-            yield self._sealed(life, heard=True)
+            yield self._sealed(join, from_inbox=True)
         for number in count(1):
             yield from self._round(number)
 
@@ -70,7 +68,7 @@ class SteadyTape:
         begun = round_opened(number, fragment, version, tokens=self._state.tokens)
         yield self._sealed(begun)
         for name in self._names:
-            yield self._sealed(self._offer(name, number, fragment), heard=True)
+            yield self._sealed(self._offer(name, number, fragment), from_inbox=True)
         if number > OVERLAP:
             yield from self._merge(number - OVERLAP)
         if number % FRAGMENTS == 0:
@@ -79,7 +77,7 @@ class SteadyTape:
                 stored = checkpointed(
                     name, number, incarnation=learner.incarnation, said=learner.said + 1
                 )
-                yield self._sealed(stored, heard=True)
+                yield self._sealed(stored, from_inbox=True)
 
     def _offer(self, name: str, number: int, fragment: int) -> Event:
         learner = self._state.learners[name]
@@ -129,11 +127,11 @@ class SteadyTape:
             )
         )  # fmt: skip
 
-    def _sealed(self, event: Event, heard: bool = False) -> Envelope:
+    def _sealed(self, event: Event, from_inbox: bool = False) -> Envelope:
         state, source = self._state, None
-        if heard:
+        if from_inbox:
             self._sequence += 1
-            source = Source("home", "life", self._sequence)
+            source = Source("home", "home", self._sequence)
         position = state.position + 1
         previous = state.digest if state.position else genesis_digest(state.run)
         fence = 0 if position == 1 else 1
@@ -143,8 +141,8 @@ class SteadyTape:
         return envelope
 
 
-def write(folder: Path, learners: int, facts: int) -> Path:
-    """A sealed tape file of so many facts, its opening beside it in a store."""
+def write(folder: Path, learners: int, events: int) -> Path:
+    """A sealed tape file of so many events, its opening beside it in a store."""
     store_url = f"file://{folder}/store"
     tape = SteadyTape(learners, store_url)
     payload, named = encode_opening(tape.opening)
@@ -153,18 +151,8 @@ def write(folder: Path, learners: int, facts: int) -> Path:
     store.close()
     path = folder / "run.tape"
     writer = open_writer(path, TapeFileHeader(tape.opening.run.name, store_url))
-    for batch in _batches(tape.records(), facts):
+    records = islice(tape.records(), events)
+    while batch := list(islice(records, BATCH)):
         writer.append(batch)
     writer.seal()
     return path
-
-
-def _batches(records: Iterable[Envelope], facts: int) -> Iterator[list[Envelope]]:
-    batch: list[Envelope] = []
-    for place, envelope in enumerate(records, 1):
-        batch.append(envelope)
-        if len(batch) == BATCH or place == facts:
-            yield batch
-            batch = []
-        if place == facts:
-            return

@@ -1,4 +1,4 @@
-"""Deltas in a store, and the order that merges them, by way of a line of JSON. Loads no torch."""
+"""Stores deltas and describes their merge in JSON, for another process. Does not import torch."""
 
 from __future__ import annotations
 
@@ -19,13 +19,13 @@ TENSORS = 4
 
 
 def put_all(store: BlobStore, learners: int, megabytes: int) -> str:
-    """Stores fp32 deltas of so many bytes each, one under all names; returns what names them."""
+    """Stores the same fp32 delta for every learner; returns the JSON for `order_of`."""
     tensors = _tensors(megabytes * MEGABYTE // 4 // TENSORS)
     delta = encode_tensors(filled(1, 1e-3, tensors), "fp32", squares=True)
     first = _key(0, delta.manifest)
     store.put(first, delta.parts)
-    for place in range(1, learners):
-        _put_again(store, first, _key(place, delta.manifest), delta)
+    for index in range(1, learners):
+        _put_again(store, first, _key(index, delta.manifest), delta)
     before = encode_tensors(filled(2, 1.0, tensors), "fp32")
     store.put(global_key(RUN, 0, 0, before.manifest), before.parts)
     manifests = [each.manifest.model_dump(mode="python") for each in (delta, before)]
@@ -34,7 +34,7 @@ def put_all(store: BlobStore, learners: int, megabytes: int) -> str:
 
 
 def _put_again(store: BlobStore, first: str, key: str, delta: PreparedBlob) -> None:
-    """The same bytes under another key; where that is a file, one file by another name."""
+    """Stores the same bytes under another key, as a hard link in a local store."""
     if not isinstance(store, LocalStore):
         store.put(key, delta.parts)
         return
@@ -43,9 +43,9 @@ def _put_again(store: BlobStore, first: str, key: str, delta: PreparedBlob) -> N
     path.hardlink_to(store.folder / first)
 
 
-def order_of(told: str) -> MergeOrder:
+def order_of(description: str) -> MergeOrder:
     """A first merge of what `put_all` stored. Cohort gates are off: they have their own figure."""
-    learners, elements, *named = json.loads(told)
+    learners, elements, *named = json.loads(description)
     delta, before = (
         Manifest(**(each | {"digest": bytes.fromhex(each["digest"])})) for each in named
     )
@@ -53,8 +53,8 @@ def order_of(told: str) -> MergeOrder:
     return MergeOrder(
         run=RUN, round=0, fragment=0, version=1, tensors=_tensors(elements), quorum=1,
         contributions=tuple(
-            Contribution(11 + place, f"l{place:02}", 1000 + place, 24, _key(place, delta), delta)
-            for place in range(learners)
+            Contribution(11 + index, f"l{index:02}", 1000 + index, 24, _key(index, delta), delta)
+            for index in range(learners)
         ),
         parameters=before, momentum=None, report=None, report_round=None, settings=settings,
     )  # fmt: skip
@@ -64,5 +64,5 @@ def _tensors(elements: int) -> tuple[LayoutTensor, ...]:
     return tuple(tensor(f"t{at}", (elements,)) for at in range(TENSORS))
 
 
-def _key(place: int, manifest: Manifest) -> str:
-    return delta_key(RUN, f"l{place:02}", 3, 0, 11 + place, manifest)
+def _key(index: int, manifest: Manifest) -> str:
+    return delta_key(RUN, f"l{index:02}", 3, 0, 11 + index, manifest)

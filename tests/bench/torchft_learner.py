@@ -1,7 +1,6 @@
-"""A torchft replica whose steps are naps: run by the Python of torchft's own environment.
+"""A torchft replica that sleeps in place of steps. Runs in torchft's venv until it is killed.
 
-torchft_learner.py LIGHTHOUSE NAME STEP_SECONDS FOLDER. Knows nothing of this project: it appends
-the monotonic time of every inner step to FOLDER/NAME.steps, and runs until it is killed.
+torchft_learner.py LIGHTHOUSE NAME STEP_SECONDS FOLDER. Logs each step's time to FOLDER/NAME.steps.
 """
 
 from __future__ import annotations
@@ -25,11 +24,10 @@ VOTE_TIMEOUT = timedelta(seconds=10)
 
 
 def main() -> None:
-    """Joins the lighthouse and steps for ever."""
     lighthouse, name, step_seconds, folder = sys.argv[1:]
     torch.set_num_threads(1)
     torch.manual_seed(0)
-    nap = Event()
+    never = Event()
     model = nn.Sequential(*(nn.Linear(WIDTH, WIDTH, bias=False) for _ in range(4)))
     inner = torch.optim.SGD(model.parameters(), lr=1e-6)
     outer = torch.optim.SGD(model.parameters(), lr=0.7, momentum=0.9, nesterov=True)
@@ -50,15 +48,15 @@ def main() -> None:
         hostname="127.0.0.1",
     )
     with (
-        (Path(folder) / f"{name}.steps").open("a", buffering=1) as told,
+        (Path(folder) / f"{name}.steps").open("a", buffering=1) as log,
         DiLoCo(quorum, [model], inner, outer, sync_every=STEPS_PER_SYNC),
     ):
         while True:
             for parameter in model.parameters():
                 parameter.grad = torch.ones_like(parameter)
-            nap.wait(float(step_seconds))
+            never.wait(float(step_seconds))
             inner.step()
-            print(time.monotonic(), quorum.num_participants(), file=told)
+            print(time.monotonic(), quorum.num_participants(), file=log)
 
 
 if __name__ == "__main__":

@@ -1,7 +1,4 @@
-"""A run under load: a nats-server and a syncer as processes, blobs in memory where there is room.
-
-The store costs no disk, so that what is measured is the record.
-"""
+"""A nats-server and a syncer as processes. Blobs are in /dev/shm, so only the tape uses disk."""
 
 from __future__ import annotations
 
@@ -12,7 +9,6 @@ import sys
 import tempfile
 from contextlib import ExitStack
 from pathlib import Path
-from types import TracebackType
 from typing import Any, cast
 
 import psutil
@@ -31,7 +27,7 @@ UNSYNCED = 'jetstream {{ store_dir: {store}, sync_interval: "2m" }}'  # the serv
 
 
 class LoadCluster:
-    """One run, open, and at will its syncer. A context manager.
+    """A context manager for an open run; `start_syncer` adds a syncer.
 
     `is_synced`: whether the server syncs each write to disk before it acknowledges it, as ours do.
     `is_on_disk`: whether it has its streams on a disk, or where the blobs are.
@@ -52,10 +48,10 @@ class LoadCluster:
         with ExitStack() as stack:
             memory = MEMORY if MEMORY.is_dir() else None
             self.folder = Path(stack.enter_context(tempfile.TemporaryDirectory(dir=memory)))
-            place = None if self._is_on_disk else memory
-            disk = Path(stack.enter_context(tempfile.TemporaryDirectory(dir=place)))
-            doors = "" if self._is_synced else UNSYNCED.format(store=json.dumps(f"{disk}/js"))
-            self.server = NatsServer.start(disk / "nats", extra_config=doors)
+            parent = None if self._is_on_disk else memory
+            disk = Path(stack.enter_context(tempfile.TemporaryDirectory(dir=parent)))
+            extra = "" if self._is_synced else UNSYNCED.format(store=json.dumps(f"{disk}/js"))
+            self.server = NatsServer.start(disk / "nats", extra_config=extra)
             stack.callback(self.server.stop)
             here = {"store": f"file://{self.folder}/store", "nats": self.server.url}
             run = settings(self._step_seconds)
@@ -65,12 +61,7 @@ class LoadCluster:
             self._stack = stack.pop_all()
         return self
 
-    def __exit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        trace: TracebackType | None,
-    ) -> None:
+    def __exit__(self, *_: object) -> None:
         self._stack.close()
 
     @property
@@ -85,7 +76,6 @@ class LoadCluster:
 
     @property
     def nats(self) -> psutil.Process:
-        """The server."""
         return psutil.Process(self.server.pid)
 
     def start_syncer(self) -> None:
@@ -98,7 +88,6 @@ class LoadCluster:
             ))  # fmt: skip
 
     def _stop_syncers(self) -> None:
-        """Ends them in good order; those that do not go are killed."""
         for process in self._syncers:
             process.terminate()
         for process in self._syncers:
@@ -108,8 +97,8 @@ class LoadCluster:
                 process.kill()
                 process.wait()
 
-    def told_by(self, module: str, *arguments: object) -> dict[str, Any]:
-        """What a program of this folder has to say at its end, in one line of JSON."""
+    def run_module(self, module: str, *arguments: object) -> dict[str, Any]:
+        """Runs a module of this package and returns the JSON on its last line."""
         done = subprocess.run(
             [sys.executable, "-m", f"tests.bench.load.{module}", *map(str, arguments)],
             capture_output=True, text=True, env=one_thread(),
@@ -126,7 +115,7 @@ def small_model() -> nn.Module:
 
 
 def settings(step_seconds: float) -> dict[str, Any]:
-    """A round a step, merged whoever answers; learners on a busy machine are not given up."""
+    """One round per step and quorum 1, with timeouts that tolerate a busy machine."""
     return {
         "name": "load",
         "fragments": FRAGMENTS,

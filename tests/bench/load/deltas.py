@@ -1,4 +1,4 @@
-"""Small deltas, made once: some of each fragment, so that learners do not all say the same."""
+"""Small precomputed deltas, several per fragment so that learners differ."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ class Deltas:
 
 
 def _arrays(opening: Opening, fragment: int, kind: int) -> dict[str, np.ndarray]:
-    """Upwards, as that of a learner whose gradients are ones, and some noise: no gate doubts it."""
+    """Like the delta of all-ones gradients, plus noise, so that it passes the merge's gates."""
     draw = np.random.default_rng([fragment, kind])
     return {
         tensor.name: (1 + 0.1 * draw.standard_normal(tensor.shape, dtype=np.float32)) / 1000

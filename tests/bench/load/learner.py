@@ -1,4 +1,4 @@
-"""A real learner with a real session, stepping as fast as it is told; and how its memory goes.
+"""Measures the memory of a real session that steps at a given pace.
 
 learner CONFIG NAME STEP_SECONDS WARM_SECONDS SECONDS: one line of JSON.
 """
@@ -24,7 +24,6 @@ QUARTERS = 4
 
 
 def main() -> None:
-    """Joins, steps for so long, and leaves."""
     path, name, step_seconds, warm_seconds, seconds = sys.argv[1:]
     torch.set_num_threads(1)
     model, own, sizes = small_model(), psutil.Process(), []
@@ -47,11 +46,11 @@ def _step(
     seconds: float,
 ) -> int:
     """How many steps were made in that time."""
-    nap, steps, end = Event(), 0, time.monotonic() + seconds
+    never, steps, end = Event(), 0, time.monotonic() + seconds
     while time.monotonic() < end:
         for parameter in model.parameters():
             parameter.grad = torch.ones_like(parameter)
-        nap.wait(step_seconds)
+        never.wait(step_seconds)
         inner.step()
         session.step(tokens=TOKENS, loss=1.0)
         steps += 1

@@ -1,4 +1,4 @@
-"""The page on growth: its tables are those of its measurements, and laws are what points follow."""
+"""The growth page matches its recorded measurements, and the fitted laws match their points."""
 
 from __future__ import annotations
 
@@ -29,12 +29,12 @@ def points(figure: str, of: dict[str, float]) -> list[Point]:
 
 
 def test_the_page_and_its_picture_are_made_of_what_was_measured() -> None:
-    taken, text = json.loads((FOLDER / "growth.json").read_text()), PAGE.read_text()
+    results, text = json.loads((FOLDER / "growth.json").read_text()), PAGE.read_text()
 
-    assert fill_tables(text, tables_of(taken), "growth") == text, (
+    assert fill_tables(text, tables_of(results), "growth") == text, (
         "run: python -m tests.bench.growth"
     )
-    for name, picture in pictures_of(taken).items():
+    for name, picture in pictures_of(results).items():
         assert (FOLDER / f"{name}.svg").read_text() == picture
 
 
@@ -45,22 +45,26 @@ def test_a_law_that_points_follow_is_found() -> None:
     assert law.residual < 1e-9
 
 
-def test_a_term_that_would_pay_back_is_left_out() -> None:
+def test_a_term_with_a_negative_factor_is_removed() -> None:
     law = law_of(points("x", {"1": 40.0, "M": 3.0, "M P": -0.01}), "x", ("1", "M", "M P"))
 
     assert sorted(law.factors) == ["1", "M"]
     assert 0.0 < law.residual < 0.1
 
 
-def test_the_residual_is_the_worst_miss_as_a_share() -> None:
-    told: list[Point] = [{"learners": m, "x": x} for m, x in ((1.0, 1.0), (2.0, 1.0), (4.0, 1.5))]
+def test_the_residual_is_the_largest_relative_error() -> None:
+    measured: list[Point] = [
+        {"learners": m, "x": x} for m, x in ((1.0, 1.0), (2.0, 1.0), (4.0, 1.5))
+    ]
 
-    law = law_of(told, "x", ("1",))
+    law = law_of(measured, "x", ("1",))
 
-    assert law.residual == pytest.approx(max(abs(law(one) / one["x"] - 1) for one in told))
+    assert law.residual == pytest.approx(
+        max(abs(law(point) / point["x"] - 1) for point in measured)
+    )
 
 
 def test_an_exponent_is_that_of_the_power_law() -> None:
-    told: list[Point] = [{"n": n, "x": 3.0 * n**1.5} for n in (10.0, 100.0, 1000.0)]
+    measured: list[Point] = [{"n": n, "x": 3.0 * n**1.5} for n in (10.0, 100.0, 1000.0)]
 
-    assert exponent_of(told, "n", lambda p: p["x"]) == pytest.approx(1.5)
+    assert exponent_of(measured, "n", lambda p: p["x"]) == pytest.approx(1.5)

@@ -1,7 +1,7 @@
-"""What the rooms beside a peer share: its environment, its processes, and a kill under watch.
+"""Runs the learners of a comparison with another library, kills one, and collects step times.
 
-A learner appends a line a step to FOLDER/NAME.steps: the monotonic time of the step's end, and
-what else its room wants to know.
+For each step a learner appends a line to FOLDER/NAME.steps: the monotonic time at its end, then any
+other numbers that its suite needs.
 """
 
 from __future__ import annotations
@@ -10,6 +10,7 @@ import os
 import signal
 import subprocess
 import sys
+import tempfile
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
@@ -18,20 +19,20 @@ from itertools import pairwise
 from pathlib import Path
 from threading import Event
 
+from tests.support.process_cluster import ProcessCluster
+
 READY_SECONDS_MAX = 120.0
 
-WATCH = Event()
-"""Never set: what passes while it is waited for is what is measured."""
+NEVER = Event()  # never set: waiting for it sleeps
 
 Line = tuple[float, ...]
-"""Of one step: the time of its end, then whatever the learner tells."""
 
 Spawn = Callable[..., subprocess.Popen[bytes]]
 
 
 @dataclass(frozen=True, slots=True)
-class Plan:
-    """Who steps and who is killed; watched once each has `warm_steps`, so long before and after."""
+class KillPlan:
+    """Measuring starts once every learner has made `warm_steps`."""
 
     learners: Sequence[str]
     killed: str
@@ -41,21 +42,21 @@ class Plan:
 
 
 @dataclass(frozen=True, slots=True)
-class Told:
-    """The learners' steps by name, and the times between which they were watched."""
+class StepTrace:
+    """Each learner's steps, and the times of the measurement's start, kill and end."""
 
     begun: float
     killed: float
-    over: float
+    ended: float
     steps: Mapping[str, Sequence[Line]]
 
     def before(self, name: str) -> list[Line]:
-        """The steps that ended under watch, up to the kill."""
+        """The steps that ended during the measurement, up to the kill."""
         return [line for line in self.steps[name] if self.begun <= line[0] < self.killed]
 
     def after(self, name: str) -> list[Line]:
-        """The steps that ended under watch, since the kill."""
-        return [line for line in self.steps[name] if self.killed <= line[0] < self.over]
+        """The steps that ended during the measurement, since the kill."""
+        return [line for line in self.steps[name] if self.killed <= line[0] < self.ended]
 
     def longest_before_seconds(self, *names: str) -> float:
         """The longest time that one of these was without a step, until the kill."""
@@ -63,15 +64,16 @@ class Told:
 
     def longest_after_seconds(self, *names: str) -> float:
         """The longest time that one of these was without a step, since the kill."""
-        return max(_longest(self.killed, self.after(name), self.over) for name in names)
+        return max(_longest(self.killed, self.after(name), self.ended) for name in names)
 
     def stalls(self, *names: str) -> str:
-        """Both, in words."""
         before, after = self.longest_before_seconds(*names), self.longest_after_seconds(*names)
-        return f"{after:.3f} s (before: {before:.3f} s)"
+        return f"{after:.3f} s ({before:.3f} s before the kill)"
 
 
-def watched(folder: Path, learner: Callable[[str], subprocess.Popen[bytes]], plan: Plan) -> Told:
+def measure_kill(
+    folder: Path, learner: Callable[[str], subprocess.Popen[bytes]], plan: KillPlan
+) -> StepTrace:
     """Starts the learners, watches them for a while, kills one, and watches the others."""
     processes = {name: learner(name) for name in plan.learners}
     deadline = time.monotonic() + READY_SECONDS_MAX
@@ -80,15 +82,33 @@ def watched(folder: Path, learner: Callable[[str], subprocess.Popen[bytes]], pla
             if process.poll() is not None:
                 raise RuntimeError(f"{name} ended: {(folder / f'{name}.log').read_text()[-2000:]}")
         if time.monotonic() > deadline:
-            raise RuntimeError(f"no steps of all in {READY_SECONDS_MAX:.0f} s, in {folder}")
-        WATCH.wait(0.2)
+            raise RuntimeError(f"warm-up timed out after {READY_SECONDS_MAX:.0f} s, in {folder}")
+        NEVER.wait(0.2)
     begun = time.monotonic()
-    WATCH.wait(plan.before_seconds)
+    NEVER.wait(plan.before_seconds)
     killed = time.monotonic()
     processes[plan.killed].kill()
-    WATCH.wait(plan.after_seconds)
-    over = time.monotonic()
-    return Told(begun, killed, over, {name: _steps(folder, name) for name in processes})
+    NEVER.wait(plan.after_seconds)
+    ended = time.monotonic()
+    return StepTrace(begun, killed, ended, {name: _steps(folder, name) for name in processes})
+
+
+def run_decodiloco(
+    plan: KillPlan, step_seconds: Mapping[str, float], **settings: object
+) -> StepTrace:
+    window = {"step_seconds": min(step_seconds.values()), "upload_seconds": 0.05, "overlap": 3}
+    with (
+        tempfile.TemporaryDirectory() as folder,
+        ProcessCluster(Path(folder), window=window, **settings) as cluster,
+    ):
+        cluster.start("syncer", "syncer")
+        command = sys.executable, "-m", "tests.bench.sleeping_learner", f"{folder}/run.toml"
+
+        def learner(name: str) -> subprocess.Popen[bytes]:
+            cluster.spawn(name, *command, name, str(step_seconds[name]), folder)
+            return cluster.processes[name]
+
+        return measure_kill(Path(folder), learner, plan)
 
 
 def gaps(lines: Sequence[Line]) -> list[float]:
@@ -96,7 +116,7 @@ def gaps(lines: Sequence[Line]) -> list[float]:
     return [later[0] - earlier[0] for earlier, later in pairwise(lines)]
 
 
-class Group(subprocess.Popen[bytes]):
+class ProcessGroup(subprocess.Popen[bytes]):
     """A process with a session of its own: `kill` ends it and all that it has forked."""
 
     def kill(self) -> None:
@@ -105,17 +125,16 @@ class Group(subprocess.Popen[bytes]):
 
 
 @contextmanager
-def groups(folder: Path) -> Iterator[Spawn]:
-    """Starts processes that know nothing of this project; none is left at the end.
-
-    Their logs lie in the folder, by name. One torch thread each.
-    """
+def process_groups(folder: Path) -> Iterator[Spawn]:
+    """Yields a function that starts a process, logging to FOLDER/NAME.log; kills all on exit."""
     env = {**os.environ, "OMP_NUM_THREADS": "1", "PYTHONPATH": ""}
-    started: list[Group] = []
+    started: list[ProcessGroup] = []
 
     def spawn(name: str, *command: str) -> subprocess.Popen[bytes]:
         with (folder / f"{name}.log").open("wb") as log:
-            started.append(Group(command, stdout=log, stderr=log, env=env, start_new_session=True))
+            started.append(
+                ProcessGroup(command, stdout=log, stderr=log, env=env, start_new_session=True)
+            )
         return started[-1]
 
     try:
@@ -126,23 +145,23 @@ def groups(folder: Path) -> Iterator[Spawn]:
             process.wait()
 
 
-def environment(place: Path, *packages: str) -> Path:
-    """The Python of an environment that has these packages: made once, and anew if they change."""
-    python, have = place.absolute() / "bin" / "python", place / "packages.txt"
+def environment(venv: Path, *packages: str) -> Path:
+    """The Python of a venv with these packages, which are installed only if the list changed."""
+    python, have = venv.absolute() / "bin" / "python", venv / "packages.txt"
     wanted = "\n".join(packages)
     if not have.exists() or have.read_text() != wanted:
-        subprocess.run([sys.executable, "-m", "venv", str(place)], check=True)
+        subprocess.run([sys.executable, "-m", "venv", str(venv)], check=True)
         subprocess.run([str(python), "-m", "pip", "install", "--quiet", *packages], check=True)
         have.write_text(wanted)
     return python
 
 
 def _steps(folder: Path, name: str) -> list[Line]:
-    """All whole lines that a learner has told so far."""
-    told = folder / f"{name}.steps"
-    lines = told.read_text().split("\n")[:-1] if told.exists() else []
+    """The complete lines that a learner has written so far."""
+    path = folder / f"{name}.steps"
+    lines = path.read_text().split("\n")[:-1] if path.exists() else []
     return [tuple(map(float, line.split())) for line in lines]
 
 
-def _longest(begun: float, steps: Sequence[Line], over: float) -> float:
-    return max(gaps([(begun,), *steps, (over,)]))
+def _longest(begun: float, steps: Sequence[Line], ended: float) -> float:
+    return max(gaps([(begun,), *steps, (ended,)]))
