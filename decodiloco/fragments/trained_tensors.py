@@ -28,12 +28,12 @@ _NAME_LENGTH_MAX = 300
 class TrainedTensors:
     """The trained tensors of a module: their specs, and the live parameters by name."""
 
-    pieces: tuple[TensorSpec, ...]
+    specs: tuple[TensorSpec, ...]
     tensors: dict[str, nn.Parameter]
 
     def layout(self, run: RunConfig) -> Layout:
         """The layout that these tensors have in a run."""
-        return partition(self.pieces, run)
+        return partition(self.specs, run)
 
 
 def trained_tensors(model: nn.Module) -> TrainedTensors:
@@ -56,12 +56,12 @@ def trained_tensors(model: nn.Module) -> TrainedTensors:
         _check(min(names[identity]), parameter)
     _check_one_device({min(names[key]): parameter for key, parameter in parameters.items()})
     embeddings = _embeddings(model)
-    pieces: list[TensorSpec] = []
+    specs: list[TensorSpec] = []
     tensors: dict[str, nn.Parameter] = {}
     for group in _by_memory(parameters, names):
         known_as = sorted({name for identity in group for name in names[identity]})
         parameter = parameters[group[0]]
-        pieces.append(
+        specs.append(
             TensorSpec(
                 name=known_as[0],
                 shape=tuple(parameter.shape),
@@ -71,7 +71,7 @@ def trained_tensors(model: nn.Module) -> TrainedTensors:
             )
         )
         tensors[known_as[0]] = parameter
-    return TrainedTensors(tuple(sorted(pieces, key=lambda spec: spec.name)), tensors)
+    return TrainedTensors(tuple(sorted(specs, key=lambda spec: spec.name)), tensors)
 
 
 def _embeddings(model: nn.Module) -> frozenset[int]:

@@ -1,7 +1,6 @@
-"""A run by hand: real learner cores, the real syncer's machine, real merges, no clock or thread.
+"""A run that a test advances step by step: real learner cores, syncer machine and merges.
 
-`run.join("a")`, `run.open_round()`, `run.merge()` read as the history of a run. Every word goes
-through admission and every fact through both folds.
+There are no clocks or threads. Every message passes admission, and every event both folds.
 """
 
 from __future__ import annotations
@@ -66,7 +65,7 @@ def small_model(seed: int = 0, dtype: torch.dtype = torch.float32) -> nn.Module:
 
 
 def plain_run(**settings: object) -> RunConfig:
-    """One learner's rounds: every step may open one, and nothing distorts what is merged."""
+    """One round per step, and a merge that applies the mean delta unchanged."""
     return RunConfig.model_validate(
         {
             "name": "trial",
@@ -82,16 +81,15 @@ def plain_run(**settings: object) -> RunConfig:
 
 
 class SteppedRun:
-    """A run of one model; who joins gets a copy of it.
+    """A run of one model.
 
-    `unknown` is a setting, such as "adoption.carry", that the build which opened the run did not
-    know.
+    `unknown` names a setting, such as "adoption.carry", to omit as an older release would.
     """
 
     def __init__(
         self, run: RunConfig, model: nn.Module, store: BlobStore | None = None, unknown: str = ""
     ) -> None:
-        self.store = store or MemoryStore("hand")
+        self.store = store or MemoryStore("stepped")
         ours = trained_tensors(model)
         layout = ours.layout(run)
         manifests = []
@@ -122,17 +120,17 @@ class SteppedRun:
         self.write(took_over(fence=1, self_test=self_test()))
 
     def write(self, event: Event) -> None:
-        """Puts a fact on the tape as the leading syncer would."""
+        """Appends an event as the leader would."""
         self.draft(EventDraft(lambda state: event))
 
     def draft(self, draft: EventDraft) -> bool:
-        """Puts what a draft becomes on the tape, and into everybody; whether it became a fact."""
+        """Appends a draft's event and folds it everywhere; returns whether there was one."""
         batch = compose_batch(self.state, [draft], TapeWriter("s", self.state.fence), 0.0)
         for envelope in batch:
             self.state = fold(self.state, envelope)
             self.tape.append(envelope)
             for core in self.cores:
-                self.give(core, envelope)
+                self.deliver(core, envelope)
         return bool(batch)
 
     def save_tape(self, path: Path) -> Path:
@@ -142,35 +140,38 @@ class SteppedRun:
         writer.seal()
         return path
 
-    def give(self, core: LearnerCore, envelope: Envelope) -> None:
-        """What a filtered follower would give to this learner."""
+    def deliver(self, core: LearnerCore, envelope: Envelope) -> None:
+        """Folds a record into a core if the learner's tape filter passes it."""
         if learner_of(envelope.event) in (None, core.state.learner):
             core.fold(envelope)
 
-    def read_tape(self, word: LearnerMessage) -> bool:
-        """A word as it goes through admission; whether it became a fact."""
-        source = Source("home", "life", next(self._sequence))
-        letter = InboxMessage(source, sender_of(word), word.kind, encode_event(word))
-        return self.draft(draft_events.from_message(letter, self._complain))
+    def admit(self, message: LearnerMessage) -> bool:
+        """Runs a message through admission; returns whether an event was recorded."""
+        source = Source("home", "inbox", next(self._sequence))
+        received = InboxMessage(source, sender_of(message), message.kind, encode_event(message))
+        return self.draft(draft_events.from_message(received, self._complain))
 
-    def join(self, learner: str, model: nn.Module, rate: float = 0.1) -> LearnerCore:
-        """A new life of a learner, in the run and up to date."""
-        optimizer = torch.optim.SGD(model.parameters(), lr=rate, momentum=0.9)
+    def load(self, learner: str, model: nn.Module, optimizer: torch.optim.Optimizer) -> LearnerCore:
+        """A new incarnation that has read the tape and loaded the model, but not joined."""
         core = LearnerCore(self.opening, learner, trained_tensors(model).tensors, optimizer)
         for envelope in self.tape:
-            self.give(core, envelope)
+            self.deliver(core, envelope)
         core.load(self.store, next(self._nonces).to_bytes(16, "big"))
+        return core
+
+    def join(self, learner: str, model: nn.Module, rate: float = 0.1) -> LearnerCore:
+        core = self.load(learner, model, torch.optim.SGD(model.parameters(), lr=rate, momentum=0.9))
         self.cores.append(core)
         moments = Moments(source="zero", age_steps=0)
-        assert self.read_tape(core.join_message("home", "test", moments)), self.complaints
+        assert self.admit(core.join_message("home", "test", moments)), self.complaints
         return core
 
     def exchange(self) -> None:
-        """Everybody's deltas go up, their words are heard, merged versions come down."""
+        """Runs every learner's uploads, messages and downloads."""
         for core in self.cores:
             self.work(core)
-            while (word := core.take_message()) is not None:
-                self.read_tape(word)
+            while (message := core.take_message()) is not None:
+                self.admit(message)
             self.work(core)
 
     def work(self, core: LearnerCore) -> None:
@@ -178,40 +179,37 @@ class SteppedRun:
         core.run_jobs(self.store)
 
     def commands(self, kind: type[Command]) -> Iterator[Command]:
-        """What the syncer owes of one kind, by when it may be done at the latest."""
-        return iter([ask for ask in pending_commands(self.state) if isinstance(ask, kind)])
+        """The syncer's pending commands of one kind, whether or not they are due."""
+        return iter(
+            [command for command in pending_commands(self.state) if isinstance(command, kind)]
+        )
 
     def can_open(self) -> bool:
-        """Whether a round may be opened now."""
         return any(True for _ in self.commands(OpenRound))
 
     def open_round(self) -> int:
         """Opens the next round, whatever its pace; its number."""
         number = self.state.next_round
-        for ask in self.commands(OpenRound):
-            assert isinstance(ask, OpenRound) and self.draft(
-                draft_events.from_timed_command(ask, NOW, "s")
-            )
+        for command in self.commands(OpenRound):
+            assert self.draft(draft_events.from_timed_command(command, NOW, "s"))
         assert self.state.next_round == number + 1, "no round may be opened now"
         return number
 
     def close_windows(self) -> None:
         """Closes every window whose quorum is in, as at the end of its grace."""
-        for ask in self.commands(CloseWindow):
-            assert isinstance(ask, CloseWindow) and self.draft(
-                draft_events.from_timed_command(ask, NOW, "s")
-            )
+        for command in self.commands(CloseWindow):
+            assert self.draft(draft_events.from_timed_command(command, NOW, "s"))
 
     def merge(self) -> None:
         """Closes what can be closed, and merges what is closed."""
         self.close_windows()
-        for ask in self.commands(MergeFragment):
-            assert isinstance(ask, MergeFragment)
-            merged = merge_and_store(merge_order(self.state, ask.round), self.store)
-            self.draft(draft_events.from_merge(ask, merged, 0.0))
+        for command in self.commands(MergeFragment):
+            assert isinstance(command, MergeFragment)
+            merged = merge_and_store(merge_order(self.state, command.round), self.store)
+            self.draft(draft_events.from_merge(command, merged, 0.0))
 
     def close(self) -> RunClosed:
-        """The run is closed at its versions as they stand."""
+        """Closes the run at its current versions."""
         self.write(RunClosing(speaker="operator", life=1, said=1, reason="asked"))
         self.draft(draft_events.from_close(self.state.versions, self.digest()))
         assert self.state.closed is not None
@@ -230,16 +228,15 @@ class SteppedRun:
         key = global_key("trial", fragment, newest.version, newest.parameters)
         return dict(read_tensors(self.store, key, newest.parameters))
 
-    def events_of(self, kind: type[Event]) -> list[Event]:
-        """All facts of one kind so far."""
+    def events_of(self, kind: type[Event]) -> list:
         return [envelope.event for envelope in self.tape if isinstance(envelope.event, kind)]
 
-    def _complain(self, letter: InboxMessage, verdict: InvalidMessage) -> None:
+    def _complain(self, received: InboxMessage, verdict: InvalidMessage) -> None:
         self.complaints.append(verdict.reason)
 
 
 def stored_without(run: RunConfig, unknown: str) -> bytes:
-    """A run's settings as they are stored, but for one."""
+    """A run's stored settings, with one omitted."""
     settings = run.model_dump(mode="json")
     if unknown:
         table, _, name = unknown.partition(".")
@@ -248,7 +245,7 @@ def stored_without(run: RunConfig, unknown: str) -> bytes:
 
 
 def train(model: nn.Module, core: LearnerCore, seed: int, cursor: bytes = b"") -> None:
-    """One step on words that follow from the seed, and the boundary after it."""
+    """One step on tokens drawn from the seed, and the boundary after it."""
     loss = train_plainly(model, core.optimizer, seed)
     core.step(tokens=8, loss=loss, cursor=cursor, step_seconds=1.0)
 
@@ -256,9 +253,9 @@ def train(model: nn.Module, core: LearnerCore, seed: int, cursor: bytes = b"") -
 def train_plainly(model: nn.Module, optimizer: torch.optim.Optimizer, seed: int) -> float:
     """One step of the inner optimizer; the loss before it."""
     generator = torch.Generator().manual_seed(seed)
-    words = torch.randint(0, 7, (8,), generator=generator)
-    wanted = torch.randint(0, 3, (8,), generator=generator)
-    loss = nn.functional.cross_entropy(model(words).float(), wanted)
+    tokens = torch.randint(0, 7, (8,), generator=generator)
+    targets = torch.randint(0, 3, (8,), generator=generator)
+    loss = nn.functional.cross_entropy(model(tokens).float(), targets)
     optimizer.zero_grad()
     loss.backward()
     optimizer.step()

@@ -1,7 +1,4 @@
-"""A run by hand whose learners train the built-in decoder as the built-in trainer does.
-
-Production pieces throughout, no clock, thread or server: its tape can be trained again.
-"""
+"""A `SteppedRun` whose learners train like the built-in trainer, so its tape can be retrained."""
 
 from __future__ import annotations
 
@@ -54,8 +51,8 @@ def small_run(**settings: object) -> RunConfig:
 
 
 @dataclass
-class Pupil:
-    """One life: its model, its optimizer, its place in the text."""
+class GptLearner:
+    """One incarnation with its model and data."""
 
     core: LearnerCore
     gpt: Gpt
@@ -73,24 +70,21 @@ class Pupil:
 
 
 class TrainedRun(SteppedRun):
-    """Learners by name; `join` again is another life of the same one."""
+    """Keeps its learners by name."""
 
     def __init__(self, run: RunConfig, corpus: Corpus = CORPUS) -> None:
         super().__init__(run, build_gpt(run.model), MemoryStore("trained"))
         self.run = run
         self.corpus = corpus
-        self.pupils: dict[str, Pupil] = {}
+        self.pupils: dict[str, GptLearner] = {}
 
     def begin(self, learner: str) -> None:
-        """A life begins, with the moments that the rules give it."""
+        """Starts or restarts a learner, restoring its moments as a session does."""
         self.kill(learner)
         gpt = build_gpt(self.run.model)
         ours = trained_tensors(gpt)
         optimizer = build_adamw(gpt, self.run.training)
-        core = LearnerCore(self.opening, learner, ours.tensors, optimizer)
-        for envelope in self.tape:
-            self.give(core, envelope)
-        core.load(self.store, next(self._nonces).to_bytes(16, "big"))
+        core = self.load(learner, gpt, optimizer)
 
         found: dict[int, CodedResidual] = {}
 
@@ -105,7 +99,7 @@ class TrainedRun(SteppedRun):
         assert not moments.passed_over
         self.cores.append(core)
         fingerprint = joining.fingerprint(torch.device("cpu"))
-        assert self.read_tape(core.join_message("home", fingerprint, moments)), self.complaints
+        assert self.admit(core.join_message("home", fingerprint, moments)), self.complaints
         assert core.state.joined is not None
         settings = self.run.training
         batches = open_batches(
@@ -113,22 +107,22 @@ class TrainedRun(SteppedRun):
         )
         if core.state.cursor:
             batches.resume(unpack(core.state.cursor, CURSOR_BYTES_MAX))
-        self.pupils[learner] = Pupil(core, gpt, batches)
+        self.pupils[learner] = GptLearner(core, gpt, batches)
 
     def kill(self, learner: str) -> None:
-        """A life ends without a word."""
-        pupil = self.pupils.pop(learner, None)
-        if pupil is not None:
-            self.cores.remove(pupil.core)
+        """Ends an incarnation without a message."""
+        trainer = self.pupils.pop(learner, None)
+        if trainer is not None:
+            self.cores.remove(trainer.core)
 
     def go(self, rounds: int) -> None:
-        """So many rounds: all train two steps, offer, merge; what is merged is adopted later."""
+        """In each round all learners train two steps and offer; the merge is adopted later."""
         for _ in range(rounds):
             self.open_round()
             for _ in range(2):
-                for learner, pupil in self.pupils.items():
+                for learner, trainer in self.pupils.items():
                     seed_random_states(self.run, learner)  # each has a process of its own
-                    pupil.step(self.run)
+                    trainer.step(self.run)
                 self.exchange()
             self.merge()
             for core in self.cores:

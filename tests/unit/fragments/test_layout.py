@@ -1,7 +1,5 @@
 """The layout: each tensor once, each fragment with a tensor, one digest."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest
@@ -11,16 +9,8 @@ from decodiloco.fragments.layout import Layout, LayoutTensor
 
 
 def tensor(name: str, fragment: int = 0, **fields: Any) -> LayoutTensor:
-    return LayoutTensor.model_validate(
-        {
-            "name": name,
-            "shape": (4, 2),
-            "dtype": "float32",
-            "fragment": fragment,
-            "rule": "radial",
-            **fields,
-        }
-    )
+    defaults = {"shape": (4, 2), "dtype": "float32", "rule": "radial"}
+    return LayoutTensor(name=name, fragment=fragment, **defaults | fields)
 
 
 LAYOUT = Layout(
@@ -29,13 +19,13 @@ LAYOUT = Layout(
 )
 
 
-def test_a_fragment_holds_its_tensors_in_name_order() -> None:
-    assert [one.name for one in LAYOUT.tensors_of(1)] == ["a", "c"]
+def test_a_fragment_holds_its_tensors_in_name_order():
+    assert [entry.name for entry in LAYOUT.tensors_of(1)] == ["a", "c"]
     assert (LAYOUT.elements(0), LAYOUT.elements(1)) == (3, 9)
     assert LAYOUT.tensors_of(2) == LAYOUT.tensors_of(-1) == ()
 
 
-def test_a_layout_comes_back_from_its_plain_values() -> None:
+def test_a_layout_comes_back_from_its_plain_values():
     again = Layout.model_validate(LAYOUT.as_plain())
     assert again == LAYOUT
     assert again.digest == LAYOUT.digest
@@ -51,7 +41,7 @@ def test_a_layout_comes_back_from_its_plain_values() -> None:
         {"aliases": ("d",)},
     ],
 )
-def test_whatever_differs_in_a_tensor_changes_the_digest(changed: dict[str, Any]) -> None:
+def test_whatever_differs_in_a_tensor_changes_the_digest(changed):
     last = LayoutTensor.model_validate({**tensor("c", 1, shape=()).model_dump(), **changed})
     other = Layout(fragments=2, tensors=(*LAYOUT.tensors[:2], last))
     assert other.digest != LAYOUT.digest
@@ -68,7 +58,7 @@ def test_whatever_differs_in_a_tensor_changes_the_digest(changed: dict[str, Any]
     ],
     ids=["unsorted", "twice", "an empty fragment", "one fragment too many", "none"],
 )
-def test_an_unsound_layout_cannot_be_made(tensors: tuple[LayoutTensor, ...]) -> None:
+def test_an_invalid_layout_is_refused(tensors):
     with pytest.raises(ValidationError):
         Layout(fragments=2, tensors=tensors)
 
@@ -76,6 +66,6 @@ def test_an_unsound_layout_cannot_be_made(tensors: tuple[LayoutTensor, ...]) -> 
 @pytest.mark.parametrize(
     "fields", [{"shape": (0,)}, {"shape": (-1,)}, {"dtype": "int8"}, {"rule": "max"}, {"rule": 1}]
 )
-def test_an_unsound_tensor_cannot_be_made(fields: dict[str, Any]) -> None:
+def test_an_invalid_tensor_is_refused(fields):
     with pytest.raises(ValidationError):
         tensor("a", **fields)

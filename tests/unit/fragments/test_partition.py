@@ -1,6 +1,4 @@
-"""How tensors are dealt to fragments, on small models that one can check by hand."""
-
-from __future__ import annotations
+"""The assignment of tensors to fragments, on small examples."""
 
 import pytest
 
@@ -9,60 +7,60 @@ from decodiloco.errors import ConfigInvalid
 from decodiloco.fragments.partition import TensorSpec, layer_of, partition
 
 
-def pieces(*named: str, size: int = 4) -> list[TensorSpec]:
+def specs(*named: str, size: int = 4) -> list[TensorSpec]:
     return [TensorSpec(name, (size,), "float32") for name in named]
 
 
-def dealt(found: list[TensorSpec], fragments: int, strategy: str) -> dict[str, int]:
+def assign(found: list[TensorSpec], fragments: int, strategy: str) -> dict[str, int]:
     run = RunConfig.model_validate({"name": "t", "fragments": fragments, "partition": strategy})
     return {tensor.name: tensor.fragment for tensor in partition(found, run).tensors}
 
 
-def test_balanced_puts_the_largest_first_and_each_where_least_lies() -> None:
+def test_balanced_puts_the_largest_tensor_into_the_smallest_fragment():
     sizes = {"a": 10, "b": 7, "c": 6, "d": 4, "e": 1}
     found = [TensorSpec(name, (size,), "float32") for name, size in sizes.items()]
-    assert dealt(found, 2, "balanced") == {"a": 0, "b": 1, "c": 1, "d": 0, "e": 1}
+    assert assign(found, 2, "balanced") == {"a": 0, "b": 1, "c": 1, "d": 0, "e": 1}
 
 
-def test_layer_gives_what_is_outside_a_fragment_and_layers_go_round_by_stride() -> None:
+def test_layer_reserves_fragment_zero_and_assigns_layers_round_robin():
     layers = [f"blocks.{layer}.{part}" for layer in range(6) for part in ("attention", "mlp")]
-    found = dealt(pieces("embedding", "norm", *layers), 4, "layer")
+    found = assign(specs("embedding", "norm", *layers), 4, "layer")
     assert (found["embedding"], found["norm"]) == (0, 0)
     assert [found[f"blocks.{layer}.mlp"] for layer in range(6)] == [1, 2, 3, 1, 2, 3]
     assert [found[f"blocks.{layer}.attention"] for layer in range(6)] == [1, 2, 3, 1, 2, 3]
 
 
-def test_tensor_goes_round_by_stride_in_the_order_of_layers() -> None:
+def test_tensor_assigns_round_robin_in_layer_order():
     names = [f"h.{layer}.w{part}" for layer in (2, 10) for part in range(3)]
-    found = dealt(pieces("head", *names), 4, "tensor")
+    found = assign(specs("head", *names), 4, "tensor")
     assert [found[name] for name in names] == [1, 2, 3, 1, 2, 3]
     assert found["head"] == 0
 
 
-def test_without_tensors_outside_all_fragments_take_layers() -> None:
-    assert dealt(pieces("0.w", "1.w", "2.w"), 3, "layer") == {"0.w": 0, "1.w": 1, "2.w": 2}
+def test_without_tensors_outside_all_fragments_take_layers():
+    assert assign(specs("0.w", "1.w", "2.w"), 3, "layer") == {"0.w": 0, "1.w": 1, "2.w": 2}
 
 
 @pytest.mark.parametrize("strategy", ["balanced", "layer", "tensor"])
-def test_one_fragment_holds_everything(strategy: str) -> None:
-    assert set(dealt(pieces("a", "l.0.w", "l.1.w"), 1, strategy).values()) == {0}
+def test_one_fragment_holds_everything(strategy):
+    assert set(assign(specs("a", "l.0.w", "l.1.w"), 1, strategy).values()) == {0}
 
 
 @pytest.mark.parametrize(("strategy", "most"), [("balanced", 5), ("layer", 3), ("tensor", 5)])
-def test_too_many_fragments_are_refused_with_the_most_that_fit(strategy: str, most: int) -> None:
-    found = pieces("a", "l.0.v", "l.0.w", "l.1.v", "l.1.w")
-    assert len(set(dealt(found, most, strategy).values())) == most
+def test_too_many_fragments_are_refused_with_the_most_that_fit(strategy, most):
+    found = specs("a", "l.0.v", "l.0.w", "l.1.v", "l.1.w")
+    assert len(set(assign(found, most, strategy).values())) == most
     with pytest.raises(ConfigInvalid, match=f"at most {most};"):
-        dealt(found, most + 1, strategy)
+        assign(found, most + 1, strategy)
 
 
-def test_a_layer_is_the_first_number_in_a_name() -> None:
+def test_a_layer_is_the_first_number_in_a_name():
     assert layer_of("blocks.3.mlp.0.weight") == ("blocks", 3)
     assert layer_of("0.weight") == ("", 0)
     assert layer_of("head.weight") is None
 
 
-def test_embeddings_get_their_own_rule() -> None:
+def test_embeddings_get_their_own_rule():
     run = RunConfig.model_validate({"name": "t", "fragments": 1})
     found = [
         TensorSpec("e", (4, 2), "float32", is_embedding=True),

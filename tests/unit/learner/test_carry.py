@@ -1,13 +1,11 @@
-"""The anchor of *carry*: one learner, K = 1, mean, outer rate 1, no momentum is plain training.
+"""Under *carry*, one learner, K = 1, mean, outer rate 1, no momentum is plain training.
 
 At any latency: merged versions come back many steps after the copies that are in them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
-from copy import deepcopy
 from dataclasses import replace
+from itertools import product
 from pathlib import Path
 
 import numpy as np
@@ -16,7 +14,6 @@ import torch
 from torch import nn
 
 from decodiloco.config import AdoptionConfig
-from decodiloco.fragments.trained_tensors import trained_tensors
 from decodiloco.learner.anchors import Anchors
 from decodiloco.learner.core import LearnerCore
 from decodiloco.learner.jobs import FetchJob, Job
@@ -30,13 +27,14 @@ from replay.verify.verification import VerificationResult, verify_run
 from streams.events import DeltaOffered, FragmentMerged, LearnerMessage
 from tests.support.builders import manifest
 from tests.support.stepped_run import SteppedRun, plain_run, small_model, train, train_plainly
+from tests.unit.learner.test_plain_training import values
 
 STEPS = 60
 CARRY = {"adoption": {"carry": True}}
 
 
-class SlowLine:
-    """A learner's jobs and words, each of which ends so many steps after it was begun."""
+class DelayedLink:
+    """Delays a learner's uploads, downloads and messages by a number of steps each."""
 
     def __init__(
         self, run: SteppedRun, core: LearnerCore, upload: int, download: int, inbox: int = 0
@@ -44,10 +42,10 @@ class SlowLine:
         self.run, self.core = run, core
         self.upload, self.download, self.inbox = upload, download, inbox
         self.under_way: list[tuple[int, Job]] = []
-        self.said: tuple[int, LearnerMessage] | None = None
+        self.in_flight: tuple[int, LearnerMessage] | None = None
 
     def work(self, step: int) -> None:
-        """Begins what can be begun, and ends what is due."""
+        """Starts pending jobs and completes those that are due."""
         while True:
             for job in self.core.take_jobs():
                 takes = self.download if isinstance(job, FetchJob) else self.upload
@@ -59,23 +57,16 @@ class SlowLine:
             if not due:
                 return
 
-    def speak(self, step: int) -> None:
-        """Says all that is to be said, one word at a time."""
+    def send(self, step: int) -> None:
+        """Sends pending messages, one at a time."""
         while True:
-            if self.said is not None and self.said[0] <= step:
-                self.run.read_tape(self.said[1])
-                self.said = None
-            word = self.core.take_message()
-            if word is None:
+            if self.in_flight is not None and self.in_flight[0] <= step:
+                self.run.admit(self.in_flight[1])
+                self.in_flight = None
+            message = self.core.take_message()
+            if message is None:
                 return
-            self.said = step + self.inbox, word
-
-
-def values(model: nn.Module) -> dict[str, np.ndarray]:
-    return {
-        name: tensor.detach().numpy().copy()
-        for name, tensor in trained_tensors(model).tensors.items()
-    }
+            self.in_flight = step + self.inbox, message
 
 
 def slow_run(
@@ -86,10 +77,10 @@ def slow_run(
     store: BlobStore | None = None,
     **settings: object,
 ) -> SteppedRun:
-    """Learners that train on different words, behind lines of different speeds."""
+    """Runs learners on different data, over links with different latencies."""
     run = SteppedRun(plain_run(**settings), models[0], store)
     cores = [run.join(name, model) for name, model in zip("abc", models, strict=False)]
-    lines = [SlowLine(run, core, *each) for core, each in zip(cores, latencies, strict=True)]
+    links = [DelayedLink(run, core, *each) for core, each in zip(cores, latencies, strict=True)]
     for step in range(STEPS):
         if run.can_open():
             run.open_round()
@@ -99,66 +90,51 @@ def slow_run(
             else:
                 learn(number, model)
                 core.step(tokens=8, loss=1.0, step_seconds=1.0)
-        for line in lines:
-            line.work(step)
-            line.speak(step)
+        for link in links:
+            link.work(step)
+            link.send(step)
         if step % (merge_steps + 1) == merge_steps:
             run.merge()
-        for line in lines:
-            line.work(step)
-            line.core.adopt()
+        for link in links:
+            link.work(step)
+            link.core.adopt()
     return run
 
 
-def plainly(model: nn.Module) -> dict[str, np.ndarray]:
+@pytest.fixture(scope="module")
+def plain():
+    model = small_model()
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9)
     for step in range(STEPS):
         train_plainly(model, optimizer, seed=step)
     return values(model)
 
 
-def farthest(ours: dict[str, np.ndarray], theirs: dict[str, np.ndarray]) -> float:
+def max_difference(ours: dict[str, np.ndarray], theirs: dict[str, np.ndarray]) -> float:
     return max(float(np.abs(array - theirs[name]).max()) for name, array in ours.items())
 
 
-@pytest.mark.parametrize("upload", [0, 1, 3, 10])
-@pytest.mark.parametrize("download", [0, 1, 3, 10])
-@pytest.mark.parametrize("merge_steps", [0, 3])
-def test_one_learner_that_carries_trains_as_a_plain_loop_does_at_any_latency(
-    upload: int, download: int, merge_steps: int
-) -> None:
+@pytest.mark.parametrize(
+    ("upload", "download", "inbox", "merge_steps"),
+    [*product((0, 1, 3, 10), (0, 1, 3, 10), [0], (0, 3)), *product([1], (0, 3), (1, 2, 7), [0])],
+)
+def test_carry_equals_plain_training_at_any_latency(upload, download, inbox, merge_steps, plain):
     model = small_model()
-    plain = deepcopy(model)
-    run = slow_run([model], [(upload, download)], merge_steps, **CARRY)
+    run = slow_run([model], [(upload, download, inbox)], merge_steps, **CARRY)
     assert run.complaints == [] and run.state.step >= 4
-    assert farthest(values(model), plainly(plain)) < 1e-6
+    assert max_difference(values(model), plain) < 1e-6
 
 
-@pytest.mark.parametrize("inbox", [1, 2, 7])
-@pytest.mark.parametrize("download", [0, 3])
-def test_one_learner_that_carries_trains_as_a_plain_loop_does_while_its_words_are_under_way(
-    inbox: int, download: int
-) -> None:
-    model = small_model()
-    plain = deepcopy(model)
-    run = slow_run([model], [(1, download, inbox)], 0, **CARRY)
-    assert run.complaints == [] and run.state.step >= 4
-    assert farthest(values(model), plainly(plain)) < 1e-6
-
-
-def test_a_copy_is_taken_off_only_when_the_version_that_holds_it_is_adopted() -> None:
+def test_a_copy_is_subtracted_only_when_the_version_that_holds_it_is_adopted():
     fragment = FragmentState(
         newest=2, manifest=manifest(), anchor=Anchor(0, 3, 30), merged_step=8, merged_version=2
     )
     assert (fragment.merged_step_since_anchor(1), fragment.merged_step_since_anchor(2)) == (None, 8)
     adopted = replace(fragment, anchor=Anchor(2, 8, 80))
-    assert (adopted.merged_step_since_anchor(2), adopted.merged_step_since_anchor(3)) == (
-        None,
-        None,
-    )
+    assert adopted.merged_step_since_anchor(2) is adopted.merged_step_since_anchor(3) is None
 
 
-def test_what_was_copied_before_an_overwrite_is_never_taken_off() -> None:
+def test_what_was_copied_before_an_overwrite_is_never_subtracted():
     parameters = {"t": torch.ones(2)}
     anchors = Anchors(AdoptionConfig(carry=True))
     zero = {"t": np.zeros(2, np.float32)}
@@ -171,16 +147,15 @@ def test_what_was_copied_before_an_overwrite_is_never_taken_off() -> None:
 
 
 @pytest.mark.parametrize(("upload", "download"), [(1, 1), (3, 0), (0, 3), (10, 10)])
-def test_one_learner_that_overwrites_does_not(upload: int, download: int) -> None:
+def test_overwriting_differs_from_plain_training(upload, download, plain):
     model = small_model()
-    plain = deepcopy(model)
     run = slow_run([model], [(upload, download)], 0)
     assert run.state.step >= 4
-    assert farthest(values(model), plainly(plain)) > 1e-3
+    assert max_difference(values(model), plain) > 1e-3
 
 
-def learn_by_rote(number: int, model: nn.Module) -> None:
-    """A step that adds the same to every parameter: one learner's 0.5, the next one's 1.0 ..."""
+def add_constant(number: int, model: nn.Module) -> None:
+    """A step that adds 0.5 * (number + 1) to every parameter."""
     with torch.no_grad():
         for parameter in model.parameters():
             parameter.add_(0.5 * (number + 1))
@@ -188,9 +163,7 @@ def learn_by_rote(number: int, model: nn.Module) -> None:
 
 @pytest.mark.parametrize("carry", [True, False])
 @pytest.mark.parametrize("seconds", [(0, 0), (3, 5), (10, 1)])
-def test_a_delta_holds_the_steps_that_its_offer_tells_whatever_merges_came_between(
-    seconds: tuple[int, int], carry: bool
-) -> None:
+def test_a_delta_covers_exactly_the_steps_of_its_offer(seconds, carry):
     models = [small_model() for _ in range(3)]
     latencies = [(0, 0), seconds, (4, 2)]
     merge = {"rule": "mean", "embedding_rule": "mean", "norm_clip": "none"}
@@ -198,28 +171,33 @@ def test_a_delta_holds_the_steps_that_its_offer_tells_whatever_merges_came_betwe
         models,
         latencies,
         1,
-        learn_by_rote,
+        add_constant,
         merge={**merge, "staleness_versions_max": 3},
         adoption={"carry": carry},
     )
     late = 0
     for envelope in run.tape:
-        word = envelope.event
-        if isinstance(word, DeltaOffered):
-            a_step = 0.5 * ("abc".index(word.learner) + 1)
-            for array in delta_of(run, word).values():
-                np.testing.assert_allclose(array, -word.inner_steps * a_step, atol=1e-3)
-        if isinstance(word, FragmentMerged):
-            late += sum(is_late(run, word, position) for position in word.contributions)
-    assert late > 0, "nothing rode along: this shows too little"
+        message = envelope.event
+        if isinstance(message, DeltaOffered):
+            a_step = 0.5 * ("abc".index(message.learner) + 1)
+            for array in delta_of(run, message).values():
+                np.testing.assert_allclose(array, -message.inner_steps * a_step, atol=1e-3)
+        if isinstance(message, FragmentMerged):
+            late += sum(is_late(run, message, position) for position in message.contributions)
+    assert late > 0, "the scenario must merge late offers"
     assert run.complaints == []
 
 
-def delta_of(run: SteppedRun, word: DeltaOffered) -> dict[str, np.ndarray]:
+def delta_of(run: SteppedRun, message: DeltaOffered) -> dict[str, np.ndarray]:
     key = delta_key(
-        "trial", word.learner, word.incarnation, word.fragment, word.learner_step, word.manifest
+        "trial",
+        message.learner,
+        message.incarnation,
+        message.fragment,
+        message.learner_step,
+        message.manifest,
     )
-    return dict(read_tensors(run.store, key, word.manifest))
+    return dict(read_tensors(run.store, key, message.manifest))
 
 
 def is_late(run: SteppedRun, merge: FragmentMerged, position: int) -> bool:
@@ -227,37 +205,37 @@ def is_late(run: SteppedRun, merge: FragmentMerged, position: int) -> bool:
     return isinstance(offer, DeltaOffered) and offer.base_version < merge.version - 1
 
 
-def proof_of(folder: Path, carry: bool) -> VerificationResult:
+def verified_run(folder: Path, carry: bool) -> VerificationResult:
     """Three learners whose deltas often come late; the run as `replay verify` sees it."""
     models = [small_model() for _ in range(3)]
     store = open_store((folder / "store").as_uri())
     run = slow_run(
-        models, [(2, 3), (1, 4), (6, 1)], 1, learn_by_rote, store, adoption={"carry": carry}
+        models, [(2, 3), (1, 4), (6, 1)], 1, add_constant, store, adoption={"carry": carry}
     )
     return verify_run(find_source(run.save_tape(folder / "run.tape"), None), 1, lambda *_: None)
 
 
-def test_under_carry_nothing_is_dropped_and_the_fates_add_up(tmp_path: Path) -> None:
+def test_under_carry_no_tokens_are_dropped(tmp_path):
     merged = {}
     for carry in (True, False):
         folder = tmp_path / str(carry)
         folder.mkdir()
-        proof = proof_of(folder, carry)
-        assert proof.ok, proof.first_difference
-        assert len(proof.token_accounts) == 6 and proof.merges_checked == proof.merges > 10
-        dropped = sum(row.tokens_by_outcome["dropped"] for row in proof.token_accounts)
-        merged[carry] = sum(row.tokens_by_outcome["merged"] for row in proof.token_accounts)
+        result = verified_run(folder, carry)
+        assert result.ok, result.first_difference
+        assert len(result.token_accounts) == 6 and result.merges_checked == result.merges > 10
+        dropped = sum(row.tokens_by_outcome["dropped"] for row in result.token_accounts)
+        merged[carry] = sum(row.tokens_by_outcome["merged"] for row in result.token_accounts)
         assert (dropped == 0) is carry
     assert merged[True] > 1.2 * merged[False]
 
 
-def test_a_learner_that_carries_heals_by_overwriting_everything(tmp_path: Path) -> None:
+def test_a_learner_that_carries_heals_by_overwriting_everything(tmp_path):
     steps = 0
 
     def learn(number: int, model: nn.Module) -> None:
         nonlocal steps
         steps += number
-        learn_by_rote(number, model)
+        add_constant(number, model)
         if number == 1 and steps == STEPS // 2:
             with torch.no_grad():
                 next(iter(model.parameters())).fill_(float("nan"))
@@ -268,16 +246,16 @@ def test_a_learner_that_carries_heals_by_overwriting_everything(tmp_path: Path) 
     healed = run.cores[1].state.healed_step
     assert healed >= STEPS // 2 and run.cores[0].state.healed_step == 0
     assert all(np.isfinite(array).all() for array in values(models[1]).values())
-    words = [word for word in run.events_of(DeltaOffered) if isinstance(word, DeltaOffered)]
-    ours = [word for word in words if word.learner == "b"]
-    told = [(each.fragment, each.learner_step) for word in ours for each in word.adopted]
-    assert (0, healed) in told and (1, healed) in told, "the healing is on the tape"
-    after = [word for word in ours if word.learner_step > healed]
-    assert after and all(word.learner_step - word.inner_steps >= healed for word in after)
-    for word in after:
-        for array in delta_of(run, word).values():
-            np.testing.assert_allclose(array, -word.inner_steps, atol=1e-3)
-    proof = verify_run(find_source(run.save_tape(tmp_path / "run.tape"), None), 1, lambda *_: None)
-    assert proof.ok, proof.first_difference
-    dropped = {row.learner: row.tokens_by_outcome["dropped"] for row in proof.token_accounts}
+    messages = run.events_of(DeltaOffered)
+    ours = [message for message in messages if message.learner == "b"]
+    reported = [(each.fragment, each.learner_step) for message in ours for each in message.adopted]
+    assert (0, healed) in reported and (1, healed) in reported, "the healing is on the tape"
+    after = [message for message in ours if message.learner_step > healed]
+    assert after and all(message.learner_step - message.inner_steps >= healed for message in after)
+    for message in after:
+        for array in delta_of(run, message).values():
+            np.testing.assert_allclose(array, -message.inner_steps, atol=1e-3)
+    result = verify_run(find_source(run.save_tape(tmp_path / "run.tape"), None), 1, lambda *_: None)
+    assert result.ok, result.first_difference
+    dropped = {row.learner: row.tokens_by_outcome["dropped"] for row in result.token_accounts}
     assert dropped["b"] > 0 == dropped["a"]

@@ -1,13 +1,6 @@
-"""Copies of live tensors: exact, in memory lent again, and never while somebody reads it."""
-
-from __future__ import annotations
-
-import gc
-from collections.abc import Callable
-from typing import Any
+"""Host copies are exact, and their memory is reused only when no view of it is left."""
 
 import numpy as np
-import numpy.typing as npt
 import pytest
 import torch
 
@@ -26,30 +19,29 @@ def live(dtype: torch.dtype = torch.float32, device: str = "cpu") -> dict[str, t
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16, torch.float16])
-def test_a_copy_is_what_the_tensors_held_whatever_is_trained_afterwards(dtype: torch.dtype) -> None:
+def test_a_copy_is_not_changed_by_later_training(dtype):
     tensors = live(dtype)
     expected = copy_to_host(tensors, NAMES)
 
-    arrays, arrived = HostBuffers().copy_tensors(tensors, NAMES)
+    arrays, copied = HostBuffers().copy_tensors(tensors, NAMES)
     for tensor in tensors.values():
         tensor.zero_()
 
-    assert arrived is None
+    assert copied is None
     for name in NAMES:
         assert arrays[name].flags.c_contiguous
         np.testing.assert_array_equal(arrays[name], expected[name])
 
 
-def test_memory_is_lent_again_once_nobody_holds_the_array() -> None:
+def test_memory_is_reused_once_the_array_is_dropped():
     buffers, tensors = HostBuffers(), live()
     first, _ = buffers.copy_tensors(tensors, NAMES)
-    places = {name: first[name].ctypes.data for name in NAMES}
+    addresses = {name: first[name].ctypes.data for name in NAMES}
 
     del first
-    gc.collect()
     again, _ = buffers.copy_tensors(tensors, NAMES)
 
-    assert {name: again[name].ctypes.data for name in NAMES} == places
+    assert {name: again[name].ctypes.data for name in NAMES} == addresses
 
 
 @pytest.mark.parametrize(
@@ -61,16 +53,13 @@ def test_memory_is_lent_again_once_nobody_holds_the_array() -> None:
         lambda array: np.frombuffer(memoryview(array), np.uint16),
     ],
 )
-def test_memory_is_not_lent_while_any_view_of_it_is_held(
-    view: Callable[[npt.NDArray[np.float32]], Any],
-) -> None:
+def test_memory_is_not_reused_while_a_view_exists(view):
     buffers, tensors = HostBuffers(), live()
     arrays, _ = buffers.copy_tensors(tensors, NAMES)
     held = view(arrays["matrix"])
     before = bytes(np.asarray(held).tobytes())
 
     del arrays
-    gc.collect()
     for tensor in tensors.values():
         tensor.zero_()
     later, _ = buffers.copy_tensors(tensors, NAMES)
@@ -81,9 +70,7 @@ def test_memory_is_not_lent_while_any_view_of_it_is_held(
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16, torch.float16])
 @pytest.mark.parametrize("alpha", [0.0, 0.3])
-def test_the_anchor_is_what_the_live_tensors_hold_after_an_adoption(
-    dtype: torch.dtype, alpha: float
-) -> None:
+def test_the_anchor_is_what_the_live_tensors_hold_after_an_adoption(dtype, alpha):
     tensors = live(dtype)
     merged = {name: array + np.float32(0.1) for name, array in copy_to_host(live(), NAMES).items()}
 
@@ -93,7 +80,7 @@ def test_the_anchor_is_what_the_live_tensors_hold_after_an_adoption(
         np.testing.assert_array_equal(anchor[name], array)
 
 
-def test_training_after_an_adoption_leaves_the_anchor_alone() -> None:
+def test_training_after_an_adoption_leaves_the_anchor_alone():
     tensors = live()
     anchor = write(tensors, copy_to_host(tensors, NAMES), 0.0)
     before = {name: array.copy() for name, array in anchor.items()}
@@ -105,7 +92,7 @@ def test_training_after_an_adoption_leaves_the_anchor_alone() -> None:
         np.testing.assert_array_equal(anchor[name], before[name])
 
 
-def test_a_checkpoint_in_lent_memory_is_that_in_fresh_memory() -> None:
+def test_a_checkpoint_is_the_same_in_pooled_and_in_fresh_memory():
     parameters = {name: torch.nn.Parameter(tensor.clone()) for name, tensor in live().items()}
     optimizer = torch.optim.AdamW(parameters.values())
     for parameter in parameters.values():
@@ -113,30 +100,28 @@ def test_a_checkpoint_in_lent_memory_is_that_in_fresh_memory() -> None:
     optimizer.step()
     fresh, buffers = capture(optimizer, parameters), HostBuffers()
 
-    capture(optimizer, parameters, buffers)  # let go at once: its memory is lent again
-    lent = capture(optimizer, parameters, buffers)
+    capture(optimizer, parameters, buffers)  # dropped, so that its memory is reused
+    pooled = capture(optimizer, parameters, buffers)
     optimizer.step()
 
-    assert lent.keys() == fresh.keys()
+    assert pooled.keys() == fresh.keys()
     for name, array in fresh.items():
-        np.testing.assert_array_equal(lent[name], array)
-        assert lent[name].shape == array.shape
+        np.testing.assert_array_equal(pooled[name], array)
+        assert pooled[name].shape == array.shape
 
 
 @pytest.mark.skipif(not torch.cuda.is_available(), reason="needs a CUDA device")
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
-def test_a_copy_from_a_device_arrives_beside_training_and_holds_what_was_there(
-    dtype: torch.dtype,
-) -> None:
+def test_an_asynchronous_cuda_copy_is_not_changed_by_later_training(dtype):
     buffers, tensors = HostBuffers(), live(dtype, "cuda")
     expected = copy_to_host(tensors, NAMES)
 
-    arrays, arrived = buffers.copy_tensors(tensors, NAMES)
+    arrays, copied = buffers.copy_tensors(tensors, NAMES)
     for tensor in tensors.values():
         tensor.zero_()
     zeroes = {name: np.zeros_like(array) for name, array in arrays.items()}
-    delta = compute_delta(HostCopy(zeroes, arrays, arrived))
+    delta = compute_delta(HostCopy(zeroes, arrays, copied))
 
-    assert arrived is not None
+    assert copied is not None
     for name in NAMES:
         np.testing.assert_array_equal(-delta[name], expected[name])

@@ -1,6 +1,4 @@
-"""Inner state through a blob and back: training goes on as if it had never stopped."""
-
-from __future__ import annotations
+"""Training continues bit for bit from a stored checkpoint; a malformed one is refused."""
 
 import random
 from copy import deepcopy
@@ -32,7 +30,7 @@ def through_a_store(arrays: RawArrays) -> RawArrays:
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
-def test_training_goes_on_bit_for_bit(dtype: torch.dtype) -> None:
+def test_training_continues_bit_for_bit(dtype):
     model = small_model(dtype=dtype)
     optimizer = adamw(model)
     for seed in range(3):
@@ -48,7 +46,7 @@ def test_training_goes_on_bit_for_bit(dtype: torch.dtype) -> None:
         assert torch.equal(ours, theirs)
 
 
-def test_random_states_of_torch_python_and_numpy_come_back() -> None:
+def test_random_states_of_torch_python_and_numpy_come_back():
     model = small_model()
     optimizer = adamw(model)
     stored = through_a_store(capture(optimizer, trained_tensors(model).tensors))
@@ -57,7 +55,7 @@ def test_random_states_of_torch_python_and_numpy_come_back() -> None:
     assert (torch.rand(2).tolist(), random.random(), np.random.random()) == drawn
 
 
-def test_borrowed_moments_leave_the_random_states_alone() -> None:
+def test_borrowed_moments_leave_the_random_states_alone():
     model = small_model()
     optimizer = adamw(model)
     stored = through_a_store(capture(optimizer, trained_tensors(model).tensors))
@@ -67,7 +65,7 @@ def test_borrowed_moments_leave_the_random_states_alone() -> None:
     assert torch.equal(torch.get_rng_state(), here)
 
 
-def test_a_checkpoint_of_another_model_is_no_checkpoint_of_this_one() -> None:
+def test_a_checkpoint_of_another_model_is_refused():
     model = small_model()
     optimizer = adamw(model)
     train_plainly(model, optimizer, 0)
@@ -80,9 +78,7 @@ def test_a_checkpoint_of_another_model_is_no_checkpoint_of_this_one() -> None:
 
 
 @pytest.mark.parametrize("kind", [torch.optim.AdamW, torch.optim.Adagrad, torch.optim.NAdam])
-def test_zeroed_moments_leave_an_optimizer_that_still_steps(
-    kind: type[torch.optim.Optimizer],
-) -> None:
+def test_zeroed_moments_leave_an_optimizer_that_still_steps(kind):
     model = small_model()
     optimizer = kind(model.parameters(), lr=0.01)
     train_plainly(model, optimizer, 0)
@@ -95,29 +91,29 @@ def test_zeroed_moments_leave_an_optimizer_that_still_steps(
     assert all(bool(torch.isfinite(parameter).all()) for parameter in model.parameters())
 
 
-LIES = {
-    "notes that are no table": lambda notes: 7,
-    "tensors that are no table": lambda notes: notes | {"tensors": "x"},
-    "a place that is no name": lambda notes: notes | {"tensors": {"weight": {"exp_avg": (1, 2)}}},
+DEFECTS = {
+    "notes that are not a map": lambda notes: 7,
+    "tensors that are not a map": lambda notes: notes | {"tensors": "x"},
+    "a malformed tensor entry": lambda notes: notes | {"tensors": {"weight": {"exp_avg": (1, 2)}}},
     "a moment that is a text": lambda notes: notes | {"numbers": {"0.weight": {"step": "x"}}},
     "a step that is missing": lambda notes: notes | {"tensors": {
-        name: {key: place for key, place in fields.items() if key != "step"}
+        name: {key: entry for key, entry in fields.items() if key != "step"}
         for name, fields in notes["tensors"].items()}},
-    "a state of Python that is none": lambda notes: notes | {"random": {
+    "an invalid Python random state": lambda notes: notes | {"random": {
         **notes["random"], "python": (3, b"x")}},
     "a position beyond the state": lambda notes: notes | {"random": {
         **notes["random"], "numpy": ("MT19937", 2**63 - 1, 0, 0.0)}},
 }  # fmt: skip
 
 
-@pytest.mark.parametrize("lie", LIES)
-def test_a_checkpoint_that_lies_is_refused_and_changes_nothing(lie: str) -> None:
+@pytest.mark.parametrize("defect", DEFECTS)
+def test_a_malformed_checkpoint_is_refused_and_changes_nothing(defect):
     model = small_model()
     optimizer = adamw(model)
     train_plainly(model, optimizer, seed=1)
     arrays = capture(optimizer, trained_tensors(model).tensors)
     notes = unpack(arrays["notes"].tobytes(), 2**20)
-    arrays["notes"] = np.frombuffer(pack(LIES[lie](notes)), np.uint8)
+    arrays["notes"] = np.frombuffer(pack(DEFECTS[defect](notes)), np.uint8)
     moments, states = deepcopy(optimizer.state_dict()), random.getstate()
     with pytest.raises(BlobCorrupt, match="does not fit this model"):
         restore(optimizer, trained_tensors(model).tensors, arrays, is_own=True)

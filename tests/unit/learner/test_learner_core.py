@@ -1,9 +1,4 @@
-"""A learner in small histories: what it copies, offers, adopts and says, and when it does not.
-
-The syncer's side is the production machine, so every word also has to pass its gates.
-"""
-
-from __future__ import annotations
+"""What a `LearnerCore` copies, offers, adopts and sends, checked by the real syncer's gates."""
 
 from copy import deepcopy
 
@@ -28,17 +23,24 @@ from streams.events import (
     FragmentMerged,
     LearnerJoined,
     LearnerLeft,
-    LearnerLost,
     MergeAbandoned,
 )
+from tests.support.builders import lost
 from tests.support.stepped_run import SteppedRun, plain_run, small_model, train
+from tests.unit.learner.learner_driver import refusal
 
 
-def alone(**settings: object) -> tuple[SteppedRun, LearnerCore, nn.Module]:
+def single_learner(**settings: object) -> tuple[SteppedRun, LearnerCore, nn.Module]:
     """A run with one learner that has just joined."""
     model = small_model()
     run = SteppedRun(plain_run(**settings), model)
     return run, run.join("a", model), model
+
+
+def offer_first_round(run, core, model):
+    run.open_round()
+    train(model, core, 0)
+    run.exchange()
 
 
 def offers(run: SteppedRun) -> list[tuple[int, int, int, int, int]]:
@@ -46,12 +48,11 @@ def offers(run: SteppedRun) -> list[tuple[int, int, int, int, int]]:
     return [
         (o.round, o.fragment, o.base_version, o.learner_step, o.inner_steps)
         for o in run.events_of(DeltaOffered)
-        if isinstance(o, DeltaOffered)
     ]
 
 
-def test_an_open_round_is_answered_once_from_the_copy_of_the_last_boundary() -> None:
-    run, core, model = alone()
+def test_an_open_round_is_answered_once_from_the_copy_of_the_last_boundary():
+    run, core, model = single_learner()
     train(model, core, 0)
     run.open_round()
     train(model, core, 1)
@@ -61,16 +62,16 @@ def test_an_open_round_is_answered_once_from_the_copy_of_the_last_boundary() -> 
     assert offers(run) == [(1, 0, 0, 2, 2)]
 
 
-def test_a_round_that_opens_between_boundaries_is_answered_from_the_copy_made_ahead() -> None:
-    run, core, model = alone()
+def test_a_round_that_opens_between_boundaries_is_answered_from_the_copy_made_ahead():
+    run, core, model = single_learner()
     train(model, core, 0)
     run.open_round()
     run.exchange()
     assert offers(run) == [(1, 0, 0, 1, 1)]
 
 
-def test_a_slow_learner_answers_several_rounds_from_one_boundary() -> None:
-    run, core, _model = alone(fragments=4, window={"overlap": 3})
+def test_a_slow_learner_answers_several_rounds_from_one_boundary():
+    run, core, _model = single_learner(fragments=4, window={"overlap": 3})
     run.open_round()
     core.step(tokens=8, loss=1.0, step_seconds=40.0)
     run.open_round(), run.open_round()
@@ -78,18 +79,16 @@ def test_a_slow_learner_answers_several_rounds_from_one_boundary() -> None:
     assert offers(run) == [(1, 0, 0, 1, 1), (2, 1, 0, 1, 1), (3, 2, 0, 1, 1)]
 
 
-def test_nothing_is_answered_without_a_new_step() -> None:
-    run, core, _model = alone()
+def test_nothing_is_answered_without_a_new_step():
+    run, core, _model = single_learner()
     run.open_round()
     run.exchange()
     assert (offers(run), core.has_jobs()) == ([], False)
 
 
-def test_a_merged_fragment_is_offered_again_only_once_it_is_adopted() -> None:
-    run, core, model = alone(window={"overlap": 2})
-    run.open_round()
-    train(model, core, 0)
-    run.exchange()
+def test_a_merged_fragment_is_offered_again_only_once_it_is_adopted():
+    run, core, model = single_learner(window={"overlap": 2})
+    offer_first_round(run, core, model)
     run.merge()
     run.open_round(), run.open_round()
     core.step(tokens=8, loss=1.0)
@@ -99,11 +98,9 @@ def test_a_merged_fragment_is_offered_again_only_once_it_is_adopted() -> None:
     assert core.state.fragments[0].fetching == 1
 
 
-def test_work_that_was_adopted_over_is_told_after_the_offer_that_holds_it() -> None:
-    run, core, model = alone(quorum=1)
-    run.open_round()
-    train(model, core, 0)
-    run.exchange()
+def test_an_adoption_is_reported_with_the_next_offer():
+    run, core, model = single_learner(quorum=1)
+    offer_first_round(run, core, model)
     run.merge()
     core.run_jobs(run.store)
     train(model, core, 1)
@@ -117,44 +114,33 @@ def test_work_that_was_adopted_over_is_told_after_the_offer_that_holds_it() -> N
     assert run.events_of(DeltaRefused) == []
 
 
-def test_a_refused_offer_is_made_again_from_a_newer_copy_and_its_adoptions_are_told_again() -> None:
-    run, core, model = alone()
-    run.open_round()
-    train(model, core, 0)
-    run.exchange()
+def test_a_refused_offer_is_repeated_from_a_newer_copy_with_its_adoptions():
+    run, core, model = single_learner()
+    offer_first_round(run, core, model)
     run.merge()
     core.run_jobs(run.store)
     train(model, core, 1)
     run.open_round()
     core.step(tokens=8, loss=1.0)
     core.run_jobs(run.store)
-    word = core.take_message()
-    assert isinstance(word, DeltaOffered) and len(word.adopted) == 1
-    run.write(
-        DeltaRefused(
-            learner="a",
-            incarnation=word.incarnation,
-            said=word.said,
-            round=word.round,
-            fragment=word.fragment,
-            learner_step=word.learner_step,
-            inner_steps=word.inner_steps,
-            tokens=word.tokens,
-            tokens_trained=word.tokens_trained,
-            reason="a whim",
-        )
-    )
+    message = core.take_message()
+    assert isinstance(message, DeltaOffered) and len(message.adopted) == 1
+    run.write(refusal(message, "any reason"))
     assert not core.has_jobs()
     core.step(tokens=8, loss=1.0)
     core.run_jobs(run.store)
     again = core.take_message()
     assert isinstance(again, DeltaOffered)
-    assert (again.round, again.said, again.learner_step) == (word.round, 3, word.learner_step + 1)
-    assert again.adopted == word.adopted
+    assert (again.round, again.said, again.learner_step) == (
+        message.round,
+        3,
+        message.learner_step + 1,
+    )
+    assert again.adopted == message.adopted
 
 
-def test_a_learner_whose_values_are_not_finite_overwrites_all_and_zeroes_its_moments() -> None:
-    run, core, model = alone()
+def test_a_learner_whose_values_are_not_finite_overwrites_all_and_zeroes_its_moments():
+    run, core, model = single_learner()
     train(model, core, 0)
     run.open_round()
     with torch.no_grad():
@@ -162,7 +148,7 @@ def test_a_learner_whose_values_are_not_finite_overwrites_all_and_zeroes_its_mom
     core.step(tokens=8, loss=float("nan"))
     run.exchange()
     refused = run.events_of(DeltaRefused)
-    assert [r.reason[:10] for r in refused if isinstance(r, DeltaRefused)] == ["not finite"]
+    assert [r.reason[:10] for r in refused] == ["not finite"]
     assert core.state.refresh == "heal"
     core.step(tokens=8, loss=float("nan"))
     assert core.state.refresh == ""
@@ -174,8 +160,8 @@ def test_a_learner_whose_values_are_not_finite_overwrites_all_and_zeroes_its_mom
     assert len(run.events_of(DeltaOffered)) == 1 and core.state.refresh == ""
 
 
-def test_bytes_that_are_not_finite_heal_the_learner_too_and_the_round_is_answered_again() -> None:
-    run, core, model = alone()
+def test_bytes_that_are_not_finite_heal_the_learner_too_and_the_round_is_answered_again():
+    run, core, model = single_learner()
     run.open_round()
     with torch.no_grad():
         model[1].weight.fill_(float("inf"))
@@ -193,11 +179,9 @@ def test_bytes_that_are_not_finite_heal_the_learner_too_and_the_round_is_answere
     assert len(run.events_of(FragmentMerged)) == 1
 
 
-def test_an_offer_left_out_of_an_abandoned_merge_may_be_made_again() -> None:
-    run, core, model = alone()
-    run.open_round()
-    train(model, core, 0)
-    run.exchange()
+def test_an_offer_left_out_of_an_abandoned_merge_is_repeated():
+    run, core, model = single_learner()
+    offer_first_round(run, core, model)
     run.close_windows()
     position = core.state.sent[0].position
     run.write(MergeAbandoned(round=1, left_out=(LeftOut(position=position, reason="lost"),)))
@@ -206,11 +190,9 @@ def test_an_offer_left_out_of_an_abandoned_merge_may_be_made_again() -> None:
     assert [o[:1] + o[3:] for o in offers(run)] == [(1, 1, 1), (1, 2, 2)]
 
 
-def test_a_blend_keeps_its_share_and_the_anchor_is_what_was_written() -> None:
-    run, core, model = alone(adoption={"alpha": 0.25})
-    run.open_round()
-    train(model, core, 0)
-    run.exchange()
+def test_a_blend_keeps_its_share_and_the_anchor_is_what_was_written():
+    run, core, model = single_learner(adoption={"alpha": 0.25})
+    offer_first_round(run, core, model)
     run.merge()
     merged = run.merged(0)
     core.run_jobs(run.store)
@@ -223,13 +205,11 @@ def test_a_blend_keeps_its_share_and_the_anchor_is_what_was_written() -> None:
 
 
 @pytest.mark.parametrize("carry", [False, True])
-def test_a_bf16_model_has_a_delta_of_zero_where_nothing_was_trained(carry: bool) -> None:
+def test_a_bf16_model_has_a_delta_of_zero_where_nothing_was_trained(carry):
     model = small_model(dtype=torch.bfloat16)
     run = SteppedRun(plain_run(fragments=1, adoption={"carry": carry}), model)
     core = run.join("a", model)
-    run.open_round()
-    train(model, core, 0)
-    run.exchange()
+    offer_first_round(run, core, model)
     run.merge()
     core.run_jobs(run.store)
     core.adopt()
@@ -240,9 +220,7 @@ def test_a_bf16_model_has_a_delta_of_zero_where_nothing_was_trained(carry: bool)
 
 
 @pytest.mark.parametrize("adoption", [{"alpha": 0.5}, {"carry": True}])
-def test_at_the_end_every_learner_holds_the_run_s_digest_however_it_adopts(
-    adoption: dict[str, object],
-) -> None:
+def test_every_learner_ends_with_the_final_digest_however_it_adopts(adoption):
     model = small_model()
     run = SteppedRun(plain_run(adoption=adoption), model)
     other = deepcopy(model)
@@ -263,15 +241,12 @@ def test_at_the_end_every_learner_holds_the_run_s_digest_however_it_adopts(
         core.request_leave("finished", core.digest())
     run.exchange()
     left = run.events_of(LearnerLeft)
-    assert [(w.learner, w.digest) for w in left if isinstance(w, LearnerLeft)] == [
-        ("a", closed.digest),
-        ("b", closed.digest),
-    ]
+    assert [(w.learner, w.digest) for w in left] == [("a", closed.digest), ("b", closed.digest)]
     assert all(core.state.left for _, core in pairs) and run.complaints == []
 
 
-def test_a_new_life_goes_on_where_the_last_admitted_word_ended() -> None:
-    run, core, model = alone()
+def test_a_new_incarnation_continues_from_the_last_admitted_message():
+    run, core, model = single_learner()
     run.open_round()
     train(model, core, 0, cursor=b"one")
     run.exchange()
@@ -281,11 +256,11 @@ def test_a_new_life_goes_on_where_the_last_admitted_word_ended() -> None:
     assert (again.state.learner_step, again.state.tokens_trained) == (1, 8)
     assert again.state.cursor == b"one"
     joins = run.events_of(LearnerJoined)
-    assert [j.slot for j in joins if isinstance(j, LearnerJoined)] == [0, 0]
+    assert [j.slot for j in joins] == [0, 0]
 
 
-def test_a_newer_life_ends_an_older_one() -> None:
-    run, core, model = alone()
+def test_a_newer_incarnation_ends_an_older_one():
+    run, core, model = single_learner()
     newer = run.join("a", deepcopy(model))
     assert core.state.ended_by == newer.state.incarnation
     run.open_round()
@@ -293,8 +268,8 @@ def test_a_newer_life_ends_an_older_one() -> None:
     assert (core.has_jobs(), core.take_message()) == (False, None)
 
 
-def test_a_farewell_comes_after_what_is_ready_and_nothing_comes_after_it() -> None:
-    run, core, model = alone()
+def test_learner_left_is_sent_after_the_queued_messages_and_last():
+    run, core, model = single_learner()
     run.open_round()
     train(model, core, 0)
     core.run_jobs(run.store)
@@ -305,8 +280,8 @@ def test_a_farewell_comes_after_what_is_ready_and_nothing_comes_after_it() -> No
     assert (core.state.left, core.take_message(), core.has_jobs()) == (True, None, False)
 
 
-def test_a_checkpoint_is_stored_and_restores_moments_and_random_states() -> None:
-    run, core, model = alone(training={"checkpoint_steps": 2})
+def test_a_checkpoint_is_stored_and_restores_moments_and_random_states():
+    run, core, model = single_learner(training={"checkpoint_steps": 2})
     train(model, core, 0)
     train(model, core, 1)
     jobs = [job for job in core.take_jobs() if isinstance(job, CheckpointJob)]
@@ -325,8 +300,8 @@ def test_a_checkpoint_is_stored_and_restores_moments_and_random_states() -> None
         assert torch.equal(here, optimizer.state[theirs]["momentum_buffer"])
 
 
-def test_moments_of_another_kind_of_optimizer_are_not_taken() -> None:
-    _run, core, model = alone()
+def test_moments_of_another_kind_of_optimizer_are_not_taken():
+    _run, core, model = single_learner()
     train(model, core, 0)
     other = torch.optim.AdamW(model.parameters())
     tensors = trained_tensors(model).tensors
@@ -334,27 +309,25 @@ def test_moments_of_another_kind_of_optimizer_are_not_taken() -> None:
     assert not other.state
 
 
-def test_only_the_newest_checkpoint_waits_to_be_said() -> None:
-    run, core, model = alone(training={"checkpoint_steps": 1})
+def test_only_the_newest_checkpoint_is_queued():
+    run, core, model = single_learner(training={"checkpoint_steps": 1})
     for step in range(4):
         train(model, core, step)
         core.run_jobs(run.store)
     assert [draft.learner_step for draft in core.state.drafts] == [4]
 
 
-def test_a_fact_folded_twice_changes_nothing() -> None:
-    run, core, model = alone()
-    run.open_round()
-    train(model, core, 0)
-    run.exchange()
+def test_a_record_folded_twice_changes_nothing():
+    run, core, model = single_learner()
+    offer_first_round(run, core, model)
     before = core.state
     for envelope in run.tape:
-        run.give(core, envelope)
+        run.deliver(core, envelope)
     assert core.state == before
 
 
 @pytest.mark.parametrize("codec", ["fp32", "bf16"])
-def test_many_rounds_with_two_learners_pass_every_gate(codec: str) -> None:
+def test_many_rounds_with_two_learners_pass_every_gate(codec):
     model = small_model()
     run = SteppedRun(plain_run(codecs={"delta": codec}, window={"overlap": 2}), model)
     other = deepcopy(model)
@@ -374,16 +347,15 @@ def test_many_rounds_with_two_learners_pass_every_gate(codec: str) -> None:
             assert 0 <= sum(account.totals().values()) <= learner.tokens_trained
 
 
-def test_a_run_whose_only_learner_was_taken_for_dead_goes_on() -> None:
-    run, core, model = alone()
+def test_a_run_continues_after_its_only_learner_was_declared_lost():
+    run, core, model = single_learner()
     train(model, core, 0)
     run.open_round()
     train(model, core, 1)
     run.exchange()
     run.merge()
-    life = core.state.incarnation
-    run.write(LearnerLost(learner="a", incarnation=life, reason="silent", silent_seconds=10.0))
-    assert not list(run.commands(OpenRound)), "nobody lives, so there is nothing to answer"
+    run.write(lost(incarnation=core.state.incarnation))
+    assert not list(run.commands(OpenRound)), "no round opens without a live learner"
     train(model, core, 2)
     run.exchange()
     assert isinstance(run.tape[-1].event, CheckpointStored)

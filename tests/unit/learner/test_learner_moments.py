@@ -1,13 +1,10 @@
-"""Where a joiner gets its moments: the best checkpoint that can be used, and why no better one."""
-
-from __future__ import annotations
+"""A joining learner restores the best usable checkpoint and records those that it skipped."""
 
 from dataclasses import replace
 
 import numpy as np
 import torch
 from structlog.testing import capture_logs
-from torch import nn
 
 from decodiloco.errors import BlobMissing, StoreDenied
 from decodiloco.fragments.trained_tensors import trained_tensors
@@ -15,11 +12,10 @@ from decodiloco.learner.checkpoint import RawArrays, capture
 from decodiloco.learner.joining import PASSED_OVER_MAX, load_moments
 from decodiloco.learner.machine import begin
 from decodiloco.learner.state import CheckpointRecord, LearnerState
-from decodiloco.store.memory import MemoryStore
 from streams.event_parts import Moments, PassedOver
 from streams.events import LearnerJoined
 from tests.support.builders import manifest
-from tests.support.learner_cluster import Cluster, config_of, step
+from tests.support.learner_cluster import NO_CHECKPOINTS, MemoryCluster
 from tests.support.stepped_run import small_model, train_plainly
 from tests.support.syncer_driver import opening_of
 
@@ -30,7 +26,7 @@ def checkpoint(learner: str, step_: int) -> CheckpointRecord:
 
 def state(run_step: int, *stored: CheckpointRecord) -> LearnerState:
     """The joiner is `a`, in a run of H = 4."""
-    known = {one.learner: one for one in stored}
+    known = {entry.learner: entry for entry in stored}
     return replace(begin(opening_of(4), "a"), step=run_step, checkpoints=known)
 
 
@@ -56,7 +52,7 @@ def take(
     return load_moments(found, optimizer, trained_tensors(model), read), optimizer
 
 
-def test_the_learner_s_own_come_first_then_the_newest_of_others_within_h_run_steps() -> None:
+def test_the_own_checkpoint_comes_first_then_the_newest_within_h_steps():
     known = state(9, checkpoint("a", 1), checkpoint("b", 8), checkpoint("c", 6))
     good = moments_of()
     own, _ = take(known, a=good)
@@ -67,10 +63,10 @@ def test_the_learner_s_own_come_first_then_the_newest_of_others_within_h_run_ste
     assert zero == Moments(source="zero", age_steps=0) and not optimizer.state
 
 
-def test_each_that_cannot_be_used_is_passed_over_by_name_and_reason() -> None:
-    spoilt = moments_of()
-    name = next(key for key in spoilt if key.endswith("exp_avg"))
-    spoilt[name] = np.full_like(spoilt[name], np.nan)
+def test_each_unusable_checkpoint_is_recorded_with_its_reason():
+    not_finite = moments_of()
+    name = next(key for key in not_finite if key.endswith("exp_avg"))
+    not_finite[name] = np.full_like(not_finite[name], np.nan)
     known = state(
         9, checkpoint("a", 9), checkpoint("b", 9), checkpoint("c", 8), checkpoint("d", 7),
         checkpoint("e", 6),
@@ -79,13 +75,13 @@ def test_each_that_cannot_be_used_is_passed_over_by_name_and_reason() -> None:
         "a": BlobMissing("blob a is not there"),
         "b": StoreDenied("b's are withheld"),
         "c": moments_of(torch.optim.Adagrad),
-        "d": spoilt,
+        "d": not_finite,
         "e": moments_of(),
     }
     found, optimizer = take(known, **blobs)
     assert (found.source, found.age_steps) == ("borrowed", 3)
     assert optimizer.state
-    reasons = [(one.learner, one.learner_step, one.reason) for one in found.passed_over]
+    reasons = [(entry.learner, entry.learner_step, entry.reason) for entry in found.passed_over]
     assert reasons[:3] == [
         ("a", 90, "blob a is not there"),
         ("b", 90, "b's are withheld"),
@@ -94,7 +90,7 @@ def test_each_that_cannot_be_used_is_passed_over_by_name_and_reason() -> None:
     assert reasons[3][:2] == ("d", 70) and "exp_avg is not finite" in reasons[3][2]
 
 
-def test_a_joiner_does_not_try_for_ever() -> None:
+def test_the_number_of_checkpoints_tried_is_bounded():
     names = [f"l{number}" for number in range(20)]
     known = state(1, *(checkpoint(name, 1) for name in names))
     found, optimizer = take(known, **{name: BlobMissing("gone") for name in names})
@@ -102,32 +98,25 @@ def test_a_joiner_does_not_try_for_ever() -> None:
     assert not optimizer.state
 
 
-def test_a_corrupted_checkpoint_of_one_s_own_is_told_and_another_s_is_borrowed() -> None:
-    model, other = small_model(), small_model(seed=2)
-    cluster = Cluster(config_of(inner_steps=1000, training={"checkpoint_steps": 100_000}), model)
+def test_a_corrupt_own_checkpoint_is_logged_and_another_is_borrowed():
+    cluster = MemoryCluster(inner_steps=1000, training=NO_CHECKPOINTS)
     with cluster.syncer():
-        for name, mine in (("b", other), ("a", model)):
-            leave(cluster, name, mine)
-        store = cluster.places.store
-        assert isinstance(store, MemoryStore)
+        for name in "ba":
+            loop = cluster.join(name)
+            loop.train(3)
+            assert loop.session.leave("preempted")
+        store = cluster.backends.store
         (key,) = [key for key in store._blobs if "/checkpoint/a/" in key]
         store._blobs[key] = bytes(len(store._blobs[key]))
         with capture_logs() as lines:
-            session, optimizer = cluster.join("a", small_model(seed=4))
-            session.close()
+            loop = cluster.join("a")
+            loop.session.close()
     joined = cluster.events_of(LearnerJoined)[-1]
     assert isinstance(joined, LearnerJoined) and joined.moments.source == "borrowed"
     (passed,) = joined.moments.passed_over
     assert (passed.learner, passed.learner_step) == ("a", 3)
     assert key in passed.reason or "digest" in passed.reason
-    assert optimizer.state
-    (told,) = [line for line in lines if line["event"] == "passed over a checkpoint"]
-    assert (told["of"], told["reason"]) == ("a", passed.reason)
+    assert loop.optimizer.state
+    (line,) = [line for line in lines if line["event"] == "passed over a checkpoint"]
+    assert (line["of"], line["reason"]) == ("a", passed.reason)
     assert isinstance(passed, PassedOver)
-
-
-def leave(cluster: Cluster, name: str, model: nn.Module) -> None:
-    session, optimizer = cluster.join(name, model)
-    for seed in range(3):
-        step(session, model, optimizer, seed)
-    assert session.leave("preempted")

@@ -1,6 +1,4 @@
-"""A learner hears why its words were not admitted, so that it can say so while it waits."""
-
-from __future__ import annotations
+"""A learner reads from the tape why its messages were refused, so that it can log the reason."""
 
 from decodiloco.learner.machine import begin, fold
 from decodiloco.syncer.admission import InvalidMessage
@@ -8,16 +6,16 @@ from tests.support.builders import joined, message_refused, opened, tape_of, too
 from tests.support.syncer_driver import SyncerDriver, opening_of
 
 
-def test_a_learner_knows_the_complaint_that_admission_made_about_it() -> None:
+def test_a_learner_knows_the_complaint_that_admission_made_about_it():
     driver = SyncerDriver()
     driver.join("a")
     verdict = driver.send(joined("b", layout_digest=b"\0" * 32))
     assert isinstance(verdict, InvalidMessage)
-    facts = (opened(), took_over(), message_refused(verdict.subject, reason=verdict.reason))
-    told = {}
+    events = (opened(), took_over(), message_refused(verdict.subject, reason=verdict.reason))
+    complaints = {}
     for name in ("a", "b", "home"):
         state = begin(opening_of(), name)
-        for envelope in tape_of(facts):
+        for envelope in tape_of(events):
             state = fold(state, envelope)
-        told[name] = state.complaint
-    assert told == {"a": "", "b": "the model's layout is not the run's", "home": ""}
+        complaints[name] = state.complaint
+    assert complaints == {"a": "", "b": "the model's layout is not the run's", "home": ""}

@@ -1,114 +1,104 @@
-"""What a session does when the store or the run itself is not as it should be."""
+"""Sessions whose store or inbox fails or hangs."""
 
-from __future__ import annotations
-
-from collections.abc import Sequence
-from dataclasses import replace
-from itertools import count
+import time
+from contextlib import contextmanager
+from threading import Event
 
 import pytest
+from structlog.testing import capture_logs
 
-from decodiloco.errors import Disagreement, StoreDenied, StoreUnreachable
-from decodiloco.learner.threads import NetworkThread
-from decodiloco.store.memory import MemoryStore
-from streams.codec import make_envelope
-from streams.errors import Failure
-from streams.events import FragmentMerged, LearnerLeft, RunClosed, RunClosing
-from tests.support.builders import digest
-from tests.support.learner_cluster import Cluster, config_of, step
-from tests.support.stepped_run import small_model
+from decodiloco.errors import LifeEnded, StoreDenied, StoreUnreachable
+from decodiloco.learner import transport
+from streams.errors import PermissionDenied, ServerUnreachable
+from streams.events import DeltaOffered, FragmentMerged, LearnerLeft
 
 
-class TroubledStore:
-    """The blobs of another store, through a network that fails as it is told."""
+@contextmanager
+def broken_store(cluster, error=None):
+    """The learners' store raises `error`, or hangs if there is none. Yields the affected keys."""
+    keys, repaired = [], Event()
 
-    def __init__(self, behind: MemoryStore) -> None:
-        self.url = behind.url
-        self.failure: Failure | None = None
-        self.failures = 0
-        self._behind = behind
+    def hook(key):
+        keys.append(key)
+        if error and not repaired.is_set():
+            raise error
+        repaired.wait()
 
-    def put(self, key: str, parts: Sequence[bytes | memoryview]) -> None:
-        self._fail()
-        self._behind.put(key, parts)
-
-    def read(
-        self, key: str, start: int, stop: int, bypass_cache: bool = False
-    ) -> bytes | memoryview:
-        self._fail()
-        return self._behind.read(key, start, stop, bypass_cache)
-
-    def size(self, key: str) -> int | None:
-        self._fail()
-        return self._behind.size(key)
-
-    def keys(self, prefix: str) -> list[str]:
-        return self._behind.keys(prefix)
-
-    def delete(self, key: str) -> None:
-        self._behind.delete(key)
-
-    def close(self) -> None:
-        self._behind.close()
-
-    def _fail(self) -> None:
-        if self.failure is not None:
-            self.failures += 1
-            raise self.failure
+    cluster.learner_store.hook = hook
+    try:
+        yield keys
+    finally:
+        repaired.set()
 
 
-def troubled(cluster: Cluster) -> TroubledStore:
-    """From now on, learners of this cluster reach the store through a bad network."""
-    behind = cluster.places.store
-    assert isinstance(behind, MemoryStore)
-    store = TroubledStore(behind)
-    cluster.learner_places = replace(cluster.places, store=store)
-    return store
-
-
-def test_a_store_that_cannot_be_reached_is_ridden_over_while_training_goes_on() -> None:
-    model = small_model()
-    cluster = Cluster(config_of(), model)
-    store = troubled(cluster)
-    with cluster.syncer():
-        session, optimizer = cluster.join("a", model)
-        store.failure = StoreUnreachable("the store is away")
-        for seed in count():
-            step(session, model, optimizer, seed)
-            if store.failures >= 2:
-                break
+def test_an_unreachable_store_is_retried_while_training_continues(cluster):
+    loop = cluster.join()
+    with broken_store(cluster, StoreUnreachable("the store is down")) as failed:
+        loop.train_until(lambda: len(failed) >= 2)
         assert cluster.events_of(FragmentMerged) == []
-        store.failure = None
-        for seed in count(100):
-            step(session, model, optimizer, seed)
-            if cluster.events_of(FragmentMerged):
-                break
-        session.close()
+    loop.train_until(lambda: cluster.events_of(FragmentMerged))
+    loop.session.close()
     assert len(cluster.events_of(LearnerLeft)) == 1
 
 
-def test_a_store_that_does_not_allow_it_ends_the_session() -> None:
-    model = small_model()
-    cluster = Cluster(config_of(), model)
-    store = troubled(cluster)
-    with cluster.syncer():
-        session, optimizer = cluster.join("a", model)
-        store.failure = StoreDenied("no right to write")
-        with pytest.raises(StoreDenied, match="no right to write"):
-            for seed in count():
-                step(session, model, optimizer, seed)
+def test_a_store_that_denies_access_ends_the_session(cluster):
+    loop, error = cluster.join(), StoreDenied("read only")
+    with broken_store(cluster, error), pytest.raises(StoreDenied, match="read only"):
+        loop.train_to_end()
 
 
-def test_a_last_model_that_is_not_the_run_s_is_an_alarm() -> None:
-    model = small_model()
-    cluster = Cluster(config_of(), model)
-    opened = cluster.records()[0]
-    closing = RunClosing(speaker="s", life=0, said=0, reason="asked")
-    closed = RunClosed(reason="asked", step=0, tokens=0, versions=(0, 0), digest=digest("another"))
-    first = make_envelope(2, opened.digest, 0, "s", None, 0.0, closing)
-    second = make_envelope(3, first.digest, 0, "s", None, 0.0, closed)
-    network = NetworkThread("writer")
-    network.call(cluster.tape.append([first, second]))
-    network.stop()
-    with pytest.raises(Disagreement, match="learner a holds a model of digest"):
-        cluster.join("a", model)
+def test_an_inbox_that_denies_access_ends_the_session(cluster):
+    loop = cluster.join()
+    cluster.inbox.failure = PermissionDenied("a may not publish to in.trial")
+    with pytest.raises(PermissionDenied, match="may not publish"):
+        loop.train_to_end()
+
+
+def test_a_hanging_store_is_logged(cluster, monkeypatch):
+    monkeypatch.setattr(transport, "TRANSFER_WAIT_LOG_SECONDS", 0.05)
+    with capture_logs() as lines:
+        loop = cluster.join()
+        lines.clear()
+        with broken_store(cluster):
+            loop.train_until(lambda: any(line["event"] == "waits for the store" for line in lines))
+        assert loop.session.leave()
+    reason = next(line["reason"] for line in lines if line["event"] == "waits for the store")
+    assert reason.startswith(("storing a delta of fragment", "storing the checkpoint of"))
+
+
+def test_a_hanging_store_delays_leaving_by_a_bounded_time(cluster):
+    loop = cluster.join()
+    with broken_store(cluster) as hanging:
+        loop.train_until(lambda: hanging)
+        started = time.monotonic()
+        assert loop.session.leave("preempted", within_seconds=2.0)
+        assert time.monotonic() - started < 10.0
+    assert [left.reason for left in cluster.events_of(LearnerLeft)] == ["preempted"]
+
+
+def test_leaving_is_bounded_when_both_store_and_inbox_are_down(cluster):
+    loop = cluster.join()
+    cluster.inbox.failure = ServerUnreachable("no server")
+    with broken_store(cluster):
+        loop.train()
+        started = time.monotonic()
+        assert not loop.session.leave("preempted", within_seconds=0.3)
+        assert time.monotonic() - started < 12.0
+    assert cluster.events_of(LearnerLeft) == []
+
+
+def test_a_replaced_incarnation_starts_no_more_uploads(cluster):
+    older, store = cluster.join(), cluster.backends.store
+    with broken_store(cluster) as hanging:
+        older.train_until(lambda: hanging)
+        newer = cluster.join(store=store)
+        with pytest.raises(LifeEnded, match="a newer incarnation of learner a joined"):
+            older.train_to_end()
+        before = set(store._blobs)
+    newer.train(6)
+    assert newer.session.leave()
+    old, new = older.session.incarnation, newer.session.incarnation
+    assert {offer.incarnation for offer in cluster.events_of(DeltaOffered)} <= {old, new}
+    late = [key for key in set(store._blobs) - before if "/a/" in key and f"/{old}/" in key]
+    assert len(late) <= transport.UPLOADS_AT_ONCE
+    assert [left.incarnation for left in cluster.events_of(LearnerLeft)] == [new]

@@ -1,6 +1,4 @@
-"""What a learner waits for is told once when it begins, once when it ends, and in its beats."""
-
-from __future__ import annotations
+"""A wait is logged once when it starts and once when it ends."""
 
 import signal
 from collections.abc import Iterator
@@ -12,7 +10,7 @@ from decodiloco.learner.wait_log import WaitLog
 from decodiloco.process.signals import STOP_SIGNALS, handled_signals
 
 
-def test_a_wait_is_told_when_it_begins_and_when_it_ends() -> None:
+def test_a_wait_is_logged_when_it_begins_and_when_it_ends():
     with capture_logs() as lines:
         waits = WaitLog("trial", "a")
         waits.begin("store", "the disk is full")
@@ -47,6 +45,6 @@ def signals() -> Iterator[None]:
 
 
 @pytest.mark.usefixtures("signals")
-def test_under_nohup_a_closed_terminal_stops_nothing() -> None:
+def test_under_nohup_a_closed_terminal_stops_nothing():
     signal.signal(signal.SIGHUP, signal.SIG_IGN)
     assert handled_signals() == [signal.SIGINT, signal.SIGTERM]

@@ -1,7 +1,6 @@
 """Text as byte tokens: what is read, what is held out, what is refused."""
 
-from __future__ import annotations
-
+import socket
 from pathlib import Path
 
 import pytest
@@ -18,8 +17,8 @@ CONTEXT = 8
 def texts(folder: Path, files: int, size: int = 400) -> None:
     (folder / "deep").mkdir(parents=True)
     for index in range(files):
-        place = folder / "deep" if index % 2 else folder
-        (place / f"{index:03}.txt").write_bytes(bytes([index]) * size)
+        parent = folder / "deep" if index % 2 else folder
+        (parent / f"{index:03}.txt").write_bytes(bytes([index]) * size)
 
 
 def training(data: str, **settings: float) -> TrainingConfig:
@@ -37,7 +36,7 @@ def test_the_standard_library_is_there_without_a_download():
     assert b"def " in corpus.held_out.tobytes()
 
 
-def test_a_glob_is_split_by_file_and_each_byte_is_on_one_side(tmp_path: Path):
+def test_a_glob_is_split_by_file_and_each_byte_is_on_one_side(tmp_path):
     texts(tmp_path / "t", files=40)
 
     corpus = read_corpus(training(f"{tmp_path}/t/**/*.txt"), CONTEXT)
@@ -51,7 +50,7 @@ def test_a_glob_is_split_by_file_and_each_byte_is_on_one_side(tmp_path: Path):
     assert set(corpus.training.tolist()) - {0} == set(range(40)) - held - {0}
 
 
-def test_the_split_does_not_depend_on_where_the_folder_lies(tmp_path: Path):
+def test_the_split_does_not_depend_on_where_the_folder_is(tmp_path):
     texts(tmp_path / "one", files=40)
     texts(tmp_path / "another" / "place", files=40)
 
@@ -62,7 +61,7 @@ def test_the_split_does_not_depend_on_where_the_folder_lies(tmp_path: Path):
     assert first.training.tobytes() == second.training.tobytes()
 
 
-def test_one_file_alone_holds_out_its_end(tmp_path: Path):
+def test_one_file_alone_holds_out_its_end(tmp_path):
     text = bytes(range(100)) * 10
     (tmp_path / "book.txt").write_bytes(text)
 
@@ -73,31 +72,34 @@ def test_one_file_alone_holds_out_its_end(tmp_path: Path):
 
 
 @pytest.mark.parametrize("pattern", ["none/*.txt", "empty/*.txt", "empty"])
-def test_a_glob_that_matches_no_file_is_asked_wrongly(tmp_path: Path, pattern: str):
+def test_a_glob_that_matches_no_file_is_refused(tmp_path, pattern):
     (tmp_path / "empty").mkdir()
 
     with pytest.raises(AskedWrongly, match="matches no file"):
         read_corpus(training(f"{tmp_path}/{pattern}"), CONTEXT)
 
 
-def test_an_unknown_protocol_is_asked_wrongly():
+def test_an_unknown_protocol_is_refused():
     with pytest.raises(AskedWrongly, match="nowhere"):
         read_corpus(training("nowhere://texts/*.txt"), CONTEXT)
 
 
-def test_a_place_that_does_not_answer_is_trouble():
-    with pytest.raises(Trouble, match=r"training\.data"):
-        read_corpus(training("http://127.0.0.1:9/*.txt"), CONTEXT)
+def test_an_unreachable_server_is_trouble():
+    with socket.socket() as reserved:
+        reserved.bind(("127.0.0.1", 0))  # not listening, so connections are refused
+        url = f"http://127.0.0.1:{reserved.getsockname()[1]}/*.txt"
+        with pytest.raises(Trouble, match=r"training\.data"):
+            read_corpus(training(url), CONTEXT)
 
 
-def test_text_that_cannot_fill_a_batch_of_each_shard_is_refused_with_the_numbers(tmp_path: Path):
+def test_text_that_cannot_fill_a_batch_of_each_shard_is_refused_with_the_numbers(tmp_path):
     (tmp_path / "book.txt").write_bytes(b"x" * 100)
 
     with pytest.raises(AskedWrongly, match=r"has 90 bytes .* takes 108"):
         read_corpus(training(f"{tmp_path}/book.txt", shards=6), CONTEXT)
 
 
-def test_text_that_leaves_nothing_to_evaluate_on_is_refused(tmp_path: Path):
+def test_text_that_leaves_nothing_to_evaluate_on_is_refused(tmp_path):
     (tmp_path / "book.txt").write_bytes(b"x" * 100)
 
     with pytest.raises(AskedWrongly, match="held_out_share"):
@@ -109,7 +111,7 @@ def test_text_that_leaves_nothing_to_evaluate_on_is_refused(tmp_path: Path):
     [None, 7, {}, {"pass": 0}, {"pass": 0, "batch": -1}, {"pass": 0, "batch": 10**6},
      {"pass": "0", "batch": 0}, {"pass": 0, "batch": 0, "more": 1}],
 )  # fmt: skip
-def test_a_cursor_of_another_trainer_or_text_is_refused(tmp_path: Path, cursor: object):
+def test_a_cursor_of_another_trainer_or_text_is_refused(tmp_path, cursor):
     texts(tmp_path / "t", files=4)
     corpus = read_corpus(training(f"{tmp_path}/t/**/*.txt"), CONTEXT)
     batches = Batches(shard_windows(corpus.training, CONTEXT, 0, 2), 0, 2)

@@ -1,7 +1,5 @@
 """The loss on held-out text, and parameters written into a model."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 import torch
@@ -31,7 +29,7 @@ def test_the_loss_is_the_mean_over_all_tokens_when_all_are_asked_for():
 
 
 @pytest.mark.parametrize("sequences", [1, 3, 64])
-def test_the_loss_does_not_depend_on_how_many_sequences_are_read_at_once(sequences: int):
+def test_the_loss_does_not_depend_on_how_many_sequences_are_read_at_once(sequences):
     gpt, text = build_gpt(SMALL), corpus(4000)
 
     loss = held_out_loss(gpt, text, 1000, sequences)

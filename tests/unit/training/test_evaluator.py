@@ -1,6 +1,4 @@
-"""An evaluator's life on memory bodies: it reads a tape and a store and speaks to an inbox."""
-
-from __future__ import annotations
+"""The evaluator on in-memory backends."""
 
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator
@@ -36,8 +34,8 @@ LIMIT_SECONDS = 60
 Arrays = dict[str, np.ndarray]
 
 
-class Trial:
-    """A run of two fragments in memory, and whoever admits what is said to its inbox."""
+class EvaluatedRun:
+    """A run of two fragments in memory, with a stand-in for the syncer."""
 
     def __init__(self, folder: Path) -> None:
         text = folder / "text.txt"
@@ -45,14 +43,14 @@ class Trial:
         self.config = _config(str(text))
         self.store = MemoryStore("trial")
         self.tape, self.inbox = MemoryTape(RUN), MemoryInbox(RUN)
-        self.places = Backends(self.tape, {"home": self.inbox}, MemoryHeartbeats(RUN), self.store)
+        self.backends = Backends(self.tape, {"home": self.inbox}, MemoryHeartbeats(RUN), self.store)
         self.corpus = read_corpus(self.config.run.training, self.config.run.model.context)
         self.gpt = build_gpt(self.config.run.model)
         self.layout = trained_tensors(self.gpt).layout(self.config.run)
         self._chain = Chain(RUN)
 
     def evaluator(self, config: Config | None = None) -> Evaluator:
-        return Evaluator(config or self.config, self.places, "evaluator", self.corpus)
+        return Evaluator(config or self.config, self.backends, "evaluator", self.corpus)
 
     def arrays(self, fragment: int, add: float) -> Arrays:
         """The first parameters of a fragment, moved a little."""
@@ -76,7 +74,7 @@ class Trial:
         run = self.config.run
         first = tuple(self.put(fragment, 0, 0.0) for fragment in range(2))
         payload, _ = encode_opening(Opening(run, self.layout, first))
-        manifest = put_small(self.store, lambda one: opening_key(RUN, one), payload)
+        manifest = put_small(self.store, lambda stored: opening_key(RUN, stored), payload)
         layout = self.layout.digest
         await self.append(opened(config_digest=run.digest, layout_digest=layout, opening=manifest))
 
@@ -93,11 +91,11 @@ class Trial:
 
     @asynccontextmanager
     async def admitting(self) -> AsyncIterator[None]:
-        """Meanwhile, every word goes onto the tape as it is."""
+        """Copies every inbox message to the tape while the context is open."""
 
         async def admit() -> None:
-            async for letter in self.inbox.follow(0):
-                await self.append(decode_message(letter.payload))
+            async for message in self.inbox.follow(0):
+                await self.append(decode_message(message.payload))
 
         task = asyncio.create_task(admit())
         try:
@@ -123,37 +121,37 @@ def _config(data: str, **settings: object) -> Config:
     return parse_config({"run": run, "here": {"store": "memory://trial"}})
 
 
-def test_an_evaluator_reports_the_opening_then_the_newest_cut_then_the_last(tmp_path: Path):
-    trial = Trial(tmp_path)
+def test_an_evaluator_reports_the_opening_then_the_newest_model_then_the_last(tmp_path):
+    trial = EvaluatedRun(tmp_path)
 
-    async def story() -> list[EvaluationReported]:
+    async def scenario() -> list[EvaluationReported]:
         async with asyncio.timeout(LIMIT_SECONDS), trial.admitting():
             await trial.open()
-            life = asyncio.create_task(trial.evaluator().run())
+            running = asyncio.create_task(trial.evaluator().run())
             await trial.reports(1)
             await trial.append(trial.merge(0, 0, 1, 0.01), round_opened(round=1, tokens=500))
             await trial.append(trial.merge(1, 1, 1, 0.02))
             await trial.reports(2)
             await trial.append(trial.merge(2, 0, 2, 0.03), closed(step=3, tokens=900))
-            await life
+            await running
             return await trial.reports(3)
 
-    reports = asyncio.run(story())
+    reports = asyncio.run(scenario())
 
-    assert [(one.said, one.step, one.versions, one.tokens) for one in reports] == [
+    assert [(report.said, report.step, report.versions, report.tokens) for report in reports] == [
         (1, 0, (0, 0), 0),
         (2, 2, (1, 1), 500),
         (3, 3, (2, 1), 900),
     ]
     expected = [trial.loss(0, 0), trial.loss(0.01, 0.02), trial.loss(0.03, 0.02)]
-    assert [one.loss for one in reports] == pytest.approx(expected, rel=1e-6)
-    assert {one.dataset_digest for one in reports} == {trial.corpus.digest}
+    assert [report.loss for report in reports] == pytest.approx(expected, rel=1e-6)
+    assert {report.dataset_digest for report in reports} == {trial.corpus.digest}
 
 
-def test_a_restarted_evaluator_says_nothing_twice(tmp_path: Path):
-    trial = Trial(tmp_path)
+def test_a_restarted_evaluator_reports_nothing_twice(tmp_path):
+    trial = EvaluatedRun(tmp_path)
 
-    async def story() -> list[EvaluationReported]:
+    async def scenario() -> list[EvaluationReported]:
         async with asyncio.timeout(LIMIT_SECONDS), trial.admitting():
             await trial.open()
             await trial.append(trial.merge(0, 0, 1, 0.01), closed(step=1))
@@ -161,75 +159,75 @@ def test_a_restarted_evaluator_says_nothing_twice(tmp_path: Path):
             await trial.evaluator().run()
             return await trial.reports(2)
 
-    reports = asyncio.run(story())
+    reports = asyncio.run(scenario())
 
-    assert [one.step for one in reports] == [0, 1]
+    assert [report.step for report in reports] == [0, 1]
     assert asyncio.run(trial.tape.last()) == 5
 
 
-def test_a_config_that_is_not_the_runs_is_refused(tmp_path: Path):
-    trial = Trial(tmp_path)
+def test_a_config_that_is_not_the_runs_is_refused(tmp_path):
+    trial = EvaluatedRun(tmp_path)
     other = _config(trial.config.run.training.data, quorum=2)
 
-    async def story() -> None:
+    async def scenario() -> None:
         await trial.open()
         await trial.evaluator(other).run()
 
     with pytest.raises(ConfigDiffers, match=r"run\.quorum is 2 here and 1 in the run"):
-        asyncio.run(asyncio.wait_for(story(), LIMIT_SECONDS))
+        asyncio.run(asyncio.wait_for(scenario(), LIMIT_SECONDS))
 
 
-class Paused(MemoryTape):
-    """A tape of which an evaluator that was frozen has not read on beyond a position."""
+class PausedTape(MemoryTape):
+    """Hides the records after `position` until `last` is called a second time."""
 
-    looks = 0
+    calls = 0
 
     def __init__(self, position: int) -> None:
         super().__init__(RUN)
         self._position = position
-        self._reads_on = asyncio.Event()
+        self._resumed = asyncio.Event()
 
     async def follow(
         self, after: int, learner: str | None = None
     ) -> AsyncGenerator[Envelope, None]:
         async for envelope in super().follow(after, learner):
             if envelope.position > self._position:
-                await self._reads_on.wait()
+                await self._resumed.wait()
             yield envelope
 
     async def last(self) -> int:
-        self.looks += 1
-        if self.looks == 1:
+        self.calls += 1
+        if self.calls == 1:
             return self._position
-        self._reads_on.set()
+        self._resumed.set()
         return await super().last()
 
 
-def test_a_cut_that_was_let_go_of_during_a_pause_is_passed_over_for_the_newest(tmp_path: Path):
-    trial = Trial(tmp_path)
-    trial.tape = Paused(3)
-    trial.places = replace(trial.places, tape=trial.tape)
+def test_a_model_deleted_during_a_pause_is_skipped(tmp_path):
+    trial = EvaluatedRun(tmp_path)
+    trial.tape = PausedTape(3)
+    trial.backends = replace(trial.backends, tape=trial.tape)
 
-    async def story() -> list[EvaluationReported]:
+    async def scenario() -> list[EvaluationReported]:
         async with asyncio.timeout(LIMIT_SECONDS), trial.admitting():
             await trial.open()
             known = evaluated(step=0, versions=(0, 0), dataset_digest=trial.corpus.digest)
-            swept = merged(1, 0, 1)
-            await trial.append(known, swept, trial.merge(2, 0, 2, 0.01), closed(step=3))
+            deleted = merged(1, 0, 1)
+            await trial.append(known, deleted, trial.merge(2, 0, 2, 0.01), closed(step=3))
             await trial.evaluator().run()
             return await trial.reports(2)
 
-    assert [one.step for one in asyncio.run(story())] == [0, 3]
+    assert [report.step for report in asyncio.run(scenario())] == [0, 3]
 
 
-def test_a_missing_blob_ends_the_evaluator_with_its_key(tmp_path: Path):
-    trial = Trial(tmp_path)
+def test_a_missing_blob_ends_the_evaluator_with_its_key(tmp_path):
+    trial = EvaluatedRun(tmp_path)
     nowhere = merged(0, 0, 1)
 
-    async def story() -> None:
+    async def scenario() -> None:
         await trial.open()
         await trial.append(nowhere, closed(step=1))
         await trial.evaluator().run()
 
     with pytest.raises(BlobMissing, match="global/f0/1-"):
-        asyncio.run(asyncio.wait_for(story(), LIMIT_SECONDS))
+        asyncio.run(asyncio.wait_for(scenario(), LIMIT_SECONDS))

@@ -1,7 +1,5 @@
 """The built-in decoder: its first parameters, its causality, its names."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 
@@ -54,7 +52,7 @@ def test_a_token_does_not_see_what_comes_after_it():
 
 
 @pytest.mark.parametrize(("tied", "heads"), [(True, 0), (False, 1)])
-def test_a_tied_model_has_no_output_layer_of_its_own(tied: bool, heads: int):
+def test_a_tied_model_has_no_output_layer_of_its_own(tied, heads):
     gpt = build_gpt(SMALL.model_copy(update={"tied": tied}))
 
     assert sum(name == "head.weight" for name in parameters(gpt)) == heads

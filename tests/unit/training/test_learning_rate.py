@@ -1,7 +1,5 @@
 """The inner learning rate on the run's clock."""
 
-from __future__ import annotations
-
 import itertools
 
 import pytest

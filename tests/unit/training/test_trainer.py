@@ -1,7 +1,5 @@
 """The built-in trainer's parts: its batches, its optimizer, its device. Runs are in `chaos`."""
 
-from __future__ import annotations
-
 import random
 
 import numpy as np
@@ -80,7 +78,7 @@ def test_random_states_follow_from_the_run_s_seed_and_the_learner():
 
 
 @pytest.mark.parametrize("name", ["abacus", "cuda:977", "meta"])
-def test_a_device_that_is_not_here_is_refused_by_name(name: str):
+def test_a_device_that_is_not_here_is_refused_by_name(name):
     with pytest.raises(ConfigInvalid, match=f"here.device '{name}'"):
         usable_device(name)
 

@@ -1,6 +1,4 @@
-"""The anchor: one learner, K = 1, mean, outer rate 1, no momentum, no latency is plain training."""
-
-from __future__ import annotations
+"""One learner, K = 1, mean, outer rate 1, no momentum, no latency is plain training."""
 
 from copy import deepcopy
 
@@ -50,7 +48,7 @@ def trained_plainly(model: nn.Module, run: SteppedRun, through_deltas: bool) -> 
                 anchors[tensor.name] = live.detach().clone()
 
 
-def test_one_learner_without_latency_trains_as_a_plain_loop_does_bit_for_bit() -> None:
+def test_one_learner_without_latency_trains_as_a_plain_loop_does_bit_for_bit():
     model = small_model()
     plain, loose = deepcopy(model), deepcopy(model)
     run = trained_in_a_run(model)
@@ -62,7 +60,7 @@ def test_one_learner_without_latency_trains_as_a_plain_loop_does_bit_for_bit() -
         np.testing.assert_allclose(array, near[name], atol=1e-6, rtol=0)
 
 
-def test_what_was_merged_last_is_what_the_learner_holds() -> None:
+def test_the_learner_holds_the_last_merged_version():
     model = small_model()
     run = trained_in_a_run(model)
     last = (run.state.next_round - 2) % 2
