@@ -1,4 +1,4 @@
-"""deploy/compose.yaml, as it stands, with a short run, seen from outside through open ports."""
+"""Runs deploy/compose.yaml with a short run, and observes it through published ports."""
 
 from __future__ import annotations
 
@@ -6,7 +6,6 @@ import asyncio
 import json
 import os
 import shutil
-import socket
 import subprocess
 import sys
 import time
@@ -21,6 +20,7 @@ from streams.errors import Trouble
 from streams.events import FragmentMerged, HardshipInjected, RunClosed
 from streams.nats_connection import Connection, connect
 from tests.containers.engine import Engine, Project
+from tests.geo.servers import free_ports
 from tests.tidy.compose import services
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -28,7 +28,7 @@ NATS = ("nats-1", "nats-2", "nats-3")
 SERVERS = (*NATS, "object-store")
 WATCHER = "exporter"
 RUN = "compose"
-SPEAKER = "breaker"
+SENDER = "breaker"
 SECRETS = {"AWS_ACCESS_KEY_ID": "containers", "AWS_SECRET_ACCESS_KEY": "containers-secret"}
 SMALL = """
 [run.model]
@@ -42,84 +42,78 @@ batch_sequences = 32
 checkpoint_steps = 96
 evaluate_tokens = 4096
 """
-TOLD_SECONDS_MAX = 90.0
+RETRY_SECONDS_MAX = 90.0
 
 
-class Cluster:
-    """A compose cluster that runs, and its run as somebody outside the containers sees it."""
+class ComposeCluster:
+    """A running compose cluster. `outside` is a run.toml that reaches it from the host."""
 
     def __init__(self, project: Project, outside: Path, nats: str) -> None:
         self.project = project
         self.outside = outside
         self._nats = nats
-        self._life = os.getpid()
-        self._said = 0
+        self._incarnation = os.getpid()
+        self._message_number = 0
 
     def status(self) -> dict[str, Any]:
-        """What `decodiloco status` says from outside; waits while it cannot say anything."""
-        deadline = time.monotonic() + TOLD_SECONDS_MAX
+        """The report of `decodiloco status`, retried while the command fails."""
+        deadline = time.monotonic() + RETRY_SECONDS_MAX
         while True:
-            done = self.typed("decodiloco.cli", "status", str(self.outside), "--json")
+            done = self.run_cli("decodiloco.cli", "status", str(self.outside), "--json")
             if done.returncode == 0:
-                told: dict[str, Any] = json.loads(done.stdout.splitlines()[-1])
-                return told
+                return json.loads(done.stdout.splitlines()[-1])
             assert time.monotonic() < deadline, done.stderr[-2000:]
 
     def verified(self) -> dict[str, Any]:
-        """What `replay verify --invariants` says from outside, from the live servers."""
-        done = self.typed("replay.cli", "verify", str(self.outside), "--invariants", "--json")
+        """The report of `replay verify --invariants` on the live servers."""
+        done = self.run_cli("replay.cli", "verify", str(self.outside), "--invariants", "--json")
         assert done.returncode == 0, done.stdout[-3000:] + done.stderr[-3000:]
-        told: dict[str, Any] = json.loads(done.stdout.splitlines()[-1])
-        return told
+        return json.loads(done.stdout.splitlines()[-1])
 
     def until(self, holds: Callable[[dict[str, Any]], bool], what: str, seconds: float) -> None:
-        """Returns when the run's status is as asked; fails after so long with what it was."""
+        """Wait until the status report satisfies `holds`."""
         deadline = time.monotonic() + seconds
-        while not holds(told := self.status()):
-            assert time.monotonic() < deadline, f"it did not come to that: {what}; {told}"
+        while not holds(status := self.status()):
+            assert time.monotonic() < deadline, f"timed out waiting for: {what}; {status}"
 
-    def say_hardship(self, hardship: str, target: str) -> None:
-        """Puts what is about to be done to a container into the run's inbox, for the tape."""
-        self._said += 1
-        word = HardshipInjected(
-            speaker=SPEAKER,
-            life=self._life,
-            said=self._said,
-            hardship=hardship,
+    def report_fault(self, fault: str, target: str) -> None:
+        """Send a fault to the run's inbox, so that the tape records it."""
+        self._message_number += 1
+        message = HardshipInjected(
+            speaker=SENDER,
+            life=self._incarnation,
+            said=self._message_number,
+            hardship=fault,
             target=target,
             seed=0,
         )
-
-        async def send(connection: Connection) -> None:
-            await connection.inbox(RUN, "home").send(word)
-
-        self._at_last(send, TOLD_SECONDS_MAX)
+        self._retry(lambda nats: nats.inbox(RUN, "home").send(message), RETRY_SECONDS_MAX)
 
     def merge(self, more: int, seconds: float) -> None:
         """Waits for so many more merges on the tape. The run must not end meanwhile."""
 
         async def wait(connection: Connection) -> None:
             tape, seen = connection.tape(RUN), 0
-            async with aclosing(tape.follow(await tape.last())) as facts:
-                async for envelope in facts:
+            async with aclosing(tape.follow(await tape.last())) as records:
+                async for envelope in records:
                     seen += isinstance(envelope.event, FragmentMerged)
                     assert not isinstance(envelope.event, RunClosed), f"closed {seen} merges later"
                     if seen == more:
                         return
 
         try:
-            self._at_last(wait, seconds)
+            self._retry(wait, seconds)
         except TimeoutError:
             raise AssertionError(f"not {more} merges more within {seconds:.0f} s") from None
 
-    def _at_last(self, work: Callable[[Connection], Awaitable[None]], seconds: float) -> None:
-        """Works over a connection of its own, again while a server has just been hurt."""
+    def _retry(self, work: Callable[[Connection], Awaitable[None]], seconds: float) -> None:
+        """Run `work` on a new connection, retrying while the servers recover."""
 
-        async def again() -> None:
+        async def attempts() -> None:
             async with asyncio.timeout(seconds):
                 while True:
                     try:
-                        connection = await connect(self._nats, SPEAKER)
+                        connection = await connect(self._nats, SENDER)
                         try:
                             return await work(connection)
                         finally:
@@ -127,18 +121,13 @@ class Cluster:
                     except Trouble:
                         await asyncio.sleep(0.5)
 
-        asyncio.run(again())
+        asyncio.run(attempts())
 
-    def typed(self, module: str, *words: str) -> subprocess.CompletedProcess[str]:
-        """One of our commands, typed on this machine."""
-        return subprocess.run(
-            [sys.executable, "-m", module, *words],
-            capture_output=True,
-            text=True,
-            timeout=300,
-            env={**os.environ, **SECRETS, "OMP_NUM_THREADS": "1"},
-            check=False,
-        )
+    def run_cli(self, module: str, *args: str) -> subprocess.CompletedProcess[str]:
+        """Run one of our commands on the host."""
+        command = [sys.executable, "-m", module, *args]
+        env = {**os.environ, **SECRETS, "OMP_NUM_THREADS": "1"}
+        return subprocess.run(command, env=env, capture_output=True, text=True, timeout=300)
 
 
 def roles() -> tuple[str, ...]:
@@ -153,10 +142,10 @@ def roles() -> tuple[str, ...]:
 @contextmanager
 def running(
     engine: Engine, folder: Path, images: Mapping[str, str], steps: int
-) -> Iterator[Cluster]:
-    """The whole cluster, up; down again, with its volumes, and nothing of it left at the end."""
-    ports = dict(zip(SERVERS, _free_ports(len(SERVERS)), strict=True))
-    copy = _written(folder, images, steps, ports)
+) -> Iterator[ComposeCluster]:
+    """Start the cluster. On exit, remove it with its volumes and check that nothing is left."""
+    ports = dict(zip(SERVERS, free_ports(len(SERVERS)), strict=True))
+    copy = _prepare(folder, images, steps, ports)
     project = Project(engine, copy, f"decodiloco-trial-{os.getpid()}")
     everybody = (*roles(), WATCHER)
     try:
@@ -164,7 +153,7 @@ def running(
         project.wait_until_healthy(SERVERS)
         project.compose("--profile", "watch", "up", "-d", "--no-build", *everybody, seconds=300)
         nats = ",".join(f"nats://127.0.0.1:{ports[name]}" for name in NATS)
-        yield Cluster(project, copy / "outside.toml", nats)
+        yield ComposeCluster(project, copy / "outside.toml", nats)
     except BaseException:
         for service in (*SERVERS, *everybody):
             print(f"--- {service}\n{project.log(service)[-2000:]}")
@@ -175,11 +164,11 @@ def running(
     assert not left, f"still there after `down -v`: {left}"
 
 
-def _written(folder: Path, images: Mapping[str, str], steps: int, ports: Mapping[str, int]) -> Path:
+def _prepare(folder: Path, images: Mapping[str, str], steps: int, ports: Mapping[str, int]) -> Path:
     """A copy of deploy/ with secrets, images, a shorter run, and ports open on 127.0.0.1.
 
-    Learners come last at the processors: four of them would starve whoever looks at the run.
-    Beside it `outside.toml`: the same run, as it is reached from this machine.
+    Learners get few CPU shares, since four of them would starve the observers. `outside.toml`
+    describes the same run as reached from the host.
     """
     copy = folder / "deploy"
     shutil.copytree(ROOT / "deploy", copy)
@@ -207,11 +196,3 @@ def _written(folder: Path, images: Mapping[str, str], steps: int, ports: Mapping
 
 def _write(path: Path, text: str) -> None:
     path.write_text(text, encoding="utf-8")
-
-
-def _free_ports(count: int) -> list[int]:
-    listeners = [socket.create_server(("127.0.0.1", 0)) for _ in range(count)]
-    ports = [listener.getsockname()[1] for listener in listeners]
-    for listener in listeners:
-        listener.close()
-    return ports

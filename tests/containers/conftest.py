@@ -1,11 +1,11 @@
-"""The engine and the images of this room: found and made once."""
+"""The container engine and the images, set up once per session."""
 
 from __future__ import annotations
 
 import pytest
 
 from tests.containers.engine import Engine, find_engine
-from tests.containers.images import made
+from tests.containers.images import prepare_images
 
 
 @pytest.fixture(scope="session")
@@ -19,5 +19,5 @@ def engine() -> Engine:
 
 @pytest.fixture(scope="session")
 def images(engine: Engine, tmp_path_factory: pytest.TempPathFactory) -> dict[str, str]:
-    """The images of the compose file's variables, on this machine now."""
-    return made(engine, tmp_path_factory.mktemp("images"))
+    """The compose file's image variables; the images are pulled or built first."""
+    return prepare_images(engine, tmp_path_factory.mktemp("images"))

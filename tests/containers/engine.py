@@ -1,7 +1,4 @@
-"""A container engine as the tests use it: docker with its compose, or podman with podman-compose.
-
-Knows commands, not what runs in the containers.
-"""
+"""A wrapper for docker with compose, or podman with podman-compose."""
 
 from __future__ import annotations
 
@@ -13,6 +10,7 @@ import time
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
+from subprocess import PIPE, STDOUT
 
 HEALTHY_SECONDS_MAX = 120.0
 
@@ -24,14 +22,9 @@ class Engine:
     program: str
     compose: tuple[str, ...]
 
-    def run(self, *words: str, seconds: float = 120.0, check: bool = True) -> str:
-        """A command's stdout. Raises AssertionError with what it said when it fails."""
-        return told([self.program, *words], None, seconds, check)
-
-    def succeeds(self, *words: str) -> bool:
-        """Whether a command ends with 0."""
-        done = subprocess.run([self.program, *words], capture_output=True, timeout=120, check=False)
-        return done.returncode == 0
+    def run(self, *args: str, seconds: float = 120.0, check: bool = True) -> str:
+        """A command's stdout. Raises AssertionError with its output if it fails."""
+        return run_command([self.program, *args], None, seconds, check)
 
     def runs_health_checks(self) -> bool:
         """Docker's engine does; podman leaves that to systemd, where there is one."""
@@ -55,41 +48,33 @@ class Project:
         """The full name of the compose file's network `run`."""
         return f"{self.name}_run"
 
-    def compose(self, *words: str, seconds: float = 180.0, check: bool = True) -> str:
+    def compose(self, *args: str, seconds: float = 180.0, check: bool = True) -> str:
         """A compose command's stdout."""
         command = [*self.engine.compose, "-p", self.name]
         for file in ("compose.yaml", "compose.override.yaml"):
             command += ["-f", file]
-        return told([*command, *words], self.folder, seconds, check)
+        return run_command([*command, *args], self.folder, seconds, check)
 
     def container(self, service: str) -> str:
         """The name of a service's only container."""
-        joint = "_" if self.engine.program == "podman" else "-"
-        return joint.join((self.name, service, "1"))
+        separator = "_" if self.engine.program == "podman" else "-"
+        return separator.join((self.name, service, "1"))
 
     def state(self, service: str) -> str:
         """created, running, paused, exited ..."""
-        return self._inspected(service, "{{.State.Status}}")
+        return self._inspect(service, "{{.State.Status}}")
 
     def exit_code(self, service: str) -> int:
-        """Of a container that has ended."""
-        return int(self._inspected(service, "{{.State.ExitCode}}"))
+        return int(self._inspect(service, "{{.State.ExitCode}}"))
 
     def process(self, service: str) -> int:
-        """The id of a container's first process, as this machine counts; 0 while it has none."""
-        return int(self._inspected(service, "{{.State.Pid}}"))
+        """The host PID of the container's main process, or 0 if it is not running."""
+        return int(self._inspect(service, "{{.State.Pid}}"))
 
     def log(self, service: str) -> str:
-        """What it has said so far, on stdout and stderr."""
-        done = subprocess.run(
-            [self.engine.program, "logs", self.container(service)],
-            stdout=subprocess.PIPE,
-            stderr=subprocess.STDOUT,
-            text=True,
-            timeout=60,
-            check=False,
-        )
-        return done.stdout
+        """The container's stdout and stderr so far."""
+        command = [self.engine.program, "logs", self.container(service)]
+        return subprocess.run(command, stdout=PIPE, stderr=STDOUT, text=True, timeout=60).stdout
 
     def left(self) -> list[str]:
         """The names of all containers, networks and volumes of this project that are here."""
@@ -102,7 +87,7 @@ class Project:
         return [name for name in names if name.startswith(self.name)]
 
     def wait_until_healthy(self, services: Sequence[str]) -> None:
-        """Runs the services' health checks until each is well, where the engine does not do it.
+        """Runs the services' health checks until they pass, where the engine does not do it.
 
         An engine that runs them itself also lets compose wait for them.
         """
@@ -110,40 +95,35 @@ class Project:
             return
         deadline = time.monotonic() + HEALTHY_SECONDS_MAX
         for service in services:
-            while not self._is_well(service):
+            check = [self.engine.program, "healthcheck", "run", self.container(service)]
+            while not _succeeds(check, seconds=120):
                 assert time.monotonic() < deadline, f"{service} does not become healthy"
 
-    def _is_well(self, service: str) -> bool:
-        return self.engine.succeeds("healthcheck", "run", self.container(service))
-
-    def _inspected(self, service: str, form: str) -> str:
+    def _inspect(self, service: str, form: str) -> str:
         return self.engine.run("inspect", "--format", form, self.container(service)).strip()
 
 
 def find_engine() -> Engine | str:
     """The engine of this machine, or the reason why there is none."""
-    beside = Path(sys.executable).with_name("podman-compose")
-    if shutil.which("docker") and _answers(["docker", "info"]):
-        if _answers(["docker", "compose", "version"]):
+    podman_compose = Path(sys.executable).with_name("podman-compose")
+    if shutil.which("docker") and _succeeds(["docker", "info"]):
+        if _succeeds(["docker", "compose", "version"]):
             return Engine("docker", ("docker", "compose"))
         return "docker answers, but `docker compose` is not installed"
-    if shutil.which("podman") and _answers(["podman", "info"]):
-        if beside.exists():
-            return Engine("podman", (str(beside),))
+    if shutil.which("podman") and _succeeds(["podman", "info"]):
+        if podman_compose.exists():
+            return Engine("podman", (str(podman_compose),))
         return 'podman answers, but podman-compose is not here: pip install "decodiloco[dev]"'
     return "neither docker nor podman answers on this machine"
 
 
-def told(command: Sequence[str], folder: Path | None, seconds: float, check: bool = True) -> str:
-    """A command's stdout. Raises AssertionError with all that it said when it fails."""
+def run_command(
+    command: Sequence[str], folder: Path | None, seconds: float, check: bool = True
+) -> str:
+    """A command's stdout. Raises AssertionError with its output if it fails."""
+    env = {**os.environ, "PODMAN_COMPOSE_WARNING_LOGS": "false"}
     done = subprocess.run(
-        command,
-        cwd=folder,
-        capture_output=True,
-        text=True,
-        timeout=seconds,
-        check=False,
-        env={**os.environ, "PODMAN_COMPOSE_WARNING_LOGS": "false"},
+        command, cwd=folder, env=env, capture_output=True, text=True, timeout=seconds
     )
     assert not check or done.returncode == 0, (
         f"{' '.join(command)}: exit code {done.returncode}\n{done.stdout}\n{done.stderr}"
@@ -151,8 +131,8 @@ def told(command: Sequence[str], folder: Path | None, seconds: float, check: boo
     return done.stdout
 
 
-def _answers(command: Sequence[str]) -> bool:
+def _succeeds(command: Sequence[str], seconds: float = 30) -> bool:
     try:
-        return subprocess.run(command, capture_output=True, timeout=30, check=False).returncode == 0
+        return subprocess.run(command, capture_output=True, timeout=seconds).returncode == 0
     except (OSError, subprocess.TimeoutExpired):
         return False

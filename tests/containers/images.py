@@ -1,6 +1,6 @@
 """The images of a compose cluster: the public ones, else stand-ins made from packages.
 
-Our own image is always built from deploy/Dockerfile, as it stands in the tree.
+Our own image is always built from deploy/Dockerfile in the working tree.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ import tomllib
 from pathlib import Path
 
 from streams.nats_server import find_binary
-from tests.containers.engine import Engine, told
+from tests.containers.engine import Engine, run_command
 from tests.tidy.compose import variables
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -23,41 +23,41 @@ STAND_INS = {
     "NATS_IMAGE": "localhost/decodiloco-nats:test",
     "OBJECT_STORE_IMAGE": "localhost/decodiloco-object-store:test",
 }
-# Of our source as it is installed where this runs.
+# Prints a digest of the installed source.
 DIGEST = """
 import hashlib, pathlib, streams
 root = pathlib.Path(streams.__file__).parents[1]
-rooms = ("streams", "decodiloco", "replay")
-files = sorted(file for room in rooms for file in (root / room).rglob("*.py"))
+packages = ("streams", "decodiloco", "replay")
+files = sorted(file for package in packages for file in (root / package).rglob("*.py"))
 print(hashlib.sha256(b"".join(file.read_bytes() for file in files)).hexdigest())
 """
 PULL_SECONDS_MAX = 300.0
 BUILD_SECONDS_MAX = 900.0
 
 
-def made(engine: Engine, folder: Path) -> dict[str, str]:
-    """The compose file's image variables, each of an image that is on this machine now."""
+def prepare_images(engine: Engine, folder: Path) -> dict[str, str]:
+    """Pull or build all images and return the compose file's image variables."""
     public = {name: value or "" for name, value in variables().items() if name in STAND_INS}
-    unreachable = _pulled(engine, public)
+    unreachable = _pull(engine, public)
     if unreachable:
         assert engine.program == "podman", f"{unreachable}; stand-ins are built with podman only"
         print(f"stand-ins are built from packages: {unreachable}")
         images, wheels = STAND_INS, _wheels(folder / "wheels")
-        _base(engine, folder / "debian")
+        _build_base(engine, folder / "debian")
         _with_binary(engine, folder, STAND_INS["NATS_IMAGE"], Path(find_binary()))
         weed = Path(sys.executable).with_name("weed")
         _with_binary(engine, folder, STAND_INS["OBJECT_STORE_IMAGE"], weed)
     else:
         images, wheels = public, None
-    _ours(engine, images["BASE_IMAGE"], wheels)
-    here = told([sys.executable, "-c", DIGEST], ROOT, 60.0)
+    _build_ours(engine, images["BASE_IMAGE"], wheels)
+    here = run_command([sys.executable, "-c", DIGEST], ROOT, 60.0)
     inside = engine.run("run", "--rm", "--entrypoint", "python3", OURS, "-c", DIGEST)
     assert inside == here, "the image is of other source than this tree"
     return {**images, "DECODILOCO_IMAGE": OURS}
 
 
-def _pulled(engine: Engine, public: dict[str, str]) -> str:
-    """Nothing when all images are here; else why one of them cannot be had."""
+def _pull(engine: Engine, public: dict[str, str]) -> str:
+    """Pull the missing images. Returns the reason if one fails, else an empty string."""
     for image in public.values():
         where = image if "/" in image else f"library/{image}"
         if engine.has(f"docker.io/{where}"):
@@ -69,8 +69,8 @@ def _pulled(engine: Engine, public: dict[str, str]) -> str:
     return ""
 
 
-def _base(engine: Engine, folder: Path) -> None:
-    """A Debian with Python, kept for the next time: it takes its packages from the mirror."""
+def _build_base(engine: Engine, folder: Path) -> None:
+    """Build a Debian image with Python from the package mirror, unless it exists."""
     if engine.has(STAND_INS["BASE_IMAGE"]):
         return
     include = "python3,python3-venv,wget,ca-certificates"
@@ -95,7 +95,7 @@ def _with_binary(engine: Engine, folder: Path, image: str, binary: Path) -> None
 
 
 def _wheels(folder: Path) -> Path:
-    """All that our image installs, as pip finds it from here: a build may have no network."""
+    """Download the wheels for our image, since the build may have no network."""
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())
     torch = variables()["TORCH"] or "torch"
     pip = (sys.executable, "-m", "pip", "download", "--quiet", "--dest", str(folder))
@@ -107,20 +107,14 @@ def _wheels(folder: Path) -> Path:
     return folder
 
 
-def _ours(engine: Engine, base: str, wheels: Path | None) -> None:
-    words = [
-        "--build-arg",
-        f"BASE={base}",
-        "--file",
-        str(ROOT / "deploy" / "Dockerfile"),
-        "--tag",
-        OURS,
-    ]
+def _build_ours(engine: Engine, base: str, wheels: Path | None) -> None:
+    dockerfile = str(ROOT / "deploy" / "Dockerfile")
+    args = ["--build-arg", f"BASE={base}", "--file", dockerfile, "--tag", OURS]
     if wheels is not None:
-        words += ["--volume", f"{wheels}:/wheels:ro", "--build-arg", "PIP_FIND_LINKS=/wheels"]
-        words += ["--build-arg", "PIP_INDEX_URL=file:///wheels/none"]
-    engine.run("build", *words, str(ROOT), seconds=BUILD_SECONDS_MAX)
+        args += ["--volume", f"{wheels}:/wheels:ro", "--build-arg", "PIP_FIND_LINKS=/wheels"]
+        args += ["--build-arg", "PIP_INDEX_URL=file:///wheels/none"]
+    engine.run("build", *args, str(ROOT), seconds=BUILD_SECONDS_MAX)
 
 
 def _run(*command: str) -> None:
-    told(command, ROOT, BUILD_SECONDS_MAX)
+    run_command(command, ROOT, BUILD_SECONDS_MAX)

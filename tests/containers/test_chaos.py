@@ -1,42 +1,37 @@
-"""All that can happen to a container, done to each service of the compose cluster in turn.
+"""Injects every container fault into each service of the compose cluster in turn.
 
-`make compose-chaos` runs it. It needs root beside the engine: it kills a container's process.
+`make compose-chaos` runs it. It needs root, because it kills container processes from the host.
 """
-
-from __future__ import annotations
 
 import time
 
 import pytest
 
-from tests.containers.acts import by_hand, carry_out, crashed, cut_off, paused, restarted
-from tests.containers.checks import MERGE_SECONDS_MAX, ended_well, is_back
+from tests.containers.checks import MERGE_SECONDS_MAX, assert_clean_finish, wait_until_running
 from tests.containers.cluster import SERVERS, WATCHER, roles, running
-from tests.containers.engine import Engine
+from tests.containers.faults import crashed, cut_off, inject, paused, restarted, start_if_exited
 
-STEPS = 100_000  # it is closed by hand
+STEPS = 100_000  # the test closes the run
 
 
 @pytest.mark.long
 @pytest.mark.timeout(2400)
-def test_merges_go_on_after_all_that_can_happen_to_each_container(
-    engine: Engine, images: dict[str, str], tmp_path_factory: pytest.TempPathFactory
-) -> None:
+def test_merges_continue_after_every_fault_in_every_container(engine, images, tmp_path_factory):
     services = (*SERVERS, *(role for role in roles() if role != "open"), WATCHER)
     done = 0
     with running(engine, tmp_path_factory.mktemp("chaos"), images, STEPS) as cluster:
-        cluster.until(lambda told: told["step"] >= 4, "four merges", 180.0)
-        for act in (restarted, crashed, paused, cut_off):
+        cluster.until(lambda status: status["step"] >= 4, "four merges", 180.0)
+        for fault in (restarted, crashed, paused, cut_off):
             for service in services:
-                by_hand(cluster, service)
+                start_if_exited(cluster, service)
                 began = time.monotonic()
-                line = carry_out(cluster, act, service)
+                line = inject(cluster, fault, service)
                 cluster.merge(1, MERGE_SECONDS_MAX)
-                is_back(cluster, service)
+                wait_until_running(cluster, service)
                 done += 1
                 print(f"{time.monotonic() - began:5.1f} s  {line}", flush=True)
         for service in services:
-            by_hand(cluster, service)
-        asked = cluster.typed("decodiloco.cli", "close", str(cluster.outside))
-        assert asked.returncode == 0, asked.stderr
-        ended_well(cluster, hardships=done)
+            start_if_exited(cluster, service)
+        result = cluster.run_cli("decodiloco.cli", "close", str(cluster.outside))
+        assert result.returncode == 0, result.stderr
+        assert_clean_finish(cluster, faults=done)

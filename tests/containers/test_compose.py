@@ -1,20 +1,17 @@
-"""The compose cluster, really run: it trains to its end while containers are killed, and is proved.
+"""The compose cluster trains to the end while containers are killed, and its tape verifies.
 
 `make compose-test` runs it. It needs docker, or podman and podman-compose; the images are built.
 """
 
-from __future__ import annotations
-
 import shutil
-from pathlib import Path
 
 import pytest
 import yaml
 
-from tests.containers.acts import carry_out, killed
-from tests.containers.checks import MERGE_SECONDS_MAX, ended_well
+from tests.containers.checks import MERGE_SECONDS_MAX, assert_clean_finish
 from tests.containers.cluster import WATCHER, running
-from tests.containers.engine import Engine, told
+from tests.containers.engine import run_command
+from tests.containers.faults import inject, killed
 from tests.tidy.compose import VARIABLE, services
 from tests.tidy.house import ROOT
 
@@ -24,25 +21,21 @@ ONE_OF_EACH_KIND = ("learner-c", "evaluator", "archive", WATCHER, "nats-2", "obj
 
 @pytest.mark.long
 @pytest.mark.timeout(1500)
-def test_a_run_survives_the_kill_of_one_container_of_each_kind(
-    engine: Engine, images: dict[str, str], tmp_path_factory: pytest.TempPathFactory
-) -> None:
+def test_a_run_survives_the_kill_of_one_container_of_each_kind(engine, images, tmp_path_factory):
     with running(engine, tmp_path_factory.mktemp("kills"), images, STEPS) as cluster:
-        cluster.until(lambda told: told["step"] >= 4, "four merges", 180.0)
+        cluster.until(lambda status: status["step"] >= 4, "four merges", 180.0)
         for service in (cluster.status()["leader"], *ONE_OF_EACH_KIND):
-            print(carry_out(cluster, killed, service), flush=True)
+            print(inject(cluster, killed, service), flush=True)
             cluster.merge(2, MERGE_SECONDS_MAX)
-        ended_well(cluster, hardships=1 + len(ONE_OF_EACH_KIND))
+        assert_clean_finish(cluster, faults=1 + len(ONE_OF_EACH_KIND))
 
 
-def test_compose_itself_takes_the_file_with_its_public_images(
-    engine: Engine, tmp_path: Path
-) -> None:
+def test_compose_accepts_the_file_with_its_public_images(engine, tmp_path):
     shutil.copytree(ROOT / "deploy", tmp_path / "deploy")
     shutil.copy(ROOT / "deploy/store.env.example", tmp_path / "deploy/store.env")
     command = [*engine.compose, "-f", "compose.yaml", "--profile", "watch", "--profile", "tools"]
 
-    read = yaml.safe_load(told([*command, "config"], tmp_path / "deploy", 60.0))
+    read = yaml.safe_load(run_command([*command, "config"], tmp_path / "deploy", 60.0))
 
-    public = {name: VARIABLE.sub(r"\2", each["image"]) for name, each in services().items()}
-    assert {name: each["image"] for name, each in read["services"].items()} == public
+    public = {name: VARIABLE.sub(r"\2", spec["image"]) for name, spec in services().items()}
+    assert {name: spec["image"] for name, spec in read["services"].items()} == public

@@ -1,6 +1,4 @@
-"""The contract suite's containers, really run: on docker, or on podman through its socket."""
-
-from __future__ import annotations
+"""Runs the contract suite's container cases, on docker or through podman's socket."""
 
 import os
 import re
@@ -8,26 +6,23 @@ import subprocess
 import sys
 import threading
 import time
-from collections.abc import Iterator
 from contextlib import contextmanager
-from pathlib import Path
 
 import docker
 import pytest
 from docker.errors import DockerException
 
 from tests.containers.cluster import ROOT
-from tests.containers.engine import Engine
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
 
-BODIES = "nats-container or s3-in-docker"
+BACKENDS = "nats-container or s3-in-docker"
 READY_SECONDS_MAX = 30.0
 
 
 @contextmanager
-def answering(engine: Engine, folder: Path) -> Iterator[dict[str, str]]:
-    """The variables by which testcontainers finds an engine that answers."""
+def engine_environment(engine, folder):
+    """The environment variables with which testcontainers finds the engine."""
     if engine.program == "docker":
         yield {}
         return
@@ -35,8 +30,8 @@ def answering(engine: Engine, folder: Path) -> Iterator[dict[str, str]]:
     with subprocess.Popen(["podman", "system", "service", "--time=0", address]) as service:
         try:
             _wait_for(address)
-            # Podman 4.3 tells less of a container than testcontainers asks for by itself, and has
-            # no use for the container that would clean up: each of ours is stopped by its test.
+            # Podman 4.3 reports too little for testcontainers to detect the connection mode.
+            # Ryuk is not needed, since each test stops its own container.
             yield {
                 "DOCKER_HOST": address,
                 "TESTCONTAINERS_CONNECTION_MODE": "docker_host",
@@ -46,13 +41,11 @@ def answering(engine: Engine, folder: Path) -> Iterator[dict[str, str]]:
             service.terminate()
 
 
-def test_tape_inbox_pulse_and_store_keep_their_contract_on_servers_in_containers(
-    engine: Engine, images: dict[str, str], tmp_path: Path
-) -> None:
+def test_the_contract_suite_passes_on_servers_in_containers(engine, images, tmp_path):
     before = engine.run("ps", "--all", "--quiet")
-    with answering(engine, tmp_path) as variables:
-        told = subprocess.run(
-            [sys.executable, "-m", "pytest", "tests/contract", "-k", BODIES, "-rs"],
+    with engine_environment(engine, tmp_path) as variables:
+        result = subprocess.run(
+            [sys.executable, "-m", "pytest", "tests/contract", "--long", "-k", BACKENDS, "-rs"],
             cwd=ROOT,
             env={**os.environ, **images, **variables},
             capture_output=True,
@@ -60,14 +53,14 @@ def test_tape_inbox_pulse_and_store_keep_their_contract_on_servers_in_containers
             timeout=800,
             check=False,
         )
-    print(told.stdout[-3000:])
-    assert told.returncode == 0, told.stderr[-2000:]
-    assert re.search(r"\b[0-9]{2,} passed", told.stdout)
-    assert "skipped" not in told.stdout
+    print(result.stdout[-3000:])
+    assert result.returncode == 0, result.stderr[-2000:]
+    assert re.search(r"\b[0-9]{2,} passed", result.stdout)
+    assert "skipped" not in result.stdout
     assert engine.run("ps", "--all", "--quiet") == before
 
 
-def _wait_for(address: str) -> None:
+def _wait_for(address):
     deadline = time.monotonic() + READY_SECONDS_MAX
     while True:
         try:

@@ -1,4 +1,4 @@
-"""Sound bytes bent by a seed, through every reader: a typed error, or a value; never a crash.
+"""Seeded mutation fuzzing: every parser must return a value or raise a typed error.
 
-`make fuzz` runs the counts that a release must stand; the tests here run a small part of each.
+`make fuzz` runs the full case counts; the tests here run a small sample of each target.
 """

@@ -1,6 +1,6 @@
-"""`make fuzz`: the counts that a release must stand, or any part of them.
+"""Fuzz the parsers of untrusted input.
 
-`python -m tests.fuzz --room words --seed 1 --first 77 --count 1` is one case again.
+To repeat one case: `python -m tests.fuzz --target messages --seed 1 --first 77 --count 1`.
 """
 
 from __future__ import annotations
@@ -8,41 +8,42 @@ from __future__ import annotations
 import argparse
 import sys
 
-from tests.fuzz.blobs import Checkpoints, Deltas, Small, Tensors
-from tests.fuzz.campaign import Findings, Room, campaign
-from tests.fuzz.files import Addresses, Configs, Keys, Tapes
-from tests.fuzz.messages import Beats, Words
+from tests.fuzz.blobs import CheckpointTarget, DeltaTarget, SmallBlobTarget, TensorTarget
+from tests.fuzz.campaign import FORMER_NAMES, FuzzTarget, campaign
+from tests.fuzz.files import AddressTarget, ConfigTarget, KeyTarget, TapeTarget
+from tests.fuzz.messages import HeartbeatTarget, MessageTarget
 
-ROOMS: dict[str, tuple[type[Room], int]] = {
-    "words": (Words, 1_000_000),
-    "beats": (Beats, 20_000),
-    "tensors": (Tensors, 30_000),
-    "deltas": (Deltas, 20_000),
-    "small": (Small, 30_000),
-    "checkpoints": (Checkpoints, 10_000),
-    "tapes": (Tapes, 20_000),
-    "keys": (Keys, 10_000),
-    "configs": (Configs, 10_000),
-    "addresses": (Addresses, 20_000),
+TARGETS: dict[str, tuple[type[FuzzTarget], int]] = {
+    "messages": (MessageTarget, 1_000_000),
+    "heartbeats": (HeartbeatTarget, 20_000),
+    "tensors": (TensorTarget, 30_000),
+    "deltas": (DeltaTarget, 20_000),
+    "small": (SmallBlobTarget, 30_000),
+    "checkpoints": (CheckpointTarget, 10_000),
+    "tapes": (TapeTarget, 20_000),
+    "keys": (KeyTarget, 10_000),
+    "configs": (ConfigTarget, 10_000),
+    "addresses": (AddressTarget, 20_000),
 }
 
 
 def main() -> int:
-    """Runs the rooms that are asked for; 1 if anything broke."""
-    asked = argparse.ArgumentParser(prog="python -m tests.fuzz", description=__doc__)
-    asked.add_argument("--room", choices=ROOMS, action="append", help="one room; all if not given")
-    asked.add_argument("--seed", type=int, default=1)
-    asked.add_argument("--first", type=int, default=0, help="the number of the first case")
-    asked.add_argument("--count", type=int, help="cases in each room; a release's if not given")
-    asked.add_argument("--seconds", type=float, default=1e9, help="at most so long in each room")
-    given = asked.parse_args()
+    """Run the selected targets; return 1 if any case failed."""
+    parser = argparse.ArgumentParser(prog="python -m tests.fuzz", description=__doc__)
+    aliases = {old: new for new, old in FORMER_NAMES.items()}
+    option = {"choices": TARGETS, "action": "append", "type": lambda name: aliases.get(name, name)}
+    parser.add_argument("--target", help="may be repeated (default: all)", **option)
+    parser.add_argument("--room", dest="target", help=argparse.SUPPRESS, **option)
+    parser.add_argument("--seed", type=int, default=1)
+    parser.add_argument("--first", type=int, default=0, help="the number of the first case")
+    parser.add_argument("--count", type=int, help="cases per target (default: the full count)")
+    parser.add_argument("--seconds", type=float, default=1e9, help="time limit per target")
+    args = parser.parse_args()
     faults = 0
-    for name in given.room or ROOMS:
-        room, count = ROOMS[name]
-        found: Findings = campaign(
-            room(), given.seed, given.count or count, given.first, given.seconds
-        )
-        print("\n".join(found.told()), flush=True)
+    for name in args.target or TARGETS:
+        target, count = TARGETS[name]
+        found = campaign(target(), args.seed, args.count or count, args.first, args.seconds)
+        print("\n".join(found.format()), flush=True)
         faults += len(found.faults)
     return 1 if faults else 0
 

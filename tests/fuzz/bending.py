@@ -1,7 +1,6 @@
-"""Sound values and bytes, bent: what a broken disk, a careless client or a liar may hand over.
+"""Mutates valid values and bytes, and serializes the result as msgpack, JSON or TOML.
 
-A change is drawn from a seed and the number of the case, so that any single case comes again
-without those before it. Knows msgpack, JSON and TOML as forms; nothing of what the values mean.
+Each case has its own seed, so it can be reproduced without the cases before it.
 """
 
 from __future__ import annotations
@@ -16,14 +15,14 @@ import msgpack
 
 @dataclass(frozen=True, slots=True)
 class Raw:
-    """Bytes that stand in msgpack as they are: forms that no packer would write."""
+    """Bytes inserted into msgpack verbatim, for encodings that no packer writes."""
 
     payload: bytes
 
 
 @dataclass(frozen=True, slots=True)
 class Pairs:
-    """A map with a key that stands in it twice."""
+    """A map with a duplicate key."""
 
     pairs: list[tuple[Any, Any]]
 
@@ -51,7 +50,7 @@ FORMS = (
     b"\xca\x7f\xc0\x00\x00",  # float32: not a number
     b"\xca\x40\x80\x00\x00",
     b"\xd6\xff\x00\x00\x00\x00",  # a time stamp
-    b"\xc7\x00\x05",  # a foreign type
+    b"\xc7\x00\x05",  # an extension type
     b"\xdd\xff\xff\xff\xff",  # an array of 2^32 - 1
     b"\xdf\xff\xff\xff\xff",
     b"\xdb\xff\xff\xff\xff",
@@ -59,7 +58,7 @@ FORMS = (
     b"\xdc\x00\x01\xc0",
     b"\x91" * 7 + b"\xc0",
     b"\x91" * 1000 + b"\xc0",
-    b"\x81\xc0\xc0",  # a map whose key is nothing
+    b"\x81\xc0\xc0",  # a map whose key is nil
     b"\x81\x91\xc0\xc0",  # a map whose key is an array
     b"\x81\x01\x02",
 )
@@ -74,54 +73,54 @@ _PACKER = msgpack.Packer(use_bin_type=True)
 
 
 class Bender:
-    """One case's changes, drawn from its seed."""
+    """The seeded source of one case's mutations."""
 
     def __init__(self, seed: str) -> None:
         self.chance = random.Random(seed)
 
     def tree(self, value: Any) -> Any:
-        """Plain values with one to three changes somewhere within."""
-        whole = [thawed(value)]
+        """A copy of nested values with one to three mutations."""
+        root = [mutable_copy(value)]
         for _ in range(self.chance.choice((1, 1, 1, 2, 3))):
-            parent, key = self.chance.choice(_slots(whole))
+            parent, key = self.chance.choice(_slots(root))
             parent[key] = self._changed(parent[key])
-        return whole[0]
+        return root[0]
 
     def bytes(self, payload: bytes) -> bytes:
         """The bytes with one to four changes: flipped, cut, doubled, moved, grown."""
-        bent = bytearray(payload)
+        data = bytearray(payload)
         for _ in range(self.chance.choice((1, 1, 2, 4))):
-            self._change(bent)
-        return bytes(bent)
+            self._change(data)
+        return bytes(data)
 
     def scalar(self) -> Any:
-        """Something odd, of any type."""
+        """An edge-case value of any type."""
         kinds: tuple[tuple[Any, ...], ...] = (NUMBERS, TEXTS, BLOBS, (None,))
         return self.chance.choice(self.chance.choice(kinds))
 
-    def _change(self, bent: bytearray) -> None:
-        draw, size = self.chance.randrange, len(bent)
+    def _change(self, data: bytearray) -> None:
+        draw, size = self.chance.randrange, len(data)
         at = draw(size + 1)
         stop = min(size, at + draw(1, 17))
         match draw(9):
             case 0 if at < size:
-                bent[at] ^= 1 << draw(8)
+                data[at] ^= 1 << draw(8)
             case 1 if at < size:
-                bent[at] = draw(256)
+                data[at] = draw(256)
             case 2:
-                bent[at:stop] = self.chance.randbytes(draw(0, 9))
+                data[at:stop] = self.chance.randbytes(draw(0, 9))
             case 3:
-                del bent[at:stop]
+                del data[at:stop]
             case 4:
-                bent[at:at] = bent[at:stop] * draw(1, 9)
+                data[at:at] = data[at:stop] * draw(1, 9)
             case 5:
-                del bent[at:]
+                del data[at:]
             case 6:
-                bent += self.chance.randbytes(draw(1, 64))
+                data += self.chance.randbytes(draw(1, 64))
             case 7:
-                bent[at:at] = self.chance.choice(FORMS)
+                data[at:at] = self.chance.choice(FORMS)
             case _:
-                bent[at:stop] = b"\xff" * (stop - at)
+                data[at:stop] = b"\xff" * (stop - at)
 
     def _changed(self, node: Any) -> Any:
         if isinstance(node, list):
@@ -146,7 +145,7 @@ class Bender:
                 return self.scalar()
 
     def nest(self, depth: int) -> Any:
-        """Something in as many lists or maps."""
+        """A scalar inside `depth` lists or maps."""
         value = self.scalar()
         for _ in range(depth):
             value = [value] if self.chance.random() < 0.7 else {"a": value}
@@ -191,15 +190,14 @@ class Bender:
         return node
 
     def scalar_key(self) -> Any:
-        """Something that can be a key."""
         key = self.scalar()
         return "nan" if key != key else key
 
 
-def _slots(whole: list[Any]) -> list[tuple[Any, Any]]:
-    """Places within lists and maps, as (parent, key); of very many the first."""
+def _slots(root: list[Any]) -> list[tuple[Any, Any]]:
+    """The first SLOTS_MAX or so entries of nested lists and maps, as (parent, key)."""
     found: list[tuple[Any, Any]] = []
-    waiting: list[Any] = [whole]
+    waiting: list[Any] = [root]
     while waiting and len(found) < SLOTS_MAX:
         node = waiting.pop()
         for key in list(node)[:SLOTS_MAX] if isinstance(node, dict) else range(len(node)):
@@ -209,20 +207,19 @@ def _slots(whole: list[Any]) -> list[tuple[Any, Any]]:
     return found
 
 
-def thawed(value: Any) -> Any:
-    """The same plain values in lists and maps that may be changed."""
+def mutable_copy(value: Any) -> Any:
+    """A deep copy in which tuples are lists."""
     if isinstance(value, dict):
-        return {key: thawed(one) for key, one in value.items()}
-    return [thawed(one) for one in value] if isinstance(value, list | tuple) else value
+        return {key: mutable_copy(item) for key, item in value.items()}
+    return [mutable_copy(item) for item in value] if isinstance(value, list | tuple) else value
 
 
 def as_msgpack(value: Any) -> bytes:
-    """Bent values as msgpack, their odd forms as they are."""
+    """Serialize mutated values, including Raw and Pairs."""
     try:
-        whole: bytes = msgpack.packb(value, use_bin_type=True)
+        return msgpack.packb(value, use_bin_type=True)
     except (TypeError, OverflowError, ValueError):
         return _odd_msgpack(value)
-    return whole
 
 
 def _odd_msgpack(value: Any) -> bytes:
@@ -239,17 +236,16 @@ def _odd_msgpack(value: Any) -> bytes:
         case int() if not -(2**63) <= value < 2**64:
             return b"\xcf" + b"\xff" * 8
         case _:
-            packed: bytes = _PACKER.pack(value)
-            return packed
+            return _PACKER.pack(value)
 
 
 def _map(pairs: list[tuple[Any, Any]]) -> bytes:
     start: bytes = _PACKER.pack_map_header(len(pairs))
-    return start + b"".join(_odd_msgpack(key) + _odd_msgpack(one) for key, one in pairs)
+    return start + b"".join(_odd_msgpack(key) + _odd_msgpack(item) for key, item in pairs)
 
 
 def as_json(value: Any) -> str:
-    """Bent values as JSON; raw forms become numbers and texts that JSON only just allows."""
+    """Serialize mutated values; Raw becomes a JSON edge case."""
     match value:
         case Raw():
             forms = ("1e999", "-0", "1E400", '"\\ud800"', "NaN", "9" * 400, "[" * 200, "{")
@@ -267,7 +263,7 @@ def as_json(value: Any) -> str:
 
 
 def _object(pairs: list[tuple[Any, Any]]) -> str:
-    return "{" + ",".join(f"{as_json(_text(k))}:{as_json(one)}" for k, one in pairs) + "}"
+    return "{" + ",".join(f"{as_json(_text(k))}:{as_json(item)}" for k, item in pairs) + "}"
 
 
 def _text(key: Any) -> str:
@@ -275,7 +271,7 @@ def _text(key: Any) -> str:
 
 
 def as_toml(tables: Any, chance: random.Random) -> str:
-    """Bent tables as TOML: one line a setting, with dotted keys."""
+    """Serialize mutated tables with one dotted key per line."""
     lines: list[str] = []
     _flatten("", tables, lines)
     if chance.random() < 0.2:
@@ -290,9 +286,9 @@ def _flatten(prefix: str, value: Any, lines: list[str]) -> None:
     if pairs is None:
         lines.append(f"{prefix or 'x'} = {_toml(value)}")
         return
-    for key, one in pairs:
-        told = key if isinstance(key, str) and key.isidentifier() else json.dumps(_text(key))
-        _flatten(f"{prefix}.{told}" if prefix else told, one, lines)
+    for key, item in pairs:
+        name = key if isinstance(key, str) and key.isidentifier() else json.dumps(_text(key))
+        _flatten(f"{prefix}.{name}" if prefix else name, item, lines)
 
 
 def _toml(value: Any) -> str:

@@ -1,7 +1,7 @@
-"""Files that people and programs hand over: tapes, keys, rosters, configs; and addresses typed.
+"""Fuzz targets for files (tapes, keys, rosters, configs) and command-line addresses.
 
-A tape is bent as bytes, or as records that chain again under a seal that fits: then the fold and
-the table of facts must tell what is wrong with it.
+A tape is mutated as bytes, or as one record with the chain and seal repaired. The latter reaches
+the fold and the event table.
 """
 
 from __future__ import annotations
@@ -19,86 +19,85 @@ from decodiloco.commands.run_connection import resolve_run
 from decodiloco.config import load_config, parse_config
 from decodiloco.errors import ConfigInvalid, RulesUnknown
 from replay.errors import Differs, PlaceUnknown, TapeCorrupt
-from replay.show.table import ColumnWidths, TableBuilder, format_row
-from replay.show.table import TableFilter as Shown
+from replay.show.table import ColumnWidths, TableBuilder, TableFilter, format_row
 from replay.state.checked_fold import fold_checked
 from replay.tape.file import TapeFileHeader, TapeFileScan, encode_header
 from replay.tape.source import find_source
 from streams.address import parse_address
 from streams.codec import digest_of, encode_envelope, pack, unpack
 from streams.envelope import genesis_digest
-from streams.errors import AskedWrongly, BadName, ChainBroken, Failure
+from streams.errors import AskedWrongly, BadName, ChainBroken
 from streams.framing import encode_record, encode_seal
 from streams.key_file import read_key
 from streams.subjects import check_name
-from tests.fuzz.bending import TEXTS, Bender, as_json, as_msgpack, as_toml, thawed
-from tests.fuzz.messages import desks
+from tests.fuzz.bending import TEXTS, Bender, as_json, as_msgpack, as_toml, mutable_copy
+from tests.fuzz.messages import staged_drivers
 
 ENOUGH_BYTES = 2**26
 
 
-class Tapes:
+class TapeTarget:
     """A tape file, scanned, folded and shown."""
 
     name = "tapes"
-    allowed: tuple[type[Failure], ...] = (TapeCorrupt, ChainBroken, Differs, RulesUnknown)
+    allowed = (TapeCorrupt, ChainBroken, Differs, RulesUnknown)
 
     def __init__(self) -> None:
-        self._desk = desks()[-1]
-        self._run = self._desk.state.run
-        self._records = [encode_envelope(each) for each in self._desk.tape]
+        self._driver = staged_drivers()[-1]
+        self._run = self._driver.state.run
+        self._records = [encode_envelope(record) for record in self._driver.tape]
         self._whole = self._sealed(self._records)
 
-    def read(self, bender: Bender) -> str:
-        way = bender.chance.random()
-        if way < 0.3:
-            payload = bender.bytes(self._whole)
+    def read(self, mutator: Bender) -> str:
+        roll = mutator.chance.random()
+        if roll < 0.3:
+            payload = mutator.bytes(self._whole)
         else:
-            payload = self._sealed(self._bent_records(bender, len(self._records)))
+            payload = self._sealed(self._mutate_records(mutator, len(self._records)))
         scan = TapeFileScan(io.BytesIO(payload), Path("fuzz.tape"))
-        teller = TableBuilder(Shown(clocks=True))
+        table = TableBuilder(TableFilter(clocks=True))
         records = []
         try:
             for record in scan.records():
                 records.append(record)
-                for line in teller.rows([record]):
+                for line in table.rows([record]):
                     shown = format_row(line, ("a", "b", "c"), ColumnWidths(cut=True))
                     assert shown.isprintable(), shown
-            for _ in fold_checked(records, self._desk.opening):
+            for _ in fold_checked(records, self._driver.opening):
                 pass
         except self.allowed as error:
             assert str(error).isprintable(), str(error)
             raise
         return f"{scan.ending} tape"
 
-    def _bent_records(self, bender: Bender, count: int) -> list[bytes]:
-        """One record bent, and those behind it made to follow it."""
-        at = bender.chance.randrange(count)
-        bent = list(self._records)
-        fields = unpack(bent[at], ENOUGH_BYTES)
-        if bender.chance.random() < 0.7:
-            fields = [*thawed(fields)[:-1], bender.tree(fields[-1])]
+    def _mutate_records(self, mutator: Bender, count: int) -> list[bytes]:
+        """Mutate one record and re-chain those after it."""
+        at = mutator.chance.randrange(count)
+        mutated = list(self._records)
+        fields = unpack(mutated[at], ENOUGH_BYTES)
+        if mutator.chance.random() < 0.7:
+            fields = [*mutable_copy(fields)[:-1], mutator.tree(fields[-1])]
         else:
-            fields = bender.tree(fields)
-        bent[at] = as_msgpack(fields)
-        for place in range(at + 1, count):
-            fields = thawed(unpack(bent[place], ENOUGH_BYTES))
-            fields[2] = digest_of(bent[place - 1])
-            bent[place] = pack(fields)
-        return bent
+            fields = mutator.tree(fields)
+        mutated[at] = as_msgpack(fields)
+        for index in range(at + 1, count):
+            fields = mutable_copy(unpack(mutated[index], ENOUGH_BYTES))
+            fields[2] = digest_of(mutated[index - 1])
+            mutated[index] = pack(fields)
+        return mutated
 
     def _sealed(self, records: list[bytes]) -> bytes:
         body = encode_header(TapeFileHeader(self._run, "memory://trial"))
-        body += b"".join(encode_record(each) for each in records if 0 < len(each) < 17_000)
+        body += b"".join(encode_record(record) for record in records if 0 < len(record) < 17_000)
         last = digest_of(records[-1]) if records else genesis_digest(self._run)
         return body + encode_seal(len(records), last, blake3(body))
 
 
-class Keys:
+class KeyTarget:
     """A key file or a roster."""
 
     name = "keys"
-    allowed: tuple[type[Failure], ...] = (AskedWrongly, BadName)
+    allowed = (AskedWrongly, BadName)
 
     def __init__(self) -> None:
         self._folder = tempfile.TemporaryDirectory(prefix="fuzz-")
@@ -107,47 +106,47 @@ class Keys:
         make_keys(config, folder, [KeyRequest("learner", "a")])
         self._key = (folder / "learner-a.nk").read_bytes()
         self._roster = json.loads((folder / ROSTER_FILE).read_text())
-        self._path = folder / "bent.nk"
+        self._path = folder / "mutated.nk"
         self._path.touch(0o600)
 
-    def read(self, bender: Bender) -> str:
+    def read(self, mutator: Bender) -> str:
         try:
-            return self._read(bender)
+            return self._read(mutator)
         except self.allowed as error:
-            told, seed = str(error), self._key.decode().split("\n")[-2]
-            assert seed not in told and told.isprintable(), told
+            message, seed = str(error), self._key.decode().split("\n")[-2]
+            assert seed not in message and message.isprintable(), message
             raise
 
-    def _read(self, bender: Bender) -> str:
-        if bender.chance.random() < 0.5:
-            roster = as_json(bender.tree(self._roster)).encode("utf-8", "surrogatepass")
-            roster = bender.bytes(roster) if bender.chance.random() < 0.3 else roster
+    def _read(self, mutator: Bender) -> str:
+        if mutator.chance.random() < 0.5:
+            roster = as_json(mutator.tree(self._roster)).encode("utf-8", "surrogatepass")
+            roster = mutator.bytes(roster) if mutator.chance.random() < 0.3 else roster
             (self._path.parent / ROSTER_FILE).write_bytes(roster)
             return f"{len(read_roster(self._path.parent, 'trial'))} in the roster"
         lines = self._key.split(b"\n")
-        at = bender.chance.randrange(len(lines))
-        if bender.chance.random() < 0.4:
-            lines[at] = lines[at].partition(b": ")[0] + b": " + _some_text(bender)
-        elif bender.chance.random() < 0.2:
-            raw = bender.bytes(base64.b32decode(lines[-2] + b"======"))
+        at = mutator.chance.randrange(len(lines))
+        if mutator.chance.random() < 0.4:
+            lines[at] = lines[at].partition(b": ")[0] + b": " + _some_text(mutator)
+        elif mutator.chance.random() < 0.2:
+            raw = mutator.bytes(base64.b32decode(lines[-2] + b"======"))
             lines[-2] = base64.b32encode(raw).rstrip(b"=")
         text = b"\n".join(lines)
-        self._path.write_bytes(bender.bytes(text) if bender.chance.random() < 0.5 else text)
+        self._path.write_bytes(mutator.bytes(text) if mutator.chance.random() < 0.5 else text)
         key = read_key(str(self._path))
         assert key.seed not in repr(key) and key.seed not in str(key)
         check_name(key.identity.run, "run"), check_name(key.identity.id, "id")
         return f"a key of a {key.identity.role}"
 
 
-def _some_text(bender: Bender) -> bytes:
-    return bender.chance.choice(TEXTS).encode("utf-8", "surrogatepass")
+def _some_text(mutator: Bender) -> bytes:
+    return mutator.chance.choice(TEXTS).encode("utf-8", "surrogatepass")
 
 
-class Configs:
+class ConfigTarget:
     """A run.toml."""
 
     name = "configs"
-    allowed: tuple[type[Failure], ...] = (ConfigInvalid,)
+    allowed = (ConfigInvalid,)
 
     def __init__(self) -> None:
         self._folder = tempfile.TemporaryDirectory(prefix="fuzz-")
@@ -156,16 +155,16 @@ class Configs:
         config = parse_config({"run": {"name": "trial"}, "here": here})
         self._tables = json.loads(config.model_dump_json(exclude_none=True))
 
-    def read(self, bender: Bender) -> str:
-        text = as_toml(bender.tree(self._tables), bender.chance).encode("utf-8", "surrogatepass")
-        if bender.chance.random() < 0.3:
-            text = bender.bytes(text)
+    def read(self, mutator: Bender) -> str:
+        text = as_toml(mutator.tree(self._tables), mutator.chance).encode("utf-8", "surrogatepass")
+        if mutator.chance.random() < 0.3:
+            text = mutator.bytes(text)
         self._path.write_bytes(text)
         settings = ()
-        if bender.chance.random() < 0.3:
-            key = bender.chance.choice(("here.id", "name", "outer.lr", "\udcff", *TEXTS))
-            value = bender.chance.choice(("\udcff", "9" * 5000, "0x" + "f" * 9000, "[" * 2000, ""))
-            settings = (f"{key}={bender.chance.choice((value, bender.scalar()))}",)
+        if mutator.chance.random() < 0.3:
+            key = mutator.chance.choice(("here.id", "name", "outer.lr", "\udcff", *TEXTS))
+            value = mutator.chance.choice(("\udcff", "9" * 5000, "0x" + "f" * 9000, "[" * 2000, ""))
+            settings = (f"{key}={mutator.chance.choice((value, mutator.scalar()))}",)
         try:
             config = load_config(self._path, settings)
         except ConfigInvalid as error:
@@ -175,12 +174,12 @@ class Configs:
         return "a config"
 
 
-class Addresses:
-    """What somebody types as RUN or TAPE: a place, or one line that says what is wrong."""
+class AddressTarget:
+    """A RUN or TAPE argument. It must resolve, or raise an error that shows no password."""
 
     name = "addresses"
-    allowed: tuple[type[Failure], ...] = (AskedWrongly, PlaceUnknown)
-    sound = (
+    allowed = (AskedWrongly, PlaceUnknown)
+    valid = (
         "nats://127.0.0.1:4222/demo?key=keys/viewer.nk&ca=keys/ca.pem",
         "tls://user:s3cret@nats.example:4222/demo",
         "nats://a:1,nats://b:2/demo",
@@ -188,15 +187,15 @@ class Addresses:
         "runs/demo",
     )
 
-    def read(self, bender: Bender) -> str:
-        text = bender.chance.choice(self.sound)
-        bent = bender.bytes(text.encode()).decode("utf-8", "replace")
-        doors = (parse_address, find_source, resolve_run)
-        door = bender.chance.choice(doors)
+    def read(self, mutator: Bender) -> str:
+        text = mutator.chance.choice(self.valid)
+        mutated = mutator.bytes(text.encode()).decode("utf-8", "replace")
+        parsers = (parse_address, find_source, resolve_run)
+        parse = mutator.chance.choice(parsers)
         try:
-            door(bent)
+            parse(mutated)
         except self.allowed as error:
-            is_whole = ":s3cret@" in bent and bent.count("s3cret") == 1
+            is_whole = ":s3cret@" in mutated and mutated.count("s3cret") == 1
             assert not is_whole or "s3cret" not in str(error), str(error)
-            return f"{door.__name__}: {type(error).__name__}"
-        return f"{door.__name__}: a place"
+            return f"{parse.__name__}: {type(error).__name__}"
+        return f"{parse.__name__}: resolved"

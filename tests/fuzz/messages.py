@@ -1,4 +1,4 @@
-"""Words through decode and admission, and onto the tape where they are admitted; heartbeats."""
+"""Fuzz targets for inbox messages (decoding, admission, the tape) and for heartbeats."""
 
 from __future__ import annotations
 
@@ -8,8 +8,8 @@ from dataclasses import dataclass, replace
 from functools import cache
 
 from decodiloco.fragments.schedule import fragment_of_round
-from decodiloco.local.progress import LearnerProgress, RunProgress
-from decodiloco.status.report import empty_view, format_report, status_report
+from decodiloco.local.progress import RunProgress
+from decodiloco.status.report import format_report, status_report
 from decodiloco.syncer.admission import Admitted, Ignored, InvalidMessage, admit
 from decodiloco.syncer.batches import TapeWriter, compose_batch
 from decodiloco.syncer.commands import pending_commands
@@ -19,7 +19,6 @@ from decodiloco.syncer.machine import fold
 from decodiloco.syncer.state import RunState
 from streams.codec import decode_envelope, encode_envelope, encode_event, unpack
 from streams.envelope import Source
-from streams.errors import Failure
 from streams.events import LEARNER_MESSAGES, DeltaRefused, LearnerMessage, MessageRefused, sender_of
 from streams.heartbeats import HEARTBEAT_ROLES, Heartbeat, decode_heartbeat, encode_heartbeat
 from streams.inbox import InboxMessage
@@ -40,38 +39,38 @@ ENOUGH_BYTES = 2**20
 
 
 @dataclass(frozen=True, slots=True)
-class Sound:
-    """A state, and a word that it would admit."""
+class ValidMessage:
+    """A run's state and a well-formed message to send to it."""
 
     state: RunState
-    word: LearnerMessage
+    message: LearnerMessage
     payload: bytes
 
 
-class Words:
-    """Anything at all in an inbox. Whatever it is, the state that comes of it can go on."""
+class MessageTarget:
+    """Any inbox message must leave the syncer in a state from which it can continue."""
 
-    name = "words"
-    allowed: tuple[type[Failure], ...] = ()
+    name = "messages"
+    allowed = ()
 
     def __init__(self) -> None:
-        self._sound = sound_words()
+        self._valid = sound_words()
 
-    def read(self, bender: Bender) -> str:
-        sound = bender.chance.choice(self._sound)
-        speaker, kind = sender_of(sound.word), sound.word.kind
-        letter = InboxMessage(
-            Source("home", "life", 10_000 + bender.chance.randrange(9)),
-            speaker if bender.chance.random() < 0.97 else bender.chance.choice(TEXTS),
-            kind if bender.chance.random() < 0.97 else bender.chance.choice(TEXTS),
-            bent(bender, sound.payload),
+    def read(self, mutator: Bender) -> str:
+        valid = mutator.chance.choice(self._valid)
+        sender, kind = sender_of(valid.message), valid.message.kind
+        delivery = InboxMessage(
+            Source("home", "life", 10_000 + mutator.chance.randrange(9)),
+            sender if mutator.chance.random() < 0.97 else mutator.chance.choice(TEXTS),
+            kind if mutator.chance.random() < 0.97 else mutator.chance.choice(TEXTS),
+            bent(mutator, valid.payload),
         )
-        return judged(sound.state, letter)
+        return check_admission(valid.state, delivery)
 
 
-def judged(state: RunState, letter: InboxMessage) -> str:
-    """What became of a letter; fails where it leaves something that cannot go on."""
-    verdict = admit(state, letter)
+def check_admission(state: RunState, delivery: InboxMessage) -> str:
+    """Admit and fold a message, check the resulting state, and return the outcome."""
+    verdict = admit(state, delivery)
     match verdict:
         case Ignored():
             return f"ignored: {verdict.reason}"
@@ -81,89 +80,89 @@ def judged(state: RunState, letter: InboxMessage) -> str:
             return f"unreadable: {_kind_of(verdict.reason)}"
         case Admitted(event=event):
             (envelope,) = compose_batch(
-                state, [from_message(letter, _never)], TapeWriter("syncer-1", 1), 1.0
+                state, [from_message(delivery, _never)], TapeWriter("syncer-1", 1), 1.0
             )
             assert repr(decode_envelope(encode_envelope(envelope))) == repr(envelope)
             after = fold(state, envelope)
             pending_commands(after)
-            assert isinstance(admit(after, letter), Ignored)
-            if isinstance(event, DeltaRefused):  # a life that is over may be told so again
+            assert isinstance(admit(after, delivery), Ignored)
+            if isinstance(event, DeltaRefused):  # an old incarnation may be refused repeatedly
                 return f"refused: {re.split('[: ]', event.reason)[0]}"
-            assert not isinstance(admit(after, _again(letter)), Admitted), "admitted twice"
+            assert not isinstance(admit(after, _resent(delivery)), Admitted), "admitted twice"
             return f"admitted: {event.kind}"
 
 
-def _again(letter: InboxMessage) -> InboxMessage:
-    """The same word, said once more."""
-    source = replace(letter.source, sequence=letter.source.sequence + 1)
-    return replace(letter, source=source)
+def _resent(delivery: InboxMessage) -> InboxMessage:
+    """The same message, sent again with the next sequence number."""
+    source = replace(delivery.source, sequence=delivery.source.sequence + 1)
+    return replace(delivery, source=source)
 
 
-def _never(letter: InboxMessage, verdict: InvalidMessage) -> None:
-    raise AssertionError(f"{letter} was admitted, and then {verdict}")
+def _never(delivery: InboxMessage, verdict: InvalidMessage) -> None:
+    raise AssertionError(f"{delivery} was admitted, and then {verdict}")
 
 
 def _kind_of(reason: str) -> str:
-    """The reason without what the message itself put into it."""
+    """The reason without the parts quoted from the message."""
     for known in ("nothing that can be said", "this build reads", "joins region", "not msgpack"):
         if known in reason:
             return known
     return re.split("[:;]", re.sub("[0-9]+ ", "", reason))[0]
 
 
-def bent(bender: Bender, payload: bytes) -> bytes:
-    """Bent as values, as bytes, or as both."""
-    way = bender.chance.random()
-    if way < 0.9:
-        payload = as_msgpack(bender.tree(unpack(payload, ENOUGH_BYTES)))
-    if way > 0.85:
-        payload = bender.bytes(payload)
+def bent(mutator: Bender, payload: bytes) -> bytes:
+    """Mutate a msgpack payload as values, as bytes, or both."""
+    roll = mutator.chance.random()
+    if roll < 0.9:
+        payload = as_msgpack(mutator.tree(unpack(payload, ENOUGH_BYTES)))
+    if roll > 0.85:
+        payload = mutator.bytes(payload)
     return payload
 
 
-class Beats:
-    """Anything at all as a heartbeat, shown to all who listen to heartbeats."""
+class HeartbeatTarget:
+    """Passes a mutated heartbeat to every consumer of heartbeats."""
 
-    name = "beats"
-    allowed: tuple[type[Failure], ...] = ()
+    name = "heartbeats"
+    allowed = ()
 
     def __init__(self) -> None:
-        self._desk = desks()[-1]
+        self._driver = staged_drivers()[-1]
 
-    def read(self, bender: Bender) -> str:
-        driver = self._desk
+    def read(self, mutator: Bender) -> str:
+        driver = self._driver
         values = {"learner_step": 4, "tokens_trained": 400, "step_seconds": 0.5, "loss": 3.25,
                   "waiting": "", "fence": 1, "leading": 1, "position": 9}  # fmt: skip
-        role = bender.chance.choice((*HEARTBEAT_ROLES, "learner", "syncer", "stranger"))
-        speaker = "a" if bender.chance.random() < 0.9 else bender.chance.choice(TEXTS)
-        payload = bent(bender, encode_heartbeat(Heartbeat("learner", "a", values)))
-        beat = decode_heartbeat(role, speaker, payload)
-        if beat is None:
-            return "no beat"
-        hearts = Liveness("syncer-1", driver.opening.run.times, lambda: 1.0)
-        hearts.add(beat)
-        hearts.leader_silent_seconds(driver.state)
-        story = RunProgress(learners={"a": LearnerProgress("a", 3), "b": LearnerProgress("b", 4)})
-        story.apply_heartbeat(beat, 1.0)
-        assert all(lane.tokens_per_second >= 0 for lane in story.learners.values())
-        view = empty_view(driver.opening)
+        role = mutator.chance.choice((*HEARTBEAT_ROLES, "learner", "syncer", "stranger"))
+        sender = "a" if mutator.chance.random() < 0.9 else mutator.chance.choice(TEXTS)
+        payload = bent(mutator, encode_heartbeat(Heartbeat("learner", "a", values)))
+        heartbeat = decode_heartbeat(role, sender, payload)
+        if heartbeat is None:
+            return "dropped"
+        liveness = Liveness("syncer-1", driver.opening.run.times, lambda: 1.0)
+        liveness.add(heartbeat)
+        liveness.leader_silent_seconds(driver.state)
+        progress = RunProgress(driver.opening)
         for envelope in driver.tape:
-            view.apply(envelope)
-        told = "\n".join(
-            format_report(status_report(view, {f"{beat.role}/{beat.sender}": beat}, 1.0))
+            progress.apply(envelope, 1.0)
+        progress.apply_heartbeat(heartbeat, 1.0)
+        assert all(row["tokens_per_second"] >= 0 for row in progress.report(1.0)["learners"])
+        report = status_report(
+            progress.view, {f"{heartbeat.role}/{heartbeat.sender}": heartbeat}, 1.0
         )
-        assert told.replace("\n", "").isprintable(), told
-        return f"a beat of a {beat.role}"
+        text = "\n".join(format_report(report))
+        assert text.replace("\n", "").isprintable(), text
+        return f"a heartbeat of a {heartbeat.role}"
 
 
 @cache
-def desks() -> tuple[SyncerDriver, ...]:
-    """Runs at several moments of their lives; the last one has learners that are well."""
-    return tuple(_desk(stage, carry) for stage in range(7) for carry in (False, True))
+def staged_drivers() -> tuple[SyncerDriver, ...]:
+    """Runs at each stage, with and without carry."""
+    return tuple(_driver(stage, carry) for stage in range(7) for carry in (False, True))
 
 
-def _desk(stage: int, carry: bool) -> SyncerDriver:
-    """One more thing has happened at each stage: joined, open, merging, merged, closing, over."""
+def _driver(stage: int, carry: bool) -> SyncerDriver:
+    """Stages: opened, round open, window closed, merged, leave and rejoin, closing, evaluated."""
     driver = SyncerDriver(fragments=3, learners_min=2, adoption={"carry": carry},
                 merge={"staleness_versions_max": 4}, regions=("home", "far"))  # fmt: skip
     if stage >= 1:
@@ -195,16 +194,16 @@ def _desk(stage: int, carry: bool) -> SyncerDriver:
 
 
 @cache
-def sound_words() -> tuple[Sound, ...]:
-    """Words of every kind, for each of the runs."""
+def sound_words() -> tuple[ValidMessage, ...]:
+    """Well-formed messages of every kind, for each stage."""
     return tuple(
-        Sound(driver.state, word, encode_event(word))
-        for driver in desks()
-        for word in _words(driver)
+        ValidMessage(driver.state, message, encode_event(message))
+        for driver in staged_drivers()
+        for message in _messages_for(driver)
     )
 
 
-def _words(driver: SyncerDriver) -> Iterator[LearnerMessage]:
+def _messages_for(driver: SyncerDriver) -> Iterator[LearnerMessage]:
     state = driver.state
     known = {"layout_digest": driver.opening.layout.digest, "seen": state.position,
              "versions": state.versions}  # fmt: skip
@@ -212,19 +211,17 @@ def _words(driver: SyncerDriver) -> Iterator[LearnerMessage]:
         yield joined(name, nonce=digest(f"new {name}")[:16], **known)
     at = {"step": state.step, "versions": state.versions, "tokens": state.tokens}
     yield evaluated(said=2, **at)
-    yield from (word for word in one_of_each() if isinstance(word, LEARNER_MESSAGES))
+    yield from (message for message in one_of_each() if isinstance(message, LEARNER_MESSAGES))
     yield closing(said=4)
     for name in sorted(state.learners):
         learner = state.learners[name]
         step = max(driver.steps[name], learner.learner_step)
-        life = {"incarnation": learner.incarnation, "said": learner.said + 1}
-        yield checkpointed(name, **life, learner_step=step, step=state.step)
-        yield left(name, **life, reason="asked", learner_step=step, tokens_trained=100 * step)
+        ids = {"incarnation": learner.incarnation, "said": learner.said + 1}
+        yield checkpointed(name, **ids, learner_step=step, step=state.step)
+        yield left(name, **ids, reason="asked", learner_step=step, tokens_trained=100 * step)
         for number in sorted(state.rounds):
-            fragment, newest = (
-                fragment_of_round(number, 3),
-                state.versions[fragment_of_round(number, 3)],
-            )
+            fragment = fragment_of_round(number, 3)
+            newest = state.versions[fragment]
             driver.train(name)
             yield driver.offer(name, number)
             seen = adopted(fragment, newest, learner_step=step, tokens_trained=100 * step)

@@ -1,6 +1,4 @@
-"""A small part of each room of `make fuzz`, and the worst that a size allows."""
-
-from __future__ import annotations
+"""A sample of each fuzz target, and worst-case inputs of a given size."""
 
 import time
 import tracemalloc
@@ -12,25 +10,26 @@ from decodiloco.store.header import parse_header
 from streams.codec import EVENT_BYTES_MAX, decode_message
 from streams.errors import Unreadable
 from streams.events import LEARNER_MESSAGES
-from tests.fuzz.__main__ import ROOMS
+from tests.fuzz.__main__ import TARGETS
 from tests.fuzz.blobs import with_length
 from tests.fuzz.campaign import campaign
 from tests.fuzz.messages import sound_words
 
-PART = 500  # of what `make fuzz` runs: seconds, not minutes
+PART = 500  # run 1/500 of the cases of `make fuzz`
 
 
-@pytest.mark.parametrize("name", ROOMS)
-def test_whatever_is_handed_over_is_read_or_refused(name: str) -> None:
-    room, count = ROOMS[name]
-    found = campaign(room(), seed=2, count=max(60, count // PART))
-    print("\n".join(found.told()))
+@pytest.mark.parametrize("name", TARGETS)
+def test_mutated_input_is_parsed_or_refused(name, monkeypatch, tmp_path):
+    monkeypatch.chdir(tmp_path)  # relative addresses must not find a real run
+    target, count = TARGETS[name]
+    found = campaign(target(), seed=2, count=max(60, count // PART))
+    print("\n".join(found.format()))
     assert found.faults == []
     assert len(found.outcomes) > 1
 
 
-def test_every_word_is_bent() -> None:
-    assert {type(sound.word) for sound in sound_words()} == set(LEARNER_MESSAGES)
+def test_every_message_kind_is_fuzzed():
+    assert {type(valid.message) for valid in sound_words()} == set(LEARNER_MESSAGES)
 
 
 HEADERS = {
@@ -44,19 +43,19 @@ HEADERS = {
 
 
 @pytest.mark.parametrize("name", HEADERS)
-def test_a_header_takes_memory_in_proportion_to_its_bytes(name: str) -> None:
-    for size in (2**16, 2**20):
-        payload = with_length(HEADERS[name](size))
-        tracemalloc.start()
-        with pytest.raises(BlobCorrupt):
-            parse_header(payload, "a blob")
-        held = tracemalloc.get_traced_memory()[1]
-        tracemalloc.stop()
-        assert held < 32 * size, f"{held} bytes held for {size}"
+@pytest.mark.parametrize("size", [2**16, pytest.param(2**20, marks=pytest.mark.long)])
+def test_a_header_takes_memory_in_proportion_to_its_bytes(name, size):
+    payload = with_length(HEADERS[name](size))
+    tracemalloc.start()
+    with pytest.raises(BlobCorrupt):
+        parse_header(payload, "a blob")
+    peak_bytes = tracemalloc.get_traced_memory()[1]
+    tracemalloc.stop()
+    assert peak_bytes < 32 * size
 
 
 @pytest.mark.parametrize("filling", [b"\x90", b"\x80", b"\xa0", b"\xc0", b"\x81\xc0\xc0", b"\x91"])
-def test_the_longest_word_of_nothing_is_refused_at_once(filling: bytes) -> None:
+def test_a_maximal_message_of_empty_values_is_refused_quickly(filling):
     count = (EVENT_BYTES_MAX - 3) // len(filling)
     payload = b"\xdc" + count.to_bytes(2, "big") + filling * count
     began = time.thread_time()

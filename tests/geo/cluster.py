@@ -7,19 +7,17 @@ import os
 import signal
 import subprocess
 import sys
-import time
 from collections.abc import Sequence
 from contextlib import ExitStack
 from pathlib import Path
-from types import TracebackType
 from typing import Any
 
 from decodiloco.config import Config
 from decodiloco.local.run_folder import write_config
 from decodiloco.local.s3_server import S3Server
 from decodiloco.local.settings import demo_tables
-from tests.geo.net import ROUND_TRIP_MS, Network
-from tests.geo.servers import GEO, GeoServer, free_ports
+from tests.geo.net import ROUND_TRIP_MS, RegionNetwork
+from tests.geo.servers import GEO, GeoServer, free_ports, stop_process
 from tests.geo.store_cache import StoreCache
 
 REGIONS = ("east", "west")
@@ -28,11 +26,11 @@ LEARNERS = {"east": ("e1", "e2"), "west": ("w1", "w2")}
 
 
 class GeoCluster:
-    """All processes and links. A context manager; whatever it started it stops, last first."""
+    """All processes and links. A context manager that stops them in reverse order."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
-        self.networks = {name: Network(name, n) for n, name in enumerate(REGIONS, start=1)}
+        self.networks = {name: RegionNetwork(name, n) for n, name in enumerate(REGIONS, start=1)}
         self.servers: dict[str, GeoServer] = {}
         self.caches: dict[str, StoreCache] = {}
         self.processes: dict[str, subprocess.Popen[bytes]] = {}
@@ -46,12 +44,7 @@ class GeoCluster:
             raise
         return self
 
-    def __exit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        trace: TracebackType | None,
-    ) -> None:
+    def __exit__(self, *_: object) -> None:
         self._stack.close()
 
     def _begin(self) -> None:
@@ -63,37 +56,37 @@ class GeoCluster:
         store = self.s3.endpoint.removeprefix("http://")
         for name in REGIONS:
             self._region(name, leaves, store)
-        places = {"store": f"{self.s3.url}/runs", "store_endpoint": self.s3.endpoint}
-        self.config = self._config("hub", {**places, "nats": self.hub.url, "region": "hub"})
+        storage = {"store": f"{self.s3.url}/runs", "store_endpoint": self.s3.endpoint}
+        self.config = self._config("hub", {**storage, "nats": self.hub.url, "region": "hub"})
         for name in REGIONS:
             here = {"store_endpoint": self.caches[name].endpoint, "nats": "nats://127.0.0.1:4222"}
-            self._config(name, {**places, **here, "region": name})
+            self._config(name, {**storage, **here, "region": name})
         self.run("open", "--config", self.toml("hub"))
         self.spawn("s1", "syncer", "--config", self.toml("hub"), "--id", "s1")
         for name, learners in LEARNERS.items():
-            for each in learners:
-                words = ("learner", "--config", self.toml(name), "--id", each)
-                self.spawn(each, *words, within=self.networks[name].within)
+            for learner in learners:
+                args = ("learner", "--config", self.toml(name), "--id", learner)
+                self.spawn(learner, *args, within=self.networks[name].within)
 
     def _region(self, name: str, leaves: str, store: str) -> None:
         network = self._stack.enter_context(self.networks[name])
         pairs = (f"{network.hub}:7422", leaves, f"{network.hub}:8333", store)
-        self._line(f"{name}-near", 0, pairs, ())
+        self._proxy(f"{name}-near", 0, pairs, ())
         far = ("127.0.0.1:7422", f"{network.hub}:7422", "127.0.0.1:8333", f"{network.hub}:8333")
-        self._line(name, ROUND_TRIP_MS / 2, far, network.within)
+        self._proxy(name, ROUND_TRIP_MS / 2, far, network.within)
         network.shape(True)
-        told = {"LISTEN": "0.0.0.0:4222", "REGION": name, "HUB_LEAF": "nats://127.0.0.1:7422"}
-        server = GeoServer(self.folder / name, GEO / "region.conf", told, network.within)
+        variables = {"LISTEN": "0.0.0.0:4222", "REGION": name, "HUB_LEAF": "nats://127.0.0.1:7422"}
+        server = GeoServer(self.folder / name, GEO / "region.conf", variables, network.within)
         self._stack.callback(server.stop)
         server.await_told("JetStream using domains")
         self.servers[name] = server
-        kept = self.folder / f"cache-{name}"
-        cache = StoreCache(kept, "127.0.0.1:8334", "127.0.0.1:8333", network.within)
+        cache_folder = self.folder / f"cache-{name}"
+        cache = StoreCache(cache_folder, "127.0.0.1:8334", "127.0.0.1:8333", network.within)
         self.caches[name] = self._stack.enter_context(cache)
 
-    def _line(self, name: str, ms: float, pairs: Sequence[str], within: Sequence[str]) -> None:
-        words = (sys.executable, "-m", "tests.geo.delay", str(ms), *pairs)
-        self._started(f"line-{name}", (*within, *words))
+    def _proxy(self, name: str, ms: float, pairs: Sequence[str], within: Sequence[str]) -> None:
+        args = (sys.executable, "-m", "tests.geo.delay", str(ms), *pairs)
+        self._start(f"line-{name}", (*within, *args))
 
     def _config(self, name: str, here: dict[str, str]) -> Config:
         tables = demo_tables("geo", 4, 1, None, here)
@@ -104,58 +97,46 @@ class GeoCluster:
         folder.mkdir()
         return write_config(folder, {"run": run, "here": here})
 
-    def toml(self, place: str) -> str:
-        return str(self.folder / f"at-{place}" / "run.toml")
+    def toml(self, region: str) -> str:
+        return str(self.folder / f"at-{region}" / "run.toml")
 
     def region_url(self, name: str) -> str:
         return f"nats://{self.networks[name].watched}:4222"
 
     def shape(self, name: str, is_shaped: bool) -> None:
-        """A region's line becomes long and narrow, or short and wide."""
+        """Turn the latency and rate limit of a region's link on or off."""
         self.networks[name].shape(is_shaped)
-        told = signal.SIGUSR1 if is_shaped else signal.SIGUSR2
-        self.processes[f"line-{name}"].send_signal(told)
+        number = signal.SIGUSR1 if is_shaped else signal.SIGUSR2
+        self.processes[f"line-{name}"].send_signal(number)
 
-    def run(self, *words: str, module: str = "decodiloco.cli") -> str:
-        """A command that ends by itself; what it said."""
-        command = [sys.executable, "-m", module, *words]
+    def run(self, *args: str, module: str = "decodiloco.cli") -> str:
+        """Run a command to completion and return its stdout."""
+        command = [sys.executable, "-m", module, *args]
         done = subprocess.run(
             command, env=self._environment(), capture_output=True, text=True, timeout=240
         )
-        assert done.returncode == 0, f"{words}: {done.stdout} {done.stderr}"
+        assert done.returncode == 0, f"{args}: {done.stdout} {done.stderr}"
         return done.stdout
 
     def verified(self) -> dict[str, Any]:
-        """The exported tape, proved; it stays in the folder as `geo.tape`."""
+        """Record the tape as `geo.tape` and return the report of `replay verify`."""
         tape = str(self.folder / "geo.tape")
         self.run("record", f"{self.hub.url}/geo", "-o", tape, module="replay.cli")
         where = ("--store", f"{self.s3.url}/runs", "--store-endpoint", self.s3.endpoint)
-        words = ("verify", tape, *where, "--invariants", "--json")
-        told: dict[str, Any] = json.loads(self.run(*words, module="replay.cli").splitlines()[-1])
-        return told
+        args = ("verify", tape, *where, "--invariants", "--json")
+        return json.loads(self.run(*args, module="replay.cli").splitlines()[-1])
 
-    def spawn(self, name: str, *words: str, within: Sequence[str] = ()) -> None:
-        self._started(name, (*within, sys.executable, "-m", "decodiloco.cli", *words))
+    def spawn(self, name: str, *args: str, within: Sequence[str] = ()) -> None:
+        self._start(name, (*within, sys.executable, "-m", "decodiloco.cli", *args))
 
-    def _started(self, name: str, command: Sequence[str]) -> None:
+    def _start(self, name: str, command: Sequence[str]) -> None:
         with (self.folder / f"{name}.log").open("ab") as log:
             process = subprocess.Popen(command, env=self._environment(), stdout=log, stderr=log)
         self.processes[name] = process
-        self._stack.callback(_ended, process)
+        self._stack.callback(stop_process, process, STOP_SECONDS_MAX)
 
     def _environment(self) -> dict[str, str]:
         return {**os.environ, **self.s3.environment(), "OMP_NUM_THREADS": "1"}
 
     def log(self, name: str) -> str:
         return (self.folder / f"{name}.log").read_text(encoding="utf-8")
-
-
-def _ended(process: subprocess.Popen[bytes]) -> None:
-    if process.poll() is None:
-        process.terminate()
-    deadline = time.monotonic() + STOP_SECONDS_MAX
-    try:
-        process.wait(max(0.1, deadline - time.monotonic()))
-    except subprocess.TimeoutExpired:
-        process.kill()
-        process.wait()

@@ -1,7 +1,7 @@
-"""Passes TCP connections on, each piece a while later: a long line, since netem is not everywhere.
+"""A TCP proxy that adds latency without limiting throughput, for kernels without netem.
 
-`python -m tests.geo.delay MS LISTEN TARGET [LISTEN TARGET ...]`. SIGUSR1 turns the delay on (it is
-at first), SIGUSR2 off. Throughput is not its business: pieces travel side by side.
+`python -m tests.geo.delay MS LISTEN TARGET [LISTEN TARGET ...]`. SIGUSR1 turns the delay on (the
+default), SIGUSR2 turns it off.
 """
 
 from __future__ import annotations
@@ -12,24 +12,24 @@ import sys
 from contextlib import suppress
 
 PIECE_BYTES = 64 * 1024
-PIECES_MAX = 4096  # on their way at once
+PIECES_MAX = 4096  # in flight
 
 
-class Line:
-    """How long a piece takes now."""
+class LinkDelay:
+    """A one-way delay that can be switched off."""
 
     def __init__(self, seconds: float) -> None:
-        self.seconds = self._long_seconds = seconds
+        self.seconds = self._enabled_seconds = seconds
 
-    def lengthen(self) -> None:
-        self.seconds = self._long_seconds
+    def enable(self) -> None:
+        self.seconds = self._enabled_seconds
 
-    def shorten(self) -> None:
+    def disable(self) -> None:
         self.seconds = 0.0
 
 
-async def one_way(line: Line, near: asyncio.StreamReader, far: asyncio.StreamWriter) -> None:
-    """All that comes from one side goes to the other, in order and later; then the end does."""
+async def relay(delay: LinkDelay, near: asyncio.StreamReader, far: asyncio.StreamWriter) -> None:
+    """Forward data, and finally EOF, in order and delayed."""
     loop = asyncio.get_running_loop()
     pieces: asyncio.Queue[tuple[float, bytes]] = asyncio.Queue(PIECES_MAX)
 
@@ -47,34 +47,34 @@ async def one_way(line: Line, near: asyncio.StreamReader, far: asyncio.StreamWri
         while piece := await near.read(PIECE_BYTES):
             if sending.done():
                 break
-            await pieces.put((loop.time() + line.seconds, piece))
+            await pieces.put((loop.time() + delay.seconds, piece))
     if not sending.done():
-        await pieces.put((loop.time() + line.seconds, b""))
+        await pieces.put((loop.time() + delay.seconds, b""))
     with suppress(OSError):
         await sending
     far.close()
 
 
-async def serve(line: Line, listen: str, target: str) -> asyncio.Server:
-    async def passed(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+async def serve(delay: LinkDelay, listen: str, target: str) -> asyncio.Server:
+    async def forward(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         host, _, port = target.rpartition(":")
         try:
             far_reader, far_writer = await asyncio.open_connection(host, int(port))
         except OSError:
             writer.close()
             return
-        await asyncio.gather(one_way(line, reader, far_writer), one_way(line, far_reader, writer))
+        await asyncio.gather(relay(delay, reader, far_writer), relay(delay, far_reader, writer))
 
     host, _, port = listen.rpartition(":")
-    return await asyncio.start_server(passed, host, int(port))
+    return await asyncio.start_server(forward, host, int(port))
 
 
-async def main(words: list[str]) -> None:
-    line = Line(float(words[0]) / 1000)
+async def main(args: list[str]) -> None:
+    delay = LinkDelay(float(args[0]) / 1000)
     loop = asyncio.get_running_loop()
-    loop.add_signal_handler(signal.SIGUSR1, line.lengthen)
-    loop.add_signal_handler(signal.SIGUSR2, line.shorten)
-    servers = [await serve(line, *pair) for pair in zip(words[1::2], words[2::2], strict=True)]
+    loop.add_signal_handler(signal.SIGUSR1, delay.enable)
+    loop.add_signal_handler(signal.SIGUSR2, delay.disable)
+    servers = [await serve(delay, *pair) for pair in zip(args[1::2], args[2::2], strict=True)]
     await asyncio.gather(*(server.serve_forever() for server in servers))
 
 

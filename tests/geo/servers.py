@@ -1,4 +1,4 @@
-"""The servers of deploy/geo as processes: a hub and regions, by the files that are shipped."""
+"""Runs NATS hub and region servers from the config files in deploy/geo."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ STOP_SECONDS_MAX = 30.0
 
 
 class GeoServer:
-    """One nats-server of a file of deploy/geo, with its variables; `within` goes before it."""
+    """A nats-server process. `within` is a command prefix, such as `ip netns exec NAME`."""
 
     def __init__(
         self, folder: Path, conf: Path, variables: dict[str, str], within: Sequence[str] = ()
@@ -37,28 +37,20 @@ class GeoServer:
         return f"nats://{self.listen}"
 
     def start(self) -> None:
-        """Starts it, or starts it again."""
         with self.log_file.open("ab") as log:
             self.process = subprocess.Popen(
                 self._command, env=self._environment, stdout=log, stderr=log, cwd=self.folder
             )
 
     def stop(self) -> None:
-        """Stops it in good order."""
-        if self.process.poll() is None:
-            self.process.terminate()
-            try:
-                self.process.wait(STOP_SECONDS_MAX)
-            except subprocess.TimeoutExpired:
-                self.process.kill()
-                self.process.wait()
+        stop_process(self.process, STOP_SECONDS_MAX)
 
     @property
     def log_file(self) -> Path:
         return self.folder / "nats-server.log"
 
     def await_told(self, line: str, times: int = 1) -> None:
-        """Until its log has a line so many times."""
+        """Wait until the server has logged `line` this many times."""
         deadline = time.monotonic() + READY_SECONDS_MAX
         while self.log_file.read_text(encoding="utf-8").count(line) < times:
             assert time.monotonic() < deadline, self.log_file.read_text(encoding="utf-8")[-2000:]
@@ -67,9 +59,19 @@ class GeoServer:
                 raise AssertionError(self.log_file.read_text(encoding="utf-8")[-2000:])
 
 
+def stop_process(process: subprocess.Popen[bytes], seconds: float) -> None:
+    """Terminate a process, and kill it if it has not exited after `seconds`."""
+    process.terminate()
+    try:
+        process.wait(seconds)
+    except subprocess.TimeoutExpired:
+        process.kill()
+        process.wait()
+
+
 def free_ports(count: int) -> list[int]:
     sockets = [socket.create_server(("127.0.0.1", 0)) for _ in range(count)]
-    ports = [each.getsockname()[1] for each in sockets]
-    for each in sockets:
-        each.close()
+    ports = [listener.getsockname()[1] for listener in sockets]
+    for listener in sockets:
+        listener.close()
     return ports

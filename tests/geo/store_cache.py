@@ -1,4 +1,4 @@
-"""A region's cache of the store as a process: nginx on the file that deploy/geo ships."""
+"""Runs nginx as a region's store cache, from the template in deploy/geo."""
 
 from __future__ import annotations
 
@@ -10,10 +10,9 @@ from collections.abc import Sequence
 from contextlib import suppress
 from getpass import getuser
 from pathlib import Path
-from types import TracebackType
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple, Self
 
-from tests.geo.servers import GEO
+from tests.geo.servers import GEO, stop_process
 
 TEMPLATE = GEO / "store-cache.conf.template"
 READY_SECONDS_MAX = 20.0
@@ -23,7 +22,6 @@ LOGGED = (
     *("body_bytes_sent", "upstream_bytes_received"),
 )
 FOLDERS = ("client_body", "proxy", "fastcgi", "uwsgi", "scgi")
-Self = TypeVar("Self", bound="Nginx")
 
 
 def missing() -> str:
@@ -32,9 +30,9 @@ def missing() -> str:
 
 
 class Asked(NamedTuple):
-    """One request as the cache saw it: how it answered, and how the store did (`-`: not asked).
+    """An access log line. `how` is the cache status; `store_status` is `-` if not forwarded.
 
-    Bytes: of the body that the reader got, and of all that came from the store for it.
+    `body_bytes` were sent to the client, and `store_bytes` received from the store.
     """
 
     method: str
@@ -47,17 +45,14 @@ class Asked(NamedTuple):
 
 
 class Nginx:
-    """One nginx that serves what a file says, all of it in one folder. A context manager.
-
-    `within` goes before its command.
-    """
+    """An nginx process with the config `served`. `within` is a command prefix."""
 
     def __init__(self, folder: Path, served: str, within: Sequence[str] = ()) -> None:
         folder.mkdir(parents=True, exist_ok=True)
         self.folder = folder
         self._errors = folder / "error.log"
-        around = (*within, "nginx", "-p", str(folder), "-c", "nginx.conf", "-e", str(self._errors))
-        self._command = around
+        command = (*within, "nginx", "-p", str(folder), "-c", "nginx.conf", "-e", str(self._errors))
+        self._command = command
         (folder / "served.conf").write_text(served, encoding="utf-8")
         temporary = "\n".join(f"  {name}_temp_path {name};" for name in FOLDERS)
         form = "\t".join(f"${name}" for name in LOGGED)
@@ -68,7 +63,7 @@ class Nginx:
             encoding="utf-8",
         )
 
-    def __enter__(self: Self) -> Self:
+    def __enter__(self) -> Self:
         self._process = subprocess.Popen(self._command)
         deadline = time.monotonic() + READY_SECONDS_MAX
         while not (self.folder / "pid").exists():
@@ -78,25 +73,12 @@ class Nginx:
                 raise AssertionError(self._errors.read_text(encoding="utf-8"))
         return self
 
-    def __exit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        trace: TracebackType | None,
-    ) -> None:
-        self._process.terminate()
-        try:
-            self._process.wait(STOP_SECONDS_MAX)
-        except subprocess.TimeoutExpired:
-            self._process.kill()
-            self._process.wait()
+    def __exit__(self, *_: object) -> None:
+        stop_process(self._process, STOP_SECONDS_MAX)
 
 
 class StoreCache(Nginx):
-    """The cache between readers at `listen` and a store, both `host:port`.
-
-    `trusted` is the file of who signs for a store behind https.
-    """
+    """A cache at `listen` for `store` (both `host:port`); `trusted` is a CA file for https."""
 
     def __init__(
         self,
@@ -108,7 +90,7 @@ class StoreCache(Nginx):
     ) -> None:
         self.listen = listen
         self.cache_dir = folder / "cache"
-        told = {
+        variables = {
             "LISTEN": listen,
             "CACHE_DIR": self.cache_dir,
             "CACHE_SIZE": "1g",
@@ -117,7 +99,7 @@ class StoreCache(Nginx):
             "STORE_CA": trusted,
         }
         text = TEMPLATE.read_text(encoding="utf-8")
-        served = re.sub(r"\$\{([A-Z_]+)\}", lambda found: str(told[found[1]]), text)
+        served = re.sub(r"\$\{([A-Z_]+)\}", lambda found: str(variables[found[1]]), text)
         super().__init__(folder, served, within)
 
     @property
@@ -128,11 +110,11 @@ class StoreCache(Nginx):
         """All requests so far, in the order in which they were answered."""
         lines = (self.folder / "access.log").read_text(encoding="utf-8").splitlines()
         found = []
-        for method, path, status, how, store, body, came in (line.split("\t") for line in lines):
-            store_bytes = sum(int(each) for each in came.split(", ") if each != "-")
+        for method, path, status, how, store, body, sizes in (line.split("\t") for line in lines):
+            store_bytes = sum(int(each) for each in sizes.split(", ") if each != "-")
             found.append(Asked(method, path, int(status), how, store, int(body), store_bytes))
         return found
 
     def entries(self) -> list[Path]:
-        """The files of what is kept."""
+        """The files in the cache."""
         return sorted(path for path in self.cache_dir.rglob("*") if path.is_file())

@@ -3,29 +3,23 @@
 Prints what it measured; docs/explanation/reliability.md keeps a run of it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import statistics
 import time
 from collections import defaultdict
-from collections.abc import Iterator
 from contextlib import aclosing
 from itertools import pairwise
 
 import pytest
 
-from decodiloco.config import RunConfig
 from decodiloco.training.gpt import build_gpt
 from replay import open_tape
-from streams.envelope import Envelope
 from streams.events import DeltaOffered, FragmentMerged, HardshipInjected, RoundOpened
-from streams.inbox import Inbox
-from streams.nats_connection import Connection, connect
+from streams.nats_connection import connect
 from tests.bench.lines import by_utilisation, gradients_reduced, ours, streamed
 from tests.geo import net, store_cache
 from tests.geo.cluster import LEARNERS, REGIONS, GeoCluster
-from tests.geo.net import Counted
+from tests.geo.net import LinkBytes
 
 PHASES = 6
 PHASE_SECONDS = 20.0
@@ -34,41 +28,40 @@ CUT_SECONDS = 60.0
 CALM_SECONDS = 15.0
 BEGIN_SECONDS_MAX = 240.0
 RATIO_MAX = 1.05
-SHARE_MAX = 0.65  # of two learners one may skip a version, and each question has an answer
+SHARE_MAX = 0.65  # above 1/2: a learner may skip a version, and every request has overhead
 MERGE_SECONDS_MAX = 2.0  # from a window's end to the next round, on a machine that is busy
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(1200)]
 WHY_NOT = net.missing() or store_cache.missing()
 
 
-class Steps:
-    """The newest step of each learner, as its own region's server hears of it."""
+class StepTracker:
+    """Each learner's latest step, from the heartbeats on its region's server."""
 
-    def __init__(self) -> None:
+    def __init__(self):
         self.now: dict[str, int] = {}
 
-    async def listen(self, connection: Connection) -> None:
-        async with aclosing(connection.heartbeats("geo").listen()) as beats:
-            async for beat in beats:
-                if beat.role == "learner":
-                    self.now[beat.sender] = int(beat.values["learner_step"])
+    async def listen(self, connection):
+        async with aclosing(connection.heartbeats("geo").listen()) as heartbeats:
+            async for heartbeat in heartbeats:
+                if heartbeat.role == "learner":
+                    self.now[heartbeat.sender] = int(heartbeat.values["learner_step"])
 
 
-async def say_on(inbox: Inbox, acknowledged: list[int], over: asyncio.Event) -> None:
-    """Words for the region's inbox, one after another; the numbers of those that it has kept."""
-    said = 0
+async def keep_sending(inbox, acknowledged, over):
+    """Keep sending messages to an inbox, and record the numbers of the acknowledged ones."""
+    number = 0
     while not over.is_set():
-        said += 1
-        word = HardshipInjected(
-            speaker="witness", life=1, said=said, hardship="none", target="nobody", seed=0
+        number += 1
+        message = HardshipInjected(
+            speaker="witness", life=1, said=number, hardship="none", target="nobody", seed=0
         )
-        await inbox.send(word)
-        acknowledged.append(said)
+        await inbox.send(message)
+        acknowledged.append(number)
         await asyncio.sleep(0.5)
 
 
-async def until_merges(connection: Connection, count: int) -> None:
-    """Until the tape has so many merges."""
+async def until_merges(connection, count):
     async with (
         asyncio.timeout(BEGIN_SECONDS_MAX),
         aclosing(connection.tape("geo").follow(0)) as records,
@@ -79,11 +72,9 @@ async def until_merges(connection: Connection, count: int) -> None:
                 return
 
 
-class Told:
-    """What the story leaves behind for the assertions."""
-
+class GeoMeasurements:
     ratios: list[float]
-    counted: dict[str, tuple[Counted, Counted]]
+    traffic: dict[str, tuple[LinkBytes, LinkBytes]]
     counted_seconds: tuple[float, float]
     cut_steps: dict[str, int]
     cut: tuple[float, float]
@@ -91,16 +82,18 @@ class Told:
     acknowledged: list[int]
 
 
-async def story(cluster: GeoCluster) -> Told:
-    told, steps = Told(), Steps()
+async def run_scenario(cluster):
+    result, steps = GeoMeasurements(), StepTracker()
     hub = await connect(cluster.hub.url, "geo-test")
     east, west = [await connect(cluster.region_url(each), "geo-test") for each in REGIONS]
-    over, told.acknowledged = asyncio.Event(), []
+    over, result.acknowledged = asyncio.Event(), []
     try:
         await until_merges(hub, 6)
         listening = [asyncio.create_task(steps.listen(each)) for each in (east, west)]
-        saying = asyncio.create_task(say_on(east.inbox("geo", "east"), told.acknowledged, over))
-        await phases(cluster, told, steps)
+        sending = asyncio.create_task(
+            keep_sending(east.inbox("geo", "east"), result.acknowledged, over)
+        )
+        await phases(cluster, result, steps)
         for name in REGIONS:
             cluster.shape(name, True)
         before = dict(steps.now)
@@ -109,30 +102,30 @@ async def story(cluster: GeoCluster) -> Told:
         await asyncio.sleep(CUT_SECONDS)
         after = dict(steps.now)
         cluster.networks["east"].heal()
-        told.cut = begun_seconds, time.time()
-        told.cut_steps = {each: after[each] - before[each] for each in LEARNERS["east"]}
+        result.cut = begun_seconds, time.time()
+        result.cut_steps = {each: after[each] - before[each] for each in LEARNERS["east"]}
         await asyncio.sleep(CALM_SECONDS)
         await asyncio.to_thread(cluster.hub.stop)
         cluster.hub.start()
-        told.restarted_seconds = time.time()
+        result.restarted_seconds = time.time()
         await asyncio.sleep(CALM_SECONDS)
         over.set()
-        await saying
+        await sending
         for each in listening:
             each.cancel()
     finally:
         for connection in (hub, east, west):
             await connection.close()
-    return told
+    return result
 
 
-async def phases(cluster: GeoCluster, told: Told, steps: Steps) -> None:
-    """Now one line is long and narrow, now the other, so that both regions meet the same load.
+async def phases(cluster, result, steps):
+    """Shape the two links in turn, so that both regions are measured under the same load.
 
-    A ratio is the mean step across the long line over that across the short one.
+    Each ratio is the mean step time behind the shaped link over that behind the unshaped one.
     """
-    told.ratios = []
-    first = {name: cluster.networks[name].counted() for name in REGIONS}
+    result.ratios = []
+    first = {name: cluster.networks[name].traffic() for name in REGIONS}
     begun_seconds = time.time()
     for number in range(PHASES):
         shaped, plain = REGIONS if number % 2 == 0 else REGIONS[::-1]
@@ -144,12 +137,12 @@ async def phases(cluster: GeoCluster, told: Told, steps: Steps) -> None:
         made = {
             name: sum(steps.now[each] - before[each] for each in LEARNERS[name]) for name in REGIONS
         }
-        told.ratios.append(made[plain] / made[shaped])
-    told.counted_seconds = begun_seconds, time.time()
-    told.counted = {name: (first[name], cluster.networks[name].counted()) for name in REGIONS}
+        result.ratios.append(made[plain] / made[shaped])
+    result.counted_seconds = begun_seconds, time.time()
+    result.traffic = {name: (first[name], cluster.networks[name].traffic()) for name in REGIONS}
 
 
-def offers_of(tape: list[Envelope]) -> dict[str, list[tuple[float, DeltaOffered]]]:
+def offers_of(tape):
     found: dict[str, list[tuple[float, DeltaOffered]]] = defaultdict(list)
     for record in tape:
         if isinstance(record.event, DeltaOffered):
@@ -157,26 +150,24 @@ def offers_of(tape: list[Envelope]) -> dict[str, list[tuple[float, DeltaOffered]
     return found
 
 
-def longest_gap_seconds(tape: list[Envelope], begin: float, end: float) -> float:
+def longest_gap_seconds(tape, begin, end):
     moments = [r.time_seconds for r in tape if isinstance(r.event, FragmentMerged)]
     inside = [begin, *(t for t in moments if begin <= t <= end), end]
     return max(later - earlier for earlier, later in pairwise(inside))
 
 
-def window_seconds(tape: list[Envelope]) -> float:
-    """The longest that rounds may lie apart: pace, grace, and the merge itself."""
+def window_seconds(tape):
+    """The longest allowed gap between rounds: pace, grace window and the merge itself."""
     rounds = [r.event for r in tape if isinstance(r.event, RoundOpened)]
     pace = max(each.pace_seconds for each in rounds)
     return pace + max(each.grace_seconds_max for each in rounds) + MERGE_SECONDS_MAX
 
 
-def print_links(tape: list[Envelope], told: Told, run: RunConfig, parameters: int) -> None:
-    """Bytes a learner-step across each link, against an all-reduce between the regions; then the
-    Gbit/s that this model wants of a link, at the steps' pace in this test.
-    """
+def print_links(tape, result, run, parameters):
+    """Print each link's bytes per learner step against an all-reduce, and the bandwidth needed."""
     methods = [gradients_reduced(parameters)]
     methods += [streamed(parameters, bits, run.fragments, run.inner_steps) for bits in (16, 4)]
-    begin, end = told.counted_seconds
+    begin, end = result.counted_seconds
     reduced = 2 * (len(REGIONS) - 1) / len(REGIONS) * 2 * parameters
     print(f"\n{parameters:,} parameters; all-reduce in bfloat16 between {len(REGIONS)} regions")
     print("region  direction  bytes/learner-step  all-reduce/learner-step  ratio  Mbit/s")
@@ -185,7 +176,7 @@ def print_links(tape: list[Envelope], told: Told, run: RunConfig, parameters: in
         for learner in LEARNERS[name]:
             seen = [o.learner_step for t, o in offers_of(tape)[learner] if begin <= t <= end]
             steps += seen[-1] - seen[0]
-        first, last = told.counted[name]
+        first, last = result.traffic[name]
         for direction in ("into", "out"):
             crossed = getattr(last, direction) - getattr(first, direction)
             each, other = crossed / steps, reduced / len(LEARNERS[name])
@@ -200,50 +191,50 @@ def print_links(tape: list[Envelope], told: Told, run: RunConfig, parameters: in
     print("\n".join(by_utilisation(methods, step_seconds)))
 
 
-def cached(cache: store_cache.StoreCache) -> tuple[int, int]:
-    """Bytes of merged fragments that a region's learners were given, and that came for them."""
+def cached(cache):
+    """Bytes of merged fragments served to a region's learners, and fetched from the store."""
     asked = [each for each in cache.asked() if each.method == "GET" and "/global/" in each.path]
     return sum(each.body_bytes for each in asked), sum(each.store_bytes for each in asked)
 
 
 @pytest.fixture(scope="module")
-def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[GeoCluster]:
+def cluster(tmp_path_factory):
     with GeoCluster(tmp_path_factory.mktemp("geo")) as made:
         yield made
 
 
 @pytest.mark.skipif(bool(WHY_NOT), reason=WHY_NOT)
-def test_a_region_that_is_cut_off_goes_on_and_loses_no_word(cluster: GeoCluster) -> None:
-    told = asyncio.run(story(cluster))
+def test_a_partitioned_region_keeps_training_and_loses_no_message(cluster):
+    result = asyncio.run(run_scenario(cluster))
     cluster.run("close", cluster.toml("hub"))
     for learner in (each for region in LEARNERS.values() for each in region):
         assert cluster.processes[learner].wait(120) == 0, cluster.log(learner)[-2000:]
-    proof = cluster.verified()
+    report = cluster.verified()
     tape = list(open_tape(str(cluster.folder / "geo.tape")))
     run = cluster.config.run
-    print_links(tape, told, run, sum(p.numel() for p in build_gpt(run.model).parameters()))
+    print_links(tape, result, run, sum(p.numel() for p in build_gpt(run.model).parameters()))
     shares = {}
     for name, cache in cluster.caches.items():
-        given, came = cached(cache)
-        shares[name] = came / given
-        print(f"{name}: {given:,} bytes of fragments for its learners, {came:,} of them across "
+        served, fetched = cached(cache)
+        shares[name] = fetched / served
+        print(f"{name}: {served:,} bytes of fragments for its learners, {fetched:,} of them across "
               f"the link ({shares[name]:.3f})")  # fmt: skip
 
-    ratio = statistics.geometric_mean(told.ratios)
-    print(f"step time, shaped over plain: {ratio:.3f} of {[round(r, 3) for r in told.ratios]}")
-    gap, window = longest_gap_seconds(tape, *told.cut), window_seconds(tape)
-    print(f"cut {told.cut[1] - told.cut[0]:.0f} s: steps {told.cut_steps}; longest gap between "
-          f"merges {gap:.2f} s, window {window:.2f} s")  # fmt: skip
+    ratio = statistics.geometric_mean(result.ratios)
+    print(f"step time, shaped over plain: {ratio:.3f} of {[round(r, 3) for r in result.ratios]}")
+    gap, window = longest_gap_seconds(tape, *result.cut), window_seconds(tape)
+    print(f"cut {result.cut[1] - result.cut[0]:.0f} s: steps {result.cut_steps}; longest gap "
+          f"between merges {gap:.2f} s, window {window:.2f} s")  # fmt: skip
     for learner in LEARNERS["east"]:
-        for what, moment in (("heal", told.cut[1]), ("restart", told.restarted_seconds)):
+        for what, moment in (("heal", result.cut[1]), ("restart", result.restarted_seconds)):
             first = min(t for t, _ in offers_of(tape)[learner] if t > moment)
-            print(f"{learner}: first word on the tape {first - moment:.1f} s after the {what}")
-    print(f"verify: {proof['merges']} merges, {len(told.acknowledged)} words of the witness")
+            print(f"{learner}: first offer on the tape {first - moment:.1f} s after the {what}")
+    print(f"verify: {report['merges']} merges, {len(result.acknowledged)} witness messages")
 
-    assert proof["ok"]
-    assert min(told.cut_steps.values()) > 10, "a region that is cut off must go on training"
+    assert report["ok"]
+    assert min(result.cut_steps.values()) > 10, "a region that is cut off must go on training"
     kept = [r.event.said for r in tape if isinstance(r.event, HardshipInjected)]
-    assert kept == told.acknowledged, "every word that an inbox has kept is on the tape, once"
+    assert kept == result.acknowledged, "each acknowledged message must be recorded once"
     newest: dict[int, int] = defaultdict(int)
     for record in tape:
         if isinstance(record.event, FragmentMerged):

@@ -1,12 +1,10 @@
-"""The compiled loops give the numpy definition, bit for bit, on any finite numbers."""
-
-from __future__ import annotations
+"""The compiled kernels match the numpy definition bit for bit on any finite input."""
 
 import os
 import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
-from pathlib import Path
+from dataclasses import astuple
 
 import numpy as np
 import pytest
@@ -14,10 +12,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from decodiloco.merge import tensor_compiled, tensor_numpy
-from decodiloco.merge.compiled import EncodedElements, step_tile
-from decodiloco.merge.direction import DirectionSums
-from decodiloco.merge.exact import BLOCK_ELEMENTS, TILE_ELEMENTS, Floats, to_float32
-from decodiloco.merge.plan import MergePlan, SquareSums
+from decodiloco.merge.compiled import step_tile
+from decodiloco.merge.exact import BLOCK_ELEMENTS, TILE_ELEMENTS, to_float32
+from decodiloco.merge.plan import MergePlan
 from decodiloco.merge.self_test import EXPECTED_DIGEST
 from decodiloco.merge.tensor_buffer import ArrayBuffer, split_tiles
 from decodiloco.merge.tile_executor import TileExecutor
@@ -32,62 +29,43 @@ LIMITS = st.sampled_from(EXPONENTS)
 EDGES = np.array([0x80000000, 0, 1, 0x80000001, 0x007FFFFF, 0x00800000, 0x7F7F0000], np.uint32)
 
 
-def drawn(size: int, seed: int, exponents: tuple[int, int]) -> Floats:
-    """Finite float32 values of both signs: their exponents between these, and edges among them."""
+def random_floats(size, seed, exponents):
+    """Finite float32 values of both signs with exponents in this range, mixed with edge cases."""
     draw = np.random.default_rng(seed)
     sign, mantissa = draw.integers(0, 2, size) << 31, draw.integers(0, 1 << 23, size)
-    words = (sign | draw.integers(*exponents, size) << 23 | mantissa).astype(np.uint32)
+    patterns = (sign | draw.integers(*exponents, size) << 23 | mantissa).astype(np.uint32)
     at = draw.integers(0, 16, size) == 0
-    return np.where(at, EDGES[draw.integers(0, len(EDGES), size)], words).view(np.float32)
+    return np.where(at, EDGES[draw.integers(0, len(EDGES), size)], patterns).view(np.float32)
 
 
-def coded(delta: Floats, codec: str) -> tuple[EncodedElements, Floats]:
-    """A delta as the loops take it, and as the definition does."""
+def coded(delta, codec):
+    """A delta as input for the kernels, and as input for the numpy definition."""
     if codec == "fp32":
         return delta, delta
     payload = (delta.view(np.uint32) >> 16).astype(np.uint16).tobytes()  # cut off: none overflows
     return np.frombuffer(payload, np.uint16), decode(payload, "bf16")
 
 
-def bits(gradient: Floats, of: SquareSums, heard: DirectionSums | None) -> tuple[object, ...]:
-    """All that came of it. The sign of a zero sum says nothing, and NaN equals itself here."""
-    sums = [of.result_squares, *of.delta_squares]
-    if heard is not None:
-        sums += [
-            *heard.delta_products,
-            heard.sum_squares,
-            *heard.momentum_products,
-            heard.momentum_squares,
-        ]
-    told = np.array(sums) + 0.0
-    return gradient.tobytes(), np.where(np.isnan(told), -1.0, told).tobytes()
+def sum_with(executor, deltas, codec, plan, unit_scales=(), momentum=None):
+    """Sum with the kernels, or with numpy if `executor` is None. Returns the array and its sums."""
+    gradient = np.empty_like(deltas[0])
+    out, options = ArrayBuffer(gradient), (unit_scales, tiles(momentum))
+    if executor is None:
+        streams = [tiles(coded(delta, codec)[1]) for delta in deltas]
+        with np.errstate(all="ignore"):
+            return gradient, *tensor_numpy.sum_deltas(streams, plan, out, *options)
+    streams = [tiles(coded(delta, codec)[0]) for delta in deltas]
+    return gradient, *tensor_compiled.sum_deltas(streams, plan, out, executor, *options)
 
 
-def both(
-    deltas: list[Floats],
-    codec: str,
-    plan: MergePlan,
-    voices: tuple[float, ...],
-    history: Floats | None,
-) -> list[tuple[object, ...]]:
-    size = len(deltas[0])
-    forms = [coded(delta, codec) for delta in deltas]
-    past = None if history is None else split_tiles(history)
-    with np.errstate(all="ignore"):
-        total, heard = tensor_numpy.sum_deltas(
-            [split_tiles(flat) for _, flat in forms], plan, size, voices, past
-        )
-    found = [bits(total.gradient, total.sums, heard)]
-    with ThreadPoolExecutor(3) as pool:
-        for crew in (TileExecutor(), TileExecutor(pool, 3)):
-            past = None if history is None else split_tiles(history)
-            streams = [split_tiles(words) for words, _ in forms]
-            gradient = np.empty(size, np.float32)
-            made = tensor_compiled.sum_deltas(
-                streams, plan, ArrayBuffer(gradient), crew, voices, past
-            )
-            found.append(bits(gradient, *made))
-    return found
+def tiles(array):
+    return None if array is None else split_tiles(array)
+
+
+def bits(gradient, squares, direction):
+    """A result as bytes. In the sums, the sign of zero is ignored and all NaNs are equal."""
+    sums = np.hstack(astuple(squares) + (astuple(direction) if direction else ())) + 0.0
+    return gradient.tobytes(), np.where(np.isnan(sums), -1.0, sums).tobytes()
 
 
 @settings(max_examples=30, deadline=None)
@@ -96,22 +74,22 @@ def both(
     st.integers(1, 5),
     st.sampled_from(["fp32", "bf16"]),
     LIMITS,
-    st.sampled_from(["silent", "heard", "with history"]),
+    st.sampled_from(["none", "deltas", "momentum"]),
     st.integers(0, 2**32),
 )
-def test_a_sum_of_deltas_has_the_bits_of_the_definition(
-    size: int, count: int, codec: str, exponents: tuple[int, int], cohort: str, seed: int
-) -> None:
-    deltas = [drawn(size, seed + place, exponents) for place in range(count)]
+def test_sums_match_the_definition(size, count, codec, exponents, compared, seed):
+    deltas = [random_floats(size, seed + index, exponents) for index in range(count)]
     draw = np.random.default_rng(seed)
     scales = tuple(to_float32(value) for value in draw.standard_normal(count))
-    voices = () if cohort == "silent" else tuple(to_float32(v) for v in draw.random(count))
-    history = drawn(size, seed + 99, exponents) if cohort == "with history" else None
+    units = () if compared == "none" else tuple(to_float32(v) for v in draw.random(count))
+    momentum = random_floats(size, seed + 99, exponents) if compared == "momentum" else None
     plan = MergePlan(scales, scales, None, scales, scales, None)
 
-    plain, *compiled = both(deltas, codec, plan, voices, history)
-
-    assert compiled == [plain, plain]
+    inputs = deltas, codec, plan, units, momentum
+    expected = bits(*sum_with(None, *inputs))
+    with ThreadPoolExecutor(3) as pool:
+        for executor in (TileExecutor(), TileExecutor(pool, 3)):
+            assert bits(*sum_with(executor, *inputs)) == expected
 
 
 @settings(max_examples=30, deadline=None)
@@ -119,55 +97,42 @@ def test_a_sum_of_deltas_has_the_bits_of_the_definition(
     st.sampled_from(SIZES), LIMITS, st.booleans(), st.sampled_from([0.0, 1.0, 0.3, 2.0**-90]),
     st.sampled_from([(0.7, 0.9), (1.0, 0.0)]), st.integers(0, 2**32),
 )  # fmt: skip
-def test_a_step_has_the_bits_of_the_definition(
-    size: int,
-    exponents: tuple[int, int],
-    first: bool,
-    factor: float,
-    rates: tuple[float, float],
-    seed: int,
-) -> None:
+def test_a_step_has_the_bits_of_the_definition(size, exponents, first, factor, rates, seed):
     parameter, momentum, gradient = (
-        drawn(size, seed + place, limits)
-        for place, limits in enumerate([(100, 130), exponents, exponents])
+        random_floats(size, seed + index, limits)
+        for index, limits in enumerate([(100, 130), exponents, exponents])
     )
     gradient = np.where(np.abs(gradient) < 2.0**100, gradient, np.float32(1.0))
     momentum = np.where(np.abs(momentum) < 2.0**100, momentum, np.float32(-1.0))
     factor = to_float32(factor)
 
-    def before() -> object:
-        return None if first else split_tiles(momentum)
+    def step(apply, *executor):
+        arrays = np.empty_like(parameter), gradient.copy()
+        before = tiles(parameter), tiles(None if first else momentum)
+        apply(*before, tuple(map(ArrayBuffer, arrays)), factor, rates, *executor)
+        return [array.tobytes() for array in arrays]
 
-    plain = tensor_numpy.outer_step_tiles(split_tiles(parameter), before(), gradient, factor, rates)
-    compiled = np.empty_like(parameter), gradient.copy()
-    places = ArrayBuffer(compiled[0]), ArrayBuffer(compiled[1])
-    tensor_compiled.apply_outer_step(
-        split_tiles(parameter), before(), places, factor, rates, TileExecutor()
-    )
-
-    assert [flat.tobytes() for flat in compiled] == [flat.tobytes() for flat in plain]
+    expected = step(tensor_numpy.apply_outer_step)
+    assert step(tensor_compiled.apply_outer_step, TileExecutor()) == expected
 
 
 @pytest.mark.parametrize("codec", ["fp32", "bf16"])
 @pytest.mark.parametrize("at", [0, 1023, BLOCK_ELEMENTS + 5, 2 * BLOCK_ELEMENTS + 76])
 @pytest.mark.parametrize("value", [np.nan, np.inf, -np.inf])
-def test_what_is_not_finite_shows_in_its_sum_of_squares(codec: str, at: int, value: float) -> None:
+def test_a_non_finite_element_shows_in_the_sum_of_squares(codec, at, value):
     size = 2 * BLOCK_ELEMENTS + 77
     deltas = [np.ones(size, np.float32), np.ones(size, np.float32)]
     deltas[1][at] = value
     plan = MergePlan((1.0, 1.0), (1.0, 1.0), None, (1.0, 1.0), (1.0, 1.0), None)
 
-    streams = [split_tiles(coded(delta, codec)[0]) for delta in deltas]
-    total, _ = tensor_compiled.sum_deltas(
-        streams, plan, ArrayBuffer(np.empty(size, np.float32)), TileExecutor()
-    )
+    _, total, _ = sum_with(TileExecutor(), deltas, codec, plan)
 
     assert total.delta_squares[0] == size and not np.isfinite(total.delta_squares[1])
 
 
 @pytest.mark.parametrize("at", [0, 15, 16, 31, 32, 38])
 @pytest.mark.parametrize("value", [np.nan, np.inf, -np.inf])
-def test_a_parameter_that_is_not_finite_after_a_step_is_told(at: int, value: float) -> None:
+def test_a_step_reports_a_non_finite_parameter(at, value):
     momentum, gradient, stepped = np.ones((3, 39), np.float32)  # two vectors of lanes, and a rest
     parameter = np.ones(39, np.float32)
     rates = (to_float32(0.7), to_float32(0.9))
@@ -179,24 +144,19 @@ def test_a_parameter_that_is_not_finite_after_a_step_is_told(at: int, value: flo
 
 
 @pytest.mark.long
-def test_a_cpu_without_wide_vectors_gives_the_same_bits(tmp_path: Path) -> None:
-    plain = {
-        "NUMBA_CPU_NAME": "generic",
-        "NUMBA_CPU_FEATURES": "",
-        "NUMBA_CACHE_DIR": str(tmp_path),
-    }
+def test_a_cpu_without_wide_vectors_gives_the_same_bits(tmp_path):
+    generic_cpu = {"NUMBA_CPU_NAME": "generic", "NUMBA_CPU_FEATURES": ""}
+    env = {**os.environ, **generic_cpu, "NUMBA_CACHE_DIR": str(tmp_path)}
     program = "from decodiloco.merge import compiled, self_test; print(self_test.self_test().hex())"
 
-    done = subprocess.run(
-        [sys.executable, "-c", program], env=os.environ | plain, capture_output=True, text=True
-    )
+    done = subprocess.run([sys.executable, "-c", program], env=env, capture_output=True, text=True)
 
     assert done.stdout.strip() == EXPECTED_DIGEST, done.stderr
 
 
-def test_each_pair_of_a_block_meets_where_the_definition_says() -> None:
-    # One number so much longer than the rest that each sum it is in is rounded: who meets whom,
-    # and when, then shows in the last bits. Sums of like numbers are exact, and would show nothing.
+def test_a_block_is_summed_in_the_order_of_the_definition():
+    # One value per block is so large that every addition to it rounds, which makes the order of
+    # additions visible in the last bits. Sums of similar values would be exact.
     draw = np.random.default_rng(5)
     size = 64 * BLOCK_ELEMENTS
     delta = np.ldexp(draw.random(size) + 0.5, draw.integers(-30, -23, size)).astype(np.float32)
@@ -204,14 +164,6 @@ def test_each_pair_of_a_block_meets_where_the_definition_says() -> None:
         delta[block * BLOCK_ELEMENTS + block % 16 * (BLOCK_ELEMENTS // 16) + 13 * block] = 1.0
     plan = MergePlan((1.0,), (1.0,), None, (1.0,), (1.0,), None)
 
-    plain = [
-        tensor_numpy.sum_deltas([split_tiles(part)], plan, BLOCK_ELEMENTS)[0].sums.delta_squares
-        for part in np.split(delta, 64)
-    ]
-    out = ArrayBuffer(np.empty(BLOCK_ELEMENTS, np.float32))
-    compiled = [
-        tensor_compiled.sum_deltas([split_tiles(part)], plan, out, TileExecutor())[0].delta_squares
-        for part in np.split(delta, 64)
-    ]
-
-    assert compiled == plain
+    for block in np.split(delta, 64):
+        expected = sum_with(None, [block], "fp32", plan)
+        assert bits(*sum_with(TileExecutor(), [block], "fp32", plan)) == bits(*expected)

@@ -1,4 +1,4 @@
-"""Lies about bytes and words, and the reason that the syncer gives for each."""
+"""Invalid deltas and offers, keyed by a prefix of the reason that the syncer records."""
 
 from __future__ import annotations
 
@@ -8,11 +8,15 @@ from typing import Any
 import numpy as np
 from blake3 import blake3
 
-from decodiloco.store.header import BlobHeader, lay_out, parse_header, render_header
+from decodiloco.store.header import parse_header, render_header
 from decodiloco.store.tensors import PreparedBlob, encode_tensors
 from streams.manifest import Manifest
 from tests.support.builders import adopted
 from tests.support.hostile_learner import HostileLearner
+
+
+def valid_delta(liar: HostileLearner) -> PreparedBlob:
+    return liar.encoded(liar.arrays(liar.fragment))
 
 
 def not_a_number(liar: HostileLearner) -> PreparedBlob:
@@ -35,8 +39,8 @@ def other_tensors(liar: HostileLearner) -> PreparedBlob:
     return liar.encoded({f"{name}x": a for name, a in liar.arrays(liar.fragment).items()})
 
 
-def unspeakable_tensors(liar: HostileLearner) -> PreparedBlob:
-    """A name that is no text: it once killed every syncer that merged it."""
+def unencodable_names(liar: HostileLearner) -> PreparedBlob:
+    """Tensor names that cannot be encoded as UTF-8 must not crash the syncer."""
     return liar.encoded({f"{n}\ud800\U0001f4a3": a for n, a in liar.arrays(liar.fragment).items()})
 
 
@@ -46,45 +50,35 @@ def other_dtype(liar: HostileLearner) -> PreparedBlob:
 
 
 def other_digest(liar: HostileLearner) -> PreparedBlob:
-    delta = liar.encoded(liar.arrays(liar.fragment))
+    delta = valid_delta(liar)
     return replace(delta, manifest=delta.manifest.model_copy(update={"digest": b"\7" * 32}))
 
 
 def broken_chunk(liar: HostileLearner) -> PreparedBlob:
-    delta = liar.encoded(liar.arrays(liar.fragment))
+    delta = valid_delta(liar)
     last = bytearray(delta.parts[-1])
     last[-1] ^= 1
     return replace(delta, parts=(*delta.parts[:-1], bytes(last)))
 
 
-def cut_off(liar: HostileLearner) -> PreparedBlob:
-    delta = liar.encoded(liar.arrays(liar.fragment))
+def truncated(liar: HostileLearner) -> PreparedBlob:
+    delta = valid_delta(liar)
     return replace(delta, parts=(*delta.parts[:-1], bytes(delta.parts[-1])[:-8]))
 
 
-def lying_header(liar: HostileLearner) -> PreparedBlob:
-    return with_squares(liar.encoded(liar.arrays(liar.fragment)), 0.5)
-
-
-def negative_squares(liar: HostileLearner) -> PreparedBlob:
-    return with_squares(liar.encoded(liar.arrays(liar.fragment)), -1.0)
-
-
 def with_squares(delta: PreparedBlob, factor: float) -> PreparedBlob:
-    """The same bytes under a header with other sums of squares."""
+    """The same payload, with the header's sums of squares multiplied by `factor`."""
     header = parse_header(bytes(delta.parts[0]), "a delta")
-    assert header.squares is not None
-    entries = lay_out([(e.name, e.dtype, e.shape) for e in header.entries])
-    start = render_header(
-        BlobHeader(entries, header.chunks, tuple(factor * s for s in header.squares))
-    )
+    return with_header(delta, squares=tuple(factor * value for value in header.squares))
+
+
+def with_header(delta: PreparedBlob, **changes: Any) -> PreparedBlob:
+    """The same payload under a changed header, with a manifest that matches it."""
+    header = replace(parse_header(bytes(delta.parts[0]), "a delta"), **changes)
+    start = render_header(header)
     size_bytes = len(start) + header.payload_bytes
     manifest = Manifest(bytes=size_bytes, digest=blake3(start).digest(), codec=delta.manifest.codec)
     return PreparedBlob((start, *delta.parts[1:]), manifest)
-
-
-def beyond_bounds(liar: HostileLearner) -> PreparedBlob:
-    return liar.encoded(liar.arrays(liar.fragment, scale=1e30))
 
 
 LEFT_OUT = {
@@ -92,14 +86,14 @@ LEFT_OUT = {
     "not finite:": infinite,
     "wrong shape": other_shape,
     "wrong tensors": other_tensors,
-    "wrong tensors:": unspeakable_tensors,
+    "wrong tensors:": unencodable_names,
     "corrupt: blob tiny": other_digest,
     "corrupt:": other_dtype,
     "corrupt: ": broken_chunk,
-    "corrupt": cut_off,
-    "lying header": lying_header,
-    "norm out of bounds": negative_squares,
-    "norm out of bounds:": beyond_bounds,
+    "corrupt": truncated,
+    "lying header": lambda liar: with_squares(valid_delta(liar), 0.5),
+    "norm out of bounds": lambda liar: with_squares(valid_delta(liar), -1.0),
+    "norm out of bounds:": lambda liar: liar.encoded(liar.arrays(liar.fragment, scale=1e30)),
 }
 
 REFUSED: dict[str, dict[str, Any]] = {

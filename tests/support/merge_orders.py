@@ -1,7 +1,6 @@
 """Merge orders for tests: a fragment of three tensors and learners' deltas, in a memory store.
 
-`FragmentBench("name").order(a=delta, b=delta)` stores what the order names. Deltas and
-parameters come from a counter, never from a random source.
+`FragmentBench("name").order({"a": delta})` stores the blobs of the order. Values are deterministic.
 """
 
 from __future__ import annotations
@@ -20,11 +19,14 @@ from decodiloco.merge.fragment import (
     MergedFragment,
     MergeOrder,
     MergeSettings,
+    merge_fragment,
 )
-from decodiloco.store.blobs import BlobStore
+from decodiloco.merge.report import Report, decode_report
+from decodiloco.store.blobs import BlobStore, Part
 from decodiloco.store.keys import delta_key, global_key
 from decodiloco.store.open_store import open_store
 from decodiloco.store.tensors import PreparedBlob, encode_tensors
+from streams.manifest import Manifest
 
 Arrays = dict[str, npt.NDArray[np.float32]]
 
@@ -42,9 +44,7 @@ SETTINGS = MergeSettings(
 
 
 def tensor(name: str, shape: tuple[int, ...], rule: str = "radial") -> LayoutTensor:
-    return LayoutTensor.model_validate(
-        {"name": name, "shape": shape, "dtype": "float32", "fragment": 0, "rule": rule}
-    )
+    return LayoutTensor(name=name, shape=shape, dtype="float32", fragment=0, rule=rule)
 
 
 TENSORS = (
@@ -57,9 +57,8 @@ TENSORS = (
 def numbers(elements: int, seed: int, size: float = 1.0) -> npt.NDArray[np.float32]:
     """Values of both signs up to `size`, from integers, the same on any machine."""
     index = np.arange(elements, dtype=np.uint64) + np.uint64(seed * 1_000_003)
-    bits = (index * np.uint64(6364136223846793005) + np.uint64(1442695040888963407)) >> (
-        np.uint64(40)
-    )
+    mixed = index * np.uint64(6364136223846793005) + np.uint64(1442695040888963407)
+    bits = mixed >> np.uint64(40)
     values = (bits.astype(np.float64) / 2.0**23 - 1.0) * size
     return values.astype(np.float32)
 
@@ -67,13 +66,13 @@ def numbers(elements: int, seed: int, size: float = 1.0) -> npt.NDArray[np.float
 def filled(seed: int, size: float = 1.0, tensors: tuple[LayoutTensor, ...] = TENSORS) -> Arrays:
     """A value for each tensor of the fragment."""
     return {
-        one.name: numbers(one.elements, 31 * seed + place, size).reshape(one.shape)
-        for place, one in enumerate(tensors)
+        spec.name: numbers(spec.elements, 31 * seed + index, size).reshape(spec.shape)
+        for index, spec in enumerate(tensors)
     }
 
 
 class FragmentBench:
-    """A memory store of its own, and orders whose blobs are in it."""
+    """Builds merge orders and keeps their blobs in a memory store."""
 
     def __init__(self, name: str, tensors: tuple[LayoutTensor, ...] = TENSORS) -> None:
         self.store: BlobStore = open_store(f"memory://{name}")
@@ -96,8 +95,8 @@ class FragmentBench:
         parameters = encode_tensors(filled(99, tensors=self.tensors), "fp32")
         self.store.put(global_key(RUN, 0, 0, parameters.manifest), parameters.parts)
         contributions = tuple(
-            self.offer(learner, 11 + place, deltas[learner])
-            for place, learner in enumerate(sorted(deltas))
+            self.offer(learner, 11 + index, deltas[learner])
+            for index, learner in enumerate(sorted(deltas))
         )
         return MergeOrder(
             run=RUN,
@@ -114,6 +113,12 @@ class FragmentBench:
             settings=replace(SETTINGS, **settings),
         )
 
+    def merge(self, order: MergeOrder, store: Any = None, **options: Any) -> MergedFragment:
+        """Run a merge that must not be abandoned."""
+        merged = merge_fragment(order, store or self.store, **options)
+        assert isinstance(merged, MergedFragment), merged
+        return merged
+
     def following(
         self, order: MergeOrder, merged: MergedFragment, deltas: Mapping[str, Arrays]
     ) -> MergeOrder:
@@ -125,8 +130,8 @@ class FragmentBench:
             round=order.round + 1,
             version=order.version + 1,
             contributions=tuple(
-                self.offer(learner, 1011 + place + 100 * order.version, deltas[learner])
-                for place, learner in enumerate(sorted(deltas))
+                self.offer(learner, 1011 + index + 100 * order.version, deltas[learner])
+                for index, learner in enumerate(sorted(deltas))
             ),
             parameters=merged.parameters.manifest,
             momentum=merged.momentum.manifest,
@@ -136,43 +141,33 @@ class FragmentBench:
 
 
 class FlakyStore:
-    """A store whose reads fail as told: `trouble(key, attempt)` is raised if it is not None."""
+    """Wraps a store; a read raises `trouble(key, attempt)` unless that is None."""
 
     def __init__(self, store: BlobStore, trouble: Callable[[str, int], Exception | None]) -> None:
-        self.url = store.url
         self.reads: list[str] = []
         self._store = store
         self._trouble = trouble
 
-    def read(
-        self, key: str, start: int, stop: int, bypass_cache: bool = False
-    ) -> bytes | memoryview:
+    def read(self, key: str, start: int, stop: int, bypass_cache: bool = False) -> Part:
         self.reads.append(key)
         error = self._trouble(key, self.reads.count(key))
         if error is not None:
             raise error
         return self._store.read(key, start, stop, bypass_cache)
 
-    def put(self, key: str, parts: Any) -> None:
-        self._store.put(key, parts)
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._store, name)
 
-    def size(self, key: str) -> int | None:
-        return self._store.size(key)
 
-    def keys(self, prefix: str) -> list[str]:
-        return self._store.keys(prefix)
+def manifest_of(payload: bytes) -> Manifest:
+    return Manifest(bytes=len(payload), digest=blake3(payload).digest(), codec="msgpack")
 
-    def delete(self, key: str) -> None:
-        self._store.delete(key)
 
-    def close(self) -> None:
-        self._store.close()
+def report_of(merged: MergedFragment) -> Report:
+    return decode_report(bytes(merged.report.parts[0]))
 
 
 def digests(merged: MergedFragment) -> dict[str, str]:
     """blake3 of all bytes of each blob of a merge."""
     blobs = {"parameters": merged.parameters, "momentum": merged.momentum, "report": merged.report}
-    return {
-        name: blake3(b"".join(bytes(part) for part in blob.parts)).hexdigest()
-        for name, blob in blobs.items()
-    }
+    return {name: blake3(b"".join(blob.parts)).hexdigest() for name, blob in blobs.items()}

@@ -1,17 +1,14 @@
-"""The archive of a tape: cut into segments, continued after any death, checked end to end."""
-
-from __future__ import annotations
+"""The archive of a tape: segments, verification, and an archiver that resumes after a crash."""
 
 import asyncio
-from collections.abc import Sequence
-from pathlib import Path
+import socket
 
 import pytest
 from blake3 import blake3
 from hypothesis import given
 from hypothesis import strategies as st
 
-from decodiloco.archive import archiver as room
+from decodiloco.archive import archiver
 from decodiloco.archive.archiver import archive
 from decodiloco.archive.segments import (
     encode_archive_segment,
@@ -21,14 +18,12 @@ from decodiloco.archive.segments import (
     read_segment,
 )
 from decodiloco.errors import StoreUnreachable
-from decodiloco.store.blobs import BlobStore, Part
 from decodiloco.store.memory import MemoryStore
 from decodiloco.store.open_store import open_store
 from replay.errors import PlaceSilent, PlaceUnknown
 from replay.tape.source import find_source, open_tape
 from streams.chain import Chain
 from streams.codec import encode_envelope
-from streams.envelope import Envelope
 from streams.errors import ChainBroken, SegmentCorrupt
 from streams.events import RunClosed
 from streams.memory import MemoryTape
@@ -38,39 +33,67 @@ from tests.support.process_cluster import until
 
 TAPE = tape_of([opened(), *(round_opened(round=number) for number in range(29))])
 OTHER = tape_of([opened(), *(round_opened(round=number + 1) for number in range(29))])
-NOW = 0.0
 
 
-def end(tape: Sequence[Envelope], position: int) -> Chain:
+@pytest.fixture
+def store(monkeypatch):
+    """An empty store; also shortens the archiver's waits."""
+    monkeypatch.setattr(archiver, "ARCHIVE_POLL_SECONDS", 0.01)
+    monkeypatch.setattr(archiver, "ARCHIVE_COMPLETE_SECONDS", 0.05)
+    return MemoryStore("archive")
+
+
+@pytest.fixture
+def offline_store(tmp_path):
+    """The store of a run folder in `tmp_path` whose NATS port refuses connections."""
+    store = open_store((tmp_path / "store").as_uri())
+    with socket.socket() as reserved:
+        reserved.bind(("127.0.0.1", 0))
+        here = f'nats = "nats://127.0.0.1:{reserved.getsockname()[1]}"\nstore = "{store.url}"\n'
+        (tmp_path / "run.toml").write_text(f'[run]\nname = "{RUN}"\n[here]\n{here}')
+        yield store
+
+
+def end(tape, position):
     """The chain of a tape as far as a position."""
     return Chain(RUN, position, tape[position - 1].digest) if position else Chain(RUN)
 
 
-def put(store: BlobStore, tape: Sequence[Envelope], first: int, last: int) -> str:
-    """Archives a stretch of a tape; the key of its segment."""
+def put(store, tape, first, last):
+    """Archive a range of positions and return the segment's key."""
     key, payload = encode_archive_segment(end(tape, first - 1), list(tape[first - 1 : last]))
     store.put(key, [payload])
     return key
 
 
-async def filled(tape: Sequence[Envelope]) -> MemoryTape:
-    held = MemoryTape(RUN)
-    await held.append(list(tape))
-    return held
+async def tape_with(tape):
+    memory_tape = MemoryTape(RUN)
+    for start in range(0, len(tape), 200):
+        await memory_tape.append(tape[start : start + 200])
+    return memory_tape
 
 
-def digests(records: Sequence[Envelope]) -> list[bytes]:
+def archive_once(records, store):
+    async def run():
+        return await archive(await tape_with(records), store, asyncio.Event(), 0.0, once=True)
+
+    return asyncio.run(run())
+
+
+def digests(records):
     return [record.digest for record in records]
 
 
-def test_a_segment_comes_back_as_it_was_cut() -> None:
-    segment = decode_segment(encode_segment(end(TAPE, 4), TAPE[4:9]), "x")
+def test_a_segment_round_trips_with_the_bytes_of_the_tape():
+    payload = encode_segment(end(TAPE, 4), TAPE[4:9])
+    segment = decode_segment(payload, "x")
 
+    assert all(encode_envelope(record) in payload for record in TAPE[4:9])
     assert (segment.before, segment.first, segment.last) == (end(TAPE, 4), 5, 9)
     assert digests(segment.records) == digests(TAPE[4:9])
 
 
-def test_records_that_do_not_follow_are_no_segment() -> None:
+def test_records_that_break_the_chain_are_refused():
     with pytest.raises(ChainBroken, match="position 5"):
         encode_segment(end(OTHER, 4), TAPE[4:9])
     with pytest.raises(ChainBroken, match="position 6"):
@@ -78,54 +101,45 @@ def test_records_that_do_not_follow_are_no_segment() -> None:
 
 
 @given(st.data())
-def test_any_byte_of_a_segment_that_is_changed_cut_or_added_is_noticed(data: st.DataObject) -> None:
+def test_any_byte_of_a_segment_that_is_changed_cut_or_added_is_noticed(data):
     whole = encode_segment(end(TAPE, 4), TAPE[4:7])
-    place = data.draw(st.integers(0, len(whole) - 1))
+    offset = data.draw(st.integers(0, len(whole) - 1))
     how = data.draw(st.sampled_from(["flip", "cut", "add"]))
     if how == "flip":
         bad = bytearray(whole)
-        bad[place] ^= 1 << data.draw(st.integers(0, 7))
+        bad[offset] ^= 1 << data.draw(st.integers(0, 7))
         changed = bytes(bad)
     else:
-        changed = whole[:place] if how == "cut" else whole[:place] + b"\0" + whole[place:]
+        changed = whole[:offset] if how == "cut" else whole[:offset] + b"\0" + whole[offset:]
 
     with pytest.raises(SegmentCorrupt, match="segment x"):
         decode_segment(changed, "x")
 
 
 @given(st.binary(max_size=400))
-def test_any_bytes_at_all_are_a_segment_or_a_typed_error(payload: bytes) -> None:
+def test_any_bytes_at_all_are_a_segment_or_a_typed_error(payload):
     whole = encode_segment(end(TAPE, 0), TAPE[:1])
     for bad in (payload, whole[:60] + payload):
         with pytest.raises(SegmentCorrupt):
             decode_segment(bad, "x")
 
 
-def test_what_was_archived_comes_back_whole_and_ends_where_the_tape_did() -> None:
-    store = MemoryStore("archive")
-    for first, last in ((1, 7), (8, 8), (9, 30)):
+@pytest.mark.parametrize(
+    "ranges", [((1, 7), (8, 8), (9, 30)), ((1, 10), (1, 12), (5, 20), (13, 15), (21, 30))]
+)
+def test_adjacent_or_overlapping_segments_read_back_as_the_tape(store, ranges):
+    for first, last in ranges:
         put(store, TAPE, first, last)
 
     assert digests(list(read_archive(store, RUN))) == digests(TAPE)
     assert find_archive_end(store, RUN) == end(TAPE, 30)
 
 
-def test_an_empty_archive_holds_nothing() -> None:
-    store = MemoryStore("empty")
-
+def test_an_empty_archive_holds_nothing(store):
     assert (list(read_archive(store, RUN)), find_archive_end(store, RUN)) == ([], Chain(RUN))
 
 
-def test_segments_that_overlap_and_agree_are_no_fault() -> None:
-    store = MemoryStore("twins")
-    for first, last in ((1, 10), (1, 12), (5, 20), (13, 15), (21, 30)):
-        put(store, TAPE, first, last)
-
-    assert digests(list(read_archive(store, RUN))) == digests(TAPE)
-
-
-def test_a_gap_is_named() -> None:
-    store = MemoryStore("gap")
+def test_a_gap_is_named(store):
     put(store, TAPE, 1, 10)
     key = put(store, TAPE, 14, 30)
 
@@ -134,8 +148,7 @@ def test_a_gap_is_named() -> None:
 
 
 @pytest.mark.parametrize(("first", "position"), [(11, 10), (9, 8), (2, 2)])
-def test_a_fork_is_named(first: int, position: int) -> None:
-    store = MemoryStore("fork")
+def test_a_fork_is_named(store, first, position):
     put(store, TAPE, 1, 10)
     key = put(store, OTHER, first, 12)
 
@@ -143,8 +156,7 @@ def test_a_fork_is_named(first: int, position: int) -> None:
         list(read_archive(store, RUN))
 
 
-def test_an_altered_segment_is_named_also_when_its_seal_was_made_anew() -> None:
-    store = MemoryStore("altered")
+def test_an_altered_segment_is_detected_even_with_a_valid_seal(store):
     key = put(store, TAPE, 1, 10)
     other = encode_segment(end(OTHER, 0), OTHER[:10])
     blobs = MemoryStore("altered-too")
@@ -154,8 +166,7 @@ def test_an_altered_segment_is_named_also_when_its_seal_was_made_anew() -> None:
         list(read_archive(blobs, RUN))
 
 
-def test_a_segment_under_another_position_or_run_is_refused() -> None:
-    store = MemoryStore("moved")
+def test_a_segment_under_another_position_or_run_is_refused(store):
     payload = encode_segment(end(TAPE, 10), TAPE[10:20])
     mark = blake3(payload).hexdigest()[:16]
     store.put(f"{RUN}/archive/1-{mark}", [payload])
@@ -165,135 +176,99 @@ def test_a_segment_under_another_position_or_run_is_refused() -> None:
 
 
 @pytest.mark.parametrize("name", ["x", "01-0123456789abcdef", "5-0123", "notes/5-0123456789abcdef"])
-def test_a_stranger_in_the_archive_is_named(name: str) -> None:
-    store = MemoryStore("stranger")
+def test_an_invalid_key_in_the_archive_is_reported(store, name):
     store.put(f"{RUN}/archive/{name}", [b"?"])
 
     with pytest.raises(SegmentCorrupt, match=name):
         list_segments(store, RUN)
 
 
-def test_an_archiver_goes_on_where_the_archive_ends() -> None:
-    async def story() -> None:
-        store, tape = MemoryStore("goes-on"), await filled(TAPE[:12])
-        first = await archive(tape, store, asyncio.Event(), NOW, once=True)
-        again = await archive(tape, store, asyncio.Event(), NOW, once=True)
-        await tape.append(list(TAPE[12:]))
-        last = await archive(tape, store, asyncio.Event(), NOW, once=True)
+def test_an_archiver_resumes_at_the_end_of_the_archive(store):
+    results = [archive_once(TAPE[:last], store) for last in (12, 12, 30)]
 
-        assert [one.position for one in (first, again, last)] == [12, 12, 30]
-        assert [one.event_count for one in (first, again, last)] == [12, 0, 18]
-        assert [named.first_position for named in list_segments(store, RUN)] == [1, 13]
-        assert digests(list(read_archive(store, RUN))) == digests(TAPE)
-
-    asyncio.run(story())
+    assert [result.position for result in results] == [12, 12, 30]
+    assert [result.event_count for result in results] == [12, 0, 18]
+    assert [name.first_position for name in list_segments(store, RUN)] == [1, 13]
+    assert digests(read_archive(store, RUN)) == digests(TAPE)
 
 
-def test_a_long_tape_is_cut_by_facts() -> None:
-    async def story() -> None:
-        count = RECORDS_MAX + 5
-        long = tape_of([opened(), *(round_opened(round=number) for number in range(count - 1))])
-        store, tape = MemoryStore("long"), MemoryTape(RUN)
-        for start in range(0, count, 200):
-            await tape.append(long[start : start + 200])
+def test_a_long_tape_is_split_into_segments(store):
+    tape = tape_of([opened(), *(round_opened(round=number) for number in range(RECORDS_MAX + 4))])
 
-        told = await archive(tape, store, asyncio.Event(), NOW, once=True)
+    result = archive_once(tape, store)
 
-        assert (told.event_count, told.segment_count) == (count, 2)
-        assert [named.first_position for named in list_segments(store, RUN)] == [1, RECORDS_MAX + 1]
-
-    asyncio.run(story())
+    assert (result.event_count, result.segment_count) == (len(tape), 2)
+    assert [name.first_position for name in list_segments(store, RUN)] == [1, RECORDS_MAX + 1]
 
 
-class Losing(MemoryStore):
-    """A store that keeps what it is given and says that it does not answer, once."""
+class LostReplyStore(MemoryStore):
+    """A store whose first put succeeds but reports a timeout."""
 
     lost = False
 
-    def put(self, key: str, parts: Sequence[Part]) -> None:
+    def put(self, key, parts):
         super().put(key, parts)
         if not self.lost:
             self.lost = True
             raise StoreUnreachable("no answer in time")
 
 
-def test_a_put_whose_answer_is_lost_leaves_no_second_segment(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    monkeypatch.setattr(room, "ARCHIVE_POLL_SECONDS", 0.01)
+def test_a_put_whose_answer_is_lost_leaves_no_second_segment(monkeypatch):
+    monkeypatch.setattr(archiver, "ARCHIVE_POLL_SECONDS", 0.01)
 
-    async def story() -> None:
-        store, tape, stop = Losing("losing"), await filled(TAPE[:12]), asyncio.Event()
-        archiving = asyncio.create_task(archive(tape, store, stop, NOW))
+    async def scenario():
+        store, tape, stop = LostReplyStore("losing"), await tape_with(TAPE[:12]), asyncio.Event()
+        archiving = asyncio.create_task(archive(tape, store, stop, 0.0))
         async with asyncio.timeout(20):
             await until(lambda: store.lost, "the first answer is lost")
             await tape.append(list(TAPE[12:]))
             stop.set()
-            told = await archiving
+            result = await archiving
 
-        assert told.position == 30
-        assert [named.first_position for named in list_segments(store, RUN)] == [1, 13]
+        assert result.position == 30
+        assert [name.first_position for name in list_segments(store, RUN)] == [1, 13]
 
-    asyncio.run(story())
+    asyncio.run(scenario())
 
 
-def test_a_slow_run_is_archived_too_and_a_closed_one_ends_it(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    monkeypatch.setattr(room, "ARCHIVE_POLL_SECONDS", 0.01)
-    monkeypatch.setattr(room, "ARCHIVE_COMPLETE_SECONDS", 0.05)
-
-    async def story() -> None:
-        store = MemoryStore("slow")
+def test_the_archiver_flushes_by_age_and_exits_when_the_run_closes(store):
+    async def scenario():
         whole = tape_of([opened(), round_opened(), closed()])
-        tape = await filled(whole[:1])
+        tape = await tape_with(whole[:1])
         archiving = asyncio.create_task(archive(tape, store, asyncio.Event(), 0.02))
         async with asyncio.timeout(20):
-            await until(lambda: find_archive_end(store, RUN).position > 0, "a fact is archived")
+            await until(lambda: find_archive_end(store, RUN).position > 0, "an event is archived")
             await tape.append(whole[1:])
-            told = await archiving
+            result = await archiving
 
         assert isinstance(whole[-1].event, RunClosed)
-        assert told.position == 3
+        assert result.position == 3
 
-    asyncio.run(story())
-
-
-def test_an_archive_of_another_tape_is_not_gone_on_with() -> None:
-    async def story() -> None:
-        store = MemoryStore("another")
-        put(store, OTHER, 1, 10)
-        for tape, what in ((TAPE, "made again or altered"), (OTHER[:9], "lost acknowledged")):
-            with pytest.raises(ChainBroken, match=f"position 10.*{what}"):
-                await archive(await filled(tape), store, asyncio.Event(), NOW, once=True)
-        assert len(list_segments(store, RUN)) == 1
-
-    asyncio.run(story())
+    asyncio.run(scenario())
 
 
-def test_an_archive_is_a_place_that_replay_reads(tmp_path: Path) -> None:
-    store = open_store((tmp_path / "store").as_uri())
-    put(store, TAPE, 1, 12), put(store, TAPE, 13, 30)
-    here = f'nats = "nats://127.0.0.1:1"\nstore = "{store.url}"\n'
-    (tmp_path / "run.toml").write_text(f'[run]\nname = "{RUN}"\n[here]\n{here}')
+def test_the_archive_of_another_tape_is_not_continued(store):
+    put(store, OTHER, 1, 10)
+    for tape, message in ((TAPE, "recreated or altered"), (OTHER[:9], "lost acknowledged")):
+        with pytest.raises(ChainBroken, match=f"position 10.*{message}"):
+            archive_once(tape, store)
+    assert len(list_segments(store, RUN)) == 1
 
-    for place in (f"{store.url}/{RUN}", tmp_path, tmp_path / "run.toml"):
-        assert digests(list(open_tape(place))) == digests(TAPE)
-    assert "no server answers" in find_source(tmp_path).note
-    assert find_source(tmp_path).note.endswith(f"reading its archive in {store.url}")
+
+@pytest.mark.long
+def test_replay_falls_back_to_the_archive(offline_store, tmp_path):
+    put(offline_store, TAPE, 1, 12), put(offline_store, TAPE, 13, 30)
+
+    for source in (f"{offline_store.url}/{RUN}", tmp_path, tmp_path / "run.toml"):
+        assert digests(open_tape(source)) == digests(TAPE)
+    note = find_source(tmp_path).note
+    assert "no server answers" in note
+    assert note.endswith(f"reading its archive in {offline_store.url}")
     with pytest.raises(PlaceUnknown, match="no archive of a run other"):
-        find_source(f"{store.url}/other")
+        find_source(f"{offline_store.url}/other")
 
 
-def test_a_run_that_is_nowhere_says_where_it_was_looked_for(tmp_path: Path) -> None:
-    here = f'nats = "nats://127.0.0.1:1"\nstore = "{tmp_path.as_uri()}/store"\n'
-    (tmp_path / "run.toml").write_text(f'[run]\nname = "{RUN}"\n[here]\n{here}')
-
+@pytest.mark.long
+def test_a_missing_run_lists_every_source_tried(offline_store, tmp_path):
     with pytest.raises(PlaceSilent, match=r"no server answers .* no .*run.tape either, and no arc"):
         find_source(tmp_path)
-
-
-def test_the_bytes_of_a_fact_in_the_archive_are_those_of_the_tape() -> None:
-    payload = encode_segment(end(TAPE, 0), TAPE[:3])
-
-    assert all(encode_envelope(record) in payload for record in TAPE[:3])

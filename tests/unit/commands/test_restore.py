@@ -1,6 +1,4 @@
-"""An archive looked through before anything is restored from it."""
-
-from __future__ import annotations
+"""The checks of an archive before a restore."""
 
 import asyncio
 from dataclasses import replace
@@ -9,65 +7,63 @@ import pytest
 
 import decodiloco
 from decodiloco.archive.archiver import archive
-from decodiloco.archive.restore import ArchiveSummary, check_archive
-from decodiloco.backends import Backends
+from decodiloco.archive.restore import check_archive
 from decodiloco.errors import BlobMissing
 from decodiloco.store.keys import blobs_named_by
 from decodiloco.training.gpt import build_gpt
 from streams.chain import Chain
 from streams.codec import make_envelope
 from streams.errors import StreamMissing
-from streams.events import Event, FragmentMerged
 from streams.memory import MemoryTape
 from tests.support.builders import merged, took_over
-from tests.support.scripted_run import ScriptedRun, config_of, memory_backends, open_scripted_run
+from tests.support.scripted_run import config_of, memory_backends, open_scripted_run
 
 
-async def archived(story: ScriptedRun, *events: Event) -> None:
-    """These facts go onto the tape, and it into the archive."""
-    places = story.places
-    (first,) = await places.tape.read(0, 1)
-    chain = Chain(first.event.run, 1, first.digest)  # type: ignore[union-attr]
+async def append_and_archive(backends, *events):
+    """Append events to the tape and archive it."""
+    (first,) = await backends.tape.read(0, 1)
+    chain = Chain(first.event.run, 1, first.digest)
     for event in events:
         record = make_envelope(chain.position + 1, chain.tip, 1, "s", None, 0.0, event)
-        await places.tape.append([record])
+        await backends.tape.append([record])
         chain = chain.extend(record)
-    await archive(places.tape, places.store, asyncio.Event(), 0.0, once=True)
+    await archive(backends.tape, backends.store, asyncio.Event(), 0.0, once=True)
 
 
-def store_blobs(places: Backends, event: FragmentMerged) -> None:
-    for key, manifest in blobs_named_by(places.tape.run, event):
-        places.store.put(key, [bytes(manifest.bytes)])
+def store_blobs(backends, event):
+    for key, manifest in blobs_named_by(backends.tape.run, event):
+        backends.store.put(key, [bytes(manifest.bytes)])
 
 
-def looked_through(name: str, *stored: int) -> ArchiveSummary:
-    """An archive of two merges of one fragment, of which these versions' bytes are there."""
+def check_two_merges(name, *stored):
+    """Check an archive of two merges, where only the `stored` versions have their blobs."""
+    config, backends = config_of(name), memory_backends(name)
     merges = [merged(round=number, fragment=0, version=number) for number in (1, 2)]
 
-    async def story() -> ArchiveSummary:
-        run = await open_scripted_run(config_of(name), memory_backends(name))
+    async def scenario():
+        await open_scripted_run(config, backends)
         for event in merges:
             if event.version in stored:
-                store_blobs(run.places, event)
-        await archived(run, took_over(), *merges)
-        return await asyncio.to_thread(check_archive, run.config, run.places.store)
+                store_blobs(backends, event)
+        await append_and_archive(backends, took_over(), *merges)
+        return await asyncio.to_thread(check_archive, config, backends.store)
 
-    return asyncio.run(story())
+    return asyncio.run(scenario())
 
 
-def test_an_archive_whose_newest_versions_are_there_can_be_gone_on_from() -> None:
-    found = looked_through("there", 2)
+def test_an_archive_with_its_newest_versions_is_accepted():
+    found = check_two_merges("there", 2)
 
     assert (found.chain.position, found.step) == (4, 3)
 
 
-def test_a_run_whose_tape_is_lost_is_not_opened_anew_beside_its_archive() -> None:
-    places = memory_backends("lost")
+def test_a_run_with_an_archive_but_no_tape_is_not_reopened():
+    backends = memory_backends("lost")
     model = {"layers": 1, "width": 8, "heads": 1, "context": 8}
     config = config_of("lost", model=model)
-    decodiloco.open_run(config, build_gpt(config.run.model), places)
-    asyncio.run(archive(places.tape, places.store, asyncio.Event(), 0.0, once=True))
-    lost = replace(places, tape=MemoryTape("lost"))
+    decodiloco.open_run(config, build_gpt(config.run.model), backends)
+    asyncio.run(archive(backends.tape, backends.store, asyncio.Event(), 0.0, once=True))
+    lost = replace(backends, tape=MemoryTape("lost"))
 
     with pytest.raises(StreamMissing, match=r"with `decodiloco restore`.* delete lost/archive/"):
         decodiloco.open_run(config, build_gpt(config.run.model), lost)
@@ -75,7 +71,9 @@ def test_a_run_whose_tape_is_lost_is_not_opened_anew_beside_its_archive() -> Non
     assert asyncio.run(lost.tape.last()) == 0
 
 
-def test_an_archive_that_ends_below_a_later_horizon_is_refused_before_a_server_is_touched() -> None:
-    told = r"ends at position 4, .* blob behind/global/f0/2-\w+ is not in memory://behind any more"
-    with pytest.raises(BlobMissing, match=told):
-        looked_through("behind", 1)
+def test_an_archive_that_ends_below_a_later_horizon_is_refused_before_a_server_is_touched():
+    message = (
+        r"ends at position 4, .* blob behind/global/f0/2-\w+ is not in memory://behind any more"
+    )
+    with pytest.raises(BlobMissing, match=message):
+        check_two_merges("behind", 1)

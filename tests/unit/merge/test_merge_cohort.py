@@ -1,36 +1,32 @@
-"""Stored deltas held against each other: who is left out, doubted, or merged, and what is told."""
-
-from __future__ import annotations
+"""A merge compares its deltas with each other, and leaves out or doubts the outliers."""
 
 from dataclasses import replace
-from typing import Any
 
 import numpy as np
 import pytest
 
 from decodiloco.config import GatesConfig
-from decodiloco.merge.fragment import AbandonedMerge, MergedFragment, MergeOrder, merge_fragment
-from decodiloco.merge.report import Report, decode_report
+from decodiloco.merge.fragment import AbandonedMerge, merge_fragment
 from decodiloco.store.tensors import encode_tensors
 from replay.invariants.outliers import find_outlier
 from streams.event_parts import LeftOut
 from tests.support.invalid_offers import with_squares
-from tests.support.merge_orders import TENSORS, Arrays, FragmentBench, digests
+from tests.support.merge_orders import TENSORS, digests, report_of
 
 
-def drawn(seed: int) -> Arrays:
-    """Numbers that have nothing to do with those of another seed."""
+def random_delta(seed):
+    """A random delta, uncorrelated with those of other seeds."""
     draw = np.random.default_rng(seed)
-    return {one.name: draw.standard_normal(one.shape, np.float32) for one in TENSORS}
+    return {entry.name: draw.standard_normal(entry.shape, np.float32) for entry in TENSORS}
 
 
-def around(seed: int) -> Arrays:
-    """A delta near one goal of all."""
-    goal, other = drawn(1), drawn(100 + seed)
+def around(seed):
+    """A delta near the direction that all honest learners share."""
+    goal, other = random_delta(1), random_delta(100 + seed)
     return {name: np.asarray(goal[name] + np.float32(0.5) * other[name]) for name in goal}
 
 
-def times(factor: float, delta: Arrays) -> Arrays:
+def times(factor, delta):
     return {name: np.asarray(np.float32(factor) * array) for name, array in delta.items()}
 
 
@@ -38,153 +34,126 @@ HONEST = {name: around(seed) for seed, name in enumerate("abcd")}
 NO_GATES = {"direction": None, "norm_extreme": None}
 
 
-def result(
-    bench: FragmentBench, order: MergeOrder, **options: Any
-) -> MergedFragment | AbandonedMerge:
-    return merge_fragment(order, bench.store, **options)
+def scaled(learner, factor):
+    """The honest deltas, with one of them multiplied by `factor`."""
+    return {**HONEST, learner: times(factor, HONEST[learner])}
 
 
-def merged(bench: FragmentBench, order: MergeOrder, **options: Any) -> MergedFragment:
-    made = result(bench, order, **options)
-    assert isinstance(made, MergedFragment), made
-    return made
+def distrust_last(order):
+    *others, last = order.contributions
+    return replace(order, contributions=(*others, replace(last, distrusted=True)))
 
 
-def report_of(made: MergedFragment) -> Report:
-    return decode_report(bytes(made.report.parts[0]))
+def reasons(merged):
+    return {entry.position: entry.reason.split(":")[0] for entry in merged.left_out}
 
 
-def reasons(made: MergedFragment | AbandonedMerge) -> dict[int, str]:
-    return {each.position: each.reason.split(":")[0] for each in made.left_out}
+def test_honest_deltas_are_merged_and_their_cosines_reported(bench):
+    merged = bench.merge(bench.order(HONEST))
+    assert (merged.contributions, merged.left_out, merged.doubted) == ((11, 12, 13, 14), (), ())
+    for entry in report_of(merged).contributors:
+        assert entry.own is not None and entry.rest is not None
+        assert 0.7 < entry.own < 0.9 and 0.7 < entry.rest < 0.9
+        assert entry.step_norm > 0
 
 
-def test_honest_deltas_are_all_merged_and_the_report_tells_how_they_agree() -> None:
-    bench = FragmentBench("cohort-honest")
-    made = merged(bench, bench.order(HONEST))
-    assert (made.contributions, made.left_out, made.doubted) == ((11, 12, 13, 14), (), ())
-    for one in report_of(made).contributors:
-        assert one.own is not None and one.rest is not None
-        assert 0.7 < one.own < 0.9 and 0.7 < one.rest < 0.9
-        assert one.step_norm > 0
-
-
-def test_a_reversed_delta_is_left_out_and_named_with_its_numbers() -> None:
-    bench = FragmentBench("cohort-flipped")
-    made = merged(bench, bench.order({**HONEST, "c": times(-1, HONEST["c"])}))
-    assert made.contributions == (11, 12, 14)
-    (out,) = made.left_out
+def test_a_reversed_delta_is_left_out_and_named_with_its_numbers(bench):
+    merged = bench.merge(bench.order(scaled("c", -1)))
+    assert merged.contributions == (11, 12, 14)
+    (out,) = merged.left_out
     assert out.position == 13
     assert out.reason == "direction: cosine -0.797 with the others, 0.799 among them"
 
 
-def test_what_is_left_out_leaves_no_trace_in_the_bytes() -> None:
-    flipped, without = FragmentBench("cohort-trace"), FragmentBench("cohort-without")
-    made = merged(flipped, flipped.order({**HONEST, "d": times(-1, HONEST["d"])}))
-    honest = {name: HONEST[name] for name in "abc"}
-    assert digests(made) == digests(merged(without, without.order(honest)))
+def test_a_left_out_delta_does_not_affect_the_bytes(bench):
+    honest = bench.order({name: HONEST[name] for name in "abc"})
+    assert digests(bench.merge(bench.order(scaled("d", -1)))) == digests(bench.merge(honest))
 
 
-def test_threads_come_to_the_same_verdict() -> None:
-    bench = FragmentBench("cohort-threads")
-    order = bench.order({**HONEST, "a": times(-1, HONEST["a"])})
-    one, more = merged(bench, order), merged(bench, order, threads=3)
-    assert digests(one) == digests(more)
-    assert one.left_out == more.left_out
+def test_threads_come_to_the_same_verdict(bench):
+    order = bench.order(scaled("a", -1))
+    serial, threaded = bench.merge(order), bench.merge(order, threads=3)
+    assert (digests(serial), serial.left_out) == (digests(threaded), threaded.left_out)
 
 
-def test_a_delta_a_thousand_times_too_long_is_left_out_for_its_norm() -> None:
-    bench = FragmentBench("cohort-long")
-    made = merged(bench, bench.order({**HONEST, "b": times(1000, HONEST["b"])}))
-    assert reasons(made) == {12: "extreme norm"}
+def test_a_delta_a_thousand_times_too_long_is_left_out_for_its_norm(bench):
+    merged = bench.merge(bench.order(scaled("b", 1000)))
+    assert reasons(merged) == {12: "extreme norm"}
 
 
-def test_one_that_is_fifty_times_too_long_is_clipped_only() -> None:
-    bench = FragmentBench("cohort-clipped")
-    made = merged(bench, bench.order({**HONEST, "b": times(50, HONEST["b"])}))
-    assert made.left_out == ()
-    assert report_of(made).tensors[0].clips[1] < 0.1
+def test_a_delta_fifty_times_too_long_is_only_clipped(bench):
+    merged = bench.merge(bench.order(scaled("b", 50)))
+    assert merged.left_out == ()
+    assert report_of(merged).tensors[0].clips[1] < 0.1
 
 
-def test_more_steps_may_make_a_longer_delta() -> None:
-    bench = FragmentBench("cohort-steps")
-    order = bench.order({**HONEST, "b": times(500, HONEST["b"])})
+def test_more_steps_may_make_a_longer_delta(bench):
+    order = bench.order(scaled("b", 500))
     long = replace(order.contributions[1], inner_steps=24 * 100)
     contributions = (order.contributions[0], long, *order.contributions[2:])
-    assert merged(bench, replace(order, contributions=contributions)).left_out == ()
+    assert bench.merge(replace(order, contributions=contributions)).left_out == ()
 
 
-def test_alone_a_full_history_tells_an_extreme_norm() -> None:
-    bench = FragmentBench("cohort-history")
+def test_a_single_extreme_norm_is_detected_from_a_full_history(bench):
     order = bench.order(HONEST)
     for count in range(8):
-        made = merged(bench, order)
-        assert len(report_of(made).step_norms) == count + 1
-        order = bench.following(order, made, HONEST)
-    alone = bench.following(order, merged(bench, order), {"b": times(1000, HONEST["b"])})
-    made_of_it = result(bench, alone)
-    assert isinstance(made_of_it, AbandonedMerge)
-    assert [each.reason.split(":")[0] for each in made_of_it.left_out] == ["extreme norm"]
+        merged = bench.merge(order)
+        assert len(report_of(merged).step_norms) == count + 1
+        order = bench.following(order, merged, HONEST)
+    alone = bench.following(order, bench.merge(order), {"b": times(1000, HONEST["b"])})
+    result = merge_fragment(alone, bench.store)
+    assert isinstance(result, AbandonedMerge)
+    assert [entry.reason.split(":")[0] for entry in result.left_out] == ["extreme norm"]
 
 
-def test_of_two_the_momentum_tells_who_is_right() -> None:
-    bench = FragmentBench("cohort-two")
+def test_momentum_breaks_the_tie_between_two_deltas(bench):
     order = bench.order(HONEST)
     two = {"a": HONEST["a"], "b": times(-1, HONEST["b"])}
-    assert merged(bench, bench.order(two)).left_out == (), "nobody knows at version 1"
-    made = merged(bench, bench.following(order, merged(bench, order), two))
-    assert [each.reason.split(":")[0] for each in made.left_out] == ["direction"]
-    assert len(made.contributions) == 1
+    assert bench.merge(bench.order(two)).left_out == (), "version 1 has no momentum"
+    merged = bench.merge(bench.following(order, bench.merge(order), two))
+    assert [entry.reason.split(":")[0] for entry in merged.left_out] == ["direction"]
+    assert len(merged.contributions) == 1
 
 
-def test_a_random_delta_is_doubted_and_left_out_of_who_is_distrusted() -> None:
-    bench = FragmentBench("cohort-random")
-    order = bench.order({**HONEST, "d": drawn(7777)})
-    made = merged(bench, order)
-    assert (made.left_out, made.doubted) == ((), (14,))
-    distrusted = replace(order.contributions[3], distrusted=True)
-    again = replace(order, contributions=(*order.contributions[:3], distrusted))
-    assert reasons(merged(bench, again)) == {14: "direction"}
+def test_a_random_delta_is_doubted_and_left_out_if_distrusted(bench):
+    order = bench.order({**HONEST, "d": random_delta(7777)})
+    merged = bench.merge(order)
+    assert (merged.left_out, merged.doubted) == ((), (14,))
+    assert reasons(bench.merge(distrust_last(order))) == {14: "direction"}
 
 
-def test_who_is_distrusted_and_agrees_is_merged() -> None:
-    bench = FragmentBench("cohort-mended")
-    order = bench.order(HONEST)
-    distrusted = replace(order.contributions[3], distrusted=True)
-    made = merged(bench, replace(order, contributions=(*order.contributions[:3], distrusted)))
-    assert (made.left_out, made.doubted) == ((), ())
+def test_a_distrusted_delta_that_agrees_is_merged(bench):
+    merged = bench.merge(distrust_last(bench.order(HONEST)))
+    assert (merged.left_out, merged.doubted) == ((), ())
 
 
-def test_below_the_quorum_the_merge_is_abandoned() -> None:
-    bench = FragmentBench("cohort-quorum")
-    order = bench.order({**HONEST, "c": times(-1, HONEST["c"])}, quorum=4)
-    assert reasons(result(bench, order)) == {13: "direction"}
-    assert isinstance(result(bench, order), AbandonedMerge)
+def test_below_the_quorum_the_merge_is_abandoned(bench):
+    order = bench.order(scaled("c", -1), quorum=4)
+    merged = merge_fragment(order, bench.store)
+    assert isinstance(merged, AbandonedMerge) and reasons(merged) == {13: "direction"}
 
 
-def test_a_liar_found_on_the_way_does_not_count_among_those_who_judge() -> None:
-    bench = FragmentBench("cohort-liar")
+def test_a_delta_with_a_false_header_is_not_compared_with_the_others(bench):
     flipped = times(-1, HONEST["d"])
     lie = with_squares(encode_tensors(HONEST["c"], "bf16", squares=True), 1.5)
-    made = merged(bench, bench.order({**HONEST, "c": lie, "d": flipped}))
-    assert reasons(made) == {13: "lying header", 14: "direction"}
-    assert made.contributions == (11, 12)
+    merged = bench.merge(bench.order({**HONEST, "c": lie, "d": flipped}))
+    assert reasons(merged) == {13: "lying header", 14: "direction"}
+    assert merged.contributions == (11, 12)
 
 
-@pytest.mark.parametrize("way", [-1, 1000])
-def test_without_gates_everything_finite_is_merged(way: float) -> None:
-    bench = FragmentBench("cohort-off")
-    made = merged(bench, bench.order({**HONEST, "c": times(way, HONEST["c"])}, **NO_GATES))
-    assert (made.left_out, len(made.contributions)) == ((), 4)
-    assert [one.own for one in report_of(made).contributors] == [None] * 4
+@pytest.mark.parametrize("factor", [-1, 1000])
+def test_without_gates_everything_finite_is_merged(bench, factor):
+    merged = bench.merge(bench.order(scaled("c", factor), **NO_GATES))
+    assert (merged.left_out, len(merged.contributions)) == ((), 4)
+    assert [entry.own for entry in report_of(merged).contributors] == [None] * 4
 
 
-def test_a_merge_that_was_settled_before_leaves_nobody_out() -> None:
-    bench = FragmentBench("cohort-settled")
-    order = bench.order({**HONEST, "c": times(-1000, HONEST["c"])})
-    assert merged(bench, replace(order, settled=True)).left_out == ()
+def test_a_merge_that_was_settled_before_leaves_nobody_out(bench):
+    order = bench.order(scaled("c", -1000))
+    assert bench.merge(replace(order, settled=True)).left_out == ()
 
 
-def test_the_plain_account_agrees_about_strangers() -> None:
+def test_the_invariant_checker_finds_the_same_outliers():
     honest, steps, gates = list(HONEST.values()), [24] * 4, GatesConfig()
     assert find_outlier(honest, steps, gates, ()) == ""
     assert find_outlier(honest[:2], steps[:2], gates, ()) == ""

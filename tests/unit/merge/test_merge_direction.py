@@ -1,9 +1,6 @@
-"""Which delta points elsewhere: cosines from sums, verdicts, and what nobody can know."""
-
-from __future__ import annotations
+"""Outliers by direction: cosines from sums, verdicts, and undecidable cases."""
 
 import math
-from collections.abc import Sequence
 
 import numpy as np
 import pytest
@@ -11,7 +8,6 @@ import pytest
 from decodiloco.merge import direction
 from decodiloco.merge.direction import (
     DOUBT_SHARE,
-    Agreement,
     DirectionSummer,
     DirectionSums,
     add_tensors,
@@ -21,14 +17,13 @@ from decodiloco.merge.direction import (
     is_exclusion_allowed,
     unit_scales,
 )
-from decodiloco.merge.exact import TILE_ELEMENTS, Floats, ordered_sum, square_sum
+from decodiloco.merge.exact import TILE_ELEMENTS, ordered_sum, square_sum
 
 ELEMENTS = 20_000
 FLIP = -0.5
 
 
-def around(seed: int, goal: Floats, noise: float = 1.0) -> Floats:
-    """The goal with noise of a length of its own."""
+def around(seed, goal, noise=1.0):
     draw = np.random.default_rng(seed)
     return goal + np.float32(noise) * draw.standard_normal(goal.size).astype(np.float32)
 
@@ -38,135 +33,119 @@ HONEST = [around(seed, GOAL) for seed in range(4)]
 RANDOM = np.random.default_rng(77).standard_normal(ELEMENTS).astype(np.float32)
 
 
-def heard(deltas: Sequence[Floats], history: Floats | None = None) -> DirectionSums:
-    """What a listener hears of a tensor, in chunks."""
-    voices = unit_scales([math.sqrt(square_sum(delta)) for delta in deltas])
-    listener = DirectionSummer(voices, deltas[0].size, history is not None)
+def sums_of(deltas, momentum=None):
+    """The direction sums of a tensor, computed tile by tile."""
+    scales = unit_scales([math.sqrt(square_sum(delta)) for delta in deltas])
+    summer = DirectionSummer(scales, deltas[0].size, momentum is not None)
     for start in range(0, deltas[0].size, TILE_ELEMENTS):
         part = slice(start, start + TILE_ELEMENTS)
-        listener.add_tile(
-            [delta[part] for delta in deltas], None if history is None else history[part]
+        summer.add_tile(
+            [delta[part] for delta in deltas], None if momentum is None else momentum[part]
         )
-    return listener.total()
+    return summer.total()
 
 
-def found(deltas: Sequence[Floats], history: Floats | None = None) -> tuple[Agreement | None, ...]:
+def agreements_of(deltas, momentum=None):
     squares = [square_sum(delta) for delta in deltas]
-    voices = unit_scales([math.sqrt(square) for square in squares])
-    return compute_agreements(heard(deltas, history), voices, squares)
+    scales = unit_scales([math.sqrt(square) for square in squares])
+    return compute_agreements(sums_of(deltas, momentum), scales, squares)
 
 
-def odd(deltas: Sequence[Floats], history: Floats | None = None, limit: float = FLIP) -> int | None:
-    return find_outlier(found(deltas, history), [limit] * len(deltas), deltas[0].size)
+def outlier_of(deltas, momentum=None, limit=FLIP):
+    return find_outlier(agreements_of(deltas, momentum), [limit] * len(deltas), deltas[0].size)
 
 
-def test_agreements_are_the_mean_cosines_of_all_pairs() -> None:
+def test_agreements_are_the_mean_cosines_of_all_pairs():
     deltas = [*HONEST[:2], np.float32(1000) * HONEST[2], RANDOM]
     wide = [delta.astype(np.float64) / np.linalg.norm(delta.astype(np.float64)) for delta in deltas]
     cosines = np.array([[a @ b for b in wide] for a in wide])
-    for place, one in enumerate(found(deltas)):
-        others = [k for k in range(4) if k != place]
-        own = np.mean([cosines[place, k] for k in others])
+    for index, agreement in enumerate(agreements_of(deltas)):
+        others = [k for k in range(4) if k != index]
+        own = np.mean([cosines[index, k] for k in others])
         rest = np.mean([cosines[j, k] for j in others for k in others if j < k])
-        assert one is not None
-        assert (one.own, one.rest) == pytest.approx((own, rest), abs=1e-6)
+        assert agreement is not None
+        assert (agreement.own, agreement.rest) == pytest.approx((own, rest), abs=1e-6)
 
 
-def test_no_sum_of_floats_is_left_to_python_whose_own_changed_its_bits(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+def test_results_do_not_depend_on_how_the_builtin_sum_rounds(monkeypatch):
     tenths = (0.1,) * 10
     assert ordered_sum(tenths) != math.fsum(tenths)
     sums = DirectionSums(
         delta_products=(0.3,) * 10, sum_squares=3.0, momentum_products=tenths, momentum_squares=1.0
     )
-    told = compute_agreements(sums, (1.0,) * 10, tenths)
+    agreements = compute_agreements(sums, (1.0,) * 10, tenths)
     monkeypatch.setattr(direction, "sum", math.fsum, raising=False)
-    assert compute_agreements(sums, (1.0,) * 10, tenths) == told
+    assert compute_agreements(sums, (1.0,) * 10, tenths) == agreements
 
 
-def test_a_history_is_one_more_voice() -> None:
+def test_momentum_counts_as_one_more_direction():
     deltas = HONEST[:2]
     wide = [array.astype(np.float64) for array in (*deltas, GOAL)]
     cosines = [
         a @ b / np.linalg.norm(a) / np.linalg.norm(b)
         for a, b in ((wide[0], wide[1]), (wide[0], wide[2]), (wide[1], wide[2]))
     ]
-    first, second, history = found(deltas, GOAL)
-    assert first is not None and second is not None and history is not None
+    first, second, momentum = agreements_of(deltas, GOAL)
+    assert first is not None and second is not None and momentum is not None
     assert first.own == pytest.approx((cosines[0] + cosines[1]) / 2, abs=1e-6)
     assert first.rest == pytest.approx(cosines[2], abs=1e-6)
-    assert history.rest == pytest.approx(cosines[0], abs=1e-6)
+    assert momentum.rest == pytest.approx(cosines[0], abs=1e-6)
 
 
-def test_the_sums_of_tensors_are_added_up() -> None:
-    one, other = heard(HONEST), heard([*HONEST[1:], HONEST[0]])
-    both = add_tensors([one, other])
-    assert both.sum_squares == one.sum_squares + other.sum_squares
-    assert both.delta_products == tuple(
-        a + b for a, b in zip(one.delta_products, other.delta_products, strict=True)
-    )
+def test_the_sums_of_tensors_are_added_up():
+    first, second = sums_of(HONEST), sums_of([*HONEST[1:], HONEST[0]])
+    both = add_tensors([first, second])
+    assert both.sum_squares == first.sum_squares + second.sum_squares
+    assert both.delta_products == tuple(np.add(first.delta_products, second.delta_products))
 
 
-def test_chunks_give_the_bits_of_the_numpy_definition() -> None:
+def test_chunks_give_the_bits_of_the_numpy_definition():
     size = TILE_ELEMENTS + 77
     deltas = [around(seed, np.resize(GOAL, size)) for seed in range(3)]
-    voices = unit_scales([math.sqrt(square_sum(delta)) for delta in deltas])
+    scales = unit_scales([math.sqrt(square_sum(delta)) for delta in deltas])
     total = np.zeros(size)
-    for voice, delta in zip(voices, deltas, strict=True):
-        total = total + voice * delta.astype(np.float64)
-    assert heard(deltas).sum_squares == square_sum(total.astype(np.float32))
+    for scale, delta in zip(scales, deltas, strict=True):
+        total = total + scale * delta.astype(np.float64)
+    assert sums_of(deltas).sum_squares == square_sum(total.astype(np.float32))
 
 
-def test_a_reversed_delta_among_three_or_four_is_found() -> None:
-    assert odd([-HONEST[0], *HONEST[1:]]) == 0
-    assert odd([HONEST[0], HONEST[1], -HONEST[2]]) == 2
-    assert odd(HONEST) is None
+OUTLIERS = {
+    "reversed among four": ([-HONEST[0], *HONEST[1:]], None, 0),
+    "reversed among three": ([*HONEST[:2], -HONEST[2]], None, 2),
+    "all honest": (HONEST, None, None),
+    "a large norm has no extra weight": ([*HONEST[:3], np.float32(-1000) * HONEST[3]], None, 3),
+    "two against two": ([*HONEST[:2], -HONEST[2], -HONEST[3]], None, None),
+    "one against one": ([HONEST[0], -HONEST[1]], None, None),
+    "momentum breaks the tie": ([HONEST[0], -HONEST[1]], GOAL, 1),
+    "momentum is the outlier": (HONEST[:2], -GOAL, None),
+    "momentum is too noisy": ([HONEST[0], -HONEST[1]], around(5, GOAL, noise=9.0), None),
+    "the others disagree": ([*(around(seed, 0 * GOAL) for seed in range(3)), -GOAL], None, None),
+    "too few elements": ([delta[:12] for delta in (-HONEST[0], *HONEST[1:])], None, None),
+}
 
 
-def test_a_heavy_liar_has_one_voice_only() -> None:
-    assert odd([*HONEST[:3], np.float32(-1000) * HONEST[3]]) == 3
+@pytest.mark.parametrize(("deltas", "momentum", "expected"), OUTLIERS.values(), ids=OUTLIERS)
+def test_an_outlier_is_found_only_against_a_clear_majority(deltas, momentum, expected):
+    assert outlier_of(deltas, momentum) == expected
 
 
-def test_two_against_two_leave_nobody_out() -> None:
-    assert odd([HONEST[0], HONEST[1], -HONEST[2], -HONEST[3]]) is None
-
-
-def test_of_two_the_history_tells_who_is_right_and_without_it_nobody_knows() -> None:
-    assert odd([HONEST[0], -HONEST[1]]) is None
-    assert odd([HONEST[0], -HONEST[1]], GOAL) == 1
-    assert odd([HONEST[0], HONEST[1]], -GOAL) is None, "the history is the odd one"
-    weak = around(5, GOAL, noise=9.0)
-    assert odd([HONEST[0], -HONEST[1]], weak) is None, "momentum that overshoots does not tell"
-
-
-def test_where_the_others_agree_on_nothing_nobody_is_left_out() -> None:
-    strangers = [around(seed, np.zeros_like(GOAL)) for seed in range(3)]
-    assert odd([*strangers, -GOAL]) is None
-
-
-def test_few_elements_agree_by_chance_and_prove_nothing() -> None:
-    few = [delta[:12] for delta in HONEST]
-    assert find_outlier(found([-few[0], *few[1:]]), [FLIP] * 4, 12) is None
-
-
-def test_a_random_delta_is_doubted_and_left_out_only_of_who_is_distrusted() -> None:
+def test_a_random_delta_is_doubted_and_left_out_only_if_distrusted():
     deltas = [*HONEST[:3], RANDOM]
-    assert find_doubted(found(deltas), 4, ELEMENTS) == (3,)
-    assert odd(deltas) is None
-    assert find_outlier(found(deltas), [FLIP, FLIP, FLIP, DOUBT_SHARE], ELEMENTS) == 3
-    assert find_doubted(found(HONEST), 4, ELEMENTS) == ()
+    assert find_doubted(agreements_of(deltas), 4, ELEMENTS) == (3,)
+    assert outlier_of(deltas) is None
+    assert find_outlier(agreements_of(deltas), [FLIP, FLIP, FLIP, DOUBT_SHARE], ELEMENTS) == 3
+    assert find_doubted(agreements_of(HONEST), 4, ELEMENTS) == ()
 
 
-def test_a_delta_of_zeros_has_no_voice() -> None:
+def test_a_zero_delta_is_not_compared():
     zeros = np.zeros_like(GOAL)
-    told = found([*HONEST[:3], zeros])
-    assert told[3] is None
-    assert told[:3] == found(HONEST[:3])
-    assert found([HONEST[0], HONEST[1], zeros]) == (None, None, None)
+    agreements = agreements_of([*HONEST[:3], zeros])
+    assert agreements[3] is None
+    assert agreements[:3] == agreements_of(HONEST[:3])
+    assert agreements_of([HONEST[0], HONEST[1], zeros]) == (None, None, None)
 
 
-def test_never_half_of_the_voices_are_left_out() -> None:
+def test_fewer_than_half_of_the_deltas_may_be_left_out():
     assert [is_exclusion_allowed(4 - gone, gone, False) for gone in range(2)] == [True, False]
     assert [is_exclusion_allowed(5 - gone, gone, False) for gone in range(3)] == [True, True, False]
     assert is_exclusion_allowed(2, 0, True) and not is_exclusion_allowed(2, 0, False)

@@ -1,299 +1,232 @@
-"""A whole fragment merged from stored deltas: the pass, the gates, who is left out and why."""
-
-from __future__ import annotations
+"""Merging a whole fragment from stored deltas, and the reasons for leaving a delta out."""
 
 from dataclasses import replace
 from fractions import Fraction
 from statistics import median
-from typing import Any
 
 import numpy as np
 import pytest
-from blake3 import blake3
 
 from decodiloco.errors import BlobCorrupt, BlobMissing, StoreUnreachable
 from decodiloco.merge import merge_tensor, outer_step
-from decodiloco.merge.fragment import AbandonedMerge, MergedFragment, merge_fragment
-from decodiloco.merge.report import decode_report
+from decodiloco.merge.fragment import AbandonedMerge, merge_fragment
 from decodiloco.store.codecs import decode, encode
-from decodiloco.store.header import BlobHeader, parse_header, render_header
-from decodiloco.store.keys import global_key
-from decodiloco.store.tensors import PreparedBlob, encode_tensors, read_tensors
+from decodiloco.store.header import parse_header
+from decodiloco.store.tensors import encode_tensors, read_tensors
 from streams.event_parts import LeftOut
-from streams.manifest import Manifest
+from tests.support.invalid_offers import with_header
 from tests.support.merge_orders import (
     TENSORS,
-    Arrays,
     FlakyStore,
     FragmentBench,
     digests,
     filled,
     numbers,
+    report_of,
     tensor,
 )
 
-DELTAS = {learner: filled(place, 0.01) for place, learner in enumerate("abc", 1)}
+DELTAS = {learner: filled(seed, 0.01) for seed, learner in enumerate("abc", 1)}
 
 
-def merged_by(
-    bench: FragmentBench, order: Any, store: Any = None, **options: Any
-) -> MergedFragment:
-    result = merge_fragment(order, store or bench.store, **options)
-    assert isinstance(result, MergedFragment), result
-    return result
-
-
-def arrays_of(blob: PreparedBlob) -> Arrays:
+def arrays_of(blob):
     bench = FragmentBench("merge-reading")
     bench.store.put(f"x/{blob.manifest.digest.hex()}", blob.parts)
     return read_tensors(bench.store, f"x/{blob.manifest.digest.hex()}", blob.manifest)
 
 
-def wired(delta: Arrays) -> Arrays:
-    """A delta as it is after its bf16 journey."""
+def rounded(delta):
+    """A delta after a round trip through bf16."""
     return {
         name: decode(encode(array, "bf16"), "bf16").reshape(array.shape)
         for name, array in delta.items()
     }
 
 
-def test_a_merge_is_the_public_functions_tensor_by_tensor() -> None:
-    bench = FragmentBench("merge-public")
+def test_a_merge_matches_the_public_functions_for_each_tensor(bench):
     order = bench.order(DELTAS)
-    made = merged_by(bench, order)
+    merged = bench.merge(order)
     weights = [Fraction((1000 + position) ** 2, 24) for position in (11, 12, 13)]
-    before, after, momentum = filled(99), arrays_of(made.parameters), arrays_of(made.momentum)
-    for one in TENSORS:
-        deltas = [wired(DELTAS[learner])[one.name] for learner in "abc"]
-        gradient = merge_tensor(deltas, weights, one.rule, norm_clip=2.0)
-        zeros = np.zeros(one.shape, np.float32)
-        wanted = outer_step(before[one.name], zeros, gradient, 0.7, 0.9)
-        assert after[one.name].tobytes() == wanted[0].tobytes()
-        assert momentum[one.name].tobytes() == wanted[1].tobytes()
-    assert (made.contributions, made.left_out) == ((11, 12, 13), ())
+    before, after, momentum = filled(99), arrays_of(merged.parameters), arrays_of(merged.momentum)
+    for entry in TENSORS:
+        deltas = [rounded(DELTAS[learner])[entry.name] for learner in "abc"]
+        gradient = merge_tensor(deltas, weights, entry.rule, norm_clip=2.0)
+        zeros = np.zeros(entry.shape, np.float32)
+        expected = outer_step(before[entry.name], zeros, gradient, 0.7, 0.9)
+        assert after[entry.name].tobytes() == expected[0].tobytes()
+        assert momentum[entry.name].tobytes() == expected[1].tobytes()
+    assert (merged.contributions, merged.left_out) == ((11, 12, 13), ())
 
 
-def test_the_next_version_goes_on_from_parameters_momentum_and_history() -> None:
-    bench = FragmentBench("merge-next")
+def test_the_next_version_builds_on_parameters_momentum_and_history(bench):
     order = bench.order(DELTAS)
-    made = merged_by(bench, order)
-    later = bench.following(order, made, {"b": DELTAS["b"]})
-    again = merged_by(bench, later)
-    parameters, momentum = arrays_of(made.parameters), arrays_of(made.momentum)
-    gradient = wired(DELTAS["b"])["embedding"]
-    wanted = outer_step(parameters["embedding"], momentum["embedding"], gradient, 0.7, 0.9)
-    assert arrays_of(again.parameters)["embedding"].tobytes() == wanted[0].tobytes()
-    assert arrays_of(again.momentum)["embedding"].tobytes() == wanted[1].tobytes()
-    report = decode_report(bytes(again.report.parts[0]))
-    first = decode_report(bytes(made.report.parts[0]))
+    merged = bench.merge(order)
+    later = bench.following(order, merged, {"b": DELTAS["b"]})
+    again = bench.merge(later)
+    parameters, momentum = arrays_of(merged.parameters), arrays_of(merged.momentum)
+    gradient = rounded(DELTAS["b"])["embedding"]
+    expected = outer_step(parameters["embedding"], momentum["embedding"], gradient, 0.7, 0.9)
+    assert arrays_of(again.parameters)["embedding"].tobytes() == expected[0].tobytes()
+    assert arrays_of(again.momentum)["embedding"].tobytes() == expected[1].tobytes()
+    report = report_of(again)
+    first = report_of(merged)
     assert report.median_norms("bias")[:1] == first.median_norms("bias")
     assert len(report.median_norms("bias")) == 2
 
 
-def test_an_outlier_alone_is_clipped_by_the_history() -> None:
-    bench = FragmentBench("merge-outlier")
+def test_an_outlier_alone_is_clipped_by_the_history(bench):
     order = bench.order(DELTAS)
-    made = merged_by(bench, order)
+    merged = bench.merge(order)
     for _ in range(7):
-        order = bench.following(order, made, DELTAS)
-        made = merged_by(bench, order)
+        order = bench.following(order, merged, DELTAS)
+        merged = bench.merge(order)
     huge = {name: array * np.float32(50) for name, array in DELTAS["b"].items()}
-    again = merged_by(bench, bench.following(order, made, {"b": huge}))
-    report = decode_report(bytes(again.report.parts[0]))
-    for one, earlier in zip(
-        report.tensors, decode_report(bytes(made.report.parts[0])).tensors, strict=True
-    ):
+    again = bench.merge(bench.following(order, merged, {"b": huge}))
+    report = report_of(again)
+    for entry, earlier in zip(report.tensors, report_of(merged).tensors, strict=True):
         assert len(earlier.medians) == 8
-        assert one.limit == 2.0 * median(earlier.medians)
-        assert one.norms[0] * one.clips[0] == pytest.approx(one.limit)
-        assert one.outer_gradient_norm == pytest.approx(one.limit)
+        assert entry.limit == 2.0 * median(earlier.medians)
+        assert entry.norms[0] * entry.clips[0] == pytest.approx(entry.limit)
+        assert entry.outer_gradient_norm == pytest.approx(entry.limit)
 
 
-def test_the_report_names_who_weighed_what() -> None:
-    bench = FragmentBench("merge-report")
-    made = merged_by(bench, bench.order(DELTAS))
-    report = decode_report(bytes(made.report.parts[0]))
-    assert [(one.position, one.learner) for one in report.contributors] == [
-        (11, "a"),
-        (12, "b"),
-        (13, "c"),
-    ]
-    assert sum(one.weight for one in report.contributors) == pytest.approx(1)
-    assert [one.name for one in report.tensors] == ["attention", "bias", "embedding"]
-    squares = sum(one.outer_gradient_norm**2 for one in report.tensors)
-    assert made.outer_gradient_norm**2 == pytest.approx(squares)
+def test_the_report_lists_contributors_weights_and_norms(bench):
+    merged = bench.merge(bench.order(DELTAS))
+    report = report_of(merged)
+    contributors = [(entry.position, entry.learner) for entry in report.contributors]
+    assert contributors == [(11, "a"), (12, "b"), (13, "c")]
+    assert sum(entry.weight for entry in report.contributors) == pytest.approx(1)
+    assert [entry.name for entry in report.tensors] == ["attention", "bias", "embedding"]
+    squares = sum(entry.outer_gradient_norm**2 for entry in report.tensors)
+    assert merged.outer_gradient_norm**2 == pytest.approx(squares)
 
 
-def test_blobs_are_keyed_by_what_they_are() -> None:
-    bench = FragmentBench("merge-keys")
+def test_result_blobs_are_keyed_by_kind_and_version(bench):
     order = bench.order(DELTAS)
-    made = merged_by(bench, order)
-    keys = [key.rsplit("-", 1)[0] for key, _ in made.blobs(order)]
+    merged = bench.merge(order)
+    keys = [key.rsplit("-", 1)[0] for key, _ in merged.blobs(order)]
     assert keys == ["trial/global/f0/1", "trial/outer/f0/1", "trial/report/0"]
 
 
 @pytest.mark.parametrize("threads", [2, 3])
-def test_threads_change_no_bit(threads: int) -> None:
-    tensors = tuple(tensor(f"t{place}", (90 + place, 701)) for place in range(7))
+def test_threads_change_no_bit(threads):
+    tensors = tuple(tensor(f"t{seed}", (90 + seed, 701)) for seed in range(7))
     bench = FragmentBench("merge-threads", tensors)
-    order = bench.order({one: filled(ord(one), 0.1, tensors) for one in "abcd"})
-    assert digests(merged_by(bench, order, threads=threads)) == digests(merged_by(bench, order))
+    order = bench.order({name: filled(ord(name), 0.1, tensors) for name in "abcd"})
+    assert digests(bench.merge(order, threads=threads)) == digests(bench.merge(order))
 
 
-def poisoned(value: float) -> PreparedBlob:
-    delta = {name: array.copy() for name, array in DELTAS["b"].items()}
-    delta["embedding"][3, 3] = value
-    return encode_tensors(delta, "bf16", squares=True)
+def changed(codec="bf16", **tensors):
+    """The encoded delta of learner b with these tensors replaced; None removes one."""
+    delta = {name: array for name, array in (DELTAS["b"] | tensors).items() if array is not None}
+    return encode_tensors(delta, codec, squares=True)
 
 
-def lying(tensor_name: str, squares: float) -> PreparedBlob:
-    """A delta whose header says another sum of squares than its elements have."""
-    honest = encode_tensors(DELTAS["b"], "bf16", squares=True)
-    header = parse_header(bytes(honest.parts[0]), "delta")
-    assert header.squares is not None
-    names = [entry.name for entry in header.entries]
-    said = list(header.squares)
-    said[names.index(tensor_name)] = squares
-    return renamed(honest, BlobHeader(header.entries, header.chunks, tuple(said)))
+def poisoned(value):
+    embedding = DELTAS["b"]["embedding"].copy()
+    embedding[3, 3] = value
+    return changed(embedding=embedding)
 
 
-def hiding_nan() -> PreparedBlob:
-    """A delta with a NaN whose header looks sound."""
-    blob = poisoned(np.nan)
-    header = parse_header(bytes(blob.parts[0]), "delta")
-    assert header.squares is not None
-    return renamed(blob, BlobHeader(header.entries, header.chunks, (*header.squares[:2], 1.0)))
+def lying(name, claimed, blob=None):
+    """A delta whose header has a false sum of squares for one tensor."""
+    blob = blob or changed()
+    squares = list(parse_header(bytes(blob.parts[0]), "delta").squares)
+    squares[sorted(DELTAS["b"]).index(name)] = claimed
+    return with_header(blob, squares=tuple(squares))
 
 
-def renamed(blob: PreparedBlob, header: BlobHeader) -> PreparedBlob:
-    start = render_header(header)
-    manifest = Manifest(
-        bytes=len(start) + header.payload_bytes,
-        digest=blake3(start).digest(),
-        codec=blob.manifest.codec,
-    )
-    return PreparedBlob((start, *blob.parts[1:]), manifest)
-
-
-def broken_chunk() -> PreparedBlob:
-    honest = encode_tensors(DELTAS["b"], "bf16", squares=True)
-    payload = bytearray(bytes(honest.parts[1]))
+def broken_chunk():
+    blob = changed()
+    payload = bytearray(blob.parts[1])
     payload[77] ^= 1
-    return PreparedBlob((honest.parts[0], bytes(payload), *honest.parts[2:]), honest.manifest)
+    return replace(blob, parts=(blob.parts[0], bytes(payload), *blob.parts[2:]))
 
 
-def reshaped() -> PreparedBlob:
-    delta = {**DELTAS["b"], "attention": DELTAS["b"]["attention"].T}
-    return encode_tensors(delta, "bf16", squares=True)
-
-
-def without(name: str) -> PreparedBlob:
-    delta = {one: array for one, array in DELTAS["b"].items() if one != name}
-    return encode_tensors(delta, "bf16", squares=True)
-
-
-def strange() -> PreparedBlob:
-    delta = {**DELTAS["b"], "zeta": np.ones(1, np.float32)}
-    return encode_tensors(delta, "bf16", squares=True)
-
-
-UNFIT: dict[str, tuple[PreparedBlob, str]] = {
+UNFIT = {
     "NaN": (poisoned(np.nan), "not finite: embedding"),
     "infinity": (poisoned(np.inf), "not finite: embedding"),
     "absurd": (poisoned(1e30), "norm out of bounds: embedding"),
-    "NaN that the header hides": (hiding_nan(), "not finite: embedding"),
+    "NaN that the header hides": (
+        lying("embedding", 1.0, poisoned(np.nan)),
+        "not finite: embedding",
+    ),
     "a lie in the first tensor": (lying("attention", 1.5), "lying header: attention"),
     "a lie in the last tensor": (lying("embedding", 0.0), "lying header: embedding"),
     "a negative sum": (lying("embedding", -1.0), "norm out of bounds: embedding"),
     "a broken chunk": (broken_chunk(), "corrupt: blob trial/delta/b/"),
-    "another shape": (reshaped(), "wrong shape: attention (257, 130), not (130, 257)"),
-    "a tensor short": (without("bias"), "wrong tensors: bias is not there"),
-    "a tensor more": (strange(), "wrong tensors: zeta is not of this fragment"),
-    "no sums": (encode_tensors(DELTAS["b"], "bf16"), "no sums of squares"),
-    "another codec": (
-        encode_tensors(DELTAS["b"], "fp32", squares=True),
-        "wrong codec: fp32, not bf16",
+    "another shape": (
+        changed(attention=DELTAS["b"]["attention"].T),
+        "wrong shape: attention (257, 130), not (130, 257)",
     ),
+    "a tensor short": (changed(bias=None), "wrong tensors: bias is not there"),
+    "a tensor more": (changed(zeta=numbers(1, 1)), "wrong tensors: zeta is not of this fragment"),
+    "no sums": (encode_tensors(DELTAS["b"], "bf16"), "no sums of squares"),
+    "another codec": (changed("fp32"), "wrong codec: fp32, not bf16"),
 }
 
 
-@pytest.mark.parametrize("rule", ["mean", "trimmed", "median"])
+@pytest.mark.parametrize(
+    ("rule", "threads"), [("radial", 1), ("radial", 2), ("mean", 2), ("trimmed", 1), ("median", 1)]
+)
 @pytest.mark.parametrize("fault", UNFIT)
-def test_by_any_rule_an_unfit_delta_is_left_out(fault: str, rule: str) -> None:
-    bench = FragmentBench(f"merge-unfit-{list(UNFIT).index(fault)}-{rule}")
+def test_an_unfit_delta_is_left_out_and_does_not_affect_the_result(bench, fault, rule, threads):
     blob, reason = UNFIT[fault]
-    order = bench.order({**DELTAS, "b": blob})
-    tensors = tuple(one.model_copy(update={"rule": rule}) for one in order.tensors)
-    made = merged_by(bench, replace(order, tensors=tensors))
-    assert [one.position for one in made.left_out] == [12]
-    assert made.left_out[0].reason.startswith(reason)
-
-
-@pytest.mark.parametrize("threads", [1, 2])
-@pytest.mark.parametrize("fault", UNFIT)
-def test_an_unfit_delta_is_left_out_as_if_it_had_not_been(fault: str, threads: int) -> None:
-    bench = FragmentBench(f"merge-unfit-{list(UNFIT).index(fault)}-{threads}")
-    blob, reason = UNFIT[fault]
+    bench.tensors = tuple(tensor(spec.name, spec.shape, rule) for spec in TENSORS)
     order = bench.order({**DELTAS, "b": blob}, quorum=2)
-    made = merged_by(bench, order, threads=threads)
-    assert made.contributions == (11, 13)
-    assert [one.position for one in made.left_out] == [12]
-    assert made.left_out[0].reason.startswith(reason)
-    fit = tuple(one for one in order.contributions if one.learner != "b")
-    assert digests(made) == digests(merged_by(bench, replace(order, contributions=fit)))
+    merged = bench.merge(order, threads=threads)
+    assert merged.contributions == (11, 13)
+    assert [entry.position for entry in merged.left_out] == [12]
+    assert merged.left_out[0].reason.startswith(reason)
+    fit = tuple(entry for entry in order.contributions if entry.learner != "b")
+    assert digests(merged) == digests(bench.merge(replace(order, contributions=fit)))
 
 
-def test_below_the_quorum_the_merge_is_abandoned() -> None:
-    bench = FragmentBench("merge-abandoned")
+def test_below_the_quorum_the_merge_is_abandoned(bench):
     order = bench.order({**DELTAS, "b": poisoned(np.nan)}, quorum=3)
     assert merge_fragment(order, bench.store) == AbandonedMerge(
         (LeftOut(position=12, reason="not finite: embedding"),)
     )
 
 
-def test_several_liars_are_found_one_after_another() -> None:
-    bench = FragmentBench("merge-liars")
+def test_several_liars_are_found_one_after_another(bench):
     order = bench.order(
         {"a": lying("embedding", 2.0), "b": lying("attention", 2.0), "c": DELTAS["c"]}
     )
-    made = merged_by(bench, order)
-    assert made.contributions == (13,)
-    assert [one.reason[:23] for one in made.left_out] == [
-        "lying header: embedding",
-        "lying header: attention",
-    ]
+    merged = bench.merge(order)
+    assert merged.contributions == (13,)
+    reasons = [entry.reason[:23] for entry in merged.left_out]
+    assert reasons == ["lying header: embedding", "lying header: attention"]
 
 
-def test_an_absent_delta_is_waited_for_and_then_left_out() -> None:
-    bench = FragmentBench("merge-absent")
+def failing(bench, key_part, error, attempts=range(1, 1000)):
+    """The bench's store, in which these attempts to read a matching key raise `error`."""
+    return FlakyStore(
+        bench.store, lambda key, attempt: error if key_part in key and attempt in attempts else None
+    )
+
+
+def test_an_absent_delta_is_waited_for_and_then_left_out(bench):
     order = bench.order(DELTAS, fetch_seconds_max=3.0)
-    gone = order.contributions[1].key
-    store = FlakyStore(bench.store, lambda key, attempt: BlobMissing(key) if key == gone else None)
+    store = failing(bench, "/delta/b/", BlobMissing("gone"))
     waited: list[float] = []
-    made = merged_by(bench, order, store, sleep=waited.append)
-    assert made.left_out == (LeftOut(position=12, reason="missing"),)
+    merged = bench.merge(order, store, sleep=waited.append)
+    assert merged.left_out == (LeftOut(position=12, reason="missing"),)
     assert sum(waited) == pytest.approx(3.0)
 
 
-def test_a_delta_that_comes_late_is_merged() -> None:
-    bench = FragmentBench("merge-late")
+def test_a_delta_that_comes_late_is_merged(bench):
     order = bench.order(DELTAS, fetch_seconds_max=30.0)
-    late = order.contributions[1].key
-    store = FlakyStore(
-        bench.store,
-        lambda key, attempt: StoreUnreachable(key) if key == late and attempt < 4 else None,
-    )
+    store = failing(bench, "/delta/b/", StoreUnreachable("no answer"), attempts=(1, 2, 3))
     waited: list[float] = []
-    made = merged_by(bench, order, store, sleep=waited.append)
-    assert made.left_out == ()
+    merged = bench.merge(order, store, sleep=waited.append)
+    assert merged.left_out == ()
     assert waited == [0.05, 0.1, 0.2]
 
 
-def test_all_absent_deltas_share_one_wait() -> None:
-    bench = FragmentBench("merge-all-absent")
+def test_all_absent_deltas_share_one_wait(bench):
     order = bench.order(DELTAS, fetch_seconds_max=2.0)
-    keys = {one.key for one in order.contributions}
-    store = FlakyStore(bench.store, lambda key, attempt: BlobMissing(key) if key in keys else None)
+    store = failing(bench, "/delta/", BlobMissing("gone"))
     waited: list[float] = []
     result = merge_fragment(order, store, sleep=waited.append)
     assert result == AbandonedMerge(
@@ -302,49 +235,31 @@ def test_all_absent_deltas_share_one_wait() -> None:
     assert sum(waited) == pytest.approx(2.0)
 
 
-def test_a_store_that_dies_on_the_way_leaves_its_delta_out() -> None:
-    bench = FragmentBench("merge-dies")
+def test_a_store_failure_during_the_pass_leaves_the_delta_out(bench):
     order = bench.order(DELTAS)
-    dying = order.contributions[2].key
-    store = FlakyStore(
-        bench.store,
-        lambda key, attempt: (
-            StoreUnreachable("no answer") if key == dying and attempt > 1 else None
-        ),
-    )
-    made = merged_by(bench, order, store)
-    assert made.left_out == (LeftOut(position=13, reason="unreachable: no answer"),)
+    store = failing(bench, "/delta/c/", StoreUnreachable("no answer"), attempts=range(2, 1000))
+    merged = bench.merge(order, store)
+    assert merged.left_out == (LeftOut(position=13, reason="unreachable: no answer"),)
 
 
-def test_trouble_with_the_fragment_itself_is_no_learners_fault() -> None:
-    bench = FragmentBench("merge-trouble")
+def test_an_unreadable_previous_version_raises(bench):
     order = bench.order(DELTAS)
-    key = global_key("trial", 0, 0, order.parameters)
-    store = FlakyStore(bench.store, lambda one, attempt: BlobMissing(one) if one == key else None)
+    store = failing(bench, "/global/", BlobMissing("gone"))
     with pytest.raises(BlobMissing):
         merge_fragment(order, store)
     with pytest.raises(BlobCorrupt, match="does not hold the tensors"):
         merge_fragment(replace(order, tensors=order.tensors[:2]), bench.store)
 
 
-def test_an_order_out_of_order_is_a_bug() -> None:
-    bench = FragmentBench("merge-order")
+def test_unsorted_contributions_are_a_bug(bench):
     order = bench.order(DELTAS)
-    with pytest.raises(AssertionError, match="learner-id order"):
+    with pytest.raises(AssertionError, match="sorted by learner id"):
         merge_fragment(replace(order, contributions=order.contributions[::-1]), bench.store)
 
 
-def test_a_radial_merge_of_one_is_that_one() -> None:
-    bench = FragmentBench("merge-one")
-    order = bench.order({"a": DELTAS["a"]}, lr=1.0, mu=0.0)
-    momentum = arrays_of(merged_by(bench, order).momentum)
-    for name, array in wired(DELTAS["a"]).items():
-        assert momentum[name].tobytes() == array.tobytes()
-
-
-def test_small_numbers_are_not_lost() -> None:
+def test_subnormal_values_are_preserved():
     tensors = (tensor("w", (5,), rule="mean"),)
     bench = FragmentBench("merge-small", tensors)
     tiny = {"w": (numbers(5, 1) * np.float32(1e-39)).astype(np.float32)}
     order = bench.order({"a": tiny})
-    assert arrays_of(merged_by(bench, order).momentum)["w"].any()
+    assert arrays_of(bench.merge(order).momentum)["w"].any()

@@ -1,11 +1,8 @@
-"""The merge report: there and back, one form, and the history that the next merge reads."""
-
-from __future__ import annotations
+"""The merge report: its round trip, and the history that the next merge reads."""
 
 from fractions import Fraction
 
 import pytest
-from blake3 import blake3
 
 from decodiloco.errors import BlobCorrupt
 from decodiloco.merge.plan import Clipping, plan_merge
@@ -17,6 +14,7 @@ from decodiloco.merge.report import (
     decode_report,
     encode_report,
 )
+from tests.support.merge_orders import manifest_of
 
 REPORT = Report(
     round=17,
@@ -40,25 +38,24 @@ REPORT = Report(
 )
 
 
-def test_a_report_comes_back_whole() -> None:
+def test_a_report_round_trips():
     payload, manifest = encode_report(REPORT)
     assert decode_report(payload) == REPORT
-    assert (manifest.bytes, manifest.codec) == (len(payload), "msgpack")
-    assert manifest.digest == blake3(payload).digest()
+    assert manifest == manifest_of(payload)
 
 
-def test_the_history_is_found_by_name() -> None:
+def test_the_history_is_found_by_name():
     assert REPORT.median_norms("w") == (0.5, 1.5)
     assert REPORT.median_norms("unknown") == ()
 
 
-def test_the_history_keeps_the_last_eight_medians() -> None:
+def test_the_history_keeps_the_last_eight_medians():
     plan = plan_merge("mean", [Fraction(1)] * 3, [1.0, 81.0, 10.0**6], Clipping(2.0))
     assert append_median((), plan) == (9.0,)
     assert append_median(tuple(map(float, range(8))), plan) == (1, 2, 3, 4, 5, 6, 7, 9)
 
 
 @pytest.mark.parametrize("payload", [b"", b"\x80", b"\xc0", b"\x81\xa6schema\x02", b"\x93\x01"])
-def test_what_is_no_report_is_refused(payload: bytes) -> None:
+def test_an_invalid_report_is_refused(payload):
     with pytest.raises(BlobCorrupt, match="merge report"):
         decode_report(payload)

@@ -1,8 +1,4 @@
-"""A run that was opened before a setting was made is joined and verified like any other."""
-
-from __future__ import annotations
-
-from pathlib import Path
+"""A run opened before a setting existed can still be joined and verified."""
 
 import pytest
 
@@ -15,7 +11,7 @@ from streams.events import RunOpened
 from tests.support.stepped_run import SteppedRun, plain_run, small_model, train
 
 
-def test_a_run_from_before_carry_is_joined_and_verified(tmp_path: Path) -> None:
+def test_a_run_from_before_carry_is_joined_and_verified(tmp_path):
     model, store = small_model(), open_store((tmp_path / "store").as_uri())
     run = SteppedRun(plain_run(), model, store, unknown="adoption.carry")
     core = run.join("a", model)

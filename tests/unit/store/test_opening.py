@@ -1,10 +1,5 @@
 """The opening survives a round trip through its blob; invalid blobs are refused."""
 
-from __future__ import annotations
-
-from collections.abc import Callable
-from typing import Any
-
 import pytest
 from blake3 import blake3
 
@@ -13,11 +8,11 @@ from decodiloco.errors import BlobCorrupt
 from decodiloco.fragments.layout import Layout, LayoutTensor
 from decodiloco.store.opening import Opening, decode_opening, encode_opening
 from streams.codec import pack, unpack
-from streams.manifest import Manifest
 from tests.support.builders import manifest
+from tests.support.merge_orders import manifest_of
 
 
-def one_tensor(name: str, fragment: int) -> LayoutTensor:
+def one_tensor(name, fragment):
     return LayoutTensor(name=name, shape=(2, 3), dtype="float32", fragment=fragment, rule="mean")
 
 
@@ -28,67 +23,56 @@ OPENING = Opening(
 )
 
 
-def named(payload: bytes) -> Manifest:
-    return Manifest(bytes=len(payload), digest=blake3(payload).digest(), codec="msgpack")
+def test_an_opening_comes_back_from_its_blob():
+    payload, blob_manifest = encode_opening(OPENING)
+    decoded = decode_opening(payload, blob_manifest)
+    assert decoded == OPENING
+    assert decoded.run.digest == OPENING.run.digest
+    assert decoded.layout.digest == OPENING.layout.digest
 
 
-def test_an_opening_comes_back_from_its_blob() -> None:
-    payload, named_as = encode_opening(OPENING)
-    again = decode_opening(payload, named_as)
-    assert again == OPENING
-    assert again.run.digest == OPENING.run.digest
-    assert again.layout.digest == OPENING.layout.digest
-
-
-def older(change: Callable[[dict[str, Any]], object]) -> tuple[bytes, Manifest]:
+def older(change):
     """The opening as another build would have stored it: its settings changed as plain values."""
-    schema, settings, layout, fragments = plain(unpack(encode_opening(OPENING)[0], 2**20))
+    schema, settings, layout, fragments = unpack(encode_opening(OPENING)[0], 2**20)
     change(settings)
     payload = pack([schema, settings, layout, fragments])
-    return payload, named(payload)
+    return payload, manifest_of(payload)
 
 
-def plain(value: Any) -> Any:
-    """Lists again, where unpacking gave tuples."""
-    if isinstance(value, dict):
-        return {key: plain(each) for key, each in value.items()}
-    return [plain(each) for each in value] if isinstance(value, list | tuple) else value
-
-
-def test_an_older_opening_gets_the_default_of_a_new_setting_and_keeps_its_digest() -> None:
-    payload, named_as = older(lambda settings: settings["adoption"].pop("carry"))
-    opening = decode_opening(payload, named_as)
+def test_an_older_opening_gets_the_default_of_a_new_setting_and_keeps_its_digest():
+    payload, blob_manifest = older(lambda settings: settings["adoption"].pop("carry"))
+    opening = decode_opening(payload, blob_manifest)
     assert opening == OPENING and opening.run.adoption.carry is False
     _, settings, _, _ = unpack(payload, 2**20)
     assert opening.config_digest == blake3(pack(settings)).digest() != OPENING.config_digest
-    assert encode_opening(opening) == (payload, named_as)
+    assert encode_opening(opening) == (payload, blob_manifest)
 
 
-def test_an_unknown_setting_is_refused_by_name() -> None:
-    payload, named_as = older(lambda settings: settings["adoption"].update(swing=0.5))
+def test_an_unknown_setting_is_refused_by_name():
+    payload, blob_manifest = older(lambda settings: settings["adoption"].update(swing=0.5))
     with pytest.raises(BlobCorrupt, match=r"run: adoption\.swing: no such setting.*newer"):
-        decode_opening(payload, named_as)
+        decode_opening(payload, blob_manifest)
 
 
 @pytest.mark.parametrize(
     ("settings", "count"), [(3, 2), (2, 1), (2, 3)], ids=["settings", "one less", "one more"]
 )
-def test_an_opening_with_inconsistent_fragment_counts_is_refused(settings: int, count: int) -> None:
+def test_an_opening_with_inconsistent_fragment_counts_is_refused(settings, count):
     run = OPENING.run.model_copy(update={"fragments": settings})
     manifests = tuple(manifest(f"f{fragment}") for fragment in range(count))
     with pytest.raises(BlobCorrupt, match=f"have {settings}, 2 and {count} fragments"):
         decode_opening(*encode_opening(Opening(run, OPENING.layout, manifests)))
 
 
-def test_a_changed_or_missing_byte_is_detected() -> None:
-    payload, named_as = encode_opening(OPENING)
-    for place in range(0, len(payload), 97):
+def test_a_changed_or_missing_byte_is_detected():
+    payload, blob_manifest = encode_opening(OPENING)
+    for offset in range(0, len(payload), 97):
         changed = bytearray(payload)
-        changed[place] ^= 1
+        changed[offset] ^= 1
         with pytest.raises(BlobCorrupt, match="do not match the digest"):
-            decode_opening(bytes(changed), named_as)
+            decode_opening(bytes(changed), blob_manifest)
     with pytest.raises(BlobCorrupt, match="do not match the digest"):
-        decode_opening(payload[:-1], named_as)
+        decode_opening(payload[:-1], blob_manifest)
 
 
 @pytest.mark.parametrize(
@@ -102,6 +86,6 @@ def test_a_changed_or_missing_byte_is_detected() -> None:
         (pack([1, {"name": "trial"}, OPENING.layout.as_plain(), 7]), "cannot be read"),
     ],
 )
-def test_a_blob_that_is_no_opening_is_refused(payload: bytes, message: str) -> None:
+def test_a_blob_that_is_no_opening_is_refused(payload, message):
     with pytest.raises(BlobCorrupt, match=message):
-        decode_opening(payload, named(payload))
+        decode_opening(payload, manifest_of(payload))

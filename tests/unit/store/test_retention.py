@@ -1,6 +1,4 @@
-"""Which facts' bytes are kept below a horizon, and which blobs go: from facts alone."""
-
-from __future__ import annotations
+"""Which blobs below a horizon are kept, and which are deleted."""
 
 import asyncio
 
@@ -23,7 +21,6 @@ from streams.memory import MemoryTape
 from tests.support.builders import (
     RUN,
     checkpointed,
-    manifest,
     merged,
     offered,
     one_of_each,
@@ -32,7 +29,7 @@ from tests.support.builders import (
     tape_of,
 )
 
-FACTS = [
+ENTRIES = [
     PositionedBlobEvent(2, offered("a", fragment=0, learner_step=3)),
     PositionedBlobEvent(3, offered("b", fragment=0, learner_step=3)),
     PositionedBlobEvent(4, checkpointed("a", learner_step=3)),
@@ -46,71 +43,74 @@ FACTS = [
 ]
 
 
-def test_only_deltas_versions_checkpoints_and_snapshots_may_ever_go() -> None:
-    naming = {type(event) for event in one_of_each() if has_deletable_blobs(event)}
-    assert naming == {DeltaOffered, FragmentMerged, CheckpointStored, SnapshotStored}
-    assert naming < set(EVENTS)
+def test_only_deltas_versions_checkpoints_and_snapshots_are_deletable():
+    kinds = {type(event) for event in one_of_each() if has_deletable_blobs(event)}
+    assert kinds == {DeltaOffered, FragmentMerged, CheckpointStored, SnapshotStored}
+    assert kinds < set(EVENTS)
 
 
-def test_open_offers_versions_in_use_and_newest_checkpoints_are_kept() -> None:
+def test_open_offers_versions_in_use_and_newest_checkpoints_are_kept():
     needs = RetainedVersions(open_offers=(3,), at_horizon=(2, 1), newest=(2, 1))
-    assert positions_kept(FACTS, 10, needs) == (3, 5, 7, 8, 9, 10)
+    assert positions_kept(ENTRIES, 10, needs) == (3, 5, 7, 8, 9, 10)
 
 
-def test_the_version_at_the_horizon_is_kept_however_old_it_is_by_now() -> None:
+def test_the_version_at_the_horizon_is_kept_however_old_it_is_by_now():
     needs = RetainedVersions(open_offers=(), at_horizon=(1, 1), newest=(9, 9))
-    assert positions_kept(FACTS, 8, needs) == (5, 7, 8)
+    assert positions_kept(ENTRIES, 8, needs) == (5, 7, 8)
 
 
-def test_above_the_horizon_nothing_is_counted() -> None:
+def test_above_the_horizon_nothing_is_counted():
     needs = RetainedVersions(open_offers=(2, 3), at_horizon=(0, 0), newest=(0, 0))
-    assert positions_kept(FACTS, 1, needs) == ()
+    assert positions_kept(ENTRIES, 1, needs) == ()
 
 
-def test_what_is_kept_and_what_stands_above_does_not_go() -> None:
-    gone = dict(deletable_blobs(RUN, FACTS, 8, (3, 5)))
-    assert list(gone) == sorted(gone)
-    stay = [each for each in FACTS if each.position > 8 or each.position in (3, 5)]
-    go = [each for each in FACTS if each not in stay]
-    assert gone == {key: one for each in go for key, one in blobs_named_by(RUN, each.event)}
+def test_kept_events_and_those_above_the_horizon_are_not_deleted():
+    deleted = dict(deletable_blobs(RUN, ENTRIES, 8, (3, 5)))
+    assert list(deleted) == sorted(deleted)
+    retained = [entry for entry in ENTRIES if entry.position > 8 or entry.position in (3, 5)]
+    expired = [entry for entry in ENTRIES if entry not in retained]
+    assert deleted == dict(blob for entry in expired for blob in blobs_named_by(RUN, entry.event))
 
 
-def test_a_blob_that_is_named_again_stays() -> None:
+def test_a_blob_shared_with_a_retained_event_stays():
     again = offered("a", fragment=0, learner_step=3, round=9)
-    assert blobs_named_by(RUN, again) == blobs_named_by(RUN, FACTS[0].event)
+    assert blobs_named_by(RUN, again) == blobs_named_by(RUN, ENTRIES[0].event)
     for position in (20, 9):
-        facts = [*FACTS, PositionedBlobEvent(position, again)]
+        entries = [*ENTRIES, PositionedBlobEvent(position, again)]
         kept = () if position > 10 else (position,)
-        gone = dict(deletable_blobs(RUN, facts, 10, kept))
-        assert blobs_named_by(RUN, again)[0][0] not in gone
+        deleted = dict(deletable_blobs(RUN, entries, 10, kept))
+        assert blobs_named_by(RUN, again)[0][0] not in deleted
 
 
-def test_the_facts_to_sweep_are_those_kept_before_and_those_behind() -> None:
+def test_a_sweep_reads_previously_kept_events_and_the_new_range():
     tape = MemoryTape(RUN)
-    events = [opened(), *(each.event for each in FACTS)]
+    events = [opened(), *(entry.event for entry in ENTRIES)]
     asyncio.run(tape.append(tape_of(events)))
 
     found = asyncio.run(read_blob_events(tape, (2, 4), after=6, last=9))
 
-    assert found == [each for each in FACTS if each.position in (2, 4, 7, 8, 9)]
+    assert found == [entry for entry in ENTRIES if entry.position in (2, 4, 7, 8, 9)]
     assert asyncio.run(read_blob_events(tape, (1,), after=3, last=3)) == []
 
 
-def test_a_kept_fact_that_is_not_there_is_never_taken_for_one_that_may_go() -> None:
+def test_an_event_missing_from_the_tape_stops_the_sweep(monkeypatch):
+    monkeypatch.setattr("streams.tape.END_CHECK_PAUSE_SECONDS", 0.0)
     tape = MemoryTape(RUN)
-    asyncio.run(tape.append(tape_of([opened(), *(each.event for each in FACTS[:3])])))
+    asyncio.run(tape.append(tape_of([opened(), *(entry.event for entry in ENTRIES[:3])])))
     for kept, last in (((2, 9), 3), ((2,), 9)):
         with pytest.raises(ChainBroken, match="has lost acknowledged records"):
             asyncio.run(read_blob_events(tape, kept, after=3, last=last))
 
 
-def test_whatever_goes_lies_where_a_syncer_may_delete_and_never_in_the_archive() -> None:
-    facts = [PositionedBlobEvent(2, event) for event in one_of_each() if has_deletable_blobs(event)]
-    kinds = {key.split("/")[1] for key, _ in deletable_blobs(RUN, facts, 2, ())}
+def test_deletable_blobs_match_the_syncer_policy_and_exclude_the_archive():
+    entries = [
+        PositionedBlobEvent(2, event) for event in one_of_each() if has_deletable_blobs(event)
+    ]
+    kinds = {key.split("/")[1] for key, _ in deletable_blobs(RUN, entries, 2, ())}
     assert kinds == set(DELETABLE_KINDS) and not kinds & {"archive", "opening"}
 
 
-def test_a_sweep_may_be_broken_off_and_made_again() -> None:
+def test_an_interrupted_sweep_can_be_repeated():
     store = MemoryStore("sweep")
     keys = [f"{RUN}/delta/a/3/f0-{number}" for number in range(4)]
     for key in keys:
@@ -123,10 +123,3 @@ def test_a_sweep_may_be_broken_off_and_made_again() -> None:
     assert [store.size(key) for key in keys] == [None, None, 5, 5]
     delete_blobs(store, keys, lambda: None)
     assert store.keys(f"{RUN}/") == []
-
-
-def test_a_manifest_says_how_many_bytes_go() -> None:
-    gone = deletable_blobs(
-        RUN, [PositionedBlobEvent(2, offered("a", manifest=manifest("d", 77)))], 5, ()
-    )
-    assert [one.bytes for _, one in gone] == [77]

@@ -1,9 +1,6 @@
-"""The one way into an opening: whoever comes finds what the first fact says, or is told."""
-
-from __future__ import annotations
+"""Every reader of an opening checks it against RunOpened."""
 
 import asyncio
-from collections.abc import Callable
 
 import pytest
 
@@ -25,55 +22,44 @@ from tests.support.builders import digest, tape_of
 from tests.support.syncer_driver import opening_of as some_opening
 
 OPENING: Opening = some_opening()
-SOUND: RunOpened = run_opened_event(OPENING, "memory://trial", RULES_VERSION)
+OPENED: RunOpened = run_opened_event(OPENING, "memory://trial", RULES_VERSION)
 
 
-def stored() -> MemoryStore:
+def stored():
     store = MemoryStore("trial")
     payload, manifest = encode_opening(OPENING)
     store.put(opening_key("trial", manifest), [payload])
     return store
 
 
-def follow(store: MemoryStore, opened: RunOpened) -> object:
-    """As a syncer does that comes into the run."""
-    return asyncio.run(_caught_up(store, opened))
-
-
-async def _caught_up(store: MemoryStore, opened: RunOpened) -> object:
+async def follow(store, opened):
     tape = MemoryTape(opened.run)
     await tape.append(tape_of([opened], opened.run))
     return await catch_up(Backends(tape, {}, MemoryHeartbeats(opened.run), store))
 
 
-DOORS: dict[str, Callable[[MemoryStore, RunOpened], object]] = {
-    "visitor": read_opening,
+READERS = {
+    "command": read_opening,
     "learner or evaluator": lambda store, opened: joining.read_opening(store, OPENING.run, opened),
-    "syncer": follow,
+    "syncer": lambda store, opened: asyncio.run(follow(store, opened)),
     "replay": read_in_replay,
     "refold": lambda store, opened: list(fold_checked(tape_of([opened], opened.run), OPENING)),
 }
 
 
 @pytest.mark.parametrize("field", ["config_digest", "layout_digest"])
-@pytest.mark.parametrize("door", DOORS)
-def test_an_opening_of_other_settings_or_tensors_is_refused_at_every_door(
-    door: str, field: str
-) -> None:
-    other = SOUND.model_copy(update={field: digest("another")})
-    told = f"the stored opening holds {field.split('_')[0]} "
-    with pytest.raises((BlobCorrupt, Differs), match=told):
-        DOORS[door](stored(), other)
+@pytest.mark.parametrize("reader", READERS)
+def test_every_reader_accepts_only_an_opening_that_matches(reader, field):
+    READERS[reader](stored(), OPENED)
+    other = OPENED.model_copy(update={field: digest("another")})
+    message = f"the stored opening holds {field.split('_')[0]} "
+    with pytest.raises((BlobCorrupt, Differs), match=message):
+        READERS[reader](stored(), other)
 
 
-@pytest.mark.parametrize("door", DOORS)
-def test_the_opening_of_the_first_fact_is_read_at_every_door(door: str) -> None:
-    DOORS[door](stored(), SOUND)
-
-
-def test_the_opening_of_another_run_is_none() -> None:
-    other = SOUND.model_copy(update={"run": "other"})
-    assert opening_mismatch(SOUND, OPENING) is None
+def test_the_opening_of_another_run_is_refused():
+    other = OPENED.model_copy(update={"run": "other"})
+    assert opening_mismatch(OPENED, OPENING) is None
     assert opening_mismatch(other, OPENING) == (
         "the stored opening holds run trial, RunOpened says other"
     )

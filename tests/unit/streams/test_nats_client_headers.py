@@ -1,17 +1,15 @@
-"""What our NATS client makes of headers: it reads those of a status, and no record's."""
-
-from __future__ import annotations
+"""The NATS client parses the headers of status messages, but not those of records."""
 
 import asyncio
 
 from streams.nats_client import TolerantClient
 
 
-async def headers_of(raw: bytes) -> dict[str, str] | None:
+async def headers_of(raw):
     return await TolerantClient()._process_headers(raw)
 
 
-def test_a_status_is_read_with_what_it_tells() -> None:
+def test_status_headers_are_parsed():
     raw = b"NATS/1.0 408 Request Timeout\r\nNats-Pending-Messages: 5\r\n\r\n"
     assert asyncio.run(headers_of(raw)) == {
         "Status": "408",
@@ -20,6 +18,6 @@ def test_a_status_is_read_with_what_it_tells() -> None:
     }
 
 
-def test_a_record_s_headers_are_not_parsed_and_cannot_pass_for_a_status() -> None:
+def test_a_record_s_headers_are_not_parsed_and_cannot_pass_for_a_status():
     assert asyncio.run(headers_of(b"NATS/1.0\r\nStatus: 408\r\nNats-Msg-Id: a\r\n\r\n")) is None
     assert asyncio.run(headers_of(b"")) is None

@@ -1,12 +1,9 @@
-"""Addresses of stores, and what a folder says when it cannot do what it is asked."""
-
-from __future__ import annotations
+"""Store URLs, and how a local store handles file system errors."""
 
 import errno
 import os
 import subprocess
 import sys
-from pathlib import Path
 
 import pytest
 
@@ -16,12 +13,17 @@ from decodiloco.store.local import MAPPED_BYTES_MIN, LocalStore
 from decodiloco.store.open_store import open_store
 
 
-def test_a_name_in_memory_is_one_store_in_the_whole_process() -> None:
+@pytest.fixture
+def store(tmp_path):
+    return LocalStore(tmp_path)
+
+
+def test_a_name_in_memory_is_one_store_in_the_whole_process():
     assert open_store("memory://shared") is open_store("memory://shared")
     assert open_store("memory://shared") is not open_store("memory://other")
 
 
-def test_a_folder_may_have_any_name(tmp_path: Path) -> None:
+def test_a_folder_may_have_any_name(tmp_path):
     store = open_store((tmp_path / "a b%20#c").as_uri())
 
     store.put("run/a", [b"x"])
@@ -46,7 +48,7 @@ def test_a_folder_may_have_any_name(tmp_path: Path) -> None:
         "https://key:hidden@server/x",
     ],
 )
-def test_an_address_that_is_no_store_is_refused_and_never_guessed(url: str) -> None:
+def test_an_invalid_url_is_refused_without_showing_credentials(url):
     with pytest.raises(ConfigInvalid) as caught:
         open_store(url)
 
@@ -54,23 +56,22 @@ def test_an_address_that_is_no_store_is_refused_and_never_guessed(url: str) -> N
 
 
 @pytest.mark.parametrize("endpoint", ["", "127.0.0.1:9000", "ftp://a", "http://", "http://k:s@a"])
-def test_an_endpoint_that_is_no_server_is_refused(endpoint: str) -> None:
+def test_an_invalid_endpoint_is_refused(endpoint):
     with pytest.raises(ConfigInvalid, match="endpoint"):
         open_store("s3://bucket/x", endpoint)
 
 
-def test_only_s3_has_an_endpoint(tmp_path: Path) -> None:
+def test_only_s3_has_an_endpoint(tmp_path):
     with pytest.raises(ConfigInvalid, match="has no endpoint"):
         open_store(tmp_path.as_uri(), "http://127.0.0.1:9000")
 
 
-def test_credentials_are_not_shown() -> None:
+def test_credentials_are_not_shown():
     assert hide_credentials("s3://k:s@bucket/x@y") == "s3://bucket/x@y"
     assert hide_credentials("s3://bucket/x@y") == "s3://bucket/x@y"
 
 
-def test_a_file_shortened_or_altered_by_another_hand_is_noticed(tmp_path: Path) -> None:
-    store = LocalStore(tmp_path)
+def test_an_externally_truncated_file_is_detected(store, tmp_path):
     store.put("run/a", [b"12345678"])
 
     (tmp_path / "run" / "a").write_bytes(b"1234")
@@ -81,9 +82,8 @@ def test_a_file_shortened_or_altered_by_another_hand_is_noticed(tmp_path: Path) 
         store.put("run/a", [b"12345678"])
 
 
-def test_a_large_range_is_mapped_and_outlives_its_store(tmp_path: Path) -> None:
+def test_a_large_range_is_mapped_and_outlives_its_store(store):
     blob = os.urandom(2 * MAPPED_BYTES_MIN)
-    store = LocalStore(tmp_path)
     store.put("run/a", [blob])
 
     view = store.read("run/a", 4_097, len(blob) - 1)
@@ -93,23 +93,15 @@ def test_a_large_range_is_mapped_and_outlives_its_store(tmp_path: Path) -> None:
     assert view == blob[4_097:-1]
 
 
-def test_nothing_but_the_blob_is_left_in_its_folder(tmp_path: Path) -> None:
-    store = LocalStore(tmp_path)
-    for content in (b"first", b"again"):
-        store.put("run/a", [content])
-
-    assert [path.name for path in (tmp_path / "run").iterdir()] == ["a"]
-
-
-def test_a_folder_without_links_takes_blobs_by_renaming(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    def no_links(source: Path, target: Path) -> None:
+@pytest.mark.parametrize("has_hard_links", [True, False])
+def test_puts_leave_only_the_first_blob_in_the_folder(store, tmp_path, monkeypatch, has_hard_links):
+    def no_links(source, target):
         raise OSError(errno.ENOTSUP, os.strerror(errno.ENOTSUP))
 
-    monkeypatch.setattr(os, "live_link", no_links)
-    store = LocalStore(tmp_path)
-    store.put("run/a", [b"first"])
+    if not has_hard_links:
+        monkeypatch.setattr(os, "link", no_links)
+    for content in (b"first", b"again"):
+        store.put("run/a", [content])
 
     assert store.read("run/a", 0, 5) == b"first"
     assert [path.name for path in (tmp_path / "run").iterdir()] == ["a"]
@@ -119,21 +111,14 @@ def test_a_folder_without_links_takes_blobs_by_renaming(
     ("number", "failure", "advice"),
     [
         (errno.ENOSPC, StoreUnreachable, "free some space"),
-        (errno.EROFS, StoreDenied, "let this user write"),
+        (errno.EROFS, StoreDenied, "give this user write access"),
         (errno.EIO, StoreUnreachable, "Input/output error"),
     ],
 )
-def test_a_disk_that_fails_says_so_and_keeps_nothing(
-    tmp_path: Path,
-    monkeypatch: pytest.MonkeyPatch,
-    number: int,
-    failure: type[Exception],
-    advice: str,
-) -> None:
-    def fail(descriptor: int, piece: memoryview) -> int:
+def test_a_disk_error_leaves_no_file(store, tmp_path, monkeypatch, number, failure, advice):
+    def fail(descriptor, piece):
         raise OSError(number, os.strerror(number))
 
-    store = LocalStore(tmp_path)
     with monkeypatch.context() as patch:
         patch.setattr(os, "write", fail)
         with pytest.raises(failure, match=f"blob run/a.*{advice}"):
@@ -143,7 +128,7 @@ def test_a_disk_that_fails_says_so_and_keeps_nothing(
     assert list((tmp_path / "run").iterdir()) == []
 
 
-def test_a_file_where_the_folder_should_be_is_trouble(tmp_path: Path) -> None:
+def test_a_file_in_place_of_the_folder_is_an_error(tmp_path):
     (tmp_path / "taken").write_bytes(b"")
     store = open_store((tmp_path / "taken").as_uri())
 
@@ -152,7 +137,7 @@ def test_a_file_where_the_folder_should_be_is_trouble(tmp_path: Path) -> None:
     assert store.size("run/a") is None
 
 
-def test_s3_is_imported_only_when_an_s3_address_is_opened(tmp_path: Path) -> None:
+def test_s3_is_imported_only_when_an_s3_address_is_opened(tmp_path):
     lines = f"""
 import sys
 from decodiloco.store.open_store import open_store

@@ -1,0 +1,112 @@
+"""Kernels load on first use or in the background, even mid-merge, without changing any result."""
+
+import threading
+from fractions import Fraction
+
+import numpy as np
+import pytest
+
+from decodiloco.merge import kernel_loading, merge_pass, merge_tensor, outer_step
+from decodiloco.merge.self_test import EXPECTED_DIGEST, self_test
+from streams.errors import Trouble
+from tests.support.merge_orders import FragmentBench, digests, filled, tensor
+
+TENSORS = (
+    tensor("long", (3, 4099)),
+    tensor("middle", (70,), rule="median"),
+    tensor("one", ()),
+    tensor("trimmed", (90,), rule="trimmed"),
+)
+
+
+@pytest.fixture(autouse=True)
+def unloaded(monkeypatch):
+    """Reset to the state of a process that has not loaded the kernels yet."""
+    monkeypatch.setattr(kernel_loading, "_loading", None)
+    monkeypatch.setattr(kernel_loading, "_is_deferred", False)
+
+
+def fail(*_):
+    raise OSError("the disk is full")
+
+
+def merged_and_stepped():
+    deltas = [np.linspace(-k, k, 40_000, dtype=np.float32) for k in (1, 2, 3)]
+    weights = [Fraction(1, 2), Fraction(1, 3), Fraction(5)]
+    gradient = merge_tensor(deltas, weights, "radial", norm_clip=1.5)
+    return [a.tobytes() for a in (gradient, *outer_step(deltas[0], deltas[1], gradient, 0.7, 0.9))]
+
+
+def test_kernels_load_on_first_use_by_default():
+    assert kernel_loading.are_ready()
+
+
+def test_deferred_kernels_are_ready_after_background_loading():
+    kernel_loading.defer()
+    may_end, second_call = threading.Event(), threading.Event()
+
+    assert not kernel_loading.are_ready()
+    kernel_loading.load_beside(may_end.wait)
+    kernel_loading.load_beside(second_call.set)  # a second call is ignored
+    assert not kernel_loading.are_ready()
+    may_end.set()
+    kernel_loading._loading.result(timeout=60)
+
+    assert kernel_loading.are_ready()
+    assert not second_call.is_set()
+
+
+def test_a_background_failure_is_raised_by_the_next_check():
+    kernel_loading.defer()
+    kernel_loading.load_beside(fail)
+    kernel_loading._loading.exception(timeout=60)
+
+    with pytest.raises(Trouble, match="OSError: the disk is full; set NUMBA_CACHE_DIR to"):
+        kernel_loading.are_ready()
+
+
+def test_a_foreground_failure_has_the_same_message(monkeypatch):
+    monkeypatch.setattr("importlib.import_module", fail)
+
+    with pytest.raises(Trouble, match="OSError: the disk is full; set NUMBA_CACHE_DIR to"):
+        kernel_loading.are_ready()
+
+
+def test_results_are_identical_without_kernels():
+    with_kernels = merged_and_stepped()
+    kernel_loading.defer()
+
+    assert merged_and_stepped() == with_kernels
+    assert self_test().hex() == EXPECTED_DIGEST
+
+
+class LateKernels:
+    """Kernels that become ready after a merge has checked for them `after` times."""
+
+    def __init__(self, monkeypatch, after):
+        self.checks, self.after, self.self_tests = 0, after, []
+        monkeypatch.setattr(kernel_loading, "are_ready", self.are_ready)
+        monkeypatch.setattr(merge_pass, "self_test", self.self_test)
+        monkeypatch.setattr(merge_pass, "_checked", threading.local())
+
+    def are_ready(self):
+        self.checks += 1
+        return self.checks > self.after
+
+    def self_test(self):
+        self.self_tests.append("kernels" if self.checks > self.after else "numpy")
+
+
+@pytest.mark.parametrize("learners", [1, 2, 5])
+def test_kernels_that_load_mid_merge_are_self_tested_and_change_no_bit(monkeypatch, learners):
+    bench = FragmentBench(f"late-kernels-{learners}", TENSORS)
+    deltas = {f"l{index}": filled(index + 1, tensors=TENSORS) for index in range(learners)}
+    first = bench.order(deltas)
+    for order in (first, bench.following(first, bench.merge(first), deltas)):
+        ready = LateKernels(monkeypatch, after=0)
+        expected = digests(bench.merge(order))
+        assert ready.checks >= 2 * len(TENSORS)
+        for after in range(1, ready.checks + 1):
+            late = LateKernels(monkeypatch, after)
+            assert digests(bench.merge(order)) == expected, f"ready after {after} checks"
+            assert late.self_tests == (["numpy", "kernels"] if after < ready.checks else ["numpy"])
