@@ -79,7 +79,7 @@ def test_a_range_that_begins_a_block_decodes_by_itself(codec, values, blocks_bef
     assert part.tobytes() == decode(encode(values, codec), codec, len(values))[first:].tobytes()
 
 
-@pytest.mark.parametrize("strange", [np.nan, np.inf, -np.inf, 3e38])
+@pytest.mark.parametrize("invalid", [np.nan, np.inf, -np.inf, 3e38])
 def test_a_non_finite_or_huge_value_makes_only_its_block_nan(codec, invalid):
     values = numbers(1024, 3)
     values[300] = invalid
