@@ -135,7 +135,8 @@ def test_states_are_available_everywhere_and_models_down_to_the_horizon(swept, t
     assert beyond.returncode == 3
     assert f"beyond the horizon: blobs up to position {at} were deleted" in beyond.stderr
     assert f"Ask for position {at} or later" in beyond.stderr
-    assert beyond.stderr.count("\n") == 1
+    # The error is one line, after a note for each deleted snapshot that was tried.
+    assert all("a snapshot cannot be used" in line for line in beyond.stderr.splitlines()[:-1])
 
 
 def test_a_swept_tape_is_shown_and_compared_with_a_copy(swept, tmp_path):

@@ -30,9 +30,9 @@ from tests.chaos.tampering import (
     put,
     random_offset,
 )
+from tests.support.forged_tapes import rewritten, with_fields
 from tests.support.forked import json_output, replay
 from tests.support.sample_run import SampleRun
-from tests.unit.replay.test_replay_verify import rewritten, with_fields
 
 SEED = 20261129
 OFFSETS_PER_KIND = 4

@@ -28,7 +28,7 @@ import psutil
 _CONTEXT = multiprocessing.get_context("forkserver")
 _CONTEXT.set_forkserver_preload(
     [
-        "numba",
+        "decodiloco.merge.compiled",  # numba and the kernels
         "s3fs",
         "torch._dynamo",  # imported by the first optimizer
         "decodiloco.syncer.service",
