@@ -6,7 +6,6 @@
 from __future__ import annotations
 
 import importlib
-import importlib.util
 import inspect
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -122,6 +121,7 @@ def commands_page() -> str:
         "`nats://host:port/run`; `TAPE` is one of these or a tape file.",
         "[JSON output](json.md) lists the keys of `--json`.\n",
     ]
+    lines += ["`decodiloco --version` and `replay --version` print the installed version.\n"]
     for name, module in COMMANDS.items():
         lines += [f"## {name}\n"]
         for path, command in _commands(name, _app(module)):
@@ -138,10 +138,10 @@ def invariants_page() -> str:
         "Properties of every run. `replay simulate` checks them during a simulation,",
         "`replay verify --invariants` on a recorded run; both print how often each was checked.",
         "The last five need information that is not on a tape; only simulations check them.\n",
-        "| invariant | says |",
+        "| invariant | property |",
         "|---|---|",
     ]
-    lines += [f"| {one.name} | {one.description()} |" for one in invariant_classes()]
+    lines += [f"| {item.name} | {item.description()} |" for item in invariant_classes()]
     return "\n".join(lines) + "\n"
 
 
@@ -307,7 +307,7 @@ def _bounds(schema: dict[str, Any]) -> str:
         return "`true`, `false`"
     if schema["type"] == "string":
         return "id" if "pattern" in schema else "text"
-    noun = "whole" if schema["type"] == "integer" else "number"
+    noun = "integer" if schema["type"] == "integer" else "number"
     bounds = [
         f"{sign} {_plain(schema[key])}"
         for key, sign in (
@@ -340,24 +340,20 @@ def _toml(value: Any) -> str:
 
 
 def _app(module: str) -> Any:
-    """A module's command line app as a tree of commands; None if the module does not exist."""
-    if importlib.util.find_spec(module) is None:
-        return None
+    """A module's command line app as a tree of commands."""
     from typer.main import get_command
 
     return get_command(importlib.import_module(module).app)
 
 
 def _commands(path: str, command: Any) -> Iterator[tuple[str, Any]]:
-    if command is None:
-        return
     inner = getattr(command, "commands", None)
     if inner is None:
         yield path, command
         return
-    for name, one in inner.items():
-        if not one.hidden:
-            yield from _commands(f"{path} {name}", one)
+    for name, item in inner.items():
+        if not item.hidden:
+            yield from _commands(f"{path} {name}", item)
 
 
 def _help(command: Any) -> str:
@@ -367,7 +363,7 @@ def _help(command: Any) -> str:
 def _options(command: Any) -> list[str]:
     rows = []
     for option in command.params:
-        if option.name in ("help", "install_completion", "show_completion"):
+        if option.hidden or option.name in ("help", "install_completion", "show_completion"):
             continue
         names = ", ".join(f"`{name}`" for name in (*option.opts, *option.secondary_opts))
         if option.param_type_name == "argument":

@@ -60,8 +60,8 @@ async def send_and_wait(
     except TimeoutError:
         pass
     raise Trouble(
-        f"run {connection.tape.run}: no syncer recorded the request within {seconds:.0f} s; it stays "
-        "in the inbox and takes effect when you start a syncer"
+        f"run {connection.tape.run}: no syncer recorded the request within {seconds:.0f} s; "
+        "it stays in the inbox and takes effect when you start a syncer"
     )
 
 

@@ -1,4 +1,4 @@
-"""What `--set key=value` does to the tables of a config. Knows TOML values, and no setting."""
+"""Applies `--set key=value` to the TOML tables of a config, before validation."""
 
 from __future__ import annotations
 
@@ -10,12 +10,10 @@ from streams.address import strip_credentials
 
 
 def apply_override(tables: dict[str, Any], setting: str) -> None:
-    """Writes `key=value` into nested tables. Raises ConfigInvalid for what is none."""
+    """Write `key=value` into nested tables. Raises ConfigInvalid if it is malformed."""
     path, equals, text = setting.partition("=")
     if not equals or not path:
-        redacted = strip_credentials(
-            setting
-        )  # an address may have been written where a key is missing
+        redacted = strip_credentials(setting)  # it may be a bare address with a password
         raise ConfigInvalid(f"--set {redacted!r}: write it as key=value, such as outer.lr=0.4")
     keys = path.split(".")
     if keys[0] not in ("run", "here"):
@@ -32,7 +30,7 @@ def apply_override(tables: dict[str, Any], setting: str) -> None:
 
 
 def _parse_value(text: str) -> Any:
-    """A TOML value, else the text as it stands."""
+    """Parse a TOML value; anything else is a string."""
     try:
         tables = tomllib.loads(f"value = {text}")
     except (ValueError, RecursionError):

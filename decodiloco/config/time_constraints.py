@@ -90,7 +90,7 @@ FIXED_CONSTRAINTS = (
     _constraint(
         _fixed("LEAVE_SECONDS_MAX", "STOP_NOTICE_MARGIN_SECONDS"),
         "STOP_NOTICE_SECONDS",
-        "a learner that is told to stop has time to leave",
+        "a learner that gets SIGTERM has time to leave",
     ),
     _constraint(
         _fixed("CONNECTIONS_CLOSE_SECONDS", "NETWORK_STOP_SECONDS"),
@@ -100,7 +100,7 @@ FIXED_CONSTRAINTS = (
     _constraint(
         "STOP_NOTICE_SECONDS",
         "SIGTERM_SECONDS",
-        "a learner that is told to stop exits before it is killed",
+        "a learner that gets SIGTERM exits before it is killed",
     ),
     _constraint(
         "LEAVE_RECORDED_SECONDS_MAX",
@@ -165,7 +165,7 @@ def time_warnings(run: RunConfig) -> list[str]:
     leave_seconds = window.step_seconds + window.upload_seconds
     if leave_seconds > run_waits.LEAVE_SECONDS_MAX:
         warnings.append(
-            f"window.step_seconds + upload_seconds = {leave_seconds:g}: a learner that is told to "
-            f"stop leaves after its current step, and has {run_waits.LEAVE_SECONDS_MAX:g} s for it"
+            f"window.step_seconds + upload_seconds = {leave_seconds:g}: on SIGTERM a learner "
+            f"leaves after its current step, and has {run_waits.LEAVE_SECONDS_MAX:g} s for it"
         )
     return warnings

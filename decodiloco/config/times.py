@@ -69,7 +69,7 @@ LEAVE_RECORDED_SECONDS_MAX = Timeout(
 )
 STOP_NOTICE_SECONDS = Timeout(
     25.0,  # of the 30 that the shortest spot notice gives
-    "a learner that was told to stop",
+    "a learner that got SIGTERM",
     "it exits, whatever is still running",
 )
 STOP_NOTICE_MARGIN_SECONDS = Timeout(

@@ -1,7 +1,4 @@
-"""What is wrong with a config, told so that its author can put it right.
-
-Knows pydantic's faults; it must not know what the settings mean.
-"""
+"""Turns pydantic's validation errors into messages for the author of a config."""
 
 from __future__ import annotations
 
@@ -20,7 +17,7 @@ _NOT_A_TABLE = ("model_type", "model_attributes_type", "dict_type")
 
 
 def validation_messages(error: ValidationError, origin: str, root: type[BaseModel]) -> list[str]:
-    """One line a setting: what is wrong with it, or with which of its forms.
+    """One line per invalid setting; the errors for the alternatives of a union are joined.
 
     `origin` is where the config came from, `root` the model of its outermost table.
     """
@@ -34,7 +31,7 @@ def validation_messages(error: ValidationError, origin: str, root: type[BaseMode
 
 
 def first_difference(ours: BaseModel, theirs: BaseModel) -> str | None:
-    """The first setting in which our `[run]` is not that of the run, and what to do; or None."""
+    """A message about the first setting of our `[run]` that differs from the run's, or None."""
     here, there = _flat(ours.model_dump(mode="json")), _flat(theirs.model_dump(mode="json"))
     for key in sorted(here):
         if here[key] != there[key]:
@@ -62,7 +59,7 @@ def _message(fault: Any, root: type[BaseModel]) -> str:
     if kind == "missing":
         return _missing_setting_message(fault["loc"], root)
     if kind in _NOT_A_TABLE:
-        return f"{given} stands where a table of settings is meant"
+        return f"expected a table of settings, got {given}"
     if kind == "string_pattern_mismatch":  # only names have a pattern
         return f"{given}: {NAME_RULE}"
     if kind == "value_error":
@@ -85,13 +82,13 @@ def _missing_setting_message(loc: Sequence[Any], root: type[BaseModel]) -> str:
 
 
 def _format_value(given: Any) -> str:
-    """A value as its author wrote it, near enough, and not too long."""
+    """A value roughly as it is written in TOML, shortened and without credentials."""
     text = str(given).lower() if isinstance(given, bool) else _SECRET.sub("//", repr(given))
     return text if len(text) <= 60 else f"{text[:57]}..."
 
 
 def _setting_path(loc: Sequence[Any], root: type[BaseModel]) -> list[str]:
-    """The keys of a place in the file, without the names of the forms that were tried there."""
+    """The TOML keys in an error location, without pydantic's names of union alternatives."""
     table: Any = root
     keys: list[str] = []
     for part in loc:

@@ -92,17 +92,17 @@ def _fragment_values(counters: RunCounters) -> Values:
 
 def _learner_values(counters: RunCounters, report: StatusReport, observed: Observations) -> Values:
     learners = counters.state.learners
-    reports = {one["learner"]: one for one in report["learners"]}
+    reports = {item["learner"]: item for item in report["learners"]}
     each: dict[str, dict[str, float | None]] = {
-        "inner_steps": {id_: one.learner_step for id_, one in learners.items()},
+        "inner_steps": {id_: item.learner_step for id_, item in learners.items()},
         "learner_heard": {id_: f"learner/{id_}" in observed.heartbeats for id_ in learners},
-        "learner_lag_versions": {id_: one["lag_versions"] for id_, one in reports.items()},
+        "learner_lag_versions": {id_: item["lag_versions"] for id_, item in reports.items()},
         "learner_last_fact_timestamp_seconds": {**counters.last_event_seconds},
-        "learner_step_seconds": {id_: one.step_seconds for id_, one in learners.items()},
-        "learner_upload_seconds": {id_: one.upload_seconds for id_, one in learners.items()},
-        "learner_waiting": {id_: bool(one["waiting"]) for id_, one in reports.items()},
-        "loss": {id_: one["loss"] for id_, one in reports.items()},
-        "tokens_trained": {id_: one.tokens_trained for id_, one in learners.items()},
+        "learner_step_seconds": {id_: item.step_seconds for id_, item in learners.items()},
+        "learner_upload_seconds": {id_: item.upload_seconds for id_, item in learners.items()},
+        "learner_waiting": {id_: bool(item["waiting"]) for id_, item in reports.items()},
+        "loss": {id_: item["loss"] for id_, item in reports.items()},
+        "tokens_trained": {id_: item.tokens_trained for id_, item in learners.items()},
         "digests_differ": {
             id_: not is_equal for id_, is_equal in counters.view.finished_digests().items()
         },
@@ -151,8 +151,8 @@ def _syncer_values(counters: RunCounters, observed: Observations) -> Values:
 
 def _merger_values(report: StatusReport) -> Values:
     return {
-        "merger_merges": {(one["merger"],): one["merges"] for one in report["mergers"]},
-        "merger_working": {(one["merger"],): one["working"] for one in report["mergers"]},
+        "merger_merges": {(item["merger"],): item["merges"] for item in report["mergers"]},
+        "merger_working": {(item["merger"],): item["working"] for item in report["mergers"]},
     }
 
 
@@ -160,22 +160,22 @@ def _stream_values(counters: RunCounters, observed: Observations) -> Values:
     streams = observed.streams
     inboxes = counters.state.inboxes
     values: Values = {
-        "stream_bytes": {(one.name,): one.bytes for one in streams},
+        "stream_bytes": {(item.name,): item.bytes for item in streams},
         "stream_bytes_max": {
-            (one.name,): one.bytes_max for one in streams if one.bytes_max is not None
+            (item.name,): item.bytes_max for item in streams if item.bytes_max is not None
         },
-        "stream_messages": {(one.name,): one.messages for one in streams},
-        "stream_replicas_behind": {(one.name,): one.replicas_behind for one in streams},
+        "stream_messages": {(item.name,): item.messages for item in streams},
+        "stream_replicas_behind": {(item.name,): item.replicas_behind for item in streams},
         "inbox_pending_messages": {
-            (one.region,): max(0, one.last_sequence - inboxes.get(one.region, ("", 0))[1])
-            for one in streams
-            if one.region is not None
+            (item.region,): max(0, item.last_sequence - inboxes.get(item.region, ("", 0))[1])
+            for item in streams
+            if item.region is not None
         },
         "tape_lag_facts": {},
     }
-    for one in streams:
-        if one.region is None:
-            values["tape_lag_facts"] = _tape_lags(counters, observed, one.last_sequence)
+    for item in streams:
+        if item.region is None:
+            values["tape_lag_facts"] = _tape_lags(counters, observed, item.last_sequence)
     return values
 
 

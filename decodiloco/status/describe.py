@@ -1,4 +1,4 @@
-"""Events in words: the one text for each event that the demo, `status` and `replay show` print.
+"""The description of each event that the demo, `status` and `replay show` print.
 
 Pure, and cheap to import: knows the events and nothing else.
 """
@@ -39,7 +39,7 @@ OPTIMIZER_STATE = {"own": "own optimizer state", "borrowed": "borrowed optimizer
 
 
 class Description(NamedTuple):
-    """An event in a few words. `learner` is the one it is about, if any; `text` omits its name.
+    """A short text for an event. `learner` is the one it is about, if any; `text` omits its name.
 
     `detail` events happen in every round, a `notice` is worth a line in a progress log, and an
     `alarm` is what an operator looks at first.

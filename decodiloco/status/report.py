@@ -120,8 +120,8 @@ def _syncer_text(report: StatusReport) -> str:
 
 def _merger_lines(report: StatusReport) -> list[str]:
     lines = [
-        f"{one['merger']}: {one['merges']:,} merges done, {one['working']} in progress"
-        for one in report["mergers"]
+        f"{item['merger']}: {item['merges']:,} merges done, {item['working']} in progress"
+        for item in report["mergers"]
     ]
     return [f"{'' if number else 'mergers':<11}{line}" for number, line in enumerate(lines)]
 

@@ -1,7 +1,6 @@
-"""Every limit on sizes, and who refuses what is one over: the reference page and its test.
+"""Every size limit, as the source of both docs/reference/limits.md and its test.
 
-`reach(n)` hands over a thing of size n. At the limit nothing may complain of its size; one over,
-the error must be typed and say so.
+`reach(n)` submits an input of size n. It must succeed at the limit and raise a Failure above it.
 """
 
 from __future__ import annotations
@@ -67,34 +66,34 @@ KEY = "trial/delta/b/3/f0-24-0011223344556677"
 
 @dataclass(frozen=True, slots=True)
 class Limit:
-    """At most so many `unit`, as the constant `source` says; `told` is what one over is told."""
+    """A limit of `most` units, defined by `source`. `error` matches the message above it."""
 
     what: str
     most: int
     unit: str
     source: str
-    told: str
+    error: str
     reach: Callable[[int], object]
     step: int = 1
 
 
 class TooMuch(errors.AskedWrongly):
-    """Raised here where a limit answers with a verdict instead of an error."""
+    """Raised where the product returns a refusal instead of raising an error."""
 
 
-def said(word: LearnerMessage, **fields: Any) -> LearnerMessage:
-    """A word with other fields, through its bytes."""
-    return decode_message(pack([1, word.kind, {**word.model_dump(), **fields}]))
+def _decode_with(message: LearnerMessage, **fields: Any) -> LearnerMessage:
+    """Encode the message with changed fields, and decode it."""
+    return decode_message(pack([1, message.kind, {**message.model_dump(), **fields}]))
 
 
-def _beat(size: int) -> None:
+def _heartbeat(size: int) -> None:
     payload = b"\x81\xa1w\xda" + (size - 6).to_bytes(2, "big") + b"x" * (size - 6)
     if decode_heartbeat("learner", "a", payload) is None:
-        raise TooMuch(f"a beat of {size} bytes is passed over")
+        raise TooMuch(f"a heartbeat of {size} bytes is ignored")
 
 
 def _offer_bytes(more: int) -> None:
-    driver = _open_desk()
+    driver = _open_run()
     named = Manifest(bytes=2 * ELEMENTS + more, digest=bytes(32), codec="bf16")
     driver.train("a")
     verdict = driver.send(driver.offer("a", 1, manifest=named))
@@ -104,32 +103,32 @@ def _offer_bytes(more: int) -> None:
 
 
 def _joins(count: int) -> None:
-    driver = _open_desk()
+    driver = _open_run()
     learner = driver.state.learners["a"]
     driver.state = replace(driver.state, learners={f"x{n}": learner for n in range(count - 1)})
     _verdict(driver, joined("new", layout_digest=driver.opening.layout.digest, seen=3))
 
 
-def _speaks(count: int) -> None:
-    driver = _open_desk()
+def _senders(count: int) -> None:
+    driver = _open_run()
     driver.state = replace(driver.state, speakers={f"x{n}": (1, 1) for n in range(count - 1)})
     _verdict(driver, closing(speaker="new"))
 
 
-def _verdict(driver: SyncerDriver, word: LearnerMessage) -> None:
-    verdict = driver.send(word)
+def _verdict(driver: SyncerDriver, message: LearnerMessage) -> None:
+    verdict = driver.send(message)
     if isinstance(verdict, InvalidMessage):
         raise TooMuch(verdict.reason)
 
 
-def _open_desk() -> SyncerDriver:
+def _open_run() -> SyncerDriver:
     driver = SyncerDriver()
     driver.join("a"), driver.open_round()
     return driver
 
 
 def header_of(*tensors: tuple[str, tuple[int, ...]]) -> bytes:
-    """The header of a blob of these tensors without a byte of them."""
+    """The header of a blob of these tensors, without their data."""
     named = [(name, "U8", shape) for name, shape in tensors]
     return render_header(BlobHeader(lay_out(named), (), None))
 
@@ -151,13 +150,13 @@ def _small(size: int) -> None:
     try:
         read_small(MemoryStore("limits"), KEY, Manifest(bytes=size, digest=bytes(32), codec="raw"))
     except BlobMissing:
-        return  # it was looked for
+        return  # the size was accepted
 
 
 def _tape_frame(size: int) -> None:
     start = encode_header(TapeHeader("trial", "memory://trial"))
     file = io.BytesIO(start + LENGTH.pack(size) + b"\xc1" * size)
-    with pytest.raises(TapeCorrupt) as caught:  # it is read, and is no record
+    with pytest.raises(TapeCorrupt) as caught:  # the frame does not hold a valid record
         list(TapeFileScan(file, Path("limits.tape")).records())
     if "cannot be read" not in str(caught.value):
         raise caught.value
@@ -199,35 +198,36 @@ def _nested(depth: int) -> None:
 
 
 LIMITS: tuple[Limit, ...] = (
-    Limit("a word, and the event in a fact", EVENT_BYTES_MAX, "bytes", "EVENT_BYTES_MAX",
+    Limit("a message or an event", EVENT_BYTES_MAX, "bytes", "EVENT_BYTES_MAX",
           "of 16384 allowed", lambda n: _sized(n, EVENT_BYTES_MAX)),
-    Limit("a fact with what stands around it", ENVELOPE_BYTES_MAX, "bytes", "ENVELOPE_BYTES_MAX",
+    Limit("an event with its envelope", ENVELOPE_BYTES_MAX, "bytes", "ENVELOPE_BYTES_MAX",
           "of 17408 allowed", lambda n: _sized(n, ENVELOPE_BYTES_MAX)),
-    Limit("lists and maps within one another", DEPTH_MAX, "levels", "DEPTH_MAX", "too deep",
+    Limit("nested lists and maps", DEPTH_MAX, "levels", "DEPTH_MAX", "too deep",
           _nested),
     Limit("the name of a run, region, learner, syncer", 48, "characters", "NAME_RULE", "1 to 48",
           lambda n: check_name("a" * n, "learner")),
-    Limit("a count in a word", 2**53, "", "Count", "less than or equal",
-          lambda n: said(offered("a"), seen=n)),
+    Limit("a count in a message", 2**53, "", "Count", "less than or equal",
+          lambda n: _decode_with(offered("a"), seen=n)),
     Limit("a cursor", CURSOR_BYTES_MAX, "bytes", "CURSOR_BYTES_MAX", "at most 1024",
-          lambda n: said(offered("a"), cursor=b"x" * n)),
+          lambda n: _decode_with(offered("a"), cursor=b"x" * n)),
     Limit("a fingerprint", 400, "characters", "LearnerJoined", "at most 400",
-          lambda n: said(joined("a"), fingerprint="x" * n)),
-    Limit("a hardship, or its target", 64, "characters", "HardshipInjected", "at most 64",
-          lambda n: said(fault_injected(), target="x" * n)),
-    Limit("adoptions in a word", 64, "", "DeltaOffered", "at most 64",
-          lambda n: said(offered("a"), adopted=[adopted().model_dump()] * n)),
-    Limit("versions in a word", FRAGMENTS_MAX, "", "FRAGMENTS_MAX", "at most 1024",
-          lambda n: said(joined("a"), versions=[0] * n)),
+          lambda n: _decode_with(joined("a"), fingerprint="x" * n)),
+    Limit("a fault's name, or its target", 64, "characters", "HardshipInjected", "at most 64",
+          lambda n: _decode_with(fault_injected(), target="x" * n)),
+    Limit("adoptions in a message", 64, "", "DeltaOffered", "at most 64",
+          lambda n: _decode_with(offered("a"), adopted=[adopted().model_dump()] * n)),
+    Limit("versions in a message", FRAGMENTS_MAX, "", "FRAGMENTS_MAX", "at most 1024",
+          lambda n: _decode_with(joined("a"), versions=[0] * n)),
     Limit("fragments of a run", FRAGMENTS_MAX, "", "FRAGMENTS_MAX", "less than or equal",
           lambda n: _run(fragments=n)),
-    Limit("regions of a run", 16, "", "Run.regions", "at most 16",
+    Limit("regions of a run", 16, "", "RunConfig.regions", "at most 16",
           lambda n: _run(regions=["home", *(f"r{each}" for each in range(n - 1))])),
-    Limit("learner ids in a run's life", LEARNERS_MAX, "", "LEARNERS_MAX", "take the id of one",
+    Limit("learner ids over a whole run", LEARNERS_MAX, "", "LEARNERS_MAX", "take the id of one",
           _joins),
-    Limit("evaluators, operators and injectors in a run's life", SENDERS_MAX, "",
-          "SPEAKERS_MAX", "has heard 1024 speakers", _speaks),
-    Limit("a heartbeat", HEARTBEAT_BYTES_MAX, "bytes", "BEAT_BYTES_MAX", "passed over", _beat),
+    Limit("evaluators, operators and injectors over a whole run", SENDERS_MAX, "",
+          "SENDERS_MAX", "has heard 1024 speakers", _senders),
+    Limit("a heartbeat", HEARTBEAT_BYTES_MAX, "bytes", "HEARTBEAT_BYTES_MAX", "ignored",
+          _heartbeat),
     Limit("a delta, beyond its fragment's elements", offer_gates.HEADER_BYTES_MAX, "bytes",
           "offer_gates.HEADER_BYTES_MAX", "^size ", _offer_bytes),
     Limit("the header of a blob of tensors", HEADER_BYTES_MAX, "bytes", "HEADER_BYTES_MAX",
@@ -247,7 +247,7 @@ LIMITS: tuple[Limit, ...] = (
           "cannot be read", _tape_header),
     Limit("a key file", KEY_FILE_BYTES_MAX, "bytes", "KEY_BYTES_MAX", "is no key|broken key",
           _key_file),
-    Limit("a run.toml", CONFIG_BYTES_MAX, "bytes", "CONFIG_BYTES_MAX", "no config has",
+    Limit("a run.toml", CONFIG_BYTES_MAX, "bytes", "CONFIG_BYTES_MAX", "larger than",
           _config_file),
 )  # fmt: skip
 
@@ -257,21 +257,23 @@ def _sized(size: int, most: int) -> None:
 
 
 def limits_page() -> str:
-    """The table of all limits, for people."""
+    """The body of docs/reference/limits.md."""
     lines = [
-        "What is one over is refused with a typed error; a test reaches each limit and passes it.",
-        "Small limits on single fields stand with them in [Events](events.md) and",
+        "Input above a limit is refused with a typed error. Tests check both sides of each limit.",
+        "Limits on single fields are listed in [Events](events.md) and",
         "[Config](config.md), waits in [Times](times.md).\n",
         "| what | at most | constant |",
         "|---|---|---|",
     ]
-    for one in LIMITS:
-        lines.append(f"| {one.what} | {one.most:,} {one.unit}".rstrip() + f" | `{one.source}` |")
+    for limit in LIMITS:
+        lines.append(
+            f"| {limit.what} | {limit.most:,} {limit.unit}".rstrip() + f" | `{limit.source}` |"
+        )
     lines += [
         "",
-        "Streams take no message that is longer than a word or a fact with its headers. What is no",
-        f"word is recorded at most once for each inbox subject and {INVALID_MESSAGES_SECONDS:.0f} s, of",
-        f"{SUBJECTS_MAX:,} subjects; the rest of an inbox is counted as one. A stranger's text is",
-        "shown with an escape for each character that does more than print.",
+        "NATS streams reject anything longer than a message or a record with its headers. Invalid",
+        f"messages are recorded at most once in {INVALID_MESSAGES_SECONDS:.0f} s per inbox subject,",
+        f"for up to {SUBJECTS_MAX:,} subjects; further subjects share one count. Control characters",
+        "in untrusted text are escaped before it is printed.",
     ]
     return "\n".join(lines) + "\n"

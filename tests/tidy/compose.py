@@ -1,4 +1,4 @@
-"""deploy/compose.yaml as Python sees it: services merged, and the argv of each of our roles."""
+"""The parsed deploy/compose.yaml: its services, their commands and its variables."""
 
 from __future__ import annotations
 
@@ -17,14 +17,11 @@ RUN_TOML = "/etc/decodiloco/run.toml"
 @cache
 def compose() -> dict[str, Any]:
     """The whole file, with anchors and merges resolved."""
-    loaded: dict[str, Any] = yaml.safe_load((ROOT / "deploy/compose.yaml").read_text("utf-8"))
-    return loaded
+    return yaml.safe_load((ROOT / "deploy/compose.yaml").read_text("utf-8"))
 
 
 def services() -> dict[str, dict[str, Any]]:
-    """Each service by its name."""
-    found: dict[str, dict[str, Any]] = compose()["services"]
-    return found
+    return compose()["services"]
 
 
 def roles() -> dict[str, list[str]]:

@@ -1,4 +1,4 @@
-"""What the house rules look at: the tracked files, their syntax trees, and which are pure."""
+"""The repository's tracked files, their syntax trees, and the list of pure files."""
 
 from __future__ import annotations
 
@@ -16,27 +16,27 @@ PACKAGES = ("streams", "decodiloco", "replay")
 @cache
 def tracked() -> tuple[str, ...]:
     """Every file that git has or would add, by its path from the root."""
-    told = subprocess.run(
+    output = subprocess.run(
         ["git", "ls-files", "--cached", "--others", "--exclude-standard"],
         cwd=ROOT,
         capture_output=True,
         text=True,
         check=True,
     ).stdout
-    return tuple(sorted(path for path in told.splitlines() if (ROOT / path).is_file()))
+    return tuple(sorted(path for path in output.splitlines() if (ROOT / path).is_file()))
 
 
-def python_files(*rooms: str) -> tuple[str, ...]:
-    """The Python files below these top folders; all of them without any."""
+def python_files(*folders: str) -> tuple[str, ...]:
+    """The Python files below these top-level folders; by default all."""
     return tuple(
         path
         for path in tracked()
-        if path.endswith(".py") and (not rooms or path.split("/")[0] in rooms)
+        if path.endswith(".py") and (not folders or path.split("/")[0] in folders)
     )
 
 
 def text_of(path: str) -> str:
-    """A file's text; empty when it is no text."""
+    """A file's text; empty for a binary file."""
     try:
         return (ROOT / path).read_text(encoding="utf-8")
     except UnicodeDecodeError:
@@ -45,37 +45,39 @@ def text_of(path: str) -> str:
 
 @cache
 def tree_of(path: str) -> ast.Module:
-    """A Python file's syntax tree."""
     return ast.parse(text_of(path), path)
 
 
 @cache
+def nodes_of(path: str) -> tuple[ast.AST, ...]:
+    return tuple(ast.walk(tree_of(path)))
+
+
+def module_name(path: str) -> str:
+    return path.removesuffix(".py").removesuffix("/__init__").replace("/", ".")
+
+
+@cache
 def pure_files() -> tuple[str, ...]:
-    """The ◆ files of the design, as `tests/pure.coverage.ini` lists them."""
+    """The pure files, as `tests/pure.coverage.ini` lists them."""
     settings = configparser.ConfigParser()
     settings.read(ROOT / "tests" / "pure.coverage.ini", encoding="utf-8")
     return tuple(settings["run"]["include"].split())
 
 
 def imports_of(path: str) -> Iterator[tuple[int, str]]:
-    """Each module that a file imports while it runs, with its line; not what only types need."""
-    for node in _running(tree_of(path)):
+    """Line and name of each import outside TYPE_CHECKING; `from a import b` gives a.b."""
+    for node in _executed(tree_of(path)):
         if isinstance(node, ast.Import):
             yield from ((node.lineno, alias.name) for alias in node.names)
         elif isinstance(node, ast.ImportFrom) and node.module:
-            yield node.lineno, node.module
+            yield from ((node.lineno, f"{node.module}.{alias.name}") for alias in node.names)
 
 
-def functions_of(path: str) -> Iterator[ast.FunctionDef | ast.AsyncFunctionDef]:
-    """Every function of a file, methods and inner ones too."""
-    for node in ast.walk(tree_of(path)):
-        if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
-            yield node
-
-
-def _running(node: ast.AST) -> Iterator[ast.AST]:
+def _executed(node: ast.AST) -> Iterator[ast.AST]:
     yield node
     for child in ast.iter_child_nodes(node):
         if isinstance(child, ast.If) and "TYPE_CHECKING" in ast.unparse(child.test):
             continue
-        yield from _running(child)
+        if not isinstance(child, ast.expr):
+            yield from _executed(child)

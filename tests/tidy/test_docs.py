@@ -1,11 +1,8 @@
-"""The docs: links lead somewhere, and the reference pages are what the code says."""
+"""Links in the docs resolve, and the reference pages are up to date."""
 
-from __future__ import annotations
-
-import importlib.util
 import re
+import runpy
 from pathlib import Path
-from types import ModuleType
 
 import pytest
 
@@ -16,19 +13,11 @@ LINK = re.compile(r"(?<!!)\[[^\]\n]+\]\(([^)\s]+)\)")
 HEADING = re.compile(r"^#+ (.+)$", re.MULTILINE)
 
 
-def generator() -> ModuleType:
-    spec = importlib.util.spec_from_file_location("generate", ROOT / "docs" / "generate.py")
-    assert spec is not None and spec.loader is not None
-    module = importlib.util.module_from_spec(spec)
-    spec.loader.exec_module(module)
-    return module
-
-
-GENERATE = generator()
+GENERATED_PAGES = runpy.run_path(str(ROOT / "docs" / "generate.py"))["PAGES"]
 
 
 def anchors_of(text: str) -> set[str]:
-    """The anchors of a page's headings, as they are made on a forge."""
+    """The anchors of a page's headings, as GitHub generates them."""
     return {
         re.sub(r"[^\w\- ]", "", heading.lower()).strip().replace(" ", "-")
         for heading in HEADING.findall(text)
@@ -36,7 +25,7 @@ def anchors_of(text: str) -> set[str]:
 
 
 @pytest.mark.parametrize("path", PAGES)
-def test_every_link_leads_somewhere(path: str) -> None:
+def test_every_link_leads_somewhere(path):
     for target in LINK.findall(text_of(path)):
         if re.match(r"[a-z]+:", target):
             continue
@@ -47,13 +36,12 @@ def test_every_link_leads_somewhere(path: str) -> None:
             assert anchor in anchors_of(page.read_text(encoding="utf-8")), f"{path}: {target}"
 
 
-@pytest.mark.parametrize("name", sorted(GENERATE.PAGES))
-def test_a_reference_page_is_what_the_code_says(name: str) -> None:
-    page = ROOT / "docs" / "reference" / f"{name}.md"
-    assert page.read_text(encoding="utf-8") == GENERATE.PAGES[name](), "run: make docs"
+@pytest.mark.parametrize("name", sorted(GENERATED_PAGES))
+def test_a_reference_page_is_up_to_date(name):
+    assert text_of(f"docs/reference/{name}.md") == GENERATED_PAGES[name](), "run: make docs"
 
 
-def test_every_decision_is_numbered_once_and_says_what_was_tried() -> None:
+def test_decisions_are_numbered_and_have_the_required_sections():
     decisions = sorted(Path(path).name for path in PAGES if path.startswith("docs/decisions/0"))
     assert [name[:4] for name in decisions] == [
         f"{number:04}" for number in range(1, len(decisions) + 1)
@@ -63,8 +51,7 @@ def test_every_decision_is_numbered_once_and_says_what_was_tried() -> None:
         assert {"Decision", "Why", "What it costs"} <= set(headings), name
 
 
-def test_every_decision_and_how_to_is_linked_from_the_docs_page() -> None:
-    linked = set(LINK.findall(text_of("docs/README.md")))
-    for path in PAGES:
-        if path.startswith("docs/") and path != "docs/README.md":
-            assert path.removeprefix("docs/") in linked, path
+@pytest.mark.parametrize(("index", "prefix"), [("README.md", ""), ("docs/README.md", "docs/")])
+def test_an_index_links_to_every_page(index, prefix):
+    linked = {prefix + target for target in LINK.findall(text_of(index))}
+    assert {path for path in PAGES if path.startswith("docs/")} - linked <= {"docs/README.md"}

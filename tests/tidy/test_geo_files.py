@@ -1,21 +1,16 @@
-"""deploy/geo: the servers' files are taken by the server, and say what the pages say."""
+"""deploy/geo: nats-server accepts the configs, and they agree with the docs."""
 
-from __future__ import annotations
-
-import os
 import re
 import shutil
-import subprocess
-from pathlib import Path
 
 import pytest
 import yaml
 
 from decodiloco.commands.keys import ACCOUNTS_FILE, DEFAULT_KEYS, KeyRequest, make_keys
 from decodiloco.config import load_config
-from streams.nats_server import find_binary
 from tests.tidy.compose import VARIABLE
 from tests.tidy.house import ROOT, text_of
+from tests.tidy.programs import check_nats_config, output_of
 
 GEO = ROOT / "deploy" / "geo"
 FILES = sorted(path.name for path in GEO.glob("*.conf"))
@@ -34,7 +29,7 @@ CACHE_VARIABLES = {
 
 
 @pytest.mark.parametrize("name", FILES)
-def test_nats_server_accepts_it_and_syncs_always(name: str, tmp_path: Path) -> None:
+def test_nats_server_accepts_it_and_syncs_always(name, tmp_path):
     config = load_config(GEO / "run.toml")
     make_keys(config, tmp_path, [KeyRequest("leaf", "east"), KeyRequest("learner", "a@east")])
     seed = (tmp_path / "leaf-east.nk").read_text().splitlines()[-1]
@@ -42,45 +37,34 @@ def test_nats_server_accepts_it_and_syncs_always(name: str, tmp_path: Path) -> N
     text = text_of(f"deploy/geo/{name}")
     if "server.pem" in text:
         certificate = ("-nodes", "-subj", "/CN=x", "-keyout", "server.key", "-out", "server.pem")
-        subprocess.run(
-            ["openssl", "req", "-x509", "-newkey", "ec", "-pkeyopt",
-             "ec_paramgen_curve:P-256", *certificate],
-            cwd=tmp_path, check=True, capture_output=True,
-        )  # fmt: skip
+        key = ("-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256")
+        output_of("openssl", "req", "-x509", *key, *certificate, cwd=tmp_path)
         shutil.copy(tmp_path / "server.pem", tmp_path / "ca.pem")
     variables = {**VARIABLES, "LEAF_SEED": seed}
-    told = subprocess.run(
-        [find_binary(), "-t", "-c", str(tmp_path / name)],
-        env={**os.environ, **{each: f'"{value}"' for each, value in variables.items()}},
-        cwd=tmp_path,
-        capture_output=True,
-        text=True,
-        timeout=30,
-    )
-    assert told.returncode == 0, told.stderr
+    check_nats_config(tmp_path / name, **{key: f'"{value}"' for key, value in variables.items()})
     assert "sync_interval: always" in text
     used = set(re.findall(r"\$([A-Z_]+)", text))
-    told_of = set(re.findall(r"`([A-Z_]+)`", text_of("deploy/geo/README.md")))
-    assert used <= told_of <= variables.keys() | CACHE_VARIABLES
+    documented = set(re.findall(r"`([A-Z_]+)`", text_of("deploy/geo/README.md")))
+    assert used <= documented <= variables.keys() | CACHE_VARIABLES
     assert (ACCOUNTS_FILE in text) == name.endswith("-secure.conf")
 
 
-def test_the_cache_takes_the_variables_that_are_told_of_wherever_it_runs() -> None:
+def test_the_cache_uses_the_documented_variables():
     used = set(re.findall(r"\$\{([A-Z_]+)\}", text_of("deploy/geo/store-cache.conf.template")))
     page = text_of("deploy/geo/README.md")
     (filled,) = re.findall(r"envsubst '(.*?)'", page)
     (given,) = re.findall(r"export (.*?)\nenvsubst", page, re.DOTALL)
     service = yaml.safe_load(text_of("deploy/geo/store-cache.yaml"))["services"]["store-cache"]
-    asked = set(VARIABLE.findall(text_of("deploy/geo/store-cache.yaml")))
+    defaults = set(VARIABLE.findall(text_of("deploy/geo/store-cache.yaml")))
 
-    assert used | {name for name, _ in asked} == CACHE_VARIABLES
+    assert used | {name for name, _ in defaults} == CACHE_VARIABLES
     assert used == set(re.findall(r"[A-Z_]+", filled)) == set(re.findall(r"([A-Z_]+)=", given))
     assert used == service["environment"].keys()
-    assert ("NGINX_IMAGE", "nginx:1.28-alpine") in asked
+    assert ("NGINX_IMAGE", "nginx:1.28-alpine") in defaults
     assert "./store-cache.conf.template:" in service["volumes"][0]
 
 
-def test_the_run_has_a_region_for_the_hub_and_the_pages_name_the_others() -> None:
+def test_the_run_has_a_region_for_the_hub_and_the_pages_name_the_others():
     config = load_config(GEO / "run.toml")
     assert config.here.region == "hub" == config.run.regions[0]
     assert "domain: hub" in text_of("deploy/geo/hub.conf")
@@ -90,9 +74,9 @@ def test_the_run_has_a_region_for_the_hub_and_the_pages_name_the_others() -> Non
     assert all(role != "leaf" for role, _ in DEFAULT_KEYS)
 
 
-def test_four_files_for_two_places_with_and_without_keys() -> None:
+def test_secure_and_plain_configs_share_their_settings():
     assert FILES == ["hub-secure.conf", "hub.conf", "region-secure.conf", "region.conf"]
-    for place in ("hub", "region"):
-        plain, secure = (text_of(f"deploy/geo/{place}{kind}.conf") for kind in ("", "-secure"))
+    for site in ("hub", "region"):
+        plain, secure = (text_of(f"deploy/geo/{site}{kind}.conf") for kind in ("", "-secure"))
         kept = re.search(r"max_payload.*?js_ack_fc_v2: false }", plain, re.DOTALL)
         assert kept and kept[0] in secure

@@ -1,25 +1,20 @@
-"""deploy/kubernetes: the manifests obey the API's schemas and name only what there is."""
+"""deploy/kubernetes: the manifests follow the API schemas, and their references resolve."""
 
-from __future__ import annotations
-
-import importlib
 import os
 import re
 import shutil
-import signal
-import subprocess
 from collections.abc import Iterator
+from functools import cache
 from pathlib import Path
 from typing import Any
 
 import kubernetes_validate
 import pytest
 import yaml
-from typer.main import get_command
 
 from decodiloco.config import load_config
-from streams.nats_server import find_binary as nats_binary
 from tests.tidy.house import ROOT, text_of
+from tests.tidy.programs import check_nats_config, output_of, parse_command, run_wrapper, write_stub
 
 FOLDER = ROOT / "deploy" / "kubernetes"
 VERSIONS = ("1.31.0", kubernetes_validate.latest_version())
@@ -41,8 +36,22 @@ def manifests() -> Iterator[tuple[Path, dict[str, Any]]]:
 
 
 def kustomization(folder: Path) -> dict[str, Any]:
-    loaded: dict[str, Any] = yaml.safe_load((folder / "kustomization.yaml").read_text("utf-8"))
-    return loaded
+    return yaml.safe_load((folder / "kustomization.yaml").read_text("utf-8"))
+
+
+def spec_of(kind, name):
+    (match,) = [case[1] for case in MANIFESTS if name_of(case).endswith(f":{kind}/{name}")]
+    return match["spec"]
+
+
+@cache
+def kustomize(folder):
+    return list(yaml.safe_load_all(output_of("kubectl", "kustomize", folder)))
+
+
+def parse_arguments(container):
+    arguments = [each.replace("$(JOB_COMPLETION_INDEX)", "0") for each in container["args"]]
+    return parse_command("decodiloco", *arguments).params
 
 
 def name_of(case: tuple[Path, dict[str, Any]]) -> str:
@@ -58,67 +67,58 @@ PODS = [
 ]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("version", VERSIONS)
 @pytest.mark.parametrize("case", MANIFESTS, ids=name_of)
-def test_a_manifest_obeys_the_schema(case: tuple[Path, dict[str, Any]], version: str) -> None:
+def test_a_manifest_obeys_the_schema(case, version):
     kubernetes_validate.validate(case[1], version, strict=True)
 
 
-def test_a_kustomization_names_files_that_are_there() -> None:
+def test_a_kustomization_names_files_that_are_there():
     assert len(KUSTOMIZATIONS) >= 2
     for folder in KUSTOMIZATIONS:
-        told = kustomization(folder)
-        named = list(told["resources"])
-        for generator in told.get("configMapGenerator", ()):
+        values = kustomization(folder)
+        named = list(values["resources"])
+        for generator in values.get("configMapGenerator", ()):
             named += generator["files"]
-        for one in named:
-            assert (folder / one).exists(), f"{folder.name}: {one}"
+        for item in named:
+            assert (folder / item).exists(), f"{folder.name}: {item}"
 
 
+@pytest.mark.long
 @with_kubectl
 @pytest.mark.parametrize("folder", KUSTOMIZATIONS, ids=lambda path: path.name)
-def test_what_kustomize_makes_of_it_obeys_the_schema_and_names_what_is_there(folder: Path) -> None:
-    made = subprocess.run(
-        ["kubectl", "kustomize", str(folder)], capture_output=True, text=True, timeout=60
-    )
-    assert made.returncode == 0, made.stderr
-    objects = list(yaml.safe_load_all(made.stdout))
-    configs = {one["metadata"]["name"] for one in objects if one["kind"] == "ConfigMap"}
-    for one in objects:
-        kubernetes_validate.validate(one, VERSIONS[-1], strict=True)
-        pod = one.get("spec", {}).get("template", {}).get("spec", {})
+def test_kustomize_output_follows_the_schema_and_has_its_config_maps(folder):
+    objects = kustomize(folder)
+    configs = {item["metadata"]["name"] for item in objects if item["kind"] == "ConfigMap"}
+    for item in objects:
+        kubernetes_validate.validate(item, VERSIONS[-1], strict=True)
+        pod = item.get("spec", {}).get("template", {}).get("spec", {})
         mounted = {
             each["configMap"]["name"] for each in pod.get("volumes", ()) if "configMap" in each
         }
-        assert mounted <= configs, one["metadata"]["name"]
+        assert mounted <= configs, item["metadata"]["name"]
 
 
-def test_every_file_is_named_by_a_kustomization() -> None:
+def test_every_file_is_named_by_a_kustomization():
     for path in FOLDER.rglob("*"):
         if path.is_file() and path.name != "kustomization.yaml":
             assert path.name in (path.parent / "kustomization.yaml").read_text("utf-8"), path
 
 
 @pytest.mark.parametrize(("name", "pod", "owner"), PODS, ids=[pod[0] for pod in PODS])
-def test_a_pod_runs_a_command_that_there_is(
-    name: str, pod: dict[str, Any], owner: dict[str, Any]
-) -> None:
-    app: Any = get_command(importlib.import_module("decodiloco.cli").app)
+def test_a_pod_runs_a_valid_command(name, pod, owner):
     for container in pod["containers"]:
         if container["image"] != "decodiloco:local":
             continue
-        command, *words = container["args"]
-        words = [word.replace("$(JOB_COMPLETION_INDEX)", "0") for word in words]
-        parsed = app.commands[command].make_context(command, words)
-        assert RUN_TOML in (str(parsed.params.get("config")), parsed.params.get("run"))
+        params = parse_arguments(container)
+        assert RUN_TOML in (str(params.get("config")), params.get("run"))
         if "$(JOB_COMPLETION_INDEX)" in " ".join(container["args"]):
             assert owner["spec"]["completionMode"] == "Indexed"
 
 
 @pytest.mark.parametrize(("name", "pod", "owner"), PODS, ids=[pod[0] for pod in PODS])
-def test_a_pod_is_locked_up_and_has_its_volumes_ports_and_limits(
-    name: str, pod: dict[str, Any], owner: dict[str, Any]
-) -> None:
+def test_a_pod_is_unprivileged_and_has_its_volumes_ports_and_limits(name, pod, owner):
     claims = owner["spec"].get("volumeClaimTemplates", ())
     volumes = {volume["name"] for volume in pod.get("volumes", ())}
     volumes |= {claim["metadata"]["name"] for claim in claims}
@@ -140,50 +140,24 @@ ROLES = [
     for name, pod, owner in PODS
     if owner["kind"] == "Job" and "command" in pod["containers"][0]
 ]
-ENDS = """#!/bin/sh
-trap 'exit 0' TERM
-echo "$@"
-[ "$1" = ends ] && exit "$2"
-while :; do sleep 0.01; done
-"""
 
 
-def test_whoever_leaves_when_told_runs_in_the_same_shell() -> None:
+def test_all_long_running_jobs_use_the_same_shell_wrapper():
     assert [name.split("/")[-1] for name, _ in ROLES] == [
         "syncers", "learners", "evaluator", "archive", "mergers",
     ]  # fmt: skip
     assert all(command == ROLES[0][1] for _, command in ROLES)
 
 
-@pytest.mark.parametrize(
-    ("words", "is_told", "code"),
-    [(["ends", "0"], False, 0), (["ends", "2"], False, 2), (["stays"], True, 143)],
-)
-def test_a_role_that_was_told_to_stop_is_not_taken_for_done(
-    tmp_path: Path, words: list[str], is_told: bool, code: int
-) -> None:
-    program = tmp_path / "decodiloco"
-    program.write_text(ENDS, encoding="utf-8")
-    program.chmod(0o755)
-    role = subprocess.Popen(
-        [*ROLES[0][1], *words],
-        env={**os.environ, "PATH": f"{tmp_path}:{os.environ['PATH']}"},
-        stdout=subprocess.PIPE,
-        text=True,
-    )
-    assert role.stdout is not None and role.stdout.readline().split() == words
-    if is_told:
-        role.send_signal(signal.SIGTERM)
-    assert role.wait(20) == code
-    role.stdout.close()
+@pytest.mark.parametrize(("exit_code", "expected"), [(0, 0), (2, 2), (None, 143)])
+def test_a_job_that_gets_sigterm_does_not_count_as_complete(tmp_path, exit_code, expected):
+    write_stub(tmp_path / "decodiloco", exit_code)
+    stop = os.kill if exit_code is None else None
+    assert run_wrapper([*ROLES[0][1], "a", "b"], tmp_path, stop) == (expected, ["a b"])
 
 
-def test_services_and_budgets_select_pods_that_there_are() -> None:
-    labels = [
-        document["spec"]["template"]["metadata"]["labels"]
-        for _, document in MANIFESTS
-        if "template" in document["spec"]
-    ]
+def test_services_and_budgets_select_existing_pods():
+    labels = [owner["spec"]["template"]["metadata"]["labels"] for _, _, owner in PODS]
     for case in MANIFESTS:
         spec = case[1]["spec"]
         if case[1]["kind"] == "Service":
@@ -196,37 +170,27 @@ RUNS = sorted(FOLDER.rglob("run.toml"))
 
 
 @pytest.mark.parametrize("path", RUNS, ids=lambda path: path.parent.name)
-def test_a_run_reaches_the_servers_that_the_manifests_start(path: Path) -> None:
+def test_a_run_reaches_the_servers_that_the_manifests_start(path):
     config = load_config(path)
-    (nats,) = [
-        document
-        for _, document in MANIFESTS
-        if document["kind"] == "StatefulSet" and document["metadata"]["name"] == "nats"
-    ]
-    names = [f"nats-{index}.nats" for index in range(nats["spec"]["replicas"])]
+    names = [f"nats-{index}.nats" for index in range(spec_of("StatefulSet", "nats")["replicas"])]
     assert config.run.tape_replicas == len(names)
     routes = re.findall(
         r'"nats://([^:"]+):6222"', text_of("deploy/kubernetes/cluster/cluster.conf")
     )
     assert routes == names
-    if path.parent.name == "region":  # of its one server
+    if path.parent.name == "region":  # a region has one server
         del names[1:]
     assert config.here.nats.split(",") == [f"nats://{name}:4222" for name in names]
     if config.here.store_endpoint is not None:
         assert config.here.store_endpoint == "http://object-store:8333"
 
 
-def test_learners_and_rounds_agree() -> None:
-    (learners,) = [
-        document
-        for _, document in MANIFESTS
-        if document["kind"] == "Job" and document["metadata"]["name"] == "learners"
-    ]
-    for path in FOLDER.rglob("run.toml"):
-        assert load_config(path).run.learners_min <= learners["spec"]["parallelism"]
+def test_enough_learners_start_for_the_first_round():
+    for path in RUNS:
+        assert load_config(path).run.learners_min <= spec_of("Job", "learners")["parallelism"]
 
 
-def test_the_servers_are_set_as_everywhere() -> None:
+def test_nats_has_the_same_config_as_in_compose():
     base = text_of("deploy/kubernetes/cluster/server.conf")
     assert base == text_of("deploy/nats/server.conf")
     assert "sync_interval: always" in base
@@ -236,24 +200,19 @@ REGIONS = ROOT / TWO
 NAMES = sorted(path.name for path in REGIONS.iterdir() if path.name not in ("hub", "region"))
 
 
-def made_of(name: str) -> dict[tuple[str, str], dict[str, Any]]:
-    """What kustomize makes of the hub or a region, by kind and name without its hash."""
-    made = subprocess.run(
-        ["kubectl", "kustomize", str(REGIONS / name)], capture_output=True, text=True, timeout=60
-    )
-    assert made.returncode == 0, made.stderr
-    objects = yaml.safe_load_all(made.stdout)
+def objects_of(name: str) -> dict[tuple[str, str], dict[str, Any]]:
+    """The objects of the hub or a region, by kind and name without the hash suffix."""
     return {
-        (one["kind"], re.sub(r"-[0-9a-z]{10}$", "", one["metadata"]["name"])): one
-        for one in objects
+        (item["kind"], re.sub(r"-[0-9a-z]{10}$", "", item["metadata"]["name"])): item
+        for item in kustomize(REGIONS / name)
     }
 
 
 def environment(pod: dict[str, Any]) -> dict[str, str]:
-    return {one["name"]: one["value"] for one in pod["containers"][0]["env"] if "value" in one}
+    return {item["name"]: item["value"] for item in pod["containers"][0]["env"] if "value" in item}
 
 
-def test_hub_and_regions_run_one_run() -> None:
+def test_hub_and_regions_run_one_run():
     hub, region = (load_config(REGIONS / name / "run.toml") for name in ("hub", "region"))
     assert hub.run == region.run
     assert hub.here.store == region.here.store
@@ -262,48 +221,39 @@ def test_hub_and_regions_run_one_run() -> None:
 
 @with_kubectl
 @pytest.mark.parametrize("name", NAMES)
-def test_a_region_has_a_server_of_its_domain_and_learners_of_its_own(name: str) -> None:
-    made = made_of(name)
-    assert {kind for kind, _ in made} == {
+def test_a_region_has_a_server_of_its_domain_and_learners_of_its_own(name):
+    objects = objects_of(name)
+    assert {kind for kind, _ in objects} == {
         "ConfigMap", "Service", "StatefulSet", "PodDisruptionBudget", "Job",
     }  # fmt: skip
-    nats = made["StatefulSet", "nats"]["spec"]
-    told = environment(nats["template"]["spec"])
-    assert (nats["replicas"], told["SERVER_NAME"], told["REGION"]) == (1, name, name)
-    (learners,) = made["Job", "learners"]["spec"]["template"]["spec"]["containers"]
-    command, *words = [word.replace("$(JOB_COMPLETION_INDEX)", "0") for word in learners["args"]]
-    app: Any = get_command(importlib.import_module("decodiloco.cli").app)
-    asked = app.commands[command].make_context(command, words).params
-    assert asked["id_"] == f"{name}-0"
-    config = load_config(REGIONS / "region" / "run.toml", asked["settings"])
+    nats = objects["StatefulSet", "nats"]["spec"]
+    values = environment(nats["template"]["spec"])
+    assert (nats["replicas"], values["SERVER_NAME"], values["REGION"]) == (1, name, name)
+    (learners,) = objects["Job", "learners"]["spec"]["template"]["spec"]["containers"]
+    params = parse_arguments(learners)
+    assert params["id_"] == f"{name}-0"
+    config = load_config(REGIONS / "region" / "run.toml", params["settings"])
     assert config.here.region == name
 
 
 @with_kubectl
-def test_the_hub_listens_where_the_regions_join() -> None:
-    made = made_of("hub")
-    jobs = {name for kind, name in made if kind == "Job"}
+def test_the_hub_listens_where_the_regions_join():
+    objects = objects_of("hub")
+    jobs = {name for kind, name in objects if kind == "Job"}
     assert jobs == {"open", "syncers", "evaluator", "archive"}
-    (server,) = made["StatefulSet", "nats"]["spec"]["template"]["spec"]["containers"]
+    (server,) = objects["StatefulSet", "nats"]["spec"]["template"]["spec"]["containers"]
     (port,) = [each["containerPort"] for each in server["ports"] if each["name"] == "leafnodes"]
-    assert made["Service", "leafnodes"]["spec"]["ports"] == [{"name": "leafnodes", "port": port}]
+    assert objects["Service", "leafnodes"]["spec"]["ports"] == [{"name": "leafnodes", "port": port}]
     assert f'leafnodes {{ listen: "0.0.0.0:{port}" }}' in text_of(f"{TWO}/hub/hub.conf")
     for name in NAMES:
-        pod = made_of(name)["StatefulSet", "nats"]["spec"]["template"]["spec"]
+        pod = objects_of(name)["StatefulSet", "nats"]["spec"]["template"]["spec"]
         assert environment(pod)["HUB"].endswith(f":{port}")
 
 
 @pytest.mark.parametrize(("place", "file"), [("hub", "hub.conf"), ("region", "leaf.conf")])
-def test_a_nats_server_takes_the_configuration(tmp_path: Path, place: str, file: str) -> None:
+def test_a_nats_server_takes_the_configuration(tmp_path, place, file):
     for path in (*(FOLDER / "cluster").glob("*.conf"), REGIONS / place / file):
         text = path.read_text("utf-8").replace('"/data"', f'"{tmp_path}"')
         (tmp_path / path.name).write_text(text, encoding="utf-8")
-    told = {"SERVER_NAME": "one", "REGION": "east", "HUB": "nats://hub.example:7422"}
-    checked = subprocess.run(
-        [str(nats_binary()), "-t", "-c", str(tmp_path / file)],
-        env={**os.environ, **told},
-        capture_output=True,
-        text=True,
-        timeout=60,
-    )
-    assert checked.returncode == 0, checked.stderr
+    variables = {"SERVER_NAME": "one", "REGION": "east", "HUB": "nats://hub.example:7422"}
+    check_nats_config(tmp_path / file, **variables)

@@ -1,7 +1,5 @@
 """Alerts, dashboard, runbooks and the table of metrics name the same things."""
 
-from __future__ import annotations
-
 import json
 import re
 from typing import Any
@@ -30,47 +28,45 @@ SERIES = {name: family for family in FAMILIES for name in series_of(family)}
 
 def alerts() -> list[dict[str, Any]]:
     (group,) = yaml.safe_load(text_of(ALERTS))["groups"]
-    rules: list[dict[str, Any]] = group["rules"]
-    return rules
+    return group["rules"]
 
 
-def shown() -> str:
+def dashboard_queries() -> str:
     """Every expression of the dashboard."""
     board = json.loads(text_of(DASHBOARD))
     panels = [target["expr"] for panel in board["panels"] for target in panel.get("targets", ())]
-    marks = [mark["expr"] for mark in board["annotations"]["list"]]
-    asked = [each.get("definition", "") for each in board["templating"]["list"]]
-    return "\n".join(panels + marks + asked)
+    annotations = [item["expr"] for item in board["annotations"]["list"]]
+    variables = [each.get("definition", "") for each in board["templating"]["list"]]
+    return "\n".join(panels + annotations + variables)
 
 
-def test_alerts_and_dashboard_name_only_metrics_that_there_are() -> None:
-    for text in (*(rule["expr"] for rule in alerts()), shown()):
+def test_alerts_and_dashboard_use_only_existing_metrics():
+    for text in (*(rule["expr"] for rule in alerts()), dashboard_queries()):
         assert set(NAME.findall(text)) - set(SERIES) == set()
 
 
-def test_the_dashboard_shows_every_metric() -> None:
-    named = {SERIES[name].name for name in NAME.findall(shown())}
+def test_the_dashboard_shows_every_metric():
+    named = {SERIES[name].name for name in NAME.findall(dashboard_queries())}
     assert set(FAMILY_BY_NAME) - named == set()
 
 
-def test_a_selector_uses_labels_that_its_metric_has() -> None:
-    text = "\n".join((*(rule["expr"] for rule in alerts()), shown()))
+def test_a_selector_uses_labels_that_its_metric_has():
+    text = "\n".join((*(rule["expr"] for rule in alerts()), dashboard_queries()))
     for name, matchers in LABELS.findall(text):
         used = {matcher.split("=")[0].strip("~! ") for matcher in matchers.split(",")}
         assert used <= {"run", *SERIES[name].labels}, (name, used)
 
 
-def test_every_alert_has_its_page() -> None:
+def test_every_alert_has_its_page():
     headings = re.findall(r"^## (\w+)$", text_of(RUNBOOK), re.MULTILINE)
     assert headings == [rule["alert"] for rule in alerts()]
     for rule in alerts():
         assert rule["annotations"]["runbook"] == f"{RUNBOOK}#{rule['alert'].lower()}"
 
 
-def test_metric_names_end_in_their_units() -> None:
+def test_metric_names_end_in_their_units():
     for family in FAMILIES:
         assert "milli" not in family.name and not family.name.endswith("_ms")
         if family.kind == "histogram":
-            assert family.name.endswith("_seconds") and family.bounds == tuple(
-                sorted(family.bounds)
-            )
+            assert family.name.endswith("_seconds")
+            assert family.bounds == tuple(sorted(family.bounds))

@@ -1,29 +1,38 @@
-"""Words that say nothing, and things that are never done here."""
-
-from __future__ import annotations
+"""Forbidden names, calls and imports; unique class names; no import cycles."""
 
 import ast
 import re
-from collections.abc import Callable, Iterable, Iterator
+from collections import Counter
+from collections.abc import Iterator
+from graphlib import TopologicalSorter
 from pathlib import PurePosixPath
 
-from tests.tidy.house import PACKAGES, imports_of, python_files, text_of, tracked, tree_of
+from tests.tidy.house import (
+    PACKAGES,
+    imports_of,
+    module_name,
+    nodes_of,
+    python_files,
+    text_of,
+    tracked,
+)
 
-NO_WORDS = {"utils", "util", "helpers", "helper", "common", "manager", "worker", "epoch"}
-NO_FILES = NO_WORDS | {"base"}
+VAGUE_NAMES = {"utils", "util", "helpers", "helper", "common", "manager", "worker", "epoch"}
+NO_FILES = VAGUE_NAMES | {"base"}
 NO_IMPORTS = {"pickle", "cPickle", "dill", "joblib", "marshal", "shelve"}
 NO_CALLS = {"torch.load", "torch.save", "eval", "exec", "numpy.load", "np.load"}
 UNFINISHED = re.compile(r"\b(TODO|FIXME|XXX|HACK)\b|raise NotImplementedError|pragma: no cover")
 THIS = "tests/tidy/test_names.py"
+MODULES = {module_name(path) for path in python_files(*PACKAGES)}
 
 
 def words_of(name: str) -> set[str]:
-    parted = re.sub(r"([a-z0-9])([A-Z])", r"\1_\2", name)
-    return {word.lower() for word in parted.split("_")}
+    snake_case = re.sub(r"([a-z0-9])([A-Z])", r"\1_\2", name)
+    return {word.lower() for word in snake_case.split("_")}
 
 
 def names_defined(path: str) -> Iterator[tuple[int, str]]:
-    for node in ast.walk(tree_of(path)):
+    for node in nodes_of(path):
         match node:
             case ast.FunctionDef() | ast.AsyncFunctionDef() | ast.ClassDef():
                 yield node.lineno, node.name
@@ -34,19 +43,43 @@ def names_defined(path: str) -> Iterator[tuple[int, str]]:
 
 
 def calls_of(path: str) -> Iterator[tuple[int, str]]:
-    for node in ast.walk(tree_of(path)):
-        if isinstance(node, ast.Call):
-            yield node.lineno, ast.unparse(node.func)
+    for node in nodes_of(path):
+        if isinstance(node, ast.Call) and (name := dotted_name(node.func)):
+            yield node.lineno, name
 
 
-def found(
-    look: Callable[[str], Iterator[tuple[int, str]]], paths: Iterable[str], words: set[str]
-) -> list[str]:
-    """Where any of the words turns up."""
-    return [f"{path}:{line} {name}" for path in paths for line, name in look(path) if name in words]
+def dotted_name(node):
+    if isinstance(node, ast.Attribute):
+        return f"{dotted_name(node.value)}.{node.attr}"
+    return getattr(node, "id", "")
 
 
-def test_no_file_is_named_after_nothing() -> None:
+def found(scan, paths, names):
+    """Where `scan` finds one of the names, or an attribute of it."""
+    hits = ((path, line, name) for path in paths for line, name in scan(path))
+    return [hit for hit in hits if hit[2] in names or hit[2].rpartition(".")[0] in names]
+
+
+def test_no_class_name_is_defined_twice():
+    nodes = (node for path in python_files(*PACKAGES) for node in nodes_of(path))
+    counts = Counter(node.name for node in nodes if isinstance(node, ast.ClassDef))
+    assert [name for name, count in counts.items() if count > 1] == []
+
+
+def test_modules_have_no_import_cycle():
+    """Counts imports inside functions too. replay/world is exempt."""
+    paths = [path for path in python_files(*PACKAGES) if not path.startswith("replay/world/")]
+    graph = {module_name(path): set(imported_modules(path)) for path in paths}
+    TopologicalSorter(graph).prepare()  # raises CycleError, which names the modules
+
+
+def imported_modules(path):
+    """`from package import module` depends on the module, not on the package's `__init__`."""
+    for _, name in imports_of(path):
+        yield name if name in MODULES else name.rpartition(".")[0]
+
+
+def test_no_file_has_a_vague_name():
     bad = [
         path
         for path in tracked()
@@ -56,17 +89,17 @@ def test_no_file_is_named_after_nothing() -> None:
     assert bad == []
 
 
-def test_no_name_uses_a_word_that_says_nothing() -> None:
+def test_no_identifier_has_a_vague_name():
     bad = [
         f"{path}:{line} {name}"
         for path in python_files()
         for line, name in names_defined(path)
-        if words_of(name) & NO_WORDS
+        if words_of(name) & VAGUE_NAMES
     ]
     assert bad == []
 
 
-def test_nothing_is_left_unfinished() -> None:
+def test_nothing_is_left_unfinished():
     bad = [
         f"{path}:{number} {line.strip()}"
         for path in python_files()
@@ -76,24 +109,23 @@ def test_nothing_is_left_unfinished() -> None:
     assert bad == []
 
 
-def test_bytes_from_outside_are_never_run() -> None:
+def test_nothing_unpickles_or_evaluates_data():
     assert found(imports_of, python_files(), NO_IMPORTS) == []
     assert found(calls_of, python_files(), NO_CALLS) == []
 
 
-def test_tests_wait_for_conditions_and_know_no_mocks() -> None:
+def test_tests_neither_sleep_nor_mock():
     assert found(calls_of, python_files("tests"), {"time.sleep"}) == []
     assert found(imports_of, python_files("tests"), {"mock", "unittest.mock"}) == []
 
 
-def test_settings_come_from_the_config_and_not_from_the_environment() -> None:
-    """Handing the environment on to a child process is allowed, in the room of processes."""
+def test_settings_come_from_the_config_and_not_from_the_environment():
+    """decodiloco/local may pass the environment on to its child processes."""
     bad = [
         f"{path}:{node.lineno} {ast.unparse(node)}"
         for path in python_files(*PACKAGES)
         if not path.startswith("decodiloco/local/")
-        for node in ast.walk(tree_of(path))
-        if isinstance(node, ast.Attribute | ast.Name)
-        and ast.unparse(node) in {"os.environ", "os.getenv", "environ", "getenv"}
+        for node in nodes_of(path)
+        if dotted_name(node) in {"os.environ", "os.getenv", "environ", "getenv"}
     ]
     assert bad == []

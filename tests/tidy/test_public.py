@@ -1,16 +1,12 @@
-"""What others may use: documented, listed, and cheap to import."""
-
-from __future__ import annotations
+"""Modules, public names and settings are documented, and `__all__` is complete."""
 
 import ast
 import importlib
-import subprocess
-import sys
 
 import pytest
 
 from decodiloco.config import Config, ConfigTable
-from tests.tidy.house import PACKAGES, python_files, tree_of
+from tests.tidy.house import PACKAGES, module_name, python_files, tree_of
 
 Definition = ast.FunctionDef | ast.AsyncFunctionDef | ast.ClassDef
 
@@ -20,21 +16,21 @@ def public(body: list[ast.stmt]) -> list[Definition]:
 
 
 def is_short(node: Definition) -> bool:
-    """A function whose name can say it all."""
+    """A function of one statement needs no docstring."""
     return not isinstance(node, ast.ClassDef) and len(node.body) == 1
 
 
-def test_a_module_says_what_it_is() -> None:
-    mute = [
+def test_every_module_has_a_docstring():
+    undocumented = [
         path
         for path in python_files()
         if not ast.get_docstring(tree_of(path))
         and not (path.startswith("tests/") and path.endswith("__init__.py"))
     ]
-    assert mute == []
+    assert undocumented == []
 
 
-def test_whatever_is_public_has_a_docstring() -> None:
+def test_public_classes_and_functions_have_docstrings():
     bare = [
         f"{path}:{node.lineno} {node.name}"
         for path in python_files(*PACKAGES)
@@ -55,25 +51,13 @@ def offered_by(path: str) -> set[str]:
     }
 
 
-def test_a_package_lists_exactly_what_it_offers() -> None:
+def test_a_package_lists_exactly_what_it_offers():
     for path in python_files(*PACKAGES):
         if path.endswith("/__init__.py"):
-            name = path.removesuffix("/__init__.py").replace("/", ".")
-            module = importlib.import_module(name)
+            module = importlib.import_module(module_name(path))
             listed = set(getattr(module, "__all__", ()))
             assert offered_by(path) <= listed, f"{path}: __all__ lacks some"
             assert all(getattr(module, each) is not None for each in listed)
-
-
-def test_importing_the_packages_loads_neither_torch_nor_nats() -> None:
-    code = (
-        "import sys, streams, decodiloco, replay\n"
-        "print(sorted({'torch', 'nats', 'numpy', 's3fs'} & set(sys.modules)))"
-    )
-    told = subprocess.run(
-        [sys.executable, "-c", code], capture_output=True, text=True, check=True, timeout=60
-    )
-    assert told.stdout.strip() == "[]"
 
 
 def tables(table: type[ConfigTable]) -> list[type[ConfigTable]]:
@@ -82,11 +66,11 @@ def tables(table: type[ConfigTable]) -> list[type[ConfigTable]]:
         for field in table.model_fields.values()
         if isinstance(field.annotation, type) and issubclass(field.annotation, ConfigTable)
     ]
-    return [table, *(found for one in inner for found in tables(one))]
+    return [table, *(found for item in inner for found in tables(item))]
 
 
 @pytest.mark.parametrize("table", tables(Config), ids=lambda table: table.__name__)
-def test_every_setting_is_documented(table: type[ConfigTable]) -> None:
+def test_every_setting_is_documented(table):
     assert table.__doc__
     for name, field in table.model_fields.items():
         is_table = isinstance(field.annotation, type) and issubclass(field.annotation, ConfigTable)

@@ -1,6 +1,4 @@
-"""The ◆ files: no clock, no I/O, no asyncio, no randomness, no logging, and no order by chance."""
-
-from __future__ import annotations
+"""Pure files use no clock, I/O, asyncio, randomness or logging, and never iterate over a set."""
 
 import ast
 import re
@@ -8,7 +6,16 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.tidy.house import ROOT, imports_of, pure_files, python_files, text_of, tree_of
+from tests.tidy.house import (
+    ROOT,
+    imports_of,
+    module_name,
+    nodes_of,
+    pure_files,
+    python_files,
+    text_of,
+    tree_of,
+)
 
 IMPURE = {
     "aiobotocore", "aiohttp", "asyncio", "concurrent", "datetime", "fsspec", "io", "locale",
@@ -17,17 +24,17 @@ IMPURE = {
     "threading", "time", "torch", "typer", "uuid",
 }  # fmt: skip
 CALLS = {"open", "print", "input", "id", "hash", "breakpoint"}
-DRAWS = re.compile(r"\b(np|numpy)\.random\b")
+RANDOM_CALLS = re.compile(r"\b(np|numpy)\.random\b")
 ORDERED = {"list", "tuple", "iter", "enumerate", "map", "filter", "zip", "reversed", "dict"}
 
 ALLOWED = {
-    "decodiloco/config/__init__.py": {"pathlib"},  # a value that is read at the door, from one file
+    "decodiloco/config/loading.py": {"pathlib"},  # reads the one config file
     "decodiloco/store/codecs.py": {"sys"},  # the byte order of this machine
     "decodiloco/store/tensors.py": {"threading"},  # a lock: chunks are read by several threads
 }
 
-# Rooms in which a file is pure unless it is named here as a shell.
-PURE_ROOMS = ("decodiloco/fragments/", "decodiloco/merge/", "decodiloco/syncer/")
+# In these packages every file is pure unless SHELLS lists it.
+PURE_PACKAGES = ("decodiloco/fragments/", "decodiloco/merge/", "decodiloco/syncer/")
 SHELLS = {
     "decodiloco/fragments/trained_tensors.py",
     "decodiloco/merge/tensor_compiled.py",
@@ -54,7 +61,7 @@ SHELLS = {
 
 
 def is_set(node: ast.AST, names: frozenset[str] = frozenset()) -> bool:
-    """Whether an expression is plainly a set: a display, a call of set, or made of such."""
+    """Whether an expression is evidently a set: a literal, a call, or an operation on sets."""
     match node:
         case ast.Set() | ast.SetComp():
             return True
@@ -84,26 +91,30 @@ def sets_in(scope: ast.AST) -> frozenset[str]:
     return frozenset(names)
 
 
-def walks_over_sets(tree: ast.AST) -> Iterator[ast.AST]:
+def set_iterations(tree: ast.AST) -> Iterator[ast.AST]:
     """Loops, comprehensions and calls that turn a set into an order."""
     names = sets_in(tree)
     for node in ast.walk(tree):
         match node:
-            case ast.For(iter=walked) | ast.comprehension(iter=walked) | ast.Starred(value=walked):
-                if is_set(walked, names):
-                    yield walked
-            case ast.Call(func=ast.Name(id=name), args=[walked, *_]) if name in ORDERED:
-                if is_set(walked, names):
-                    yield walked
-            case ast.Call(func=ast.Attribute(attr="join" | "pop"), args=[walked]):
-                if is_set(walked, names):
-                    yield walked
+            case (
+                ast.For(iter=iterable)
+                | ast.comprehension(iter=iterable)
+                | ast.Starred(value=iterable)
+            ):
+                if is_set(iterable, names):
+                    yield iterable
+            case ast.Call(func=ast.Name(id=name), args=[iterable, *_]) if name in ORDERED:
+                if is_set(iterable, names):
+                    yield iterable
+            case ast.Call(func=ast.Attribute(attr="join" | "pop"), args=[iterable]):
+                if is_set(iterable, names):
+                    yield iterable
             case ast.Call(func=ast.Attribute(value=ast.Name(id=name), attr="pop"), args=[]):
                 if name in names:
                     yield node
 
 
-def test_a_pure_file_imports_nothing_of_the_world() -> None:
+def test_a_pure_file_imports_no_impure_module():
     bad = [
         f"{path}:{line} {name}"
         for path in pure_files()
@@ -113,24 +124,24 @@ def test_a_pure_file_imports_nothing_of_the_world() -> None:
     assert bad == []
 
 
-def test_a_pure_file_calls_nothing_of_the_world() -> None:
+def test_a_pure_file_calls_no_impure_function():
     bad = []
     for path in pure_files():
-        for node in ast.walk(tree_of(path)):
+        for node in nodes_of(path):
             match node:
                 case ast.Call(func=ast.Name(id=name)) if name in CALLS:
                     bad.append(f"{path}:{node.lineno} {name}")
                 case ast.AsyncFunctionDef() | ast.Await():
                     bad.append(f"{path}:{node.lineno} waits")
-        bad += [f"{path} {drawn}" for drawn in DRAWS.findall(text_of(path))]
+        bad += [f"{path} {drawn}" for drawn in RANDOM_CALLS.findall(text_of(path))]
     assert bad == []
 
 
-def test_a_pure_file_never_walks_over_a_set() -> None:
+def test_a_pure_file_never_iterates_over_a_set():
     bad = [
         f"{path}: {ast.unparse(node)}"
         for path in pure_files()
-        for node in walks_over_sets(tree_of(path))
+        for node in set_iterations(tree_of(path))
     ]
     assert bad == []
 
@@ -148,22 +159,22 @@ def test_a_pure_file_never_walks_over_a_set() -> None:
         "s = {1}\ns.pop()",
     ],
 )
-def test_this_test_sees_a_walk_over_a_set(line: str) -> None:
-    assert list(walks_over_sets(ast.parse(line)))
+def test_iteration_over_a_set_is_detected(line):
+    assert list(set_iterations(ast.parse(line)))
 
 
 @pytest.mark.parametrize(
     "line", ["sorted({1, 2})", "for x in sorted(set(y)): pass", "len({1})", "2 in {1, 2}"]
 )
-def test_this_test_lets_sets_be_used_as_sets(line: str) -> None:
-    assert not list(walks_over_sets(ast.parse(line)))
+def test_order_independent_use_of_a_set_is_allowed(line):
+    assert not list(set_iterations(ast.parse(line)))
 
 
-def test_every_file_of_a_pure_room_is_listed_as_pure_or_named_a_shell() -> None:
+def test_every_file_of_a_pure_package_is_classified():
     unlisted = [
         path
         for path in python_files("decodiloco")
-        if path.startswith(PURE_ROOMS)
+        if path.startswith(PURE_PACKAGES)
         and not path.endswith("__init__.py")
         and path not in pure_files()
         and path not in SHELLS
@@ -171,14 +182,14 @@ def test_every_file_of_a_pure_room_is_listed_as_pure_or_named_a_shell() -> None:
     assert unlisted == [], "add to tests/pure.coverage.ini, or to SHELLS here"
 
 
-def test_what_is_listed_is_there() -> None:
+def test_listed_files_exist():
     for path in (*pure_files(), *sorted(SHELLS), *ALLOWED):
         assert (ROOT / path).is_file(), path
     assert not SHELLS & set(pure_files())
 
 
-def test_the_import_contract_names_the_same_pure_modules() -> None:
-    modules = {path.removesuffix(".py").replace("/", ".") for path in pure_files()}
+def test_the_import_contract_names_the_same_pure_modules():
+    modules = {module_name(path) for path in pure_files()}
     section = text_of(".importlinter").split("[importlinter:contract:pure]")[1]
     listed = section.split("source_modules =")[1].split("forbidden_modules =")[0].split()
     assert set(listed) == modules

@@ -1,16 +1,18 @@
-"""Rooms one can see across: lengths of files, functions and argument lists."""
-
-from __future__ import annotations
+"""Limits on the length of files, functions and argument lists."""
 
 import ast
 
-from tests.tidy.house import functions_of, python_files, text_of
+from tests.tidy.house import nodes_of, python_files, text_of
 
 FILE_LINES_MAX = 400
 FUNCTION_LINES_MAX = 70
 CONSTRUCTOR_ARGUMENTS_MAX = 6
 
-FUNCTIONS = [(path, one) for path in python_files() for one in functions_of(path)]
+
+def functions():
+    kinds = ast.FunctionDef | ast.AsyncFunctionDef
+    for path in python_files():
+        yield from ((path, node) for node in nodes_of(path) if isinstance(node, kinds))
 
 
 def lines_of(function: ast.FunctionDef | ast.AsyncFunctionDef) -> int:
@@ -24,24 +26,24 @@ def arguments_of(function: ast.FunctionDef | ast.AsyncFunctionDef) -> int:
     return len(given.posonlyargs + given.args + given.kwonlyargs) - 1
 
 
-def test_a_file_fits_in_the_house() -> None:
+def test_no_file_is_too_long():
     sizes = {path: len(text_of(path).splitlines()) for path in python_files()}
     assert {path: size for path, size in sizes.items() if size > FILE_LINES_MAX} == {}
 
 
-def test_a_function_fits_on_a_screen() -> None:
+def test_no_function_is_too_long():
     long = [
-        f"{path}:{one.lineno} {one.name} has {lines_of(one)} lines"
-        for path, one in FUNCTIONS
-        if lines_of(one) > FUNCTION_LINES_MAX
+        f"{path}:{function.lineno} {function.name} has {lines_of(function)} lines"
+        for path, function in functions()
+        if lines_of(function) > FUNCTION_LINES_MAX
     ]
     assert long == []
 
 
-def test_a_constructor_takes_few_arguments() -> None:
+def test_a_constructor_takes_few_arguments():
     wide = [
-        f"{path}:{one.lineno} takes {arguments_of(one)} arguments"
-        for path, one in FUNCTIONS
-        if one.name == "__init__" and arguments_of(one) > CONSTRUCTOR_ARGUMENTS_MAX
+        f"{path}:{function.lineno} takes {arguments_of(function)} arguments"
+        for path, function in functions()
+        if function.name == "__init__" and arguments_of(function) > CONSTRUCTOR_ARGUMENTS_MAX
     ]
     assert wide == []

@@ -1,6 +1,4 @@
-"""Every wait stands in its layer's table, says what is waited for, and keeps its order."""
-
-from __future__ import annotations
+"""Every time-out is defined in its package's times.py, is described, and meets its constraints."""
 
 import ast
 import re
@@ -11,36 +9,27 @@ import pytest
 from decodiloco.config import TimesConfig
 from decodiloco.config import times as run_times
 from decodiloco.config.time_constraints import FIXED_CONSTRAINTS, SETTING_CONSTRAINTS, TIMEOUTS
-from replay import times as proof_times
-from streams import times as record_times
+from replay import times as replay_times
+from streams import times as streams_times
 from streams.times import Timeout, timeouts_in
-from tests.tidy.house import ROOT
+from tests.tidy.house import PACKAGES, nodes_of, python_files, text_of, tree_of
 
 TABLES = {
-    "streams/times.py": record_times,
+    "streams/times.py": streams_times,
     "decodiloco/config/times.py": run_times,
-    "replay/times.py": proof_times,
+    "replay/times.py": replay_times,
 }
 NO_WAITS = {
-    "decodiloco/syncer/offer_gates.py": "a bound on what a word may say",
-    "streams/heartbeats.py": "a bound on what a heartbeat may say",
+    "decodiloco/syncer/offer_gates.py": "a bound on a field of a message",
+    "streams/heartbeats.py": "a bound on a field of a heartbeat",
     "decodiloco/metrics/families.py": "edges of histograms",
     "replay/invariants": "how far two clocks or floats may be apart",
     "replay/goodput": "units, and costs of a simulated cluster",
-    "replay/study": "a simulated clock",
     "replay/synthetic": "a simulated clock",
     "replay/world": "a simulated clock",
 }
-PAUSE_SECONDS_MAX = 0.1  # between two looks at a condition: not a wait that ends by itself
+PAUSE_SECONDS_MAX = 0.1  # shorter pauses are polling intervals, not time-outs
 WAITING = {"timeout", "settimeout", "wait_for", "create_connection", "sleep", "wait", "join"}
-
-
-def sources() -> Iterator[tuple[str, ast.Module]]:
-    for package in ("streams", "decodiloco", "replay"):
-        for path in sorted((ROOT / package).rglob("*.py")):
-            name = path.relative_to(ROOT).as_posix()
-            if name not in TABLES and not name.startswith(tuple(NO_WAITS)):
-                yield name, ast.parse(path.read_text(encoding="utf-8"))
 
 
 def number(node: ast.AST | None) -> float | None:
@@ -56,9 +45,9 @@ def number(node: ast.AST | None) -> float | None:
     return float(value) if is_number else None
 
 
-def named_numbers(tree: ast.Module) -> Iterator[str]:
-    """Module-level names with SECONDS in them that are plain numbers."""
-    for node in tree.body:
+def named_numbers(path: str) -> Iterator[str]:
+    """Module-level constants with SECONDS in their name."""
+    for node in tree_of(path).body:
         targets = node.targets if isinstance(node, ast.Assign) else ()
         if isinstance(node, ast.AnnAssign):
             targets = (node.target,)
@@ -68,51 +57,49 @@ def named_numbers(tree: ast.Module) -> Iterator[str]:
                     yield f"{name.id} at line {node.lineno}"
 
 
-def literal_waits(tree: ast.Module) -> Iterator[str]:
-    """Calls that wait for a number of seconds that is written where it is used."""
-    for node in ast.walk(tree):
+def literal_waits(path: str) -> Iterator[str]:
+    """Calls that wait for a literal number of seconds."""
+    for node in nodes_of(path):
         if not isinstance(node, ast.Call):
             continue
         name = getattr(node.func, "attr", getattr(node.func, "id", ""))
-        told = [
-            word.value for word in node.keywords if re.search("timeout|seconds", word.arg or "")
+        values = [
+            item.value for item in node.keywords if re.search("timeout|seconds", item.arg or "")
         ]
-        told += node.args if name in WAITING else []
-        for value in told:
+        values += node.args if name in WAITING else []
+        for value in values:
             seconds = number(value)
             if seconds is not None and seconds > PAUSE_SECONDS_MAX:
                 yield f"{name}({seconds:g}) at line {node.lineno}"
 
 
-def literal_defaults(tree: ast.Module) -> Iterator[str]:
+def literal_defaults(path: str) -> Iterator[str]:
     """Parameters of functions with a number of seconds as their default."""
-    for node in ast.walk(tree):
+    for node in nodes_of(path):
         if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
-            places, words = node.args, node.args.kwonlyargs
-            every = [*places.posonlyargs, *places.args]
-            last = every[len(every) - len(places.defaults) :]
-            pairs = list(zip((*last, *words), (*places.defaults, *places.kw_defaults), strict=True))
+            args, keywords = node.args, node.args.kwonlyargs
+            every = [*args.posonlyargs, *args.args]
+            last = every[len(every) - len(args.defaults) :]
+            pairs = list(zip((*last, *keywords), (*args.defaults, *args.kw_defaults), strict=True))
             for argument, default in pairs:
                 seconds = number(default)
                 if re.search("seconds|timeout", argument.arg) and seconds:
                     yield f"{argument.arg} = {seconds:g} at line {node.lineno}"
 
 
-def test_no_wait_stands_outside_its_layers_table() -> None:
+def test_no_timeout_is_defined_outside_the_tables():
     found = [
-        f"{name}: {told}"
-        for name, tree in sources()
-        for told in (*named_numbers(tree), *literal_waits(tree), *literal_defaults(tree))
+        f"{path}: {finding}"
+        for path in python_files(*PACKAGES)
+        if not path.startswith((*TABLES, *NO_WAITS))
+        for finding in (*named_numbers(path), *literal_waits(path), *literal_defaults(path))
     ]
 
-    assert not found, (
-        "put these into streams/times.py, decodiloco/config/times.py or replay/times.py: "
-        + ("; ".join(found))
-    )
+    assert found == [], f"move these to one of {', '.join(TABLES)}"
 
 
 @pytest.mark.parametrize("path", TABLES)
-def test_every_wait_says_what_it_waits_for_and_what_then(path: str) -> None:
+def test_every_timeout_is_described(path):
     module = TABLES[path]
     names = [name for name in vars(module) if "SECONDS" in name]
 
@@ -121,34 +108,24 @@ def test_every_wait_says_what_it_waits_for_and_what_then(path: str) -> None:
         wait = getattr(module, name)
         assert isinstance(wait, Timeout)
         assert wait > 0
-        for words in (wait.waits_for, wait.then):
-            assert words, name
-            assert not words.endswith("."), name
-            assert "|" not in words, name
+        for text in (wait.waits_for, wait.then):
+            assert text and not text.endswith(".") and "|" not in text, name
 
 
-def test_no_two_waits_of_record_and_run_share_a_name() -> None:
-    assert len(TIMEOUTS) == len(timeouts_in(vars(record_times))) + len(timeouts_in(vars(run_times)))
-
-
-def test_every_wait_is_read_by_somebody() -> None:
-    text = "\n".join(
-        path.read_text(encoding="utf-8")
-        for package in ("streams", "decodiloco", "replay")
-        for path in sorted((ROOT / package).rglob("*.py"))
-        if path.relative_to(ROOT).as_posix()
-        not in (*TABLES, "decodiloco/config/time_constraints.py")
+def test_timeout_names_are_unique():
+    assert len(TIMEOUTS) == len(timeouts_in(vars(streams_times))) + len(
+        timeouts_in(vars(run_times))
     )
-    tables = "\n".join((ROOT / path).read_text(encoding="utf-8") for path in TABLES)
+
+
+def test_every_timeout_is_used():
+    paths = set(python_files(*PACKAGES)) - {"decodiloco/config/time_constraints.py"}
+    names = re.findall(r"\b[A-Z][A-Z0-9_]+\b", "\n".join(map(text_of, paths)))
     for module in TABLES.values():
         for name in timeouts_in(vars(module)):
-            word = re.compile(rf"\b{name}\b")
-            assert word.search(text) or len(word.findall(tables)) > 1, f"nobody reads {name}"
+            assert names.count(name) > 1, f"{name} is unused"
 
 
-@pytest.mark.parametrize(
-    "order", FIXED_CONSTRAINTS, ids=lambda order: f"{order.shorter.name}-{order.longer.name}"
-)
 @pytest.mark.parametrize(
     "times",
     [
@@ -159,18 +136,16 @@ def test_every_wait_is_read_by_somebody() -> None:
     ],
     ids=["default", "least", "quick", "slow"],
 )
-def test_an_order_of_fixed_and_derived_waits_holds_for_every_config(
-    order: object, times: TimesConfig
-) -> None:
-    assert order.broken(times) is None  # type: ignore[attr-defined]
+def test_fixed_constraints_hold_for_every_config(times):
+    assert [text for each in FIXED_CONSTRAINTS if (text := each.violation(times))] == []
 
 
-def test_an_order_of_settings_is_broken_with_both_values_and_the_reason() -> None:
+def test_a_violated_constraint_gives_both_values_and_the_reason():
     wrong = TimesConfig.model_construct(
         heartbeat_seconds=0.5, takeover_seconds=0.75, lost_seconds=0.5, orphan_seconds_max=0.25
     )
 
-    assert [order.violation(wrong) for order in SETTING_CONSTRAINTS] == [
+    assert [constraint.violation(wrong) for constraint in SETTING_CONSTRAINTS] == [
         "takeover_seconds must be at least 2 x heartbeat_seconds: 0.75 s is less than 1 s; one "
         "heartbeat that is late must not end a reign",
         "lost_seconds must be at least takeover_seconds: 0.5 s is less than 0.75 s; while nobody "

@@ -1,6 +1,4 @@
-"""The alerts that are shipped fire when they must and are silent when all is well (promtool)."""
-
-from __future__ import annotations
+"""Each alert fires on its condition and stays silent on a healthy run. Uses promtool."""
 
 import shutil
 import subprocess
@@ -10,13 +8,15 @@ import pytest
 import yaml
 
 ALERTS = Path(__file__).parents[3] / "deploy" / "grafana" / "alerts.yml"
+RULES = yaml.safe_load(ALERTS.read_text(encoding="utf-8"))["groups"][0]["rules"]
+NAMES = [rule["alert"] for rule in RULES]
 PROMTOOL = shutil.which("promtool")
 
 pytestmark = pytest.mark.skipif(
     PROMTOOL is None, reason="no promtool on the path (Debian's package prometheus has it)"
 )
 
-WELL = {
+HEALTHY = {
     'decodiloco_closed{run="r"}': "0x60",
     'decodiloco_syncer_is_leader{run="r",syncer="s1"}': "1x60",
     'decodiloco_syncer_is_leader{run="r",syncer="s2"}': "0x60",
@@ -46,9 +46,9 @@ WELL = {
     'decodiloco_connected{run="r"}': "1x60",
     'up{job="decodiloco",instance="exporter:9464"}': "1x60",
 }
-"""Series by the minute: an hour of a run in which all is well."""
+"""One hour of a healthy run, one sample per minute."""
 
-ILL = {
+TRIGGERS = {
     "SyncerGone": {'decodiloco_syncer_is_leader{run="r",syncer="s1"}': "1x20 0x40"},
     "TwoLeaders": {'decodiloco_syncer_is_leader{run="r",syncer="s2"}': "0x20 1x40"},
     "QuorumNotMet": {'decodiloco_oldest_round_timestamp_seconds{run="r"}': "0+60x20 1200x40"},
@@ -77,64 +77,49 @@ ILL = {
     "ExporterBlind": {'decodiloco_connected{run="r"}': "1x20 0x40"},
     "ExporterGone": {'up{job="decodiloco",instance="exporter:9464"}': "1x20 0x40"},
 }
-"""What is otherwise while each alert must fire, from some minute on to the end of the hour."""
+"""For each alert, the series that must trigger it."""
 
 
 def fired(folder: Path, changed: dict[str, str], minute: int) -> set[str]:
-    """The alerts that fire at this minute, by what promtool says of tests that expect none."""
-    series = [{"series": name, "values": values} for name, values in {**WELL, **changed}.items()]
-    names = [
-        rule["alert"]
-        for rule in yaml.safe_load(ALERTS.read_text(encoding="utf-8"))["groups"][0]["rules"]
-    ]
-    expected = [{"eval_time": f"{minute}m", "alertname": name, "exp_alerts": []} for name in names]
+    """The alerts that fire at this minute: promtool reports them as unexpected."""
+    series = [{"series": name, "values": values} for name, values in {**HEALTHY, **changed}.items()]
+    expected = [{"eval_time": f"{minute}m", "alertname": name, "exp_alerts": []} for name in NAMES]
     file = folder / "test.yml"
-    file.write_text(
-        yaml.safe_dump(
-            {
-                "rule_files": [str(ALERTS)],
-                "evaluation_interval": "15s",
-                "tests": [{"interval": "1m", "input_series": series, "alert_rule_test": expected}],
-            }
-        ),
-        encoding="utf-8",
-    )
-    assert PROMTOOL is not None
+    test = {"interval": "1m", "input_series": series, "alert_rule_test": expected}
+    suite = {"rule_files": [str(ALERTS)], "evaluation_interval": "15s", "tests": [test]}
+    file.write_text(yaml.safe_dump(suite), encoding="utf-8")
     done = subprocess.run(
         [PROMTOOL, "test", "rules", str(file)], capture_output=True, text=True, timeout=60
     )
-    said = done.stdout + done.stderr
-    found = {name for name in names if f"alertname: {name}," in said}
-    assert bool(found) == (done.returncode != 0), said
+    output = done.stdout + done.stderr
+    found = {name for name in NAMES if f"alertname: {name}," in output}
+    assert bool(found) == (done.returncode != 0), output
     return found
 
 
-def test_nothing_fires_while_all_is_well(tmp_path: Path) -> None:
+def test_nothing_fires_while_all_is_well(tmp_path):
     assert fired(tmp_path, {}, 50) == set()
 
 
-@pytest.mark.parametrize("name", ILL)
-def test_an_alert_fires_by_itself_for_what_it_is_there_for(name: str, tmp_path: Path) -> None:
-    assert fired(tmp_path, ILL[name], 50) == {name}
+@pytest.mark.parametrize("name", TRIGGERS)
+def test_each_condition_fires_exactly_its_alert(name, tmp_path):
+    assert fired(tmp_path, TRIGGERS[name], 50) == {name}
 
 
-def test_a_learner_that_is_quarantined_again_and_again_is_told_while_it_is_there(
-    tmp_path: Path,
-) -> None:
+def test_repeated_quarantine_fires_even_after_the_learner_rejoins(tmp_path):
     lost = 'decodiloco_learners_lost_total{run="r",learner="d",reason="quarantined"}'
     assert fired(tmp_path, {lost: "1x40 2x20"}, 50) == {"LearnerQuarantined"}
 
 
-def test_a_merger_that_comes_back_at_once_is_not_missed(tmp_path: Path) -> None:
+def test_a_quick_merger_restart_fires_nothing(tmp_path):
     assert fired(tmp_path, {'decodiloco_mergers{run="r"}': "2x49 1x0 2x10"}, 50) == set()
 
 
-def test_every_alert_is_tried() -> None:
-    rules = yaml.safe_load(ALERTS.read_text(encoding="utf-8"))["groups"][0]["rules"]
-    assert set(ILL) == {rule["alert"] for rule in rules}
+def test_every_alert_is_tested():
+    assert set(TRIGGERS) == set(NAMES)
 
 
-def test_a_run_that_is_closed_is_not_missed(tmp_path: Path) -> None:
+def test_a_closed_run_fires_nothing(tmp_path):
     ended = {
         'decodiloco_closed{run="r"}': "0x20 1x40",
         'decodiloco_rounds_below_quorum{run="r"}': "1x20 0x40",

@@ -1,7 +1,5 @@
 """The config: defaults, digest, overrides, and an error message for each invalid setting."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 from typing import Any
@@ -25,7 +23,7 @@ def error_of(run: dict[str, Any] | None = None, here: dict[str, Any] | None = No
     return str(raised.value)
 
 
-def test_defaults_are_stable() -> None:
+def test_defaults_are_stable():
     run = config().run
     assert (run.fragments, run.inner_steps, run.quorum, run.learners_min) == (24, 24, 1, 1)
     assert (run.window.gamma, run.window.overlap, run.window.pace_quantile) == (0.8, "auto", 0.5)
@@ -39,7 +37,7 @@ def test_defaults_are_stable() -> None:
     assert (times.orphan_seconds_max, times.fetch_seconds_max) == (600, 30)
 
 
-def test_intervals_default_to_h_and_p() -> None:
+def test_intervals_default_to_h_and_p():
     run = config({"fragments": 6, "inner_steps": 12}).run
     assert run.checkpoint_steps == 12
     assert run.snapshot_every_merges == run.evaluate_every_merges == 6
@@ -48,12 +46,12 @@ def test_intervals_default_to_h_and_p() -> None:
     assert (run.checkpoint_steps, run.snapshot_every_merges, run.evaluate_every_merges) == (7, 5, 3)
 
 
-def test_the_digest_covers_the_run_table_only() -> None:
-    one = config().run
-    assert config(here={"store": "file:///elsewhere", "threads": 2}).run.digest == one.digest
-    assert config({"outer": {"lr": 0.7}}).run.digest == one.digest
-    assert config({"outer": {"lr": 0.6}}).run.digest != one.digest
-    assert config({"merge": {"norm_clip": "none"}}).run.digest != one.digest
+def test_the_digest_covers_the_run_table_only():
+    loaded = config().run
+    assert config(here={"store": "file:///elsewhere", "threads": 2}).run.digest == loaded.digest
+    assert config({"outer": {"lr": 0.7}}).run.digest == loaded.digest
+    assert config({"outer": {"lr": 0.6}}).run.digest != loaded.digest
+    assert config({"merge": {"norm_clip": "none"}}).run.digest != loaded.digest
 
 
 @pytest.mark.parametrize(
@@ -75,18 +73,18 @@ def test_the_digest_covers_the_run_table_only() -> None:
         ({"window": {"overlap": "most"}}, "run.window.overlap"),
     ],
 )
-def test_an_invalid_setting_is_named(run: dict[str, Any], message: str) -> None:
+def test_an_invalid_setting_is_named(run, message):
     with pytest.raises(ConfigInvalid, match=message):
         config(run)
 
 
-def test_each_invalid_setting_has_its_own_line() -> None:
+def test_each_invalid_setting_has_its_own_line():
     lines = error_of({"quorum": 0, "fragmets": 3}).splitlines()
     assert len(lines) == 2
     assert all(line.startswith("config: run.") for line in lines)
 
 
-def test_an_unknown_region_is_refused() -> None:
+def test_an_unknown_region_is_refused():
     message = "config: here.region 'mars' is not in run.regions (home)"
     assert error_of(here={"region": "mars"}) == message
 
@@ -100,11 +98,11 @@ def write(folder: Path, text: str) -> Path:
 GOOD = '[run]\nname = "trial"\n[here]\nstore = "memory://trial"\n'
 
 
-def test_overrides_change_settings_of_the_file(tmp_path: Path) -> None:
+def test_overrides_change_settings_of_the_file(tmp_path):
     settings = ["outer.lr=0.4", "run.quorum=2", "here.id=a", "end.steps=9", "name=other"]
-    one = load_config(write(tmp_path, GOOD), settings)
-    assert (one.run.outer.lr, one.run.quorum, one.here.id) == (0.4, 2, "a")
-    assert (one.run.end.steps, one.run.name) == (9, "other")
+    loaded = load_config(write(tmp_path, GOOD), settings)
+    assert (loaded.run.outer.lr, loaded.run.quorum, loaded.here.id) == (0.4, 2, "a")
+    assert (loaded.run.end.steps, loaded.run.name) == (9, "other")
 
 
 @pytest.mark.parametrize(
@@ -117,30 +115,30 @@ def test_overrides_change_settings_of_the_file(tmp_path: Path) -> None:
         ("nowhere.to=1", "run.nowhere: no such setting"),
     ],
 )
-def test_an_invalid_override_is_named(tmp_path: Path, setting: str, message: str) -> None:
+def test_an_invalid_override_is_named(tmp_path, setting, message):
     with pytest.raises(ConfigInvalid, match=message):
         load_config(write(tmp_path, GOOD), [setting])
 
 
-def test_a_missing_or_invalid_file_is_named(tmp_path: Path) -> None:
+def test_a_missing_or_invalid_file_is_named(tmp_path):
     with pytest.raises(ConfigInvalid, match=r"config .*none\.toml: No such file"):
         load_config(tmp_path / "none.toml")
     with pytest.raises(ConfigInvalid, match="not TOML"):
         load_config(write(tmp_path, "[run"))
 
 
-def test_a_config_is_frozen() -> None:
+def test_a_config_is_frozen():
     with pytest.raises(ValueError, match="frozen"):
         config().run.quorum = 2
 
 
-def test_carry_and_alpha_exclude_each_other() -> None:
+def test_carry_and_alpha_exclude_each_other():
     message = "run.adoption: carry = true and alpha = 0.5 exclude each other"
     with pytest.raises(ConfigInvalid, match=re.escape(message)):
         config({"adoption": {"carry": True, "alpha": 0.5}})
 
 
-def test_error_feedback_defaults_to_int4_and_is_refused_for_fp32() -> None:
+def test_error_feedback_defaults_to_int4_and_is_refused_for_fp32():
     assert CodecsConfig(delta="int4").feeds_back
     assert not CodecsConfig(delta="int4", feedback=False).feeds_back
     assert not CodecsConfig(delta="int8").feeds_back

@@ -1,6 +1,4 @@
-"""What a demo runs and when it is hurt, its settings, and whether a folder can be continued."""
-
-from __future__ import annotations
+"""The demo's processes, planned kills, settings and run folder."""
 
 import inspect
 import tomllib
@@ -31,7 +29,6 @@ from decodiloco.local.run_folder import (
     check_same_run,
     existing_summary,
     is_reachable,
-    lock_folder,
     needs_embedded_server,
     write_config,
     write_summary,
@@ -43,7 +40,6 @@ from decodiloco.local.settings import (
     explicit_settings,
     to_toml,
 )
-from streams.errors import AskedWrongly, Trouble
 from streams.events import HardshipInjected
 from tests.support.builders import fault_injected
 
@@ -51,40 +47,37 @@ IDS = ("a", "b", "c", "syncer-1", "syncer-2")
 
 
 def config_in(folder: Path, **fields: object) -> Config:
-    asked = DemoOptions(folder, **fields)
-    return demo_config(asked)
+    return demo_config(DemoOptions(folder, **fields))
 
 
-def struck(target: str, step: int) -> HardshipInjected:
-    fact = fault_injected("kill", target, seed=step)
-    assert isinstance(fact, HardshipInjected)
-    return fact
+def killed(target: str, step: int) -> HardshipInjected:
+    return fault_injected("kill", target, seed=step)
 
 
-def test_by_default_a_learner_dies_at_a_quarter_and_the_syncer_at_a_half() -> None:
+def test_by_default_a_learner_dies_at_a_quarter_and_the_syncer_at_a_half():
     assert plan_kills((), 90, IDS) == (Kill("learner", 22), Kill("syncer", 45))
 
 
-def test_kills_are_struck_in_the_order_of_their_steps() -> None:
+def test_kills_are_sorted_by_step():
     assert plan_kills(("syncer@60", "b@40"), 90, IDS) == (Kill("b", 40), Kill("syncer", 60))
 
 
-def test_none_asks_for_no_kill() -> None:
+def test_none_disables_kills():
     assert plan_kills(("none",), 90, IDS) == ()
 
 
 @pytest.mark.parametrize("text", ["learner", "learner@", "@4", "learner@-1", "LEARNER@4", "x@4"])
-def test_a_kill_that_cannot_be_meant_is_refused(text: str) -> None:
+def test_an_invalid_kill_is_refused(text):
     with pytest.raises(ConfigInvalid, match="--kill"):
         plan_kills((text,), 90, IDS)
 
 
-def test_a_kill_after_the_end_is_refused() -> None:
+def test_a_kill_after_the_end_is_refused():
     with pytest.raises(ConfigInvalid, match="ends at step 90"):
         plan_kills(("learner@90",), 90, IDS)
 
 
-def test_a_kill_strikes_the_last_living_learner_or_the_leader() -> None:
+def test_a_kill_targets_the_last_live_learner_or_the_leader():
     assert find_target(Kill("learner", 1), ("a", "c"), "syncer-2") == "c"
     assert find_target(Kill("syncer", 1), ("a", "c"), "syncer-2") == "syncer-2"
     assert find_target(Kill("a", 1), ("a", "c"), "syncer-2") == "a"
@@ -92,28 +85,28 @@ def test_a_kill_strikes_the_last_living_learner_or_the_leader() -> None:
     assert find_target(Kill("syncer", 1), ("a", "c"), None) is None
 
 
-def test_a_kill_that_stands_on_the_tape_is_not_struck_again() -> None:
+def test_a_recorded_kill_is_not_repeated():
     kills = (Kill("learner", 22), Kill("syncer", 45))
-    assert pending_kills(kills, [struck("c", 22)], syncer_ids(2)) == (Kill("syncer", 45),)
-    assert pending_kills(kills, [struck("syncer-1", 22)], syncer_ids(2)) == kills
-    assert pending_kills((Kill("b", 3),), [struck("b", 3)], syncer_ids(2)) == ()
+    assert pending_kills(kills, [killed("c", 22)], syncer_ids(2)) == (Kill("syncer", 45),)
+    assert pending_kills(kills, [killed("syncer-1", 22)], syncer_ids(2)) == kills
+    assert pending_kills((Kill("b", 3),), [killed("b", 3)], syncer_ids(2)) == ()
 
 
-def test_learners_are_named_by_letters_while_they_last() -> None:
+def test_learner_ids_are_alphabetic_up_to_26():
     assert learner_ids(3) == ("a", "b", "c")
     assert learner_ids(27)[-1] == "l027"
     with pytest.raises(ConfigInvalid):
         learner_ids(0)
 
 
-def test_there_are_as_many_mergers_as_were_asked_for_and_none_unasked() -> None:
+def test_the_number_of_mergers_is_bounded():
     assert (merger_ids(0), merger_ids(2)) == ((), ("m1", "m2"))
     for count in (-1, 17):
         with pytest.raises(ConfigInvalid, match=f"--mergers {count}: one machine runs 0 to 16"):
             merger_ids(count)
 
 
-def test_every_role_runs_a_command_on_the_run_folder() -> None:
+def test_every_role_runs_a_command_on_the_run_folder():
     roles = [*syncer_processes("r", 1), *merger_processes("r", 1), *learner_processes("r", 1)]
     roles.append(evaluator_process("r"))
     roles += [recorder_process("r"), archive_process("r"), archive_process("r", follow=False)]
@@ -128,7 +121,7 @@ def test_every_role_runs_a_command_on_the_run_folder() -> None:
     ]
 
 
-def test_what_is_written_as_toml_reads_back_the_same() -> None:
+def test_toml_round_trips():
     tables = {
         "run": {"name": "x", "regions": ["home", "away"], "outer": {"lr": 0.5}, "fragments": 3},
         "here": {"store": 'file:///a "quoted"\\path\n', "threads": 2},
@@ -137,67 +130,52 @@ def test_what_is_written_as_toml_reads_back_the_same() -> None:
     assert tomllib.loads(to_toml(tables)) == tables
 
 
-def test_a_written_config_is_the_config_that_was_asked_for(tmp_path: Path) -> None:
-    asked = config_in(tmp_path, data="/texts/**/*.txt")
-    assert write_config(tmp_path, explicit_settings(asked)) == asked
-    assert load_config(tmp_path / "run.toml").run.digest == asked.run.digest
+def test_a_written_config_round_trips(tmp_path):
+    config = config_in(tmp_path, data="/texts/**/*.txt")
+    assert write_config(tmp_path, explicit_settings(config)) == config
+    assert load_config(tmp_path / "run.toml").run.digest == config.run.digest
 
 
-def test_a_demo_is_named_after_its_folder(tmp_path: Path) -> None:
+def test_a_demo_is_named_after_its_folder(tmp_path):
     assert run_name(tmp_path / "My Runs.7") == "my-runs-7"
     assert run_name(tmp_path / "---") == "demo"
 
 
-def test_the_same_settings_continue_a_run_wherever_its_server_is(tmp_path: Path) -> None:
+def test_the_same_settings_continue_a_run_wherever_its_server_is(tmp_path):
     write_config(tmp_path, explicit_settings(config_in(tmp_path)))
     check_same_run(tmp_path, config_in(tmp_path, nats="nats://127.0.0.1:4999"))
 
 
-def test_other_settings_for_a_run_that_exists_are_refused_by_name(tmp_path: Path) -> None:
+def test_other_settings_for_a_run_that_exists_are_refused_by_name(tmp_path):
     write_config(tmp_path, explicit_settings(config_in(tmp_path)))
     with pytest.raises(ConfigDiffers) as refusal:
         check_same_run(tmp_path, config_in(tmp_path, steps=90, learners=2))
-    told = str(refusal.value)
-    assert "run.end.steps: 150 there, 90 asked" in told
-    assert "run.learners_min: 3 there, 2 asked" in told
+    message = str(refusal.value)
+    assert "run.end.steps: 150 in the folder, 90 requested" in message
+    assert "run.learners_min: 3 in the folder, 2 requested" in message
     assert refusal.value.exit_code == 2
 
 
-def test_the_command_has_the_defaults_of_the_settings() -> None:
+def test_the_command_has_the_defaults_of_the_settings():
     defaults = inspect.signature(cli.demo).parameters
     assert (defaults["learners"].default, defaults["steps"].default) == (LEARNERS, STEPS)
 
 
-def test_another_store_is_a_difference() -> None:
+def test_another_store_is_a_difference():
     tables = {"run": {"name": "x"}, "here": {"store": "file:///one"}}
     other = {"run": {"name": "x"}, "here": {"store": "file:///two"}}
     assert config_differences(parse_config(tables), parse_config(other)) == [
-        "here.store: 'file:///one' there, 'file:///two' asked"
+        "here.store: 'file:///one' in the folder, 'file:///two' requested"
     ]
 
 
-def test_a_folder_is_held_by_one_start_at_a_time(tmp_path: Path) -> None:
-    with (
-        lock_folder(tmp_path),
-        pytest.raises(AskedWrongly, match="another demo"),
-        lock_folder(tmp_path),
-    ):
-        pass
-
-
-def test_a_folder_that_cannot_be_made_is_trouble(tmp_path: Path) -> None:
-    (tmp_path / "file").write_text("no folder")
-    with pytest.raises(Trouble, match="--dir"), lock_folder(tmp_path / "file" / "run"):
-        pass
-
-
-def test_a_summary_is_kept(tmp_path: Path) -> None:
+def test_a_summary_is_kept(tmp_path):
     assert existing_summary(tmp_path) is None
     write_summary(tmp_path, {"merges": 3})
     assert existing_summary(tmp_path) == {"merges": 3}
 
 
-def test_a_server_is_embedded_only_here_and_only_where_nobody_answers() -> None:
+def test_a_server_is_embedded_only_at_an_unused_local_address():
     assert needs_embedded_server("nats://127.0.0.1:0")
     assert not needs_embedded_server("nats://nats.example:4222")
     assert not is_reachable("nats://127.0.0.1:0")

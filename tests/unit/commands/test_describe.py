@@ -1,11 +1,8 @@
 """The text of each event, as the demo and `replay show` print it."""
 
-from __future__ import annotations
-
 import pytest
 
 from decodiloco.status.describe import describe, describe_offers, format_bytes, format_count
-from streams.events import Event
 from tests.support.builders import (
     abandoned,
     fault_injected,
@@ -19,7 +16,7 @@ from tests.support.builders import (
 )
 
 
-def test_every_event_has_a_short_text() -> None:
+def test_every_event_has_a_short_text():
     for event in one_of_each():
         description = describe(event)
         assert 0 < len(description.text) <= 100, event
@@ -39,11 +36,11 @@ def test_every_event_has_a_short_text() -> None:
         ),
     ],
 )
-def test_an_event_reads_as_a_log_line(event: Event, level: str, text: str) -> None:
+def test_an_event_reads_as_a_log_line(event, level, text):
     assert (describe(event).level, str(describe(event))) == (level, text)
 
 
-def test_a_merge_says_what_became_of_each_offer() -> None:
+def test_a_merge_says_what_became_of_each_offer():
     offers = {6: offered("a", inner_steps=12, tokens=6100), 7: offered("b")}
     out = (left_out(7, "not finite: w"), left_out(8, "unknown offer"))
     assert describe_offers(window_closed(1, offers=(6, 7)), offers) == {"a": "in r1", "b": "in r1"}
@@ -55,7 +52,7 @@ def test_a_merge_says_what_became_of_each_offer() -> None:
     assert describe_offers(joined("a"), offers) == {}
 
 
-def test_counts_and_sizes_take_a_few_characters() -> None:
+def test_counts_and_sizes_take_a_few_characters():
     assert [format_count(n) for n in (812, 6100, 2_400_000, 10**17)] == [
         *("812", "6.1k", "2.4M", "100000T")
     ]

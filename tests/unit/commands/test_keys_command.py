@@ -1,6 +1,4 @@
-"""`decodiloco keys`: files that are secret, files that are not, and what it refuses."""
-
-from __future__ import annotations
+"""`decodiloco keys`: key files, roster, S3 policies and invalid input."""
 
 import asyncio
 import json
@@ -42,7 +40,7 @@ def files_in(folder: Path) -> dict[str, bytes]:
     return {path.name: path.read_bytes() for path in folder.iterdir()} if folder.exists() else {}
 
 
-def test_everybody_gets_a_key_that_only_its_owner_reads(tmp_path: Path) -> None:
+def test_keys_are_unique_and_private(tmp_path):
     folder = tmp_path / "keys"
     made = make_keys(config_of(), folder, learners("a", "b@east"))
     assert [Path(path).name for path in made] == [*FIRST, "learner-a.nk", "learner-b.nk"]
@@ -60,31 +58,28 @@ def test_everybody_gets_a_key_that_only_its_owner_reads(tmp_path: Path) -> None:
     assert read_roster(folder, "r1") == {key.public: key.identity for key in keys}
 
 
-def test_a_mergers_key_is_asked_for_as_a_syncers_is(tmp_path: Path) -> None:
+def test_a_merger_key_is_valid_only_for_its_role(tmp_path):
     config, keys = tmp_path / "run.toml", tmp_path / "keys"
     config.write_text('[run]\nname = "r1"\n[here]\nstore = "file:///nowhere"\n')
-    words = ["keys", str(config), "--out", str(keys), "--merger", "m1", "--merger", "m2"]
-    assert CliRunner().invoke(app, words).exit_code == 0
+    arguments = ["keys", str(config), "--out", str(keys), "--merger", "m1", "--merger", "m2"]
+    assert CliRunner().invoke(app, arguments).exit_code == 0
     for id_ in ("m1", "m2"):
-        place = {"nats_key": str(keys / f"merger-{id_}.nk")}
-        check_key(config_of(**place), "merger", id_)
+        here = {"nats_key": str(keys / f"merger-{id_}.nk")}
+        check_key(config_of(**here), "merger", id_)
         with pytest.raises(PermissionDenied, match="syncer s1 of run r1 may not use the key"):
-            check_key(config_of(**place), "syncer", "s1")
+            check_key(config_of(**here), "syncer", "s1")
     with pytest.raises(AskedWrongly, match="only a learner has a region"):
         make_keys(config_of(), keys, [KeyRequest("merger", "m3@home")])
 
 
-def test_a_second_time_adds_and_changes_no_key(tmp_path: Path) -> None:
+def test_a_second_call_keeps_existing_keys(tmp_path):
     make_keys(config_of(), tmp_path, learners("a"))
     before = files_in(tmp_path)
     made = make_keys(config_of(), tmp_path, learners("c"))
     assert [Path(path).name for path in made] == ["learner-c.nk"]
     after = files_in(tmp_path)
-    assert {name for name in after if after[name] != before.get(name)} == {
-        "learner-c.nk",
-        ROSTER_FILE,
-        ACCOUNTS_FILE,
-    }
+    changed = {name for name in after if after[name] != before.get(name)}
+    assert changed == {"learner-c.nk", ROSTER_FILE, ACCOUNTS_FILE}
 
 
 @pytest.mark.parametrize(
@@ -99,9 +94,7 @@ def test_a_second_time_adds_and_changes_no_key(tmp_path: Path) -> None:
         ("", BadName, "use 1 to 48"),
     ],
 )
-def test_what_is_refused_leaves_everything_as_it_was(
-    tmp_path: Path, text: str, error: type[Exception], why: str
-) -> None:
+def test_a_refused_request_writes_nothing(tmp_path, text, error, why):
     make_keys(config_of(), tmp_path, learners("a"))
     (tmp_path / "learner-new.nk").write_text("somebody's")
     before = files_in(tmp_path)
@@ -112,17 +105,17 @@ def test_what_is_refused_leaves_everything_as_it_was(
     assert files_in(tmp_path) == before
 
 
-def test_keys_of_another_run_or_a_broken_roster_are_told(tmp_path: Path) -> None:
+def test_a_foreign_or_corrupt_roster_is_refused(tmp_path):
     make_keys(config_of(), tmp_path, ())
     with pytest.raises(AskedWrongly, match="the keys of run r1, not of other"):
         read_roster(tmp_path, "other")
     for broken in ("{", "[]", '{"run": "r1", "keys": [{}]}', '{"run": "r1", "keys": 3}'):
         (tmp_path / ROSTER_FILE).write_text(broken)
-        with pytest.raises(AskedWrongly, match="is no roster of keys"):
+        with pytest.raises(AskedWrongly, match="is not a valid roster of keys"):
             read_roster(tmp_path, "r1")
 
 
-def test_a_key_that_others_may_read_or_that_is_none_is_refused(tmp_path: Path) -> None:
+def test_an_invalid_or_group_readable_key_is_refused(tmp_path):
     make_keys(config_of(), tmp_path, learners("a"))
     path = tmp_path / "learner-a.nk"
     text, seed = path.read_text(), read_key(str(path)).seed
@@ -150,7 +143,7 @@ def test_a_key_that_others_may_read_or_that_is_none_is_refused(tmp_path: Path) -
         read_key(str(tmp_path / "nowhere.nk"))
 
 
-def test_a_key_that_the_address_names_is_looked_at_like_that_of_a_setting(tmp_path: Path) -> None:
+def test_a_key_in_the_address_is_checked_like_a_configured_one(tmp_path):
     make_keys(config_of(), tmp_path, learners("a"))
     for here in (
         {"nats_key": str(tmp_path / "learner-a.nk")},
@@ -164,7 +157,7 @@ def test_a_key_that_the_address_names_is_looked_at_like_that_of_a_setting(tmp_pa
     check_key(config_of(nats_key=str(tmp_path / "operator.nk")), "learner", "b")
 
 
-def test_a_folder_without_keys_and_one_that_cannot_be_made_are_told(tmp_path: Path) -> None:
+def test_an_empty_or_unusable_key_folder_is_reported(tmp_path):
     with pytest.raises(AskedWrongly, match="holds no keys yet: make them"):
         store_policies(config_of(store="s3://bucket"), tmp_path)
     with pytest.raises(AskedWrongly, match="holds no keys yet: make them"):
@@ -175,7 +168,7 @@ def test_a_folder_without_keys_and_one_that_cannot_be_made_are_told(tmp_path: Pa
     assert not (tmp_path / "nowhere").exists()
 
 
-def test_store_policies_follow_the_prefixes_of_the_keys(tmp_path: Path) -> None:
+def test_store_policies_follow_the_prefixes_of_the_keys(tmp_path):
     config = config_of(store="s3://bucket/some/folder")
     make_keys(config, tmp_path, [*learners("a"), KeyRequest("merger", "m1")])
     policies = json.loads(json.dumps(store_policies(config, tmp_path)))
@@ -202,11 +195,11 @@ def test_store_policies_follow_the_prefixes_of_the_keys(tmp_path: Path) -> None:
     assert may("merger-m1", "PutObject") == made
     assert may("merger-m1", "GetObject") == [f"{root}/delta/*", *made]
     assert may("merger-m1", "DeleteObject") == []
-    sweeping = ["operator", "syncer-s1", "syncer-s2"]
-    assert [name for name in who if may(name, "DeleteObject")] == sweeping
-    swept = ("delta", "global", "outer", "report", "checkpoint", "snapshot")
-    assert may("syncer-s1", "DeleteObject") == [f"{root}/{kind}/*" for kind in swept]
-    with pytest.raises(ConfigInvalid, match="no S3 place"):
+    deleters = ["operator", "syncer-s1", "syncer-s2"]
+    assert [name for name in who if may(name, "DeleteObject")] == deleters
+    deletable = ("delta", "global", "outer", "report", "checkpoint", "snapshot")
+    assert may("syncer-s1", "DeleteObject") == [f"{root}/{kind}/*" for kind in deletable]
+    with pytest.raises(ConfigInvalid, match="is not on S3"):
         store_policies(config_of(), tmp_path)
     with pytest.raises(ConfigInvalid, match="is no bucket"):
         store_policies(config_of(store="s3://No_Bucket"), tmp_path)
@@ -215,7 +208,7 @@ def test_store_policies_follow_the_prefixes_of_the_keys(tmp_path: Path) -> None:
     assert bare["viewer"]["Statement"][1]["Resource"] == ["arn:aws:s3:::bucket/r1/*"]
 
 
-def test_config_names_key_and_authority_and_shows_no_password() -> None:
+def test_the_endpoint_has_key_and_ca_and_passwords_stay_hidden():
     config = config_of(nats="nats://u:s3cret@h:1", nats_key="k.nk", nats_ca="ca.pem")
     assert config.here.nats_endpoint == "nats://u:s3cret@h:1?key=k.nk&ca=ca.pem"
     assert "s3cret" not in repr(config)

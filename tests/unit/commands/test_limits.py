@@ -1,15 +1,16 @@
-"""Each limit of `docs/reference/limits.md`: reached, and passed by one."""
-
-from __future__ import annotations
+"""Both sides of each limit in docs/reference/limits.md."""
 
 import pytest
 
 from streams.errors import Failure
-from tests.support.limits import LIMITS, Limit
+from tests.support.limits import LIMITS
+
+MARKERS = {"tensors in a blob": pytest.mark.long}
+CASES = [pytest.param(limit, id=limit.what, marks=MARKERS.get(limit.what, ())) for limit in LIMITS]
 
 
-@pytest.mark.parametrize("limit", LIMITS, ids=[limit.what for limit in LIMITS])
-def test_what_reaches_a_limit_is_taken_and_one_over_is_refused(limit: Limit) -> None:
+@pytest.mark.parametrize("limit", CASES)
+def test_input_is_accepted_at_the_limit_and_refused_above_it(limit):
     limit.reach(limit.most)
-    with pytest.raises(Failure, match=limit.told):
+    with pytest.raises(Failure, match=limit.error):
         limit.reach(limit.most + limit.step)

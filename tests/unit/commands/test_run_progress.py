@@ -1,7 +1,5 @@
 """The progress of a local run: kills and outages, the display, and the summary."""
 
-from __future__ import annotations
-
 import io
 import os
 from contextlib import suppress
@@ -43,7 +41,7 @@ def run_of_two() -> tuple[SyncerDriver, RunProgress]:
     return driver, progress
 
 
-def beat(progress: RunProgress, learner: str, step: int, now_seconds: float) -> None:
+def heartbeat(progress: RunProgress, learner: str, step: int, now_seconds: float) -> None:
     values = {"learner_step": step, "tokens_trained": 100 * step, "step_seconds": 0.5}
     progress.apply_heartbeat(Heartbeat("learner", learner, values), now_seconds)
 
@@ -67,26 +65,26 @@ def finish(driver: SyncerDriver, *digests: bytes) -> RunProgress:
     return progress
 
 
-def test_an_outage_counts_the_steps_between_its_first_and_last_heartbeat() -> None:
+def test_an_outage_counts_the_steps_between_its_first_and_last_heartbeat():
     driver, progress = run_of_two()
-    beat(progress, "a", 10, 4.0)
+    heartbeat(progress, "a", 10, 4.0)
     progress.record_kill("syncer-1", 5.0)
     for learner, step, now_seconds in (("a", 12, 5.5), ("b", 11, 5.5), ("a", 15, 7), ("b", 11, 7)):
-        beat(progress, learner, step, now_seconds)
+        heartbeat(progress, learner, step, now_seconds)
     assert "no leader; learners keep training" in progress_line(progress.report(7.0))
     driver.write(fault_injected("kill", "syncer-1", seed=45))
     driver.write(took_over("syncer-2", 2), fence=2)
     text = advance(progress, driver, 7.5)
-    beat(progress, "a", 99, 8.0)
+    heartbeat(progress, "a", 99, 8.0)
     assert text == "syncer-2 leads (fence 2), 2.5 s after syncer-1 was killed"
     (outage,) = progress.outages
     assert (outage.seconds, outage.steps_made()) == (2.5, {"a": 3, "b": 0})
     assert "STALLED: b" in "\n".join(summary_lines(summarize(progress, "runs/demo")))
 
 
-def test_a_killed_learner_is_live_again_once_it_has_rejoined() -> None:
+def test_a_killed_learner_is_live_again_once_it_has_rejoined():
     driver, progress = run_of_two()
-    beat(progress, "b", 9, 4.0)
+    heartbeat(progress, "b", 9, 4.0)
     progress.record_kill("b", 5.0)
     assert progress.live_learners == ("a",)
     assert [each["state"] for each in progress.report(5.0)["learners"]] == ["silent", "killed"]
@@ -97,7 +95,7 @@ def test_a_killed_learner_is_live_again_once_it_has_rejoined() -> None:
 
 
 @pytest.mark.parametrize("leaves", [False, True])
-def test_the_time_in_which_no_learner_runs_is_no_gap_between_merges(leaves: bool) -> None:
+def test_the_time_in_which_no_learner_runs_is_no_gap_between_merges(leaves):
     driver = SyncerDriver(fragments=2, inner_steps=4)
     for _ in range(2):
         driver.join("a")
@@ -112,7 +110,7 @@ def test_the_time_in_which_no_learner_runs_is_no_gap_between_merges(leaves: bool
     assert (progress.merge_gap_seconds == 0) is leaves
 
 
-def test_a_run_is_finished_once_it_is_closed_left_and_evaluated() -> None:
+def test_a_run_is_finished_once_it_is_closed_left_and_evaluated():
     driver, _ = run_of_two()
     progress = finish(driver, digest("model"))
     assert not progress.is_finished()  # b is still there
@@ -122,7 +120,7 @@ def test_a_run_is_finished_once_it_is_closed_left_and_evaluated() -> None:
     assert "left before the end: b" in summary_lines(summarize(progress, "runs/demo"))
 
 
-def test_the_summary_has_the_fields_that_programs_read() -> None:
+def test_the_summary_has_the_fields_that_programs_read():
     progress = finish(run_of_two()[0], digest("model"), digest("model"))
     summary = summarize(progress, "runs/demo")
     expected = {
@@ -144,14 +142,14 @@ def test_the_summary_has_the_fields_that_programs_read() -> None:
     assert [line.split()[1] for line in next_commands(summary)] == ["verify", "show", "state"]
 
 
-def test_different_final_models_are_an_alarm() -> None:
+def test_different_final_models_are_an_alarm():
     progress = finish(run_of_two()[0], digest("model"), digest("other"))
     summary = summarize(progress, "runs/demo")
     assert summary["digests_equal"] is False
     assert "ALARM" in "\n".join(summary_lines(summary))
 
 
-def test_without_a_terminal_the_display_prints_plain_lines() -> None:
+def test_without_a_terminal_the_display_prints_plain_lines():
     out, now = io.StringIO(), [0.0]
     display = Display(out, lambda: now[0])
     display.begin()
@@ -166,7 +164,7 @@ def test_without_a_terminal_the_display_prints_plain_lines() -> None:
     assert lines[1].startswith("   4.5 s  step 0 of 90") and len(lines) == 2
 
 
-def test_a_closed_pipe_does_not_stop_the_display() -> None:
+def test_a_closed_pipe_does_not_stop_the_display():
     reading, writing = os.pipe()
     out = os.fdopen(writing, "w")
     display = Display(out, lambda: 0.0)
@@ -177,11 +175,11 @@ def test_a_closed_pipe_does_not_stop_the_display() -> None:
         out.close()
 
 
-def test_the_screen_fits_a_small_terminal_and_names_every_state() -> None:
+def test_the_screen_fits_a_small_terminal_and_names_every_state():
     driver, progress = run_of_two()
     driver.open_round()
     advance(progress, driver)
-    beat(progress, "a", 123_456, 100.0)
+    heartbeat(progress, "a", 123_456, 100.0)
     progress.record_kill("b", 100.0)
     console = Console(file=io.StringIO(), width=80, record=True)
     console.print(render_screen(progress.report(100.5), ["an event " * 20]))

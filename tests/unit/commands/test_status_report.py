@@ -1,7 +1,5 @@
 """The report of `decodiloco status`, from a run's events and the newest heartbeats."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest
@@ -44,7 +42,7 @@ def two_learners_one_answer() -> SyncerDriver:
     return driver
 
 
-def test_an_open_round_names_missing_learners_and_its_age() -> None:
+def test_an_open_round_names_missing_learners_and_its_age():
     driver = two_learners_one_answer()
     opened_seconds = driver.tape[-2].time_seconds
     (round_,) = report_of(driver, now_seconds=opened_seconds + 7.0)["rounds"]
@@ -57,7 +55,7 @@ def test_an_open_round_names_missing_learners_and_its_age() -> None:
 
 
 @pytest.mark.parametrize(("ratio", "is_shown"), [(1.2, False), (1.3, True)])
-def test_rounds_slower_than_their_pace_are_reported(ratio: float, is_shown: bool) -> None:
+def test_rounds_slower_than_their_pace_are_reported(ratio, is_shown):
     driver = SyncerDriver(fragments=3, inner_steps=6)
     driver.join("a")
     driver.open_round()
@@ -80,7 +78,7 @@ def test_rounds_slower_than_their_pace_are_reported(ratio: float, is_shown: bool
     assert all(len(line) <= 80 for line in lines)
 
 
-def test_mergers_are_listed_while_they_send_heartbeats() -> None:
+def test_mergers_are_listed_while_they_send_heartbeats():
     driver = two_learners_one_answer()
     assert not any("mergers" in line for line in format_report(report_of(driver)))
     report = report_of(
@@ -98,7 +96,7 @@ def test_mergers_are_listed_while_they_send_heartbeats() -> None:
     ]
 
 
-def test_a_learner_is_training_waiting_or_silent_by_its_heartbeat() -> None:
+def test_a_learner_is_training_waiting_or_silent_by_its_heartbeat():
     driver = two_learners_one_answer()
     values = {"learner_step": 20, "tokens_trained": 2000, "step_seconds": 0.5, "waiting": ""}
     a, b = report_of(driver, Heartbeat("learner", "a", values))["learners"]
@@ -110,7 +108,7 @@ def test_a_learner_is_training_waiting_or_silent_by_its_heartbeat() -> None:
     assert "waits: store" in "\n".join(format_report(report))
 
 
-def test_shares_loss_and_lag_are_those_of_the_run_so_far() -> None:
+def test_shares_loss_and_lag_are_those_of_the_run_so_far():
     report = report_of(SyncerDriver())
     assert (report["share_merged"], report["goodput"], report["loss_last"]) == (None, None, None)
     assert "not evaluated yet" in format_report(report)[3]

@@ -1,6 +1,4 @@
-"""Processes kept alive: restarted after a crash, given up on, stopped in time by pid."""
-
-from __future__ import annotations
+"""The supervisor restarts crashed processes, limits restarts, and stops processes by pid."""
 
 import asyncio
 import json
@@ -13,7 +11,7 @@ from pathlib import Path
 import psutil
 import pytest
 
-from decodiloco.local import supervisor as room
+from decodiloco.local import supervisor as supervisor_module
 from decodiloco.local.plan import ProcessSpec
 from decodiloco.local.supervisor import ProcessFailed, Supervisor, stop_leftover_processes
 
@@ -22,15 +20,15 @@ LIMIT_SECONDS = 20.0
 
 @pytest.fixture
 def modules(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[[str], ProcessSpec]:
-    """Makes a role of a few lines of Python."""
+    """Turns Python source into a ProcessSpec."""
     monkeypatch.setenv("PYTHONPATH", str(tmp_path))
-    monkeypatch.setattr(room, "RESTART_PAUSE_SECONDS", 0.01)
+    monkeypatch.setattr(supervisor_module, "RESTART_PAUSE_SECONDS", 0.01)
 
-    def role(code: str, name: str = "child") -> ProcessSpec:
+    def child(code: str, name: str = "child") -> ProcessSpec:
         (tmp_path / f"{name}_module.py").write_text(code)
         return ProcessSpec(name, name, f"{name}_module", (str(tmp_path),))
 
-    return role
+    return child
 
 
 async def until(condition: Callable[[], bool]) -> None:
@@ -45,109 +43,79 @@ WAITS = "import signal, pathlib, sys\npathlib.Path(sys.argv[1], 'up').touch()\ns
 STUBBORN = "import signal\nsignal.signal(signal.SIGTERM, signal.SIG_IGN)\n" + WAITS
 
 
-def test_a_role_that_ends_well_is_not_started_again(
-    tmp_path: Path, modules: Callable[[str], ProcessSpec]
-) -> None:
-    async def told() -> None:
-        said: list[str] = []
-        await Supervisor(tmp_path, said.append).keep_running(modules("print('done')"))
-        assert said == []
-        assert (tmp_path / "logs" / "child.log").read_text() == "done\n"
-
-    asyncio.run(told())
+def test_a_successful_process_is_not_restarted(tmp_path, modules):
+    lines = []
+    asyncio.run(Supervisor(tmp_path, lines.append).keep_running(modules("print('done')")))
+    assert lines == []
+    assert (tmp_path / "logs" / "child.log").read_text() == "done\n"
 
 
-def test_a_role_that_is_killed_is_started_again(
-    tmp_path: Path, modules: Callable[[str], ProcessSpec]
-) -> None:
-    async def told() -> None:
-        said: list[str] = []
-        keeper = Supervisor(tmp_path, said.append)
-        task = asyncio.create_task(keeper.keep_running(modules(WAITS)))
+def test_a_killed_process_is_restarted(tmp_path, modules):
+    async def scenario() -> None:
+        lines: list[str] = []
+        supervisor = Supervisor(tmp_path, lines.append)
+        task = asyncio.create_task(supervisor.keep_running(modules(WAITS)))
         await until((tmp_path / "up").exists)
-        first = keeper.pid("child")
-        assert keeper.kill("child") == first
-        await until(lambda: keeper.pid("child") not in (None, first))
-        assert said == ["child was ended by SIGKILL; started again in 0 s"]
-        await keeper.stop(["child"])
+        first = supervisor.pid("child")
+        assert supervisor.kill("child") == first
+        await until(lambda: supervisor.pid("child") not in (None, first))
+        assert lines == ["child was ended by SIGKILL; restarting in 0 s"]
+        await supervisor.stop(["child"])
         await task
 
-    asyncio.run(told())
+    asyncio.run(scenario())
 
 
-def test_a_role_that_was_stopped_may_be_kept_again(
-    tmp_path: Path, modules: Callable[[str], ProcessSpec]
-) -> None:
-    async def told() -> None:
-        said: list[str] = []
-        keeper, role = Supervisor(tmp_path, said.append), modules(WAITS)
-        for life in range(2):
-            task = asyncio.create_task(keeper.keep_running(role))
+def test_a_stopped_process_can_be_supervised_again(tmp_path, modules):
+    async def scenario() -> None:
+        lines: list[str] = []
+        supervisor, child = Supervisor(tmp_path, lines.append), modules(WAITS)
+        for attempt in range(2):
+            task = asyncio.create_task(supervisor.keep_running(child))
             await until((tmp_path / "up").exists)
             (tmp_path / "up").unlink()
-            if life == 1:  # of its new life a crash is none of the stop's doing
-                keeper.kill("child")
+            if attempt == 1:  # the earlier stop must not suppress this restart
+                supervisor.kill("child")
                 await until((tmp_path / "up").exists)
-            await keeper.stop(["child"])
+            await supervisor.stop(["child"])
             await task
-        assert said == ["child was ended by SIGKILL; started again in 0 s"]
+        assert lines == ["child was ended by SIGKILL; restarting in 0 s"]
 
-    asyncio.run(told())
-
-
-def test_a_role_that_always_crashes_is_given_up_with_its_last_words(
-    tmp_path: Path, modules: Callable[[str], ProcessSpec], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    async def told() -> None:
-        monkeypatch.setattr(room, "RESTARTS_MAX", 1)
-        said: list[str] = []
-        with pytest.raises(ProcessFailed, match="child ended with exit code 3: no luck") as failure:
-            await Supervisor(tmp_path, said.append).keep_running(
-                modules("import sys\nprint('no luck')\nsys.exit(3)")
-            )
-        assert (len(said), failure.value.exit_code) == (1, 3)
-
-    asyncio.run(told())
+    asyncio.run(scenario())
 
 
-def test_a_role_that_was_asked_wrongly_is_not_tried_again(
-    tmp_path: Path, modules: Callable[[str], ProcessSpec]
-) -> None:
-    async def told() -> None:
-        said: list[str] = []
-        with pytest.raises(ProcessFailed) as failure:
-            await Supervisor(tmp_path, said.append).keep_running(modules("import sys\nsys.exit(2)"))
-        assert (said, failure.value.exit_code) == ([], 2)
+@pytest.mark.parametrize(("code", "restarts"), [(3, 1), (2, 0)])
+def test_restarts_are_limited_and_usage_errors_get_none(
+    tmp_path, modules, monkeypatch, code, restarts
+):
+    monkeypatch.setattr(supervisor_module, "RESTARTS_MAX", 1)
+    lines, child = [], modules(f"print('no luck')\nraise SystemExit({code})")
+    with pytest.raises(ProcessFailed, match=f"child ended with exit code {code}: no luck") as error:
+        asyncio.run(Supervisor(tmp_path, lines.append).keep_running(child))
+    assert (len(lines), error.value.exit_code) == (restarts, code)
 
-    asyncio.run(told())
 
-
-def test_one_that_ignores_sigterm_is_killed_in_the_end(
-    tmp_path: Path, modules: Callable[[str], ProcessSpec], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    async def told() -> None:
-        monkeypatch.setattr(room, "SIGTERM_SECONDS", 0.2)
-        keeper = Supervisor(tmp_path, lambda line: None)
-        task = asyncio.create_task(keeper.keep_running(modules(STUBBORN)))
+def test_a_process_that_ignores_sigterm_is_killed(tmp_path, modules, monkeypatch):
+    async def scenario() -> None:
+        monkeypatch.setattr(supervisor_module, "SIGTERM_SECONDS", 0.2)
+        supervisor = Supervisor(tmp_path, lambda line: None)
+        task = asyncio.create_task(supervisor.keep_running(modules(STUBBORN)))
         await until((tmp_path / "up").exists)
-        pid = keeper.pid("child")
-        await keeper.stop(["child"])
+        pid = supervisor.pid("child")
+        await supervisor.stop(["child"])
         await task
         assert pid is not None and not psutil.pid_exists(pid)
 
-    asyncio.run(told())
+    asyncio.run(scenario())
 
 
-def test_a_role_that_does_not_run_cannot_be_killed(tmp_path: Path) -> None:
-    async def told() -> None:
-        keeper = Supervisor(tmp_path, lambda line: None)
-        assert keeper.kill("nobody") is None
-        await keeper.stop(["nobody"])
-
-    asyncio.run(told())
+def test_killing_an_unknown_process_does_nothing(tmp_path):
+    supervisor = Supervisor(tmp_path, lambda line: None)
+    assert supervisor.kill("nobody") is None
+    asyncio.run(supervisor.stop(["nobody"]))
 
 
-def test_what_a_killed_start_left_running_is_ended_by_the_next(tmp_path: Path) -> None:
+def test_leftover_processes_are_stopped_unless_their_pid_was_reused(tmp_path):
     left = subprocess.Popen([sys.executable, "-c", "import signal; signal.pause()"])
     other = os.getpid()
     created = psutil.Process(left.pid).create_time()

@@ -1,7 +1,5 @@
 """Fixed and derived time-outs, and warnings about settings that waste work."""
 
-from __future__ import annotations
-
 import pytest
 
 from decodiloco.config import RunConfig, TimesConfig, WindowConfig
@@ -11,7 +9,7 @@ from decodiloco.config.times import DERIVED_TIMEOUTS
 from streams.times import Timeout, timeouts_in
 
 
-def test_a_timeout_is_a_number_with_a_description() -> None:
+def test_a_timeout_is_a_number_with_a_description():
     timeout = Timeout(1.5, "an answer", "another attempt")
 
     assert (timeout, 2 * timeout, timeout.nanoseconds) == (1.5, 3.0, 1_500_000_000)
@@ -33,18 +31,16 @@ def test_a_timeout_is_a_number_with_a_description() -> None:
         ),
     ],
 )
-def test_derived_timeouts_follow_heartbeat_and_takeover(
-    times: TimesConfig, expected: list[float]
-) -> None:
+def test_derived_timeouts_follow_heartbeat_and_takeover(times, expected):
     assert [derived.seconds(times) for derived in DERIVED_TIMEOUTS] == expected
 
 
-def test_the_default_times_cause_no_warning() -> None:
+def test_the_default_times_cause_no_warning():
     assert violated_constraints(TimesConfig()) == []
     assert time_warnings(RunConfig(name="demo")) == []
 
 
-def test_valid_times_that_waste_work_cause_warnings() -> None:
+def test_valid_times_that_waste_work_cause_warnings():
     run = RunConfig(
         name="demo",
         times=TimesConfig(takeover_seconds=4.0, lost_seconds=5.0, orphan_seconds_max=30.0),
@@ -56,6 +52,6 @@ def test_valid_times_that_waste_work_cause_warnings() -> None:
         "declared lost in the meantime",
         "orphan_seconds_max = 30: takeovers with backoff need up to 32 s, and learners stop "
         "before that",
-        "window.step_seconds + upload_seconds = 13: a learner that is told to stop leaves after "
+        "window.step_seconds + upload_seconds = 13: on SIGTERM a learner leaves after "
         "its current step, and has 12 s for it",
     ]
