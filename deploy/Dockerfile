@@ -8,7 +8,7 @@
 
 ARG BASE=python:3.11-slim-bookworm
 
-# All that we need, without us: large layers, which a change of our source leaves as they are.
+# Dependencies only, so that a change of the source does not rebuild these large layers.
 FROM ${BASE} AS dependencies
 ARG TORCH=torch==2.13.0
 ARG TORCH_INDEX
@@ -27,11 +27,11 @@ RUN python3 -c 'import tomllib; print(*tomllib.load(open("pyproject.toml", "rb")
     && pip install -c constraints.txt -r requirements.txt
 
 FROM dependencies AS build
-# An argument holds for one stage only; these are for what the build itself needs.
+# An ARG applies to one stage only; these are for the build dependencies.
 ARG PIP_INDEX_URL
 ARG PIP_EXTRA_INDEX_URL
 ARG PIP_FIND_LINKS
-COPY README.md ./
+COPY README.md LICENSE ./
 COPY streams streams
 COPY decodiloco decodiloco
 COPY replay replay

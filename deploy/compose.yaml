@@ -1,5 +1,5 @@
 # A whole run in containers: three NATS servers, an object store, two syncers, four learners, an
-# evaluator and an archive; a merger if it is asked for. deploy/README.md says how; .env.example lists the variables.
+# evaluator, an archive and optionally a merger. See README.md; .env.example lists the variables.
 name: decodiloco
 
 x-role: &role
@@ -22,7 +22,7 @@ x-role: &role
     nats-3: {condition: service_healthy}
     object-store: {condition: service_healthy}
 
-# Who merges: the new version of a large fragment waits in a file, which must not be memory.
+# Services that merge spill large fragments to a file, which must be on a disk.
 x-syncer: &syncer
   <<: *role
   environment: &scratch {TMPDIR: /var/tmp}
@@ -88,7 +88,7 @@ services:
       timeout: 2s
       retries: 30
 
-  # Stores the opening, once. On a run that is open it says so and ends; nothing waits for it.
+  # Opens the run. If it is already open, reports that and exits. No service depends on this one.
   open:
     <<: *role
     build:
@@ -111,7 +111,7 @@ services:
     <<: *syncer
     command: ["syncer", "--config", "/etc/decodiloco/run.toml", "--id", "syncer-2"]
 
-  # docker compose --profile mergers up -d: merges for the syncer, with more threads than that has.
+  # docker compose --profile mergers up -d: computes the syncer's merges with more threads.
   merger:
     <<: *syncer
     profiles: [mergers]
@@ -141,7 +141,7 @@ services:
     <<: *role
     command: ["evaluator", "--config", "/etc/decodiloco/run.toml"]
 
-  # Keeps the tape a second time, in the object store: with it the run survives its NATS servers.
+  # Copies the tape to the object store, so that the run survives the loss of all NATS servers.
   archive:
     <<: *role
     command: ["archive", "/etc/decodiloco/run.toml"]

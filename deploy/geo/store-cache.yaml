@@ -5,7 +5,7 @@ name: decodiloco-store-cache
 services:
   store-cache:
     image: ${NGINX_IMAGE:-nginx:1.28-alpine}
-    # The image fills the variables of what lies in its folder of templates.
+    # The image substitutes the variables in its templates folder.
     environment:
       LISTEN: "8333"
       STORE: ${STORE:?host:port of the store}

@@ -16,7 +16,7 @@ groups:
         for: 1m
         labels: {severity: page}
         annotations:
-          summary: "Run {{ $labels.run }}: {{ $value }} syncers say that they lead"
+          summary: "Run {{ $labels.run }}: {{ $value }} syncers claim to lead"
           runbook: docs/how-to/alerts.md#twoleaders
       - alert: QuorumNotMet
         expr: >-
@@ -32,7 +32,7 @@ groups:
           and on (run) decodiloco_closed == 0
         labels: {severity: page}
         annotations:
-          summary: "Run {{ $labels.run }}: no fact for {{ $value | humanizeDuration }}"
+          summary: "Run {{ $labels.run }}: no event for {{ $value | humanizeDuration }}"
           runbook: docs/how-to/alerts.md#tapestalled
       - alert: NoMerge
         expr: >-
@@ -108,7 +108,7 @@ groups:
         for: 5m
         labels: {severity: ticket}
         annotations:
-          summary: "Run {{ $labels.run }}: {{ $labels.component }} is {{ $value }} facts behind"
+          summary: "Run {{ $labels.run }}: {{ $labels.component }} is {{ $value }} events behind"
           runbook: docs/how-to/alerts.md#followerbehind
       - alert: MergerGone
         expr: >-
@@ -117,7 +117,7 @@ groups:
         for: 2m
         labels: {severity: ticket}
         annotations:
-          summary: "Run {{ $labels.run }}: {{ $value }} mergers are heard, and there were more"
+          summary: "Run {{ $labels.run }}: the number of mergers fell to {{ $value }}"
           runbook: docs/how-to/alerts.md#mergergone
       - alert: InboxBehind
         expr: decodiloco_inbox_pending_messages > 1000
@@ -137,7 +137,7 @@ groups:
         expr: decodiloco_loss != decodiloco_loss
         labels: {severity: ticket}
         annotations:
-          summary: "Run {{ $labels.run }}: the loss of learner {{ $labels.learner }} is no number"
+          summary: "Run {{ $labels.run }}: the loss of learner {{ $labels.learner }} is NaN"
           runbook: docs/how-to/alerts.md#lossnotanumber
       - alert: EvaluationWorse
         expr: decodiloco_evaluation_loss > 1.1 * decodiloco_evaluation_loss_best
@@ -158,5 +158,5 @@ groups:
         for: 2m
         labels: {severity: page}
         annotations:
-          summary: "The exporter at {{ $labels.instance }} is not there: the other alerts are deaf"
+          summary: "The exporter at {{ $labels.instance }} is down: no other alert can fire"
           runbook: docs/how-to/alerts.md#exportergone

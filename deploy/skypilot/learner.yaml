@@ -10,7 +10,7 @@ resources:
   job_recovery:
     strategy: EAGER_NEXT_REGION
     max_restarts_on_errors: 5 # such as servers that do not answer
-    recover_on_exit_codes: [143] # told to stop
+    recover_on_exit_codes: [143] # SIGTERM
 
 envs:
   LEARNER: a
@@ -24,14 +24,14 @@ setup: |
   python3 -m venv ~/decodiloco
   ~/decodiloco/bin/pip install -c constraints.txt .
 
-# A machine that is shut down tells all its processes by SIGTERM: the learner stores its checkpoint
-# and ends with 0. That must not pass for the end of the run, so the shell, told too, ends with 143.
-# The next machine comes back under the same id, at the data position of the last admitted word.
+# A shutdown sends SIGTERM to every process. The learner stores its checkpoint and exits with 0.
+# SkyPilot must not take that for the end of the run, so the shell exits with 143.
+# The next machine resumes under the same id, at the data position of the last admitted message.
 run: |
   export OMP_NUM_THREADS=8
-  trap told=1 TERM
+  trap stopping=1 TERM
   ~/decodiloco/bin/decodiloco learner --config run.toml --id "$LEARNER" \
     --set here.device=cuda --set here.threads=8
   code=$?
-  [ -z "$told" ] || exit 143
+  [ -z "$stopping" ] || exit 143
   exit "$code"

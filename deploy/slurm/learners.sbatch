@@ -21,18 +21,18 @@ run=${1:?"usage: sbatch --array=0-7 learners.sbatch run.toml"}
 threads=${SLURM_CPUS_PER_TASK:-1}
 export OMP_NUM_THREADS=$threads
 
-told='' pid='' code=0
-trap 'told=1; [[ -z $pid ]] || kill -TERM "$pid"' TERM # 60 s before the time limit: srun tells the learner
+stopping='' pid='' code=0
+trap 'stopping=1; [[ -z $pid ]] || kill -TERM "$pid"' TERM # 60 s before the time limit; srun forwards it
 srun decodiloco learner --config "$run" --id "learner-$SLURM_ARRAY_TASK_ID" \
-  --set "here.threads=$threads" & early=$told pid=$!
+  --set "here.threads=$threads" & early=$stopping pid=$!
 [[ -z $early ]] || kill -TERM "$pid"
 wait "$pid" || code=$?
-if [[ -n $told ]]; then
+if [[ -n $stopping ]]; then
   wait "$pid" || code=$? # the first wait ended with the signal
 fi
 
-# 2: asked wrongly, so that trying again does not help. 0 without being told: the run is closed.
-if [[ $code -ne 2 && ($code -ne 0 || -n $told) ]]; then
+# 2: usage error, so a retry does not help. 0 without SIGTERM: the run is closed.
+if [[ $code -ne 2 && ($code -ne 0 || -n $stopping) ]]; then
   scontrol requeue "$SLURM_JOB_ID"
 fi
 exit "$code"

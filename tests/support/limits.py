@@ -272,8 +272,8 @@ def limits_page() -> str:
     lines += [
         "",
         "NATS streams reject anything longer than a message or a record with its headers. Invalid",
-        f"messages are recorded at most once in {INVALID_MESSAGES_SECONDS:.0f} s per inbox subject,",
-        f"for up to {SUBJECTS_MAX:,} subjects; further subjects share one count. Control characters",
-        "in untrusted text are escaped before it is printed.",
+        f"messages are recorded at most once in {INVALID_MESSAGES_SECONDS:.0f} s per subject,",
+        f"for up to {SUBJECTS_MAX:,} subjects; further subjects share one count.",
+        "Control characters in untrusted text are escaped before it is printed.",
     ]
     return "\n".join(lines) + "\n"

@@ -1,4 +1,4 @@
-# Each learner is an index of its own: it comes back under its id and goes on. None is waited for.
+# One index per learner, so that a restarted learner keeps its id and resumes.
 apiVersion: batch/v1
 kind: Job
 metadata:
@@ -8,13 +8,13 @@ spec:
   completions: 4
   parallelism: 4
   backoffLimit: 1000
-  # A drained or preempted pod is no failure: its successor has its index, so its id.
+  # A drained or preempted pod does not count as failed; its replacement has the same index and id.
   podFailurePolicy:
     rules:
       - action: Ignore
         onPodConditions:
           - {type: DisruptionTarget, status: "True"}
-      - action: FailJob # asked wrongly: trying again does not help
+      - action: FailJob # usage error: a retry does not help
         onExitCodes: {operator: In, values: [2]}
   podReplacementPolicy: Failed
   template:
@@ -27,17 +27,17 @@ spec:
       containers:
         - name: learners
           image: decodiloco:local
-          # Told to stop, as by a drain, a role leaves and ends with 0. A Job takes 0 for the end of
-          # that index and never starts it again; so whoever was told ends with 143 instead.
+          # On SIGTERM, as in a drain, decodiloco exits with 0. A Job would take that index as complete
+          # and never restart it, so this wrapper exits with 143 instead.
           command:
             - /bin/sh
             - -c
             - |
-              trap 'told=1; [ -z "$pid" ] || kill -TERM "$pid"' TERM
-              decodiloco "$@" & early=$told pid=$!
+              trap 'stopping=1; [ -z "$pid" ] || kill -TERM "$pid"' TERM
+              decodiloco "$@" & early=$stopping pid=$!
               [ -z "$early" ] || kill -TERM "$pid"
               wait "$pid"; code=$?
-              [ -n "$told" ] || exit "$code"
+              [ -n "$stopping" ] || exit "$code"
               wait "$pid"
               exit 143
             - decodiloco

@@ -53,7 +53,7 @@ spec:
             failureThreshold: 90
           readinessProbe:
             httpGet: {path: /healthz, port: monitor}
-          # Only the process, not its streams: a restart of all three helps nobody.
+          # Probe the process, not its streams: restarting all three servers would not help.
           livenessProbe:
             httpGet: {path: "/healthz?js-server-only=true", port: monitor}
             periodSeconds: 10

@@ -1,4 +1,4 @@
-# Stores the opening, once. On a run that is open it says so and ends.
+# Opens the run. If it is already open, reports that and exits.
 apiVersion: batch/v1
 kind: Job
 metadata:
@@ -8,13 +8,13 @@ spec:
   completions: 1
   parallelism: 1
   backoffLimit: 1000
-  # A drained or preempted pod is no failure: its successor has its index, so its id.
+  # A drained or preempted pod does not count as failed; its replacement has the same index and id.
   podFailurePolicy:
     rules:
       - action: Ignore
         onPodConditions:
           - {type: DisruptionTarget, status: "True"}
-      - action: FailJob # asked wrongly: trying again does not help
+      - action: FailJob # usage error: a retry does not help
         onExitCodes: {operator: In, values: [2]}
   podReplacementPolicy: Failed
   template:

@@ -1,4 +1,4 @@
-# Where the regions' servers join. With an address that they reach; let in nobody else.
+# The endpoint for the regions' servers. Make it reachable from the regions only.
 apiVersion: v1
 kind: Service
 metadata:
