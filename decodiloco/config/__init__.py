@@ -1,23 +1,39 @@
-"""The config of a run: its settings, and how they are loaded from a TOML file."""
+"""The config of a run: its settings, and how they are loaded from a TOML file.
 
-from decodiloco.config.loading import CONFIG_BYTES_MAX, load_config, parse_config
-from decodiloco.config.run_times import TimesConfig
-from decodiloco.config.settings import (
-    AdoptionConfig,
-    CodecsConfig,
-    Config,
-    EndConfig,
-    GatesConfig,
-    HereConfig,
-    MergeConfig,
-    ModelConfig,
-    OuterConfig,
-    RetentionConfig,
-    RunConfig,
-    TrainingConfig,
-    WindowConfig,
-)
-from decodiloco.config.table import ConfigTable
+The names load on first use, so that `--help` can import `config.times` without pydantic.
+"""
+
+from importlib import import_module
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from decodiloco.config.loading import CONFIG_BYTES_MAX, load_config, parse_config
+    from decodiloco.config.run_times import TimesConfig
+    from decodiloco.config.settings import (
+        AdoptionConfig,
+        CodecsConfig,
+        Config,
+        EndConfig,
+        GatesConfig,
+        HereConfig,
+        MergeConfig,
+        ModelConfig,
+        OuterConfig,
+        RetentionConfig,
+        RunConfig,
+        TrainingConfig,
+        WindowConfig,
+    )
+    from decodiloco.config.table import ConfigTable
+else:
+
+    def __getattr__(name: str) -> object:
+        if name not in __all__:
+            raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+        settings = import_module("decodiloco.config.settings")
+        module = settings if hasattr(settings, name) else import_module("decodiloco.config.loading")
+        return getattr(module, name)
+
 
 __all__ = [
     "CONFIG_BYTES_MAX",

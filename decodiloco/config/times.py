@@ -8,9 +8,12 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass
+from typing import TYPE_CHECKING
 
-from decodiloco.config.run_times import TimesConfig
 from streams.times import Timeout
+
+if TYPE_CHECKING:
+    from decodiloco.config.run_times import TimesConfig
 
 # The syncer.
 

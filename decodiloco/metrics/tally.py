@@ -40,6 +40,8 @@ class Histogram:
 
 @dataclass(slots=True)
 class Tally:
+    """The counters and histograms of a run, by metric name."""
+
     counts: Values = field(default_factory=dict)
     histograms: dict[str, Histogram] = field(default_factory=dict)
 
