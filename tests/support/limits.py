@@ -242,7 +242,7 @@ LIMITS: tuple[Limit, ...] = (
     Limit("the key of a blob", KEY_BYTES_MAX, "characters", "KEY_BYTES_MAX", "characters at most",
           lambda n: checked_key("a" * n)),
     Limit("a record of a tape file", ENVELOPE_BYTES_MAX, "bytes", "ENVELOPE_BYTES_MAX",
-          "which none has", _tape_frame),
+          "is above the limit", _tape_frame),
     Limit("the header of a tape file", TAPE_HEADER_BYTES_MAX, "bytes", "HEADER_BYTES_MAX",
           "cannot be read", _tape_header),
     Limit("a key file", KEY_FILE_BYTES_MAX, "bytes", "KEY_BYTES_MAX", "is no key|broken key",

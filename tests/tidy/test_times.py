@@ -147,9 +147,9 @@ def test_a_violated_constraint_gives_both_values_and_the_reason():
 
     assert [constraint.violation(wrong) for constraint in SETTING_CONSTRAINTS] == [
         "takeover_seconds must be at least 2 x heartbeat_seconds: 0.75 s is less than 1 s; one "
-        "heartbeat that is late must not end a reign",
-        "lost_seconds must be at least takeover_seconds: 0.5 s is less than 0.75 s; while nobody "
-        "leads, no learner's silence may count against it",
+        "late heartbeat must not cause a takeover",
+        "lost_seconds must be at least takeover_seconds: 0.5 s is less than 0.75 s; learners "
+        "must not be declared lost during a takeover",
         "orphan_seconds_max must be at least lost_seconds: 0.25 s is less than 0.5 s; a learner "
-        "must not give up before others may give it up",
+        "must not stop before it can be declared lost",
     ]

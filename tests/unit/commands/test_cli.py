@@ -156,7 +156,7 @@ def test_a_missing_config_or_a_malformed_override_is_reported(error_of):
         ("[run", "not TOML: Expected ']'"),
         ("\udcff", "not TOML: not text in UTF-8"),
         ('[here]\nstore = "file:///x"', "run: there is no table [run]; write one"),
-        ('[run]\nname = "x"\n[here]', "here.store: not given, and it has no default. Object store"),
+        ('[run]\nname = "x"\n[here]', "here.store: not given, and it has no default. Address of"),
         ('[run]\n[here]\nstore = "file:///x"', "run.name: not given, and it has no default. Name"),
         ('run = 1\n[here]\nstore = "file:///x"', "run: expected a table of settings, got 1"),
     ],
