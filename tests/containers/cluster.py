@@ -106,7 +106,7 @@ class ComposeCluster:
         except TimeoutError:
             raise AssertionError(f"not {more} merges more within {seconds:.0f} s") from None
 
-    def _retry(self, work: Callable[[Connection], Awaitable[None]], seconds: float) -> None:
+    def _retry(self, work: Callable[[Connection], Awaitable[object]], seconds: float) -> None:
         """Run `work` on a new connection, retrying while the servers recover."""
 
         async def attempts() -> None:
@@ -115,7 +115,8 @@ class ComposeCluster:
                     try:
                         connection = await connect(self._nats, SENDER)
                         try:
-                            return await work(connection)
+                            await work(connection)
+                            return
                         finally:
                             await connection.close()
                     except Trouble:
