@@ -1,7 +1,6 @@
-"""The figures that `replay goodput --table` printed when they were last looked at.
+"""Golden figures of `replay goodput --table`.
 
-A change of the model changes them: look at each, then write the file again with
-`python -m tests.golden.test_goodput_golden`.
+After changing the model, run `python -m tests.golden.test_goodput_golden` and review the diff.
 """
 
 from __future__ import annotations
@@ -22,30 +21,26 @@ FIGURES = Path(__file__).with_name("goodput_table.json")
 
 
 def figures() -> list[dict[str, Any]]:
-    """A short table by both clocks."""
-    return [
-        cell_json(cell)
-        for cell in simulate_table(
-            Scenario(), ["executed", "wall"], RunLength(0.1, 2, seed=7), ignore_progress
-        )
-    ]
+    length = RunLength(0.1, 2, seed=7)
+    cells = simulate_table(Scenario(), ["executed", "wall"], length, ignore_progress)
+    return [cell_json(cell) for cell in cells]
 
 
-def test_the_figures_are_those_that_were_looked_at() -> None:
-    """Not to the bit: a logarithm's last bit may differ between machines."""
-    for ours, kept in zip(figures(), json.loads(FIGURES.read_text("utf-8")), strict=True):
-        badput, kept_badput = ours.pop("badput"), kept.pop("badput")
-        assert ours == pytest.approx(kept, abs=0.011)
-        assert badput == pytest.approx(kept_badput, abs=0.0011)
+def test_the_table_matches_the_golden_figures():
+    """Approximate: a logarithm's last bit may differ between machines."""
+    for actual, golden in zip(figures(), json.loads(FIGURES.read_text("utf-8")), strict=True):
+        badput, golden_badput = actual.pop("badput"), golden.pop("badput")
+        assert actual == pytest.approx(golden, abs=0.011)
+        assert badput == pytest.approx(golden_badput, abs=0.0011)
 
 
-def test_the_paper_was_typed_in_correctly() -> None:
-    """Sums over its rows and columns, worked out by hand from the printed table."""
+def test_table_1_is_transcribed_correctly():
+    """Row sums of the printed table serve as checksums."""
     assert CHIPS == (150_000, 300_000, 600_000, 1_200_000, 2_400_000)
     assert [sum(row.goodput) for row in TABLE_1] == [212, 335, 386, 433, 456, 472]
     assert [sum(row.uptime) for row in TABLE_1] == [212, 339, 463, 497, 499, 499]
 
 
 if __name__ == "__main__":
-    lines = ",\n".join(json.dumps(one) for one in figures())
+    lines = ",\n".join(json.dumps(cell) for cell in figures())
     FIGURES.write_text(f"[\n{lines}\n]\n", encoding="utf-8")

@@ -1,17 +1,20 @@
-"""Laws of synthetic tapes: whatever the cluster, the tape is sound, whole, and made again alike."""
+"""On any cluster, a synthetic tape is valid, complete and reproducible."""
 
 from __future__ import annotations
 
+import pytest
 from hypothesis import given, reject, settings
 from hypothesis import strategies as st
 
 from decodiloco.errors import ConfigInvalid
 from decodiloco.local.availability import Availability
-from replay.goodput.settings import YEAR_SECONDS, Scenario, parse_scenario
+from replay.goodput.settings import YEAR_SECONDS, Scenario
 from replay.synthetic.cluster import SyntheticCluster
 from replay.synthetic.records import synthetic_records
 from streams.events import LearnerLeft, RunClosed
-from tests.unit.goodput.test_synthetic_records import BATCH, CONTEXT, opening, proved
+from tests.support.goodput_scenarios import scenario
+from tests.support.tape_queries import select_events
+from tests.unit.goodput.test_synthetic_records import BATCH, CONTEXT, check_tape, opening
 
 STEPS = 12
 SECONDS = st.sampled_from((0.0, 0.3, 1.0, 4.0))
@@ -19,30 +22,21 @@ SECONDS = st.sampled_from((0.0, 0.3, 1.0, 4.0))
 
 @st.composite
 def clusters(draw: st.DrawFn) -> SyntheticCluster:
-    """Up to three learners, unequal ones, failing or not, with others that come and go."""
+    """Up to three learners of mixed speed, with optional failures and extra learners."""
     speeds = draw(st.lists(st.sampled_from((0.5, 1.0, 1.7)), min_size=1, max_size=3))
     failures: Scenario | None = None
     if draw(st.booleans()):
         slices = draw(st.sampled_from((1, 2, 7)))
-        failures = parse_scenario(
-            [],
-            {
-                "cluster": {
-                    "learners": len(speeds),
-                    "chips": slices * len(speeds),
-                    "slice_chips": 1,
-                    "elastic": draw(st.booleans()),
-                },
-                "failures": {
-                    "mtbi_years": slices * draw(st.sampled_from((15.0, 60.0))) / YEAR_SECONDS,
-                    "return_seconds": draw(st.sampled_from((0.0, 5.0, 30.0))),
-                    "clock": draw(st.sampled_from(("executed", "wall"))),
-                },
-                "costs": {"step_seconds": 1.0, "down_seconds": 0.5, "up_seconds": 1.0,
-                          "restart_seconds": 1.0},
-            },
+        failures = scenario(
+            f"cluster.learners={len(speeds)}", f"cluster.chips={slices * len(speeds)}",
+            "cluster.slice_chips=1", f"cluster.elastic={str(draw(st.booleans())).lower()}",
+            f"failures.mtbi_years={slices * draw(st.sampled_from((15.0, 60.0))) / YEAR_SECONDS}",
+            f"failures.return_seconds={draw(st.sampled_from((0.0, 5.0, 30.0)))}",
+            f"failures.clock={draw(st.sampled_from(('executed', 'wall')))}",
+            "costs.step_seconds=1", "costs.down_seconds=0.5", "costs.up_seconds=1",
+            "costs.restart_seconds=1",
         )  # fmt: skip
-    there = draw(st.sampled_from((None, Availability(((4.0, 0.0), (3.0, 2.0), (1.5, 1.0))))))
+    availability = draw(st.sampled_from((None, Availability(((4.0, 0.0), (3.0, 2.0), (1.5, 1.0))))))
     return SyntheticCluster(
         step_seconds=tuple(1.0 / speed for speed in speeds),
         upload_seconds=draw(SECONDS),
@@ -52,15 +46,14 @@ def clusters(draw: st.DrawFn) -> SyntheticCluster:
         jitter=draw(st.sampled_from((0.0, 0.1))),
         answers_while_paused=draw(st.booleans()),
         failures=failures,
-        availability=there,
+        availability=availability,
     )
 
 
+@pytest.mark.long
 @settings(max_examples=25, deadline=None)
 @given(clusters(), st.data(), st.integers(0, 2**32))
-def test_whatever_the_cluster_the_tape_is_sound_and_whole(
-    cluster: SyntheticCluster, data: st.DataObject, seed: int
-) -> None:
+def test_any_cluster_gives_a_valid_complete_and_reproducible_tape(cluster, data, seed):
     quorum = data.draw(st.integers(1, cluster.learners))
     run = opening(
         cluster.learners,
@@ -73,19 +66,14 @@ def test_whatever_the_cluster_the_tape_is_sound_and_whole(
     )
     try:
         records = synthetic_records(run, cluster, seed)
-    except ConfigInvalid as error:  # lives too short to join, fetch and offer in
-        assert cluster.failures is not None and "does not come to its end" in str(error)
+    except ConfigInvalid as error:  # incarnations too short to join, fetch and offer
+        assert cluster.failures is not None and "does not finish" in str(error)
         reject()
-    state = proved(records, run)
+    state = check_tape(records, run)
 
     assert state.closed is not None and not state.live_learners
     assert state.closed.tokens >= cluster.learners * STEPS * BATCH * CONTEXT
-    closed = [e.position for e in records if isinstance(e.event, RunClosed)]
-    finished = [
-        e.event.digest
-        for e in records
-        if isinstance(e.event, LearnerLeft) and e.event.reason == "finished"
-    ]
-    assert len(closed) == 1
-    assert all(digest == state.closed.digest for digest in finished)
+    assert len(select_events(records, RunClosed)) == 1
+    finished = [left for left in select_events(records, LearnerLeft) if left.reason == "finished"]
+    assert all(left.digest == state.closed.digest for left in finished)
     assert synthetic_records(run, cluster, seed)[-1].digest == records[-1].digest

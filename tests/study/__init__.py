@@ -1,1 +1,1 @@
-"""The study: real small models trained under synthetic tapes, beside the paper's tables."""
+"""The study: trains small models on synthetic tapes and compares the results with the paper."""

@@ -1,10 +1,10 @@
-"""`python -m tests.study`: runs the study's cases, or the rest of them, and fills its page."""
+"""`python -m tests.study`: runs the missing cases and updates the study's page."""
 
 from __future__ import annotations
 
 import sys
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 import typer
 
@@ -13,10 +13,8 @@ from streams.errors import AskedWrongly, Failure
 from tests.study.campaign import run_campaign
 from tests.study.cases import PARTS, select_cases
 from tests.study.page import write_page
+from tests.study.results import Result
 from tests.study.settings import Study
-
-if TYPE_CHECKING:
-    from tests.study.results import Result
 
 PAGE = Path("docs/explanation/study.md")
 RESULTS = Path("docs/explanation/study/results.jsonl")
@@ -31,40 +29,37 @@ def study(
         typer.Option("--part", metavar="NAME", help=f"One of {', '.join(PARTS)}; all by default."),
     ] = None,
     seeds: Annotated[int, typer.Option(min=1, max=1000, help="Seeds 0, 1, ... of each case.")] = 3,
-    processes: Annotated[int, typer.Option(min=1, max=256, help="Cases at once.")] = 2,
+    processes: Annotated[int, typer.Option(min=1, max=256, help="Cases to run in parallel.")] = 2,
     steps: Annotated[
         int | None,
-        typer.Option(
-            min=20, max=10**6, help="Shorter or longer runs; into another file of results."
-        ),
+        typer.Option(min=20, max=10**6, help="Steps per run. Requires --results."),
     ] = None,
     file: Annotated[
-        Path, typer.Option("--results", metavar="FILE", help="Read, and added to.")
+        Path, typer.Option("--results", metavar="FILE", help="The file to read and append to.")
     ] = RESULTS,
     page: Annotated[
-        Path | None, typer.Option(metavar="FILE", help="The page whose tables are filled.")
+        Path | None, typer.Option(metavar="FILE", help="The page whose tables to update.")
     ] = None,
 ) -> None:
-    """Train real small models under synthetic tapes, and fill the tables of the study's page.
+    """Train small models on synthetic tapes and update the tables of the study's page.
 
-    What the file of results has is not run again. Without --page the page is filled only from
-    the file that belongs to it.
+    Cases already in the results file are skipped. With a custom --results file, a page is updated
+    only if --page is given.
     """
-    told = Study() if steps is None else Study(steps=steps)
+    settings = Study() if steps is None else Study(steps=steps)
     if steps is not None and file == RESULTS:
-        raise AskedWrongly("--steps makes other runs than the page tells: name --results FILE")
+        raise AskedWrongly("--steps changes the study's settings: pass a separate --results FILE")
     cases = select_cases(parts or ())
-    with progress("studying") as tell:
-        for result in run_campaign(cases, range(seeds), told, file, processes, tell):
-            print(_line(result), flush=True)
-    wanted = page if page is not None else (PAGE if file == RESULTS else None)
-    if wanted is not None:
-        for path in write_page(wanted, file):
+    with progress("training") as report_progress:
+        for result in run_campaign(cases, range(seeds), settings, file, processes, report_progress):
+            print(_format_result(result), flush=True)
+    target = page if page is not None else (PAGE if file == RESULTS else None)
+    if target is not None:
+        for path in write_page(target, file):
             print(f"written: {path}")
 
 
-def _line(result: Result) -> str:
-    """What came of a case, for a person."""
+def _format_result(result: Result) -> str:
     return (
         f"{result.case:42} seed {result.seed}: loss {result.loss:.4f}, {result.merges} merges of "
         f"{result.per_merge:.1f} learners, {result.merged:.0f} % of the work merged, goodput "

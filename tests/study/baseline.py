@@ -1,8 +1,4 @@
-"""Elastic data parallelism trained for real: one job whose batch shrinks with its lost slices.
-
-The same model, text, optimizer and number of tokens as the learners have. Knows no tape and no
-clock: how many sequences each step trains is told.
-"""
+"""The data-parallel baseline: the learners' model, text and optimizer in a single job."""
 
 from __future__ import annotations
 
@@ -21,7 +17,7 @@ from decodiloco.training.trainer import build_adamw, open_batches, train_one_ste
 def train_data_parallel(
     run: RunConfig, corpus: Corpus, sequences: Sequence[int], evaluations: int
 ) -> list[tuple[int, float]]:
-    """Trains these steps; the held-out loss by tokens trained, first and last step among them."""
+    """Trains one step per batch size in `sequences`. Returns (tokens, held-out loss) pairs."""
     gpt = build_gpt(run.model)
     optimizer = build_adamw(gpt, run.training)
     batches = open_batches(run.training, run.model.context, corpus, 0)

@@ -1,13 +1,11 @@
-"""All cases and seeds of a study, in some processes; each result is kept as soon as it is there.
-
-A case and seed that the file has is not run again, so a campaign that was stopped goes on.
-"""
+"""Runs cases in a process pool and saves each result at once, so a stopped study can resume."""
 
 from __future__ import annotations
 
 import platform
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from concurrent.futures import ProcessPoolExecutor, as_completed
+from importlib.metadata import version
 from multiprocessing import get_context
 from pathlib import Path
 
@@ -24,28 +22,27 @@ def run_campaign(
     study: Study,
     file: Path,
     processes: int,
-    tell: ReportProgress,
+    report_progress: ReportProgress,
 ) -> Iterator[Result]:
-    """Runs what the file lacks, all cases of a seed before the next seed; yields what is new."""
-    there = {(result.case, result.seed) for result in read_results(file, study)}
-    lacking = [(case, seed) for seed in seeds for case in cases if (case.name, seed) not in there]
+    """Runs the cases missing from `file`, seed by seed, and yields the new results."""
+    finished = {(result.case, result.seed) for result in read_results(file, study)}
+    missing = [
+        (case, seed) for seed in seeds for case in cases if (case.name, seed) not in finished
+    ]
     total = len(cases) * len(seeds)
-    done = total - len(lacking)
-    tell(done, total)
-    if not lacking:
+    done = total - len(missing)
+    report_progress(done, total)
+    if not missing:
         return
     add_environment(file, current_environment(study))
-    for result in _run_cases(lacking, study, processes):
+    for result in _run_cases(missing, study, processes):
         add_result(file, result)
         done += 1
-        tell(done, total)
+        report_progress(done, total)
         yield result
 
 
 def current_environment(study: Study) -> Environment:
-    """Under what this process makes results."""
-    from importlib.metadata import version
-
     return Environment(
         settings=study.digest,
         study=study.model_dump(mode="json"),
@@ -56,31 +53,24 @@ def current_environment(study: Study) -> Environment:
 
 
 def _run_cases(
-    lacking: Sequence[tuple[StudyCase, int]], study: Study, processes: int
+    missing: Sequence[tuple[StudyCase, int]], study: Study, processes: int
 ) -> Iterator[Result]:
-    """In the order in which they are done."""
-    trial = _load_run_case()
+    """Yields results in order of completion."""
+    from tests.study.run_case import run_case  # local: it imports torch
+
     if processes == 1:
-        yield from (trial(case, seed, study) for case, seed in lacking)
+        yield from (run_case(case, seed, study) for case, seed in missing)
         return
     pool = ProcessPoolExecutor(processes, mp_context=get_context("spawn"))
     try:
-        asked = [pool.submit(trial, case, seed, study) for case, seed in lacking]
-        for future in as_completed(asked):
+        futures = [pool.submit(run_case, case, seed, study) for case, seed in missing]
+        for future in as_completed(futures):
             yield future.result()
     finally:
         pool.shutdown(cancel_futures=True)
 
 
-def _load_run_case() -> Callable[[StudyCase, int, Study], Result]:
-    """Torch loads only where something is trained."""
-    from tests.study.run_case import run_case
-
-    return run_case
-
-
 def _cpu_name() -> str:
-    """What the kernel calls this processor."""
     try:
         lines = Path("/proc/cpuinfo").read_text(encoding="utf-8").splitlines()
     except OSError:

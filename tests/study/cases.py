@@ -1,8 +1,4 @@
-"""What the study compares: its cases, gathered into parts. Knows no tape and trains nothing.
-
-A case is told by what differs from the first one, and the same case may stand in several parts:
-it is trained once.
-"""
+"""The cases of the study, grouped into parts. A case in several parts is trained once."""
 
 from __future__ import annotations
 
@@ -24,16 +20,16 @@ TRANSFERS_STEPS = (0.2, 1.0, 3.0)
 MOMENTA = (0.0, 0.5, 0.9)
 INNER_STEPS = (6, 12, 24, 48)
 EXTRA_PERCENT = (0, 25, 50, 100, 300)
-SAME_TIME_PERCENT = {25: 90, 50: 83, 100: 75, 300: 62}  # steps of the base alone in that time
+SAME_TIME_PERCENT = {25: 90, 50: 83, 100: 75, 300: 62}  # steps that the base trains in that time
 
 
 @dataclass(frozen=True, slots=True)
 class StudyCase:
-    """One kind of run. `chips` 0 means that nothing fails; `slower_percent` that half do.
+    """One configuration. Field names and defaults determine `name`, which results.jsonl stores.
 
-    `learners` 1 is elastic data parallelism; `extra_percent` are further learners that are there
-    for half of the work; `steps_percent` is how much of the study's tokens is trained. `feedback`
-    None is as the codec has it by default.
+    `learners=1` is elastic data parallelism, and `chips=0` disables failures. `slower_percent`
+    slows half of the learners. `extra_percent` adds learners for half of the work. `steps_percent`
+    scales the token budget. `feedback=None` uses the codec's default.
     """
 
     learners: int = 4
@@ -54,22 +50,21 @@ class StudyCase:
 
     @property
     def name(self) -> str:
-        """What differs from the first case, such as `learners=8 rule=mean`."""
-        told = [
+        """The fields that differ from the defaults, such as `learners=8 rule=mean`."""
+        differences = [
             f"{field.name}={value:g}" if isinstance(value, float) else f"{field.name}={value}"
             for field in fields(self)
             if (value := getattr(self, field.name)) != field.default or field.name == "learners"
         ]
-        return " ".join(told)
+        return " ".join(differences)
 
     @property
-    def learners_most(self) -> int:
-        """Learners that there are at most, the extra ones among them."""
+    def learners_max(self) -> int:
+        """Base learners plus extra learners."""
         return self.learners + round(self.learners * self.extra_percent / 100)
 
     @property
     def is_data_parallel(self) -> bool:
-        """Whether there is one job with no syncer."""
         return self.learners == 1
 
 
@@ -102,7 +97,7 @@ def quorum_cases() -> list[StudyCase]:
 
 
 def adoption_cases() -> list[StudyCase]:
-    """How merged fragments come into live parameters, by the time that a transfer takes."""
+    """Adoption modes by transfer time."""
     return [
         StudyCase(adopted=kind, transfer_steps=steps)
         for steps in TRANSFERS_STEPS
@@ -116,7 +111,7 @@ def momentum_cases() -> list[StudyCase]:
 
 
 def scavenging_cases() -> list[StudyCase]:
-    """Extra learners for half of the work (paper table 4), and the base alone in their time."""
+    """Extra learners for half of the work (paper table 4), and the base alone for equal time."""
     return [
         *(StudyCase(extra_percent=percent) for percent in EXTRA_PERCENT),
         *(StudyCase(steps_percent=percent) for percent in SAME_TIME_PERCENT.values()),
@@ -127,10 +122,10 @@ PLAIN = StudyCase(feedback=False)
 
 
 def codecs_cases() -> list[StudyCase]:
-    """Codecs of deltas, and what error feedback does for them (paper section D.3).
+    """Delta codecs with and without error feedback (paper section D.3).
 
-    bf16 has a case of its own here, told apart by `feedback`, so that all of them are trained by
-    one build on one machine.
+    `PLAIN` repeats the bf16 case under another name, so that one build on one machine trains all
+    the cases of this part.
     """
     return [
         StudyCase(codec="fp32"),
@@ -155,12 +150,9 @@ PARTS = {
 
 
 def select_cases(parts: Sequence[str]) -> list[StudyCase]:
-    """The cases of these parts, each once, in order; of all parts when none is named.
-
-    Raises AskedWrongly for a part that is not there.
-    """
+    """The distinct cases of `parts` (default: all). Raises AskedWrongly for an unknown part."""
     for part in parts:
         if part not in PARTS:
             raise AskedWrongly(f"the study has no part {part!r}; it has {', '.join(PARTS)}")
-    found = [case for part in (parts or PARTS) for case in PARTS[part]()]
-    return list(dict.fromkeys(found))
+    cases = [case for part in (parts or PARTS) for case in PARTS[part]()]
+    return list(dict.fromkeys(cases))

@@ -1,7 +1,4 @@
-"""A small chart as SVG: lines with error bars over a numeric axis. Pure text, no library.
-
-The same values give the same bytes, so that a test can hold a picture against its results.
-"""
+"""Line charts with error bars as SVG. The output is deterministic, so tests can compare it."""
 
 from __future__ import annotations
 
@@ -18,7 +15,7 @@ TICKS_MAX = 6
 
 @dataclass(frozen=True, slots=True)
 class Point:
-    """x and y as numbers, and how far the error bar reaches up and down (0: none)."""
+    """The error bar spans y +- `error`."""
 
     x: float
     y: float
@@ -27,8 +24,6 @@ class Point:
 
 @dataclass(frozen=True, slots=True)
 class Series:
-    """A named line."""
-
     name: str
     points: tuple[Point, ...]
     dashed: bool = False
@@ -36,7 +31,7 @@ class Series:
 
 @dataclass(frozen=True, slots=True)
 class Chart:
-    """What is drawn. `ticks`: places on the x axis and what stands there."""
+    """`ticks` are (position, label) pairs on the x axis."""
 
     title: str
     x_label: str
@@ -46,7 +41,6 @@ class Chart:
 
 
 def svg_of(chart: Chart) -> str:
-    """The chart as a file's text."""
     width, height = LEFT + WIDTH + LEGEND, TOP + HEIGHT + BOTTOM
     lines = [
         f"<svg xmlns='http://www.w3.org/2000/svg' width='{width}' height='{height}' "
@@ -60,7 +54,7 @@ def svg_of(chart: Chart) -> str:
 
 
 def round_steps(low: float, high: float) -> list[float]:
-    """A few round numbers from below `low` to above `high`, at even distances."""
+    """A few evenly spaced round numbers that cover the range from `low` to `high`."""
     span = max(high - low, 1e-9)
     size = 10.0 ** math.floor(math.log10(span / TICKS_MAX))
     step = next(size * k for k in (1, 2, 5, 10, 20) if span / (size * k) <= TICKS_MAX - 1)
@@ -69,13 +63,13 @@ def round_steps(low: float, high: float) -> list[float]:
 
 
 class _Drawing:
-    """Where things are; everything is drawn in the order in which it is told."""
+    """Maps data to pixel coordinates and emits the SVG elements."""
 
     def __init__(self, chart: Chart) -> None:
         self._chart = chart
         points = [point for series in chart.series for point in series.points]
         assert points and chart.ticks
-        self._xs = [place for place, _ in chart.ticks]
+        self._xs = [position for position, _ in chart.ticks]
         self._ys = round_steps(
             min(point.y - point.error for point in points),
             max(point.y + point.error for point in points),
@@ -93,8 +87,8 @@ class _Drawing:
             y = self._y(value)
             yield f"<line x1='{LEFT}' y1='{y}' x2='{right}' y2='{y}' stroke='#ddd'/>"
             yield f"<text x='{LEFT - 6}' y='{y}' dy='4' text-anchor='end'>{value:g}</text>"
-        for place, label in self._chart.ticks:
-            x = self._x(place)
+        for position, label in self._chart.ticks:
+            x = self._x(position)
             yield f"<line x1='{x}' y1='{bottom}' x2='{x}' y2='{bottom + 4}' stroke='#888'/>"
             yield f"<text x='{x}' y='{bottom + 18}' text-anchor='middle'>{escape(label)}</text>"
         middle, below = LEFT + WIDTH / 2, escape(self._chart.x_label)
@@ -129,5 +123,5 @@ class _Drawing:
 
 
 def even_ticks(labels: Sequence[str]) -> tuple[tuple[float, str], ...]:
-    """Labels at 0, 1, 2 ...: for values that are no scale, or a doubling one."""
-    return tuple((float(place), label) for place, label in enumerate(labels))
+    """Labels at 0, 1, 2, ..., for categories or a doubling scale."""
+    return tuple((float(position), label) for position, label in enumerate(labels))

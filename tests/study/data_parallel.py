@@ -1,8 +1,7 @@
-"""Elastic data parallelism under the same failures: how many sequences each of its steps trains.
+"""The batch sizes of an elastic data-parallel job under the goodput model's failures.
 
-One job of all chips; its batch shrinks with lost slices, and it does not step while it
-reconfigures (paper E.1). It trains a number of tokens, not for a time, as the learners do: what it
-is slower shows in `seconds`.
+The batch shrinks with failed slices, and the job pauses to reconfigure (paper E.1). It trains a
+fixed number of tokens, so failures show up as a longer duration.
 """
 
 from __future__ import annotations
@@ -21,7 +20,7 @@ SLACK_STEPS = 200.0
 
 @dataclass(frozen=True, slots=True)
 class DataParallelSteps:
-    """The sequences of each inner step, in order, and the time that they take, in seconds."""
+    """The batch size of each step, and the total duration."""
 
     sequences: tuple[int, ...]
     seconds: float
@@ -35,28 +34,27 @@ def data_parallel_steps(
     big_steps: float = 1.0,
     failing: bool = True,
 ) -> DataParallelSteps:
-    """The steps of one job until so many sequences are trained; the last one is cut to fit.
+    """Simulates steps up to `sequences_total`, truncating the last batch.
 
-    `batch_sequences` is the batch of all chips: of M learners' batches together, to compare. A
-    scenario of several learners is taken as one job of all their chips.
+    `batch_sequences` is the global batch. All chips of the scenario form one job.
     """
     assert batch_sequences >= 1 and sequences_total >= 1
     cluster = scenario.cluster
-    one = scenario.with_cluster(1, cluster.elastic, cluster.chips)
-    step_seconds = one.step_seconds(0) * big_steps
+    job = scenario.with_cluster(1, cluster.elastic, cluster.chips)
+    step_seconds = job.step_seconds(0) * big_steps
     until = (1.5 * sequences_total / batch_sequences + SLACK_STEPS) * step_seconds
     while True:
         stream = draws.uniforms(seed, draws.LEARNER, 0)
         schedule = (
-            with_failures(simulate_learner(one, 0, until, stream)) if failing else uninterrupted()
+            with_failures(simulate_learner(job, 0, until, stream)) if failing else uninterrupted()
         )
         steps: list[int] = []
-        now, left = 0.0, sequences_total
-        while left > 0 and now < math.inf:
+        now, remaining = 0.0, sequences_total
+        while remaining > 0 and now < math.inf:
             end = schedule.step_end(now, step_seconds)
             share = schedule.share_between(now, end) if end < math.inf else 0.0
-            steps.append(min(left, batch_with_share(batch_sequences, share)))
-            left -= steps[-1]
+            steps.append(min(remaining, batch_with_share(batch_sequences, share)))
+            remaining -= steps[-1]
             now = end
         if now < math.inf:
             return DataParallelSteps(tuple(steps), now)

@@ -1,4 +1,4 @@
-"""The pictures of the study's page, from results alone. Pure: text in SVG."""
+"""Renders the charts of the study's page as SVG. Pure."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ LOSS = "held-out loss, nats per byte"
 
 
 def figures_of(results: Sequence[Result]) -> dict[str, str]:
-    """Each picture that has something to show, by the name of its file without ending."""
+    """The charts that have data, keyed by file stem."""
     summary = Summary(results)
     charts = {
         "learners": _learners(summary),
@@ -42,11 +42,11 @@ def figures_of(results: Sequence[Result]) -> dict[str, str]:
 
 
 def _learners(summary: Summary) -> Chart:
-    def named(chips: int) -> str:
+    def label(chips: int) -> str:
         return f"{chips / 1e6:g} M chips" if chips else "no failures"
 
     lines = [
-        (named(chips), [StudyCase(learners=m, chips=chips) for m in (1, *LEARNERS)])
+        (label(chips), [StudyCase(learners=m, chips=chips) for m in (1, *LEARNERS)])
         for chips in CHIPS
     ]
     ticks = even_ticks(["data parallel", *map(str, LEARNERS)])
@@ -84,30 +84,29 @@ def _momentum(summary: Summary) -> Chart:
 
 
 def _scavenging(summary: Summary) -> Chart:
+    same_time = [SAME_TIME_PERCENT.get(percent, 100) for percent in EXTRA_PERCENT]
     lines = [
         ("with the extra", [StudyCase(extra_percent=percent) for percent in EXTRA_PERCENT]),
-        ("4 alone, same time", [
-            StudyCase(steps_percent=SAME_TIME_PERCENT.get(percent, 100)) for percent in EXTRA_PERCENT
-        ]),
-    ]  # fmt: skip
+        ("4 alone, same time", [StudyCase(steps_percent=percent) for percent in same_time]),
+    ]
     ticks = even_ticks([f"+{percent} %" for percent in EXTRA_PERCENT])
     return Chart("Scavenging", "extra learners, half of the work", LOSS, ticks,
                  _series(summary, lines))  # fmt: skip
 
 
 def _curves(summary: Summary) -> Chart:
-    """Mean loss along the run, once a fifth is trained, for each number of learners."""
+    """Mean loss curves for each number of learners, from 20 % of the tokens on."""
     series = []
     for m in (1, *LEARNERS):
         results = summary.results_of(StudyCase(learners=m))
-        along: dict[float, list[float]] = {}
+        by_progress: dict[float, list[float]] = {}
         for result in results:
-            for done, loss in result.losses:
-                along.setdefault(round(10 * done) / 10, []).append(loss)
+            for progress, loss in result.losses:
+                by_progress.setdefault(round(10 * progress) / 10, []).append(loss)
         points = tuple(
-            Point(done, spread_of(losses).mean)
-            for done, losses in sorted(along.items())
-            if done >= 0.2
+            Point(progress, spread_of(losses).mean)
+            for progress, losses in sorted(by_progress.items())
+            if progress >= 0.2
         )
         if points:
             name = "data parallel" if m == 1 else f"{m} learners"
@@ -120,13 +119,13 @@ def _series(
     summary: Summary, lines: Sequence[tuple[str, Sequence[StudyCase]]]
 ) -> tuple[Series, ...]:
     """A line for each list of cases, at 0, 1, 2 ...; bars are standard deviations over seeds."""
-    found = []
+    series = []
     for name, cases in lines:
         points = []
-        for place, case in enumerate(cases):
+        for index, case in enumerate(cases):
             if summary.has(case):
                 spread = summary.spread(case)
-                points.append(Point(float(place), spread.mean, spread.deviation or 0.0))
+                points.append(Point(float(index), spread.mean, spread.deviation or 0.0))
         if points:
-            found.append(Series(name, tuple(points)))
-    return tuple(found)
+            series.append(Series(name, tuple(points)))
+    return tuple(series)

@@ -1,7 +1,7 @@
-"""Figures of the paper (arXiv 2604.21428v1) that the study is shown beside, typed in.
+"""Figures transcribed from the paper (arXiv 2604.21428v1).
 
-Averages of downstream tasks, higher is better; ours are losses, lower is better. So only orders
-and signs can be compared. Nothing here is worked out.
+The paper reports downstream task averages (higher is better) and the study reports losses (lower is
+better), so only rankings and signs are comparable.
 """
 
 from __future__ import annotations

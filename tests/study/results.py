@@ -1,8 +1,4 @@
-"""The file of results: a line for each session's circumstances, and one for each (case, seed).
-
-A campaign that was stopped goes on where its file ends. Lines are JSON with sorted keys, so that
-the file can be kept in git and read without us.
-"""
+"""Reads and appends to results.jsonl. The field names of both dataclasses are stored keys."""
 
 from __future__ import annotations
 
@@ -21,7 +17,7 @@ from tests.study.settings import Study
 
 @dataclass(frozen=True, slots=True)
 class Environment:
-    """Under what the results after this line were made; `settings` is the study's digest."""
+    """Describes the results that follow it in the file. `settings` is the study's digest."""
 
     settings: str
     study: dict[str, float | int | str]
@@ -32,13 +28,12 @@ class Environment:
 
 @dataclass(frozen=True, slots=True)
 class Result:
-    """What came of one case and seed.
+    """The result of one case and seed.
 
-    `loss` is the held-out loss of the merged model at the end, `losses` those along the way as
-    (share of the run's tokens, loss); `goodput` is in percent of the cluster's time, by the
-    tape; `versions` are merges of a fragment; `per_merge` the learners in a merge, on average;
-    `steps_between` the inner steps between two versions of a fragment; `merged` the percent of
-    trained tokens that were merged; `lives` how often a learner joined.
+    `loss` is the final held-out loss, and `losses` has (share of tokens, loss) pairs. `versions` is
+    merges per fragment, `per_merge` the mean learners per merge, and `steps_between` the inner
+    steps between two versions. `goodput` and `merged` (of trained tokens) are in percent. `lives`
+    counts incarnations.
     """
 
     case: str
@@ -63,72 +58,67 @@ Line = TypeVar("Line")
 
 
 def read_results(path: Path, study: Study | None = None) -> list[Result]:
-    """All results of a file, in its order; none when there is no file.
-
-    Raises AskedWrongly when they were made with other settings than `study`.
-    """
-    found = []
-    for number, told in enumerate(_read_lines(path), 1):
-        if "settings" in told:
-            if study is not None and told["settings"] != study.digest:
+    """The results in file order, if any. Raises AskedWrongly if their settings aren't `study`."""
+    results = []
+    for number, record in enumerate(_read_lines(path), 1):
+        if "settings" in record:
+            if study is not None and record["settings"] != study.digest:
                 raise AskedWrongly(
-                    f"{path} was made with the settings {told['settings']}, and these are "
-                    f"{study.digest}: name another file with --results"
+                    f"{path} has results for the settings {record['settings']}, not "
+                    f"{study.digest}: choose another file with --results"
                 )
             continue
-        found.append(_validate(RESULT, told, f"{path} line {number}"))
-    return found
+        results.append(_validate(RESULT, record, f"{path} line {number}"))
+    return results
 
 
 def read_environments(path: Path) -> list[Environment]:
-    """Under what the results of a file were made, in its order."""
     return [
-        _validate(ENVIRONMENT, told, f"{path} line {number}")
-        for number, told in enumerate(_read_lines(path), 1)
-        if "settings" in told
+        _validate(ENVIRONMENT, record, f"{path} line {number}")
+        for number, record in enumerate(_read_lines(path), 1)
+        if "settings" in record
     ]
 
 
-def add_environment(path: Path, circumstances: Environment) -> None:
-    """Says under what the next results are made, unless the file's last such line says so."""
+def add_environment(path: Path, environment: Environment) -> None:
+    """Appends the environment unless it equals the last one in the file."""
     before = read_environments(path)
-    if not before or before[-1] != circumstances:
-        _append_line(path, asdict(circumstances))
+    if not before or before[-1] != environment:
+        _append_line(path, asdict(environment))
 
 
 def add_result(path: Path, result: Result) -> None:
-    """Adds a line."""
     _append_line(path, asdict(result))
 
 
-def _validate(form: TypeAdapter[Line], told: dict[str, object], where: str) -> Line:
+def _validate(adapter: TypeAdapter[Line], record: dict[str, object], where: str) -> Line:
     try:
-        return form.validate_python(told)
+        return adapter.validate_python(record)
     except ValidationError as error:
-        fault = error.errors()[0]
+        detail = error.errors()[0]
         raise ConfigInvalid(
-            f"{where} is no result of the study: {'.'.join(map(str, fault['loc']))}: {fault['msg']}"
+            f"{where} is invalid: {'.'.join(map(str, detail['loc']))}: {detail['msg']}"
         ) from None
 
 
-def _append_line(path: Path, told: dict[str, object]) -> None:
+def _append_line(path: Path, record: dict[str, object]) -> None:
     try:
         path.parent.mkdir(parents=True, exist_ok=True)
         with path.open("a", encoding="utf-8") as file:
-            file.write(json.dumps(told, sort_keys=True) + "\n")
+            file.write(json.dumps(record, sort_keys=True) + "\n")
     except OSError as error:
         raise Unwritable(f"{path}: {error.strerror or error}") from None
 
 
 def _read_lines(path: Path) -> list[dict[str, object]]:
-    """The lines; a last one that was cut short by a kill is dropped from the file."""
+    """Parses the file, first removing a last line that an interrupted write left incomplete."""
     if not path.exists():
         return []
     text = path.read_text(encoding="utf-8")
-    whole = text[: text.rfind("\n") + 1]
-    if whole != text:
-        path.write_text(whole, encoding="utf-8")
+    complete = text[: text.rfind("\n") + 1]
+    if complete != text:
+        path.write_text(complete, encoding="utf-8")
     try:
-        return [json.loads(line) for line in whole.splitlines()]
+        return [json.loads(line) for line in complete.splitlines()]
     except ValueError as error:
-        raise ConfigInvalid(f"{path} is no file of results: {error}") from None
+        raise ConfigInvalid(f"{path} is not a results file: {error}") from None

@@ -1,7 +1,4 @@
-"""What all cases of the study share: model, data, tokens; and the run that a case makes of them.
-
-Pure. The digest of these settings stands in the results, so that only like is put beside like.
-"""
+"""The settings that all cases share, and the run config of each case. Pure."""
 
 from __future__ import annotations
 
@@ -21,17 +18,16 @@ from decodiloco.config import (
     TrainingConfig,
 )
 from replay.goodput.scavenging import ideal_time_by_work
-from replay.goodput.settings import Scenario
 from streams.codec import pack
 from tests.study.cases import StudyCase
 from tests.study.clusters import Trial, heterogeneous, homogeneous, scavenging
 
 
 class Study(ConfigTable):
-    """The fixed side of the study. A step is one of `sequences` sequences over all learners."""
+    """results.jsonl stores a digest of these names and values, so settings cannot be mixed."""
 
-    steps: int = Field(500, ge=20, le=10**6, description="Steps of the whole; sets the tokens.")
-    sequences: int = Field(32, ge=16, le=4096, description="Sequences of a step, of all learners.")
+    steps: int = Field(500, ge=20, le=10**6, description="Steps per run; sets the token budget.")
+    sequences: int = Field(32, ge=16, le=4096, description="Global batch size, over all learners.")
     context: int = Field(64, ge=8, description="Tokens in a sequence.")
     width: int = Field(64, ge=8, description="Width of the model.")
     layers: int = Field(2, ge=1, description="Blocks of the model.")
@@ -42,11 +38,11 @@ class Study(ConfigTable):
     evaluate_tokens: int = Field(32768, ge=64, description="Held-out tokens of an evaluation.")
     evaluations: int = Field(5, ge=1, description="Evaluations along a run.")
     shards_each: int = Field(2, ge=1, description="Shards of text for each learner, seed 0.")
-    blend: float = Field(0.5, gt=0, lt=1, description="Share that is kept where blending.")
-    days: int = Field(4, ge=1, description="Days and nights of a run, where learners come and go.")
+    blend: float = Field(0.5, gt=0, lt=1, description="Local share kept by blend adoption.")
+    days: int = Field(4, ge=1, description="Day-night cycles in a scavenging run.")
 
     def steps_of(self, case: StudyCase) -> int:
-        """Steps of a case, if all of its base trains all the time."""
+        """Steps per base learner, assuming no failures."""
         return round(self.steps * case.steps_percent / 100)
 
     def tokens_of(self, case: StudyCase) -> int:
@@ -55,15 +51,14 @@ class Study(ConfigTable):
 
     @property
     def digest(self) -> str:
-        """16 hex digits that name these settings."""
         return blake3(pack(self.model_dump(mode="json"))).hexdigest()[:16]
 
 
 def trial_of(case: StudyCase, study: Study) -> Trial:
     """The simulated cluster of a case, with its quorum rule; seconds are the big cluster's."""
     if case.slower_percent:
-        all_of_them, alone, graced = heterogeneous(case.learners)
-        trial = all_of_them if case.quorum > 1 else graced if case.grace else alone
+        full_quorum, no_grace, with_grace = heterogeneous(case.learners)
+        trial = full_quorum if case.quorum > 1 else with_grace if case.grace else no_grace
     elif case.extra_percent:
         trial = scavenging(case.extra_percent, study.steps, study.days, case.learners)
     else:
@@ -74,11 +69,7 @@ def trial_of(case: StudyCase, study: Study) -> Trial:
 
 
 def run_of(case: StudyCase, seed: int, study: Study) -> RunConfig:
-    """The run of a case, described as any run is.
-
-    The seed draws the model's first parameters and how the text is dealt to learners: with more
-    shards than learners, each reads other windows.
-    """
+    """The seed sets the initial parameters and, through the shard count, the data order."""
     run = RunConfig(
         name=f"study-{seed}",
         fragments=study.fragments,
@@ -96,7 +87,7 @@ def run_of(case: StudyCase, seed: int, study: Study) -> RunConfig:
             seed=seed,
         ),
         training=TrainingConfig(
-            shards=case.learners_most * (study.shards_each + seed),
+            shards=case.learners_max * (study.shards_each + seed),
             lr=study.lr,
             evaluate_tokens=study.evaluate_tokens,
         ),
@@ -110,14 +101,8 @@ def evaluate_merges(case: StudyCase, study: Study) -> int:
     return max(1, round(merges / study.evaluations))
 
 
-def study_scenario(learners: int, chips: int) -> Scenario:
-    """So many learners on so many chips that may fail, with the constants of `replay goodput`."""
-    scenario = Scenario()
-    return scenario.with_cluster(learners, True, chips or scenario.cluster.chips)
-
-
 def ideal_time(case: StudyCase) -> float:
-    """The time of a case with extra learners against that without, if nothing is lost."""
+    """The duration relative to a run without extra learners, assuming no overhead."""
     return ideal_time_by_work(case.learners, case.learners * case.extra_percent / 100)
 
 

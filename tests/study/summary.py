@@ -1,7 +1,7 @@
-"""From results to figures with their errors: means, and differences paired by seed.
+"""Means, and differences paired by seed, with their standard errors.
 
-Runs of one seed begin with the same parameters, so seeds are blocks: the noise of a difference
-of two cases is what is left of (case, seed) after the case's and the seed's means are taken out.
+Runs with the same seed share their initial parameters, so seeds are treated as blocks. Noise is the
+residual after subtracting the case means and the seed means.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ NORMAL_95 = 1.96
 
 @dataclass(frozen=True, slots=True)
 class Spread:
-    """Mean and standard deviation over so many seeds; no deviation of fewer than two."""
+    """Mean and standard deviation over seeds. `deviation` is None with a single seed."""
 
     mean: float
     deviation: float | None
@@ -43,14 +43,14 @@ class LossDifference:
 
 @dataclass(frozen=True, slots=True)
 class Noise:
-    """The standard error of a difference of two cases of a part, and its 95 % reach."""
+    """The pooled standard error of the difference between two cases."""
 
     error: float
     degrees_of_freedom: int
 
     @property
-    def reach(self) -> float:
-        """A difference below this may well be chance."""
+    def margin(self) -> float:
+        """The half-width of the 95 % confidence interval."""
         return student_95(self.degrees_of_freedom) * self.error
 
 
@@ -61,12 +61,11 @@ def student_95(freedom: int) -> float:
 
 
 def spread_of(values: Sequence[float]) -> Spread:
-    """Mean and sample deviation."""
     return Spread(statistics.fmean(values), _deviation(values), len(values))
 
 
 class Summary:
-    """Results by case and seed. The newest of a case and seed counts."""
+    """Indexes results by case and seed. The last duplicate wins."""
 
     def __init__(self, results: Sequence[Result]) -> None:
         self._by_case: dict[str, dict[int, Result]] = {}
@@ -74,22 +73,21 @@ class Summary:
             self._by_case.setdefault(result.case, {})[result.seed] = result
 
     def has(self, case: StudyCase) -> bool:
-        """Whether any seed of it is there."""
         return case.name in self._by_case
 
     def results_of(self, case: StudyCase) -> list[Result]:
         """The case's results in order of seed."""
-        found: Mapping[int, Result] = self._by_case.get(case.name, {})
-        return [found[seed] for seed in sorted(found)]
+        by_seed: Mapping[int, Result] = self._by_case.get(case.name, {})
+        return [by_seed[seed] for seed in sorted(by_seed)]
 
-    def spread(self, case: StudyCase, what: str = "loss") -> Spread:
+    def spread(self, case: StudyCase, field: str = "loss") -> Spread:
         """Mean and deviation over seeds of a field of the results."""
-        return spread_of([float(getattr(result, what)) for result in self.results_of(case)])
+        return spread_of([float(getattr(result, field)) for result in self.results_of(case)])
 
     def difference(self, case: StudyCase, other: StudyCase) -> LossDifference | None:
         """The loss of `case` minus that of `other`, paired by seed; None without a pair."""
-        ours, theirs = self._by_case.get(case.name, {}), self._by_case.get(other.name, {})
-        pairs = [ours[seed].loss - theirs[seed].loss for seed in sorted(ours) if seed in theirs]
+        first, second = self._by_case.get(case.name, {}), self._by_case.get(other.name, {})
+        pairs = [first[seed].loss - second[seed].loss for seed in sorted(first) if seed in second]
         if not pairs:
             return None
         deviation = _deviation(pairs)
@@ -97,7 +95,7 @@ class Summary:
         return LossDifference(statistics.fmean(pairs), error, len(pairs))
 
     def noise(self, cases: Sequence[StudyCase]) -> Noise | None:
-        """Of these cases' differences: residuals of case and seed, over the seeds all have."""
+        """Estimates noise from the seeds that all cases share; None with too little data."""
         rows = [self._by_case[case.name] for case in cases if self.has(case)]
         if not rows:
             return None
@@ -108,11 +106,11 @@ class Summary:
         losses = [[row[seed].loss for seed in seeds] for row in rows]
         of_case = [statistics.fmean(row) for row in losses]
         of_seed = [statistics.fmean(column) for column in zip(*losses, strict=True)]
-        whole = statistics.fmean(of_case)
+        overall = statistics.fmean(of_case)
         squares = math.fsum(
-            (loss - of_case[one] - of_seed[other] + whole) ** 2
-            for one, row in enumerate(losses)
-            for other, loss in enumerate(row)
+            (loss - of_case[i] - of_seed[j] + overall) ** 2
+            for i, row in enumerate(losses)
+            for j, loss in enumerate(row)
         )
         return Noise(math.sqrt(2 * squares / freedom / len(seeds)), freedom)
 

@@ -1,8 +1,4 @@
-"""The tables of the study's page, from results alone, with the paper's figures beside ours.
-
-Pure: the same results give the same text. A part of which nothing is there gives a line that
-says so.
-"""
+"""Renders the Markdown tables of the study's page, including the paper's figures. Pure."""
 
 from __future__ import annotations
 
@@ -30,7 +26,7 @@ from tests.study.cases import (
 )
 from tests.study.results import Environment, Result
 from tests.study.settings import ideal_time
-from tests.study.summary import LossDifference, Spread, Summary
+from tests.study.summary import Summary
 
 EMPTY_CELL = "–"
 ELEMENTS = 2**20  # whole blocks
@@ -38,11 +34,11 @@ SimulatedGoodput = Mapping[tuple[int, int], float]  # (learners, chips) -> goodp
 
 
 def render_all(
-    results: Sequence[Result], circumstances: Sequence[Environment], modelled: SimulatedGoodput
+    results: Sequence[Result], environments: Sequence[Environment], modelled: SimulatedGoodput
 ) -> dict[str, str]:
-    """Each table by the name of its place in the page."""
+    """The tables, keyed by their marker name in the page."""
     summary = Summary(results)
-    made: dict[str, Callable[[Summary], Iterator[str]]] = {
+    renderers: dict[str, Callable[[Summary], Iterator[str]]] = {
         "learners": lambda known: _learners(known, modelled),
         "rules": _rules,
         "quorum": _quorum,
@@ -51,28 +47,28 @@ def render_all(
         "scavenging": _scavenging,
         "codecs": _codecs,
     }
-    found = {"circumstances": "\n".join(_environment(results, circumstances))}
-    for part, table in made.items():
-        there = any(map(summary.has, PARTS[part]()))
-        lines = [*table(summary), *_noise(summary, part)] if there else ["No results yet."]
-        found[part] = "\n".join(lines)
-    return found
+    tables = {"circumstances": "\n".join(_environment(results, environments))}
+    for part, table in renderers.items():
+        has_results = any(map(summary.has, PARTS[part]()))
+        lines = [*table(summary), *_noise(summary, part)] if has_results else ["No results yet."]
+        tables[part] = "\n".join(lines)
+    return tables
 
 
-def _environment(results: Sequence[Result], circumstances: Sequence[Environment]) -> Iterator[str]:
+def _environment(results: Sequence[Result], environments: Sequence[Environment]) -> Iterator[str]:
     seeds = sorted({result.seed for result in results})
-    yield from _head("made with", "")
-    for one in circumstances:
-        yield f"| commit | `{one.commit}` |"
-        yield f"| torch, CPU | {one.torch}, {one.cpu} |"
-        yield f"| settings | digest `{one.settings}` |"
+    yield from _header("made with", "")
+    for environment in environments:
+        yield f"| commit | `{environment.commit}` |"
+        yield f"| torch, CPU | {environment.torch}, {environment.cpu} |"
+        yield f"| settings | digest `{environment.settings}` |"
     minutes = sum(result.cpu_seconds for result in results) / 60
     yield f"| runs | {len(results)}, seeds {', '.join(map(str, seeds))} |"
     yield f"| CPU time | {minutes:.0f} min of one core |"
 
 
 def _learners(summary: Summary, modelled: SimulatedGoodput) -> Iterator[str]:
-    yield from _head(
+    yield from _header(
         "learners", "chips", "loss", "against no failures", "against data parallel",
         "goodput % (tape, model, paper)", "work merged %", "paper: text, vision",
     )  # fmt: skip
@@ -86,10 +82,8 @@ def _learners(summary: Summary, modelled: SimulatedGoodput) -> Iterator[str]:
                 "1: data parallel" if m == 1 else str(m),
                 _chips(chips),
                 _loss(summary, case),
-                _difference(summary, case, StudyCase(learners=m)) if chips else EMPTY_CELL,
-                _difference(summary, case, StudyCase(learners=1, chips=chips))
-                if m > 1
-                else EMPTY_CELL,
+                _difference(summary, case, StudyCase(learners=m)),
+                _difference(summary, case, StudyCase(learners=1, chips=chips)),
                 f"{tape}, {model}, {row[0]}",
                 _number(summary, case, "merged") if m > 1 else EMPTY_CELL,
                 _pair(row[1], row[2]),
@@ -97,11 +91,11 @@ def _learners(summary: Summary, modelled: SimulatedGoodput) -> Iterator[str]:
 
 
 def _rules(summary: Summary) -> Iterator[str]:
-    yield from _head(
+    yield from _header(
         "learners", "model", "embedding", "loss", "against mean, mean", "paper: text, vision"
     )
     for m in (8, 16):
-        plain = StudyCase(learners=m, rule="mean", embedding_rule="mean")
+        reference = StudyCase(learners=m, rule="mean", embedding_rule="mean")
         for rule in RULES:
             for embedding in RULES:
                 case = StudyCase(learners=m, rule=rule, embedding_rule=embedding)
@@ -110,13 +104,13 @@ def _rules(summary: Summary) -> Iterator[str]:
                     rule,
                     embedding,
                     _loss(summary, case),
-                    EMPTY_CELL if case == plain else _difference(summary, case, plain),
+                    _difference(summary, case, reference),
                     _pair(*paper.RULES[m, rule, embedding]),
                 )
 
 
 def _quorum(summary: Summary) -> Iterator[str]:
-    yield from _head(
+    yield from _header(
         "cluster", "K", "grace", "loss", "against K = 1 with grace", "learners in a merge",
         "steps between versions", "work merged %", "goodput % (tape, paper)",
         "paper: text, vision",
@@ -130,7 +124,7 @@ def _quorum(summary: Summary) -> Iterator[str]:
             str(case.quorum),
             "on" if case.grace else "off",
             _loss(summary, case),
-            EMPTY_CELL if case == reference else _difference(summary, case, reference),
+            _difference(summary, case, reference),
             _number(summary, case, "per_merge", 1),
             _number(summary, case, "steps_between", 1),
             _number(summary, case, "merged"),
@@ -140,35 +134,37 @@ def _quorum(summary: Summary) -> Iterator[str]:
 
 
 def _adoption(summary: Summary) -> Iterator[str]:
-    yield from _head(
+    yield from _header(
         "transfer, steps", "adoption", "loss", "against overwrite", "steps between versions",
         "work merged %",
     )  # fmt: skip
     for steps in TRANSFERS_STEPS:
         for kind in ADOPTED:
             case = StudyCase(adopted=kind, transfer_steps=steps)
-            plain = StudyCase(transfer_steps=steps)
+            reference = StudyCase(transfer_steps=steps)
             yield _row(
                 f"{steps:g}",
                 kind,
                 _loss(summary, case),
-                EMPTY_CELL if case == plain else _difference(summary, case, plain),
+                _difference(summary, case, reference),
                 _number(summary, case, "steps_between", 1),
                 _number(summary, case, "merged"),
             )
 
 
 def _momentum(summary: Summary) -> Iterator[str]:
-    yield from _head("momentum", *(f"H = {steps}" for steps in INNER_STEPS))
+    yield from _header("momentum", *(f"H = {steps}" for steps in INNER_STEPS))
     for mu in MOMENTA:
         cases = [StudyCase(momentum=mu, inner_steps=steps) for steps in INNER_STEPS]
         yield _row(f"{mu:g}", *(_loss(summary, case) for case in cases))
-    halves = [StudyCase(momentum=0.5, inner_steps=steps) for steps in INNER_STEPS]
-    yield _row("versions of a fragment", *(_number(summary, case, "versions") for case in halves))
+    default_cases = [StudyCase(momentum=0.5, inner_steps=steps) for steps in INNER_STEPS]
+    yield _row(
+        "versions of a fragment", *(_number(summary, case, "versions") for case in default_cases)
+    )
 
 
 def _scavenging(summary: Summary) -> Iterator[str]:
-    yield from _head(
+    yield from _header(
         "extra %", "loss", "against no extra", "the same in %", "time (ideal, paper)",
         "4 learners alone in that time", "against them", "paper: loss in %, text, vision",
     )  # fmt: skip
@@ -179,17 +175,17 @@ def _scavenging(summary: Summary) -> Iterator[str]:
         yield _row(
             str(percent),
             _loss(summary, case),
-            _difference(summary, case, BASE) if percent else EMPTY_CELL,
-            _percent(summary, case, BASE) if percent else EMPTY_CELL,
+            _difference(summary, case, BASE),
+            _percent(summary, case, BASE),
             f"{_time(summary, case)} ({ideal_time(case):.3f}, {row[0]:.2f})",
             _loss(summary, alone) if percent else EMPTY_CELL,
-            _difference(summary, case, alone) if percent else EMPTY_CELL,
+            _difference(summary, case, alone),
             f"{row[3]:+.2f}, {_pair(row[1], row[2])}",
         )
 
 
 def _codecs(summary: Summary) -> Iterator[str]:
-    yield from _head(
+    yield from _header(
         "codec", "feedback", "bytes an element", "loss", "against bf16", "the same in %",
         "paper: loss in %",
     )  # fmt: skip
@@ -200,17 +196,17 @@ def _codecs(summary: Summary) -> Iterator[str]:
             "on" if feeds_back else "off",
             f"{encoded_bytes(ELEMENTS, case.codec) / ELEMENTS:g}",
             _loss(summary, case),
-            EMPTY_CELL if case == PLAIN else _difference(summary, case, PLAIN),
-            EMPTY_CELL if case == PLAIN else _percent(summary, case, PLAIN),
+            _difference(summary, case, PLAIN),
+            _percent(summary, case, PLAIN),
             f"{paper.CODECS[case.codec]:+.2f}" if case.codec in paper.CODECS else EMPTY_CELL,
         )
 
 
 def _noise(summary: Summary, part: str) -> Iterator[str]:
-    """A line for each group of cases whose noise is alike."""
+    """One line per group of cases with similar variance."""
     groups: dict[str, list[StudyCase]] = {}
     for case in PARTS[part]():
-        if not (case.is_data_parallel and case.chips):  # the very same training as without chips
+        if not (case.is_data_parallel and case.chips):  # trains exactly like the failure-free case
             groups.setdefault(_noise_group(part, case), []).append(case)
     for group, cases in groups.items():
         noise = summary.noise(cases)
@@ -219,7 +215,7 @@ def _noise(summary: Summary, part: str) -> Iterator[str]:
             yield (
                 f"Noise{group}: a difference of two means has a standard error of "
                 f"{noise.error:.4f} ({noise.degrees_of_freedom} degrees of freedom); one below "
-                f"{noise.reach:.4f} may well be chance (95 %)."
+                f"{noise.margin:.4f} may well be chance (95 %)."
             )
 
 
@@ -232,7 +228,7 @@ def _noise_group(part: str, case: StudyCase) -> str:
     return ", the others" if part in ("learners", "rules", "momentum") else ""
 
 
-def _head(*names: str) -> Iterator[str]:
+def _header(*names: str) -> Iterator[str]:
     yield _row(*names)
     yield "|" + "---|" * len(names)
 
@@ -242,46 +238,41 @@ def _row(*cells: str) -> str:
 
 
 def _loss(summary: Summary, case: StudyCase) -> str:
-    return format_spread(summary.spread(case)) if summary.has(case) else EMPTY_CELL
+    if not summary.has(case):
+        return EMPTY_CELL
+    spread = summary.spread(case)
+    return f"{spread.mean:.4f}{_plus_minus(spread.deviation)}"
 
 
-def format_spread(spread: Spread) -> str:
-    """Mean and standard deviation, for people."""
-    if spread.deviation is None:
-        return f"{spread.mean:.4f}"
-    return f"{spread.mean:.4f} ± {spread.deviation:.4f}"
-
-
-def format_difference(difference: LossDifference) -> str:
-    """Mean and standard error of a difference, for people."""
-    if difference.error is None:
-        return f"{difference.mean:+.4f}"
-    return f"{difference.mean:+.4f} ± {difference.error:.4f}"
+def _plus_minus(error: float | None) -> str:
+    return "" if error is None else f" ± {error:.4f}"
 
 
 def _difference(summary: Summary, case: StudyCase, other: StudyCase) -> str:
     difference = summary.difference(case, other)
-    return EMPTY_CELL if difference is None else format_difference(difference)
+    if difference is None or case == other:
+        return EMPTY_CELL
+    return f"{difference.mean:+.4f}{_plus_minus(difference.error)}"
 
 
 def _percent(summary: Summary, case: StudyCase, other: StudyCase) -> str:
     difference = summary.difference(case, other)
-    if difference is None:
+    if difference is None or case == other:
         return EMPTY_CELL
     return f"{100 * difference.mean / summary.spread(other).mean:+.2f}"
 
 
-def _number(summary: Summary, case: StudyCase, what: str, digits: int = 0) -> str:
+def _number(summary: Summary, case: StudyCase, field: str, digits: int = 0) -> str:
     if not summary.has(case):
         return EMPTY_CELL
-    return f"{summary.spread(case, what).mean:.{digits}f}"
+    return f"{summary.spread(case, field).mean:.{digits}f}"
 
 
 def _time(summary: Summary, case: StudyCase) -> str:
     if not (summary.has(case) and summary.has(BASE)):
         return EMPTY_CELL
-    ours = summary.spread(case, "elapsed_steps").mean
-    return f"{ours / summary.spread(BASE, 'elapsed_steps').mean:.3f}"
+    elapsed = summary.spread(case, "elapsed_steps").mean
+    return f"{elapsed / summary.spread(BASE, 'elapsed_steps').mean:.3f}"
 
 
 def _chips(chips: int) -> str:

@@ -1,7 +1,4 @@
-"""What a tape says about a case besides its losses: time, merges, fates, goodput. Pure.
-
-Knows the syncer's fold; it must not know how tapes are made or models are trained.
-"""
+"""Derives duration, merges, merged tokens and goodput from a tape. Pure."""
 
 from __future__ import annotations
 
@@ -18,10 +15,10 @@ from streams.events import FragmentMerged, LearnerJoined, RoundOpened, RunClosin
 
 @dataclass(frozen=True, slots=True)
 class TapeSummary:
-    """A run from its first round to its closing; `merged_share` and `tokens` are of its end.
+    """Covers the first round to `RunClosing`; `merged_share` and `tokens` cover the whole tape.
 
-    `steps_between` counts steps of the base's learners between two versions of a fragment, on
-    average; `goodput_share` is the time of their steps over all time of all of them.
+    `steps_between` is the mean number of steps between two versions of a fragment, and
+    `goodput_share` the share of time spent training. Both count base learners only.
     """
 
     elapsed_seconds: float
@@ -31,18 +28,18 @@ class TapeSummary:
     goodput_share: float
     merged_share: float
     tokens: int
-    lives: int
+    incarnations: int
 
 
 def summarize_tape(
     records: Sequence[Envelope], opening: Opening, step_seconds: Sequence[float]
 ) -> TapeSummary:
-    """Folds a tape of learners `l00`, `l01`, ... whose steps take so many seconds."""
+    """`step_seconds` has the step times of the base learners `l00`, `l01`, ..."""
     state = initial_state(opening)
     closing: RunState | None = None
     first = last = 0.0
     contributors: list[int] = []
-    lives = 0
+    incarnations = 0
     for envelope in records:
         state = fold(state, envelope)
         match envelope.event:
@@ -53,10 +50,10 @@ def summarize_tape(
             case FragmentMerged(contributions=offers):
                 contributors.append(len(offers))
             case LearnerJoined():
-                lives += 1
+                incarnations += 1
             case _:
                 pass
-    assert closing is not None, "a synthetic run comes to its end"
+    assert closing is not None, "a synthetic tape must contain RunClosing"
     base = [closing.learners[f"l{number:02}"] for number in range(len(step_seconds))]
     steps = math.fsum(learner.learner_step for learner in base) / len(base)
     versions = math.fsum(closing.versions) / len(closing.versions)
@@ -68,16 +65,16 @@ def summarize_tape(
         goodput_share=_training_seconds(closing, step_seconds) / (len(base) * (last - first)),
         merged_share=_merged_share(state),
         tokens=state.tokens,
-        lives=lives,
+        incarnations=incarnations,
     )
 
 
 def _training_seconds(state: RunState, step_seconds: Sequence[float]) -> float:
-    """Seconds of whole steps, each by its share of sequences, that the base's learners trained."""
+    """The total training time of the base learners, with each step weighted by its batch size."""
     run = state.config
-    whole = run.training.batch_sequences * run.model.context
+    step_tokens = run.training.batch_sequences * run.model.context
     return math.fsum(
-        state.learners[f"l{number:02}"].tokens_trained / whole * seconds
+        state.learners[f"l{number:02}"].tokens_trained / step_tokens * seconds
         for number, seconds in enumerate(step_seconds)
     )
 

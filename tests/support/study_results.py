@@ -1,4 +1,4 @@
-"""Results of the study as they might be, for the tests of what is made of them."""
+"""Made-up study results for testing tables and charts."""
 
 from __future__ import annotations
 
@@ -9,7 +9,6 @@ from tests.study.results import Result
 
 
 def result(case: StudyCase, seed: int, loss: float) -> Result:
-    """A result with this loss."""
     return Result(
         case=case.name,
         seed=seed,

@@ -1,4 +1,4 @@
-"""The sync level: rounds on top of lives, the barrier, and a syncer that fails."""
+"""Merge rounds, the barrier and syncer outages in the goodput model."""
 
 from __future__ import annotations
 
@@ -7,144 +7,137 @@ import math
 import pytest
 
 from replay.goodput import draws
-from replay.goodput.barrier import run_with_barrier
+from replay.goodput.experiments import simulate_barrier, simulate_rounds
 from replay.goodput.learner import SteppingIntervals
 from replay.goodput.paper import QUORUM_ALL_GOODPUT, QUORUM_ONE_GOODPUT
-from replay.goodput.rounds import RoundsOutcome, _draw_outages, run_rounds
-from replay.goodput.settings import Scenario
+from replay.goodput.rounds import RoundsOutcome, _draw_outages
+from replay.goodput.settings import DAY_SECONDS, Scenario
 from replay.goodput.timeline import Timeline
-from tests.support.goodput_scenarios import SAFE, lives, scenario
-
-HOURS_6 = 6 * 3600.0
+from tests.support.goodput_scenarios import NO_FAILURES, scenario
 
 
-def rounds(told: Scenario, seconds: float = HOURS_6, seed: int = 0) -> RoundsOutcome:
-    steps = [draws.uniforms(seed, draws.ROUNDS, m) for m in range(told.cluster.learners)]
-    syncer = draws.uniforms(seed, draws.SYNCER)
-    return run_rounds(told, lives(told, seconds, seed), seconds, steps, syncer)
+def rounds(config: Scenario) -> RoundsOutcome:
+    return simulate_rounds(config, days=0.25, seed=0)
 
 
-def test_without_failures_every_round_merges_everybody_and_h_is_as_set() -> None:
-    told = rounds(scenario(SAFE))
+def test_without_failures_all_learners_merge_every_h_steps():
+    outcome = rounds(scenario(NO_FAILURES))
 
-    assert told.contributors[8] == told.merges
-    assert told.steps_between_versions == pytest.approx(24, rel=0.01)
-    assert told.weights_effective == pytest.approx(8, abs=0.01)
-    assert told.tokens["left_out"] == 0.0
-    assert told.syncer_wait == 0.0
+    assert outcome.contributors[8] == outcome.merges
+    assert outcome.steps_between_versions == pytest.approx(24, rel=0.01)
+    assert outcome.weights_effective == pytest.approx(8, abs=0.01)
+    assert outcome.tokens["left_out"] == 0.0
+    assert outcome.syncer_wait == 0.0
 
 
-def test_what_is_trained_between_copy_and_adoption_is_overwritten() -> None:
-    """A fetch of n steps more costs n/H of the work more."""
-    quick = rounds(scenario(SAFE, "sync.overlap=8"))
-    slow = rounds(scenario(SAFE, "sync.overlap=8", "sync.fetch_seconds=16"))
+def test_what_is_trained_between_copy_and_adoption_is_overwritten():
+    """A fetch that takes n more steps overwrites another n/H of the work."""
+    quick = rounds(scenario(NO_FAILURES, "sync.overlap=8"))
+    slow = rounds(scenario(NO_FAILURES, "sync.overlap=8", "sync.fetch_seconds=16"))
 
     more = slow.tokens["overwritten"] - quick.tokens["overwritten"]
     assert more == pytest.approx(3 / 24, abs=0.01)
 
 
-def test_learners_that_reconfigure_are_left_out_unless_their_hosts_answer() -> None:
+def test_learners_that_reconfigure_are_left_out_unless_their_hosts_answer():
     silent = rounds(scenario("cluster.chips=2400000"))
-    speaking = rounds(scenario("cluster.chips=2400000", "sync.answer_while_paused=true"))
+    answering = rounds(scenario("cluster.chips=2400000", "sync.answer_while_paused=true"))
 
     assert silent.tokens["left_out"] == pytest.approx(0.15, abs=0.02)
-    assert speaking.tokens["left_out"] == 0.0
-    assert speaking.contributors_mean == pytest.approx(8.0)
+    assert answering.tokens["left_out"] == 0.0
+    assert answering.contributors_mean == pytest.approx(8.0)
 
 
-def test_a_quorum_of_all_makes_rounds_rarer_but_nobody_waits() -> None:
-    told = rounds(scenario("cluster.chips=2400000", "sync.quorum=8"))
+def test_a_quorum_of_all_makes_rounds_rarer_but_nobody_waits():
+    outcome = rounds(scenario("cluster.chips=2400000", "sync.quorum=8"))
 
-    assert told.contributors[8] == told.merges
-    assert told.steps_between_versions > 30
-    assert told.syncer_wait == 0.0
-
-
-def test_no_merge_has_fewer_than_its_quorum() -> None:
-    told = rounds(scenario("cluster.chips=2400000", "sync.quorum=4", "sync.jitter=0.3"))
-    assert sum(told.contributors[:4]) == 0
-    assert told.merges == sum(told.contributors)
+    assert outcome.contributors[8] == outcome.merges
+    assert outcome.steps_between_versions > 30
+    assert outcome.syncer_wait == 0.0
 
 
-def test_a_slow_learner_counts_less_by_weight() -> None:
-    told = rounds(scenario(SAFE, "cluster.speeds=[1.0, 0.25]"))
-    assert told.contributors_mean == pytest.approx(8, abs=0.05)
-    # weights go with tokens x tokens per step: 1 and 1/4, four of each
-    assert told.weights_effective == pytest.approx(5 * 5 / 4.25, rel=0.06)
+def test_no_merge_has_fewer_than_its_quorum():
+    outcome = rounds(scenario("cluster.chips=2400000", "sync.quorum=4", "sync.jitter=0.3"))
+    assert sum(outcome.contributors[:4]) == 0
+    assert outcome.merges == sum(outcome.contributors)
 
 
-def test_without_a_grace_window_the_quorum_alone_closes_the_round() -> None:
-    patient = rounds(scenario(SAFE, "cluster.speeds=[1.0, 0.2]", "sync.jitter=0.2"))
-    hasty = rounds(scenario(SAFE, "cluster.speeds=[1.0, 0.2]", "sync.jitter=0.2", "sync.gamma=0"))
-    assert hasty.contributors_mean <= patient.contributors_mean
+def test_a_slow_learner_counts_less_by_weight():
+    outcome = rounds(scenario(NO_FAILURES, "cluster.speeds=[1.0, 0.25]"))
+    assert outcome.contributors_mean == pytest.approx(8, abs=0.05)
+    # weights are tokens x tokens per step: 1 and 1/4, four of each
+    assert outcome.weights_effective == pytest.approx(5 * 5 / 4.25, rel=0.06)
 
 
+def test_without_a_grace_window_the_quorum_alone_closes_the_round():
+    with_grace = rounds(scenario(NO_FAILURES, "cluster.speeds=[1.0, 0.2]", "sync.jitter=0.2"))
+    no_grace = rounds(
+        scenario(NO_FAILURES, "cluster.speeds=[1.0, 0.2]", "sync.jitter=0.2", "sync.gamma=0")
+    )
+    assert no_grace.contributors_mean <= with_grace.contributors_mean
+
+
+@pytest.mark.long
 @pytest.mark.parametrize(("run_on_seconds", "costs"), [(10, True), (600, False)])
-def test_an_outage_of_the_syncer_costs_what_goes_beyond_the_run_on(
-    run_on_seconds: int, costs: bool
-) -> None:
+def test_a_syncer_outage_costs_the_time_beyond_run_on_seconds(run_on_seconds, costs):
     """24 h between failures, 300 s without a syncer: 0.33 % with 10 s of run-on, else nothing."""
-    told = scenario(
-        SAFE, "cluster.learners=2", "sync.syncer_mtbf_hours=24", "sync.failover_seconds=300",
+    config = scenario(
+        NO_FAILURES, "cluster.learners=2", "sync.syncer_mtbf_hours=24", "sync.failover_seconds=300",
         f"sync.run_on_seconds={run_on_seconds}",
     )  # fmt: skip
-    seconds = 4 * 86_400.0
-    found = [
-        (begin, end)
-        for begin, end in _draw_outages(24.0, 300.0, seconds, draws.uniforms(0, draws.SYNCER))
-        if end < seconds
-    ]
-    assert found
+    seconds = 4 * DAY_SECONDS
+    drawn = _draw_outages(24.0, 300.0, seconds, draws.uniforms(0, draws.SYNCER))
+    outages = sum(end < seconds for _, end in drawn)
+    assert outages
 
-    outcome = rounds(told, seconds)
+    outcome = simulate_rounds(config, days=4, seed=0)
 
-    expected = len(found) * 290.0 / seconds if costs else 0.0
+    expected = outages * 290.0 / seconds if costs else 0.0
     assert outcome.syncer_wait == pytest.approx(expected, rel=0.06)
     assert outcome.merges > 0.97 * seconds / 5.0
 
 
-def test_a_merge_that_an_outage_cuts_is_made_again() -> None:
-    told = rounds(
-        scenario(
-            SAFE, "sync.syncer_mtbf_hours=0.05", "sync.failover_seconds=20",
-            "sync.merge_seconds=4", "sync.overlap=6",
-        )
-    )  # fmt: skip
-    quiet = rounds(scenario(SAFE, "sync.merge_seconds=4", "sync.overlap=6"))
-    assert 0.7 * quiet.merges < told.merges < quiet.merges
+def test_a_merge_interrupted_by_an_outage_is_retried():
+    settings = NO_FAILURES, "sync.merge_seconds=4", "sync.overlap=6"
+    outcome = rounds(scenario(*settings, "sync.syncer_mtbf_hours=0.05", "sync.failover_seconds=20"))
+    quiet = rounds(scenario(*settings))
+    assert 0.7 * quiet.merges < outcome.merges < quiet.merges
 
 
 @pytest.mark.parametrize(("quorum", "goodput"), [(1, 81.0), (4, 78.0), (6, 73.0), (8, 64.0)])
-def test_a_barrier_costs_what_the_prototype_measured(quorum: int, goodput: float) -> None:
-    """`research/reliability.md` B3: 2.4 M chips, the K fastest of 8, each H = 24 steps."""
-    told = scenario("cluster.chips=2400000", f"sync.quorum={quorum}")
-    seconds = 1e5
+def test_goodput_with_a_barrier_falls_as_the_quorum_grows(quorum, goodput):
+    """Figures of a separate prototype: 2.4 M chips, the K fastest of 8, H = 24."""
+    config = scenario("cluster.chips=2400000", f"sync.quorum={quorum}")
 
-    found = run_with_barrier(told, lives(told, seconds), seconds, draws.uniforms(0, draws.BARRIER))
+    outcome = simulate_barrier(config, 1e5 / DAY_SECONDS, seed=0)
 
-    assert 100 * found.goodput == pytest.approx(goodput, abs=1.0)
+    assert 100 * outcome.goodput == pytest.approx(goodput, abs=1.0)
 
 
 @pytest.mark.parametrize(("quorum", "paper"), [(8, QUORUM_ALL_GOODPUT), (1, QUORUM_ONE_GOODPUT)])
-def test_unequal_learners_at_a_barrier_are_near_table_5(quorum: int, paper: int) -> None:
+def test_unequal_learners_at_a_barrier_are_near_table_5(quorum, paper):
     """Half of the learners 18 % slower, 10 % variance, a barrier each step."""
-    told = scenario(
-        SAFE, "cluster.speeds=[1.0, 0.82]", "sync.jitter=0.1", "sync.inner_steps=1",
+    config = scenario(
+        NO_FAILURES, "cluster.speeds=[1.0, 0.82]", "sync.jitter=0.1", "sync.inner_steps=1",
         f"sync.quorum={quorum}",
     )  # fmt: skip
 
-    found = run_with_barrier(told, lives(told, 5000.0), 5000.0, draws.uniforms(0, draws.BARRIER))
+    outcome = simulate_barrier(config, 5000.0 / DAY_SECONDS, seed=0)
 
-    assert 100 * found.goodput == pytest.approx(paper, abs=2.5)
-    assert found.goodput + found.quorum_wait == pytest.approx(1.0)
+    assert 100 * outcome.goodput == pytest.approx(paper, abs=2.5)
+    assert outcome.goodput + outcome.quorum_wait == pytest.approx(1.0)
 
 
-def test_a_timeline_knows_moments_and_seconds_stepped_both_ways() -> None:
-    line = Timeline(SteppingIntervals([0.0, 20.0], [10.0, 50.0], [1.0, 0.5]))
+def test_a_timeline_converts_between_time_and_stepping_time():
+    timeline = Timeline(SteppingIntervals([0.0, 20.0], [10.0, 50.0], [1.0, 0.5]))
 
-    moments = (0.0, 5.0, 15.0, 20.0, 30.0, 60.0)
-    assert [line.stepped_until(moment) for moment in moments] == [0, 5, 10, 10, 20, 40]
-    assert line.worked_until(30.0) == 15.0
-    assert [line.time_after_steps(seconds) for seconds in (5.0, 20.0, 40.0)] == [5.0, 30.0, 50.0]
-    assert line.time_after_steps(41.0) == math.inf
+    times = (0.0, 5.0, 15.0, 20.0, 30.0, 60.0)
+    assert [timeline.stepped_until(time) for time in times] == [0, 5, 10, 10, 20, 40]
+    assert timeline.worked_until(30.0) == 15.0
+    assert [timeline.time_after_steps(seconds) for seconds in (5.0, 20.0, 40.0)] == [
+        5.0,
+        30.0,
+        50.0,
+    ]
+    assert timeline.time_after_steps(41.0) == math.inf
     assert Timeline(SteppingIntervals([], [], [])).stepped_until(3.0) == 0.0

@@ -1,4 +1,4 @@
-"""A run trained again: every bit is the same, and whatever is changed on its tape is caught."""
+"""Retraining reproduces a run bit for bit and detects changes to its tape."""
 
 from __future__ import annotations
 
@@ -17,7 +17,6 @@ from decodiloco.errors import BlobMissing
 from decodiloco.learner.joining import fingerprint
 from decodiloco.store.blobs import Part
 from decodiloco.store.memory import MemoryStore
-from decodiloco.store.opening import Opening
 from decodiloco.training.corpus import Corpus
 from replay.errors import Differs
 from replay.retrain.compare import fingerprint_fields
@@ -37,18 +36,14 @@ from streams.events import (
     SyncerTookOver,
 )
 from tests.support.stepped_run import SteppedRun, plain_run
+from tests.support.tape_queries import select_events, select_records
 from tests.support.trained_run import CONTEXT, CORPUS, TrainedRun, played, small_run
 
 Change = Callable[[Event], Event]
 
 
-@pytest.fixture(scope="module")
-def run() -> TrainedRun:
-    return played()
-
-
-class FewBlobs(MemoryStore):
-    """A store that has lost all that lies under these words."""
+class StoreWithout(MemoryStore):
+    """A view of a store in which every key that contains `lost` is missing."""
 
     def __init__(self, full: MemoryStore, lost: str) -> None:
         super().__init__("few")
@@ -61,35 +56,24 @@ class FewBlobs(MemoryStore):
         return self._full.read(key, start, stop, bypass_cache)
 
 
-def again(
-    run: TrainedRun, tape: list[Envelope] | None = None, opening: Opening | None = None
-) -> RetrainResult:
-    return retrain_tape(tape or run.tape, opening or run.opening, run.store, CORPUS)
+def retrain(run: TrainedRun, tape=None, opening=None, **scope) -> RetrainResult:
+    opening = opening or run.opening
+    return retrain_tape(tape or run.tape, opening, run.store, CORPUS, RetrainScope(**scope))
 
 
-def changed(
-    tape: list[Envelope], kind: type[Event], change: Change, number: int | None = None
-) -> list[Envelope]:
-    """The tape with all facts of a kind changed, or the n-th of them."""
-    tape = list(tape)
-    places = [place for place, each in enumerate(tape) if isinstance(each.event, kind)]
-    for place in places if number is None else [places[number]]:
-        tape[place] = replace(tape[place], event=change(tape[place].event))
+def changed(tape, kind, change: Change, number: int | None = None) -> list[Envelope]:
+    """A copy of the tape with `change` applied to all events of a kind, or only to the n-th."""
+    tape, records = list(tape), select_records(tape, kind)
+    for record in records if number is None else [records[number]]:
+        tape[record.position - 1] = replace(record, event=change(record.event))
     return tape
 
 
-def told(**fields: object) -> Change:
-    """The same fact with other fields."""
+def with_fields(**fields: object) -> Change:
     return lambda event: event.model_copy(update=fields)
 
 
-ELSEWHERE = pack({"pass": 0, "batch": 3})
-
-
-def first_told_adoption(run: TrainedRun) -> int:
-    """Which offer is the first to tell an adoption."""
-    offers = [each.event for each in run.tape if isinstance(each.event, DeltaOffered)]
-    return next(place for place, offer in enumerate(offers) if offer.adopted)
+OTHER_CURSOR = pack({"pass": 0, "batch": 3})
 
 
 @pytest.mark.parametrize(
@@ -105,54 +89,52 @@ def first_told_adoption(run: TrainedRun) -> int:
     ],
     ids=["overwrite", "blend", "carry", "fp32", "overlap", "int4", "int8 fed back"],
 )
-def test_every_delta_is_the_same_across_a_kill_a_return_and_borrowed_moments(settings):
+def test_every_delta_matches_across_a_kill_a_rejoin_and_borrowed_optimizer_state(settings):
     run = played(**settings)
 
-    found = again(run)
+    result = retrain(run)
 
-    joins = [each.event for each in run.tape if isinstance(each.event, LearnerJoined)]
+    joins = select_events(run.tape, LearnerJoined)
     assert [join.moments.source for join in joins] == ["zero", "zero", "own", "borrowed"]
-    offers = sum(isinstance(each.event, DeltaOffered) for each in run.tape)
-    assert (found.deltas.compared, found.deltas.identical) == (offers, offers)
-    merges = sum(isinstance(each.event, FragmentMerged) for each in run.tape)
-    assert (found.merges.compared, found.merges.identical) == (merges, merges)
-    assert found.checkpoints.compared == found.checkpoints.identical > 10
-    assert (found.models.compared, found.models.identical) == (1, 1)
-    assert found.replaced_by_stored == 0 and found.first_difference is None and found.ok
-    assert verdict(found) == f"PROVED: all {offers} deltas are identical, bit for bit"
+    offers = len(select_events(run.tape, DeltaOffered))
+    assert (result.deltas.compared, result.deltas.identical) == (offers, offers)
+    merges = len(select_events(run.tape, FragmentMerged))
+    assert (result.merges.compared, result.merges.identical) == (merges, merges)
+    assert result.checkpoints.compared == result.checkpoints.identical > 10
+    assert (result.models.compared, result.models.identical) == (1, 1)
+    assert result.replaced_by_stored == 0 and result.first_difference is None and result.ok
+    assert verdict(result) == f"PROVED: all {offers} deltas are identical, bit for bit"
 
 
-def test_residuals_go_on_across_a_kill_and_one_that_is_told_wrongly_is_found():
+def test_residuals_survive_a_kill_and_misreported_ones_are_detected():
     run = played(codecs={"delta": "int4"})
-    offers = {one.position: one.event for one in run.tape if isinstance(one.event, DeltaOffered)}
-    lives = [(offers[at], one) for one in offers.values() for at in one.residuals]
-    later = {one.learner for before, one in lives if before.incarnation < one.incarnation}
-    assert later == {"b"} and len(lives) > 10
+    offers = {record.position: record.event for record in select_records(run.tape, DeltaOffered)}
+    uses = [(offers[at], offer) for offer in offers.values() for at in offer.residuals]
+    later = {offer.learner for before, offer in uses if before.incarnation < offer.incarnation}
+    assert later == {"b"} and len(uses) > 10
 
-    number = next(place for place, one in enumerate(offers.values()) if one.residuals)
-    found = again(run, changed(run.tape, DeltaOffered, told(residuals=()), number))
-    assert not found.ok and found.first_failure is not None
-    assert found.first_failure.position == list(offers)[number]
-    strange = changed(run.tape, DeltaOffered, told(residuals=(2,)), number)
-    with pytest.raises(Differs, match="residual of 2, which is no merged offer of learner"):
-        again(run, strange)
+    number = next(index for index, offer in enumerate(offers.values()) if offer.residuals)
+    result = retrain(run, changed(run.tape, DeltaOffered, with_fields(residuals=()), number))
+    assert not result.ok and result.first_failure.position == list(offers)[number]
+    invalid = changed(run.tape, DeltaOffered, with_fields(residuals=(2,)), number)
+    with pytest.raises(Differs, match="residual of 2, which is not a merged offer of learner"):
+        retrain(run, invalid)
 
 
-def test_training_again_reads_nothing_but_the_first_fragments(run: TrainedRun):
-    lost = [FewBlobs(run.store, word) for word in ("/delta/", "/outer/", "/checkpoint/")]
+def test_retraining_reads_only_the_initial_fragments(run):
+    lost = [StoreWithout(run.store, part) for part in ("/delta/", "/outer/", "/checkpoint/")]
 
     assert all(retrain_tape(run.tape, run.opening, store, CORPUS).ok for store in lost)
 
 
-def test_the_tape_s_losses_are_those_of_the_merged_model(run: TrainedRun):
-    found = retrain_tape(run.tape, run.opening, run.store, CORPUS, RetrainScope(evaluate_merges=5))
+def test_the_merged_model_is_evaluated_at_the_requested_interval(run):
+    result = retrain(run, evaluate_merges=5)
 
-    assert [one.step for one in found.losses] == [0, 5, 10, 12]
-    assert found.losses[-1].loss < found.losses[0].loss
+    assert [point.step for point in result.losses] == [0, 5, 10, 12]
+    assert result.losses[-1].loss < result.losses[0].loss
 
 
-def adopted_later(offer: Event) -> Event:
-    assert isinstance(offer, DeltaOffered)
+def adopted_later(offer: DeltaOffered) -> Event:
     first = offer.adopted[0]
     moved = {
         "learner_step": first.learner_step + 1,
@@ -163,141 +145,136 @@ def adopted_later(offer: Event) -> Event:
     )
 
 
-def test_an_adoption_one_step_later_is_caught_and_does_not_make_all_that_follows_differ(
-    run: TrainedRun,
-):
-    tape = changed(run.tape, DeltaOffered, adopted_later, first_told_adoption(run))
+def test_a_shifted_adoption_is_detected_and_does_not_propagate(run):
+    offers = select_events(run.tape, DeltaOffered)
+    first = next(index for index, offer in enumerate(offers) if offer.adopted)
+    tape = changed(run.tape, DeltaOffered, adopted_later, first)
 
-    found = again(run, tape)
+    result = retrain(run, tape)
 
-    assert found.first_failure is not None and found.first_failure.learner == "a"
-    assert 0 < found.deltas.differing < found.deltas.compared / 2
-    assert found.merges.identical == found.merges.compared
-    assert found.replaced_by_stored >= found.deltas.differing
-    assert all(one.cosine > 0.5 for row in found.incarnations.values() for one in row.distances)
-    assert not found.ok
+    assert result.first_failure is not None and result.first_failure.learner == "a"
+    assert 0 < result.deltas.differing < result.deltas.compared / 2
+    assert result.merges.identical == result.merges.compared
+    assert result.replaced_by_stored >= result.deltas.differing
+    assert all(d.cosine > 0.5 for row in result.incarnations.values() for d in row.distances)
+    assert not result.ok
 
 
-def never_counted(offer: Event, told: bool) -> Event:
-    """The offer whose first adoption is held back, or untold; what it stands on is in `held`."""
+def withhold_adoption(offer: Event, is_held: bool) -> Event:
+    """Moves the offer's first adoption to `held`, or drops it."""
     assert isinstance(offer, DeltaOffered) and offer.adopted[0].fragment != offer.fragment
     return offer.model_copy(
-        update={"adopted": offer.adopted[1:], "held": offer.adopted[:1] if told else ()}
+        update={"adopted": offer.adopted[1:], "held": offer.adopted[:1] if is_held else ()}
     )
 
 
-def test_an_adoption_that_was_held_back_until_the_learner_was_killed_is_made_again():
+def test_an_adoption_reported_only_as_held_is_replayed():
     run = played(fragments=4)
-    offers = [each.event for each in run.tape if isinstance(each.event, DeltaOffered)]
+    offers = select_events(run.tape, DeltaOffered)
 
-    def never_counts(place: int) -> bool:
-        word = offers[place]
-        rest = [each for each in offers[place + 1 :] if each.incarnation == word.incarnation]
-        fragments = {each.fragment for each in rest}
-        return bool(rest and word.adopted) and word.adopted[0].fragment not in fragments
+    def stays_unreported(index: int) -> bool:
+        offer = offers[index]
+        rest = [later for later in offers[index + 1 :] if later.incarnation == offer.incarnation]
+        fragments = {later.fragment for later in rest}
+        return bool(rest and offer.adopted) and offer.adopted[0].fragment not in fragments
 
-    number = next(place for place in range(len(offers)) if never_counts(place))
-    for told in (True, False):
-        change = partial(never_counted, told=told)
-        assert again(run, changed(run.tape, DeltaOffered, change, number)).ok is told
+    number = next(index for index in range(len(offers)) if stays_unreported(index))
+    for is_held in (True, False):
+        change = partial(withhold_adoption, is_held=is_held)
+        assert retrain(run, changed(run.tape, DeltaOffered, change, number)).ok is is_held
 
 
-def test_another_learning_rate_is_caught_at_the_first_delta(run: TrainedRun):
+def test_another_learning_rate_is_caught_at_the_first_delta(run):
     training = run.run.training.model_copy(update={"lr": 2.1e-3})
     opening = replace(run.opening, run=run.run.model_copy(update={"training": training}))
 
-    found = again(run, opening=opening)
+    result = retrain(run, opening=opening)
 
-    first = next(each for each in run.tape if isinstance(each.event, DeltaOffered))
-    assert found.first_failure is not None and isinstance(first.event, DeltaOffered)
-    assert (found.first_failure.position, found.first_failure.learner_step) == (
-        first.position,
-        first.event.learner_step,
-    )
-    assert verdict(found).startswith(f"DIFFERS: position {first.position}, learner a, its step")
+    first, failure = select_records(run.tape, DeltaOffered)[0], result.first_failure
+    assert (failure.position, failure.learner_step) == (first.position, first.event.learner_step)
+    assert verdict(result).startswith(f"DIFFERS: position {first.position}, learner a, its step")
 
 
-def test_another_clock_is_caught(run: TrainedRun):
-    found = again(run, changed(run.tape, FragmentMerged, told(step=5), 2))
+def test_another_clock_is_caught(run):
+    result = retrain(run, changed(run.tape, FragmentMerged, with_fields(step=5), 2))
 
-    assert found.deltas.differing > 0 and not found.ok
-
-
-def test_another_batch_is_caught_and_named(run: TrainedRun):
-    tape = changed(run.tape, LearnerJoined, told(cursor=ELSEWHERE), 2)
-
-    found = again(run, tape)
-
-    assert found.first_failure is not None and found.first_failure.learner == "b"
-    reborn = [row for row in found.incarnations.values() if row.learner == "b"][1]
-    assert found.deltas.differing == reborn.deltas.differing > 0
+    assert result.deltas.differing > 0 and not result.ok
 
 
-def test_a_difference_whose_stored_bytes_are_gone_is_counted(run: TrainedRun):
-    tape = changed(run.tape, LearnerJoined, told(cursor=ELSEWHERE), 2)
+def test_another_batch_is_caught_and_named(run):
+    tape = changed(run.tape, LearnerJoined, with_fields(cursor=OTHER_CURSOR), 2)
 
-    found = retrain_tape(tape, run.opening, FewBlobs(run.store, "/delta/b/"), CORPUS)
+    result = retrain(run, tape)
 
-    assert found.unread >= found.deltas.unread > 0 and not found.ok
+    assert result.first_failure is not None and result.first_failure.learner == "b"
+    rejoined = [row for row in result.incarnations.values() if row.learner == "b"][1]
+    assert result.deltas.differing == rejoined.deltas.differing > 0
 
 
-def test_on_another_machine_what_differs_is_measured_and_is_no_proof(run: TrainedRun):
-    def on_another_machine(join: Event) -> Event:
-        assert isinstance(join, LearnerJoined)
-        told_by = join.fingerprint.replace("python ", "python 9.")
-        cursor = ELSEWHERE if join.cursor else b""
-        return join.model_copy(update={"fingerprint": told_by, "cursor": cursor})
+def test_a_difference_without_a_stored_blob_counts_as_unread(run):
+    tape = changed(run.tape, LearnerJoined, with_fields(cursor=OTHER_CURSOR), 2)
 
-    found = again(run, changed(run.tape, LearnerJoined, on_another_machine))
+    result = retrain_tape(tape, run.opening, StoreWithout(run.store, "/delta/b/"), CORPUS)
 
-    assert found.ok and found.first_failure is None and found.first_difference is not None
+    assert result.unread >= result.deltas.unread > 0 and not result.ok
+
+
+def test_on_another_machine_differences_are_measured_but_prove_nothing(run):
+    def on_another_machine(join: LearnerJoined) -> Event:
+        recorded = join.fingerprint.replace("python ", "python 9.")
+        cursor = OTHER_CURSOR if join.cursor else b""
+        return join.model_copy(update={"fingerprint": recorded, "cursor": cursor})
+
+    result = retrain(run, changed(run.tape, LearnerJoined, on_another_machine))
+
+    assert result.ok and result.first_failure is None and result.first_difference is not None
     here = platform.python_version()
-    assert found.fingerprint_differences == (f"python 9.{here} there, {here} here",)
-    assert verdict(found).startswith("NOT A PROOF: this machine is not the one")
-    assert any("deltas that differ lie" in line for line in report_lines(found))
+    assert result.fingerprint_differences == (f"python 9.{here} there, {here} here",)
+    assert verdict(result).startswith("NOT A PROOF: this machine is not the one")
+    assert any("relative error of differing deltas" in line for line in report_lines(result))
 
 
-def test_as_many_threads_are_set_as_the_fingerprint_says(run: TrainedRun):
+@pytest.mark.long
+def test_the_recorded_thread_count_is_used_and_then_restored(run):
     threads = torch.get_num_threads()
 
-    def with_another(join: Event) -> Event:
-        assert isinstance(join, LearnerJoined)
-        told_by = join.fingerprint.replace(f"threads {threads}", f"threads {threads + 1}")
-        return join.model_copy(update={"fingerprint": told_by})
+    def with_another(join: LearnerJoined) -> Event:
+        recorded = join.fingerprint.replace(f"threads {threads}", f"threads {threads + 1}")
+        return join.model_copy(update={"fingerprint": recorded})
 
-    found = again(run, changed(run.tape, LearnerJoined, with_another))
+    result = retrain(run, changed(run.tape, LearnerJoined, with_another))
 
-    assert found.fingerprint_differences == ()
+    assert result.fingerprint_differences == ()
     assert torch.get_num_threads() == threads
 
 
-def test_one_learner_alone_is_trained_beside_the_stored_deltas_of_the_others(run: TrainedRun):
-    found = retrain_tape(run.tape, run.opening, run.store, CORPUS, RetrainScope(learners=("b",)))
+def test_one_learner_is_retrained_with_the_stored_deltas_of_the_others(run):
+    result = retrain(run, learners=("b",))
 
-    assert {row.learner for row in found.incarnations.values()} == {"b"}
-    assert found.ok and found.stored_deltas > 0
-    assert found.merges.identical == found.merges.compared > 0
-    assert verdict(found).startswith("PROVED FOR A PART, learner b: all ")
+    assert {row.learner for row in result.incarnations.values()} == {"b"}
+    assert result.ok and result.stored_deltas > 0
+    assert result.merges.identical == result.merges.compared > 0
+    assert verdict(result).startswith("PROVED FOR A PART, learner b: all ")
 
 
-def test_it_stops_where_it_is_told_to(run: TrainedRun):
-    until = next(each.position for each in run.tape if isinstance(each.event, FragmentMerged))
+def test_retraining_stops_at_the_requested_position(run):
+    until = select_records(run.tape, FragmentMerged)[0].position
 
-    found = retrain_tape(run.tape, run.opening, run.store, CORPUS, RetrainScope(until=until))
+    result = retrain(run, until=until)
 
-    assert (found.events, found.merges.compared, found.ok) == (until, 1, True)
+    assert (result.events, result.merges.compared, result.ok) == (until, 1, True)
     part = f"PROVED FOR A PART, up to position {until} of {len(run.tape)}: all "
-    assert verdict(found).startswith(part)
+    assert verdict(result).startswith(part)
 
 
-def test_where_no_delta_was_compared_nothing_is_proved(run: TrainedRun):
-    found = retrain_tape(run.tape, run.opening, run.store, CORPUS, RetrainScope(until=2))
+def test_where_no_delta_was_compared_nothing_is_proved(run):
+    result = retrain(run, until=2)
 
-    told_by = f"NOTHING PROVED: no delta was compared (up to position 2 of {len(run.tape)})"
-    assert (found.ok, verdict(found)) == (True, told_by)
+    expected = f"NOTHING PROVED: no delta was compared (up to position 2 of {len(run.tape)})"
+    assert (result.ok, verdict(result)) == (True, expected)
 
 
-def test_another_text_is_refused(run: TrainedRun):
+def test_another_text_is_refused(run):
     report = EvaluationReported(
         speaker="evaluator", life=1, said=1, step=0, versions=(0, 0), tokens=0, loss=1.0,
         dataset_digest=b"e" * 32,
@@ -305,36 +282,38 @@ def test_another_text_is_refused(run: TrainedRun):
     tape = [*run.tape, replace(run.tape[-1], position=len(run.tape) + 1, event=report)]
 
     with pytest.raises(AskedWrongly, match="this is not the text of the run"):
-        again(run, tape)
+        retrain(run, tape)
 
 
-def test_a_text_that_is_shorter_than_the_run_s_is_refused(run: TrainedRun):
+def test_a_text_that_is_too_short_is_refused(run):
     short = Corpus(np.zeros(9 * 8, np.uint8), CORPUS.held_out, CORPUS.digest)
 
     with pytest.raises(AskedWrongly, match="is this the text that the run was trained on"):
         retrain_tape(run.tape, run.opening, run.store, short)
 
 
-def test_a_run_with_a_model_of_its_own_is_refused():
+def test_a_run_with_a_custom_model_is_refused():
     own = SteppedRun(plain_run(), nn.Linear(3, 4))
 
-    with pytest.raises(AskedWrongly, match="trains a model of its own"):
+    with pytest.raises(AskedWrongly, match="trains a custom model"):
         retrain_tape(own.tape, own.opening, own.store, CORPUS)
 
 
-def test_a_made_up_tape_is_trained_and_nothing_is_compared(run: TrainedRun):
-    made_up = changed(run.tape, SyncerTookOver, told(fingerprint="synthetic: no byte was made"))
-    tape = changed(made_up, LearnerJoined, told(cursor=b""))
+def test_a_synthetic_tape_is_trained_and_nothing_is_compared(run):
+    made_up = changed(
+        run.tape, SyncerTookOver, with_fields(fingerprint="synthetic: no byte was made")
+    )
+    tape = changed(made_up, LearnerJoined, with_fields(cursor=b""))
 
-    found = retrain_tape(tape, run.opening, FewBlobs(run.store, "/delta/"), CORPUS)
+    result = retrain_tape(tape, run.opening, StoreWithout(run.store, "/delta/"), CORPUS)
 
-    assert (found.synthetic, found.ok, found.deltas.compared) == (True, True, 0)
-    assert found.losses[-1] == again(run).losses[-1]
-    assert result_as_json(found, 1.0)["verdict"] == verdict(found)
+    assert (result.synthetic, result.ok, result.deltas.compared) == (True, True, 0)
+    assert result.losses[-1] == retrain(run).losses[-1]
+    assert result_as_json(result, 1.0)["verdict"] == verdict(result)
 
 
-def test_a_model_that_was_spoilt_and_healed_is_made_again_bit_for_bit():
-    """What spoilt it stands on no tape; that all was overwritten, and when, does."""
+def test_a_reset_after_non_finite_parameters_is_reproduced():
+    """The tape does not record the corruption, but it does record the reset."""
     run = TrainedRun(small_run())
     run.begin("a")
     run.begin("b")
@@ -343,11 +322,11 @@ def test_a_model_that_was_spoilt_and_healed_is_made_again_bit_for_bit():
         next(run.pupils["b"].gpt.parameters()).fill_(math.nan)
     run.go(6)
 
-    found = again(run)
+    result = retrain(run)
 
     assert run.pupils["b"].core.state.healed_step > 0
-    assert any(isinstance(each.event, DeltaRefused) for each in run.tape)
-    assert found.ok and found.deltas.identical == found.deltas.compared > 15
+    assert select_events(run.tape, DeltaRefused)
+    assert result.ok and result.deltas.identical == result.deltas.compared > 15
 
 
 def test_a_fingerprint_names_what_the_bits_depend_on():

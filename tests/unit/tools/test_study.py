@@ -1,4 +1,4 @@
-"""The study: its cases and settings, its file of results, its figures with their errors."""
+"""The study: cases, settings, the results file and statistics."""
 
 from __future__ import annotations
 
@@ -15,7 +15,8 @@ from streams.errors import AskedWrongly
 from tests.study import paper
 from tests.study.campaign import current_environment, run_campaign
 from tests.study.cases import BASE, PARTS, SAME_TIME_PERCENT, StudyCase, select_cases
-from tests.study.results import Result, add_environment, add_result, read_environments, read_results
+from tests.study.clusters import heterogeneous, scavenging
+from tests.study.results import add_environment, add_result, read_environments, read_results
 from tests.study.run_case import run_case
 from tests.study.settings import Study, ideal_time, run_of, trial_of
 from tests.study.summary import Summary, spread_of, student_95
@@ -27,7 +28,12 @@ TINY = Study(
 )  # fmt: skip
 
 
-def test_every_case_is_named_by_what_differs_and_is_run_once() -> None:
+@pytest.fixture
+def file(tmp_path: Path) -> Path:
+    return tmp_path / "results.jsonl"
+
+
+def test_every_case_is_named_by_what_differs_and_is_run_once():
     cases = select_cases(())
     assert BASE.name == "learners=4"
     assert (
@@ -37,29 +43,43 @@ def test_every_case_is_named_by_what_differs_and_is_run_once() -> None:
     assert sum(len(part()) for part in PARTS.values()) > len(cases)
 
 
-def test_a_part_that_is_not_there_is_refused_with_those_that_are() -> None:
+def test_an_unknown_part_is_refused_with_the_list_of_parts():
     with pytest.raises(AskedWrongly, match=r"no part 'speed'; it has learners, rules"):
         select_cases(["rules", "speed"])
 
 
 @pytest.mark.parametrize("case", select_cases(()), ids=lambda case: case.name)
-def test_every_case_trains_the_same_tokens_but_those_that_are_told_to_stop(case: StudyCase) -> None:
+def test_every_case_trains_its_share_of_the_same_token_budget(case):
     study = Study()
     run = run_of(case, 1, study)
     assert run.end.tokens == 32 * 64 * study.steps * case.steps_percent // 100
     assert run.training.batch_sequences * case.learners == study.sequences
-    assert run.training.shards % case.learners_most == 0
-    assert run.model.seed == 1
+    assert run.training.shards % case.learners_max == 0
+    assert (run.model.seed, run.learners_min) == (1, case.learners)
 
 
-def test_a_case_becomes_the_settings_and_the_cluster_that_it_names() -> None:
+def test_fractional_batches_and_learners_are_refused():
+    with pytest.raises(ConfigInvalid, match="not divisible"):
+        run_of(StudyCase(learners=16), 0, Study(sequences=24))
+    with pytest.raises(ConfigInvalid, match="not a whole number"):
+        scavenging(25, 100, learners=2)
+
+
+def test_the_quorum_trials_differ_only_in_quorum_and_grace():
+    trials = heterogeneous()
+    (cluster,) = {trial.cluster for trial in trials}
+    assert [(trial.quorum, trial.gamma) for trial in trials] == [(8, 0.0), (1, 0.0), (1, 0.8)]
+    assert min(cluster.step_seconds) / max(cluster.step_seconds) == pytest.approx(0.82)
+
+
+def test_a_case_becomes_the_settings_and_the_cluster_that_it_names():
     study = Study()
-    alone = StudyCase(learners=8, quorum=1, grace=False, slower_percent=18)
-    run = run_of(alone, 0, study)
+    no_grace = StudyCase(learners=8, quorum=1, grace=False, slower_percent=18)
+    run = run_of(no_grace, 0, study)
     assert (run.quorum, run.window.gamma) == (1, 0.0)
-    assert run_of(replace(alone, quorum=8), 0, study).quorum == 8
-    assert run_of(replace(alone, grace=True), 0, study).window.gamma == 0.8
-    assert len(set(trial_of(alone, study).cluster.step_seconds)) == 2
+    assert run_of(replace(no_grace, quorum=8), 0, study).quorum == 8
+    assert run_of(replace(no_grace, grace=True), 0, study).window.gamma == 0.8
+    assert len(set(trial_of(no_grace, study).cluster.step_seconds)) == 2
     far = trial_of(StudyCase(transfer_steps=3.0), study).cluster
     assert far.upload_seconds == far.fetch_seconds == 3.0 * far.median_step_seconds
     assert run_of(StudyCase(adopted="carry"), 0, study).adoption.carry
@@ -69,13 +89,14 @@ def test_a_case_becomes_the_settings_and_the_cluster_that_it_names() -> None:
     assert trial_of(StudyCase(extra_percent=25), study).cluster.availability is not None
 
 
-def test_the_ideal_times_of_scavenging_are_those_of_the_paper() -> None:
+def test_the_ideal_times_of_scavenging_are_those_of_the_paper():
     for percent, row in paper.SCAVENGING.items():
         ideal = ideal_time(StudyCase(extra_percent=percent))
         assert ideal == pytest.approx(row[0], abs=0.006)
         assert SAME_TIME_PERCENT.get(percent, 100) == pytest.approx(100 * ideal, abs=0.6)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "case",
     [
@@ -86,7 +107,7 @@ def test_the_ideal_times_of_scavenging_are_those_of_the_paper() -> None:
     ],
     ids=lambda case: case.name,
 )
-def test_a_case_is_trained_for_real_and_comes_out_the_same_again(case: StudyCase) -> None:
+def test_a_case_lowers_the_loss_and_is_reproducible(case):
     first, again = run_case(case, 0, TINY), run_case(case, 0, TINY)
     assert replace(first, cpu_seconds=0.0) == replace(again, cpu_seconds=0.0)
     assert first.losses[0][1] == pytest.approx(math.log(256), abs=0.2)
@@ -95,7 +116,7 @@ def test_a_case_is_trained_for_real_and_comes_out_the_same_again(case: StudyCase
     assert 0 < first.goodput < 101
 
 
-def test_cases_of_one_seed_begin_with_the_same_parameters_and_seeds_differ() -> None:
+def test_cases_of_one_seed_begin_with_the_same_parameters_and_seeds_differ():
     starts = [
         run_case(case, 0, TINY).losses[0]
         for case in (StudyCase(learners=1), StudyCase(), StudyCase(quorum=4))
@@ -104,62 +125,57 @@ def test_cases_of_one_seed_begin_with_the_same_parameters_and_seeds_differ() -> 
     assert run_case(StudyCase(learners=1), 1, TINY).losses[0] != starts[0]
 
 
-def test_a_campaign_that_was_stopped_goes_on_where_its_file_ends(tmp_path: Path) -> None:
+def test_an_interrupted_campaign_resumes(tmp_path):
     file = tmp_path / "new" / "results.jsonl"
     job = StudyCase(learners=1)
     assert len(list(run_campaign([job], range(1), TINY, file, 1, ignore_progress))) == 1
     file.write_text(file.read_text() + '{"case": "learn')
-    told: list[tuple[int, int]] = []
-    new = list(run_campaign([job], range(2), TINY, file, 1, lambda *now: told.append(now)))
-    assert [one.seed for one in new] == [1]
-    assert told == [(1, 2), (2, 2)]
-    assert [(one.case, one.seed) for one in read_results(file)] == [(job.name, 0), (job.name, 1)]
+    progress: list[tuple[int, int]] = []
+    new = list(run_campaign([job], range(2), TINY, file, 1, lambda *now: progress.append(now)))
+    assert [row.seed for row in new] == [1]
+    assert progress == [(1, 2), (2, 2)]
+    assert [(row.case, row.seed) for row in read_results(file)] == [(job.name, 0), (job.name, 1)]
     assert read_environments(file) == [current_environment(TINY)]
     assert list(run_campaign([job], range(2), TINY, file, 1, ignore_progress)) == []
 
 
-def test_a_case_comes_out_the_same_in_another_process(tmp_path: Path) -> None:
+@pytest.mark.long
+def test_a_case_gives_the_same_loss_in_another_process(file):
     job = StudyCase(learners=1)
-    near, far = tmp_path / "near.jsonl", tmp_path / "far.jsonl"
-    list(run_campaign([job], range(1), TINY, near, 1, ignore_progress))
-    list(run_campaign([job], range(1), TINY, far, 2, ignore_progress))
-    assert read_results(near)[0].loss == read_results(far)[0].loss
+    list(run_campaign([job], range(1), TINY, file, 2, ignore_progress))
+    assert read_results(file)[0].loss == run_case(job, 0, TINY).loss
 
 
-def test_results_of_other_settings_are_not_mixed_in(tmp_path: Path) -> None:
-    file = tmp_path / "results.jsonl"
+def test_results_of_other_settings_are_refused(file):
     add_environment(file, current_environment(TINY))
     add_environment(file, current_environment(TINY))
     add_result(file, result(BASE, 0, 2.0))
     assert len(file.read_text().splitlines()) == 2
-    with pytest.raises(AskedWrongly, match="name another file with --results"):
+    with pytest.raises(AskedWrongly, match="choose another file with --results"):
         read_results(file, Study())
 
 
 @pytest.mark.parametrize("line", ["nonsense", '{"case": "learners=4", "seed": "zero"}', "{}"])
-def test_a_file_that_holds_no_results_is_named(tmp_path: Path, line: str) -> None:
-    file = tmp_path / "results.jsonl"
+def test_an_invalid_result_is_refused_with_the_file_name(file, line):
     file.write_text(line + "\n")
     with pytest.raises(ConfigInvalid, match=r"results\.jsonl"):
         read_results(file)
 
 
-def test_circumstances_that_are_none_are_named_by_their_line(tmp_path: Path) -> None:
-    file = tmp_path / "results.jsonl"
+def test_an_invalid_environment_is_refused_with_its_line(file):
     file.write_text('{"settings": "7dd0a9727fb1e83d"}\n')
     with pytest.raises(ConfigInvalid, match=r"results\.jsonl line 1 .* study: Field required"):
         read_environments(file)
 
 
-def test_lines_of_results_are_json_with_sorted_keys(tmp_path: Path) -> None:
-    file = tmp_path / "results.jsonl"
+def test_results_are_stored_as_json_with_sorted_keys(file):
     add_result(file, result(BASE, 0, 2.0))
-    told = json.loads(file.read_text())
-    assert list(told) == sorted(told)
+    record = json.loads(file.read_text())
+    assert list(record) == sorted(record)
     assert read_results(file) == [result(BASE, 0, 2.0)]
 
 
-def test_differences_are_paired_by_seed() -> None:
+def test_differences_and_noise_are_paired_by_seed():
     other = StudyCase(learners=8)
     losses = {BASE: (2.0, 2.5, 3.0), other: (2.1, 2.6, 3.13)}
     summary = Summary(
@@ -171,22 +187,13 @@ def test_differences_are_paired_by_seed() -> None:
     assert difference.error == pytest.approx(0.01)
     assert summary.spread(BASE).deviation == pytest.approx(0.5)
     assert summary.difference(BASE, StudyCase(learners=2)) is None
-
-
-def test_the_noise_of_two_cases_is_that_of_their_paired_difference() -> None:
-    other = StudyCase(learners=8)
-    pairs = ((2.0, 2.1), (2.5, 2.6), (3.0, 3.13))
-    results: list[Result] = []
-    for seed, (one, two) in enumerate(pairs):
-        results += [result(BASE, seed, one), result(other, seed, two)]
-    noise = Summary(results).noise([BASE, other])
-    assert noise is not None
+    noise = summary.noise([BASE, other])
     assert noise.error == pytest.approx(0.01)
     assert noise.degrees_of_freedom == 2
-    assert noise.reach == pytest.approx(0.043)
+    assert noise.margin == pytest.approx(0.043)
 
 
-def test_one_seed_or_one_case_has_no_error() -> None:
+def test_one_seed_or_one_case_has_no_error():
     summary = Summary([result(BASE, 0, 2.0)])
     assert summary.noise([BASE, StudyCase(learners=8)]) is None
     assert spread_of([2.0]).deviation is None

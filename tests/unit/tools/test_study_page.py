@@ -1,4 +1,4 @@
-"""The study's page: its tables and pictures are what its results give."""
+"""The tables and charts of the study's page."""
 
 from __future__ import annotations
 
@@ -22,21 +22,21 @@ ROOT = Path(__file__).resolve().parents[3]
 PAGE = ROOT / "docs" / "explanation" / "study.md"
 RESULTS = ROOT / "docs" / "explanation" / "study" / "results.jsonl"
 MODELLED = {(m, chips): 80.0 for m in (1, 2, 4, 8, 16) for chips in (1_200_000, 2_400_000)}
-MADE = [Environment("0123456789abcdef", {}, "abc", "2.13", "a processor")]
+ENVIRONMENTS = [Environment("0123456789abcdef", {}, "abc", "2.13", "a processor")]
 
 
-def test_the_pages_tables_are_what_its_results_give() -> None:
+def test_the_pages_tables_are_up_to_date():
     text = PAGE.read_text(encoding="utf-8")
     assert fill_tables(text, render_tables(RESULTS)) == text, "run: make study"
 
 
-def test_the_pages_pictures_are_what_its_results_give() -> None:
-    pictures = figures_of(read_results(RESULTS))
-    found = {path.stem: path.read_text(encoding="utf-8") for path in RESULTS.parent.glob("*.svg")}
-    assert found == pictures, "run: make study"
+def test_the_pages_charts_are_up_to_date():
+    charts = figures_of(read_results(RESULTS))
+    stored = {path.stem: path.read_text(encoding="utf-8") for path in RESULTS.parent.glob("*.svg")}
+    assert stored == charts, "run: make study"
 
 
-def test_the_page_has_every_table_and_shows_every_picture() -> None:
+def test_the_page_has_every_table_and_shows_every_chart():
     text = PAGE.read_text(encoding="utf-8")
     for name in ("circumstances", *PARTS):
         assert f"<!-- study:{name} -->" in text
@@ -44,8 +44,8 @@ def test_the_page_has_every_table_and_shows_every_picture() -> None:
         assert f"(study/{name}.svg)" in text
 
 
-def test_a_table_has_a_line_for_each_case_with_mean_and_error() -> None:
-    tables = render_all(all_results(3), MADE, MODELLED)
+def test_a_table_has_a_line_for_each_case_with_mean_and_error():
+    tables = render_all(all_results(3), ENVIRONMENTS, MODELLED)
     assert set(tables) == {"circumstances", *PARTS}
     for part, cases in PARTS.items():
         if part not in ("momentum", "scavenging"):
@@ -57,30 +57,30 @@ def test_a_table_has_a_line_for_each_case_with_mean_and_error() -> None:
     assert "Noise, 16 learners: " in tables["rules"] and "Noise, the others: " in tables["rules"]
 
 
-def test_with_one_seed_there_are_figures_but_no_errors() -> None:
-    tables = render_all(all_results(1), MADE, MODELLED)
+def test_with_one_seed_there_are_figures_but_no_errors():
+    tables = render_all(all_results(1), ENVIRONMENTS, MODELLED)
     assert "±" not in "".join(tables.values())
     assert "degrees of freedom" not in tables["rules"]
 
 
-def test_a_part_without_results_says_so() -> None:
-    tables = render_all(all_results(2, ["quorum"]), MADE, MODELLED)
+def test_a_part_without_results_gets_a_placeholder():
+    tables = render_all(all_results(2, ["quorum"]), ENVIRONMENTS, MODELLED)
     assert tables["momentum"] == "No results yet."
     assert tables["quorum"].startswith("| cluster |")
 
 
-def test_a_page_that_asks_for_an_unknown_table_is_refused() -> None:
+def test_a_marker_for_an_unknown_table_is_refused():
     text = "<!-- study:speed -->\n<!-- /study:speed -->"
     with pytest.raises(AskedWrongly, match="'speed'"):
         fill_tables(text, {"rules": "x"})
 
 
-def test_only_what_stands_between_the_marks_is_made(tmp_path: Path) -> None:
+def test_only_the_text_between_markers_is_replaced(tmp_path):
     page, results = tmp_path / "study.md", tmp_path / "results.jsonl"
     page.write_text("Before.\n\n<!-- study:rules -->\nold\n<!-- /study:rules -->\n\nAfter.\n")
     add_environment(results, current_environment(Study()))
-    for one in all_results(2):
-        add_result(results, one)
+    for result in all_results(2):
+        add_result(results, result)
     written = write_page(page, results)
     text = page.read_text()
     assert text.startswith("Before.\n\n<!-- study:rules -->\n| learners |")
@@ -89,27 +89,26 @@ def test_only_what_stands_between_the_marks_is_made(tmp_path: Path) -> None:
         "study.md", "learners.svg", "rules.svg", "adoption.svg", "momentum.svg",
         "scavenging.svg", "curves.svg",
     ]  # fmt: skip
-    before = text
     write_page(page, results)
-    assert page.read_text() == before
+    assert page.read_text() == text
 
 
-def test_a_page_or_results_that_are_not_there_are_named(tmp_path: Path) -> None:
+def test_a_missing_page_or_results_file_is_refused(tmp_path):
     with pytest.raises(AskedWrongly, match="no such page"):
         write_page(tmp_path / "none.md", tmp_path / "none.jsonl")
-    with pytest.raises(AskedWrongly, match="no results there"):
+    with pytest.raises(AskedWrongly, match="no results; run the study"):
         render_tables(tmp_path / "none.jsonl")
 
 
-def test_pictures_are_sound_xml_with_a_line_for_each_series() -> None:
-    for picture in figures_of(all_results(2)).values():
-        root = xml.etree.ElementTree.fromstring(picture)
+def test_charts_are_valid_xml_with_at_least_one_line():
+    for chart in figures_of(all_results(2)).values():
+        root = xml.etree.ElementTree.fromstring(chart)
         assert root.tag.endswith("svg")
         assert len(root.findall("{*}polyline")) >= 1
     assert figures_of([]) == {}
 
 
-def test_a_chart_puts_high_values_high_and_error_bars_around_points() -> None:
+def test_a_chart_puts_high_values_high_and_error_bars_around_points():
     points = (Point(0.0, 1.0), Point(1.0, 2.0, error=0.5))
     chart = Chart("a < b", "x", "y", even_ticks(["one", "two"]), (Series("s", points, True),))
     root = xml.etree.ElementTree.fromstring(svg_of(chart))
@@ -126,11 +125,11 @@ def test_a_chart_puts_high_values_high_and_error_bars_around_points() -> None:
         (2.0, 2.0, [2.0]),
     ],
 )
-def test_the_axis_has_round_numbers(low: float, high: float, steps: list[float]) -> None:
+def test_the_axis_has_round_numbers(low, high, steps):
     assert round_steps(low, high) == pytest.approx(steps)
 
 
-def test_the_models_goodput_is_that_of_table_1() -> None:
+def test_the_models_goodput_is_that_of_table_1():
     modelled = simulated_goodput()
     assert modelled[1, 1_200_000] == pytest.approx(58, abs=5)
     assert modelled[8, 2_400_000] == pytest.approx(80, abs=5)
