@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
 
 def retrain(
-    tape: TapeArgument,
+    place: TapeArgument,
     data: Annotated[
         str | None,
         typer.Option(metavar="GLOB", help="The run's training text, if it has moved."),
@@ -67,7 +67,7 @@ def retrain(
     from replay.tape.source import find_source
 
     started_seconds = time.perf_counter()
-    source = find_source(tape, store, store_endpoint)
+    source = find_source(place, store, store_endpoint)
     print_note(source.note)
     scope = RetrainScope(tuple(learner or ()), until, evaluate)
     with progress("retraining") as report_progress:
