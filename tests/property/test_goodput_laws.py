@@ -38,6 +38,7 @@ DAY = 86_400.0
 DIGEST = "from tests.support.goodput_scenarios import digest; print(digest())"
 
 
+@pytest.mark.long
 def test_the_defaults_reproduce_all_sixty_figures_of_table_1():
     cells = list(simulate_table(Scenario(), ["executed"], RunLength(1.0, 3), ignore_progress))
     errors = compare_with_paper(cells)
@@ -56,6 +57,7 @@ def test_the_closed_form_holds_when_failures_are_rare(rate, points):
 
 
 @pytest.mark.parametrize("factor", [2, 4, 8])
+@pytest.mark.long
 def test_goodput_depends_only_on_chips_per_learner(factor):
     one = simulate_cell(scenario().with_cluster(1, True, 300_000), RunLength(2.0, 4))
     more = simulate_cell(scenario().with_cluster(factor, True, factor * 300_000), RunLength(2.0, 4))
@@ -150,6 +152,7 @@ def test_token_shares_sum_to_one_for_any_round_settings(config, jitter, upload, 
 
 
 @pytest.mark.parametrize("hash_seed", ["0", "1", "77"])
+@pytest.mark.long
 def test_a_seed_gives_the_same_histories_in_any_process(hash_seed):
     env = {"PYTHONHASHSEED": hash_seed, "PATH": ""}
     output = subprocess.check_output([sys.executable, "-c", DIGEST], text=True, timeout=60, env=env)

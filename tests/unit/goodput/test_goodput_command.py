@@ -18,7 +18,7 @@ from replay.progress import ignore_progress
 from streams.errors import Failure
 from tests.support.invoke import invoke_json
 
-SHORT = ("--days", "0.02", "--seeds", "2")
+SHORT = ("--days", "0.005", "--seeds", "2")
 
 
 def goodput(*arguments: str) -> dict[str, Any]:

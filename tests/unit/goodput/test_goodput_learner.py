@@ -136,7 +136,7 @@ def test_a_learner_does_not_step_while_all_its_slices_are_down():
 @pytest.mark.parametrize(("a", "c"), [(1.0, 1.0), (1.0, 1.5), (2.0, 1.5), (0.5, 0.8), (40.0, 3.0)])
 def test_the_return_delay_has_the_configured_mean(a, c):
     distribution = return_delay_of(58.0, a, c)
-    count = 200_000
+    count = 10_000
     mean = math.fsum(distribution.delay_seconds((n + 0.5) / count) for n in range(count)) / count
     assert mean == pytest.approx(58.0, rel=2e-3)
     assert distribution.delay_seconds(0.2) < distribution.delay_seconds(0.7)

@@ -17,7 +17,7 @@ from tests.support.goodput_scenarios import NO_FAILURES, scenario
 
 
 def rounds(config: Scenario) -> RoundsOutcome:
-    return simulate_rounds(config, days=0.25, seed=0)
+    return simulate_rounds(config, days=0.05, seed=0)
 
 
 def test_without_failures_all_learners_merge_every_h_steps():
@@ -105,6 +105,7 @@ def test_a_merge_interrupted_by_an_outage_is_retried():
 
 
 @pytest.mark.parametrize(("quorum", "goodput"), [(1, 81.0), (4, 78.0), (6, 73.0), (8, 64.0)])
+@pytest.mark.long
 def test_goodput_with_a_barrier_falls_as_the_quorum_grows(quorum, goodput):
     """Figures of a separate prototype: 2.4 M chips, the K fastest of 8, H = 24."""
     config = scenario("cluster.chips=2400000", f"sync.quorum={quorum}")

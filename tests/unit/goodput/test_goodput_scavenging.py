@@ -101,7 +101,7 @@ def test_a_trace_in_csv_holds_each_count_until_the_next(tmp_path):
     ("text", "message"),
     [
         ('{"data": [1]}', "gap_seconds"),
-        ('{"metadata": {"gap_seconds": 300}, "data": 3}', "no list"),
+        ('{"metadata": {"gap_seconds": 300}, "data": 3}', "data is not a list"),
         ('{"metadata": {"gap_seconds": 300}, "data": []}', "0 points"),
         ('{"metadata": {"gap_seconds": 0}, "data": [1]}', "gap_seconds is 0"),
         ('{"metadata": {"gap_seconds": 300}, "data": [1, -2]}', r"data\[1\] is -2"),

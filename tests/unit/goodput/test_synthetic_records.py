@@ -119,6 +119,7 @@ def test_a_synthetic_tape_is_what_a_syncer_would_have_written(name):
         {"regions": ["home", "away"], "end": {"steps": 20}},
     ],
 )
+@pytest.mark.long
 def test_other_run_configs_give_valid_tapes(settings):
     opened = opening(4, **settings)
     state = check_tape(synthetic_records(opened, CLUSTERS["failing"], seed=1), opened)
@@ -126,6 +127,7 @@ def test_other_run_configs_give_valid_tapes(settings):
 
 
 @pytest.mark.parametrize("carry", [False, True])
+@pytest.mark.long
 def test_the_reference_fold_agrees_at_every_event(carry):
     """Includes the end of the run, where learners adopt the final versions and leave."""
     opened = opening(4, adoption={"carry": carry})
@@ -192,6 +194,7 @@ def test_a_run_that_never_finishes_is_refused():
         synthetic_records(opening(2, 20, quorum=2), cluster_of(scenario), seed=0)
 
 
+@pytest.mark.long
 def test_scavenging_takes_the_time_that_the_paper_reports():
     def seconds(cluster: SyntheticCluster) -> float:
         records = synthetic_records(opening(2, steps=200), cluster, seed=0)
@@ -221,6 +224,7 @@ def test_tokens_are_whole_sequences_and_fewer_with_lost_slices():
         assert offer.tokens == BATCH * CONTEXT * offer.inner_steps
 
 
+@pytest.mark.long
 def test_goodput_on_the_tape_is_that_of_the_model():
     opened = opening(8, steps=300)
     cluster = cluster_of(failing(8, sync={"jitter": 0.0}))

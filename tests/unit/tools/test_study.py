@@ -116,6 +116,7 @@ def test_a_case_lowers_the_loss_and_is_reproducible(case):
     assert 0 < first.goodput < 101
 
 
+@pytest.mark.long
 def test_cases_of_one_seed_begin_with_the_same_parameters_and_seeds_differ():
     starts = [
         run_case(case, 0, TINY).losses[0]

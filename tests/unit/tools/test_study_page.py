@@ -75,6 +75,7 @@ def test_a_marker_for_an_unknown_table_is_refused():
         fill_tables(text, {"rules": "x"})
 
 
+@pytest.mark.long
 def test_only_the_text_between_markers_is_replaced(tmp_path):
     page, results = tmp_path / "study.md", tmp_path / "results.jsonl"
     page.write_text("Before.\n\n<!-- study:rules -->\nold\n<!-- /study:rules -->\n\nAfter.\n")
@@ -129,6 +130,7 @@ def test_the_axis_has_round_numbers(low, high, steps):
     assert round_steps(low, high) == pytest.approx(steps)
 
 
+@pytest.mark.long
 def test_the_models_goodput_is_that_of_table_1():
     modelled = simulated_goodput()
     assert modelled[1, 1_200_000] == pytest.approx(58, abs=5)
