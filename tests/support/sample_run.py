@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 
 import numpy as np
@@ -106,14 +107,10 @@ class SampleRun:
 
     def take_over(self, syncer: str) -> None:
         self.tape_writer = TapeWriter(syncer, self.state.fence + 1)
-        answer = self_test()
+        fence, answer = self.tape_writer.fence, self_test()
         self.write(
             SyncerTookOver(
-                syncer=syncer,
-                fence=self.tape_writer.fence,
-                rules=1,
-                self_test=answer,
-                fingerprint="test",
+                syncer=syncer, fence=fence, rules=1, self_test=answer, fingerprint="test"
             )
         )
 
@@ -299,9 +296,8 @@ class SampleRun:
 
     def _execute_next(self, faults: Iterator[Callable[[int], None]]) -> None:
         """Executes one pending command without waiting for its time."""
-        commands = [
-            each for each in pending_commands(self.state) if not isinstance(each, DeclareLost)
-        ]
+        pending = pending_commands(self.state)
+        commands = [each for each in pending if not isinstance(each, DeclareLost)]
         assert commands, "the run is stuck: no command is pending"
         command = next((each for each in commands if isinstance(each, StoreSnapshot)), commands[0])
         match command:
@@ -309,11 +305,8 @@ class SampleRun:
                 self._merge(command)
             case StoreSnapshot():
                 payload, state = encode_state(self.state), self.state
-                manifest = put_small(
-                    self.store,
-                    lambda named: snapshot_key(self.name, state.position, named),
-                    payload,
-                )
+                key_of = partial(snapshot_key, self.name, state.position)
+                manifest = put_small(self.store, key_of, payload)
                 self._put(draft_events.from_snapshot(state.position, manifest))
             case CloseRun():
                 digest = model_digest(self.opening.layout, self._newest())
