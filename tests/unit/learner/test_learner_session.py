@@ -97,7 +97,7 @@ def test_a_quarantine_ends_the_session_with_its_reason(cluster):
 
 def test_a_second_opening_and_another_config_are_refused():
     cluster = MemoryCluster()
-    with pytest.raises(StreamExists, match=r"open already|already open"):
+    with pytest.raises(StreamExists, match="is open already"):
         decodiloco.open_run(cluster.config, small_model(), cluster.backends)
     cluster.config = MemoryCluster(inner_steps=9).config
     with pytest.raises(ConfigDiffers, match=r"run\.inner_steps is 9 here and 2 in the run"):
