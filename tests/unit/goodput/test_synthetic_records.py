@@ -119,7 +119,6 @@ def test_a_synthetic_tape_is_what_a_syncer_would_have_written(name):
         {"regions": ["home", "away"], "end": {"steps": 20}},
     ],
 )
-@pytest.mark.long
 def test_other_run_configs_give_valid_tapes(settings):
     opened = opening(4, **settings)
     state = check_tape(synthetic_records(opened, CLUSTERS["failing"], seed=1), opened)
