@@ -60,8 +60,11 @@ class SpotMachines:
     async def preempt(self, role: ProcessSpec) -> None:
         """Sends SIGTERM, then SIGKILL after a spot instance's notice period."""
         begins = time.monotonic()
+        # A callback, because this method is cancelled if the budget is reached during the leave.
+        self._processes[role.id].add_done_callback(
+            lambda _: self.left_seconds.append(time.monotonic() - begins)
+        )
         await self._supervisor.stop([role.name])
-        self.left_seconds.append(time.monotonic() - begins)
         if not self._cold:
             await self._processes[role.id]
             self._start(role)
