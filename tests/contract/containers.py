@@ -1,8 +1,7 @@
-"""The servers of the compose file in containers, where a docker engine answers.
+"""Runs the compose file's servers in containers, if a Docker engine is available.
 
-The images are the compose file's own variables, NATS_IMAGE and OBJECT_STORE_IMAGE, with its
-defaults: a registry of yours serves here, too. Podman's socket will do for an engine, as
-tests/containers/test_testcontainers.py starts it.
+NATS_IMAGE and OBJECT_STORE_IMAGE select the images, with the compose file's defaults. Podman's
+socket also works; tests/containers/test_testcontainers.py starts one.
 """
 
 from __future__ import annotations
@@ -20,16 +19,13 @@ from streams.errors import Trouble
 from tests.tidy.compose import variables
 
 BUCKET = "decodiloco"
-PORT = 8333
+S3_PORT = 8333
+NATS_PORT = 4222
 READY_SECONDS_MAX = 60.0
 
 
-def need_engine() -> None:
-    """Skips where no docker engine answers, and says why.
-
-    Nothing is hidden by it: the same suites run on the same servers from the packages, as
-    processes. A container is one more body of the port, which only an engine can start.
-    """
+def require_engine() -> None:
+    """Skips without a Docker engine. The same tests also run against local server processes."""
     import docker
     from docker.errors import DockerException
 
@@ -40,32 +36,32 @@ def need_engine() -> None:
 
 
 def image_of(variable: str) -> str:
-    """The image that a variable of the compose file names: as set here, else its default."""
+    """The value of an image variable: from the environment, or the compose file's default."""
     return os.environ.get(variable) or str(variables()[variable])
 
 
 @contextmanager
 def running_s3(variables: dict[str, str]) -> Iterator[tuple[str, str]]:
-    """Bucket and endpoint of a server that lets in whoever has these keys; skips without docker."""
-    need_engine()
+    """Yields bucket and endpoint of an S3 server that accepts the credentials in `variables`."""
+    require_engine()
     from testcontainers.core.container import DockerContainer
 
     container = (
         DockerContainer(image_of("OBJECT_STORE_IMAGE"))
-        .with_exposed_ports(PORT)
+        .with_exposed_ports(S3_PORT)
         .with_command("mini -dir=/data -master.telemetry=false -s3.autoCreateBucket=false")
         .with_env("S3_BUCKET", BUCKET)
     )
     for name, value in variables.items():
         container = container.with_env(name, value)
     with container:
-        address = f"{container.get_container_host_ip()}:{container.get_exposed_port(PORT)}"
+        address = f"{container.get_container_host_ip()}:{container.get_exposed_port(S3_PORT)}"
         _wait_until_ready(f"http://{address}")
         yield BUCKET, f"http://{address}"
 
 
 def _wait_until_ready(endpoint: str) -> None:
-    """The store itself waits for an answer; we wait for the bucket and for the keys."""
+    """Waits until bucket and credentials exist; the store only retries unanswered requests."""
     store = S3Store(f"s3://{BUCKET}/probe", endpoint, limit_seconds=READY_SECONDS_MAX)
     deadline = time.monotonic() + READY_SECONDS_MAX
     while True:
@@ -76,3 +72,14 @@ def _wait_until_ready(endpoint: str) -> None:
             if time.monotonic() > deadline:
                 raise
             threading.Event().wait(0.2)
+
+
+@contextmanager
+def running_nats() -> Iterator[str]:
+    """Yields the URL of a NATS server."""
+    require_engine()
+    from testcontainers.core.container import DockerContainer
+
+    container = DockerContainer(image_of("NATS_IMAGE"))
+    with container.with_exposed_ports(NATS_PORT).with_command("-js -sd /data"):
+        yield f"nats://{container.get_container_host_ip()}:{container.get_exposed_port(NATS_PORT)}"

@@ -1,4 +1,4 @@
-"""A TCP proxy that stands before an HTTP server and spoils what passes, as bad networks do."""
+"""A TCP proxy in front of an HTTP server that injects network faults."""
 
 from __future__ import annotations
 
@@ -6,21 +6,20 @@ import socket
 import threading
 from collections.abc import Callable
 from contextlib import suppress
-from types import TracebackType
 from urllib.parse import urlsplit
 
 CHUNK_BYTES = 256 * 1024
 
 Hardship = Callable[[bytes, bytes], bytes | None]
-"""Given the head of the request and a piece of its reply: what to pass on; None cuts the line."""
+"""Maps the request line and a reply chunk to the bytes to forward; None drops the connection."""
 
 
 Refusal = Callable[[bytes], bytes | None]
-"""Given the head of a request: what is answered in the server's place; None lets it through."""
+"""Maps the request line to a reply that replaces the server's; None forwards the request."""
 
 
-def unharmed(head: bytes, piece: bytes) -> bytes | None:
-    return piece
+def unharmed(head: bytes, chunk: bytes) -> bytes | None:
+    return chunk
 
 
 def let_through(head: bytes) -> bytes | None:
@@ -28,10 +27,9 @@ def let_through(head: bytes) -> bytes | None:
 
 
 class Proxy:
-    """Passes connections on to `endpoint`; `hardship` sees each piece of each reply.
+    """Forwards connections to `endpoint`, and closes them if that server is down.
 
-    `refusal` sees each request before the server does. A server that is away costs those who
-    connect their connection; when it has come back elsewhere, `turn_to` says where.
+    `refusal` is called with each request before it is forwarded, `fault` with each reply chunk.
     """
 
     def __init__(self, endpoint: str) -> None:
@@ -45,69 +43,64 @@ class Proxy:
         threading.Thread(target=self._listen, daemon=True).start()
 
     def turn_to(self, endpoint: str) -> None:
-        """New connections are passed on to this server."""
+        """Forwards new connections to another server."""
         parts = urlsplit(endpoint)
         self._target = (parts.hostname, parts.port)
 
     def _listen(self) -> None:
         while not self.closed.is_set():
             try:
-                near, _ = self._listener.accept()
+                client, _ = self._listener.accept()
             except OSError:
                 return
             try:
-                far = socket.create_connection(self._target)
+                server = socket.create_connection(self._target)
             except OSError:
-                _cut(near)
+                _close(client)
                 continue
-            self._open += [near, far]
+            self._open += [client, server]
             heads = [b""]
             for pump in (self._requests, self._replies):
-                threading.Thread(target=pump, args=(near, far, heads), daemon=True).start()
+                threading.Thread(target=pump, args=(client, server, heads), daemon=True).start()
 
-    def _requests(self, near: socket.socket, far: socket.socket, heads: list[bytes]) -> None:
+    def _requests(self, client: socket.socket, server: socket.socket, heads: list[bytes]) -> None:
         try:
-            while piece := near.recv(CHUNK_BYTES):
-                line, _, _ = piece.partition(b"\r\n")
+            while chunk := client.recv(CHUNK_BYTES):
+                line, _, _ = chunk.partition(b"\r\n")
                 if b" HTTP/1.1" in line:
                     heads[0] = line
                     refused = self.refusal(line)
                     if refused is not None:
-                        near.sendall(refused)
+                        client.sendall(refused)
                         break
-                far.sendall(piece)
+                server.sendall(chunk)
         except OSError:
             pass
         finally:
-            _cut(near, far)
+            _close(client, server)
 
-    def _replies(self, near: socket.socket, far: socket.socket, heads: list[bytes]) -> None:
+    def _replies(self, client: socket.socket, server: socket.socket, heads: list[bytes]) -> None:
         try:
-            while piece := far.recv(CHUNK_BYTES):
-                passed = self.fault(heads[0], piece)
+            while chunk := server.recv(CHUNK_BYTES):
+                passed = self.fault(heads[0], chunk)
                 if passed is None:
                     break
-                near.sendall(passed)
+                client.sendall(passed)
         except OSError:
             pass
         finally:
-            _cut(near, far)
+            _close(client, server)
 
     def __enter__(self) -> Proxy:
         return self
 
-    def __exit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        trace: TracebackType | None,
-    ) -> None:
+    def __exit__(self, *exc_info: object) -> None:
         self.closed.set()
-        _cut(*self._open)
+        _close(*self._open)
 
 
-def _cut(*lines: socket.socket) -> None:
-    for line in lines:
+def _close(*sockets: socket.socket) -> None:
+    for sock in sockets:
         with suppress(OSError):
-            line.shutdown(socket.SHUT_RDWR)
-        line.close()
+            sock.shutdown(socket.SHUT_RDWR)
+        sock.close()

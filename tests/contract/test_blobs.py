@@ -1,19 +1,18 @@
-"""What every body of the store must do: memory, a folder, a real S3 server, one in a container."""
+"""The contract of the blob store: in memory, in a folder, on S3, and on S3 in a container."""
 
 from __future__ import annotations
 
 import secrets
-from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 from functools import partial
-from pathlib import Path
 
 import numpy as np
 import pytest
 
 from decodiloco.errors import BlobCorrupt, BlobMissing, StoreUnreachable
 from decodiloco.local.s3_server import S3Server
-from decodiloco.store.blobs import BlobStore, LazyParts
+from decodiloco.store.blobs import LazyParts
 from decodiloco.store.open_store import open_store
 from streams.errors import BadName
 
@@ -21,8 +20,8 @@ MIB = 1024 * 1024
 
 
 @pytest.fixture(params=["memory", "file", "s3", "s3-in-docker"])
-def place(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[tuple[str, str | None]]:
-    """Address and endpoint of an empty store."""
+def location(request, tmp_path):
+    """URL and endpoint of an empty store."""
     empty = f"test-{secrets.token_hex(6)}"
     match request.param:
         case "memory":
@@ -38,13 +37,12 @@ def place(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[tuple[str,
 
 
 @pytest.fixture
-def store(place: tuple[str, str | None]) -> Iterator[BlobStore]:
-    store = open_store(*place)
-    yield store
-    store.close()
+def store(location):
+    with closing(open_store(*location)) as store:
+        yield store
 
 
-def test_what_is_put_is_read_back_whole_and_in_ranges(store: BlobStore) -> None:
+def test_a_blob_is_read_back_whole_and_in_ranges(store):
     blob = bytes(range(256)) * 40
 
     store.put("run/delta/a/f0-1", [blob])
@@ -55,7 +53,7 @@ def test_what_is_put_is_read_back_whole_and_in_ranges(store: BlobStore) -> None:
     assert bytes(store.read("run/delta/a/f0-1", 7, 7)) == b""
 
 
-def test_parts_are_laid_end_to_end_as_their_bytes(store: BlobStore) -> None:
+def test_parts_are_concatenated(store):
     numbers = np.arange(6, dtype="<f4")
 
     store.put("run/parts", [b"head", memoryview(numbers), b"", memoryview(b"tail")])
@@ -64,14 +62,14 @@ def test_parts_are_laid_end_to_end_as_their_bytes(store: BlobStore) -> None:
     assert bytes(store.read("run/parts", 0, len(whole))) == whole
 
 
-def test_a_blob_may_be_empty(store: BlobStore) -> None:
+def test_a_blob_may_be_empty(store):
     store.put("run/empty", [])
 
     assert store.size("run/empty") == 0
     assert bytes(store.read("run/empty", 0, 0)) == b""
 
 
-def test_a_blob_of_many_megabytes_comes_back_bit_for_bit(store: BlobStore) -> None:
+def test_a_large_blob_round_trips(store):
     blob = np.random.Generator(np.random.Philox(7)).bytes(41 * MIB + 17)
 
     store.put("run/large", [blob[: 5 * MIB], memoryview(blob)[5 * MIB :]])
@@ -82,29 +80,29 @@ def test_a_blob_of_many_megabytes_comes_back_bit_for_bit(store: BlobStore) -> No
     assert store.read("run/large", 3 * MIB + 1, 30 * MIB) == blob[3 * MIB + 1 : 30 * MIB]
 
 
-def test_parts_that_are_late_are_got_as_they_are_sent(store: BlobStore) -> None:
+def test_lazy_parts_are_uploaded(store):
     blob = np.random.Generator(np.random.Philox(8)).bytes(33 * MIB + 5)
     starts = range(0, len(blob), 3 * MIB)
-    late = [(len(blob[at : at + 3 * MIB]), partial(_cut, blob, at)) for at in starts]
+    lazy = [(len(blob[at : at + 3 * MIB]), partial(_slice, blob, at)) for at in starts]
 
-    store.put("run/late", LazyParts([(4, lambda: b"head"), *late]))
+    store.put("run/late", LazyParts([(4, lambda: b"head"), *lazy]))
 
     assert store.size("run/late") == 4 + len(blob)
     assert store.read("run/late", 0, 4 + len(blob)) == b"head" + blob
 
 
-def _cut(blob: bytes, at: int) -> bytes:
+def _slice(blob: bytes, at: int) -> bytes:
     return blob[at : at + 3 * MIB]
 
 
-def test_the_same_key_again_changes_nothing(store: BlobStore) -> None:
+def test_putting_a_blob_again_changes_nothing(store):
     store.put("run/once", [b"first"])
     store.put("run/once", [b"fi", b"rst"])
 
     assert bytes(store.read("run/once", 0, 5)) == b"first"
 
 
-def test_another_size_under_the_same_key_is_noticed_and_not_stored(store: BlobStore) -> None:
+def test_a_put_with_another_size_is_rejected(store):
     store.put("run/once", [b"first"])
 
     with pytest.raises(BlobCorrupt, match="run/once is stored with 5 bytes"):
@@ -113,7 +111,7 @@ def test_another_size_under_the_same_key_is_noticed_and_not_stored(store: BlobSt
     assert bytes(store.read("run/once", 0, 5)) == b"first"
 
 
-def test_a_missing_blob_has_no_size_and_cannot_be_read(store: BlobStore) -> None:
+def test_a_missing_blob_has_no_size_and_cannot_be_read(store):
     store.put("run/delta/a", [b"here"])
 
     for missing in ("run/delta/b", "run/delta", "other/delta/a", "run/delta/a/b"):
@@ -122,7 +120,7 @@ def test_a_missing_blob_has_no_size_and_cannot_be_read(store: BlobStore) -> None
             store.read(missing, 0, 1)
 
 
-def test_a_range_beyond_the_end_is_corrupt(store: BlobStore) -> None:
+def test_a_range_beyond_the_end_is_corrupt(store):
     store.put("run/short", [b"12345"])
 
     for start, stop in ((0, 6), (4, 9), (5, 6), (90, 99)):
@@ -131,7 +129,7 @@ def test_a_range_beyond_the_end_is_corrupt(store: BlobStore) -> None:
 
 
 @pytest.mark.parametrize("key", ["", "/a", "a/", "a//b", "../a", "a/../b", "A", "a b", "x" * 513])
-def test_a_key_that_could_lead_out_of_the_store_is_refused(store: BlobStore, key: str) -> None:
+def test_an_unsafe_key_is_rejected(store, key):
     with pytest.raises(BadName):
         store.put(key, [b"x"])
     with pytest.raises(BadName):
@@ -140,7 +138,7 @@ def test_a_key_that_could_lead_out_of_the_store_is_refused(store: BlobStore, key
         store.size(key)
 
 
-def test_eight_writers_of_one_key_leave_one_whole_content(store: BlobStore) -> None:
+def test_concurrent_puts_of_one_key_leave_one_complete_blob(store):
     contents = [bytes([number]) * MIB for number in range(8)]
 
     with ThreadPoolExecutor(8) as threads:
@@ -149,31 +147,29 @@ def test_eight_writers_of_one_key_leave_one_whole_content(store: BlobStore) -> N
     assert bytes(store.read("run/contended", 0, MIB)) in contents
 
 
-def test_many_threads_put_and_read_at_once(store: BlobStore) -> None:
-    def there_and_back(number: int) -> bool:
+def test_many_threads_put_and_read_at_once(store):
+    def round_trips(number: int) -> bool:
         content = number.to_bytes(2, "big") * 50_000
         store.put(f"run/many/{number}", [content])
         return bytes(store.read(f"run/many/{number}", 0, len(content))) == content
 
     with ThreadPoolExecutor(16) as threads:
-        assert all(threads.map(there_and_back, range(64)))
+        assert all(threads.map(round_trips, range(64)))
 
 
-def test_what_was_put_stays_when_the_store_is_closed_and_opened_by_its_url(
-    place: tuple[str, str | None],
-) -> None:
-    first = open_store(*place)
+def test_blobs_survive_closing_and_reopening_the_store(location):
+    first = open_store(*location)
     first.put("run/kept", [b"kept"])
     first.close()
     first.close()
 
-    second = open_store(first.url, place[1])
+    second = open_store(first.url, location[1])
     assert bytes(second.read("run/kept", 0, 4)) == b"kept"
     assert second.url == first.url
     second.close()
 
 
-def test_a_bucket_that_is_not_there_is_named(s3_server: S3Server) -> None:
+def test_the_error_names_a_missing_bucket(s3_server):
     store = open_store("s3://nobody-made-this/run", s3_server.endpoint)
 
     for call in (
@@ -186,7 +182,7 @@ def test_a_bucket_that_is_not_there_is_named(s3_server: S3Server) -> None:
     store.close()
 
 
-def test_keys_are_listed_by_prefix_whole_and_in_order(store: BlobStore) -> None:
+def test_keys_are_listed_by_prefix_in_order(store):
     assert store.keys("run/") == []
     names = [f"run/archive/{number}-{number:016x}" for number in (1, 12, 101, 7)]
     for name in (*names, "run/archive/deep/er", "run/archived", "run/delta/a/f0-1", "other/x"):
@@ -199,8 +195,9 @@ def test_keys_are_listed_by_prefix_whole_and_in_order(store: BlobStore) -> None:
     assert len(store.keys("run/")) == len(names) + 3
 
 
-def test_a_list_longer_than_a_page_is_whole(store: BlobStore) -> None:
-    names = [f"run/many/{number:04}" for number in range(1003)]  # S3 gives a thousand at once
+@pytest.mark.long
+def test_a_listing_spans_several_pages(store):
+    names = [f"run/many/{number:04}" for number in range(1003)]  # S3 lists 1000 keys per page
     with ThreadPoolExecutor(8) as pool:
         list(pool.map(lambda name: store.put(name, [b""]), names))
 
@@ -208,14 +205,12 @@ def test_a_list_longer_than_a_page_is_whole(store: BlobStore) -> None:
 
 
 @pytest.mark.parametrize("prefix", ["", "/", "run", "../", "run/../", "run//", "Run/"])
-def test_a_prefix_that_could_lead_out_of_the_store_is_refused(
-    store: BlobStore, prefix: str
-) -> None:
+def test_an_unsafe_prefix_is_rejected(store, prefix):
     with pytest.raises(BadName):
         store.keys(prefix)
 
 
-def test_what_a_killed_writer_left_is_no_blob(tmp_path: Path) -> None:
+def test_temporary_files_are_not_listed(tmp_path):
     store = open_store((tmp_path / "store").as_uri())
     store.put("run/archive/1-a", [b"whole"])
     (tmp_path / "store/run/archive/.tmp-0123").write_bytes(b"half")
@@ -223,12 +218,12 @@ def test_what_a_killed_writer_left_is_no_blob(tmp_path: Path) -> None:
     assert store.keys("run/archive/") == ["run/archive/1-a"]
 
 
-def test_what_is_deleted_is_gone_and_may_be_put_again(store: BlobStore) -> None:
+def test_a_deleted_blob_is_gone_and_can_be_put_again(store):
     for key in ("run/delta/a/f0-1", "run/delta/a/f0-2"):
         store.put(key, [b"bytes"])
 
     store.delete("run/delta/a/f0-1")
-    store.delete("run/delta/a/f0-1")  # what is gone is passed over
+    store.delete("run/delta/a/f0-1")  # deleting a missing blob is not an error
     store.delete("run/delta/nobody/f0-1")
 
     assert store.keys("run/") == ["run/delta/a/f0-2"]
@@ -239,25 +234,32 @@ def test_what_is_deleted_is_gone_and_may_be_put_again(store: BlobStore) -> None:
     assert bytes(store.read("run/delta/a/f0-1", 0, 5)) == b"bytes"
 
 
-def test_many_may_delete_and_put_at_once(store: BlobStore) -> None:
+def test_concurrent_deletes_and_puts_succeed(store):
     keys = [f"run/delta/a/f0-{number}" for number in range(24)]
     for key in keys:
         store.put(key, [b"bytes"])
 
-    def sweep(key: str) -> None:
+    def move(key: str) -> None:
         store.delete(key)
         store.put(key.replace("/a/", "/b/"), [b"bytes"])
 
     with ThreadPoolExecutor(8) as pool:
-        list(pool.map(sweep, [*keys, *keys]))
+        list(pool.map(move, [*keys, *keys]))
 
     assert store.keys("run/delta/a/") == []
     assert len(store.keys("run/delta/b/")) == len(keys)
 
 
 @pytest.mark.parametrize("key", ["", "run/../other", "/run/x", "run/x/", "run//x"])
-def test_a_key_that_could_lead_out_of_the_store_is_never_deleted(
-    store: BlobStore, key: str
-) -> None:
+def test_an_unsafe_key_is_never_deleted(store, key):
     with pytest.raises(BadName):
         store.delete(key)
+
+
+def test_a_put_of_the_same_size_does_not_overwrite_a_file(tmp_path):
+    store = open_store(tmp_path.as_uri())
+    store.put("run/once", [b"first"])
+
+    store.put("run/once", [b"other"])
+
+    assert bytes(store.read("run/once", 0, 5)) == b"first"

@@ -1,4 +1,4 @@
-"""What every body of the calls promises: an answer of whoever is named, or none."""
+"""The contract of calls: the named process replies, or the call returns None."""
 
 from __future__ import annotations
 
@@ -7,18 +7,18 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
 from streams.calls import CALL_BYTES_MAX, CallHandler, Calls
-from tests.contract.records import Ground, Record, until
+from tests.contract.ports import until
 
 
 @asynccontextmanager
-async def answering(calls: Calls, name: str, answerer: CallHandler) -> AsyncIterator[None]:
-    """Somebody of this name answers, and is heard by now."""
-    task = asyncio.create_task(calls.serve(name, answerer))
+async def serving(calls: Calls, name: str, handler: CallHandler) -> AsyncIterator[None]:
+    """Serves calls to `name`; enters the block once the handler is reachable."""
+    task = asyncio.create_task(calls.serve(name, handler))
 
-    async def is_there() -> bool:
+    async def is_reachable() -> bool:
         return await calls.call(name, b"there?") is not None
 
-    await until(is_there)
+    await until(is_reachable)
     try:
         yield
     finally:
@@ -26,33 +26,24 @@ async def answering(calls: Calls, name: str, answerer: CallHandler) -> AsyncIter
         await asyncio.wait({task})
 
 
-def test_whoever_is_named_answers(ground: Ground) -> None:
-    async def story(record: Record) -> None:
-        one = answering(record.calls, "m1", lambda asked: b"one: " + asked)
-        two = answering(record.calls, "m2", lambda asked: b"two: " + asked)
-        async with one, two:
-            assert await record.calls.call("m1", b"x") == b"one: x"
-            assert await record.calls.call("m2", b"x") == b"two: x"
-            many = [record.calls.call("m1", str(number).encode()) for number in range(50)]
-            assert await asyncio.gather(*many) == [f"one: {n}".encode() for n in range(50)]
-
-    ground.apply(story)
+async def test_the_named_handler_replies(ports):
+    first = serving(ports.calls, "m1", lambda request: b"one: " + request)
+    second = serving(ports.calls, "m2", lambda request: b"two: " + request)
+    async with first, second:
+        assert await ports.calls.call("m1", b"x") == b"one: x"
+        assert await ports.calls.call("m2", b"x") == b"two: x"
+        many = [ports.calls.call("m1", str(number).encode()) for number in range(50)]
+        assert await asyncio.gather(*many) == [f"one: {n}".encode() for n in range(50)]
 
 
-def test_where_nobody_answers_there_is_no_answer(ground: Ground) -> None:
-    async def story(record: Record) -> None:
-        assert await record.calls.call("m1", b"x") is None
-        async with answering(record.calls, "m1", lambda asked: asked):
-            assert await record.calls.call("m1", b"x") == b"x"
-        assert await record.calls.call("m1", b"x") is None
-
-    ground.apply(story)
+async def test_a_call_without_a_handler_returns_none(ports):
+    assert await ports.calls.call("m1", b"x") is None
+    async with serving(ports.calls, "m1", lambda request: request):
+        assert await ports.calls.call("m1", b"x") == b"x"
+    assert await ports.calls.call("m1", b"x") is None
 
 
-def test_a_long_question_and_a_long_answer_pass(ground: Ground) -> None:
-    async def story(record: Record) -> None:
-        question = bytes(CALL_BYTES_MAX)
-        async with answering(record.calls, "m1", lambda asked: asked):
-            assert await record.calls.call("m1", question) == question
-
-    ground.apply(story)
+async def test_request_and_reply_may_have_the_maximum_size(ports):
+    request = bytes(CALL_BYTES_MAX)
+    async with serving(ports.calls, "m1", lambda request: request):
+        assert await ports.calls.call("m1", request) == request

@@ -1,135 +1,94 @@
-"""What every body of the inbox promises."""
+"""The contract of the inbox, for every implementation."""
 
 from __future__ import annotations
 
 import asyncio
-import threading
-from collections.abc import AsyncGenerator
 from contextlib import aclosing
 
 from streams.codec import decode_message, encode_event
 from streams.envelope import Source
-from streams.events import LearnerMessage
 from streams.inbox import InboxMessage
 from streams.jetstream_inbox import JetStreamInbox
 from streams.memory import MemoryInbox
-from tests.contract.records import Ground, Record
+from tests.contract.ports import memory_ports, new_run, take
 from tests.support.builders import closing, joined, left, offered
 
 
-async def take(following: AsyncGenerator[InboxMessage, None], count: int) -> list[InboxMessage]:
-    return [await anext(following) for _ in range(count)]
+async def test_messages_arrive_in_the_order_sent(ports):
+    messages = [joined("a"), offered("a"), offered("b", said=1), closing(), left("a")]
+    numbers = [await ports.inbox.send(message) for message in messages]
+    assert numbers == [1, 2, 3, 4, 5]
+    inbox_id = await ports.inbox.inbox_id()
+    async with aclosing(ports.inbox.follow(0)) as follower:
+        entries = await take(follower, 5)
+    assert entries == [
+        InboxMessage(Source("home", inbox_id, number), sender, message.kind, encode_event(message))
+        for number, sender, message in zip(
+            numbers, ["a", "a", "b", "operator", "a"], messages, strict=True
+        )
+    ]
+    assert [decode_message(entry.payload) for entry in entries] == messages
 
 
-def some_words(count: int) -> list[LearnerMessage]:
-    return [offered("a", said=number) for number in range(1, count + 1)]
+async def test_an_inbox_is_followed_from_a_cursor_and_as_it_grows(ports):
+    messages = [offered("a", said=number) for number in range(1, 13)]
+    for message in messages[:6]:
+        await ports.inbox.send(message)
+    async with aclosing(ports.inbox.follow(4)) as follower:
+        assert [entry.source.sequence for entry in await take(follower, 2)] == [5, 6]
+        pending = asyncio.create_task(take(follower, 6))
+        for message in messages[6:]:
+            await ports.inbox.send(message)
+        assert [decode_message(entry.payload) for entry in await pending] == messages[6:]
 
 
-def test_words_come_in_the_order_in_which_they_were_said(ground: Ground) -> None:
-    async def story(record: Record) -> None:
-        words: list[LearnerMessage] = [
-            joined("a"),
-            offered("a"),
-            offered("b", said=1),
-            closing(),
-            left("a"),
+async def test_raw_payloads_arrive_unchanged(ports):
+    inbox = ports.inbox
+    assert isinstance(inbox, MemoryInbox | JetStreamInbox)
+    payloads = [b"", b"\x00\xff" * 40, b"+OK\r\nMSG a 1 0\r\n", bytes(range(256)), b"x" * 16384]
+    for payload in payloads:
+        await inbox.send_raw("mallory", "delta_offered", payload)
+    async with aclosing(inbox.follow(0)) as follower:
+        entries = await take(follower, len(payloads))
+    assert [entry.payload for entry in entries] == payloads
+    assert {(entry.sender, entry.kind) for entry in entries} == {("mallory", "delta_offered")}
+
+
+async def test_the_inbox_id_is_stable_and_unique(ports, open_ports):
+    inbox_id = await ports.inbox.inbox_id()
+    assert inbox_id == await ports.inbox.inbox_id()
+    assert 8 <= len(inbox_id) <= 64
+    async with open_ports(new_run()) as other:
+        assert await other.inbox.inbox_id() != inbox_id
+
+
+async def test_concurrent_sends_lose_nothing(ports):
+    messages = [offered(sender, said=n) for sender in "abcdefgh" for n in range(1, 26)]
+    numbers = await asyncio.gather(*(ports.inbox.send(message) for message in messages))
+    assert sorted(numbers) == list(range(1, len(messages) + 1))
+    async with aclosing(ports.inbox.follow(0)) as follower:
+        entries = await take(follower, len(messages))
+    assert [entry.source.sequence for entry in entries] == sorted(numbers)
+    assert {entry.payload for entry in entries} == {encode_event(message) for message in messages}
+
+
+async def test_the_memory_inbox_works_across_threads(run):
+    """Tests share the in-memory inbox between threads, in place of a server."""
+
+    ports = memory_ports(run)
+
+    async def send_all(sender: str) -> None:
+        for number in range(1, 51):
+            await ports.inbox.send(offered(sender, said=number))
+
+    async with aclosing(ports.inbox.follow(0)) as follower:
+        pending = asyncio.create_task(take(follower, 150))
+        await asyncio.sleep(0)
+        await asyncio.gather(*(asyncio.to_thread(asyncio.run, send_all(name)) for name in "abc"))
+        entries = await pending
+    assert [entry.source.sequence for entry in entries] == list(range(1, 151))
+    for sender in "abc":
+        numbers = [
+            decode_message(entry.payload).said for entry in entries if entry.sender == sender
         ]
-        said = [await record.inbox.send(word) for word in words]
-        assert said == [1, 2, 3, 4, 5]
-        life = await record.inbox.inbox_id()
-        async with aclosing(record.inbox.follow(0)) as following:
-            letters = await take(following, 5)
-        assert letters == [
-            InboxMessage(Source("home", life, number), speaker, word.kind, encode_event(word))
-            for number, speaker, word in zip(
-                said, ["a", "a", "b", "operator", "a"], words, strict=True
-            )
-        ]
-        assert [decode_message(letter.payload) for letter in letters] == words
-
-    ground.apply(story)
-
-
-def test_an_inbox_is_followed_from_a_cursor_and_as_it_grows(ground: Ground) -> None:
-    async def story(record: Record) -> None:
-        words = some_words(12)
-        for word in words[:6]:
-            await record.inbox.send(word)
-        async with aclosing(record.inbox.follow(4)) as following:
-            assert [one.source.sequence for one in await take(following, 2)] == [5, 6]
-            coming = asyncio.create_task(take(following, 6))
-            for word in words[6:]:
-                await record.inbox.send(word)
-            assert [decode_message(one.payload) for one in await coming] == words[6:]
-
-    ground.apply(story)
-
-
-def test_any_bytes_may_be_left_and_come_as_they_are(ground: Ground) -> None:
-    async def story(record: Record) -> None:
-        inbox = record.inbox
-        assert isinstance(inbox, MemoryInbox | JetStreamInbox)
-        payloads = [b"", b"\x00\xff" * 40, b"+OK\r\nMSG a 1 0\r\n", bytes(range(256)), b"x" * 16384]
-        for payload in payloads:
-            await inbox.send_raw("mallory", "delta_offered", payload)
-        async with aclosing(inbox.follow(0)) as following:
-            letters = await take(following, len(payloads))
-        assert [letter.payload for letter in letters] == payloads
-        assert {(letter.sender, letter.kind) for letter in letters} == {
-            ("mallory", "delta_offered")
-        }
-
-    ground.apply(story)
-
-
-def test_the_life_stays_and_another_inbox_has_another(ground: Ground) -> None:
-    async def story(record: Record) -> None:
-        lives.append(await record.inbox.inbox_id())
-        assert lives[-1] == await record.inbox.inbox_id()
-
-    lives: list[str] = []
-    ground.apply(story)
-    ground.apply(story)
-    assert len(set(lives)) == 2
-    assert all(8 <= len(life) <= 64 for life in lives)
-
-
-def test_many_speak_at_once_and_nothing_is_lost(ground: Ground) -> None:
-    async def story(record: Record) -> None:
-        words = [offered(speaker, said=n) for speaker in "abcdefgh" for n in range(1, 26)]
-        said = await asyncio.gather(*(record.inbox.send(word) for word in words))
-        assert sorted(said) == list(range(1, len(words) + 1))
-        async with aclosing(record.inbox.follow(0)) as following:
-            letters = await take(following, len(words))
-        assert [letter.source.sequence for letter in letters] == sorted(said)
-        assert {letter.payload for letter in letters} == {encode_event(word) for word in words}
-
-    ground.apply(story)
-
-
-def test_speakers_in_other_threads_are_heard() -> None:
-    """The inbox in memory stands in for a server that all threads of a test share."""
-
-    async def story(record: Record) -> None:
-        async def speak(speaker: str) -> None:
-            for number in range(1, 51):
-                await record.inbox.send(offered(speaker, said=number))
-
-        async with aclosing(record.inbox.follow(0)) as following:
-            coming = asyncio.create_task(take(following, 150))
-            await asyncio.sleep(0)
-            threads = [
-                threading.Thread(target=lambda name=speaker: asyncio.run(speak(name)))
-                for speaker in "abc"
-            ]
-            for thread in threads:
-                thread.start()
-            letters = await coming
-            for thread in threads:
-                await asyncio.to_thread(thread.join)
-        assert [letter.source.sequence for letter in letters] == list(range(1, 151))
-        for speaker in "abc":
-            said = [decode_message(one.payload).said for one in letters if one.sender == speaker]
-            assert said == list(range(1, 51))
-
-    Ground(None).apply(story)
+        assert numbers == list(range(1, 51))

@@ -1,55 +1,48 @@
-"""A tape that was purged, cut, made again or altered: all notice, and nobody writes to it."""
+"""Every reader detects a purged, truncated, recreated or altered tape, and no writer appends."""
 
 from __future__ import annotations
 
 import asyncio
 import re
-from collections.abc import AsyncGenerator, AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Sequence
 from contextlib import aclosing, asynccontextmanager
-from pathlib import Path
 
 import pytest
 
 from decodiloco.archive.archiver import Archiver
 from decodiloco.store.memory import MemoryStore
+from replay import open_tape
 from replay.errors import Differs, NotReached
 from replay.record.recording import RecordOutput, record_tape, record_until_closed
-from replay.tape.live_reader import read_live
 from streams import restore
 from streams.chain import Chain
 from streams.codec import make_envelope
 from streams.envelope import Envelope
 from streams.errors import ChainBroken, Corrupt, StreamExists, StreamMissing, StreamUnfit
 from streams.last_known_record import RECOVERY_HINT
-from streams.nats_connection import Connection, connect
+from streams.nats_connection import Connection
 from streams.nats_server import NatsServer
 from streams.permissions import Identity
 from streams.provision import provision, tape_settings
 from streams.read_only_tape import PolledTape
 from streams.tape import Appended, AppendRefused, append_confirmed
-from tests.contract.nats_faults import Line, opened_run, port_of
-from tests.contract.records import new_run
-from tests.support.builders import opened, round_opened, tape_of
+from tests.contract.nats_faults import Line, port_of
+from tests.contract.ports import connected, new_run, opened_run, rounds, take
+from tests.support.builders import round_opened
 
 END = 8
-HARMS = {
+ERROR_BY_DAMAGE = {
     "emptied": r"position 8: .* found none",
     "purged": r"position 8: .* found none",
     "cut": r"position 8: .* found none",
-    "another of the same length": r"position 8: .* made again or altered: expected the record",
-    "another that is longer": r"position 8: .* made again or altered: expected the record",
-    "its last fact altered": r"position 8: .* made again or altered: expected the record",
+    "another of the same length": r"position 8: .* recreated or altered: expected the record",
+    "another that is longer": r"position 8: .* recreated or altered: expected the record",
+    "its last event altered": r"position 8: .* recreated or altered: expected the record",
 }
 
 
-def rounds(run: str, count: int, first: int = 0) -> tuple[Envelope, ...]:
-    return tape_of(
-        [opened(run), *(round_opened(round=first + number) for number in range(count - 1))], run
-    )
-
-
-def following(tape: Sequence[Envelope], count: int = 1) -> list[Envelope]:
-    """Records that a writer who knows this tape would write next."""
+def next_records(tape: Sequence[Envelope], count: int = 1) -> list[Envelope]:
+    """The records that a writer would append to this tape next."""
     chain, records = Chain("x", tape[-1].position, tape[-1].digest), []
     for number in range(count):
         event = round_opened(round=90 + number)
@@ -58,240 +51,188 @@ def following(tape: Sequence[Envelope], count: int = 1) -> list[Envelope]:
     return records
 
 
-async def harm(operator: Connection, run: str, how: str) -> list[bytes]:
-    """Does it to the tape of END facts; the digests that stand there then."""
+async def damage_tape(operator: Connection, run: str, damage: str) -> list[bytes]:
+    """Damages a tape of END records, and returns the digests that it then contains."""
     tape, other = rounds(run, END), rounds(run, END + 3, first=50)
-    left: Sequence[Envelope] = {
+    remaining: Sequence[Envelope] = {
         "emptied": (),
         "purged": (),
         "cut": tape[:3],
         "another of the same length": other[:END],
         "another that is longer": other,
-        "its last fact altered": (*tape[: END - 1], *following(tape[: END - 1])),
-    }[how]
+        "its last event altered": (*tape[: END - 1], *next_records(tape[: END - 1])),
+    }[damage]
     await operator.link.api_request(f"STREAM.DELETE.TAPE_{run}")
-    if how == "purged":  # what a purge leaves: nothing, and the numbering goes on
+    if damage == "purged":  # a purged stream is empty, but its numbering continues
         settings = {**tape_settings(run), "first_seq": END + 1}
         await operator.link.api_request(f"STREAM.CREATE.TAPE_{run}", settings)
     await provision(operator, run, ["home"])
-    if left:
-        assert isinstance(await operator.tape(run).append(left), Appended)
-    return [one.digest for one in left]
+    if remaining:
+        assert isinstance(await operator.tape(run).append(remaining), Appended)
+    return [record.digest for record in remaining]
 
 
-async def standing(operator: Connection, run: str) -> list[bytes]:
-    """The digests of all that lies in the stream."""
+async def stored_digests(operator: Connection, run: str) -> list[bytes]:
     tape = operator.tape(run)
-    return [one.digest for one in await tape.read(0)] if await tape.last() else []
+    return [record.digest for record in await tape.read(0)] if await tape.last() else []
 
 
 @asynccontextmanager
-async def far(server: NatsServer) -> AsyncIterator[tuple[Line, str, Connection, Connection]]:
-    """A run of END facts: the line to it, its name, an operator near it, and us at the far end."""
+async def proxied_run(
+    server: NatsServer,
+) -> AsyncIterator[tuple[Line, str, Connection, Connection]]:
+    """A run of END records. Yields a proxy, the run's name, a direct and a proxied connection."""
     run = new_run()
-    async with (
-        Line(port_of(server.url)).open() as line,
-        opened_run(server.url, run) as operator,
-        asyncio.timeout(25),
-    ):
+    async with Line(port_of(server.url)).open() as proxy, opened_run(server.url, run) as operator:
         await operator.tape(run).append(rounds(run, END))
-        connection = await connect(line.url, "test")
-        try:
-            yield line, run, operator, connection
-        finally:
-            await connection.close()
+        async with connected(proxy.url) as connection:
+            yield proxy, run, operator, connection
 
 
-async def harm_unseen(line: Line, operator: Connection, run: str, how: str) -> None:
-    """While the line is down: what comes back is a server that is not what it was."""
-    line.down = True
-    line.cut()
-    await harm(operator, run, how)
-    line.down = False
+async def damage_while_disconnected(
+    proxy: Line, operator: Connection, run: str, damage: str
+) -> None:
+    """Damages the tape while the proxied client is disconnected."""
+    proxy.down = True
+    proxy.cut()
+    await damage_tape(operator, run, damage)
+    proxy.down = False
 
 
-async def take(followed: AsyncGenerator[Envelope, None], count: int) -> list[Envelope]:
-    return [await anext(followed) for _ in range(count)]
-
-
-@pytest.mark.parametrize("how", HARMS)
+@pytest.mark.parametrize("how", ERROR_BY_DAMAGE)
 @pytest.mark.parametrize("who", ["syncer", "learner", "viewer"])
-def test_who_follows_a_tape_notices_what_happened_to_it(
-    nats_server: NatsServer, who: str, how: str
-) -> None:
-    async def story() -> None:
-        async with far(nats_server) as (line, run, operator, connection):
-            tape = connection.tape(run)
-            if who == "viewer":
-                tape = PolledTape(connection.link, run, Identity(run, "viewer", "v", ("home",)))
-            async with aclosing(tape.follow(0, "a" if who == "learner" else None)) as followed:
-                await take(followed, END)
-                waiting = asyncio.create_task(take(followed, 1))
-                await harm_unseen(line, operator, run, how)
+async def test_a_follower_detects_the_damage(nats_server, role, damage):
+    async with proxied_run(nats_server) as (proxy, run, operator, connection):
+        tape = connection.tape(run)
+        if role == "viewer":
+            tape = PolledTape(connection.link, run, Identity(run, "viewer", "v", ("home",)))
+        async with aclosing(tape.follow(0, "a" if role == "learner" else None)) as follower:
+            await take(follower, END)
+            waiting = asyncio.create_task(take(follower, 1))
+            await damage_while_disconnected(proxy, operator, run, damage)
 
-                with pytest.raises(ChainBroken, match=HARMS[how]) as told:
-                    await waiting
+            with pytest.raises(ChainBroken, match=ERROR_BY_DAMAGE[damage]) as caught:
+                await waiting
 
-            assert f"TAPE_{run}" in str(told.value)
-            assert RECOVERY_HINT in str(told.value)
-
-    asyncio.run(story())
+        assert f"TAPE_{run}" in str(caught.value)
+        assert RECOVERY_HINT in str(caught.value)
 
 
-@pytest.mark.parametrize("how", HARMS)
+@pytest.mark.parametrize("how", ERROR_BY_DAMAGE)
 @pytest.mark.parametrize("size", [1, 3])
-def test_a_writer_writes_nothing_to_a_tape_that_is_not_what_it_was(
-    nats_server: NatsServer, size: int, how: str
-) -> None:
-    async def story() -> None:
-        run = new_run()
-        async with opened_run(nats_server.url, run) as connection, asyncio.timeout(25):
-            tape = rounds(run, END)
-            await connection.tape(run).append(tape)
-            left = await harm(connection, run, how)
+async def test_a_writer_does_not_append_to_a_damaged_tape(run, connection, size, damage):
+    tape = rounds(run, END)
+    await connection.tape(run).append(tape)
+    remaining = await damage_tape(connection, run, damage)
 
-            with pytest.raises(ChainBroken, match=r"position 8: .*(expected one|expected the rec)"):
-                await append_confirmed(connection.tape(run), following(tape, size))
+    with pytest.raises(ChainBroken, match=r"position 8: .*(expected one|expected the rec)"):
+        await append_confirmed(connection.tape(run), next_records(tape, size))
 
-            assert await standing(connection, run) == left
-
-    asyncio.run(story())
+    assert await stored_digests(connection, run) == remaining
 
 
-def test_a_writer_whose_place_was_taken_is_still_only_refused(nats_server: NatsServer) -> None:
-    async def story() -> None:
-        run = new_run()
-        async with opened_run(nats_server.url, run) as connection:
-            tape = rounds(run, END)
-            await connection.tape(run).append(tape)
+async def test_a_taken_position_is_a_refusal_and_not_damage(run, connection):
+    tape = rounds(run, END)
+    await connection.tape(run).append(tape)
 
-            outcome = await append_confirmed(connection.tape(run), following(tape[:5], 2))
+    outcome = await append_confirmed(connection.tape(run), next_records(tape[:5], 2))
 
-            assert isinstance(outcome, AppendRefused)
-
-    asyncio.run(story())
+    assert isinstance(outcome, AppendRefused)
 
 
-@pytest.mark.parametrize("how", HARMS)
-def test_an_archiver_notices_and_archives_nothing_of_it(nats_server: NatsServer, how: str) -> None:
-    async def story() -> None:
-        run, store = new_run(), MemoryStore(how.replace(" ", "-"))
-        async with opened_run(nats_server.url, run) as connection, asyncio.timeout(25):
-            await connection.tape(run).append(rounds(run, END))
-            keeper = await Archiver.open(connection.tape(run), store)
-            await keeper.archive_pending(await keeper.count_pending())
-            await harm(connection, run, how)
+@pytest.mark.parametrize("how", ERROR_BY_DAMAGE)
+async def test_the_archiver_detects_the_damage_and_stores_nothing(nats_server, damage):
+    run, store = new_run(), MemoryStore(damage.replace(" ", "-"))
+    async with opened_run(nats_server.url, run) as connection, asyncio.timeout(25):
+        await connection.tape(run).append(rounds(run, END))
+        archiver = await Archiver.open(connection.tape(run), store)
+        await archiver.archive_pending(await archiver.count_pending())
+        await damage_tape(connection, run, damage)
 
-            with pytest.raises(ChainBroken, match=HARMS[how].replace(".*", f".*{run}.*", 1)):
-                await keeper.count_pending()
-            with pytest.raises(Corrupt):
-                await Archiver.open(connection.tape(run), store)
+        with pytest.raises(
+            ChainBroken, match=ERROR_BY_DAMAGE[damage].replace(".*", f".*{run}.*", 1)
+        ):
+            await archiver.count_pending()
+        with pytest.raises(Corrupt):
+            await Archiver.open(connection.tape(run), store)
 
-            assert len(store.keys(f"{run}/archive/")) == 1
-
-    asyncio.run(story())
+        assert len(store.keys(f"{run}/archive/")) == 1
 
 
-@pytest.mark.parametrize("how", HARMS)
-def test_a_recorder_notices_and_seals_nothing_of_it(
-    nats_server: NatsServer, tmp_path: Path, how: str
-) -> None:
-    async def story() -> None:
-        path, reached = tmp_path / "run.tape", asyncio.Event()
-        voice = RecordOutput(lambda _: None, lambda done, _: reached.set() if done == END else None)
-        async with far(nats_server) as (line, run, operator, connection):
-            tape, stop = connection.tape(run), asyncio.Event()
-            recording = asyncio.create_task(record_until_closed(tape, path, stop, voice))
-            await reached.wait()
-            await harm_unseen(line, operator, run, how)
+@pytest.mark.parametrize("how", ERROR_BY_DAMAGE)
+async def test_the_recorder_detects_the_damage_and_keeps_its_file(nats_server, tmp_path, damage):
+    path, reached = tmp_path / "run.tape", asyncio.Event()
+    output = RecordOutput(lambda _: None, lambda done, _: reached.set() if done == END else None)
+    async with proxied_run(nats_server) as (proxy, run, operator, connection):
+        tape, stop = connection.tape(run), asyncio.Event()
+        recording = asyncio.create_task(record_until_closed(tape, path, stop, output))
+        await reached.wait()
+        await damage_while_disconnected(proxy, operator, run, damage)
 
-            with pytest.raises(ChainBroken, match=HARMS[how]):
-                await recording
-            before = path.read_bytes()
-            with pytest.raises((ChainBroken, Differs, NotReached)):
-                await record_tape(tape, path, voice)
+        with pytest.raises(ChainBroken, match=ERROR_BY_DAMAGE[damage]):
+            await recording
+        before = path.read_bytes()
+        with pytest.raises((ChainBroken, Differs, NotReached)):
+            await record_tape(tape, path, output)
 
-            assert path.read_bytes() == before
-
-    asyncio.run(story())
+        assert path.read_bytes() == before
 
 
 @pytest.mark.parametrize("how", ["one in the middle altered", "purged"])
-def test_a_reader_from_the_start_notices_one_altered_fact(
-    nats_server: NatsServer, how: str
-) -> None:
-    run = new_run()
-
-    async def story() -> None:
+def test_reading_from_the_start_detects_the_damage(run, nats_server, damage):
+    async def scenario() -> None:
         async with opened_run(nats_server.url, run) as connection:
             tape = rounds(run, END)
-            if how == "purged":
+            if damage == "purged":
                 await connection.tape(run).append(tape)
-                await harm(connection, run, how)
+                await damage_tape(connection, run, damage)
                 return
-            await connection.tape(run).append((*tape[:3], *following(tape[:3])))
+            await connection.tape(run).append((*tape[:3], *next_records(tape[:3])))
             link = await connection.link.live_link()
-            for one in tape[4:]:  # past our own writer, who would not
-                await link.request(connection.tape(run)._messages([one])[0])
-            with pytest.raises(ChainBroken, match=r"position 4: .* made again or altered"):
-                async with aclosing(connection.tape(run).follow(0)) as followed:
-                    await take(followed, END)
+            for record in tape[4:]:  # bypasses append(), which checks the chain
+                await link.request(connection.tape(run)._messages([record])[0])
+            with pytest.raises(ChainBroken, match=r"position 4: .* recreated or altered"):
+                async with aclosing(connection.tape(run).follow(0)) as follower:
+                    await take(follower, END)
 
-    asyncio.run(story())
+    asyncio.run(scenario())
     with pytest.raises((ChainBroken, StreamMissing)):
-        list(read_live(nats_server.url, run))
+        list(open_tape(f"{nats_server.url}/{run}"))
 
 
-def test_a_tape_that_is_gone_says_how_to_bring_it_back(nats_server: NatsServer) -> None:
-    async def story() -> None:
-        run = new_run()
-        async with opened_run(nats_server.url, run) as connection, asyncio.timeout(25):
-            await connection.tape(run).append(rounds(run, 2))
-            async with aclosing(connection.tape(run).follow(0)) as followed:
-                await take(followed, 2)
-                waiting = asyncio.create_task(take(followed, 1))
-                await connection.link.api_request(f"STREAM.DELETE.TAPE_{run}")
-                with pytest.raises(StreamMissing, match=rf"run {run} has no tape .* `.* restore`"):
-                    await waiting
-
-    asyncio.run(story())
+async def test_the_error_for_a_deleted_tape_names_restore(run, connection):
+    await connection.tape(run).append(rounds(run, 2))
+    async with aclosing(connection.tape(run).follow(0)) as follower:
+        await take(follower, 2)
+        waiting = asyncio.create_task(take(follower, 1))
+        await connection.link.api_request(f"STREAM.DELETE.TAPE_{run}")
+        with pytest.raises(StreamMissing, match=rf"run {run} has no tape .* `.* restore`"):
+            await waiting
 
 
-def test_nobody_takes_a_tape_that_is_being_restored_for_the_whole(nats_server: NatsServer) -> None:
-    async def story() -> None:
-        run = new_run()
-        connection = await connect(nats_server.url, "test")
-        try:
-            assert await restore.begin_restore(connection, run, 1) == 0
-            await connection.tape(run).append(rounds(run, 3))
+async def test_a_partly_restored_tape_cannot_be_used(run, nats_server):
+    async with connected(nats_server.url) as connection:
+        assert await restore.begin_restore(connection, run, 1) == 0
+        await connection.tape(run).append(rounds(run, 3))
 
-            with pytest.raises(StreamUnfit, match="being restored"):
-                await connection.tape(run).last()
-            with pytest.raises(StreamUnfit, match="being restored"):
-                await provision(connection, run, ["home"])
-            assert await restore.begin_restore(connection, run, 1) == 3
-            await restore.end_restore(connection, run, ["home"], 1)
-
-            assert await connection.tape(run).last() == 3
+        with pytest.raises(StreamUnfit, match="being restored"):
+            await connection.tape(run).last()
+        with pytest.raises(StreamUnfit, match="being restored"):
             await provision(connection, run, ["home"])
-            with pytest.raises(StreamExists, match=rf"run {run} has a tape of 3 facts"):
-                await restore.begin_restore(connection, run, 1)
-        finally:
-            await connection.close()
+        assert await restore.begin_restore(connection, run, 1) == 3
+        await restore.end_restore(connection, run, ["home"], 1)
 
-    asyncio.run(story())
+        assert await connection.tape(run).last() == 3
+        await provision(connection, run, ["home"])
+        with pytest.raises(StreamExists, match=rf"run {run} already has a tape of 3 events"):
+            await restore.begin_restore(connection, run, 1)
 
 
-def test_what_is_told_names_stream_expected_and_found(nats_server: NatsServer) -> None:
-    async def story() -> None:
-        run = new_run()
-        async with opened_run(nats_server.url, run) as connection, asyncio.timeout(25):
-            tape = rounds(run, END)
-            await connection.tape(run).append(tape)
-            await harm(connection, run, "another of the same length")
-            expected, found = tape[-1].digest.hex()[:16], rounds(run, END, 50)[-1].digest.hex()[:16]
-            words = rf"TAPE_{re.escape(run)} .* {expected} there, found {found}; nothing is written"
-            with pytest.raises(ChainBroken, match=words):
-                await connection.tape(run).append(following(tape))
-
-    asyncio.run(story())
+async def test_the_error_names_the_stream_and_both_digests(run, connection):
+    tape = rounds(run, END)
+    await connection.tape(run).append(tape)
+    await damage_tape(connection, run, "another of the same length")
+    expected, found = tape[-1].digest.hex()[:16], rounds(run, END, 50)[-1].digest.hex()[:16]
+    pattern = rf"TAPE_{re.escape(run)} .* {expected} there, found {found}; nothing is written"
+    with pytest.raises(ChainBroken, match=pattern):
+        await connection.tape(run).append(next_records(tape))

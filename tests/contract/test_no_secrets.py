@@ -1,44 +1,41 @@
-"""Secrets planted wherever a config or an address may hold one: no command ever tells them.
+"""No command prints or stores a secret from its config, its arguments or its environment.
 
-Every command fails here, each in the way that its place or its file makes it fail, since failures
-are what talks. What a run that goes well leaves behind is searched in `test_doors_run`.
+Every command here fails, because error messages are the likeliest leak. `test_auth_run` checks a
+successful run. HOST is replaced with an address that refuses connections.
 """
 
 from __future__ import annotations
 
-import sys
-import traceback
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-import structlog
 
-from decodiloco import cli
 from decodiloco.backends import check_backends
 from decodiloco.commands.keys import KeyRequest, make_keys
 from decodiloco.config import Config, load_config
-from replay import cli as replay_cli
 from streams.address import parse_address
 
-MARK = "7fzq"  # stands in every secret, and nowhere else
-USER, PASSWORD = f"user{MARK}", f"pass{MARK}"
-NATS = f"nats://{USER}:{PASSWORD}@127.0.0.1:1"
-S3 = f"s3://key{MARK}:secret{MARK}@bucket/prefix"
-ENDPOINT = f"http://{USER}:{PASSWORD}@127.0.0.1:1"
+MARKER = "7fzq"  # occurs in every secret, and nowhere else
+USER, PASSWORD = f"user{MARKER}", f"pass{MARKER}"
+NATS = f"nats://{USER}:{PASSWORD}@HOST"
+S3 = f"s3://key{MARKER}:secret{MARKER}@bucket/prefix"
+ENDPOINT = f"http://{USER}:{PASSWORD}@HOST"
 
 CONFIGS = {
     "a server with a password": f'nats = "{NATS}"\nstore = "file:///dev/null/nowhere"',
-    "a store with a secret": f'store = "{S3}"',
-    "a store's server with a password": f'store = "s3://bucket/x"\nstore_endpoint = "{ENDPOINT}"',
-    "a line that is cut": f'nats = "{NATS}\nstore = "file:///dev/null/nowhere"',
+    "a store with a secret": f'nats = "nats://HOST"\nstore = "{S3}"',
+    "an endpoint with a password": (
+        f'nats = "nats://HOST"\nstore = "s3://bucket/x"\nstore_endpoint = "{ENDPOINT}"'
+    ),
+    "an unclosed string": f'nats = "{NATS}\nstore = "file:///dev/null/nowhere"',
     "a password in a table": f'store = "file:///dev/null/nowhere"\n[here.nats]\nurl = "{NATS}"',
     "a list of addresses": f'store = "file:///dev/null/nowhere"\nnats = ["{NATS}"]',
-    "a store that is none": f'store = "{S3.replace("s3:", "s4:")}"',
+    "an unknown store scheme": f'nats = "nats://HOST"\nstore = "{S3.replace("s3:", "s4:")}"',
     "an address with a slash too few": f'store = "f"\nnats = "{NATS.replace("//", "/")}"',
-    "a password with a comma": f'store = "f"\nnats = "nats://{USER}:{PASSWORD},x@127.0.0.1:1"',
-    "an unknown setting": f'store = "file:///dev/null/nowhere"\npassword = "{NATS}"',
-    "a query that is none": f'store = "file:///dev/null/nowhere"\nnats = "{NATS}?token=1"',
+    "a password with a comma": f'store = "f"\nnats = "nats://{USER}:{PASSWORD},x@HOST"',
+    "an unknown setting": f'nats = "nats://HOST"\nstore = "f"\npassword = "{NATS}"',
+    "an unknown query": f'store = "file:///dev/null/nowhere"\nnats = "{NATS}?token=1"',
 }
 COMMANDS = {
     "decodiloco": (
@@ -64,74 +61,57 @@ COMMANDS = {
         ("follow", "--verify"),
     ),
 }
-QUICK = ("open", "status", "doctor", "record")  # where each command waits for a server
-MAINS: dict[str, Callable[[], None]] = {"decodiloco": cli.main, "replay": replay_cli.main}
 
 
-class Shell:
-    """Types commands in a folder, and keeps all that can be read of them."""
+class LeakProbe:
+    """Runs commands in a folder, with secrets in the environment."""
 
-    def __init__(
-        self, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str], folder: Path
-    ) -> None:
-        self._monkeypatch, self._capfd, self.folder = monkeypatch, capfd, folder
+    def __init__(self, monkeypatch, cli, folder: Path, address: str) -> None:
+        self._cli, self.folder, self._address = cli, folder, address
         monkeypatch.chdir(folder)
-        monkeypatch.setenv("AWS_ACCESS_KEY_ID", f"ID{MARK}")
-        monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", f"secret/{MARK}")
-        monkeypatch.setenv("AWS_SESSION_TOKEN", f"token{MARK}")
+        monkeypatch.setenv("AWS_ACCESS_KEY_ID", f"ID{MARKER}")
+        monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", f"secret/{MARKER}")
+        monkeypatch.setenv("AWS_SESSION_TOKEN", f"token{MARKER}")
         monkeypatch.setenv("AWS_MAX_ATTEMPTS", "1")
 
-    def types(self, program: str, *words: str) -> str:
-        """What was printed, logged and raised."""
-        self._monkeypatch.setattr(sys, "argv", [program, *words])
-        self._capfd.readouterr()
-        raised = ""
-        try:
-            MAINS[program]()
-        except (Exception, SystemExit) as error:
-            raised = "".join(traceback.format_exception(error)) + repr(error)
-        finally:
-            structlog.reset_defaults()
-        said = self._capfd.readouterr()
-        return said.out + said.err + raised
+    def run(self, program: str, *arguments: str) -> str:
+        """Returns all that was printed, logged and raised."""
+        result = self._cli(program, *(text.replace("HOST", self._address) for text in arguments))
+        return "\n".join([*result.lines, result.stderr, self._cli.last_traceback])
 
     def files(self) -> Iterator[tuple[Path, bytes]]:
-        """All that lies in the folder, but for what holds secrets by right."""
+        """All files in the folder, except those that are meant to contain secrets."""
         for path in self.folder.rglob("*"):
             if path.is_file() and path.name != "run.toml" and path.suffix != ".nk":
                 yield path, path.read_bytes()
 
     def config(self, here: str) -> str:
         path = self.folder / "run.toml"
-        path.write_text(f'[run]\nname = "trial"\n[here]\n{here}\n')
+        path.write_text(f'[run]\nname = "trial"\n[here]\n{here}\n'.replace("HOST", self._address))
         return str(path)
 
 
 @pytest.fixture
-def shell(
-    monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str], tmp_path: Path
-) -> Shell:
-    return Shell(monkeypatch, capfd, tmp_path)
+def shell(cli, dead_address, monkeypatch, capfd, tmp_path):
+    return LeakProbe(monkeypatch, cli, tmp_path, dead_address)
 
 
-def assert_silent(shell: Shell, told: str, words: object) -> None:
-    assert MARK.lower() not in told.lower(), f"{words} told: {told}"
-    for path, held in shell.files():
-        assert MARK.encode() not in held, f"{words} left it in {path}"
+def assert_no_leak(shell: LeakProbe, output: str, arguments: object) -> None:
+    assert MARKER.lower() not in output.lower(), f"{arguments} leaked: {output}"
+    for path, content in shell.files():
+        assert MARKER.encode() not in content, f"{arguments} left it in {path}"
 
 
 @pytest.mark.parametrize("what", CONFIGS)
-def test_no_command_tells_a_secret_of_its_config(shell: Shell, what: str) -> None:
-    config = shell.config(CONFIGS[what])
-    is_slow = what in (*list(CONFIGS)[:3], "a store that is none")
+def test_no_command_leaks_a_secret_from_its_config(shell, case):
+    config = shell.config(CONFIGS[case])
+
     for program, commands in COMMANDS.items():
-        for words in commands:
-            if is_slow and words[0] not in QUICK:
-                continue
-            typed = (*words, config)
-            told = shell.types(program, *typed)
-            assert told, typed
-            assert_silent(shell, told, typed)
+        for arguments in commands:
+            command = (*arguments, config)
+            output = shell.run(program, *command)
+            assert output, command
+            assert_no_leak(shell, output, command)
 
 
 ADDRESSES = (
@@ -141,48 +121,46 @@ ADDRESSES = (
     f"{NATS}/trial?token=x",
     NATS.replace("nats:", "http:") + "/trial",
     NATS.replace("//", "/") + "/trial",
-    f"nats://{USER}:{PASSWORD},x@127.0.0.1:1/trial",
+    f"nats://{USER}:{PASSWORD},x@HOST/trial",
 )
 
 
 @pytest.mark.parametrize("place", ADDRESSES)
-def test_no_command_tells_a_secret_of_an_address(shell: Shell, place: str) -> None:
-    for program, words in (
-        ("decodiloco", ("status", place)),
-        ("decodiloco", ("close", place)),
-        ("decodiloco", ("retain", place, "--keep-merges", "9")),
-        ("decodiloco", ("exporter", place)),
-        ("decodiloco", ("archive", place, "--once")),
-        ("replay", ("follow", place)),
-        ("replay", ("record", place, "-o", "x.tape")),
-        ("replay", ("verify", place, "--store", S3)),
-        ("replay", ("state", place, "--store-endpoint", ENDPOINT)),
+def test_no_command_leaks_a_secret_from_an_address(shell, url):
+    for program, arguments in (
+        ("decodiloco", ("status", url)),
+        ("decodiloco", ("close", url)),
+        ("decodiloco", ("retain", url, "--keep-merges", "9")),
+        ("decodiloco", ("exporter", url, "--listen", "127.0.0.1:0")),
+        ("decodiloco", ("archive", url, "--once")),
+        ("replay", ("follow", url)),
+        ("replay", ("record", url, "-o", "x.tape")),
+        ("replay", ("verify", url, "--store", S3)),
+        ("replay", ("state", url, "--store-endpoint", ENDPOINT)),
     ):
-        assert_silent(shell, shell.types(program, *words), words)
+        assert_no_leak(shell, shell.run(program, *arguments), arguments)
 
 
 @pytest.mark.parametrize(
     "setting",
     [f"here.nats={NATS}", f"here.store={S3}", f"here.nats={NATS}/x", f"here.store={NATS}", NATS],
 )
-def test_no_command_tells_a_secret_that_was_set_at_the_door(shell: Shell, setting: str) -> None:
-    config = shell.config('store = "file:///dev/null/nowhere"\nnats = "nats://127.0.0.1:1"')
-    for words in (("open",), ("learner", "--id", "a"), ("doctor",)):
-        typed = (*words, "--config", config, "--set", setting)
-        assert_silent(shell, shell.types("decodiloco", *typed), typed)
+def test_no_command_leaks_a_secret_from_a_set_option(shell, setting):
+    config = shell.config('store = "file:///dev/null/nowhere"\nnats = "nats://HOST"')
+    for arguments in (("open",), ("learner", "--id", "a"), ("doctor",)):
+        command = (*arguments, "--config", config, "--set", setting)
+        assert_no_leak(shell, shell.run("decodiloco", *command), command)
 
 
-@pytest.mark.parametrize("spoil", ["a letter", "a line", "its role", "open to all"])
-def test_no_command_tells_the_seed_of_a_key(shell: Shell, spoil: str) -> None:
-    config = load_config(
-        shell.config('store = "file:///dev/null/nowhere"\nnats = "nats://127.0.0.1:1"')
-    )
+@pytest.mark.parametrize("spoil", ["a character", "a line", "its role", "open to all"])
+def test_no_command_leaks_the_seed_of_a_key(shell, damage):
+    config = load_config(shell.config('store = "file:///dev/null/nowhere"\nnats = "nats://HOST"'))
     make_keys(config, shell.folder / "keys", [KeyRequest("learner", "a")])
     path = shell.folder / "keys" / "learner-a.nk"
     lines = path.read_text().splitlines()
     seed = lines[-1]
-    match spoil:
-        case "a letter":
+    match damage:
+        case "a character":
             lines[-1] = seed[:20] + ("A" if seed[20] != "A" else "B") + seed[21:]
         case "a line":
             lines[-1] = f"{seed[:30]}\n{seed[30:]}"
@@ -192,13 +170,13 @@ def test_no_command_tells_the_seed_of_a_key(shell: Shell, spoil: str) -> None:
             path.chmod(0o644)
     path.write_text("\n".join(lines) + "\n")
     for role in ("learner", "syncer"):
-        typed = (role, "--id", "a", "--config", str(shell.folder / "run.toml"),
+        command = (role, "--id", "a", "--config", str(shell.folder / "run.toml"),
                  "--set", f"here.nats_key={path}")  # fmt: skip
-        told = shell.types("decodiloco", *typed)
-        assert told and seed[5:25] not in told and seed[35:] not in told, told
+        output = shell.run("decodiloco", *command)
+        assert output and seed[5:25] not in output and seed[35:] not in output, output
 
 
-def test_what_holds_a_secret_does_not_show_it(shell: Shell) -> None:
+def test_reprs_contain_no_secret(shell):
     config: Config = load_config(
         shell.config(f'nats = "{NATS}"\nstore = "file:///dev/null/nowhere"')
     )
@@ -206,4 +184,4 @@ def test_what_holds_a_secret_does_not_show_it(shell: Shell) -> None:
     with pytest.raises(Exception) as caught:
         check_backends(load_config(shell.config(f'store = "{S3}"\nnats = "{NATS}?key=none.nk"')))
     shown += [repr(caught.value), *map(repr, caught.value.args)]
-    assert not [text for text in shown if MARK in text]
+    assert not [text for text in shown if MARKER in text]

@@ -1,4 +1,4 @@
-"""A user's own model in a plain loop of its own, against a real server and a real syncer."""
+"""examples/plain_loop.py against a real server and a real syncer."""
 
 from __future__ import annotations
 
@@ -11,8 +11,7 @@ from pathlib import Path
 import pytest
 
 from streams.errors import StreamMissing
-from streams.nats_connection import connect
-from streams.nats_server import NatsServer
+from tests.contract.ports import connected
 
 ROOT = Path(__file__).parents[2]
 RUN = """
@@ -32,30 +31,25 @@ store = "file://{store}"
 
 
 async def until_open(url: str) -> None:
-    """Returns when the run's first fact stands on its tape."""
-    connection = await connect(url, "test")
-    tape = connection.tape("own")
-    try:
-        async with asyncio.timeout(60):
-            while True:
-                with suppress(StreamMissing):
-                    if await tape.last():
-                        return
-                await asyncio.sleep(0.05)
-    finally:
-        await connection.close()
+    """Waits until the run's first event is on its tape."""
+    async with connected(url) as connection, asyncio.timeout(60):
+        while True:
+            with suppress(StreamMissing):
+                if await connection.tape("own").last():
+                    return
+            await asyncio.sleep(0.05)
 
 
 @pytest.mark.timeout(120)
-def test_the_example_opens_and_trains_a_model_of_its_own_with_two_learners(tmp_path: Path) -> None:
-    server = NatsServer.start(tmp_path / "nats")
+@pytest.mark.long
+def test_the_example_trains_its_own_model_with_two_learners(nats_server, tmp_path):
     config = tmp_path / "run.toml"
-    config.write_text(RUN.format(nats=server.url, store=tmp_path / "store"))
+    config.write_text(RUN.format(nats=nats_server.url, store=tmp_path / "store"))
     example = [sys.executable, str(ROOT / "examples" / "plain_loop.py"), str(config)]
     syncer = [sys.executable, "-m", "decodiloco.cli", "syncer", "--config", str(config)]
     processes: list[subprocess.Popen[str]] = []
 
-    def started(*command: str) -> subprocess.Popen[str]:
+    def start(*command: str) -> subprocess.Popen[str]:
         process = subprocess.Popen(
             command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, cwd=ROOT
         )
@@ -63,17 +57,16 @@ def test_the_example_opens_and_trains_a_model_of_its_own_with_two_learners(tmp_p
         return process
 
     try:
-        first = started(*example, "a")
-        second = started(*example, "b")
-        asyncio.run(until_open(server.url))
-        leader = started(*syncer, "--id", "s")
-        told = [process.communicate(timeout=100)[0] for process in (first, second)]
-        assert [process.returncode for process in (first, second)] == [0, 0], told
-        assert all("finished: loss" in text for text in told), told
+        first = start(*example, "a")
+        second = start(*example, "b")
+        asyncio.run(until_open(nats_server.url))
+        leader = start(*syncer, "--id", "s")
+        outputs = [process.communicate(timeout=100)[0] for process in (first, second)]
+        assert [process.returncode for process in (first, second)] == [0, 0], outputs
+        assert all("finished: loss" in text for text in outputs), outputs
         assert leader.wait(timeout=30) == 0, leader.communicate()[0]
     finally:
         for process in processes:
             if process.poll() is None:
                 process.kill()
                 process.wait()
-        server.stop()

@@ -1,16 +1,13 @@
-"""The header that stops a replicated stream of the pinned nats-server for good.
+"""One header permanently stops a replicated stream on the pinned nats-server (2.14.0 to 2.15.1).
 
-One publish with a wrong `Nats-Expected-Last-Msg-Id` reaches the replicated log before anybody
-compares it, and each replica that applies it then calls that a broken disk. (Servers 2.14.0 to
-2.15.1; a stream of one replica compares first and is never harmed.) Hence our layout: who is not
-trusted writes to an inbox of one replica, and has no way to the tape.
+A publish with a wrong `Nats-Expected-Last-Msg-Id` enters the replicated log unchecked, and each
+replica treats the mismatch as a disk failure. A stream with one replica checks first and is safe.
+So untrusted clients write only to inboxes with one replica, and never to the tape.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterator
-from pathlib import Path
 
 import pytest
 
@@ -20,85 +17,78 @@ from streams.nats_connection import Connection, connect
 from streams.provision import provision
 from streams.subjects import inbox_stream, inbox_subject, tape_stream, tape_subject
 from streams.tape import Appended, AppendOutcome, AppendUnknown
-from tests.contract.doors import Doors, three_shut
-from tests.contract.records import until
+from tests.contract.ports import until
+from tests.contract.secured_run import SecuredRun, secured_cluster
 from tests.support.builders import joined, offered, opened, round_opened, tape_of
 from tests.support.nats_cluster import NatsCluster
 
-RUN = "shut"
+RUN = "auth"
 POISON = {"Nats-Expected-Last-Msg-Id": "nope"}
 MISMATCH = 10070
 FROZEN = "critical write error"
-FACTS = tape_of([opened(RUN), joined("a"), joined("b"), round_opened()], RUN)
+EVENTS = tape_of([opened(RUN), joined("a"), joined("b"), round_opened()], RUN)
 
 
-@pytest.fixture
-def own_trio(tmp_path: Path) -> Iterator[NatsCluster]:
-    """Its streams do not outlive the test."""
-    with NatsCluster(tmp_path) as nats_cluster:
-        yield nats_cluster
+@pytest.mark.long
+def test_the_pinned_server_still_has_the_bug_for_which_inboxes_have_one_replica(own_cluster):
+    """If this fails, the server is fixed and `provision` can give inboxes three replicas."""
 
-
-def test_the_pinned_server_still_has_the_bug_for_which_inboxes_have_one_replica(
-    own_trio: NatsCluster,
-) -> None:
-    """When this fails, the server was mended: inboxes may have three replicas (`provision`)."""
-
-    async def story() -> list[AppendOutcome]:
-        connection = await connect(own_trio.url, "test")
+    async def scenario() -> list[AppendOutcome]:
+        connection = await connect(own_cluster.url, "test")
         await provision(connection, RUN, ["home"], replicas=3)
-        assert await connection.tape(RUN).append(FACTS[:2]) == Appended(2)
-        assert await poisoned(connection, tape_subject(RUN, FACTS[2].event)) == MISMATCH
-        outcomes = [await connection.tape(RUN).append(FACTS[2:])]
+        assert await connection.tape(RUN).append(EVENTS[:2]) == Appended(2)
+        assert await publish_poison(connection, tape_subject(RUN, EVENTS[2].event)) == MISMATCH
+        outcomes = [await connection.tape(RUN).append(EVENTS[2:])]
         for number in range(3):
-            own_trio.kill(number)
+            own_cluster.kill(number)
         for number in range(3):
-            own_trio.start(number)
-        await until(lambda: _have_frozen(own_trio, 2))
-        outcomes.append(await connection.tape(RUN).append(FACTS[2:]))
+            own_cluster.start(number)
+        await until(lambda: _have_frozen(own_cluster, 2))
+        outcomes.append(await connection.tape(RUN).append(EVENTS[2:]))
         await connection.close()
         return outcomes
 
-    outcomes = asyncio.run(story())
-    assert [type(one) for one in outcomes] == [AppendUnknown, AppendUnknown], (
+    outcomes = asyncio.run(scenario())
+    assert [type(item) for item in outcomes] == [AppendUnknown, AppendUnknown], (
         "frozen, restarted or not"
     )
 
 
-async def _have_frozen(nats_cluster: NatsCluster, lives: int) -> bool:
-    """Whether a majority has met the header in so many lives; a third may wait for a leader."""
-    return sum(nats_cluster.log(number).count(FROZEN) >= lives for number in range(3)) >= 2
+async def _have_frozen(nats_cluster: NatsCluster, starts: int) -> bool:
+    """Whether a majority hit the error in `starts` starts; the third may wait for a leader."""
+    return sum(nats_cluster.log(number).count(FROZEN) >= starts for number in range(3)) >= 2
 
 
-def test_a_learner_can_send_the_header_to_its_inbox_only_and_harms_nobody(tmp_path: Path) -> None:
-    async def story(doors: Doors) -> None:
-        await doors.open()
-        async with doors.enter("operator", "syncer-s1", "learner-a") as (operator, syncer, a):
+@pytest.mark.long
+def test_a_learner_can_send_the_header_to_its_inbox_only_and_harms_nobody(tmp_path):
+    async def scenario(secured: SecuredRun) -> None:
+        await secured.open()
+        async with secured.connect("operator", "syncer-s1", "learner-a") as (operator, syncer, a):
             streams = [tape_stream(RUN), inbox_stream(RUN, "home")]
             found = [
                 (await operator.link.idempotent_request(f"STREAM.INFO.{name}"))["config"]
                 for name in streams
             ]
             assert [config["num_replicas"] for config in found] == [3, 1]
-            assert await syncer.tape(RUN).append(FACTS[:2]) == Appended(2)
-            word = offered("a")
-            inbox = inbox_subject(RUN, "home", "a", word)
-            assert await poisoned(a, inbox) == MISMATCH
+            assert await syncer.tape(RUN).append(EVENTS[:2]) == Appended(2)
+            message = offered("a")
+            inbox = inbox_subject(RUN, "home", "a", message)
+            assert await publish_poison(a, inbox) == MISMATCH
             link = await a.link.live_link()
-            await link.publish(Message(inbox, b"", POISON), tape_subject(RUN, FACTS[2].event))
-            assert await a.inbox(RUN, "home").send(word) == 1
+            await link.publish(Message(inbox, b"", POISON), tape_subject(RUN, EVENTS[2].event))
+            assert await a.inbox(RUN, "home").send(message) == 1
             with pytest.raises(PermissionDenied):
-                await poisoned(a, tape_subject(RUN, FACTS[2].event))
-            assert await syncer.tape(RUN).append(FACTS[2:]) == Appended(4)
+                await publish_poison(a, tape_subject(RUN, EVENTS[2].event))
+            assert await syncer.tape(RUN).append(EVENTS[2:]) == Appended(4)
             await until(lambda: _ends_at(operator, 4))
 
-    with three_shut(tmp_path) as doors:
-        asyncio.run(story(doors))
-        assert not any(FROZEN in doors.server.log(number) for number in range(3))
+    with secured_cluster(tmp_path) as secured:
+        asyncio.run(scenario(secured))
+        assert not any(FROZEN in secured.server.log(number) for number in range(3))
 
 
-async def poisoned(connection: Connection, subject: str) -> int:
-    """Publishes the header; the error code of the answer."""
+async def publish_poison(connection: Connection, subject: str) -> int:
+    """Publishes the header and returns the error code of the reply."""
     link = await connection.link.live_link()
     with pytest.raises(ApiError) as caught:
         parse_api_reply(subject, await link.request(Message(subject, b"", POISON)))
@@ -108,4 +98,4 @@ async def poisoned(connection: Connection, subject: str) -> int:
 async def _ends_at(connection: Connection, position: int) -> bool:
     info = await connection.link.idempotent_request(f"STREAM.INFO.{tape_stream(RUN)}")
     replicas = info["cluster"]["replicas"]
-    return info["state"]["last_seq"] == position and all(one["current"] for one in replicas)
+    return info["state"]["last_seq"] == position and all(item["current"] for item in replicas)

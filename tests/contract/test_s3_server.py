@@ -1,4 +1,4 @@
-"""The embedded S3 server: on this machine only, and its folder outlives it."""
+"""The local S3 server listens on loopback only and keeps its data across restarts."""
 
 from __future__ import annotations
 
@@ -13,7 +13,8 @@ from decodiloco.local.s3_server import S3Server
 from streams.errors import Trouble
 
 
-def test_what_was_stored_is_there_after_a_restart(tmp_path: Path) -> None:
+@pytest.mark.long
+def test_blobs_survive_a_restart(tmp_path):
     with S3Server.start(tmp_path) as first:
         store = first.store("run", limit_seconds=5.0)
         store.put("run/a", [b"kept"])
@@ -29,7 +30,8 @@ def test_what_was_stored_is_there_after_a_restart(tmp_path: Path) -> None:
     assert not any(psutil.pid_exists(server.pid) for server in (first, second))
 
 
-def test_a_client_that_outlived_a_server_is_let_in_by_the_next_one(tmp_path: Path) -> None:
+@pytest.mark.long
+def test_a_restarted_server_can_keep_its_credentials(tmp_path):
     with S3Server.start(tmp_path) as first:
         pass
 
@@ -46,17 +48,15 @@ def leftover_sockets(server: S3Server) -> list[Path]:
     return [*Path("/tmp").glob(f"seaweedfs-*-{port}.sock")]
 
 
-def test_it_listens_on_this_machine_only(s3_server: S3Server) -> None:
+def test_it_listens_on_loopback_only(s3_server):
     connections = psutil.Process(s3_server.pid).net_connections()
-    listening = [each.laddr.ip for each in connections if each.status == psutil.CONN_LISTEN]
+    listening = [sock.laddr.ip for sock in connections if sock.status == psutil.CONN_LISTEN]
 
     assert listening
     assert set(listening) == {"127.0.0.1"}
 
 
-def test_a_missing_program_is_trouble_that_says_what_to_install(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_missing_binary_error_names_the_install_command(tmp_path, monkeypatch):
     monkeypatch.setattr(module.sys, "executable", str(tmp_path / "python"))
     monkeypatch.setattr(shutil, "which", lambda name: None)
 
@@ -64,13 +64,11 @@ def test_a_missing_program_is_trouble_that_says_what_to_install(
         S3Server.start(tmp_path / "s3")
 
 
-def test_a_server_that_ends_at_once_is_trouble_with_its_last_words(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_failed_start_reports_the_end_of_the_log(tmp_path, monkeypatch):
     program = tmp_path / "weed"
-    program.write_text("#!/bin/sh\necho no room for volumes\nexit 3\n")
+    program.write_text("#!/bin/sh\necho no space for volumes\nexit 3\n")
     program.chmod(0o755)
     monkeypatch.setattr(module, "find_weed", lambda: program)
 
-    with pytest.raises(Trouble, match=r"code 3 .* no room for volumes"):
+    with pytest.raises(Trouble, match=r"code 3 .* no space for volumes"):
         S3Server.start(tmp_path / "s3")

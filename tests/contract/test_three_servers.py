@@ -1,202 +1,171 @@
-"""A record on three servers: any of them may die at any moment, and nothing acknowledged is lost.
+"""No acknowledged write is lost when servers of a three-node cluster fail.
 
-The contract of tape, inbox and pulse is tested on these servers, too (`nats-of-three`); here are
-the deaths. The tape has three replicas; the inbox has one, so it is away with its server, whose
-disk keeps it.
+The tape has three replicas. The inbox has one, so it is unavailable while its server is down. The
+contract tests also run on this cluster, without faults (`nats-of-three`).
 """
 
 from __future__ import annotations
 
 import asyncio
 import signal
-from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
-from pathlib import Path
 
 import pytest
 
 from streams.errors import ServerUnreachable, StreamUnfit
 from streams.nats_connection import Connection, connect
-from streams.nats_server import NatsServer
 from streams.provision import provision
 from streams.times import API_SECONDS
-from tests.contract.records import new_run
+from tests.contract.ports import new_run
 from tests.contract.witnesses import Witnesses, nothing_is_lost, witnesses
 from tests.support.builders import fault_injected
-from tests.support.nats_cluster import NatsCluster, leader_of, whole
+from tests.support.servers import NatsCluster, leader_of, whole
 
 DEAD_SECONDS = 12.0  # longer than any election
 
 
 @dataclass(frozen=True)
-class Scene:
-    """A run that is written to while servers die."""
+class LoadedCluster:
+    """A cluster and a run that is being written to."""
 
-    nats_cluster: NatsCluster
+    servers: NatsCluster
     connection: Connection
-    seen: Witnesses
+    load: Witnesses
 
     @property
     def tape(self) -> str:
-        return f"TAPE_{self.seen.run}"
+        return f"TAPE_{self.load.run}"
 
-    async def facts_go_on(self) -> None:
-        """Until more facts are acknowledged; words may have to wait for their server."""
-        facts = len(self.seen.writer.acknowledged) + 5 * self.seen.writer.size
-        await self.seen.see(lambda: len(self.seen.writer.acknowledged) >= facts)
+    async def wait_for_appends(self) -> None:
+        """Waits for more acknowledged events; the inbox may still be down."""
+        events = len(self.load.writer.acknowledged) + 5 * self.load.writer.size
+        await self.load.see(lambda: len(self.load.writer.acknowledged) >= events)
 
-    async def heals(self) -> None:
-        """Until the tape has three replicas again, and tape and inbox take more."""
+    async def wait_for_recovery(self) -> None:
+        """Waits until the tape has three replicas again, and tape and inbox accept writes."""
         await whole(self.connection, self.tape)
-        await self.seen.go_on()
+        await self.load.go_on()
 
 
-async def lose_a_minority(scene: Scene) -> None:
-    other = (await leader_of(scene.connection, scene.tape) + 1) % 3
-    scene.nats_cluster.kill(other)
-    await scene.facts_go_on()
-    scene.nats_cluster.start(other)
-    await scene.heals()
+async def lose_a_minority(cluster: LoadedCluster) -> None:
+    other = (await leader_of(cluster.connection, cluster.tape) + 1) % 3
+    cluster.servers.kill(other)
+    await cluster.wait_for_appends()
+    cluster.servers.start(other)
+    await cluster.wait_for_recovery()
 
 
-async def lose_the_leader(scene: Scene) -> None:
-    leader = await leader_of(scene.connection, scene.tape)
-    scene.nats_cluster.kill(leader)
-    await scene.facts_go_on()
-    scene.nats_cluster.start(leader)
-    await scene.heals()
+async def lose_the_leader(cluster: LoadedCluster) -> None:
+    leader = await leader_of(cluster.connection, cluster.tape)
+    cluster.servers.kill(leader)
+    await cluster.wait_for_appends()
+    cluster.servers.start(leader)
+    await cluster.wait_for_recovery()
 
 
-async def pause_the_leader(scene: Scene) -> None:
-    """It sleeps, with appends in its hands, until another leads, and wakes."""
-    leader = await leader_of(scene.connection, scene.tape)
-    sleeper = scene.nats_cluster.processes[leader]
-    sleeper.send_signal(signal.SIGSTOP)
+async def pause_the_leader(cluster: LoadedCluster) -> None:
+    """Pauses the leader, with appends in flight, until another server leads."""
+    leader = await leader_of(cluster.connection, cluster.tape)
+    process = cluster.servers.processes[leader]
+    process.send_signal(signal.SIGSTOP)
     try:
-        await scene.facts_go_on()
+        await cluster.wait_for_appends()
     finally:
-        sleeper.send_signal(signal.SIGCONT)
-    await scene.heals()
+        process.send_signal(signal.SIGCONT)
+    await cluster.wait_for_recovery()
 
 
-async def restart_one_after_the_other(scene: Scene) -> None:
+async def rolling_restart(cluster: LoadedCluster) -> None:
     for number in range(3):
-        await asyncio.to_thread(scene.nats_cluster.terminate, number)
-        await scene.facts_go_on()
-        scene.nats_cluster.start(number)
-        await scene.heals()
+        await asyncio.to_thread(cluster.servers.terminate, number)
+        await cluster.wait_for_appends()
+        cluster.servers.start(number)
+        await cluster.wait_for_recovery()
 
 
-async def lose_a_majority(scene: Scene) -> None:
-    leader = await leader_of(scene.connection, scene.tape)
+async def lose_a_majority(cluster: LoadedCluster) -> None:
+    leader = await leader_of(cluster.connection, cluster.tape)
     lost = (leader, (leader + 1) % 3)
     for number in lost:
-        scene.nats_cluster.kill(number)
-    written = len(scene.seen.writer.acknowledged)
+        cluster.servers.kill(number)
+    written = len(cluster.load.writer.acknowledged)
     with pytest.raises(TimeoutError):
         async with asyncio.timeout(DEAD_SECONDS):
-            await scene.seen.see(lambda: len(scene.seen.writer.acknowledged) > written)
+            await cluster.load.see(lambda: len(cluster.load.writer.acknowledged) > written)
     for number in lost:
-        scene.nats_cluster.start(number)
-    await scene.heals()
+        cluster.servers.start(number)
+    await cluster.wait_for_recovery()
 
 
-async def lose_all(scene: Scene) -> None:
+async def lose_all(cluster: LoadedCluster) -> None:
     for number in range(3):
-        scene.nats_cluster.kill(number)
+        cluster.servers.kill(number)
     for number in range(3):
-        scene.nats_cluster.start(number)
-    await scene.heals()
+        cluster.servers.start(number)
+    await cluster.wait_for_recovery()
 
 
-@pytest.mark.parametrize("size", [pytest.param(1, marks=pytest.mark.long), 20])
+@pytest.mark.parametrize("size", [1, 20])
 @pytest.mark.parametrize(
     "fault",
     [
         lose_a_minority,
         lose_the_leader,
-        pytest.param(pause_the_leader, marks=pytest.mark.long),
-        pytest.param(restart_one_after_the_other, marks=pytest.mark.long),
-        pytest.param(lose_a_majority, marks=pytest.mark.long),
-        pytest.param(lose_all, marks=pytest.mark.long),
+        pause_the_leader,
+        rolling_restart,
+        lose_a_majority,
+        lose_all,
     ],
 )
-def test_what_was_acknowledged_outlives_servers_that_die_while_it_is_written(
-    nats_cluster: NatsCluster, fault: Callable[[Scene], Awaitable[None]], size: int
-) -> None:
-    async def play() -> None:
-        run = new_run()
-        connection = await connect(nats_cluster.url, "test")
-        await provision(connection, run, ["home"], replicas=3)
-        async with witnesses(connection, run, size) as seen:
-            await seen.go_on()
-            await fault(Scene(nats_cluster, connection, seen))
-        await connection.close()
-        await nothing_is_lost(nats_cluster.url, seen)
-
-    asyncio.run(play())
+@pytest.mark.long
+async def test_acknowledged_writes_survive_server_faults(run, own_cluster, fault, size):
+    connection = await connect(own_cluster.url, "test")
+    await provision(connection, run, ["home"], replicas=3)
+    async with witnesses(connection, run, size) as load:
+        await load.go_on()
+        await fault(LoadedCluster(own_cluster, connection, load))
+    await connection.close()
+    await nothing_is_lost(own_cluster.url, load)
 
 
-def test_three_replicas_on_one_server_are_refused_with_the_way_out(nats_server: NatsServer) -> None:
-    async def play() -> None:
-        connection = await connect(nats_server.url, "test")
-        try:
-            await provision(connection, "lonely", ["home"], replicas=3)
-        finally:
-            await connection.close()
-
+async def test_three_replicas_on_one_server_are_rejected(connection):
     with pytest.raises(StreamUnfit, match=r"set run\.tape_replicas to 1"):
-        asyncio.run(play())
+        await provision(connection, "lonely", ["home"], replicas=3)
 
 
 @pytest.mark.long
-def test_a_run_may_be_opened_while_its_servers_still_choose_their_leader(tmp_path: Path) -> None:
-    """One server by itself chooses nobody: whoever asks waits until the others are there."""
+async def test_provisioning_waits_for_the_first_election(own_cluster):
+    """A single server cannot elect a leader, so provisioning waits for the others."""
 
-    async def story(nats_cluster: NatsCluster) -> None:
-        for number in range(3):
-            nats_cluster.kill(number)
-        nats_cluster.start(0)
-        connection = await connect(nats_cluster.url, "test")
-        with pytest.raises(ServerUnreachable):
-            await connection.link.idempotent_request("STREAM.INFO.none")
-        opening = asyncio.create_task(provision(connection, new_run(), ["home"], replicas=3))
-        _, pending = await asyncio.wait({opening}, timeout=API_SECONDS + 1)
-        assert pending, "it waits longer than for any other answer"
-        nats_cluster.start(1)
-        nats_cluster.start(2)
-        await opening
-        await connection.close()
-
-    with NatsCluster(tmp_path) as nats_cluster:
-        asyncio.run(story(nats_cluster))
+    for number in range(3):
+        own_cluster.kill(number)
+    own_cluster.start(0)
+    connection = await connect(own_cluster.url, "test")
+    with pytest.raises(ServerUnreachable):
+        await connection.link.idempotent_request("STREAM.INFO.none")
+    opening = asyncio.create_task(provision(connection, new_run(), ["home"], replicas=3))
+    _, pending = await asyncio.wait({opening}, timeout=API_SECONDS + 1)
+    assert pending, "provisioning must wait longer than other requests"
+    own_cluster.start(1)
+    own_cluster.start(2)
+    await opening
+    await connection.close()
 
 
 @pytest.mark.long
-def test_whoever_follows_an_inbox_waits_for_a_server_that_was_stopped(tmp_path: Path) -> None:
-    """The others call it offline, and find no server for a new reader: neither is a refusal."""
+async def test_an_inbox_follower_waits_for_a_stopped_server(own_cluster):
+    """The other servers report the stream as offline and cannot place a consumer; it retries."""
 
-    async def story(nats_cluster: NatsCluster) -> None:
-        connection = await connect(nats_cluster.url, "test")
-        run = new_run()
-        await provision(connection, run, ["home"], replicas=3)
-        home = await leader_of(connection, f"IN_{run}_home")
-        nats_cluster.terminate(home)
-        inbox, letters = connection.inbox(run, "home"), []
-
-        async def follow() -> None:
-            async for letter in inbox.follow(0):
-                letters.append(letter)
-                return
-
-        following = asyncio.create_task(follow())
-        ended, _ = await asyncio.wait({following}, timeout=DEAD_SECONDS)
-        assert not ended, following
-        nats_cluster.start(home)
-        await inbox.send(fault_injected())
-        await following
-        assert len(letters) == 1
-        await connection.close()
-
-    with NatsCluster(tmp_path) as nats_cluster:
-        asyncio.run(story(nats_cluster))
+    connection = await connect(own_cluster.url, "test")
+    run = new_run()
+    await provision(connection, run, ["home"], replicas=3)
+    home = await leader_of(connection, f"IN_{run}_home")
+    own_cluster.terminate(home)
+    inbox = connection.inbox(run, "home")
+    follower = asyncio.create_task(anext(inbox.follow(0)))
+    ended, _ = await asyncio.wait({follower}, timeout=DEAD_SECONDS)
+    assert not ended, follower
+    own_cluster.start(home)
+    await inbox.send(fault_injected())
+    assert (await follower).source.sequence == 1
+    await connection.close()

@@ -1,4 +1,4 @@
-"""Who writes while servers die; afterwards all that was acknowledged must be there, once."""
+"""Writes to a tape and an inbox during faults, then checks that no acknowledged write is lost."""
 
 from __future__ import annotations
 
@@ -13,10 +13,10 @@ from streams.chain import Chain
 from streams.codec import decode_message
 from streams.errors import Trouble
 from streams.inbox import Inbox
-from streams.nats_connection import Connection, connect
+from streams.nats_connection import Connection
 from streams.tape import BATCH_MAX
-from tests.contract.nats_faults import Writer
-from tests.contract.records import until
+from tests.contract.nats_faults import RoundWriter
+from tests.contract.ports import connected, until
 from tests.support.builders import offered
 
 LIMIT_SECONDS = 60.0
@@ -24,96 +24,88 @@ T = TypeVar("T")
 
 
 @dataclass
-class Speaker:
-    """Says words without end, and keeps what was acknowledged: sequence and number said."""
+class MessageSender:
+    """Sends until it is cancelled; keeps (sequence, message number) of acknowledged messages."""
 
     inbox: Inbox
     acknowledged: list[tuple[int, int]] = field(default_factory=list)
 
-    async def speak(self) -> None:
-        for said in itertools.count(1):
-            self.acknowledged.append((await self._arrives(said), said))
+    async def send_forever(self) -> None:
+        for number in itertools.count(1):
+            self.acknowledged.append((await self._send(number), number))
 
-    async def _arrives(self, said: int) -> int:
-        """As a learner's outbox does: the same word until it has arrived."""
+    async def _send(self, number: int) -> int:
+        """Retries one message until it is acknowledged, as a learner's outbox does."""
         while True:
             try:
-                return await self.inbox.send(offered("a", said=said))
+                return await self.inbox.send(offered("a", said=number))
             except Trouble:
                 await asyncio.sleep(0.1)
 
 
 @dataclass(frozen=True)
 class Witnesses:
-    """One writes facts to a run's tape, one says words to its inbox."""
+    """The tape writer and the message sender of a run."""
 
     run: str
-    writer: Writer
-    speaker: Speaker
+    writer: RoundWriter
+    speaker: MessageSender
 
-    async def see(self, holds: Callable[[], bool]) -> None:
-        """Until something holds of what was acknowledged."""
+    async def see(self, condition: Callable[[], bool]) -> None:
 
-        async def now() -> bool:
-            return holds()
-
-        await until(now, LIMIT_SECONDS)
+        await until(condition, LIMIT_SECONDS)
 
     async def go_on(self, batches: int = 5) -> None:
-        """Until some more batches and words are acknowledged."""
-        facts = len(self.writer.acknowledged) + batches * self.writer.size
-        words = len(self.speaker.acknowledged) + 1
-        await self.see(
-            lambda: (
-                len(self.writer.acknowledged) >= facts and len(self.speaker.acknowledged) >= words
-            )
-        )
+        """Waits until more batches and at least one more message are acknowledged."""
+        events = len(self.writer.acknowledged) + batches * self.writer.size
+        messages = len(self.speaker.acknowledged) + 1
+        await self.see(lambda: len(self.writer.acknowledged) >= events)
+        await self.see(lambda: len(self.speaker.acknowledged) >= messages)
 
 
 @asynccontextmanager
 async def witnesses(connection: Connection, run: str, size: int) -> AsyncIterator[Witnesses]:
-    """They are at work in the body, on streams that are there; whatever is in flight is dropped."""
-    writer = Writer(run, connection.tape(run), size)
-    speaker = Speaker(connection.inbox(run, "home"))
+    """Writes to existing streams while the block runs; cancels writes in flight at its end."""
+    writer = RoundWriter(run, connection.tape(run), size)
+    speaker = MessageSender(connection.inbox(run, "home"))
     async with asyncio.TaskGroup() as group:
-        tasks = [group.create_task(writer.write()), group.create_task(speaker.speak())]
+        tasks = [group.create_task(writer.write()), group.create_task(speaker.send_forever())]
         yield Witnesses(run, writer, speaker)
         for task in tasks:
             task.cancel()
 
 
-async def nothing_is_lost(url: str, seen: Witnesses) -> None:
-    """All that was acknowledged is there, once, in order, and the chain is whole."""
-    connection = await connect(url, "checker")
-    try:
-        await _no_fact(connection, seen)
-        await _no_word(connection, seen)
-    finally:
-        await connection.close()
+async def nothing_is_lost(url: str, load: Witnesses) -> None:
+    """Asserts that each acknowledged write is stored once, in order, and the chain is intact."""
+    async with connected(url, "checker") as connection:
+        await _check_tape(connection, load)
+        await _check_inbox(connection, load)
 
 
-async def _no_fact(connection: Connection, seen: Witnesses) -> None:
-    tape, chain, found = connection.tape(seen.run), Chain(seen.run), []
+async def _check_tape(connection: Connection, load: Witnesses) -> None:
+    tape, chain, found = connection.tape(load.run), Chain(load.run), []
     while records := await tape.read(chain.position, BATCH_MAX):
         for envelope in records:
             chain = chain.extend(envelope)
         found += records
-    written, size = seen.writer.acknowledged, seen.writer.size
-    assert written and found[: len(written)] == written, "a fact was lost"
+    written, size = load.writer.acknowledged, load.writer.size
+    assert written and found[: len(written)] == written, "an event was lost"
     assert len(found) - len(written) in (0, size), "at most one batch was in flight"
-    assert await _taken(tape.follow(0), len(found)) == found
+    assert await _read(tape.follow(0), len(found)) == found
 
 
-async def _no_word(connection: Connection, seen: Witnesses) -> None:
-    words = seen.speaker.acknowledged
-    letters = await _taken(connection.inbox(seen.run, "home").follow(0), words[-1][0])
-    kept = [(letter.source.sequence, decode_message(letter.payload).said) for letter in letters]
-    assert kept == [(number, number) for number in range(1, len(letters) + 1)], "each word once"
-    assert words == kept, "a word was lost"
+async def _check_inbox(connection: Connection, load: Witnesses) -> None:
+    messages = load.speaker.acknowledged
+    entries = await _read(connection.inbox(load.run, "home").follow(0), messages[-1][0])
+    stored = [(entry.source.sequence, decode_message(entry.payload).said) for entry in entries]
+    assert stored == [(number, number) for number in range(1, len(entries) + 1)], (
+        "a message is missing or duplicated"
+    )
+    assert messages == stored, "a message was lost"
 
 
-async def _taken(following: AsyncGenerator[T, None], count: int) -> list[T]:
+async def _read(follower: AsyncGenerator[T, None], count: int) -> list[T]:
     async with asyncio.timeout(LIMIT_SECONDS):
-        taken = [await anext(following) for _ in range(count)]
-    await following.aclose()
+        taken = [await anext(follower) for _ in range(count)]
+    await follower.aclose()
     return taken

@@ -1,7 +1,10 @@
-"""Laws of the codec: there and back, one form only, and any bytes give a fact or Unreadable."""
+"""Codec laws: values round-trip, the encoding is canonical, invalid bytes raise Unreadable."""
 
 from __future__ import annotations
 
+from contextlib import suppress
+
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -14,40 +17,38 @@ from streams.codec import (
     pack,
     unpack,
 )
-from streams.envelope import Envelope
 from streams.errors import Unreadable
-from streams.events import LearnerMessage
 from tests.support import strategies
 
 
 @given(strategies.envelopes)
-def test_an_envelope_comes_back_from_its_bytes(envelope: Envelope) -> None:
+def test_an_envelope_round_trips(envelope):
     payload = encode_envelope(envelope)
-    back = decode_envelope(payload)
-    assert repr(back) == repr(envelope)
-    assert back.digest == digest_of(payload)
-    assert encode_envelope(back) == payload
+    decoded = decode_envelope(payload)
+    assert repr(decoded) == repr(envelope)
+    assert decoded.digest == digest_of(payload)
+    assert encode_envelope(decoded) == payload
 
 
-@given(strategies.words)
-def test_a_word_comes_back_from_its_bytes(word: LearnerMessage) -> None:
-    payload = encode_event(word)
-    back = decode_message(payload)
-    assert repr(back) == repr(word)
-    assert encode_event(back) == payload
+@given(strategies.messages)
+def test_a_message_round_trips(message):
+    payload = encode_event(message)
+    decoded = decode_message(payload)
+    assert repr(decoded) == repr(message)
+    assert encode_event(decoded) == payload
 
 
 @given(strategies.any_bytes | strategies.oversized_bytes)
-def test_any_bytes_give_a_word_or_unreadable(payload: bytes) -> None:
+def test_any_bytes_give_a_message_or_unreadable(payload):
     try:
-        word = decode_message(payload)
+        message = decode_message(payload)
     except Unreadable:
         return
-    assert decode_message(encode_event(word)) == word
+    assert decode_message(encode_event(message)) == message
 
 
 @given(strategies.any_bytes | strategies.oversized_bytes)
-def test_any_bytes_give_an_envelope_or_unreadable(payload: bytes) -> None:
+def test_any_bytes_give_an_envelope_or_unreadable(payload):
     try:
         envelope = decode_envelope(payload)
     except Unreadable:
@@ -55,50 +56,41 @@ def test_any_bytes_give_an_envelope_or_unreadable(payload: bytes) -> None:
     assert encode_envelope(envelope) == payload
 
 
-@given(strategies.words, st.data())
-def test_a_word_with_a_changed_byte_is_a_word_or_unreadable(
-    word: LearnerMessage, data: st.DataObject
-) -> None:
-    spoiled = _spoiled(encode_event(word), data)
-    try:
-        decode_message(spoiled)
-    except Unreadable:
-        return
+@given(strategies.messages, st.data())
+def test_a_changed_byte_gives_a_message_or_unreadable(message, data):
+    changed = _change_a_byte(encode_event(message), data)
+    with suppress(Unreadable):
+        decode_message(changed)
 
 
 @given(strategies.envelopes, st.data())
-def test_a_changed_byte_never_gives_the_same_digest(
-    envelope: Envelope, data: st.DataObject
-) -> None:
-    spoiled = _spoiled(encode_envelope(envelope), data)
+def test_a_changed_byte_never_gives_the_same_digest(envelope, data):
+    changed = _change_a_byte(encode_envelope(envelope), data)
     try:
-        other = decode_envelope(spoiled)
+        other = decode_envelope(changed)
     except Unreadable:
         return
     assert other.digest != envelope.digest
-    assert encode_envelope(other) == spoiled
+    assert encode_envelope(other) == changed
 
 
 @given(strategies.envelopes, st.data())
-def test_a_cut_record_is_unreadable(envelope: Envelope, data: st.DataObject) -> None:
+def test_a_truncated_record_is_unreadable(envelope, data):
     payload = encode_envelope(envelope)
     cut = payload[: data.draw(st.integers(0, len(payload) - 1))]
-    try:
+    with pytest.raises(Unreadable):
         decode_envelope(cut)
-    except Unreadable:
-        return
-    raise AssertionError("a part of a record was read as a record")
 
 
 @given(st.dictionaries(st.text(max_size=4), st.integers(0, 9), max_size=6), st.randoms())
-def test_the_order_of_a_map_leaves_no_trace(value: dict[str, int], random: object) -> None:
+def test_the_order_of_a_map_does_not_affect_its_bytes(value, random):
     keys = list(value)
     random.shuffle(keys)
     assert pack({key: value[key] for key in keys}) == pack(value)
 
 
 @given(strategies.plain_values)
-def test_plain_values_are_packed_in_one_form(value: object) -> None:
+def test_plain_values_are_packed_in_one_form(value):
     try:
         once = unpack(pack(value), 100_000)
     except Unreadable:
@@ -106,8 +98,7 @@ def test_plain_values_are_packed_in_one_form(value: object) -> None:
     assert pack(once) == pack(value)
 
 
-def _spoiled(payload: bytes, data: st.DataObject) -> bytes:
-    """The same bytes with one of them another."""
-    place = data.draw(st.integers(0, len(payload) - 1))
+def _change_a_byte(payload: bytes, data: st.DataObject) -> bytes:
+    index = data.draw(st.integers(0, len(payload) - 1))
     change = data.draw(st.integers(1, 255))
-    return payload[:place] + bytes([payload[place] ^ change]) + payload[place + 1 :]
+    return payload[:index] + bytes([payload[index] ^ change]) + payload[index + 1 :]

@@ -1,4 +1,4 @@
-"""Three nats-servers of one cluster on loopback, each of which may be killed and started again."""
+"""A cluster of three nats-servers on loopback; each can be killed and restarted."""
 
 from __future__ import annotations
 
@@ -9,7 +9,6 @@ import subprocess
 import time
 from contextlib import suppress
 from pathlib import Path
-from types import TracebackType
 
 from streams.errors import PermissionDenied, Trouble
 from streams.link import ApiError
@@ -23,18 +22,18 @@ server_name: s{number}
 listen: "127.0.0.1:{port}"
 jetstream {{ store_dir: {store}, sync_interval: always }}
 feature_flags {{ js_ack_fc_v2: false }}
-cluster {{ name: trio, listen: "127.0.0.1:{route}", routes: [{routes}] }}
-{doors}
+cluster {{ name: test, listen: "127.0.0.1:{route}", routes: [{routes}] }}
+{extra_config}
 """
 
 
 class NatsCluster:
-    """Servers s0, s1 and s2. Each keeps its ports and its store when it is started again.
+    """Servers s0, s1 and s2. Each keeps its ports and its data across restarts.
 
-    Configuration and logs lie in `folder`, what is stored lies there or in `stores`.
+    Configuration and logs go to `folder`; data goes to `stores`, or to `folder` by default.
     """
 
-    def __init__(self, folder: Path, doors: str = "", stores: Path | None = None) -> None:
+    def __init__(self, folder: Path, extra_config: str = "", stores: Path | None = None) -> None:
         ports = free_ports(6)
         self.folder = folder
         self.ports, routes = ports[:3], ports[3:]
@@ -47,7 +46,7 @@ class NatsCluster:
                 store=json.dumps(str((stores or folder) / f"s{number}")),
                 route=routes[number],
                 routes=listed,
-                doors=doors,
+                extra_config=extra_config,
             )
             (folder / f"s{number}.conf").write_text(config)
             self.start(number)
@@ -60,12 +59,7 @@ class NatsCluster:
     def __enter__(self) -> NatsCluster:
         return self
 
-    def __exit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        trace: TracebackType | None,
-    ) -> None:
+    def __exit__(self, *exc_info: object) -> None:
         self.stop()
 
     @property
@@ -73,18 +67,16 @@ class NatsCluster:
         return ",".join(f"nats://127.0.0.1:{port}" for port in self.ports)
 
     def start(self, number: int) -> None:
-        """Starts one server, or starts it again."""
         with (self.folder / f"s{number}.log").open("ab") as log:
             command = [find_binary(), "-c", str(self.folder / f"s{number}.conf")]
             self.processes[number] = subprocess.Popen(command, stdout=log, stderr=log)
 
     def kill(self, number: int) -> None:
-        """`kill -9`."""
         self.processes[number].kill()
         self.processes[number].wait()
 
     def terminate(self, number: int) -> None:
-        """Stops one in good order: it hands over what it leads."""
+        """Stops a server gracefully, so that it transfers leadership first."""
         self.processes[number].terminate()
         self.processes[number].wait(STOP_SECONDS_MAX)
 
@@ -96,21 +88,21 @@ class NatsCluster:
         return (self.folder / f"s{number}.log").read_text(encoding="utf-8")
 
     async def ready(self) -> None:
-        """Until all listen and the cluster has a leader; a new one takes some seconds to elect."""
+        """Waits until the cluster has a leader; a new cluster needs some seconds to elect one."""
         deadline = time.monotonic() + READY_SECONDS_MAX
         while True:
             try:
-                return await self._answers()
+                return await self._probe()
             except Trouble:
                 assert time.monotonic() < deadline, self.log(0)[-2000:]
 
-    async def _answers(self) -> None:
+    async def _probe(self) -> None:
         try:
             connection = await connect(self.url, "nats_cluster")
-        except PermissionDenied:  # it listens; whoever has a key will wait for its leader
+        except PermissionDenied:  # the server is up; clients with a key wait for the leader
             return
         try:
-            with suppress(ApiError):  # no such stream, says the leader
+            with suppress(ApiError):  # "stream not found" can only come from a leader
                 await connection.link.idempotent_request("STREAM.INFO.none")
         finally:
             await connection.close()
@@ -123,13 +115,15 @@ async def leader_of(connection: Connection, stream: str) -> int:
 
 
 async def whole(connection: Connection, stream: str) -> None:
-    """Returns when all three hold a stream and have caught up with its leader."""
+    """Waits until all three replicas of a stream are up to date."""
     async with asyncio.timeout(READY_SECONDS_MAX):
         while True:
             try:
                 info = await connection.link.idempotent_request(f"STREAM.INFO.{stream}")
-                others = info["cluster"].get("replicas", [])
-                if len(others) == 2 and all(o["current"] and not o.get("offline") for o in others):
+                replicas = info["cluster"].get("replicas", [])
+                if len(replicas) == 2 and all(
+                    r["current"] and not r.get("offline") for r in replicas
+                ):
                     return
             except Trouble:
                 pass
@@ -138,9 +132,9 @@ async def whole(connection: Connection, stream: str) -> None:
 
 def free_ports(count: int) -> list[int]:
     sockets = [socket.socket() for _ in range(count)]
-    for one in sockets:
-        one.bind(("127.0.0.1", 0))
-    ports = [one.getsockname()[1] for one in sockets]
-    for one in sockets:
-        one.close()
+    for probe in sockets:
+        probe.bind(("127.0.0.1", 0))
+    ports = [probe.getsockname()[1] for probe in sockets]
+    for probe in sockets:
+        probe.close()
     return ports

@@ -1,4 +1,4 @@
-"""Draws for the laws: any fact the models allow, any envelope, any bytes at all."""
+"""Hypothesis strategies for events, envelopes and arbitrary bytes."""
 
 from __future__ import annotations
 
@@ -23,18 +23,18 @@ manifests = st.builds(
 
 @cache
 def events_of(kind: type[EventBase]) -> st.SearchStrategy[Any]:
-    """Any fact of one kind. The tuples stay short, so that a fact stays below its limit."""
+    """Any event of one kind. Tuples are short, to keep the event below its size limit."""
     schema = kind.model_json_schema()["properties"]
     return st.builds(
         kind,
         **{
-            name: _drawn(schema[name], field.annotation)
+            name: _field_values(schema[name], field.annotation)
             for name, field in kind.model_fields.items()
         },
     )
 
 
-def _drawn(schema: dict[str, Any], annotation: Any) -> st.SearchStrategy[Any]:
+def _field_values(schema: dict[str, Any], annotation: Any) -> st.SearchStrategy[Any]:
     if annotation is Manifest:
         return manifests
     if "$ref" in schema:
@@ -52,7 +52,7 @@ def _drawn(schema: dict[str, Any], annotation: Any) -> st.SearchStrategy[Any]:
         case "array":
             inner = annotation.__args__[0]
             inner = getattr(inner, "__origin__", inner)
-            return st.lists(_drawn(schema["items"], inner), max_size=3).map(tuple)
+            return st.lists(_field_values(schema["items"], inner), max_size=3).map(tuple)
         case "string" if annotation is bytes:
             length_max = min(schema.get("maxLength", 64), 1024)
             return st.binary(min_size=schema.get("minLength", 0), max_size=length_max)
@@ -64,7 +64,7 @@ def _drawn(schema: dict[str, Any], annotation: Any) -> st.SearchStrategy[Any]:
 
 
 events: st.SearchStrategy[Event] = st.sampled_from(EVENTS).flatmap(events_of)
-words: st.SearchStrategy[Event] = st.sampled_from(LEARNER_MESSAGES).flatmap(events_of)
+messages: st.SearchStrategy[Event] = st.sampled_from(LEARNER_MESSAGES).flatmap(events_of)
 sources = st.builds(Source, inbox=names, life=names, sequence=counts)
 envelopes: st.SearchStrategy[Envelope] = st.builds(
     make_envelope,

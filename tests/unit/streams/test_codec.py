@@ -1,4 +1,4 @@
-"""Bytes and facts: the limits, and what is refused with which words."""
+"""The codec's limits and error messages."""
 
 from __future__ import annotations
 
@@ -40,27 +40,27 @@ def fields_of(event: Event, **changes: object) -> dict[str, object]:
 
 
 @pytest.mark.parametrize("event", one_of_each(), ids=lambda event: event.kind)
-def test_every_kind_of_fact_comes_back_from_its_bytes(event: Event) -> None:
-    envelope = sealed(event, 9, Source("home", "life", 4))
+def test_every_kind_of_event_round_trips(event):
+    envelope = sealed(event, 9, Source("home", "id", 4))
     payload = encode_envelope(envelope)
-    back = decode_envelope(payload)
-    assert back == envelope
-    assert back.digest == envelope.digest
-    assert encode_envelope(back) == payload
+    decoded = decode_envelope(payload)
+    assert decoded == envelope
+    assert decoded.digest == envelope.digest
+    assert encode_envelope(decoded) == payload
 
 
-def test_a_word_comes_back_from_its_bytes() -> None:
-    word = offered("b", fragment=2, adopted=(adopted(1), adopted(2, 3)))
-    assert decode_message(encode_event(word)) == word
+def test_a_message_round_trips():
+    message = offered("b", fragment=2, adopted=(adopted(1), adopted(2, 3)))
+    assert decode_message(encode_event(message)) == message
 
 
-def test_maps_are_sorted_at_every_depth() -> None:
-    one = {"b": [{"y": 1, "x": 2}], "a": 0}
-    other = {"a": 0, "b": [{"x": 2, "y": 1}]}
-    assert pack(one) == pack(other)
+def test_maps_are_sorted_at_every_depth():
+    first = {"b": [{"y": 1, "x": 2}], "a": 0}
+    second = {"a": 0, "b": [{"x": 2, "y": 1}]}
+    assert pack(first) == pack(second)
 
 
-def test_a_fact_that_only_the_syncer_states_is_no_word() -> None:
+def test_a_syncer_event_is_not_a_message():
     with pytest.raises(Unreadable, match="'fragment_merged' is nothing that can be said"):
         decode_message(encode_event(merged()))
 
@@ -82,47 +82,47 @@ def test_a_fact_that_only_the_syncer_states_is_no_word() -> None:
         (packed([1, "run_closing", {1: 2}]), "not msgpack"),
     ],
 )
-def test_bytes_that_are_no_word_are_unreadable_and_say_why(payload: bytes, why: str) -> None:
+def test_an_invalid_message_is_unreadable_with_a_reason(payload, why):
     with pytest.raises(Unreadable, match=why):
         decode_message(payload)
 
 
-def test_an_unknown_field_is_refused() -> None:
+def test_an_unknown_field_is_refused():
     payload = packed([1, "learner_joined", fields_of(joined(), colour="red")])
     with pytest.raises(Unreadable, match="learner_joined: colour: Extra inputs"):
         decode_message(payload)
 
 
-def test_a_number_of_the_wrong_kind_is_refused() -> None:
+def test_a_number_of_the_wrong_type_is_refused():
     for changes in ({"said": 1.0}, {"said": True}, {"said": "1"}, {"loss": "low"}):
         with pytest.raises(Unreadable):
             decode_message(packed([1, "delta_offered", fields_of(offered(), **changes)]))
 
 
-def test_a_loss_that_is_no_number_reaches_the_gate_in_an_offer_only() -> None:
-    word = offered(loss=float("nan"))
-    assert repr(decode_message(encode_event(word))) == repr(word)
-    spoiled = packed([1, "evaluation_reported", fields_of(evaluated(), loss=float("inf"))])
+def test_only_an_offer_may_have_a_non_finite_loss():
+    message = offered(loss=float("nan"))
+    assert repr(decode_message(encode_event(message))) == repr(message)
+    invalid = packed([1, "evaluation_reported", fields_of(evaluated(), loss=float("inf"))])
     with pytest.raises(Unreadable, match="finite"):
-        decode_message(spoiled)
+        decode_message(invalid)
 
 
-def test_counters_may_be_negative_in_an_offer_and_nowhere_else() -> None:
-    word = offered(tokens=-5, tokens_trained=0, inner_steps=-1)
-    assert decode_message(encode_event(word)) == word
-    spoiled = packed([1, "delta_offered", fields_of(offered(), said=-1)])
+def test_counters_may_be_negative_in_an_offer_and_nowhere_else():
+    message = offered(tokens=-5, tokens_trained=0, inner_steps=-1)
+    assert decode_message(encode_event(message)) == message
+    invalid = packed([1, "delta_offered", fields_of(offered(), said=-1)])
     with pytest.raises(Unreadable, match="said"):
-        decode_message(spoiled)
+        decode_message(invalid)
 
 
-def test_what_is_longer_than_the_limit_is_refused_before_it_is_read() -> None:
+def test_an_oversized_payload_is_refused_before_decoding():
     with pytest.raises(Unreadable, match=f"of {EVENT_BYTES_MAX} allowed"):
         decode_message(b"\xc0" * (EVENT_BYTES_MAX + 1))
     with pytest.raises(Unreadable, match=f"of {ENVELOPE_BYTES_MAX} allowed"):
         decode_envelope(b"\xc0" * (ENVELOPE_BYTES_MAX + 1))
 
 
-def test_a_fact_that_is_too_long_is_a_bug_of_its_writer() -> None:
+def test_encoding_an_oversized_event_is_a_bug():
     long = merged(contributions=(2**53,) * 1024, left_out=())
     assert len(encode_event(long)) <= EVENT_BYTES_MAX
     with pytest.raises(AssertionError, match="evaluation_reported of"):
@@ -133,7 +133,7 @@ def test_a_fact_that_is_too_long_is_a_bug_of_its_writer() -> None:
         )
 
 
-def test_what_is_nested_too_deep_is_refused() -> None:
+def test_deep_nesting_is_refused():
     value: object = 0
     for _ in range(DEPTH_MAX):
         value = [value]
@@ -145,7 +145,7 @@ def test_what_is_nested_too_deep_is_refused() -> None:
 
 
 @pytest.mark.parametrize(
-    ("place", "value", "why"),
+    ("index", "value", "why"),
     [
         (0, 2, "schema 2"),
         (1, 0, "position"),
@@ -155,43 +155,43 @@ def test_what_is_nested_too_deep_is_refused() -> None:
         (3, -1, "fence"),
         (4, "w" * 65, "writer"),
         (4, 7, "writer"),
-        (5, ["home", "life"], "source"),
-        (5, ["home", "life", -1], "source"),
-        (5, [7, "life", 1], "source inbox"),
-        (5, ["home", b"life", 1], "source life"),
+        (5, ["home", "id"], "source"),
+        (5, ["home", "id", -1], "source"),
+        (5, [7, "id", 1], "source inbox"),
+        (5, ["home", b"id", 1], "source life"),
         (6, 5, "time"),
-        (7, "no_such_kind", "'no_such_kind' is no kind of fact"),
-        (7, 7, "no kind of fact"),
-        (7, {"x": 1}, "no kind of fact"),
+        (7, "no_such_kind", "'no_such_kind' is no kind of event"),
+        (7, 7, "no kind of event"),
+        (7, {"x": 1}, "no kind of event"),
         (8, 7, "a map"),
     ],
 )
-def test_a_record_with_one_part_wrong_says_which(place: int, value: object, why: str) -> None:
+def test_the_error_names_the_invalid_field_of_a_record(index, value, why):
     parts = list(msgpack.unpackb(encode_envelope(sealed(offered())), raw=False))
-    parts[place] = value
+    parts[index] = value
     with pytest.raises(Unreadable, match=why):
         decode_envelope(packed(parts))
 
 
-def test_a_record_that_is_too_long_in_canonical_form_is_unreadable() -> None:
-    """A float32 is shorter than the float64 it stands for, so the limit is met only as sent."""
-    reasons = tuple(left_out(place, "x" * 200) for place in range(64))
-    fact = merged(contributions=(2**53,) * 200, left_out=reasons)
-    parts = list(msgpack.unpackb(encode_envelope(sealed(fact)), raw=False))
-    room = ENVELOPE_BYTES_MAX - len(encode_envelope(sealed(fact)))
-    parts[8]["contributions"] += [2**53] * (room // 9 + 1)
+def test_a_record_that_is_too_long_in_canonical_form_is_unreadable():
+    """A float32 is shorter than its canonical float64, so only the sent form fits the limit."""
+    reasons = tuple(left_out(index, "x" * 200) for index in range(64))
+    event = merged(contributions=(2**53,) * 200, left_out=reasons)
+    parts = list(msgpack.unpackb(encode_envelope(sealed(event)), raw=False))
+    spare_bytes = ENVELOPE_BYTES_MAX - len(encode_envelope(sealed(event)))
+    parts[8]["contributions"] += [2**53] * (spare_bytes // 9 + 1)
     payload = bytes(msgpack.packb(parts, use_bin_type=True, use_single_float=True))
     assert len(payload) <= ENVELOPE_BYTES_MAX
     with pytest.raises(Unreadable):
         decode_envelope(payload)
 
 
-def test_a_record_of_another_length_is_refused() -> None:
-    with pytest.raises(Unreadable, match="an array of nine"):
+def test_a_record_of_another_length_is_refused():
+    with pytest.raises(Unreadable, match="an array of 9 fields"):
         decode_envelope(packed([1, 2, 3]))
 
 
-def test_a_record_in_other_bytes_than_the_canonical_ones_is_refused() -> None:
+def test_a_non_canonical_record_is_refused():
     payload = encode_envelope(sealed(offered()))
     parts = msgpack.unpackb(payload, raw=False)
     parts[8] = dict(reversed(parts[8].items()))
@@ -199,8 +199,8 @@ def test_a_record_in_other_bytes_than_the_canonical_ones_is_refused() -> None:
         decode_envelope(packed(parts))
 
 
-def test_a_field_that_came_later_is_told_only_where_it_says_something() -> None:
-    """Records from before it keep their bytes and digests, and are read as they were."""
+def test_an_optional_field_is_omitted_at_its_default():
+    """Records written before the field existed keep their bytes and digests."""
     payload = encode_envelope(sealed(offered()))
     parts = msgpack.unpackb(payload, raw=False)
     assert "held" not in parts[8]

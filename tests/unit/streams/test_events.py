@@ -1,4 +1,4 @@
-"""The vocabulary: closed, frozen, and each fact for somebody."""
+"""Events form a closed union, are frozen, and validate their fields."""
 
 from __future__ import annotations
 
@@ -12,7 +12,6 @@ from streams.events import (
     EVENTS,
     LEARNER_EVENTS,
     LEARNER_MESSAGES,
-    Event,
     EventBase,
     RunEvent,
     learner_of,
@@ -33,44 +32,44 @@ from tests.support.builders import (
 )
 
 
-def test_the_union_holds_every_fact_there_is() -> None:
+def test_the_union_contains_every_event_class():
     assert set(EVENTS) == set(EventBase.__subclasses__())
     assert set(EVENTS) == set(LEARNER_EVENTS) | set(get_args(RunEvent))
     assert set(LEARNER_MESSAGES) <= set(EVENTS)
 
 
-def test_the_builders_make_one_of_each() -> None:
+def test_the_builders_make_one_of_each():
     assert {type(event) for event in one_of_each()} == set(EVENTS)
 
 
-def test_a_kind_is_the_name_of_its_class_in_small_letters() -> None:
+def test_a_kind_is_its_class_name_in_snake_case():
     for kind, event in EVENT_BY_KIND.items():
         assert kind.replace("_", "") == event.__name__.lower()
 
 
 @pytest.mark.parametrize("event", one_of_each(), ids=lambda event: event.kind)
-def test_a_fact_cannot_be_changed(event: Event) -> None:
+def test_events_are_frozen(event):
     with pytest.raises(ValidationError, match="frozen"):
         setattr(event, next(iter(type(event).model_fields)), 0)
 
 
-def test_a_learners_facts_are_for_that_learner_and_the_rest_for_all() -> None:
+def test_only_learner_events_belong_to_a_learner():
     for event in (joined("b"), left("b"), lost("b"), offered("b"), refused("b")):
         assert learner_of(event) == "b"
     for event in (merged(), checkpointed("b"), evaluated(), closing()):
         assert learner_of(event) is None
 
 
-def test_every_word_names_its_speaker() -> None:
-    for word in (joined("b"), left("b"), offered("b"), checkpointed("b")):
-        assert sender_of(word) == "b"
+def test_every_message_names_its_sender():
+    for message in (joined("b"), left("b"), offered("b"), checkpointed("b")):
+        assert sender_of(message) == "b"
     assert sender_of(evaluated(speaker="judge")) == "judge"
     assert sender_of(fault_injected()) == "injector"
     assert sender_of(closing()) == "operator"
 
 
 @pytest.mark.parametrize("name", ["", "A", "a.b", "a b", "a\n", "-a", "ä", "a" * 49, ">", "*"])
-def test_an_id_that_could_break_out_of_a_subject_is_no_id(name: str) -> None:
+def test_an_id_that_is_unsafe_in_a_subject_is_invalid(name):
     with pytest.raises(ValidationError):
         joined(name)
 
@@ -86,6 +85,6 @@ def test_an_id_that_could_break_out_of_a_subject_is_no_id(name: str) -> None:
         {"adopted": ({"fragment": 0},)},
     ],
 )
-def test_an_offer_beyond_its_bounds_is_no_offer(fields: dict[str, object]) -> None:
+def test_an_offer_out_of_bounds_is_invalid(fields):
     with pytest.raises(ValidationError):
         offered(**fields)

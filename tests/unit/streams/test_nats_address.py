@@ -1,4 +1,4 @@
-"""Addresses of NATS servers: the servers, the files in the query, and no secret in a message."""
+"""Parsing NATS addresses: servers, key and CA files, and redaction of credentials."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from streams.address import (
 from streams.errors import AskedWrongly
 
 
-def test_an_address_may_name_key_and_authority() -> None:
+def test_an_address_may_name_key_and_ca_files():
     parsed = parse_address("nats://u:pw@a:1,tls://b?key=keys/x%20y.nk&ca=/etc/ca.pem")
     assert parsed.servers == ("nats://u:pw@a:1", "tls://b")
     assert parsed.redacted == "nats://a:1,tls://b:4222"
@@ -25,7 +25,7 @@ def test_an_address_may_name_key_and_authority() -> None:
     assert redacted_address("nats://[::1]:7") == "nats://[::1]:7"
 
 
-def test_files_are_added_where_the_address_names_none() -> None:
+def test_files_are_added_where_the_address_names_none():
     assert add_key_files("nats://a", None, None) == "nats://a"
     assert (
         add_key_files("nats://a,nats://b", "k&=.nk", "ca")
@@ -54,14 +54,14 @@ def test_files_are_added_where_the_address_names_none() -> None:
         "",
     ],
 )
-def test_what_is_no_address_is_refused_without_telling_its_secret(url: str) -> None:
+def test_an_invalid_address_is_rejected_without_its_password(url):
     with pytest.raises(AskedWrongly) as caught:
         parse_address(url)
     assert "pw" not in str(caught.value) and "p@w" not in str(caught.value)
 
 
 @pytest.mark.parametrize(
-    ("place", "url"),
+    ("address", "url"),
     [
         ("nats://127.0.0.1:4222/demo", "nats://127.0.0.1:4222"),
         ("tls://nats.example/demo/", "tls://nats.example"),
@@ -70,42 +70,42 @@ def test_what_is_no_address_is_refused_without_telling_its_secret(url: str) -> N
         ("nats://u:p@[::1]:1/demo?ca=x.pem", "nats://u:p@[::1]:1?ca=x.pem"),
     ],
 )
-def test_a_runs_address_means_the_same_to_every_command(place: str, url: str | None) -> None:
-    doors = (
-        lambda: find_source(place),
-        lambda: find_live_run(place),
-        lambda: run_connection.resolve_run(place),
+def test_a_runs_address_means_the_same_to_every_command(address, url):
+    parsers = (
+        lambda: find_source(address),
+        lambda: find_live_run(address),
+        lambda: run_connection.resolve_run(address),
     )
     if url is None:
-        for door in doors:
+        for parse in parsers:
             with pytest.raises(AskedWrongly, match="write a live run as") as caught:
-                door()
+                parse()
             assert "p/w" not in str(caught.value)
         return
-    assert parse_run_address(place) == (url, "demo")
-    found, live, visited = (door() for door in doors)
-    assert {found.url, live.url, visited.nats} == {url}
-    assert {found.run, live.run, visited.run} == {"demo"}
+    assert parse_run_address(address) == (url, "demo")
+    found, live, resolved = (parse() for parse in parsers)
+    assert {found.url, live.url, resolved.nats} == {url}
+    assert {found.run, live.run, resolved.run} == {"demo"}
 
 
 @pytest.mark.parametrize(
-    "place",
+    "address",
     ["ws://127.0.0.1:80/demo", "wss://nats.example/demo", "http://x/demo", "nats://host:1",
      "nats:///demo", "nats://host:1//", "nats://host:port/demo", "nats://[::1/demo",
      "nats://host:1/a/b"],
 )  # fmt: skip
-def test_what_no_client_of_ours_can_reach_is_refused_by_every_command(place: str) -> None:
-    for door in (find_source, find_live_run, run_connection.resolve_run):
+def test_every_command_rejects_an_unsupported_address(address):
+    for parse in (find_source, find_live_run, run_connection.resolve_run):
         with pytest.raises(AskedWrongly, match=r"write a live run as nats://host:port/run"):
-            door(place)
+            parse(address)
 
 
-def test_a_password_is_hidden_also_where_no_address_is_meant() -> None:
-    for text, told in (
+def test_credentials_are_stripped_from_any_text():
+    for text, expected in (
         ("nats://u:p/w@d@h:1/x", "nats://h:1/x"),
         ("tls:/u:s3cret@n/x", "n/x"),
         ("here.nats=nats://u:p@h", "here.nats=nats://h"),
         ("runs/a@b", "runs/a@b"),
         ("nats://h:1/run", "nats://h:1/run"),
     ):
-        assert strip_credentials(text) == told
+        assert strip_credentials(text) == expected

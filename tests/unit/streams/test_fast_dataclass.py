@@ -1,4 +1,4 @@
-"""Frozen values changed: the same as `dataclasses.replace` makes, whatever the class."""
+"""The fast `replace` and `construct` behave like their standard counterparts."""
 
 from __future__ import annotations
 
@@ -25,26 +25,26 @@ VALUES = {
 
 
 @pytest.mark.parametrize("name", VALUES)
-def test_a_value_is_changed_as_the_standard_library_changes_it(name: str) -> None:
+def test_replace_equals_dataclasses_replace(name):
     value, changes = VALUES[name]
     before = dataclasses.asdict(value)
-    made = replace(value, **changes)
-    assert made == dataclasses.replace(value, **changes) and type(made) is type(value)
+    changed = replace(value, **changes)
+    assert changed == dataclasses.replace(value, **changes) and type(changed) is type(value)
     assert dataclasses.asdict(value) == before
 
 
-def test_a_field_that_is_not_there_cannot_be_changed() -> None:
+def test_replace_rejects_an_unknown_field():
     with pytest.raises(TypeError, match="ende"):
         replace(TokenSpan(0, 1), ende=2)
 
 
 @pytest.mark.parametrize("name", VALUES)
-def test_a_value_is_made_as_its_class_makes_it(name: str) -> None:
+def test_construct_equals_the_constructor(name):
     value, _ = VALUES[name]
     fields = {field.name: getattr(value, field.name) for field in dataclasses.fields(value)}
     assert construct(type(value), **fields) == value
 
 
-def test_a_value_cannot_be_made_without_a_field() -> None:
+def test_construct_rejects_a_missing_field():
     with pytest.raises(TypeError, match="offer"):
         construct(TokenSpan, begin=0, end=1)

@@ -1,6 +1,6 @@
-"""A process that puts blob after blob until it is killed: `python -m tests.contract.writer`.
+"""A process that puts blobs until it is killed: `python -m tests.contract.blob_writer`.
 
-Says `put N` before and `held N` after each, so that its killer knows what must be there.
+It prints `put N` before and `stored N` after each, so the test knows which blobs must exist.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ def main(url: str, endpoint: str, size_bytes: int) -> None:
     for number in count():
         print("put", number, flush=True)
         store.put(key_of(number), [content_of(number, size_bytes)])
-        print("held", number, flush=True)
+        print("stored", number, flush=True)
 
 
 if __name__ == "__main__":

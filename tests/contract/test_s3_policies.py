@@ -1,9 +1,9 @@
-"""The S3 policies that `decodiloco keys` prints, tried on a real server that enforces them."""
+"""The S3 policies that `decodiloco keys` prints, on a real server that enforces them."""
 
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
 
@@ -19,29 +19,29 @@ from decodiloco.store.policies import policy_of
 from streams.permissions import Identity, Role
 
 FOLDER = "some/folder"
-WHO: tuple[tuple[Role, str], ...] = (
+IDENTITIES: tuple[tuple[Role, str], ...] = (
     ("learner", "a"),
     ("syncer", "s1"),
     ("merger", "m1"),
     ("evaluator", "e"),
     ("viewer", "v"),
 )
-THERE = ("delta/a/1/x", "delta/b/1/x", "global/f0/0", "opening/1", "checkpoint/b/1")
+EXISTING_KEYS = ("delta/a/1/x", "delta/b/1/x", "global/f0/0", "opening/1", "checkpoint/b/1")
 
 
 @dataclass(frozen=True)
 class Bucket:
-    """A bucket with some blobs of two runs, and a client of it for each role."""
+    """A bucket with blobs of two runs, and a client for each role."""
 
     server: S3Server
     clients: dict[str, Any]
     keys: dict[str, tuple[str, str]]
 
-    def tries(self, who: str, method: str, key: str, **request: Any) -> str | None:
-        """None when it is allowed, else what the server says."""
+    def error_of(self, role: str, method: str, key: str, **request: Any) -> str | None:
+        """The error code of a request, or None if it is allowed."""
         name = self.server.bucket
         try:
-            getattr(self.clients[who], method)(Bucket=name, Key=f"{FOLDER}/{key}", **request)
+            getattr(self.clients[role], method)(Bucket=name, Key=f"{FOLDER}/{key}", **request)
         except ClientError as error:
             return str(error.response["Error"]["Code"])
         return None
@@ -60,26 +60,22 @@ def client_of(server: S3Server, kind: str, key: str, secret: str) -> Any:
     )
 
 
-@pytest.fixture(scope="module")
-def bucket(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Bucket]:
-    options = ("-s3.iam.readOnly=false",)
-    with S3Server.start(tmp_path_factory.mktemp("s3"), options=options) as server:
-        iam = client_of(server, "iam", server.key, server.secret)
-        root = client_of(server, "s3", server.key, server.secret)
-        clients, keys = {}, {}
-        for role, id_ in WHO:
-            identity = Identity("r1", role, id_, ("home",))
-            iam.create_user(UserName=identity.name)
-            policy = json.dumps(policy_of(identity, server.bucket, FOLDER))
-            iam.put_user_policy(
-                UserName=identity.name, PolicyName="decodiloco", PolicyDocument=policy
-            )
-            made = iam.create_access_key(UserName=identity.name)["AccessKey"]
-            keys[role] = (made["AccessKeyId"], made["SecretAccessKey"])
-            clients[role] = client_of(server, "s3", *keys[role])
-        for key in (*(f"r1/{each}" for each in THERE), "r2/opening/1"):
-            root.put_object(Bucket=server.bucket, Key=f"{FOLDER}/{key}", Body=b"x")
-        yield Bucket(server, clients, keys)
+@pytest.fixture(scope="session")
+def bucket(s3_server):
+    iam = client_of(s3_server, "iam", s3_server.key, s3_server.secret)
+    root = client_of(s3_server, "s3", s3_server.key, s3_server.secret)
+    clients, keys = {}, {}
+    for role, id_ in IDENTITIES:
+        identity = Identity("r1", role, id_, ("home",))
+        iam.create_user(UserName=identity.name)
+        policy = json.dumps(policy_of(identity, s3_server.bucket, FOLDER))
+        iam.put_user_policy(UserName=identity.name, PolicyName="decodiloco", PolicyDocument=policy)
+        created = iam.create_access_key(UserName=identity.name)["AccessKey"]
+        keys[role] = (created["AccessKeyId"], created["SecretAccessKey"])
+        clients[role] = client_of(s3_server, "s3", *keys[role])
+    for key in (*(f"r1/{name}" for name in EXISTING_KEYS), "r2/opening/1"):
+        root.put_object(Bucket=s3_server.bucket, Key=f"{FOLDER}/{key}", Body=b"x")
+    return Bucket(s3_server, clients, keys)
 
 
 PUT, GET, DELETE = "put_object", "get_object", "delete_object"
@@ -137,26 +133,29 @@ FORBIDDEN = [
 ]
 
 
-@pytest.mark.parametrize(("who", "method", "key"), ALLOWED)
-def test_each_role_may_do_what_it_needs(bucket: Bucket, who: str, method: str, key: str) -> None:
-    assert bucket.tries(who, method, key) is None
+@pytest.mark.parametrize(("role", "method", "key"), ALLOWED)
+def test_each_role_may_do_what_it_needs(bucket, role, method, key):
+    assert bucket.error_of(role, method, key) is None
 
 
-@pytest.mark.parametrize(("who", "method", "key"), FORBIDDEN)
-def test_what_is_not_its_own_is_denied(bucket: Bucket, who: str, method: str, key: str) -> None:
-    assert bucket.tries(who, method, key) == "AccessDenied"
+@pytest.mark.parametrize(("role", "method", "key"), FORBIDDEN)
+def test_everything_else_is_denied(bucket, role, method, key):
+    assert bucket.error_of(role, method, key) == "AccessDenied"
 
 
-def test_ways_around_a_prefix_are_denied_too(bucket: Bucket) -> None:
+def test_ways_around_a_prefix_are_denied_too(bucket):
     name, learner = bucket.server.bucket, bucket.clients["learner"]
-    aim = f"{FOLDER}/r1/delta/b/1/x"
+    target = f"{FOLDER}/r1/delta/b/1/x"
     source = f"{name}/{FOLDER}/r1/opening/1"
-    assert bucket.tries("learner", PUT, "r1/delta/a/../b/1/x") in ("AccessDenied", "InvalidRequest")
-    assert bucket.tries("learner", "copy_object", "r1/delta/b/1/x", CopySource=source) == (
+    assert bucket.error_of("learner", PUT, "r1/delta/a/../b/1/x") in (
+        "AccessDenied",
+        "InvalidRequest",
+    )
+    assert bucket.error_of("learner", "copy_object", "r1/delta/b/1/x", CopySource=source) == (
         "AccessDenied"
     )
-    told = learner.delete_objects(Bucket=name, Delete={"Objects": [{"Key": aim}]})
-    assert [each["Code"] for each in told["Errors"]] == ["AccessDenied"]
+    reply = learner.delete_objects(Bucket=name, Delete={"Objects": [{"Key": target}]})
+    assert [item["Code"] for item in reply["Errors"]] == ["AccessDenied"]
     attempts: tuple[Callable[[], object], ...] = (
         lambda: learner.delete_bucket(Bucket=name),
         lambda: learner.put_bucket_policy(Bucket=name, Policy="{}"),
@@ -166,7 +165,7 @@ def test_ways_around_a_prefix_are_denied_too(bucket: Bucket) -> None:
             attempt()
 
 
-def test_our_store_names_what_is_denied(bucket: Bucket, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_store_names_the_denied_blob(bucket, monkeypatch):
     key, secret = bucket.keys["learner"]
     monkeypatch.setenv("AWS_ACCESS_KEY_ID", key)
     monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", secret)

@@ -1,4 +1,4 @@
-"""A whole run with every door shut: each process has its own key, and no secret shows anywhere."""
+"""A complete run with authentication: each process has its own key, and no secret leaks."""
 
 from __future__ import annotations
 
@@ -36,31 +36,31 @@ from streams.events import (
     RunClosing,
 )
 from streams.permissions import rights_of
-from tests.contract.doors import Doors, shut
+from tests.contract.secured_run import MODEL, SecuredRun, secured_run
 
 LIMIT_SECONDS = 60.0
 
 
-def tables(folder: Path) -> dict[str, object]:
+def run_settings(folder: Path) -> dict[str, object]:
     text = folder / "text"
     text.mkdir()
     for number in range(4):
         (text / f"{number}.txt").write_text(f"to be or not to be {number}\n" * 80)
     return {
-        "name": "shut",
+        "name": "auth",
         "fragments": 2,
         "inner_steps": 2,
         "learners_min": 2,
         "quorum": 2,
         "times": {"takeover_seconds": 0.4, "heartbeat_seconds": 0.1, "lost_seconds": 20.0},
         "window": {"step_seconds": 0.02, "upload_seconds": 0.02},
-        "model": {"layers": 1, "width": 8, "heads": 1, "context": 16},
+        "model": MODEL,
         "training": {"data": f"{text}/*.txt", "shards": 1, "evaluate_tokens": 64},
     }
 
 
-def joined(doors: Doors, learner: str) -> tuple[Session, nn.Module, torch.optim.Optimizer]:
-    config = doors.config_of(f"learner-{learner}")
+def join_run(secured: SecuredRun, learner: str) -> tuple[Session, nn.Module, torch.optim.Optimizer]:
+    config = secured.config_of(f"learner-{learner}")
     model = build_gpt(config.run.model)
     optimizer = torch.optim.AdamW(model.parameters(), lr=0.01)
     return decodiloco.join(config, learner, model, optimizer), model, optimizer
@@ -75,43 +75,44 @@ def step(session: Session, model: nn.Module, optimizer: torch.optim.Optimizer) -
     session.step(tokens=tokens.numel(), loss=float(loss.detach()), cursor=None)
 
 
-async def watched(doors: Doors) -> list[Envelope]:
-    """The whole tape, as a viewer sees it grow until the run is over."""
-    async with doors.enter("viewer") as (viewer,):
-        chain, found = Chain(doors.run), []
+async def watch(secured: SecuredRun) -> list[Envelope]:
+    """Follows the tape as a viewer until the run is closed and both learners have left."""
+    async with secured.connect("viewer") as (viewer,):
+        chain, found = Chain(secured.run), []
         left = 0
-        async with aclosing(viewer.tape(doors.run).follow(0)) as envelopes:
+        async with aclosing(viewer.tape(secured.run).follow(0)) as envelopes:
             async for envelope in envelopes:
                 chain = chain.extend(envelope)
                 found.append(envelope)
                 left += isinstance(envelope.event, LearnerLeft)
-                closed = any(isinstance(each.event, RunClosed) for each in found)
+                closed = any(isinstance(item.event, RunClosed) for item in found)
                 if closed and left == 2:
                     return found
-        raise AssertionError("a followed tape has no end")
+        raise AssertionError("follow() must not end")
 
 
-def test_a_whole_run_with_a_key_for_each_and_no_secret_in_sight(
-    tmp_path: Path, capfd: pytest.CaptureFixture[str]
-) -> None:
+@pytest.mark.long
+def test_a_secured_run_leaks_no_secret_and_has_no_needless_permission(tmp_path, capfd):
     configure_logging()
     torch.manual_seed(0)
     trace = "debug: true\ntrace: true\n"
-    with shut(tmp_path, tables(tmp_path), doors=trace, mergers=("m1",)) as doors:
-        operator = doors.config_of("operator")
+    with secured_run(
+        tmp_path, run_settings(tmp_path), extra_config=trace, mergers=("m1",)
+    ) as secured:
+        operator = secured.config_of("operator")
         decodiloco.open_run(operator, build_gpt(operator.run.model))
-        asyncio.run(doors.open())
+        asyncio.run(secured.open())
         names = ("m1", "s1", "evaluator", "viewer", "operator")
         threads = {name: NetworkThread(name) for name in names}
         try:
-            merging = threads["m1"].start(run_merger(doors.config_of("merger-m1"), "m1"))
-            syncing = threads["s1"].start(run_syncer(doors.config_of("syncer-s1"), "s1"))
+            merging = threads["m1"].start(run_merger(secured.config_of("merger-m1"), "m1"))
+            syncing = threads["s1"].start(run_syncer(secured.config_of("syncer-s1"), "s1"))
             evaluating = threads["evaluator"].start(
-                run_evaluator(doors.config_of("evaluator"), "evaluator")
+                run_evaluator(secured.config_of("evaluator"), "evaluator")
             )
-            watching = threads["viewer"].start(watched(doors))
-            sessions = [joined(doors, "a"), joined(doors, "b")]
-            address = RunAddress(doors.url("operator"), doors.run, operator.here.store)
+            watching = threads["viewer"].start(watch(secured))
+            sessions = [join_run(secured, "a"), join_run(secured, "b")]
+            address = RunAddress(secured.url("operator"), secured.run, operator.here.store)
             closing = None
             while not all(session.finished for session, _, _ in sessions):
                 for session, model, optimizer in sessions:
@@ -128,67 +129,69 @@ def test_a_whole_run_with_a_key_for_each_and_no_secret_in_sight(
             tape = watching.result(LIMIT_SECONDS)
             evaluating.result(LIMIT_SECONDS)
             merging.result(LIMIT_SECONDS)
-            viewer = RunAddress(doors.url("viewer"), doors.run, operator.here.store)
+            viewer = RunAddress(secured.url("viewer"), secured.run, operator.here.store)
             report = asyncio.run(read_status(viewer))
         finally:
             for thread in threads.values():
                 thread.stop()
         events = [envelope.event for envelope in tape]
-        said = [event for event in events if isinstance(event, RunClosing)]
+        closings = [event for event in events if isinstance(event, RunClosing)]
         assert {event.learner for event in events if isinstance(event, LearnerJoined)} == {"a", "b"}
         assert sum(isinstance(event, FragmentMerged) for event in events) >= 6
-        assert [event.speaker for event in said] == ["operator"]
+        assert [event.speaker for event in closings] == ["operator"]
         assert any(isinstance(event, EvaluationReported) for event in events)
         assert not any(event.kind == "message_refused" for event in events)
-        _assert_no_secret(doors, tape, json.dumps(report) + "".join(capfd.readouterr()))
-        assert any(said.startswith("_INBOX_syncer_s1.") for said in _said(doors)["merger_m1"])
-        assert _unused(doors) == {
-            # Asked only where a word or a reader is not answered.
+        _assert_no_secret(secured, tape, json.dumps(report) + "".join(capfd.readouterr()))
+        assert any(
+            subject.startswith("_INBOX_syncer_s1.") for subject in _published(secured)["merger_m1"]
+        )
+        assert _unused_permissions(secured) == {
+            # Used only if a message or a consumer request gets no reply.
             *(
                 f"learner_{id_}: {call}"
                 for id_ in ("a", "b")
                 for call in (
-                    "api.shut.STREAM.INFO.IN_shut_home",
-                    f"api.shut.CONSUMER.INFO.TAPE_shut.learner_{id_}",
-                    f"api.shut.CONSUMER.INFO.TAPE_shut.learner_{id_}_reads",
+                    "api.auth.STREAM.INFO.IN_auth_home",
+                    f"api.auth.CONSUMER.INFO.TAPE_auth.learner_{id_}",
+                    f"api.auth.CONSUMER.INFO.TAPE_auth.learner_{id_}_reads",
                 )
             ),
-            "evaluator_evaluator: api.shut.STREAM.INFO.IN_shut_home",
-            # Asked by an exporter only.
-            "viewer_viewer: api.shut.STREAM.INFO.IN_shut_home",
-            "viewer_viewer: api.shut.INFO",
+            "evaluator_evaluator: api.auth.STREAM.INFO.IN_auth_home",
+            # Used only by the exporter.
+            "viewer_viewer: api.auth.STREAM.INFO.IN_auth_home",
+            "viewer_viewer: api.auth.INFO",
         }
 
 
-def _assert_no_secret(doors: Doors, tape: list[Envelope], told: str) -> None:
-    """Neither what was printed, nor the tape, the server's log or its configuration."""
-    seeds = [path.read_text().split()[-1] for path in doors.keys.glob("*.nk")]
+def _assert_no_secret(secured: SecuredRun, tape: list[Envelope], output: str) -> None:
+    """Searches the output, the tape and the server's files for the seeds of the keys."""
+    seeds = [path.read_text().split()[-1] for path in secured.keys.glob("*.nk")]
     assert len(seeds) == 8
-    assert "took over" in told
-    folder = doors.server.folder
-    places = [told.encode(), *(encode_envelope(each) for each in tape)]
-    places += [path.read_bytes() for path in folder.rglob("*") if path.is_file()]
-    places += [path.read_bytes() for path in doors.keys.iterdir() if path.suffix != ".nk"]
-    places.append(repr(doors.config_of("operator")).encode())
+    assert "took over" in output
+    folder = secured.server.folder
+    contents = [output.encode(), *(encode_envelope(item) for item in tape)]
+    contents += [path.read_bytes() for path in folder.rglob("*") if path.is_file()]
+    contents += [path.read_bytes() for path in secured.keys.iterdir() if path.suffix != ".nk"]
+    contents.append(repr(secured.config_of("operator")).encode())
     for seed in seeds:
-        assert not any(seed.encode() in place for place in places)
+        assert not any(seed.encode() in content for content in contents)
 
 
-def _said(doors: Doors) -> dict[str, set[str]]:
-    """The subjects that each has published to, by the server's own log of all that was said."""
-    roster = read_roster(doors.keys, doors.run)
+def _published(secured: SecuredRun) -> dict[str, set[str]]:
+    """The subjects that each identity published to, according to the server's trace log."""
+    roster = read_roster(secured.keys, secured.run)
     found: dict[str, set[str]] = {identity.name: set() for identity in roster.values()}
-    for line in (doors.server.folder / "nats-server.log").read_text().splitlines():
-        said = re.search(r"/nkey:(U\w+)\" - <<- \[H?PUB (\S+)", line)
-        if said:
-            found[roster[said[1]].name].add(said[2])
+    for line in (secured.server.folder / "nats-server.log").read_text().splitlines():
+        match = re.search(r"/nkey:(U\w+)\" - <<- \[H?PUB (\S+)", line)
+        if match:
+            found[roster[match[1]].name].add(match[2])
     return found
 
 
-def _unused(doors: Doors) -> set[str]:
-    """Rights to publish that nobody used."""
-    used, unused = _said(doors), set()
-    for identity in read_roster(doors.keys, doors.run).values():
+def _unused_permissions(secured: SecuredRun) -> set[str]:
+    """Publish permissions that were never used."""
+    used, unused = _published(secured), set()
+    for identity in read_roster(secured.keys, secured.run).values():
         if identity.role == "operator" or identity.id == "s2":
             continue
         for right in rights_of(identity).publish:

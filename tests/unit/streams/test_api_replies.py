@@ -1,4 +1,4 @@
-"""What an answer of JetStream's API means: the answer, a refusal, or a server that is away."""
+"""Parsing JetStream API replies: a result, an error, or an unavailable server."""
 
 from __future__ import annotations
 
@@ -15,8 +15,8 @@ INFO = "$JS.API.STREAM.INFO.IN_demo_home"
 CONSUMER = "$JS.API.CONSUMER.CREATE.IN_demo_home.reader"
 
 
-def reply(**told: object) -> Msg:
-    return Msg(_client=Client(), data=json.dumps(told).encode())
+def reply(**fields: object) -> Msg:
+    return Msg(_client=Client(), data=json.dumps(fields).encode())
 
 
 def refused(code: int) -> Msg:
@@ -26,21 +26,21 @@ def refused(code: int) -> Msg:
 @pytest.mark.parametrize(
     ("subject", "code"), [(INFO, 10008), (INFO, 10118), (CONSUMER, 10119), (CONSUMER, 10023)]
 )
-def test_a_server_that_is_away_is_silence_that_may_be_waited_out(subject: str, code: int) -> None:
-    with pytest.raises(NoAnswer, match="away"):
+def test_an_unavailable_server_raises_no_answer(subject, code):
+    with pytest.raises(NoAnswer, match="a server of the cluster is down"):
         parse_api_reply(subject, refused(code))
 
 
 @pytest.mark.parametrize(
     ("subject", "code"), [(INFO, 10059), ("$JS.API.STREAM.CREATE.TAPE_demo", 10023)]
 )
-def test_any_other_no_is_a_refusal_with_its_code(subject: str, code: int) -> None:
-    with pytest.raises(ApiError) as no:
+def test_other_errors_raise_api_error_with_their_code(subject, code):
+    with pytest.raises(ApiError) as caught:
         parse_api_reply(subject, refused(code))
-    assert no.value.code == code
+    assert caught.value.code == code
 
 
-def test_an_answer_is_its_json_and_nothing_else_is_an_answer() -> None:
+def test_a_reply_must_be_a_json_object():
     assert parse_api_reply(INFO, reply(state={"last_seq": 3})) == {"state": {"last_seq": 3}}
     with pytest.raises(Trouble, match="no JSON"):
         parse_api_reply(INFO, Msg(_client=Client(), data=b"[]"))

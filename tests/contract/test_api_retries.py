@@ -1,0 +1,44 @@
+"""Idempotent JetStream requests are retried until they get a reply; others are sent once."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+
+import pytest
+
+from streams.link import Link, Message, NoAnswer, SubscriptionQueue
+from streams.nats_connection import Connection
+from tests.contract.ports import connected
+
+CALL = "TEST.ECHO"
+
+
+@asynccontextmanager
+async def client_and_responder(
+    url: str,
+) -> AsyncIterator[tuple[Connection, Link, SubscriptionQueue]]:
+    """Yields a client's connection, and the link and request queue of a responder."""
+    async with connected(url) as client, connected(url) as responder:
+        link = await responder.link.live_link()
+        received = await link.subscribe(f"$JS.API.{CALL}", 10)
+        await link.client.flush()
+        yield client, link, received
+
+
+async def test_an_idempotent_request_is_retried_until_it_gets_a_reply(nats_server):
+    async with client_and_responder(nats_server.url) as (client, link, received):
+        request = asyncio.create_task(client.link.idempotent_request(CALL, {"seq": 1}))
+        first, retry = await received.take(5), await received.take(5)
+        assert (retry.data, retry.reply) == (b'{"seq": 1}', first.reply)
+        await link.publish(Message(first.reply, b'{"answer": 7}'))
+        assert await request == {"answer": 7}
+
+
+async def test_other_requests_are_sent_once(nats_server):
+    async with client_and_responder(nats_server.url) as (client, _, received):
+        with pytest.raises(NoAnswer, match="within 1 s"):
+            await client.link.api_request(CALL, seconds=1.2)
+        assert await received.take(1) is not None
+        assert await received.take(0.1) is None
