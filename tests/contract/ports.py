@@ -14,6 +14,7 @@ from streams.calls import Calls
 from streams.envelope import Envelope
 from streams.heartbeats import Heartbeats
 from streams.inbox import Inbox
+from streams.link import Link
 from streams.memory import MemoryCalls, MemoryHeartbeats, MemoryInbox, MemoryTape
 from streams.nats_connection import Connection, connect
 from streams.provision import provision
@@ -58,6 +59,12 @@ async def opened_run(url: str, run: str, replicas: int = 1) -> AsyncIterator[Con
     async with connected(url) as connection:
         await provision(connection, run, ["home"], replicas)
         yield connection
+
+
+async def flush(link: Link) -> None:
+    """Waits until the server has all that was sent. The first ping may overtake buffered data."""
+    await link.client.flush()
+    await link.client.flush()
 
 
 def new_run() -> str:

@@ -10,7 +10,7 @@ import pytest
 
 from streams.link import Link, Message, NoAnswer, SubscriptionQueue
 from streams.nats_connection import Connection
-from tests.contract.ports import connected
+from tests.contract.ports import connected, flush
 
 CALL = "TEST.ECHO"
 
@@ -23,7 +23,7 @@ async def client_and_responder(
     async with connected(url) as client, connected(url) as responder:
         link = await responder.link.live_link()
         received = await link.subscribe(f"$JS.API.{CALL}", 10)
-        await link.client.flush()
+        await flush(link)
         yield client, link, received
 
 

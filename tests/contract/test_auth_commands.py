@@ -138,7 +138,7 @@ WITH_USER = f"nats://u:{SECRET}@HOST"
 
 
 @pytest.mark.parametrize(
-    "words",
+    "arguments",
     [
         ("status", f"{WITH_USER}/auth"),
         ("status", WITH_USER),

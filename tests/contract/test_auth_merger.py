@@ -13,6 +13,7 @@ from streams.heartbeats import Heartbeat
 from streams.link import Link, Message, SubscriptionQueue
 from streams.nats_connection import Connection
 from streams.subjects import merge_subject
+from tests.contract.ports import flush
 from tests.contract.secured_run import SecuredRun, denied, secured_run
 from tests.support.builders import joined, opened, tape_of
 
@@ -36,7 +37,7 @@ async def listening(
     async with secured.connect(caller, "merger-m1") as (calling, merger):
         merger_link = await merger.link.live_link()
         queue = await merger_link.subscribe(MERGE_SUBJECT, 10)
-        await merger_link.client.flush()
+        await flush(merger_link)
         yield await calling.link.live_link(), merger_link, queue
 
 

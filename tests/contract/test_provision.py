@@ -20,8 +20,14 @@ from streams.nats_connection import connect
 from streams.nats_server import NatsServer
 from streams.provision import inbox_settings, list_runs, provision, tape_settings
 from tests.contract.nats_faults import raises_within
-from tests.contract.ports import new_run, opened_run
+from tests.contract.ports import connected, new_run, opened_run
 from tests.support.builders import joined, offered, opened, tape_of
+
+
+@pytest.fixture
+def client(nats_server):
+    """A connection on which no stream was created yet."""
+    return connected(nats_server.url)
 
 
 async def test_provisioning_again_changes_nothing(run, connection):
@@ -33,14 +39,12 @@ async def test_provisioning_again_changes_nothing(run, connection):
     assert await connection.tape(run).last() == 1
 
 
-async def test_list_runs_returns_the_runs_that_have_a_tape(nats_server):
+async def test_list_runs_returns_the_runs_that_have_a_tape(client):
     names = [new_run() for _ in range(3)]
-    connection = await connect(nats_server.url, "test")
-    before = await list_runs(connection)
+    before = await list_runs(client)
     for name in names:
-        await provision(connection, name, ["home"])
-    assert await list_runs(connection) == sorted([*before, *names])
-    await connection.close()
+        await provision(client, name, ["home"])
+    assert await list_runs(client) == sorted([*before, *names])
 
 
 @pytest.mark.parametrize(

@@ -24,6 +24,7 @@ from streams.mirror import find_mirror
 from streams.nats_connection import Connection, connect
 from streams.provision import provision
 from streams.tape import Appended
+from tests.contract.ports import flush
 from tests.contract.secured_run import make_certificates
 from tests.geo.servers import GEO, GeoServer, free_ports
 from tests.support.builders import joined
@@ -220,11 +221,11 @@ async def test_merge_requests_and_merger_heartbeats_stay_at_the_hub(servers):
     at_syncer = await links[0].subscribe(f"pulse.{RUN}.*.*", 10)
     everything = [await link.subscribe(">", 100) for link in links[2:]]
     for link in links:
-        await link.client.flush()
+        await flush(link)
     for link in links[2:]:
         await link.publish(Message(requests, b""), f"tape.{RUN}.run.evil")
         await link.publish(Message(heartbeats, b""))
-        await link.client.flush()
+        await flush(link)
     async with asyncio.timeout(READ_SECONDS_MAX):
         for listener in everything:  # the allowed message is sent last, so it arrives last
             subjects: set[str] = set()

@@ -19,7 +19,7 @@ from streams.times import API_SECONDS
 from tests.contract.ports import new_run
 from tests.contract.witnesses import Witnesses, nothing_is_lost, witnesses
 from tests.support.builders import fault_injected
-from tests.support.servers import NatsCluster, leader_of, whole
+from tests.support.nats_cluster import NatsCluster, leader_of, whole
 
 DEAD_SECONDS = 12.0  # longer than any election
 
