@@ -132,7 +132,7 @@ SUBSCRIBE = {
 }
 
 
-@pytest.mark.parametrize("who", ["learner-a", "viewer", "merger-m1"])
+@pytest.mark.parametrize("key", ["learner-a", "viewer", "merger-m1"])
 async def test_forbidden_subjects_are_denied_at_once(secured, key):
     async def assert_denied(connection: Connection, subject: str, payload: bytes) -> None:
         link = await connection.link.live_link()
@@ -173,7 +173,7 @@ async def test_a_viewer_cannot_publish(secured):
                 await asyncio.sleep(0.01)
 
 
-@pytest.mark.parametrize("who", ["learner-a", "viewer"])
+@pytest.mark.parametrize("key", ["learner-a", "viewer"])
 async def test_a_reply_cannot_be_directed_to_a_forbidden_subject(secured, key):
     """Permissions alone do not prevent this: the server would write its reply to the tape."""
 

@@ -99,7 +99,7 @@ def test_doctor_checks_the_rights_of_its_key(shell, secured, name):
     _, output = shell.run("doctor", "--config", str(shell.config), "--json", "--set", setting)
     (server,) = [check for check in json.loads(output)["checks"] if check["name"] == "server"]
     assert server["ok"], server
-    merger = "knows us as merger m1 of run auth; it may hear syncers"
+    merger = "as merger m1 of run auth; may subscribe to syncer heartbeats"
     assert (merger if name == "merger-m1" else "run auth is open") in server["told"]
 
 
@@ -117,7 +117,7 @@ def test_replay_needs_a_viewer_key(cli, secured, tmp_path):
     assert next(open_tape(tape)).event.kind == "run_opened"
     for live in (
         run_url(secured, None, "u:s3cret@"),
-        run_url(secured, "viewer").replace("/auth", "/other"),
+        run_url(secured, "viewer").replace("/auth", "/other", 1),
     ):
         with pytest.raises(Trouble) as refused:
             list(open_tape(live))
@@ -126,7 +126,7 @@ def test_replay_needs_a_viewer_key(cli, secured, tmp_path):
 
 def test_only_the_operator_creates_consumers(shell, secured):
     arguments = ("keys", str(shell.config), "--out", str(secured.keys), "--apply")
-    assert shell.run(*arguments) == (0, "run auth has readers for a, b\n")
+    assert shell.run(*arguments) == (0, "run auth has consumers for a, b\n")
     code, output = shell.run(*arguments, "--set", f"here.nats_key={secured.key('learner-b')}")
     assert code == 3 and "learner_a: its key is" in output
     code, output = shell.run(*arguments, "--s3-policies")

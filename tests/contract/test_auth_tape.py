@@ -155,7 +155,7 @@ async def test_polling_survives_an_outage_longer_than_the_request_timeout(secure
                 assert (await waiting).position == 2
 
 
-@pytest.mark.parametrize("who", ["viewer", "evaluator"])
+@pytest.mark.parametrize("key", ["viewer", "evaluator"])
 async def test_polling_detects_a_truncated_tape(secured, key):
     await secured.open()
     async with (
@@ -167,7 +167,7 @@ async def test_polling_detects_a_truncated_tape(secured, key):
             await anext(follower)
 
 
-@pytest.mark.parametrize("how", ["emptied", "other events", "consumer deleted", "gone"])
+@pytest.mark.parametrize("damage", ["emptied", "other events", "consumer deleted", "gone"])
 async def test_a_learner_detects_a_changed_tape(secured, damage):
     await secured.open()
     async with secured.connect("syncer-s1", "learner-a", "operator") as (syncer, a, operator):

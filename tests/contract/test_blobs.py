@@ -69,6 +69,7 @@ def test_a_blob_may_be_empty(store):
     assert bytes(store.read("run/empty", 0, 0)) == b""
 
 
+@pytest.mark.long
 def test_a_large_blob_round_trips(store):
     blob = np.random.Generator(np.random.Philox(7)).bytes(41 * MIB + 17)
 

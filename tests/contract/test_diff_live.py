@@ -43,15 +43,13 @@ def test_a_live_run_agrees_with_its_recording_even_if_that_is_behind(cli, nats_s
     assert cli("replay", "record", live, "-o", path).code == 0
 
     code, lines, _ = cli("replay", "diff", live, path)
-    assert (code, lines[-1]) == (0, "and end there, both of them")
+    assert (code, lines[-1]) == (0, "both tapes end there")
 
     write_tape(nats_server.url, run.name, run.tape[20:])
     more = len(run.tape) - 20
     code, lines, _ = cli("replay", "diff", live, path, "--json")
     assert code == 0
-    assert lines[-2] == (
-        f"A goes on for {more} facts more; B tells no more, and contradicts none of it"
-    )
+    assert lines[-2] == (f"B ends there; A continues for {more} events")
     report = json.loads(lines[-1])
     assert (report["agreed_position"], report["facts"]) == (20, [len(run.tape), 20])
 
@@ -73,7 +71,7 @@ def test_an_altered_recording_differs_from_the_live_run(cli, nats_server, tmp_pa
     )
 
     assert code == 1
-    assert f"they part at position {at}" in lines
+    assert f"they diverge at position {at}" in lines
     assert any(line.startswith("    contributions[") and "-> absent" in line for line in lines)
     summary = next(line for line in lines if line.startswith("f"))
     assert summary.endswith("contributions, weights, deltas")

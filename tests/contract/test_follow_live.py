@@ -107,9 +107,9 @@ def test_sigterm_stops_following(nats_server, tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("arguments", "code", "says"),
+    ("arguments", "code", "expected"),
     [
-        (("--from", "0"), 2, "--from '0': write a position"),
+        (("--from", "0"), 2, "--from '0': expected a position"),
         (("--verify", "--from", "9999"), 2, "ends at position"),
         (("--alarm", "x"), 2, "are read with --verify only"),
         (("--threads", "2"), 2, "are read with --verify only"),

@@ -222,7 +222,7 @@ async def test_sending_times_out_if_the_server_stays_down(run, servers, monkeypa
 
 
 @pytest.mark.parametrize("learner", [None, "a"])
-@pytest.mark.parametrize("harm", ["deleted", "overflowing"])
+@pytest.mark.parametrize("fault", ["deleted", "overflowing"])
 async def test_a_follower_misses_nothing_if_its_consumer_fails(
     run, connection, learner, fault, monkeypatch
 ):

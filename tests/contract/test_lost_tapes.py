@@ -99,8 +99,8 @@ async def damage_while_disconnected(
     proxy.down = False
 
 
-@pytest.mark.parametrize("how", ERROR_BY_DAMAGE)
-@pytest.mark.parametrize("who", ["syncer", "learner", "viewer"])
+@pytest.mark.parametrize("damage", ERROR_BY_DAMAGE)
+@pytest.mark.parametrize("role", ["syncer", "learner", "viewer"])
 async def test_a_follower_detects_the_damage(nats_server, role, damage):
     async with proxied_run(nats_server) as (proxy, run, operator, connection):
         tape = connection.tape(run)
@@ -118,7 +118,7 @@ async def test_a_follower_detects_the_damage(nats_server, role, damage):
         assert RECOVERY_HINT in str(caught.value)
 
 
-@pytest.mark.parametrize("how", ERROR_BY_DAMAGE)
+@pytest.mark.parametrize("damage", ERROR_BY_DAMAGE)
 @pytest.mark.parametrize("size", [1, 3])
 async def test_a_writer_does_not_append_to_a_damaged_tape(run, connection, size, damage):
     tape = rounds(run, END)
@@ -140,7 +140,7 @@ async def test_a_taken_position_is_a_refusal_and_not_damage(run, connection):
     assert isinstance(outcome, AppendRefused)
 
 
-@pytest.mark.parametrize("how", ERROR_BY_DAMAGE)
+@pytest.mark.parametrize("damage", ERROR_BY_DAMAGE)
 async def test_the_archiver_detects_the_damage_and_stores_nothing(nats_server, damage):
     run, store = new_run(), MemoryStore(damage.replace(" ", "-"))
     async with opened_run(nats_server.url, run) as connection, asyncio.timeout(25):
@@ -159,7 +159,7 @@ async def test_the_archiver_detects_the_damage_and_stores_nothing(nats_server, d
         assert len(store.keys(f"{run}/archive/")) == 1
 
 
-@pytest.mark.parametrize("how", ERROR_BY_DAMAGE)
+@pytest.mark.parametrize("damage", ERROR_BY_DAMAGE)
 async def test_the_recorder_detects_the_damage_and_keeps_its_file(nats_server, tmp_path, damage):
     path, reached = tmp_path / "run.tape", asyncio.Event()
     output = RecordOutput(lambda _: None, lambda done, _: reached.set() if done == END else None)
@@ -178,7 +178,7 @@ async def test_the_recorder_detects_the_damage_and_keeps_its_file(nats_server, t
         assert path.read_bytes() == before
 
 
-@pytest.mark.parametrize("how", ["one in the middle altered", "purged"])
+@pytest.mark.parametrize("damage", ["one in the middle altered", "purged"])
 def test_reading_from_the_start_detects_the_damage(run, nats_server, damage):
     async def scenario() -> None:
         async with opened_run(nats_server.url, run) as connection:

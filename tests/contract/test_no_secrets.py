@@ -102,7 +102,7 @@ def assert_no_leak(shell: LeakProbe, output: str, arguments: object) -> None:
         assert MARKER.encode() not in content, f"{arguments} left it in {path}"
 
 
-@pytest.mark.parametrize("what", CONFIGS)
+@pytest.mark.parametrize("case", CONFIGS)
 def test_no_command_leaks_a_secret_from_its_config(shell, case):
     config = shell.config(CONFIGS[case])
 
@@ -125,7 +125,7 @@ ADDRESSES = (
 )
 
 
-@pytest.mark.parametrize("place", ADDRESSES)
+@pytest.mark.parametrize("url", ADDRESSES)
 def test_no_command_leaks_a_secret_from_an_address(shell, url):
     for program, arguments in (
         ("decodiloco", ("status", url)),
@@ -152,7 +152,7 @@ def test_no_command_leaks_a_secret_from_a_set_option(shell, setting):
         assert_no_leak(shell, shell.run("decodiloco", *command), command)
 
 
-@pytest.mark.parametrize("spoil", ["a character", "a line", "its role", "open to all"])
+@pytest.mark.parametrize("damage", ["a character", "a line", "its role", "open to all"])
 def test_no_command_leaks_the_seed_of_a_key(shell, damage):
     config = load_config(shell.config('store = "file:///dev/null/nowhere"\nnats = "nats://HOST"'))
     make_keys(config, shell.folder / "keys", [KeyRequest("learner", "a")])

@@ -273,5 +273,5 @@ def test_doctor_reports_the_latency_between_hub_and_region(servers):
         )
         reports[region], times = asyncio.run(check_server(config))
         assert 0 < times["link_seconds"] < 1
-    assert "ms to east" in reports["hub"] and "a copy of" not in reports["hub"]
-    assert "ms to hub" in reports["east"] and "a copy of the tape of hub" in reports["east"]
+    assert "ms to east" in reports["hub"] and "a mirror of" not in reports["hub"]
+    assert "ms to hub" in reports["east"] and "a mirror of the tape of hub" in reports["east"]

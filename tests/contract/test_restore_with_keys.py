@@ -45,7 +45,7 @@ def test_restore_needs_the_keys_and_recreates_the_consumers(tmp_path):
         lines = list(restore_run(without_key, tmp_path, secured.keys))
 
         assert lines[0].startswith("run back is restored: positions 1 to 1, ")
-        assert not any("readers" in line or "consumers" in line for line in lines)
+        assert not any("consumers" in line for line in lines)
         assert asyncio.run(read_by_a_learner(secured)) == 1
         with pytest.raises(StreamExists):
             list(restore_run(without_key, tmp_path, secured.keys))

@@ -85,6 +85,7 @@ def test_a_truncated_body_is_fetched_again(store, s3_proxy):
     assert store.read("run/blob", 0, len(blob)) == blob
 
 
+@pytest.mark.long
 def test_a_body_that_is_always_truncated_times_out(store, impatient, s3_proxy):
     store.put("run/blob", [bytes(MIB)])
     s3_proxy.fault = cut_body
@@ -103,6 +104,7 @@ def test_a_put_whose_reply_is_lost_succeeds(store, s3_proxy, s3_server, s3_url):
     direct.close()
 
 
+@pytest.mark.long
 def test_a_multipart_upload_whose_last_reply_is_lost_succeeds(store, s3_proxy):
     blob = secrets.token_bytes(s3.SINGLE_PUT_BYTES_MAX + 5)
     lost: list[bytes] = []

@@ -191,7 +191,7 @@ def test_only_blobs_that_several_learners_read_are_cached(readers, cache):
     }
 
 
-@pytest.mark.parametrize("place", ["header", "chunk"])
+@pytest.mark.parametrize("part", ["header", "chunk"])
 def test_a_corrupt_cache_entry_is_bypassed_and_replaced(readers, hub, cache, meter, part):
     key, manifest, parts = merged(MIB)
     hub.put(key, parts)
