@@ -111,8 +111,8 @@ def test_sigterm_stops_following(nats_server, tmp_path):
     [
         (("--from", "0"), 2, "--from '0': expected a position"),
         (("--verify", "--from", "9999"), 2, "ends at position"),
-        (("--alarm", "x"), 2, "are read with --verify only"),
-        (("--threads", "2"), 2, "are read with --verify only"),
+        (("--alarm", "x"), 2, "require --verify"),
+        (("--threads", "2"), 2, "require --verify"),
     ],
 )
 def test_a_usage_error_is_one_line(cli, nats_server, closed_run, arguments, code, expected):

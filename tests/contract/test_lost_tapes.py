@@ -41,6 +41,13 @@ ERROR_BY_DAMAGE = {
 }
 
 
+@pytest.fixture(autouse=True)
+def short_end_checks(monkeypatch):
+    """The pauses allow for a leader change, which a single server does not have."""
+    for module in ("tape", "jetstream_tape"):
+        monkeypatch.setattr(f"streams.{module}.END_CHECK_PAUSE_SECONDS", 0.01)
+
+
 def next_records(tape: Sequence[Envelope], count: int = 1) -> list[Envelope]:
     """The records that a writer would append to this tape next."""
     chain, records = Chain("x", tape[-1].position, tape[-1].digest), []
