@@ -9,6 +9,7 @@ from typing import Protocol
 
 from decodiloco.config import Config
 from decodiloco.errors import ConfigInvalid
+from decodiloco.process.host import REAL_HOST, Host
 from decodiloco.store.blobs import BlobStore
 from decodiloco.store.open_store import open_store
 from streams.calls import Calls
@@ -34,6 +35,7 @@ class Backends:
     store: BlobStore
     calls: Calls | None = None
     connections: tuple[Closable, ...] = field(default=())
+    host: Host = REAL_HOST
 
     async def close(self) -> None:
         """Closes the connections and the store; stored data is not affected."""

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import time
 from pathlib import Path
 
 from torch import nn
@@ -13,6 +12,7 @@ from decodiloco.config import Config, RunConfig
 from decodiloco.fragments.trained_tensors import TrainedTensors, trained_tensors
 from decodiloco.learner.host_copies import copy_to_host
 from decodiloco.learner.joining import as_config, read_opening
+from decodiloco.process.host import REAL_HOST, Host
 from decodiloco.store.blobs import BlobStore
 from decodiloco.store.keys import global_key, opening_key, prefixes_of
 from decodiloco.store.open_store import open_store
@@ -43,7 +43,7 @@ def open_run(config: Path | str | Config, model: nn.Module, places: Backends | N
 
 async def _open(config: Config, trained: TrainedTensors, places: Backends | None) -> None:
     if places is not None:
-        await _append_opening(config, trained, places.tape, places.store)
+        await append_opening(config, trained, places.tape, places.store, places.host)
         return
     from streams.nats_connection import connect  # the NATS client loads only where it is used
     from streams.provision import provision
@@ -53,21 +53,22 @@ async def _open(config: Config, trained: TrainedTensors, places: Backends | None
     try:
         run = config.run
         await provision(connection, run.name, run.regions, run.tape_replicas)
-        await _append_opening(config, trained, connection.tape(config.run.name), store)
+        await append_opening(config, trained, connection.tape(config.run.name), store)
     finally:
         await connection.close()
         await asyncio.to_thread(store.close)
 
 
-async def _append_opening(
-    config: Config, trained: TrainedTensors, tape: Tape, store: BlobStore
+async def append_opening(
+    config: Config, trained: TrainedTensors, tape: Tape, store: BlobStore, host: Host = REAL_HOST
 ) -> None:
+    """Stores version 0 and writes RunOpened, unless the run exists or has existed."""
     await _check_empty(config, tape, store)
     await asyncio.to_thread(_check_not_archived, config.run.name, store)
     opening = await asyncio.to_thread(store_opening, config.run, trained, store)
     event = run_opened_event(opening, store.url, RULES_VERSION)
     first = make_envelope(
-        1, genesis_digest(event.run), 0, config.here.id or "opener", None, time.time(), event
+        1, genesis_digest(event.run), 0, config.here.id or "opener", None, host.wall_time(), event
     )
     if isinstance(await append_confirmed(tape, [first]), AppendRefused):
         await _check_empty(config, tape, store)

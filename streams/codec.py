@@ -112,6 +112,7 @@ def digest_of(payload: bytes) -> bytes:
 
 
 def encode_envelope(envelope: Envelope) -> bytes:
+    """The canonical bytes of a tape record."""
     payload = _pack_envelope(envelope)
     assert len(payload) <= ENVELOPE_BYTES_MAX, f"{envelope.event.kind} of {len(payload)} bytes"
     return payload

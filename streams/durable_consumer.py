@@ -37,6 +37,8 @@ _SECOND = 1_000_000_000
 
 @dataclass(frozen=True, slots=True)
 class DurableConsumer:
+    """Reads a stream through a named consumer that persists on the server."""
+
     link: ReconnectingLink
     stream: str
     name: str

@@ -31,6 +31,8 @@ from streams.manifest import Digest, Manifest
 
 
 class EventBase(EventPart):
+    """The base class of all events; `kind` is the stored name."""
+
     kind: ClassVar[str]
 
 

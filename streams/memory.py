@@ -65,6 +65,8 @@ class MemoryTape:
 
 
 class MemoryInbox:
+    """An `Inbox` within one process."""
+
     def __init__(self, run: str, region: str = "home") -> None:
         self.run = check_name(run, "run")
         self.region = check_name(region, "region")
@@ -101,6 +103,8 @@ class MemoryInbox:
 
 
 class MemoryHeartbeats:
+    """`Heartbeats` within one process."""
+
     def __init__(self, run: str) -> None:
         self.run = check_name(run, "run")
         self._listeners: list[deque[Heartbeat]] = []
@@ -133,6 +137,8 @@ class MemoryHeartbeats:
 
 
 class MemoryCalls:
+    """Requests and replies within one process."""
+
     def __init__(self, run: str) -> None:
         self.run = check_name(run, "run")
         self._handlers: dict[str, tuple[asyncio.AbstractEventLoop, CallHandler]] = {}

@@ -13,6 +13,8 @@ from streams.subjects import check_name, heartbeat_subject
 
 
 class NatsHeartbeats:
+    """`Heartbeats` on core NATS; they are not stored."""
+
     def __init__(self, link: ReconnectingLink, run: str) -> None:
         self.run = check_name(run, "run")
         self._link = link

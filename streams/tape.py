@@ -44,6 +44,8 @@ AppendOutcome = Appended | AppendRefused | AppendUnknown
 
 
 class Tape(Protocol):
+    """The append-only, hash-chained event log of one run."""
+
     run: str
 
     async def append(self, batch: Sequence[Envelope]) -> AppendOutcome:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from contextlib import suppress
 from dataclasses import dataclass
 
@@ -25,7 +24,7 @@ class LeaveResult:
 def leave_run(runtime: LearnerRuntime, reason: LeaveReason, seconds: float) -> LeaveResult:
     """Takes at most `seconds`, even if store or network hang. Call it between two steps."""
     core = runtime.core
-    deadline_seconds = time.monotonic() + seconds
+    deadline_seconds = runtime.host.monotonic() + seconds
 
     def is_over() -> bool:
         return core.state.left or bool(core.state.ended_by)
@@ -39,9 +38,9 @@ def leave_run(runtime: LearnerRuntime, reason: LeaveReason, seconds: float) -> L
         if not is_stored:
             core.give_up_checkpoint()
             runtime.notify()
-        remaining_seconds = deadline_seconds - time.monotonic()
+        remaining_seconds = deadline_seconds - runtime.host.monotonic()
         runtime.wait(lambda: is_over() or runtime.is_leave_delivered, remaining_seconds)
-        remaining_seconds = deadline_seconds - time.monotonic()
+        remaining_seconds = deadline_seconds - runtime.host.monotonic()
         runtime.wait(is_over, min(LEAVE_RECORDED_SECONDS_MAX, remaining_seconds))
     is_delivered = core.state.left or runtime.is_leave_delivered
     return LeaveResult(is_delivered, _checkpoint_status(core.state, is_stored))

@@ -5,11 +5,10 @@ Failures in the background are raised on the calling thread. `Session` is the pu
 
 from __future__ import annotations
 
-import secrets
+import asyncio
 import threading
-import time
 from collections.abc import Callable, Coroutine
-from concurrent.futures import CancelledError, Future, wait
+from concurrent.futures import CancelledError, Future
 from contextlib import suppress
 from typing import Any, TypeVar, cast
 
@@ -32,9 +31,9 @@ from decodiloco.learner.error_feedback import CodedResidual
 from decodiloco.learner.host_copies import Arrays
 from decodiloco.learner.jobs import FetchCheckpointJob
 from decodiloco.learner.state import CheckpointRecord
-from decodiloco.learner.threads import NetworkThread, ThreadPool
 from decodiloco.learner.transport import Transport
 from decodiloco.learner.wait_log import WaitLog
+from decodiloco.process.host import REAL_HOST
 from decodiloco.store.opening import Opening
 from streams.errors import Failure, Trouble
 from streams.event_parts import Moments
@@ -50,10 +49,11 @@ class LearnerRuntime:
     _running: Future[None]
 
     def __init__(self, config: Config, learner: str, backends: Backends | None) -> None:
+        self.host = REAL_HOST if backends is None else backends.host
         self._config = config
         self._learner = learner
-        self._waits = WaitLog(config.run.name, learner)
-        self._network = NetworkThread(f"decodiloco-{learner}")
+        self._waits = WaitLog(config.run.name, learner, self.host)
+        self._network = self.host.loop_thread(f"decodiloco-{learner}")
         self._given_backends = backends
         self._own_backends: Backends | None = None
 
@@ -62,11 +62,9 @@ class LearnerRuntime:
         backends = self._given_backends
         if backends is None:
             connecting = open_backends(self._config, f"learner-{self._learner}")
-            backends = self._own_backends = self._await_startup(
-                "backends", self._network.start(connecting)
-            )
-        opened = self._await_startup("tape", self._network.start(joining.read_run_opened(backends)))
-        executor = ThreadPool(1, "decodiloco-opening")
+            backends = self._own_backends = self._await_startup("backends", self._start(connecting))
+        opened = self._await_startup("tape", self._start(joining.read_run_opened(backends)))
+        executor = self.host.daemon_executor(1, "decodiloco-opening")
         try:
             reading = executor.submit(
                 joining.read_opening, backends.store, self._config.run, opened
@@ -123,16 +121,16 @@ class LearnerRuntime:
         opened, self._own_backends = self._own_backends, None
         if opened is not None:
             with suppress(Failure, TimeoutError):
-                self._network.call(opened.close(), CONNECTIONS_CLOSE_SECONDS)
+                self._result(self._start(opened.close()), CONNECTIONS_CLOSE_SECONDS)
         self._network.stop()
 
     def _await_startup(self, what: str, future: Future[T]) -> T:
         """Waits for a request made before the transport runs. Logs a long wait, and limits it."""
-        begun_seconds = time.monotonic()
+        begun_seconds = self.host.monotonic()
         seconds_max = self._config.run.times.orphan_seconds_max
-        while not wait({future}, TRANSFER_WAIT_LOG_SECONDS).done:
+        while not self.host.wait(future, TRANSFER_WAIT_LOG_SECONDS):
             self._waits.begin(what, f"it has not answered for {TRANSFER_WAIT_LOG_SECONDS:.0f} s")
-            if time.monotonic() - begun_seconds > seconds_max:
+            if self.host.monotonic() - begun_seconds > seconds_max:
                 future.cancel()
                 raise Orphaned(
                     f"run {self._config.run.name}: the {what} did not answer learner "
@@ -154,20 +152,21 @@ class LearnerRuntime:
         trained = joining.check_model(model, opening)
         self.core = LearnerCore(opening, self._learner, trained.tensors, optimizer)
         self._transport = Transport(self.core, backends, region, self._waits)
-        self._running = self._network.start(self._transport.run())
+        self._running = self._start(self._transport.run())
         self._run(self._transport.catch_up())
         self._load()
         moments = self._restore_moments(optimizer, trained)
         if not self.core.state.closed:
             device = next(iter(trained.tensors.values())).device
-            self._run(self._transport.join(joining.fingerprint(device), moments))
+            fingerprint = self.host.fingerprint or joining.fingerprint(device)
+            self._run(self._transport.join(fingerprint, moments))
             if not self.core.state.incarnation:
                 self._load()  # the run was closed while we joined
 
     def _load(self) -> None:
         jobs = self.core.newest_fetch_jobs()
         results = self._run(self._transport.fetch(jobs))
-        self.core.write_fetched(jobs, cast("list[Arrays]", results), secrets.token_bytes(16))
+        self.core.write_fetched(jobs, cast("list[Arrays]", results), self.host.random_bytes(16))
 
     def _restore_moments(
         self, optimizer: torch.optim.Optimizer, trained: TrainedTensors
@@ -195,16 +194,24 @@ class LearnerRuntime:
 
     def _run(self, coroutine: Coroutine[Any, Any, T], seconds: float | None = None) -> T:
         """Runs a coroutine on the network thread; raises the transport's error if that fails."""
-        waiting = self._network.start(coroutine)
+        waiting = self._start(coroutine)
         self._running.add_done_callback(lambda _: waiting.cancel())
         try:
-            return waiting.result(seconds)
+            return self._result(waiting, seconds)
         except CancelledError:
             _raise_failure(self._running)
             raise
-        except BaseException:
-            waiting.cancel()
-            raise
+
+    def _start(self, coroutine: Coroutine[Any, Any, T]) -> Future[T]:
+        return asyncio.run_coroutine_threadsafe(coroutine, self._network.loop)
+
+    def _result(self, future: Future[T], seconds: float | None) -> T:
+        """Raises TimeoutError after `seconds`. What is no longer waited for is cancelled."""
+        try:
+            self.host.wait(future, seconds)
+            return future.result(0)
+        finally:
+            future.cancel()
 
 
 def _raise_failure(running: Future[None]) -> None:

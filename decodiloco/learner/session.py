@@ -13,7 +13,6 @@ runs in the background, and the next `step` raises its errors.
 
 from __future__ import annotations
 
-import time
 from dataclasses import dataclass
 from pathlib import Path
 from types import TracebackType
@@ -86,7 +85,7 @@ class Session:
     def __init__(self, runtime: LearnerRuntime) -> None:
         self._runtime = runtime
         self._core = runtime.core
-        self._stepped_seconds = time.monotonic()
+        self._stepped_seconds = self._runtime.host.monotonic()
         self._ended = False
         self._finished = False
         self._has_left = False
@@ -148,7 +147,7 @@ class Session:
         if tokens < 0:
             raise AskedWrongly(f"session.step: tokens must be >= 0, got {tokens}")
         self._check()
-        now_seconds = time.monotonic()
+        now_seconds = self._runtime.host.monotonic()
         self._core.step(
             tokens=int(tokens),
             loss=float(loss),

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import time
 from collections.abc import Callable
 from concurrent.futures import Future
 from contextlib import aclosing
@@ -22,8 +21,8 @@ from decodiloco.errors import Orphaned, StoreDenied, StoreUnreachable
 from decodiloco.learner.checkpoint import RawArrays
 from decodiloco.learner.core import LearnerCore
 from decodiloco.learner.jobs import CheckpointJob, FetchCheckpointJob, FetchJob, Job, Result
-from decodiloco.learner.threads import ChangeNotifier, ThreadPool
 from decodiloco.learner.wait_log import WaitLog
+from decodiloco.process.changes import ChangeNotifier
 from streams.errors import Corrupt, PermissionDenied, Trouble
 from streams.event_parts import Moments
 from streams.events import LearnerLeft, LearnerMessage, RoundOpened, learner_of
@@ -42,8 +41,9 @@ class Transport:
 
     def __init__(self, core: LearnerCore, backends: Backends, region: str, waits: WaitLog) -> None:
         self.core = core
+        self._clock = backends.host.monotonic
         self.changes = ChangeNotifier()
-        self.round_opened_seconds = time.monotonic()
+        self.round_opened_seconds = self._clock()
         self.store = backends.store
         self._backends = backends
         self._region = region
@@ -53,7 +53,7 @@ class Transport:
         self.wait_log = waits
         self._last_message_seconds: float = LAST_MESSAGE_SECONDS
         self._answered_seconds = 0.0
-        self._executor = ThreadPool(UPLOADS_AT_ONCE, "decodiloco-bytes")
+        self._executor = backends.host.daemon_executor(UPLOADS_AT_ONCE, "decodiloco-bytes")
 
     async def run(self) -> None:
         """Runs until cancelled. Raises unrecoverable errors, such as a corrupt tape."""
@@ -100,13 +100,13 @@ class Transport:
         def settled() -> bool:
             return bool(self.core.state.incarnation or self.core.state.closed)
 
-        deadline = time.monotonic() + self.core.run.times.orphan_seconds_max
+        deadline = self._clock() + self.core.run.times.orphan_seconds_max
         while not settled():
             await self._send_once(self.core.join_message(self._region, fingerprint, moments))
             if not await self.changes.wait(settled, SYNCER_WAIT_LOG_SECONDS):
                 self.wait_log.begin("syncer", self._why_not_admitted())
                 await self.changes.wait(settled, RESEND_SECONDS - SYNCER_WAIT_LOG_SECONDS)
-            if time.monotonic() > deadline:
+            if self._clock() > deadline:
                 raise Orphaned(
                     f"run {self.core.run.name}: learner {self.core.state.learner} was not "
                     f"admitted for {self.core.run.times.orphan_seconds_max:.0f} s "
@@ -137,7 +137,7 @@ class Transport:
             async for envelope in envelopes:
                 self.silent_seconds = 0.0
                 if isinstance(envelope.event, RoundOpened):
-                    self.round_opened_seconds = time.monotonic()
+                    self.round_opened_seconds = self._clock()
                 self.core.fold(envelope)
                 self.changes.notify()
 
@@ -156,9 +156,9 @@ class Transport:
         raises Orphaned instead of this task, so that it stops between two steps.
         """
         times = self.core.run.times
-        last_seconds = time.monotonic()
+        last_seconds = self._clock()
         while True:
-            passed_seconds = time.monotonic() - last_seconds
+            passed_seconds = self._clock() - last_seconds
             last_seconds += passed_seconds
             self.silent_seconds += min(passed_seconds, 2 * times.heartbeat_seconds)
             state = self.core.state
@@ -257,12 +257,12 @@ class Transport:
             await self.changes.wait(self.core.has_jobs)
 
     async def _run_job(self, job: Job) -> None:
-        started_seconds = time.monotonic()
+        started_seconds = self._clock()
         result = await self._retry(job, lambda: self.core.is_wanted(job))
         if result is None:
             self.core.fail_job(job)
         else:
-            self.core.complete_job(job, result, time.monotonic() - started_seconds)
+            self.core.complete_job(job, result, self._clock() - started_seconds)
         self.changes.notify()
 
     async def _retry(
@@ -307,7 +307,7 @@ class Transport:
         While joining, raises StoreUnreachable if no job at all ends for `orphan_seconds_max`: this
         one may be queued behind others.
         """
-        begun_seconds = time.monotonic()
+        begun_seconds = self._clock()
         seconds_max = self.core.run.times.orphan_seconds_max
         submitted: Future[Result | RawArrays] = self._executor.submit(job.run_on, self.store)
         running = asyncio.wrap_future(submitted)
@@ -317,7 +317,7 @@ class Transport:
                 "store", f"{job.description} takes longer than {TRANSFER_WAIT_LOG_SECONDS:.0f} s"
             )
             since_seconds = max(begun_seconds, self._answered_seconds)
-            if is_joining and time.monotonic() - since_seconds > seconds_max:
+            if is_joining and self._clock() - since_seconds > seconds_max:
                 raise StoreUnreachable(
                     f"store {self.store.url}: {job.description} timed out after {seconds_max:.0f} s"
                 )
@@ -325,7 +325,7 @@ class Transport:
 
     def _on_job_done(self, future: asyncio.Future[Result | RawArrays]) -> None:
         """Retrieves the exception, so that asyncio does not log it for an abandoned job."""
-        self._answered_seconds = time.monotonic()
+        self._answered_seconds = self._clock()
         if not future.cancelled():
             future.exception()
 

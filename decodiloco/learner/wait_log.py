@@ -2,29 +2,28 @@
 
 from __future__ import annotations
 
-import time
-
-from decodiloco.process.logs import get_logger
+from decodiloco.process.host import REAL_HOST, Host
 
 
 class WaitLog:
     """The waits of one learner, by what is waited for: store, inbox, syncer."""
 
-    def __init__(self, run: str, learner: str) -> None:
-        self._log = get_logger("learner").bind(run=run, learner=learner)
+    def __init__(self, run: str, learner: str, host: Host = REAL_HOST) -> None:
+        self._clock = host.monotonic
+        self._log = host.logger("learner").bind(run=run, learner=learner)
         self._since_seconds: dict[str, float] = {}
 
     def begin(self, what: str, why: str) -> None:
         """Logs the start of a wait, unless it has already started."""
         if what not in self._since_seconds:
-            self._since_seconds[what] = time.monotonic()
+            self._since_seconds[what] = self._clock()
             self._log.warning(f"waits for the {what}", reason=why)
 
     def end(self, what: str) -> None:
         """Logs the end of a wait, if there was one."""
         since_seconds = self._since_seconds.pop(what, None)
         if since_seconds is not None:
-            seconds = round(time.monotonic() - since_seconds, 1)
+            seconds = round(self._clock() - since_seconds, 1)
             self._log.info(f"the {what} answers again", after_seconds=seconds)
 
     def longest(self) -> str:

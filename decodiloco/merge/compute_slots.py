@@ -3,8 +3,12 @@
 from __future__ import annotations
 
 import asyncio
-from threading import Event, Semaphore
+from collections import deque
+from concurrent.futures import Future
+from threading import Lock
 from types import TracebackType
+
+from decodiloco.process.host import REAL_HOST, Host
 
 CONCURRENT_MERGES_MAX = 2  # computing in one process, of a syncer or a merger
 WAITING_JOBS_MAX = 64  # jobs waiting for blobs in one process
@@ -13,12 +17,15 @@ WAITING_JOBS_MAX = 64  # jobs waiting for blobs in one process
 class ComputeSlots:
     """A semaphore for jobs that compute: hold it with `with`."""
 
-    def __init__(self, jobs: int) -> None:
-        self._free = Semaphore(jobs)
-        self._closed = Event()
+    def __init__(self, jobs: int, host: Host = REAL_HOST) -> None:
+        self._wait = host.wait
+        self._free = jobs
+        self._queue: deque[Future[None]] = deque()
+        self._closed: Future[None] = Future()  # cancelled by `close`
+        self._lock = Lock()
 
     def __enter__(self) -> ComputeSlots:
-        self._free.acquire()
+        self._acquire()
         return self
 
     def __exit__(
@@ -27,21 +34,37 @@ class ComputeSlots:
         error: BaseException | None,
         trace: TracebackType | None,
     ) -> None:
-        self._free.release()
+        self._release()
 
     def close(self) -> None:
         """Cancel jobs that sleep or will sleep."""
-        self._closed.set()
+        self._closed.cancel()
 
     def raise_if_closed(self) -> None:
         """Raise CancelledError after `close`: for long jobs that never sleep."""
-        if self._closed.is_set():
+        if self._closed.done():
             raise asyncio.CancelledError
 
     def sleep_without_slot(self, seconds: float) -> None:
         """Sleep while another job uses the slot. Raises CancelledError after `close`."""
-        self._free.release()
-        closed = self._closed.wait(seconds)
-        self._free.acquire()
+        self._release()
+        closed = self._wait(self._closed, seconds)
+        self._acquire()
         if closed:
             raise asyncio.CancelledError
+
+    def _acquire(self) -> None:
+        with self._lock:
+            if self._free:
+                self._free -= 1
+                return
+            turn: Future[None] = Future()
+            self._queue.append(turn)
+        self._wait(turn, None)
+
+    def _release(self) -> None:
+        with self._lock:
+            if self._queue:
+                self._queue.popleft().set_result(None)
+            else:
+                self._free += 1

@@ -30,6 +30,8 @@ STORE_REASONS = (MISSING, UNREACHABLE, CORRUPT)
 
 
 class DeltaHeader(Protocol):
+    """What the gates use from the header of a delta's blob."""
+
     @property
     def names(self) -> tuple[str, ...]: ...
 

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import Future
 from threading import Lock
 
 from decodiloco.merge.compute_slots import WAITING_JOBS_MAX, ComputeSlots
 from decodiloco.merge.merge_and_store import merge_and_store
 from decodiloco.merge.order import MergeOrder
 from decodiloco.merger.messages import MergeResult
+from decodiloco.process.host import REAL_HOST, Host
 from decodiloco.store.blobs import BlobStore
 from streams.errors import Failure
 
@@ -19,14 +20,21 @@ ReportResult = Callable[[MergeOrder, MergeResult | Failure], None]
 class ThreadedMergeExecutor:
     """Computes `jobs` merges at a time with `threads` each; calls `report` in the job's thread."""
 
-    def __init__(self, store: BlobStore, jobs: int, threads: int, report: ReportResult) -> None:
+    def __init__(
+        self,
+        store: BlobStore,
+        jobs: int,
+        threads: int,
+        report: ReportResult,
+        host: Host = REAL_HOST,
+    ) -> None:
         self.merges_done = 0
         self._done_lock = Lock()
         self._store = store
         self._threads = threads
         self._report_result = report
-        self._slots = ComputeSlots(jobs)
-        self._pool = ThreadPoolExecutor(jobs + WAITING_JOBS_MAX, thread_name_prefix="merge")
+        self._slots = ComputeSlots(jobs, host)
+        self._pool = host.executor(jobs + WAITING_JOBS_MAX, "merge")
 
     def submit(self, order: MergeOrder) -> Future[MergeResult]:
         """Starts a merge, or queues it until a slot is free."""

@@ -92,6 +92,7 @@ def decode_order(payload: bytes) -> MergeOrder:
 
 
 def encode_answer(answer: MergerAnswer) -> bytes:
+    """The bytes of a merger's reply to the syncer."""
     if isinstance(answer, MergeFailed):
         answer = MergeFailed(sanitize(answer.why)[:WHY_LENGTH_MAX])
     return pack([SCHEMA, asdict(answer)])

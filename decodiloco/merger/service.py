@@ -19,7 +19,6 @@ from decodiloco.merge.self_test import self_test
 from decodiloco.merger.executor import ThreadedMergeExecutor
 from decodiloco.merger.jobs import MergeJobs
 from decodiloco.merger.messages import MergeResult
-from decodiloco.process.logs import get_logger
 from decodiloco.syncer.leadership import send_heartbeats
 from streams.errors import Failure
 from streams.heartbeats import Heartbeat
@@ -33,8 +32,13 @@ class Merger:
         self.name = check_name(name, "merger")
         self._config = config
         self._backends = backends
+        self._log = backends.host.logger("merger")
         self._executor = ThreadedMergeExecutor(
-            backends.store, CONCURRENT_MERGES_MAX, config.here.threads, self._log_result
+            backends.store,
+            CONCURRENT_MERGES_MAX,
+            config.here.threads,
+            self._log_result,
+            backends.host,
         )
         self._jobs = MergeJobs(config.run.name, self._executor)
 
@@ -48,7 +52,7 @@ class Merger:
         self_test()
         times, calls = self._config.run.times, self._backends.calls
         assert calls is not None
-        get_logger("merger").info("merges for the run's syncer", threads=self._config.here.threads)
+        self._log.info("merges for the run's syncer", threads=self._config.here.threads)
         try:
             async with asyncio.TaskGroup() as group:
                 tasks = [
@@ -65,7 +69,7 @@ class Merger:
                     task.cancel()
         finally:
             self._executor.close()
-        get_logger("merger").info("the run is over", merges=self._executor.merges_done)
+        self._log.info("the run is over", merges=self._executor.merges_done)
 
     async def _wait_until_closed(self, silent_seconds_max: float) -> None:
         clock = asyncio.get_running_loop().time
@@ -96,21 +100,21 @@ class Merger:
     def _log_result(self, order: MergeOrder, outcome: MergeResult | Failure) -> None:
         fields = {"round": order.round, "fragment": order.fragment, "version": order.version}
         if isinstance(outcome, Failure):
-            get_logger("merger").warning("merge failed", **fields, error=str(outcome))
+            self._log.warning("merge failed", **fields, error=str(outcome))
         elif isinstance(outcome, AbandonedMerge):
-            get_logger("merger").info(
-                "too few deltas passed", **fields, left_out=len(outcome.left_out)
-            )
+            self._log.info("too few deltas passed", **fields, left_out=len(outcome.left_out))
         else:
-            get_logger("merger").debug("merged", **fields, contributions=len(outcome.contributions))
+            self._log.debug("merged", **fields, contributions=len(outcome.contributions))
 
 
-async def run_merger(config: Config, name: str) -> None:
+async def run_merger(config: Config, name: str, backends: Backends | None = None) -> None:
     """Runs a merger until the run is over. Raises Failure; cancel it to stop it."""
-    backends = await open_backends(config, f"merger-{name}")
+    is_own = backends is None
+    backends = backends or await open_backends(config, f"merger-{name}")
     try:
         await Merger(config, name, backends).run()
     except ExceptionGroup as group:  # a task group wraps the error of its failed task
         raise group.exceptions[0] from None
     finally:
-        await backends.close()
+        if is_own:
+            await backends.close()

@@ -7,9 +7,7 @@ command that is no longer pending is cancelled. A merge that waits for a blob bl
 from __future__ import annotations
 
 import asyncio
-import time
 from collections.abc import Callable, Iterator
-from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 
 import numpy as np
@@ -20,7 +18,6 @@ from decodiloco.errors import StoreUnreachable
 from decodiloco.merge.compute_slots import WAITING_JOBS_MAX, ComputeSlots
 from decodiloco.merge.merge_and_store import merge_and_store
 from decodiloco.merge.model_digest import model_digest
-from decodiloco.process.logs import get_logger
 from decodiloco.store.keys import global_key, snapshot_key
 from decodiloco.store.small_blobs import put_small
 from decodiloco.store.tensors import open_tensors
@@ -51,13 +48,12 @@ class CommandRunner:
         mergers: MergerClient | None = None,
     ) -> None:
         self._backends = backends
+        self._log = backends.host.logger("syncer")
         self._mergers = mergers
         self._on_done = done
         self._jobs: dict[str, asyncio.Task[None]] = {}
-        self._slots = ComputeSlots(jobs)
-        self._pool = ThreadPoolExecutor(
-            max_workers=jobs + WAITING_JOBS_MAX, thread_name_prefix="merge"
-        )
+        self._slots = ComputeSlots(jobs, backends.host)
+        self._pool = backends.host.executor(jobs + WAITING_JOBS_MAX, "merge")
 
     def reconcile(self, state: RunState, commands: tuple[Command, ...]) -> None:
         """Starts jobs for new commands and cancels those that are no longer pending."""
@@ -106,7 +102,7 @@ class CommandRunner:
                         self._pool, self._run_in_thread, state, command
                     )
             except (StoreUnreachable, ServerUnreachable) as error:
-                get_logger("syncer").warning(
+                self._log.warning(
                     "server unreachable; retrying", command=command.key, error=str(error)
                 )
                 await asyncio.sleep(pause_seconds)
@@ -116,7 +112,7 @@ class CommandRunner:
                 if not isinstance(command, RetentionCommand):
                     raise
                 # Extra blobs do no harm: the run continues, and the next leader retries.
-                get_logger("syncer").error(
+                self._log.error(
                     "retention failed; blobs were not deleted",
                     command=command.key,
                     error=str(error),
@@ -129,11 +125,11 @@ class CommandRunner:
         """The draft of a merger's result, or None if the command must run locally."""
         if self._mergers is None or not isinstance(command, MergeFragment):
             return None
-        began = time.monotonic()
+        began = self._backends.host.monotonic()
         result = await self._mergers.merge(merge_order(state, command.round))
         if result is None:
             return None
-        return draft_events.from_merge(command, result, time.monotonic() - began)
+        return draft_events.from_merge(command, result, self._backends.host.monotonic() - began)
 
     async def _run_retention(self, state: RunState, command: RetentionCommand) -> EventDraft:
         events = await read_needed_events(self._backends, state, command)
@@ -156,7 +152,7 @@ def execute(
     backends: Backends,
     state: RunState,
     command: ComputeCommand,
-    sleep: Callable[[float], None] = time.sleep,
+    sleep: Callable[[float], None],
 ) -> EventDraft:
     """Runs a command in this thread; its blobs are stored when it returns.
 
@@ -181,9 +177,9 @@ def execute(
 def _merge(
     backends: Backends, state: RunState, command: MergeFragment, sleep: Callable[[float], None]
 ) -> EventDraft:
-    began = time.monotonic()
+    began = backends.host.monotonic()
     result = merge_and_store(merge_order(state, command.round), backends.store, sleep=sleep)
-    return draft_events.from_merge(command, result, time.monotonic() - began)
+    return draft_events.from_merge(command, result, backends.host.monotonic() - began)
 
 
 def newest_tensors(backends: Backends, state: RunState) -> Iterator[tuple[str, np.ndarray]]:

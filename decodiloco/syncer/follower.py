@@ -11,7 +11,6 @@ from contextlib import aclosing
 
 from decodiloco.backends import Backends
 from decodiloco.errors import Disagreement
-from decodiloco.process.logs import get_logger
 from decodiloco.store.stored_opening import read_opening
 from decodiloco.syncer.batches import PlannedRecord
 from decodiloco.syncer.machine import fold, initial_state
@@ -116,7 +115,12 @@ async def catch_up(backends: Backends) -> RunState:
     last = await backends.tape.last()
     check_rules(first[0].event.rules, f"run {backends.tape.run}")
     state = await newest_stored_state(
-        backends.tape, backends.store, opening, last, last + 1, _log_warning
+        backends.tape,
+        backends.store,
+        opening,
+        last,
+        last + 1,
+        backends.host.logger("syncer").warning,
     )
     state = state or initial_state(opening)
     if state.position < last:
@@ -126,7 +130,3 @@ async def catch_up(backends: Backends) -> RunState:
                 if state.position >= last:
                     break
     return state
-
-
-def _log_warning(message: str) -> None:
-    get_logger("syncer").warning(message)

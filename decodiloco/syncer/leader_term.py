@@ -7,7 +7,6 @@ term ends when the tape has a higher fence.
 from __future__ import annotations
 
 import asyncio
-import time
 from collections.abc import Callable
 
 from decodiloco.backends import Backends
@@ -15,7 +14,6 @@ from decodiloco.config import Config
 from decodiloco.config.times import TAPE_APPEND_SECONDS_MAX
 from decodiloco.errors import BlobMissing
 from decodiloco.merge.compute_slots import CONCURRENT_MERGES_MAX
-from decodiloco.process.logs import get_logger
 from decodiloco.syncer import draft_events
 from decodiloco.syncer.batches import EventDraft, TapeWriter, plan_batch
 from decodiloco.syncer.command_runner import CommandRunner
@@ -57,6 +55,7 @@ class LeaderTerm:
         self.waits_for = ""
         self._config = config
         self._backends = backends
+        self._log = backends.host.logger("syncer")
         self._follower = follower
         self._liveness = liveness
         self._writer = writer
@@ -70,8 +69,8 @@ class LeaderTerm:
 
     async def run(self, is_over: Callable[[], bool]) -> None:
         """Leads until a higher fence is on the tape, or the run is over."""
-        calls, times = self._backends.calls, self._config.run.times
-        mergers = None if calls is None else MergerClient(calls, self._liveness, times, self._clock)
+        calls, host, times = self._backends.calls, self._backends.host, self._config.run.times
+        mergers = None if calls is None else MergerClient(calls, self._liveness, times, host)
         runner = CommandRunner(self._backends, CONCURRENT_MERGES_MAX, self._on_job_done, mergers)
         readers = [
             asyncio.create_task(self._read_inbox(inbox), name=f"read inbox {region}")
@@ -93,7 +92,7 @@ class LeaderTerm:
             self._follower.expect(())
         state = self._follower.state
         if state.fence != self.fence:
-            get_logger("syncer").warning(
+            self._log.warning(
                 "standing down: another syncer leads now",
                 my_fence=self.fence,
                 fence=state.fence,
@@ -109,9 +108,7 @@ class LeaderTerm:
         try:
             runner.raise_failures()
         except BlobMissing as error:
-            get_logger("syncer").warning(
-                "blob missing; checking for a new leader", error=str(error)
-            )
+            self._log.warning("blob missing; checking for a new leader", error=str(error))
             await self._follower.wait_for_position(await self._last_position())
             if self._follower.state.fence == self.fence:
                 raise
@@ -122,7 +119,7 @@ class LeaderTerm:
             try:
                 return await self._backends.tape.last()
             except ServerUnreachable as error:
-                get_logger("syncer").warning("tape unreachable; retrying", error=str(error))
+                self._log.warning("tape unreachable; retrying", error=str(error))
                 await asyncio.sleep(self._config.run.times.heartbeat_seconds)
 
     async def _step(self, runner: CommandRunner) -> None:
@@ -155,7 +152,9 @@ class LeaderTerm:
         The batch is planned again after each refusal, because the state has changed by then.
         """
         while self._follower.state.fence == self.fence:
-            planned = plan_batch(self._follower.state, drafts, self._writer, time.time())
+            planned = plan_batch(
+                self._follower.state, drafts, self._writer, self._backends.host.wall_time()
+            )
             if not planned:
                 return
             batch = [record.envelope for record in planned]
@@ -164,7 +163,7 @@ class LeaderTerm:
             if isinstance(outcome, Appended):
                 await self._follower.wait_for_position(outcome.last)
                 return
-            get_logger("syncer").warning("a batch was refused", fence=self.fence, why=outcome.why)
+            self._log.warning("a batch was refused", fence=self.fence, why=outcome.why)
             await self._follower.wait_for_position(batch[0].position)
 
     async def _append(self, batch: list[Envelope]) -> Appended | AppendRefused:
@@ -176,10 +175,10 @@ class LeaderTerm:
             limit_seconds = self._config.run.times.takeover_seconds
             if not (await asyncio.wait({appending}, timeout=limit_seconds))[0]:
                 self.waits_for = "tape"
-                get_logger("syncer").warning("waits for the tape", position=batch[0].position)
+                self._log.warning("waits for the tape", position=batch[0].position)
             outcome = await appending
             if self.waits_for:
-                get_logger("syncer").info("the tape answers again", position=batch[0].position)
+                self._log.info("the tape answers again", position=batch[0].position)
             return outcome
         finally:
             self.waits_for = ""
@@ -241,7 +240,7 @@ class LeaderTerm:
         inbox_id = await self._inbox_id_of(inbox)
         recorded_id, sequence = self._follower.state.inboxes.get(inbox.region, (inbox_id, 0))
         if recorded_id != inbox_id:
-            get_logger("syncer").warning(
+            self._log.warning(
                 "inbox was recreated; reading it from the start",
                 region=inbox.region,
                 inbox_id=inbox_id,
@@ -258,7 +257,7 @@ class LeaderTerm:
             try:
                 return await inbox.inbox_id()
             except ServerUnreachable as error:
-                get_logger("syncer").warning("inbox unreachable; retrying", error=str(error))
+                self._log.warning("inbox unreachable; retrying", error=str(error))
                 await asyncio.sleep(self._config.run.times.heartbeat_seconds)
 
     def _on_job_done(self, key: str, draft: EventDraft) -> None:
@@ -272,5 +271,5 @@ class LeaderTerm:
         }
         for key, reason in current.items():
             if self._logged_reasons.get(key) != reason:
-                get_logger("syncer").debug(key, reason=reason, position=state.position)
+                self._log.debug(key, reason=reason, position=state.position)
         self._logged_reasons = current

@@ -9,12 +9,11 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import Callable
 
 from decodiloco.config import TimesConfig
 from decodiloco.merge.order import MergeOrder
 from decodiloco.merger.messages import MergeFailed, MergeResult
-from decodiloco.process.logs import get_logger
+from decodiloco.process.host import Host
 from decodiloco.syncer.leadership import Liveness
 from decodiloco.syncer.merge_request import AskLater, MergeRequest
 from streams.calls import CALL_BYTES_MAX, Calls
@@ -24,13 +23,12 @@ from streams.errors import Trouble
 class MergerClient:
     """Distributes merges over the live mergers of a run."""
 
-    def __init__(
-        self, calls: Calls, liveness: Liveness, times: TimesConfig, clock: Callable[[], float]
-    ) -> None:
+    def __init__(self, calls: Calls, liveness: Liveness, times: TimesConfig, host: Host) -> None:
         self._calls = calls
         self._liveness = liveness
         self._times = times
-        self._clock = clock
+        self._clock = host.monotonic
+        self._log = host.logger("syncer")
         self._load: Counter[str] = Counter()
 
     async def merge(self, order: MergeOrder) -> MergeResult | None:
@@ -39,7 +37,7 @@ class MergerClient:
             return None
         request = MergeRequest(order, self._load, self._times.takeover_seconds)
         if request.is_too_large:
-            get_logger("syncer").warning(
+            self._log.warning(
                 "merge request too large; merging locally",
                 round=order.round,
                 bytes=len(request.payload),
@@ -54,7 +52,7 @@ class MergerClient:
         finally:
             request.release_merger()
         if request.tried_mergers:
-            get_logger("syncer").warning(
+            self._log.warning(
                 "all mergers failed; merging locally",
                 round=order.round,
                 asked=sorted(request.tried_mergers),
@@ -75,7 +73,7 @@ class MergerClient:
             if isinstance(outcome, AskLater):
                 await asyncio.sleep(outcome.after_seconds)
             elif isinstance(outcome, MergeFailed):
-                get_logger("syncer").warning(
+                self._log.warning(
                     "a merger does not merge",
                     merger=name,
                     round=request.order.round,

@@ -8,8 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import platform
-import time
-from collections.abc import Callable
 
 import numpy as np
 
@@ -19,7 +17,6 @@ from decodiloco.config.validation_messages import first_difference
 from decodiloco.errors import ConfigDiffers
 from decodiloco.merge import kernel_loading
 from decodiloco.merge.self_test import self_test
-from decodiloco.process.logs import get_logger
 from decodiloco.syncer.batches import EventDraft, TapeWriter, compose_batch
 from decodiloco.syncer.follower import TapeFollower, catch_up
 from decodiloco.syncer.leader_term import LeaderTerm
@@ -41,6 +38,7 @@ class Syncer:
         self.name = check_name(name, "syncer")
         self._config = config
         self._backends = backends
+        self._log = backends.host.logger("syncer")
         self._follower = follower
         times = config.run.times
         clock = asyncio.get_running_loop().time
@@ -72,7 +70,7 @@ class Syncer:
     async def _serve(self) -> None:
         state = self._follower.state
         if state.fence and state.closed is None:
-            get_logger("syncer").info("standing by", leader=state.leader, fence=state.fence)
+            self._log.info("standing by", leader=state.leader, fence=state.fence)
         while not self._is_over():
             if not self._may_take_over():
                 await self._follower.wait_for_change(self._config.run.times.heartbeat_seconds / 2)
@@ -81,19 +79,19 @@ class Syncer:
             try:
                 fence = await self._take_over()
             except ServerUnreachable as error:  # transient: our heartbeats still get through
-                get_logger("syncer").warning("takeover failed; retrying", error=str(error))
+                self._log.warning("takeover failed; retrying", error=str(error))
                 await asyncio.sleep(self._config.run.times.heartbeat_seconds)
                 continue
             if fence is not None:
                 await self._lead(fence)
             elif had_leader:  # losing the race for a new run causes no backoff
                 self._backoff.record_failure()
-        get_logger("syncer").info(
+        self._log.info(
             "the run is over", run=self._config.run.name, position=self._follower.state.position
         )
 
     async def _lead(self, fence: int) -> None:
-        kernel_loading.load_beside(_log_loops_loaded())
+        self._load_kernels()
         writer = TapeWriter(self.name, fence)
         self._term = LeaderTerm(
             self._config, self._backends, self._follower, self._liveness, writer
@@ -104,6 +102,14 @@ class Syncer:
             self._term = None
         if not self._is_over():
             self._backoff.record_failure()
+
+    def _load_kernels(self) -> None:
+        """Until the compiled kernels are loaded, merges use the numpy definition."""
+        clock = self._backends.host.monotonic
+        began = clock()
+        kernel_loading.load_beside(
+            lambda: self._log.info("loops loaded", seconds=round(clock() - began, 1))
+        )
 
     def _is_over(self) -> bool:
         """Whether the run is closed, all learners are gone and no evaluator is active."""
@@ -135,7 +141,7 @@ class Syncer:
         await self._follower.wait_for_position(await self._backends.tape.last())
         state = self._follower.state
         if state.fence != before:
-            get_logger("syncer").info("another syncer leads already", fence=state.fence)
+            self._log.info("another syncer leads already", fence=state.fence)
             return None
         fence = before + 1
         event = SyncerTookOver(
@@ -143,22 +149,23 @@ class Syncer:
             fence=fence,
             rules=RULES_VERSION,
             self_test=self._self_test,
-            fingerprint=fingerprint(),
+            fingerprint=self._backends.host.fingerprint or fingerprint(),
         )
         batch = compose_batch(
-            state, [EventDraft(lambda _: event)], TapeWriter(self.name, fence), time.time()
+            state,
+            [EventDraft(lambda _: event)],
+            TapeWriter(self.name, fence),
+            self._backends.host.wall_time(),
         )
         outcome = await append_confirmed(self._backends.tape, batch)
         if not isinstance(outcome, Appended):
-            get_logger("syncer").info("another syncer was faster", fence=fence, why=outcome.why)
+            self._log.info("another syncer was faster", fence=fence, why=outcome.why)
             await self._follower.wait_for_position(batch[0].position)
             return None
         await self._follower.wait_for_position(outcome.last)
         if self._follower.state.fence != fence:
             return None
-        get_logger("syncer").info(
-            "took over", fence=fence, position=outcome.last, before=state.leader
-        )
+        self._log.info("took over", fence=fence, position=outcome.last, before=state.leader)
         return fence
 
     def _heartbeat(self) -> Heartbeat:
@@ -180,18 +187,6 @@ class Syncer:
 def fingerprint() -> str:
     """CPU architecture and library versions, recorded for comparing machines."""
     return f"{platform.machine()} {platform.python_version()} numpy {np.__version__}"
-
-
-def _log_loops_loaded() -> Callable[[], None]:
-    """Returns a callback for when the compiled kernels replace the numpy definition."""
-    began_seconds = time.monotonic()
-
-    def log() -> None:
-        get_logger("syncer").info(
-            "loops loaded", seconds=round(time.monotonic() - began_seconds, 1)
-        )
-
-    return log
 
 
 async def run_syncer(config: Config, name: str, backends: Backends | None = None) -> None:

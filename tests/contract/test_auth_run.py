@@ -17,9 +17,9 @@ from decodiloco.commands.close import close_run
 from decodiloco.commands.keys import read_roster
 from decodiloco.commands.run_connection import RunAddress
 from decodiloco.learner.session import Session
-from decodiloco.learner.threads import NetworkThread
 from decodiloco.merger.service import run_merger
 from decodiloco.process.logs import configure_logging
+from decodiloco.process.threads import NetworkThread
 from decodiloco.status.watch import read_status
 from decodiloco.syncer.service import run_syncer
 from decodiloco.training.evaluator import _run as run_evaluator

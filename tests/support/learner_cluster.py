@@ -12,7 +12,7 @@ import torch
 import decodiloco
 from decodiloco.backends import Backends
 from decodiloco.config import parse_config
-from decodiloco.learner.threads import NetworkThread
+from decodiloco.process.threads import NetworkThread
 from decodiloco.store.memory import MemoryStore
 from decodiloco.syncer.service import run_syncer
 from streams.codec import make_envelope

@@ -18,7 +18,7 @@ import psutil
 
 from decodiloco.backends import Backends, open_backends
 from decodiloco.config import load_config
-from decodiloco.learner.threads import ChangeNotifier
+from decodiloco.process.changes import ChangeNotifier
 from decodiloco.store.opening import Opening
 from decodiloco.store.stored_opening import read_opening
 from streams.events import DeltaOffered, DeltaRefused, FragmentMerged, RunOpened, learner_of

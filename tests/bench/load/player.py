@@ -37,7 +37,7 @@ from decodiloco.learner.state import (
     OfferDelta,
     StoreCheckpoint,
 )
-from decodiloco.learner.threads import ChangeNotifier
+from decodiloco.process.changes import ChangeNotifier
 from decodiloco.store.keys import delta_key
 from decodiloco.store.opening import Opening
 from streams.envelope import Envelope

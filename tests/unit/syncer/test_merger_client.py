@@ -24,6 +24,7 @@ from decodiloco.merger.messages import (
     encode_answer,
     encode_order,
 )
+from decodiloco.process.host import Host
 from decodiloco.syncer.leadership import Liveness
 from decodiloco.syncer.merge_request import UNANSWERED_MAX
 from decodiloco.syncer.merger_client import MergerClient
@@ -46,7 +47,7 @@ class ClientDriver:
         self.handlers: dict[str, CallHandler] = {}
         self.called: list[str] = []
         self.liveness = Liveness("s1", TIMES, lambda: self.now)
-        self.merge = MergerClient(self, self.liveness, TIMES, lambda: self.now).merge
+        self.merge = MergerClient(self, self.liveness, TIMES, Host(lambda: self.now)).merge
 
     def add(self, name: str, handler: CallHandler) -> None:
         self.handlers[name] = handler

@@ -8,15 +8,31 @@ from __future__ import annotations
 import asyncio
 import threading
 from collections.abc import Callable, Coroutine
-from concurrent.futures import Executor, Future
+from concurrent.futures import CancelledError, Executor, Future
 from contextlib import suppress
 from queue import SimpleQueue
-from typing import Any, ParamSpec, TypeVar
+from typing import Any, ParamSpec, Protocol, TypeVar
 
 from decodiloco.config.times import NETWORK_STOP_SECONDS
 
 P = ParamSpec("P")
 T = TypeVar("T")
+
+
+def wait_until_done(future: Future[Any], seconds: float | None) -> bool:
+    """Blocks until a future has a result, has failed or is cancelled; False after `seconds`."""
+    with suppress(CancelledError, TimeoutError):
+        future.exception(seconds)
+    return future.done()
+
+
+class LoopThread(Protocol):
+    """An event loop that runs beside the calling thread."""
+
+    @property
+    def loop(self) -> asyncio.AbstractEventLoop: ...
+
+    def stop(self) -> None: ...
 
 
 class NetworkThread:
@@ -62,7 +78,7 @@ class NetworkThread:
             self.loop.close()
 
 
-class ThreadPool(Executor):
+class DaemonExecutor(Executor):
     """Unlike ThreadPoolExecutor, it does not delay the process's exit while a call hangs."""
 
     def __init__(self, count: int, name: str) -> None:
@@ -98,29 +114,3 @@ class ThreadPool(Executor):
     def _work(self) -> None:
         while (call := self._calls.get()) is not None:
             call()
-
-
-class ChangeNotifier:
-    """Wakes those on one event loop who wait for something to become true."""
-
-    def __init__(self) -> None:
-        self._event = asyncio.Event()
-
-    def notify(self) -> None:
-        """Something may have changed. On the event loop's own thread only."""
-        event, self._event = self._event, asyncio.Event()
-        event.set()
-
-    async def wait(self, until: Callable[[], bool], seconds: float | None = None) -> bool:
-        """Waits until a condition holds, or for so long; whether it holds."""
-        loop = asyncio.get_running_loop()
-        deadline = None if seconds is None else loop.time() + seconds
-        while True:
-            event = self._event  # taken before the check, so that no notification is missed
-            if until():
-                return True
-            try:
-                async with asyncio.timeout_at(deadline):
-                    await event.wait()
-            except TimeoutError:
-                return until()
