@@ -20,13 +20,14 @@ from decodiloco.metrics.families import FAMILIES
 from replay import times as replay_times
 from replay.goodput.settings import Scenario
 from replay.invariants.checker import invariant_classes
+from replay.world.invariants import WORLD_INVARIANTS
 from streams import event_parts, events
 from streams import times as streams_times
 from streams.codec import EVENT_BYTES_MAX
 from streams.manifest import Manifest
 from streams.times import timeouts_in
 from tests.simulation.catching import measured
-from tests.simulation.planted_bugs import BUGS, Bug
+from tests.simulation.planted_bugs import BUGS
 from tests.support.limits import limits_page
 
 FOLDER = Path(__file__).resolve().parent / "reference"
@@ -137,11 +138,12 @@ def invariants_page() -> str:
         GENERATED,
         "Properties of every run. `replay simulate` checks them during a simulation,",
         "`replay verify --invariants` on a recorded run; both print how often each was checked.",
-        "The last five need information that is not on a tape; only simulations check them.\n",
+        "The last ten need information that is not on a tape; only simulations check them.\n",
         "| invariant | property |",
         "|---|---|",
     ]
-    lines += [f"| {item.name} | {item.description()} |" for item in invariant_classes()]
+    invariants = (*invariant_classes(), *WORLD_INVARIANTS)
+    lines += [f"| {item.name} | {item.description()} |" for item in invariants]
     return "\n".join(lines) + "\n"
 
 
@@ -192,25 +194,19 @@ def planted_bugs_page() -> str:
     lines = [
         "# Planted bugs\n",
         GENERATED,
-        "Bugs that tests insert into the production code (`tests/simulation/planted_bugs.py`). The",
+        "Bugs that tests insert into the production code (`tests/simulation/bugs/`). The",
         "named [invariant](invariants.md) must detect each of them in simulated runs of some 40",
         "merges. `seeds` is the number of runs that the last measurement needed",
-        "(`python -m tests.simulation.catching`), and the limit. They begin with seed 1 unless",
-        "stated otherwise.\n",
+        "(`python -m tests.simulation.catching`), counted from seed 1.\n",
         "| bug | what is wrong | caught by | seeds |",
         "|---|---|---|---|",
     ]
     seeds_needed = measured()
     lines += [
-        f"| {name} | {bug.says} | {bug.invariant} | {_seeds(bug, seeds_needed.get(name, 0))} |"
+        f"| {name} | {bug.description} | {bug.invariant} | {seeds_needed[name]} |"
         for name, bug in BUGS.items()
     ]
     return "\n".join(lines) + "\n"
-
-
-def _seeds(bug: Bug, needed: int) -> str:
-    first = "" if bug.first_seed == 1 else f", from seed {bug.first_seed}"
-    return f"{needed} of at most {bug.seeds_max}{first}"
 
 
 PAGES: dict[str, Callable[[], str]] = {

@@ -313,7 +313,7 @@ app.command(
     epilog=_examples(
         "replay simulate --seed 7",
         "replay simulate --seeds 0..200 --json",
-        "replay simulate --seed 93 --hardships double-letters,doubled-learner.0",
+        "replay simulate --seed 93 --faults cut-off,doubled-learner.0",
     )
 )(simulate)
 

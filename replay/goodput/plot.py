@@ -152,6 +152,7 @@ def _png(path: Path, clocks: dict[str, list[Cell]]) -> None:
 
 
 def simulated_values(cells: Sequence[Cell], row: PaperRow, metric: str) -> list[float]:
+    """The simulated values to plot."""
     by_cluster = {(cell.learners, cell.elastic, cell.chips): cell for cell in cells}
     row_cells = [by_cluster[row.learners, row.elastic, chips] for chips in CHIPS]
     return [cell.goodput if metric == "goodput" else cell.uptime for cell in row_cells]

@@ -42,6 +42,7 @@ def _format_scope(result: RetrainResult) -> str:
 
 
 def format_difference(difference: RetrainDifference) -> str:
+    """How a retrained value differs from the recorded one, as text."""
     where = [f"position {difference.position}"]
     if difference.learner:
         where.append(f"learner {difference.learner}")

@@ -1,1 +1,1 @@
-"""A whole run on one heap of moments: production machines, simulated time, hardships by seed."""
+"""Deterministic simulation: the shipped syncer, merger and learner in virtual time, with faults."""

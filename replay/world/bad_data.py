@@ -1,22 +1,22 @@
-"""What a broken or hostile speaker leaves behind: deltas that are not sound, words that are none.
-
-Knows how bytes and words are made, and how to make them wrong.
-"""
+"""Corrupted deltas and invalid messages, as a faulty or hostile learner would send them."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from dataclasses import replace
 from random import Random
-from typing import TYPE_CHECKING
 
 import numpy as np
 from blake3 import blake3
 
+from decodiloco.learner.host_copies import Arrays
+from decodiloco.store.blobs import BlobStore
 from decodiloco.store.header import parse_header, render_header
-from decodiloco.store.tensors import PreparedBlob
-from replay.world.model import Arrays
+from decodiloco.store.keys import key_of_offer
+from decodiloco.store.tensors import PreparedBlob, encode_tensors, read_tensors
+from replay.world.case import RUN, WorldConfig
 from streams.codec import encode_event, pack
+from streams.errors import Corrupt
 from streams.event_parts import Moments
 from streams.events import (
     CheckpointStored,
@@ -27,20 +27,31 @@ from streams.events import (
 )
 from streams.manifest import Manifest
 
-if TYPE_CHECKING:
-    from replay.world.world import World
-
 CORRUPTIONS = (
     "nan", "infinite", "huge", "zero", "flipped", "tiny", "strange tensor", "wrong shape",
     "lying header", "other codec",
 )  # fmt: skip
 
 RawMessage = tuple[str, str, bytes]
-RawMessages = Callable[[Random, "World"], Iterator[RawMessage]]
+RawMessages = Callable[[Random, WorldConfig], Iterator[RawMessage]]
 
 
-def corrupt_delta(how: str, delta: Arrays) -> Arrays:
-    """A delta that is not what was trained."""
+def poison_offer(how: str, offer: DeltaOffered, store: BlobStore) -> DeltaOffered:
+    """Stores a corrupted copy of an offer's delta; returns the offer with the copy's manifest."""
+    try:
+        delta = read_tensors(store, key_of_offer(RUN, offer), offer.manifest)
+    except Corrupt:  # another fault has damaged it already
+        return offer
+    with np.errstate(all="ignore"):
+        delta = _corrupt_delta(how, delta)
+    blob = _forge_blob(how, encode_tensors(delta, offer.manifest.codec, squares=True))
+    offer = offer.model_copy(update={"manifest": blob.manifest})
+    if store.size(key_of_offer(RUN, offer)) is None:
+        store.put(key_of_offer(RUN, offer), blob.parts)
+    return offer
+
+
+def _corrupt_delta(how: str, delta: Arrays) -> Arrays:
     name = sorted(delta)[0]
     array = delta[name]
     match how:
@@ -65,8 +76,8 @@ def corrupt_delta(how: str, delta: Arrays) -> Arrays:
     return delta
 
 
-def forge_blob(how: str, blob: PreparedBlob) -> PreparedBlob:
-    """A blob whose header lies, or that is named as another codec's."""
+def _forge_blob(how: str, blob: PreparedBlob) -> PreparedBlob:
+    """A blob with wrong sums of squares in its header, or the wrong codec in its manifest."""
     match how:
         case "lying header":
             header = parse_header(bytes(blob.parts[0]), "forged")
@@ -84,41 +95,41 @@ def forge_blob(how: str, blob: PreparedBlob) -> PreparedBlob:
             return blob
 
 
-def malformed_messages(random: Random, world: World) -> Iterator[RawMessage]:
-    """What is no word at all, or is said under another's name."""
-    names = [learner.id for learner in world.config.learners] + ["stranger"]
-    sound = encode_event(_checkpoint("stranger", 1, 1))
+def malformed_messages(random: Random, config: WorldConfig) -> Iterator[RawMessage]:
+    """Bytes that are no message, and a valid one under another sender's name."""
+    names = [learner.id for learner in config.learners] + ["stranger"]
+    valid = encode_event(_checkpoint("stranger", 1))
     for payload in (
         b"",
         b"\xc1",
         random.randbytes(40),
-        sound[: len(sound) // 2],
-        sound + b"\x00",
+        valid[: len(valid) // 2],
+        valid + b"\x00",
         pack([9, "checkpoint_stored", {}]),
         pack([1, "fragment_merged", {}]),
         pack([1, "checkpoint_stored", {"learner": "stranger"}]),
         b"\x91" * 200,
         b"\x00" * 20_000,
-        sound,
+        valid,
     ):
         yield random.choice(names), "checkpoint_stored", payload
 
 
-def false_messages(random: Random, world: World) -> Iterator[RawMessage]:
-    """Words of a sound form, by one who may speak and says what cannot be."""
+def false_messages(random: Random, config: WorldConfig) -> Iterator[RawMessage]:
+    """Well-formed messages with impossible values."""
     name = "liar"
-    layout = world.config.opening.layout.digest
-    versions = (0,) * world.config.opening.run.fragments
-    region = world.config.opening.run.regions[0]
+    layout = config.opening.layout.digest
+    versions = (0,) * config.opening.run.fragments
+    region = config.opening.run.regions[0]
     far = 2**53
-    words: list[LearnerMessage] = [
+    messages: list[LearnerMessage] = [
         _join(name, layout, region, (far,) * len(versions)),
         _join(name, bytes(32), region, versions),
         _join(name, layout, "nowhere", versions),
         _join(name, layout, region, versions).model_copy(update={"learner_step": 7}),
         _join(name, layout, region, (*versions, 0)),
         _offer(name, 1, random),
-        _checkpoint(name, 1, 1),
+        _checkpoint(name, 1),
         LearnerLeft(
             learner=name,
             incarnation=1,
@@ -132,8 +143,8 @@ def false_messages(random: Random, world: World) -> Iterator[RawMessage]:
             digest=b"",
         ),
     ]
-    for word in words:
-        yield name, word.kind, encode_event(word)
+    for message in messages:
+        yield name, message.kind, encode_event(message)
 
 
 def _join(name: str, layout: bytes, region: str, versions: tuple[int, ...]) -> LearnerJoined:
@@ -153,12 +164,12 @@ def _join(name: str, layout: bytes, region: str, versions: tuple[int, ...]) -> L
     )
 
 
-def _checkpoint(name: str, incarnation: int, said: int) -> CheckpointStored:
+def _checkpoint(name: str, incarnation: int) -> CheckpointStored:
     manifest = Manifest(bytes=1, digest=bytes(32), codec="raw")
     return CheckpointStored(
         learner=name,
         incarnation=incarnation,
-        said=said,
+        said=1,
         learner_step=0,
         step=0,
         manifest=manifest,

@@ -1,41 +1,49 @@
-"""Branches that are rare in a run, and must all be taken in a campaign of many seeds.
+"""Rare branches of a run. A campaign of many seeds fails if it never takes one of them.
 
-A campaign that never came to one of them has not tried what it is there to try.
+Branches are observed from outside: on the tape, at the ports and in the processes' logs. Their
+names are keys of `replay simulate --json`.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 
-from replay.world.fault_plan import FAULT_KINDS
+from decodiloco.config import RunConfig
+from replay.world.fault_plan import FAULT_KINDS, ONLY_BY_NAME
+from streams import events
 
-SEEDS_ENOUGH = 100  # with fewer seeds a branch may be missed by chance
+SEEDS_ENOUGH = 200  # with fewer seeds a branch may be missed by chance
 
-RARE = (
+LOGGED_BRANCHES = {
+    "all mergers failed; merging locally": "a leader merges what a merger did not",
+    "standing down: another syncer leads now": "a leader stands down",
+    "waits for the store": "a learner's transfer is tried again",
+    "merge failed": "a merger fails",
+    "a merger does not merge": "a merger is given up",
+    "server unreachable; retrying": "a syncer's job is tried again",
+    "another syncer was faster": "a takeover is lost to another",
+    "a batch was refused": "a deposed leader's batch is refused",
+}
+"""Branches by the line that a process logs when it takes them."""
+
+OBSERVED_BRANCHES = (
     "a delta holds residuals",
-    "a job is owed no more",
-    "a leader merges what a merger did not",
-    "a leader stands down",
+    "a learner borrows optimizer state",
     "a learner carries its work over",
-    "a learner is orphaned",
     "a learner leaves early",
     "a learner refreshes all to close",
     "a learner refreshes all to heal",
-    "a learner's transfer is tried again",
     "a letter comes twice",
     "a life goes on with residuals",
     "a merge is abandoned",
     "a merge is made twice",
-    "a merger fails",
-    "a merger is given up",
     "a merger merges",
     "a merger merges what is merged already",
     "a process ends of LifeEnded",
+    "a process ends of Orphaned",
+    "a process ends of Quarantined",
     "a store is swept",
     "a syncer begins from a snapshot",
-    "a syncer's job is tried again",
-    "a takeover is lost to another",
-    "an answer comes after the round is merged",
     "an append has no answer",
     "an append is refused",
     "an append without an answer was stored",
@@ -48,70 +56,78 @@ RARE = (
     "two mergers store the same",
 )
 
+_MERGE_POINTS = ("delta read", "global stored", "outer stored", "report stored")
+
 POINTS: dict[str, tuple[str, ...]] = {
     "learner": (
-        "adopted",
-        "checkpoint stored",
-        "checkpoint_stored acknowledged",
-        "checkpoint_stored composed",
-        "checkpoint_stored folded",
-        "copied",
-        "delta stored",
-        "delta_offered acknowledged",
-        "delta_offered composed",
-        "delta_offered folded",
-        "fetched",
-        "join composed",
         "joined",
-        "learner_joined acknowledged",
-        "learner_left acknowledged",
-        "learner_left composed",
+        "stepped",
+        "global read",
+        "delta stored",
+        "checkpoint stored",
+        *(
+            f"{kind} {stage}"
+            for kind in ("learner_joined", "delta_offered", "checkpoint_stored", "learner_left")
+            for stage in ("composed", "acknowledged", "folded")
+        ),
     ),
-    "merger": (
-        "global stored",
-        "merge begins to read",
-        "outer stored",
-        "report stored",
-    ),
+    "merger": _MERGE_POINTS,
     "syncer": (
+        *_MERGE_POINTS,
         "append answered",
         "batch sent",
-        "batch settled",
         "blobs deleted",
         "checkpoint_stored composed",
         "delta_offered composed",
         "delta_refused composed",
         "fragment_merged composed",
-        "global stored",
+        "fragment_merged folded",
         "horizon_raised composed",
+        "horizon_raised folded",
         "inbox read",
         "learner_joined composed",
-        "merge begins to read",
-        "outer stored",
-        "raise begins to read",
-        "report stored",
         "round_opened composed",
-        "snapshot begins to read",
+        "snapshot read",
         "snapshot stored",
         "snapshot_stored composed",
         "store_swept composed",
-        "sweep begins to read",
-        "takeover composed",
-        "takeover stored",
+        "syncer_took_over composed",
+        "syncer_took_over folded",
         "window_closed composed",
     ),
 }
-"""Where a process may be killed: between store write, word, append and acknowledgement."""
+"""Where a process may be killed: before and after its operations on the ports."""
+
+
+def branches_of(event: events.Event, run: RunConfig) -> Iterator[str]:
+    """The branches that an event on the tape shows."""
+    match event:
+        case events.DeltaOffered():
+            if event.residuals:
+                yield "a delta holds residuals"
+            if any(position < event.incarnation for position in event.residuals):
+                yield "a life goes on with residuals"
+            if event.adopted and run.adoption.carry:
+                yield "a learner carries its work over"
+        case events.LearnerJoined() if event.moments.source == "borrowed":
+            yield "a learner borrows optimizer state"
+        case events.LearnerLeft(reason="finished"):
+            yield "a learner refreshes all to close"
+        case events.MergeAbandoned():
+            yield "a merge is abandoned"
+        case events.StoreSwept():
+            yield "a store is swept"
 
 
 def declared_branches() -> tuple[str, ...]:
-    """Everything that a campaign must come to."""
-    kills = [f"a {role} is killed: {point}" for role in sorted(POINTS) for point in POINTS[role]]
-    return (*RARE, *kills, *(f"hardship {kind}" for kind in sorted(FAULT_KINDS)))
+    """All that a campaign must take."""
+    kills = [f"a {role} is killed: {point}" for role in POINTS for point in POINTS[role]]
+    faults = [f"hardship {kind}" for kind in FAULT_KINDS if kind not in ONLY_BY_NAME]
+    return (*LOGGED_BRANCHES.values(), *OBSERVED_BRANCHES, *kills, *faults)
 
 
 def missed_branches(taken: Mapping[str, int], seeds: int) -> tuple[str, ...]:
-    """Declared branches that so many seeds never took; none are asked of a few seeds."""
+    """The declared branches that were never taken; none if the seeds are too few to judge."""
     if seeds < SEEDS_ENOUGH:
         return ()
     return tuple(branch for branch in declared_branches() if not taken.get(branch))

@@ -1,8 +1,4 @@
-"""Many worlds, on all cores; a failing one shrunk to the hardships that it needs.
-
-Told outcomes are plain values, so that they pass between processes. A seed's world is the same
-in whatever process it is played.
-"""
+"""Plays many seeds on all cores, and reduces a failing one to the faults that it needs."""
 
 from __future__ import annotations
 
@@ -22,10 +18,9 @@ from replay.progress import ReportProgress
 from replay.tape.file import TapeFileHeader
 from replay.tape.file_writer import open_writer
 from replay.world.branches import missed_branches
-from replay.world.fault_plan import Fault
-from replay.world.world import World, WorldOutcome
+from replay.world.case import RUN
+from replay.world.world import MERGES, World, WorldOutcome
 
-MERGES = 200
 SHRINK_TRIES_MAX = 80
 SHRUNK_MAX = 3  # failing seeds of a campaign that are shrunk: the first ones
 NONE = "none"
@@ -33,29 +28,26 @@ NONE = "none"
 
 @dataclass(frozen=True, slots=True)
 class FailedSeed:
-    """A seed whose run broke an invariant: how, and with how few hardships it still does.
-
-    `hardships` None: all that the seed draws.
-    """
+    """A seed that broke an invariant, and the faults needed for it; None means all it draws."""
 
     seed: int
     invariant: str
     what: str
     faults: tuple[str, ...] | None
     folder: str
+    merges: int = MERGES
 
     @property
     def command(self) -> str:
-        """What plays just this again."""
-        alone = f"replay simulate --seed {self.seed}"
-        if self.faults is None:
-            return alone
-        return f"{alone} --hardships {','.join(self.faults) or NONE}"
+        """The command that reproduces the failure."""
+        merges = "" if self.merges == MERGES else f" --merges {self.merges}"
+        faults = "" if self.faults is None else f" --faults {','.join(self.faults) or NONE}"
+        return f"replay simulate --seed {self.seed}{merges}{faults}"
 
 
 @dataclass(slots=True)
 class Campaign:
-    """What came of many seeds."""
+    """The results of many seeds."""
 
     seeds: int = 0
     events: int = 0
@@ -73,42 +65,37 @@ class Campaign:
         return not self.failed and not self.missed
 
 
-def create_world(seed: int, wanted: Sequence[str] | None = None, merges: int = MERGES) -> World:
-    """The world of a seed, played, with all of its hardships or only those that are named."""
-    names = None if wanted is None else tuple(wanted)
-
-    def is_wanted(hardship: Fault) -> bool:
-        return names is None or hardship.kind in names or hardship.name in names
-
-    return World(seed, merges, is_wanted)
-
-
 def play_seed(seed: int, wanted: Sequence[str] | None = None, merges: int = MERGES) -> WorldOutcome:
-    """How a seed's world ends."""
-    return create_world(seed, wanted, merges).play()
+    return World(seed, wanted, merges).play()
 
 
 def run_campaign(
-    seeds: range, wanted: Sequence[str] | None, folder: Path, processes: int, tell: ReportProgress
+    seeds: range,
+    wanted: Sequence[str] | None,
+    folder: Path,
+    processes: int,
+    report: ReportProgress,
+    merges: int = MERGES,
 ) -> Campaign:
     """Plays all seeds, in so many processes, and shrinks the first that fail.
 
-    The branches that must be taken are asked for only where all hardships may strike.
+    The branches that must be taken are required only if no faults are named.
     """
     campaign = Campaign()
     hasher = blake3()
-    for told in _play_seeds(seeds, wanted, processes):
+    for outcome in _play_seeds(seeds, partial(play_seed, wanted=wanted, merges=merges), processes):
         campaign.seeds += 1
-        campaign.events += told.events
-        campaign.merges += told.merges
+        campaign.events += outcome.events
+        campaign.merges += outcome.merges
         fewest = campaign.merges_min
-        campaign.merges_min = told.merges if fewest is None else min(fewest, told.merges)
-        campaign.branches.update(told.branches)
-        campaign.checked.update(told.checked)
-        hasher.update(told.tape_digest)
-        if told.broken is not None:
-            campaign.failed.append(_report_failure(told, wanted, folder, len(campaign.failed)))
-        tell(campaign.seeds, len(seeds))
+        campaign.merges_min = outcome.merges if fewest is None else min(fewest, outcome.merges)
+        campaign.branches.update(outcome.branches)
+        campaign.checked.update(outcome.checked)
+        hasher.update(outcome.tape_digest)
+        if outcome.broken is not None:
+            needed = shrink(outcome, merges) if len(campaign.failed) < SHRUNK_MAX else wanted
+            campaign.failed.append(_record_failure(outcome.seed, needed, merges, folder))
+        report(campaign.seeds, len(seeds))
     campaign.tape_digest = hasher.digest()
     if wanted is None:
         campaign.missed = missed_branches(campaign.branches, len(seeds))
@@ -116,49 +103,45 @@ def run_campaign(
 
 
 def _play_seeds(
-    seeds: range, wanted: Sequence[str] | None, processes: int
+    seeds: range, play: Callable[[int], WorldOutcome], processes: int
 ) -> Iterable[WorldOutcome]:
     """Outcomes in the order of the seeds."""
     if processes == 1 or len(seeds) == 1:
-        yield from (play_seed(seed, wanted) for seed in seeds)
+        yield from map(play, seeds)
         return
     pool = ProcessPoolExecutor(processes, mp_context=get_context("spawn"), initializer=tune_gc)
     try:
-        yield from pool.map(partial(play_seed, wanted=wanted), seeds, chunksize=2)
+        yield from pool.map(play, seeds, chunksize=2)
     finally:
         pool.shutdown(cancel_futures=True)
 
 
 def tune_gc() -> None:
-    """A world makes few circles and many objects: looking for them takes 6 to 9 % of its time."""
+    """Collects garbage rarely: a world creates many objects and few cycles."""
     gc.collect()
     gc.freeze()
     gc.set_threshold(50_000, 20, 100)
 
 
-def _report_failure(
-    told: WorldOutcome, wanted: Sequence[str] | None, folder: Path, before: int
+def _record_failure(
+    seed: int, faults: Sequence[str] | None, merges: int, folder: Path
 ) -> FailedSeed:
-    assert told.broken is not None
-    invariant = told.broken.invariant
-    names = None if wanted is None else tuple(wanted)
-    if before < SHRUNK_MAX:
-        names = shrink(told, lambda kept: _still_breaks(told.seed, kept, invariant))
-    world = create_world(told.seed, names)
-    again = world.play()
-    place = save_record(world, folder / f"seed-{told.seed}")
-    broken = again.broken or told.broken
-    return FailedSeed(told.seed, broken.invariant, str(broken), names, str(place))
+    world = World(seed, faults, merges)
+    broken = world.play().broken
+    assert broken is not None, f"seed {seed} is not deterministic: it failed only once"
+    saved = save_record(world, folder / f"seed-{seed}")
+    names = None if faults is None else tuple(faults)
+    return FailedSeed(seed, broken.invariant, str(broken), names, str(saved), merges)
 
 
-def _still_breaks(seed: int, names: Sequence[str], invariant: str) -> bool:
-    broken = play_seed(seed, names).broken
-    return broken is not None and broken.invariant == invariant
+def shrink(outcome: WorldOutcome, merges: int) -> tuple[str, ...]:
+    """Fewer faults with which the same invariant still breaks: halves first, then one by one."""
 
+    def breaks(faults: Sequence[str]) -> bool:
+        broken = play_seed(outcome.seed, faults, merges).broken
+        return bool(broken and outcome.broken and broken.invariant == outcome.broken.invariant)
 
-def shrink(told: WorldOutcome, breaks: Callable[[Sequence[str]], bool]) -> tuple[str, ...]:
-    """Fewer hardships with which the same invariant still breaks: halves first, then one by one."""
-    kept = [hardship.name for hardship in told.faults]
+    kept = [fault.name for fault in outcome.faults]
     tries = 0
     size = len(kept)
     while size >= 1 and tries < SHRINK_TRIES_MAX:
@@ -175,18 +158,19 @@ def shrink(told: WorldOutcome, breaks: Callable[[Sequence[str]], bool]) -> tuple
 
 
 def save_record(world: World, folder: Path) -> Path:
-    """A world's record as a folder that `replay` reads: its tape, sealed, and its blobs."""
+    """Writes a run folder that `replay` reads, and the log of all processes as `world.log`."""
     folder.mkdir(parents=True, exist_ok=True)
     (folder / "store").mkdir(exist_ok=True)
     store = open_store((folder / "store").resolve().as_uri())
     try:
-        for key, blob in world.store.blobs.items():
-            store.put(key, [blob])
+        for key in world.blobs.keys(f"{RUN}/"):
+            store.put(key, [world.blobs.read(key, 0, world.blobs.size(key) or 0)])
     finally:
         store.close()
     path = folder / "run.tape"
     path.unlink(missing_ok=True)
-    writer = open_writer(path, TapeFileHeader(world.run, store.url))
-    writer.append(world.tape.records)
+    writer = open_writer(path, TapeFileHeader(RUN, store.url))
+    writer.append(world.checks.records)
     writer.seal()
+    (folder / "world.log").write_text("\n".join([*world.cluster.log, ""]), encoding="utf-8")
     return folder

@@ -1,4 +1,4 @@
-"""What kind of run a seed gives: how many learners, how fast, which settings. Drawn, then fixed."""
+"""The run that a seed draws: its settings, and the number and speed of its machines."""
 
 from __future__ import annotations
 
@@ -6,26 +6,21 @@ from dataclasses import dataclass
 from random import Random
 from typing import Any
 
-import numpy as np
-
-from decodiloco.config import CodecsConfig, GatesConfig, RunConfig
-from decodiloco.fragments.layout import Layout, LayoutTensor
-from decodiloco.store.keys import global_key, opening_key
-from decodiloco.store.opening import Opening, encode_opening, run_opened_event
-from decodiloco.store.tensors import encode_tensors
+from decodiloco.config import CodecsConfig, Config, GatesConfig, HereConfig, RunConfig
+from decodiloco.fragments.trained_tensors import trained_tensors
+from decodiloco.open_run import store_opening
+from decodiloco.store.blobs import BlobStore
+from decodiloco.store.opening import Opening
 from decodiloco.syncer.pace import quantile
-from decodiloco.syncer.state import RULES_VERSION
-from replay.world.services import WorldStore
-from streams.events import RunOpened
-from streams.manifest import Manifest
+from replay.world.model import ToyModel
 
 RUN = "world"
-_IN_BLOCKS = (CodecsConfig(delta="int4"), CodecsConfig(delta="int8", feedback=True))
+_QUANTIZED = (CodecsConfig(delta="int4"), CodecsConfig(delta="int8", feedback=True))
 
 
 @dataclass(frozen=True, slots=True)
 class LearnerConfig:
-    """One learner's machine: seconds a step, seconds an upload or a download, tokens a step."""
+    """One learner's machine: seconds per step and per blob transfer, and tokens per step."""
 
     id: str
     region: str
@@ -36,17 +31,15 @@ class LearnerConfig:
 
 @dataclass(frozen=True, slots=True)
 class WorldConfig:
-    """One world before anything goes wrong.
+    """A world without its faults.
 
-    `merges` is how many there are at least, when all goes on as it must. `fault_seconds` is how
-    long things may go wrong; from then on all is well, and one merge follows another within about
-    `merge_every_seconds`, or sooner.
+    The run must reach `merges` merges. Faults are injected during the first `fault_seconds`;
+    without faults there is a merge about every `merge_every_seconds`, or more often.
     """
 
     seed: int
     merges: int
     opening: Opening
-    opened: RunOpened
     learners: tuple[LearnerConfig, ...]
     syncers: tuple[str, ...]
     mergers: tuple[str, ...]
@@ -59,47 +52,48 @@ class WorldConfig:
         """About how long it takes until every fragment has had another version."""
         return self.opening.run.fragments * self.merge_every_seconds
 
+    def of_process(self, name: str) -> Config:
+        """The config file of the machine with this name."""
+        region = next((each.region for each in self.learners if each.id == name), "home")
+        return Config(run=self.opening.run, here=HereConfig(store=f"memory://{RUN}", region=region))
 
-def draw_config(seed: int, store: WorldStore, merges: int) -> WorldConfig:
-    """The case of a seed, its opening stored; most of so many merges while things go wrong."""
+
+def draw_config(seed: int, store: BlobStore, merges: int) -> WorldConfig:
+    """Draws the world of a seed and stores its opening."""
     random = Random(f"case {seed}")
     keep_merges = Random(f"retention {seed}").choice((None, None, 1, 4, 12))
     run, learners = _draw_run_and_learners(random, merges, keep_merges)
     strikes = Random(f"gates {seed}").choice((0, 1, 2, 3))
-    coded = Random(f"codecs {seed}").choice((run.codecs, run.codecs, *_IN_BLOCKS))
+    coded = Random(f"codecs {seed}").choice((run.codecs, run.codecs, *_QUANTIZED))
     run = run.model_copy(update={"gates": GatesConfig(strikes=strikes), "codecs": coded})
     mergers = Random(f"mergers {seed}").choice((0, 0, 1, 2))
-    layout = _layout(run.fragments)
-    first = tuple(_put_fragment(store, layout, fragment, seed) for fragment in range(run.fragments))
-    opening = Opening(run, layout, first)
-    payload, manifest = encode_opening(opening)
-    store.put(opening_key(RUN, manifest), [payload])
     return WorldConfig(
         seed=seed,
         merges=merges,
-        opening=opening,
-        opened=run_opened_event(opening, store.url, RULES_VERSION),
+        opening=store_opening(run, trained_tensors(ToyModel(run.fragments, seed)), store),
         learners=learners,
         syncers=tuple(f"syncer-{number + 1}" for number in range(random.choice((1, 2, 2, 3)))),
         mergers=tuple(f"merger-{number + 1}" for number in range(mergers)),
         merge_seconds=random.uniform(0.02, 0.3),
-        fault_seconds=30.0 + merges * _seconds_a_merge(run, learners),
-        merge_every_seconds=max(_seconds_a_merge(run, learners), _seconds_a_quorum(run, learners)),
+        fault_seconds=30.0 + merges * _seconds_per_merge(run, learners),
+        merge_every_seconds=max(
+            _seconds_per_merge(run, learners), _seconds_per_quorum(run, learners)
+        ),
     )
 
 
-def _seconds_a_merge(run: RunConfig, learners: tuple[LearnerConfig, ...]) -> float:
-    """About how long one merge follows another: the pace, or what one round takes, overlapped."""
+def _seconds_per_merge(run: RunConfig, learners: tuple[LearnerConfig, ...]) -> float:
+    """The estimated time between merges: the pace, or the duration of overlapping rounds."""
     steps = [learner.step_seconds for learner in learners]
     step_seconds = quantile(steps, run.window.pace_quantile)
     round_seconds = step_seconds + 2 * learners[0].transfer_seconds
     return max(step_seconds * run.inner_steps / run.fragments, round_seconds / run.fragments)
 
 
-def _seconds_a_quorum(run: RunConfig, learners: tuple[LearnerConfig, ...]) -> float:
+def _seconds_per_quorum(run: RunConfig, learners: tuple[LearnerConfig, ...]) -> float:
     """About how long it takes until K learners have answered: with few fast ones it sets the pace.
 
-    Rounds overlap by as many as are configured; where that is decided on the way, by none.
+    An automatic overlap of rounds is counted as none.
     """
     steps = sorted(learner.step_seconds for learner in learners)
     overlap = 1 if run.window.overlap == "auto" else min(run.window.overlap, run.fragments)
@@ -113,7 +107,7 @@ def _draw_run_and_learners(
     run = _draw_run(random, keep_merges)
     learners = _draw_learners(random, run)
     tokens_per_second = sum(learner.tokens / learner.step_seconds for learner in learners)
-    tokens = merges * _seconds_a_merge(run, learners) * tokens_per_second
+    tokens = merges * _seconds_per_merge(run, learners) * tokens_per_second
     end = random.choice(
         (
             {},
@@ -177,30 +171,3 @@ def _draw_learners(random: Random, run: RunConfig) -> tuple[LearnerConfig, ...]:
         )
         for number in range(count)
     )
-
-
-def _layout(fragments: int) -> Layout:
-    """Two small tensors a fragment; learners keep one of all of them coarsely."""
-    tensors = tuple(
-        LayoutTensor(
-            name=f"part{fragment}.{kind}",
-            shape=(3, 4) if kind == "weight" else (5,),
-            dtype="bfloat16" if kind == "bias" and fragment == 1 else "float32",
-            fragment=fragment,
-            rule="radial" if kind == "weight" else "mean",
-        )
-        for fragment in range(fragments)
-        for kind in ("bias", "weight")
-    )
-    return Layout(fragments=fragments, tensors=tensors)
-
-
-def _put_fragment(store: WorldStore, layout: Layout, fragment: int, seed: int) -> Manifest:
-    draw = np.random.default_rng((seed, fragment))
-    arrays = {
-        tensor.name: draw.standard_normal(tensor.shape, np.float32)
-        for tensor in layout.tensors_of(fragment)
-    }
-    blob = encode_tensors(arrays, "fp32")
-    store.put(global_key(RUN, fragment, 0, blob.manifest), blob.parts)
-    return blob.manifest

@@ -1,73 +1,74 @@
-"""Those who speak to a run and train nothing: operator, evaluator, and whoever injects hardships.
+"""Scripted senders that do not train: the operator, an evaluator and the fault injector.
 
-They stand right beside an inbox, so that their words always arrive.
+They run beside the server, so their messages always reach the inbox.
 """
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from collections import Counter
+from typing import Any
 
+from replay.world.cluster import WorldCluster
 from streams.codec import encode_event
 from streams.events import EvaluationReported, HardshipInjected, RunClosing
+from streams.heartbeats import Heartbeat
 
-if TYPE_CHECKING:
-    from replay.world.world import World
-
-EVALUATION_SECONDS = 17.0
-DUPLICATE_EVERY = 3  # every so many evaluations one is said twice
+EVALUATION_SECONDS = 17
+DUPLICATE_EVERY = 3  # every third evaluation is sent twice
 
 
 class WorldClients:
-    """All of them, in one world."""
+    def __init__(self, cluster: WorldCluster) -> None:
+        self._cluster = cluster
+        self._sent: Counter[str] = Counter()
+        self._has_sent_final = False
 
-    def __init__(self, world: World) -> None:
-        self._world = world
-        self._inbox = world.inboxes[world.config.opening.run.regions[-1]]
-        self._message_numbers = {"operator": 0, "evaluator": 0, "injector": 0}
+    def run_evaluator(self, second: int = 1) -> None:
+        """Sends evaluations, and heartbeats until that of the final model is on the tape."""
+        cluster = self._cluster
+        if self._has_sent_final and self._sent["evaluator"] in self._recorded_evaluations():
+            return
+        cluster.server.publish(Heartbeat("evaluator", "evaluator", {}))
+        if second % EVALUATION_SECONDS == 0 and not self._has_sent_final:
+            self._evaluate()
+        cluster.scheduler.call_later(1.0, self.run_evaluator, second + 1)
 
-    def begin(self) -> None:
-        """The evaluator looks at the merged model from time to time, until the run is closed."""
-        self._world.scheduler.call_later(EVALUATION_SECONDS, self._evaluate)
+    def check_evaluations(self) -> None:
+        """At the end of a run."""
+        checks, recorded = self._cluster.checks, self._recorded_evaluations()
+        expected = list(range(1, self._sent["evaluator"] + (1 if self._has_sent_final else 2)))
+        fault = f"the tape has evaluations {recorded} of {len(expected)}"
+        checks.messages.require(recorded == expected, fault, checks.position)
 
     def request_close(self) -> None:
-        """The operator wants the run to end."""
-        said = self._next("operator")
-        self._put(RunClosing(speaker="operator", life=1, said=said, reason="asked"))
+        self._put(RunClosing(**self._next_of("operator"), reason="asked"))
 
     def report_fault(self, kind: str, name: str) -> None:
-        """A hardship is about to strike."""
-        self._put(
-            HardshipInjected(
-                speaker="injector",
-                life=1,
-                said=self._next("injector"),
-                hardship=kind,
-                target=name,
-                seed=self._world.config.seed,
-            )
-        )
+        sender, seed = self._next_of("injector"), self._cluster.config.seed
+        self._put(HardshipInjected(**sender, hardship=kind, target=name, seed=seed))
 
     def _evaluate(self) -> None:
-        ledger = self._world.invariants.ledger
-        if ledger.closed is not None:
-            return
-        word = EvaluationReported(
-            speaker="evaluator",
-            life=1,
-            said=self._next("evaluator"),
+        ledger = self._cluster.checks.tape.ledger
+        self._has_sent_final = ledger.closed is not None
+        message = EvaluationReported(
+            **self._next_of("evaluator"),
             step=ledger.step,
             versions=tuple(ledger.versions),
             tokens=ledger.tokens,
             loss=1.0,
             dataset_digest=bytes(32),
         )
-        for _ in range(2 if word.said % DUPLICATE_EVERY == 0 else 1):
-            self._put(word)
-        self._world.scheduler.call_later(EVALUATION_SECONDS, self._evaluate)
+        for _ in range(2 if message.said % DUPLICATE_EVERY == 0 else 1):
+            self._put(message)
 
-    def _next(self, speaker: str) -> int:
-        self._message_numbers[speaker] += 1
-        return self._message_numbers[speaker]
+    def _recorded_evaluations(self) -> list[int]:
+        events = (envelope.event for envelope in self._cluster.checks.records)
+        return [event.said for event in events if type(event) is EvaluationReported]
 
-    def _put(self, word: EvaluationReported | HardshipInjected | RunClosing) -> None:
-        self._inbox.put(word.speaker, word.kind, encode_event(word))
+    def _next_of(self, sender: str) -> dict[str, Any]:
+        self._sent[sender] += 1
+        return {"speaker": sender, "life": 1, "said": self._sent[sender]}
+
+    def _put(self, message: EvaluationReported | HardshipInjected | RunClosing) -> None:
+        region = self._cluster.config.opening.run.regions[-1]
+        self._cluster.server.put(region, message.speaker, message.kind, encode_event(message))

@@ -1,6 +1,6 @@
-"""The door of the seeded world: reads which seeds are asked for, plays them, prints what came.
+"""`replay simulate`: parses the options, plays the seeds and prints the results.
 
-Heavy imports stand inside the functions, so that `replay --help` answers at once.
+Heavy imports are inside the functions, so that `replay --help` answers at once.
 """
 
 from __future__ import annotations
@@ -10,6 +10,7 @@ import os
 import re
 import time
 from collections.abc import Iterator
+from difflib import get_close_matches
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -17,6 +18,7 @@ import typer
 
 from replay.code_version import code_version
 from replay.progress import progress
+from replay.world.fault_plan import FAULT_KINDS, ONLY_BY_NAME
 from streams.errors import AskedWrongly
 
 if TYPE_CHECKING:
@@ -26,115 +28,120 @@ SEEDS = re.compile(r"(\d+)\.\.(\d+)")
 
 
 def simulate(
-    seed: Annotated[int | None, typer.Option(min=0, help="One world.")] = None,
+    seed: Annotated[int | None, typer.Option(min=0, help="Simulate one run.")] = None,
     seeds: Annotated[
-        str | None, typer.Option(metavar="A..B", help="Many worlds: seeds A to B - 1.")
+        str | None, typer.Option(metavar="A..B", help="Simulate many runs: seeds A to B - 1.")
     ] = None,
-    hardships: Annotated[
+    faults: Annotated[
         str | None,
         typer.Option(
             metavar="NAMES",
-            help="Only these, of those that a seed draws: kinds such as cut-off, or single ones "
-            "such as cut-off.1, with commas between; `none` for none; `list` tells all kinds.",
+            help="Inject only these faults, separated by commas: kinds (cut-off) or single faults "
+            "(cut-off.1). `none` injects none; `list` prints all kinds.",
         ),
     ] = None,
+    old_faults: Annotated[str | None, typer.Option("--hardships", hidden=True)] = None,
+    merges: Annotated[int, typer.Option(min=1, max=100_000, help="Merges per run.")] = 200,
     folder: Annotated[
-        Path, typer.Option("--dir", help="Where failing seeds leave their record.")
+        Path, typer.Option("--dir", help="Folder for the tape and log of failing seeds.")
     ] = Path("runs/simulated"),
     keep: Annotated[
-        bool, typer.Option("--keep", help="With --seed: leave the record of a sound world, too.")
+        bool, typer.Option("--keep", help="With --seed: also save a run that passes.")
     ] = False,
     processes: Annotated[
-        int | None, typer.Option(min=1, max=1024, help="Worlds at once; all cores by default.")
+        int | None, typer.Option(min=1, max=1024, help="Runs in parallel; all cores by default.")
     ] = None,
     as_json: Annotated[
         bool, typer.Option("--json", help="One JSON object as the last line of stdout.")
     ] = False,
 ) -> None:
-    """Play whole runs in a seeded world, with hardships, and check every invariant.
+    """Run syncers, mergers and learners in virtual time with faults, and check every invariant.
 
-    Exits 1 when an invariant breaks, or when many seeds never took a rare branch. A failing seed
-    is shrunk to the hardships that it needs, and leaves its record for the other commands.
+    Exits 1 if an invariant breaks, or if 200 seeds or more never took a rare branch. A failing seed
+    is reduced to the faults that it needs, and saved for the other commands.
     """
-    if hardships == "list":
+    faults = old_faults if faults is None else faults
+    if faults == "list":
         _print_kinds()
         return
-    from replay.world import campaign
-
-    wanted = _parse_faults(hardships)
+    wanted = _parse_faults(faults)
     asked = _parse_seeds(seed, seeds)
+    from replay.world import campaign
+    from replay.world.world import World
+
     count = processes or os.cpu_count() or 1
     began = time.monotonic()
-    with progress("simulating") as tell:
-        told = campaign.run_campaign(asked, wanted, folder, count, tell)
+    with progress("simulating") as report:
+        result = campaign.run_campaign(asked, wanted, folder, count, report, merges)
     seconds = time.monotonic() - began
-    if keep and seed is not None and told.ok:
-        world = campaign.create_world(seed, wanted)
+    if keep and seed is not None and result.ok:
+        world = World(seed, wanted, merges)
         world.play()
         print(f"record: {campaign.save_record(world, folder / f'seed-{seed}')}")
-    for line in _lines(told, seconds):
+    for line in _lines(result, seconds):
         print(line)
     if as_json:
-        print(json.dumps(_as_json(told, seconds)), flush=True)
-    if not told.ok:
+        print(json.dumps(_as_json(result, seconds)), flush=True)
+    if not result.ok:
         raise typer.Exit(1)
 
 
 def _parse_seeds(seed: int | None, seeds: str | None) -> range:
     if (seed is None) == (seeds is None):
-        raise AskedWrongly("name one world with --seed N, or many with --seeds A..B")
+        raise AskedWrongly("pass either --seed N or --seeds A..B")
     if seed is not None:
         return range(seed, seed + 1)
     match = SEEDS.fullmatch(seeds or "")
     if match is None or int(match[1]) >= int(match[2]):
-        raise AskedWrongly(f"--seeds {seeds}: write it as A..B, such as 0..200; B is not played")
+        raise AskedWrongly(f"--seeds {seeds}: write it as A..B, such as 0..200; B is excluded")
     return range(int(match[1]), int(match[2]))
 
 
-def _parse_faults(hardships: str | None) -> tuple[str, ...] | None:
-    from replay.world.fault_plan import FAULT_KINDS
-
-    if hardships is None:
+def _parse_faults(faults: str | None) -> tuple[str, ...] | None:
+    if faults is None:
         return None
-    names = () if hardships == "none" else tuple(name for name in hardships.split(",") if name)
+    names = () if faults == "none" else tuple(name for name in faults.split(",") if name)
     for name in names:
-        if name.split(".")[0] not in FAULT_KINDS:
-            raise AskedWrongly(f"no hardship {name!r}; `--hardships list` tells them all")
+        kind, dot, number = name.partition(".")
+        if kind not in FAULT_KINDS or (dot and not number.isdecimal()):
+            (nearest,) = get_close_matches(kind, FAULT_KINDS, n=1, cutoff=0.0)
+            raise AskedWrongly(
+                f"unknown fault {name!r}; did you mean {nearest}? `--faults list` prints all kinds"
+            )
     return names
 
 
 def _print_kinds() -> None:
-    from replay.world.fault_plan import FAULT_KINDS
-
-    for name in sorted(FAULT_KINDS):
-        print(f"{name:16} {FAULT_KINDS[name].description}")
+    for name, kind in sorted(FAULT_KINDS.items()):
+        print(f"{name:16} {kind.description}{' (only by name)' if name in ONLY_BY_NAME else ''}")
 
 
-def _lines(told: Campaign, seconds: float) -> Iterator[str]:
-    """What came of it, for a person."""
-    rate = 60 * told.seeds / max(seconds, 1e-9)
+def _lines(result: Campaign, seconds: float) -> Iterator[str]:
+    rate = 60 * result.seeds / max(seconds, 1e-9)
     yield (
-        f"{told.seeds} worlds, {told.events:,} facts, {told.merges:,} merges "
-        f"(at least {told.merges_min or 0} in each), "
-        f"{told.checked.total():,} checks in {seconds:.0f} s ({rate:.0f} worlds a minute)"
+        f"{result.seeds} seeds, {result.events:,} events, {result.merges:,} merges "
+        f"(at least {result.merges_min or 0} in each), "
+        f"{result.checked.total():,} checks in {seconds:.0f} s ({rate:.0f} seeds a minute)"
     )
-    for name in sorted(told.checked):
-        yield f"  {told.checked[name]:>12,}  {name}"
-    for branch in told.missed:
+    for name in sorted(result.checked):
+        yield f"  {result.checked[name]:>12,}  {name}"
+    for branch in result.missed:
         yield f"NEVER TAKEN: {branch}"
-    if told.missed:
-        yield "  play other seeds; what none takes, no hardship comes to any more"
-    for failed in told.failed:
+    if result.missed:
+        yield "  try more seeds; if none takes a branch, no fault leads to it any more"
+    for failed in result.failed:
         yield f"FAILED seed {failed.seed}, commit {code_version()}: {failed.what}"
-        yield f"  again: {failed.command}"
+        yield f"  reproduce: {failed.command}"
         yield f"  record: {failed.folder}"
-    yield f"tape digest {told.tape_digest.hex()[:16]}" + ("" if told.failed else "; all held")
+    yield f"tape digest {result.tape_digest.hex()[:16]}" + (
+        "" if result.failed else "; all invariants held"
+    )
 
 
-def _as_json(told: Campaign, seconds: float) -> dict[str, object]:
+def _as_json(result: Campaign, seconds: float) -> dict[str, object]:
     return {
-        "ok": told.ok,
-        "seeds": told.seeds,
+        "ok": result.ok,
+        "seeds": result.seeds,
         "failed": [
             {
                 "seed": failed.seed,
@@ -143,15 +150,15 @@ def _as_json(told: Campaign, seconds: float) -> dict[str, object]:
                 "command": failed.command,
                 "record": failed.folder,
             }
-            for failed in told.failed
+            for failed in result.failed
         ],
-        "events": told.events,
-        "merges": told.merges,
-        "merges_min": told.merges_min or 0,
-        "tape_digest": told.tape_digest.hex(),
-        "checked": dict(told.checked),
-        "branches": dict(told.branches),
-        "never_taken": list(told.missed),
+        "events": result.events,
+        "merges": result.merges,
+        "merges_min": result.merges_min or 0,
+        "tape_digest": result.tape_digest.hex(),
+        "checked": dict(result.checked),
+        "branches": dict(result.branches),
+        "never_taken": list(result.missed),
         "commit": code_version(),
         "seconds": round(seconds, 2),
     }

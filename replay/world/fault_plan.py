@@ -1,20 +1,22 @@
-"""Which hardships a seed draws: a few kinds out of all, as in a swarm, and when each strikes.
+"""The faults of a seed: a random subset of all kinds (swarm testing), and the time of each.
 
-Each hardship has a draw of its own, so that leaving some out changes none of the others.
+Each fault has its own random generator, so leaving some out does not change the others.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Sequence
 from dataclasses import dataclass
 from random import Random
+from typing import TYPE_CHECKING
 
-from replay.world.case import WorldConfig
+if TYPE_CHECKING:  # it loads torch, which `--faults list` does not need
+    from replay.world.case import WorldConfig
 
 
 @dataclass(frozen=True, slots=True)
 class Fault:
-    """One fault: its kind, when it strikes, how long it lasts, and a draw of its own."""
+    """One fault: when it begins, how long it lasts, and the seed of its own choices."""
 
     kind: str
     number: int
@@ -24,87 +26,96 @@ class Fault:
 
     @property
     def name(self) -> str:
-        """What it is called on the command line."""
+        """Its name on the command line."""
         return f"{self.kind}.{self.number}"
 
 
 @dataclass(frozen=True, slots=True)
 class FaultKind:
-    """A kind of hardship: how many there may be in one world, and how long one lasts.
-
-    `needs_mergers`: it strikes only where there are any, and is drawn apart from all others.
-    """
+    """How many faults of a kind a world may have, and how long one lasts."""
 
     description: str
-    most: int
-    seconds_min: float
-    seconds_max: float
-    needs_mergers: bool = False
+    count_max: int
+    seconds_min: float = 1.0
+    seconds_max: float = 1.0
 
 
-FAULT_KINDS: dict[str, FaultKind] = {
-    "kill-learner": FaultKind("a learner is killed at a point between two of its acts", 8, 1.0, 15.0),
-    "kill-syncer": FaultKind("a syncer is killed at a point between two of its acts", 8, 0.5, 10.0),
-    "kill-merger": FaultKind("a merger is killed at a point between two of its acts", 8, 1.0, 10.0,
-                        True),
-    "kill-all": FaultKind("every process is killed at once, as by a power cut", 1, 1.0, 5.0),
-    "pause-learner": FaultKind("a learner is stopped, and goes on later", 4, 1.0, 25.0),
-    "pause-syncer": FaultKind("a syncer is stopped, and goes on later", 3, 1.0, 15.0),
-    "old-syncer": FaultKind("the leader is stopped until another has taken over", 2, 6.0, 20.0),
-    "pause-merger": FaultKind("a merger is stopped between two of its acts, and goes on later", 6, 2.0,
-                         15.0, True),
-    "slow-learner": FaultKind("a learner's own work takes several times as long", 3, 5.0, 40.0),
-    "slow-syncer": FaultKind("a syncer's own work takes several times as long", 2, 5.0, 20.0),
-    "slow-merger": FaultKind("a merger's own work takes several times as long", 2, 5.0, 20.0, True),
-    "cut-one-way": FaultKind("one direction of one machine's link to one service is cut", 5, 1.0, 15.0),
-    "cut-off": FaultKind("a machine is cut off from both services", 4, 1.0, 20.0),
-    "swizzle": FaultKind("some machines are cut off one by one, and come back in another order", 1, 8.0,
-                    25.0),
-    "nats-down": FaultKind("the NATS server is down, and comes back with all it held", 2, 1.0, 12.0),
-    "append-unknown": FaultKind("appends lose their request or answer, or come late", 2, 5.0, 40.0),
-    "say-unknown": FaultKind("words lose their request or answer, or come late", 2, 5.0, 40.0),
-    "call-unknown": FaultKind("calls lose their request or answer, or come late", 2, 5.0, 40.0, True),
-    "double-letters": FaultKind("letters come twice, some of them much later", 2, 5.0, 40.0),
-    "late-messages": FaultKind("messages are held up, so that others overtake them", 2, 5.0, 30.0),
-    "store-errors": FaultKind("the store answers with errors", 2, 2.0, 20.0),
-    "store-down": FaultKind("the store does not answer", 2, 1.0, 12.0),
-    "store-slow": FaultKind("transfers take several times as long", 2, 3.0, 25.0),
-    "store-unknown": FaultKind("puts lose their request or answer, or come late", 2, 5.0, 30.0),
-    "store-corrupt": FaultKind("deltas are stored with a bit that is wrong", 2, 3.0, 30.0),
-    "store-missing": FaultKind("deltas are gone after they were stored", 2, 3.0, 30.0),
-    "torn-file": FaultKind("a recorder's file is torn within a record, and taken up again", 1, 1.0, 1.0),
-    "clock-jump": FaultKind("a machine's time of day jumps", 3, 5.0, 60.0),
-    "poison-delta": FaultKind("a learner offers deltas that are not sound", 4, 3.0, 40.0),
-    "broken-model": FaultKind("a number in a learner's model is none any more", 3, 1.0, 1.0),
-    "malformed": FaultKind("inboxes get what is no word, or may not be said", 4, 1.0, 1.0),
-    "lying-words": FaultKind("a stranger with good credentials says what cannot be", 3, 1.0, 1.0),
-    "churn": FaultKind("learners leave in good order and come back", 4, 3.0, 20.0),
-    "doubled-learner": FaultKind("a second process speaks with a learner's id", 2, 1.0, 1.0),
-    "site-loss": FaultKind("half of the learners are gone at once", 1, 5.0, 30.0),
-}  # fmt: skip
+FAULT_KINDS = {
+    "kill-learner": FaultKind("a learner is killed between two of its operations", 8, 1, 15),
+    "kill-syncer": FaultKind("a syncer is killed between two of its operations", 8, 0.5, 10),
+    "kill-merger": FaultKind("a merger is killed between two of its operations", 8, 1, 10),
+    "kill-all": FaultKind("all processes are killed at once, as by a power cut", 1, 1, 5),
+    "site-loss": FaultKind("half of the learners are killed at once", 1, 5, 30),
+    "no-quorum": FaultKind("so many learners are down that no quorum can be met", 1, 10, 30),
+    "pause-learner": FaultKind("a learner is paused", 4, 1, 25),
+    "pause-syncer": FaultKind("a syncer is paused", 3, 1, 15),
+    "pause-merger": FaultKind("a merger is paused during a merge", 6, 2, 15),
+    "old-syncer": FaultKind("the leader is paused until a standby has taken over", 2, 6, 20),
+    "slow-learner": FaultKind("a learner is several times slower", 3, 5, 40),
+    "slow-syncer": FaultKind("a syncer is several times slower", 2, 5, 20),
+    "slow-merger": FaultKind("a merger is several times slower", 2, 5, 20),
+    "churn": FaultKind("learners leave on a stop notice and return", 4, 3, 20),
+    "doubled-learner": FaultKind("a second process joins with a learner's id", 2),
+    "clock-jump": FaultKind("a syncer's wall clock jumps", 3, 5, 60),
+    "cut-one-way": FaultKind("one direction of one link is cut", 5, 1, 15),
+    "cut-off": FaultKind("a machine is cut off from NATS and the store", 4, 1, 20),
+    "swizzle": FaultKind("machines are cut off one by one and return in another order", 1, 8, 25),
+    "nats-down": FaultKind("NATS is down and returns with all its data", 2, 1, 12),
+    "nats-hang": FaultKind("NATS hangs, then handles all requests that have piled up", 2, 1, 12),
+    "append-unknown": FaultKind("appends lose their request or reply, or arrive late", 2, 5, 40),
+    "say-unknown": FaultKind("inbox messages or their replies are lost or late", 2, 5, 40),
+    "call-unknown": FaultKind("calls to mergers or their replies are lost or late", 2, 5, 40),
+    "double-letters": FaultKind("inbox messages are stored twice, some much later", 2, 5, 40),
+    "late-messages": FaultKind("messages are delayed, so that others overtake them", 2, 5, 30),
+    "store-errors": FaultKind("the store answers with errors", 2, 2, 20),
+    "store-down": FaultKind("the store does not answer", 2, 1, 12),
+    "store-hang": FaultKind("the store hangs, then handles all requests", 2, 1, 12),
+    "store-full": FaultKind("the store's disk is full: uploads fail", 1, 2, 15),
+    "store-slow": FaultKind("learners' transfers take several times as long", 2, 3, 25),
+    "store-unknown": FaultKind("store requests or their replies are lost or late", 2, 5, 30),
+    "store-corrupt": FaultKind("deltas are stored truncated or with a flipped bit", 2, 3, 30),
+    "store-missing": FaultKind("deltas disappear after their upload", 2, 3, 30),
+    "torn-file": FaultKind("a recorder's file is cut within a record, then continued", 1),
+    "poison-delta": FaultKind("a learner offers corrupted deltas", 4, 3, 40),
+    "broken-model": FaultKind("a parameter of a learner becomes NaN", 3),
+    "malformed": FaultKind("an inbox receives undecodable or forbidden messages", 4),
+    "lying-words": FaultKind("a client with valid credentials sends impossible values", 3),
+    "old-log": FaultKind("NATS restarts with an old copy of the tape", 1, 15, 25),
+    "empty-log": FaultKind("NATS restarts empty, and a script opens the run again", 1, 15, 25),
+    "store-denied": FaultKind("the store answers 403 for ten seconds", 1, 10, 10),
+    "nats-disk-full": FaultKind("NATS restarts on a full disk and refuses requests", 1, 10, 20),
+    "early-blow-up": FaultKind("the first learner's parameters blow up as it starts", 1, 20, 20),
+}
+
+NEED_MERGERS = ("kill-merger", "pause-merger", "slow-merger", "call-unknown")
+
+ONLY_BY_NAME = ("old-log", "empty-log", "store-denied", "nats-disk-full", "early-blow-up")
+"""Faults that a run is known not to withstand. No seed draws them."""
 
 
-def draw_faults(case: WorldConfig, wanted: Callable[[Fault], bool]) -> tuple[Fault, ...]:
-    """The hardships of a case, in the order in which they strike."""
-    swarm, apart = Random(f"swarm {case.seed}"), Random(f"swarm of mergers {case.seed}")
-    share = swarm.choice((0.0, 0.1, 0.25, 0.25, 0.5, 0.8)) if case.seed else 0.0
+def draw_faults(config: WorldConfig, names: Sequence[str] | None) -> tuple[Fault, ...]:
+    """The faults that a seed draws, in order of time; with `names`, only those kinds or faults.
+
+    A named kind that the seed does not draw is injected once.
+    """
+    share = Random(f"swarm {config.seed}").choice((0.0, 0.1, 0.25, 0.25, 0.5, 0.8))
     plan = []
-    for name in sorted(FAULT_KINDS):
-        kind = FAULT_KINDS[name]
-        drawn = apart if kind.needs_mergers else swarm
-        if (kind.needs_mergers and not case.mergers) or drawn.random() >= share:
+    for kind in FAULT_KINDS:
+        if kind in NEED_MERGERS and not config.mergers:
             continue
-        for number in range(drawn.randint(1, kind.most)):
-            own = Random(f"{name} {number} {case.seed}")
-            seconds = min(own.uniform(kind.seconds_min, kind.seconds_max), 0.4 * case.fault_seconds)
-            plan.append(
-                Fault(
-                    kind=name,
-                    number=number,
-                    at_seconds=own.uniform(3.0, case.fault_seconds - seconds - 1.0),
-                    seconds=seconds,
-                    draw=own.getrandbits(48),
-                )
-            )
-    kept = [hardship for hardship in plan if wanted(hardship)]
-    return tuple(sorted(kept, key=lambda one: (one.at_seconds, one.name)))
+        random = Random(f"{kind} {config.seed}")
+        is_drawn = config.seed and random.random() < share and kind not in ONLY_BY_NAME
+        for number in range(random.randint(1, FAULT_KINDS[kind].count_max) if is_drawn else 1):
+            fault = _draw_fault(config, kind, number)
+            if is_drawn if names is None else (kind in names or fault.name in names):
+                plan.append(fault)
+    return tuple(sorted(plan, key=lambda fault: (fault.at_seconds, fault.name)))
+
+
+def _draw_fault(config: WorldConfig, name: str, number: int) -> Fault:
+    kind, random = FAULT_KINDS[name], Random(f"{name} {number} {config.seed}")
+    seconds = min(random.uniform(kind.seconds_min, kind.seconds_max), 0.4 * config.fault_seconds)
+    at_seconds = random.uniform(3.0, config.fault_seconds - seconds - 1.0)
+    if name == "early-blow-up":
+        at_seconds = 0.0
+    return Fault(name, number, at_seconds, seconds, random.getrandbits(48))

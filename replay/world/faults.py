@@ -1,383 +1,269 @@
-"""Hardships as they strike a world, and how each is taken back. Nothing here is drawn twice.
-
-A hardship is a pair of acts: one when it strikes, one when it ends. `heal` ends all of them.
-"""
+"""Injects the planned faults into a cluster, and ends each of them after its time."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
-from dataclasses import dataclass
-from functools import partial
+from collections.abc import Callable, Iterable
+from contextlib import ExitStack
+from itertools import product
 from random import Random
-from typing import TYPE_CHECKING
+from typing import TypeVar
 
-from decodiloco.store.tensors import PreparedBlob
+import numpy as np
+
+from decodiloco.store.keys import global_key
+from decodiloco.store.tensors import read_tensors
 from replay.world import bad_data
 from replay.world.branches import POINTS
-from replay.world.calls import KIND as CALL
-from replay.world.fault_plan import FAULT_KINDS, Fault, draw_faults
-from replay.world.model import Arrays
+from replay.world.case import RUN
+from replay.world.clients import WorldClients
+from replay.world.cluster import WorldCluster
+from replay.world.fault_plan import Fault
 from replay.world.network import DIRECTIONS, SERVICES, Service
-from replay.world.process import Killed, Process
+from replay.world.ports import APPEND, CALL, SEND
+from replay.world.process import Machine, Process, Role
 from replay.world.recording import check_torn_recording
-from replay.world.services import WorldInbox
-from replay.world.targets import FaultTargets, role_of
+from replay.world.store import GET, PUT
 
-if TYPE_CHECKING:
-    from replay.world.learner import LearnerProcess
-    from replay.world.world import World
+T = TypeVar("T")
 
-__all__ = ["FAULT_KINDS", "Fault", "FaultInjector", "draw_faults"]
-
-Undo = Callable[[], None]
-
-FAULT_SHARE = 0.3  # of calls, letters or blobs that a hardship strikes while it lasts
-
-
-@dataclass
-class PendingKill:
-    """A death that waits at a point (any, when empty), until so many more have passed there.
-
-    `stops`: it is no death, and who was stopped goes on after so many seconds.
-    """
-
-    name: str
-    role: str
-    point: str
-    left: int
-    seconds: float
-    pauses: bool
+BLOW_UP_FACTOR = 1e4
+PARAMETER_MAX = 100.0  # healthy parameters are about standard normal
 
 
 class FaultInjector:
-    """All hardships of one world, and what they have changed just now."""
-
-    def __init__(self, world: World, plan: tuple[Fault, ...]) -> None:
-        self.plan = plan
-        self.clock_seconds: dict[str, float] = {}
-        self._world = world
-        self._targets = FaultTargets(world)
-        self._undo: dict[str, Undo] = {}
-        self._armed: list[PendingKill] = []
-        self._poisoned: dict[str, str] = {}
-        self._duplicating = 0
-        self._is_over = False
-
-    def begin(self) -> None:
-        """Sets the moments of all."""
-        for hardship in self.plan:
-            self._world.scheduler.call_later(hardship.at_seconds, partial(self._inject, hardship))
+    def __init__(self, cluster: WorldCluster, clients: WorldClients, plan: Iterable[Fault]) -> None:
+        self._cluster = cluster
+        self._clients = clients
+        self._active: list[ActiveFault] = []
+        for fault in plan:
+            cluster.scheduler.call_later(fault.at_seconds, self._inject, fault)
 
     def heal(self) -> None:
-        """Ends all that last, and starts all machines that are down."""
-        self._is_over = True
-        for name in sorted(self._undo):
-            self._undo.pop(name)()
-        self._armed.clear()
-        world = self._world
-        for name in world.config.syncers:
-            world.start_syncer(name)
-        for name in world.config.mergers:
-            world.start_merger(name)
-        for learner in world.config.learners:
-            world.start_learner(learner)
+        """Ends all faults and starts all processes that are down."""
+        cluster = self._cluster
+        cluster.write_log("world", "all faults end")
+        cluster.traps.clear()
+        for active in self._active:
+            active.undo.close()
+        for process in cluster.running():
+            process.loop.resume()
+        for machine in cluster.machines:
+            cluster.ensure_running(machine)
 
-    # What processes and places ask.
+    def _inject(self, fault: Fault) -> None:
+        cluster = self._cluster
+        cluster.checks.had_fault = True
+        cluster.branches[f"hardship {fault.kind}"] += 1
+        cluster.write_log("world", f"injecting fault {fault.name} for {fault.seconds:.1f} s")
+        self._clients.report_fault(fault.kind, fault.name)
+        active = ActiveFault(cluster, fault)
+        self._active.append(active)
+        active.actions()[fault.kind]()
+        cluster.scheduler.call_later(fault.seconds, active.undo.close)
 
-    def reach_point(self, process: Process, point: str) -> None:
-        """A process passes a point: it is killed or stopped if a hardship waits there for it."""
-        for armed in self._armed:
-            if armed.role != role_of(process) or armed.point not in ("", point):
-                continue
-            if armed.left > 0:
-                armed.left -= 1
-                continue
-            self._armed.remove(armed)
-            if armed.pauses:
-                self._undo_later(armed.name, self._pause(process), armed.seconds)
-                return
-            self._world.count_branch(f"a {armed.role} is killed: {point}")
-            process.kill()
-            self._world.restart(process, armed.seconds)
-            raise Killed(point)
 
-    def put(self, inbox: WorldInbox, speaker: str, kind: str, payload: bytes) -> int:
-        """A letter comes in, or comes in twice."""
-        sequence = inbox.put(speaker, kind, payload)
-        random = self._world.random
-        if self._duplicating and random.random() < FAULT_SHARE:
-            self._world.count_branch("a letter comes twice")
-            late_seconds = random.choice((0.0, 3.0, 30.0))
-            self._world.scheduler.call_later(
-                late_seconds, lambda: _put_again(inbox, speaker, kind, payload)
-            )
-        return sequence
+class ActiveFault:
+    """One fault. Its action changes the cluster and adds to `undo` what reverts the change."""
 
-    def corrupt_delta(self, learner: LearnerProcess, delta: Arrays) -> Arrays:
-        """A learner's delta, as a hardship leaves it."""
-        how = self._poisoned.get(learner.config.id, "")
-        return bad_data.corrupt_delta(how, delta) if how else delta
+    def __init__(self, cluster: WorldCluster, fault: Fault) -> None:
+        self.undo = ExitStack()
+        self._cluster = cluster
+        self._seconds = fault.seconds
+        self._random = Random(fault.draw)
+        self._call_later = cluster.scheduler.call_later
 
-    def forge_blob(self, learner: LearnerProcess, blob: PreparedBlob) -> PreparedBlob:
-        """A learner's blob, as a hardship leaves it."""
-        how = self._poisoned.get(learner.config.id, "")
-        return bad_data.forge_blob(how, blob) if how else blob
-
-    # Striking.
-
-    def _inject(self, hardship: Fault) -> None:
-        if self._is_over:
-            return
-        self._world.count_branch(f"hardship {hardship.kind}")
-        self._world.clients.report_fault(hardship.kind, hardship.name)
-        undo = self._actions()[hardship.kind](hardship, Random(hardship.draw))
-        self._undo_later(hardship.name, undo, hardship.seconds)
-
-    def _undo_later(self, name: str, undo: Undo | None, seconds: float) -> None:
-        """What has struck is taken back after so long, if it can be."""
-        if undo is not None:
-            self._undo[name] = undo
-            self._world.scheduler.call_later(seconds, lambda: self._undo_now(name))
-
-    def _undo_now(self, name: str) -> None:
-        undo = self._undo.pop(name, None)
-        if undo is not None:
-            undo()
-
-    def _actions(self) -> Mapping[str, Callable[[Fault, Random], Undo | None]]:
+    def actions(self) -> dict[str, Callable[[], None]]:
+        cluster, choice = self._cluster, self._random.choice
+        network, store, machines = cluster.network, cluster.store, cluster.machines
+        learners = cluster.running("learner")
         return {
-            "kill-learner": lambda hardship, random: self._arm("learner", hardship, random),
-            "kill-syncer": lambda hardship, random: self._arm("syncer", hardship, random),
-            "kill-merger": lambda hardship, random: self._arm("merger", hardship, random),
-            "kill-all": self._kill_all,
-            "pause-learner": lambda _, random: self._pause(self._targets.learner(random)),
-            "pause-syncer": lambda _, random: self._pause(self._targets.syncer(random)),
-            "pause-merger": lambda hardship, random: self._arm("merger", hardship, random, True),
-            "old-syncer": lambda _, random: self._pause(self._targets.leader()),
-            "slow-learner": lambda _, random: self._slow(self._targets.learner(random), random),
-            "slow-syncer": lambda _, random: self._slow(self._targets.syncer(random), random),
-            "slow-merger": lambda _, random: self._slow(self._targets.merger(random), random),
+            "kill-learner": lambda: self._trap("learner", self._kill_at),
+            "kill-syncer": lambda: self._trap("syncer", self._kill_at),
+            "kill-merger": lambda: self._trap("merger", self._kill_at),
+            "kill-all": lambda: self._kill(cluster.running()),
+            "site-loss": lambda: self._kill(learners[::2]),
+            "no-quorum": lambda: self._kill(learners[cluster.config.opening.run.quorum - 1 :]),
+            "pause-learner": lambda: self._pause(self._machine("learner").name),
+            "pause-syncer": lambda: self._pause(self._machine("syncer").name),
+            "pause-merger": lambda: self._trap(
+                "merger", lambda at, _: self._pause(at.machine.name)
+            ),
+            "old-syncer": lambda: self._pause(cluster.checks.tape.state.leader),
+            "slow-learner": lambda: self._slow("learner"),
+            "slow-syncer": lambda: self._slow("syncer"),
+            "slow-merger": lambda: self._slow("merger"),
+            "churn": self._ask_to_stop,
+            "doubled-learner": lambda: cluster.start(self._machine("learner")),
+            "clock-jump": self._jump_clock,
             "cut-one-way": self._cut_one_way,
-            "cut-off": lambda _, random: self._cut_off(random.choice(self._targets.machines())),
+            "cut-off": lambda: self._cut([choice(machines)], SERVICES),
             "swizzle": self._swizzle,
-            "nats-down": lambda hardship, random: self._down("nats"),
-            "store-down": lambda hardship, random: self._down("store"),
-            "append-unknown": lambda hardship, random: self._lose_calls("append"),
-            "say-unknown": lambda hardship, random: self._lose_calls("say"),
-            "call-unknown": lambda hardship, random: self._lose_calls(CALL),
-            "store-unknown": lambda hardship, random: self._lose_calls("put", "transfer"),
-            "double-letters": self._duplicate_messages,
-            "late-messages": self._late_messages,
-            "store-errors": self._store_errors,
-            "store-slow": self._store_slow,
-            "store-corrupt": lambda hardship, random: self._corrupt_store("corrupt"),
-            "store-missing": lambda hardship, random: self._corrupt_store("missing"),
+            "nats-down": lambda: self._cut(machines, ["nats"]),
+            "store-down": lambda: self._cut(machines, ["store"]),
+            "nats-hang": lambda: self._hang("nats"),
+            "store-hang": lambda: self._hang("store"),
+            "append-unknown": lambda: self._add(network.lossy, APPEND),
+            "say-unknown": lambda: self._add(network.lossy, SEND),
+            "call-unknown": lambda: self._add(network.lossy, CALL),
+            "store-unknown": lambda: self._add(network.lossy, PUT, GET),
+            "late-messages": lambda: self._set(network, "late_seconds_max", choice((0.5, 3.0)), 0),
+            "double-letters": lambda: self._set(cluster.server, "duplicates_messages", True, False),
+            "store-errors": lambda: self._set(store, "error_share", choice((0.02, 0.2, 0.9)), 0),
+            "store-slow": lambda: self._set(store, "slowness", choice((3.0, 15.0)), 1.0),
+            "store-full": lambda: self._set(store, "is_full", True, False),
+            "store-denied": lambda: self._set(store, "denies", True, False),
+            "store-corrupt": lambda: self._add(store.damages, "corrupt", "torn"),
+            "store-missing": lambda: self._add(store.damages, "missing"),
             "torn-file": self._tear_recording,
-            "clock-jump": self._clock_jump,
             "poison-delta": self._poison,
             "broken-model": self._break_model,
-            "malformed": lambda _, random: self._send_bad_messages(
-                bad_data.malformed_messages, random
-            ),
-            "lying-words": lambda _, random: self._send_bad_messages(
-                bad_data.false_messages, random
-            ),
-            "churn": self._churn,
-            "doubled-learner": self._duplicate_learner,
-            "site-loss": self._site_loss,
+            "early-blow-up": self._blow_up,
+            "malformed": lambda: self._send(bad_data.malformed_messages),
+            "lying-words": lambda: self._send(bad_data.false_messages),
+            "old-log": lambda: self._roll_back_log(max(1, cluster.checks.position // 2)),
+            "empty-log": lambda: self._roll_back_log(0),
+            "nats-disk-full": self._fill_disk,
         }
 
-    def _arm(self, role: str, hardship: Fault, random: Random, stops: bool = False) -> Undo | None:
-        """Whoever of this role passes a point next, or after a while, is killed or stopped there.
+    def _set(self, target: object, name: str, faulty: object, healthy: object) -> None:
+        assert hasattr(target, name)
+        setattr(target, name, faulty)
+        self.undo.callback(setattr, target, name, healthy)
 
-        Half of them wait for one certain point: some are passed a thousand times more often.
+    def _add(self, target: list[T], *items: T) -> None:
+        for item in items:
+            target.append(item)
+            self.undo.callback(target.remove, item)
+
+    def _machine(self, role: Role) -> Machine:
+        return self._random.choice([each for each in self._cluster.machines if each.role == role])
+
+    # Processes.
+
+    def _trap(self, role: Role, act: Callable[[Process, str], None]) -> None:
+        """Acts on a process of this role when it passes a point.
+
+        Half of the traps wait for one certain point, as some are far rarer than others.
         """
-        point = random.choice(("", "", *POINTS[role])) if random.random() < 0.5 else ""
-        left = 0 if point else random.randrange(40)
-        armed = PendingKill(hardship.name, role, point, left, hardship.seconds, stops)
-        self._armed.append(armed)
-        return None
+        points, passes = POINTS[role], self._random.randrange(40)
+        if self._random.random() < 0.5:
+            points, passes = (self._random.choice(points),), 0
 
-    def _kill_all(self, hardship: Fault, random: Random) -> Undo | None:
-        for process in self._targets.running():
-            process.kill()
-            self._world.restart(process, hardship.seconds * random.uniform(1.0, 2.0))
-        return None
+        def trap(process: Process, point: str) -> None:
+            nonlocal passes
+            if process.machine.role == role and point in points and not process.loop.is_dead:
+                passes -= 1
+                if passes < 0:
+                    self._cluster.traps.remove(trap)
+                    act(process, point)
 
-    def _site_loss(self, hardship: Fault, random: Random) -> Undo | None:
-        learners = self._targets.alive()
-        for process in learners[: (len(learners) + 1) // 2]:
-            process.kill()
-            self._world.restart(process, hardship.seconds)
-        return None
+        self._cluster.traps.append(trap)
 
-    def _pause(self, process: Process | None) -> Undo | None:
-        if process is None or process.is_stopped:
-            return None
-        process.stop()
-        return process.resume
+    def _kill_at(self, process: Process, point: str) -> None:
+        self._cluster.branches[f"a {process.machine.role} is killed: {point}"] += 1
+        self._cluster.kill(process, self._seconds)
 
-    def _slow(self, process: Process | None, random: Random) -> Undo | None:
-        if process is None:
-            return None
-        process.slowness *= random.choice((2.0, 5.0))
+    def _kill(self, processes: Iterable[Process]) -> None:
+        for process in processes:
+            self._cluster.kill(process, self._seconds + self._random.uniform(0.0, 3.0))
 
-        def undo() -> None:
-            process.slowness = 1.0
+    def _pause(self, name: str) -> None:
+        for process in self._cluster.running():
+            if process.machine.name == name:
+                self._cluster.write_log(name, "is paused")
+                process.loop.pause()
+                self._call_later(self._seconds, process.loop.resume)
 
-        return undo
+    def _slow(self, role: Role) -> None:
+        self._set(self._machine(role), "slowness", self._random.choice((2.0, 5.0)), 1.0)
 
-    def _cut_one_way(self, hardship: Fault, random: Random) -> Undo:
-        machine = random.choice(self._targets.machines())
-        service, way = random.choice(SERVICES), random.choice(DIRECTIONS)
-        network = self._world.network
-        network.cut(machine, service, way)
-        return lambda: network.join(machine, service, way)
+    def _ask_to_stop(self) -> None:
+        for process in self._cluster.running("learner"):
+            process.is_asked_to_stop |= self._random.random() < 0.4
 
-    def _cut_off(self, machine: str) -> Undo:
-        network = self._world.network
-        for service in SERVICES:
-            for way in DIRECTIONS:
-                network.cut(machine, service, way)
+    def _jump_clock(self) -> None:
+        seconds = self._random.choice((-1e6, -3600.0, 0.5, 7200.0, 1e6))
+        self._set(self._machine("syncer"), "clock_error_seconds", seconds, 0.0)
 
-        def undo() -> None:
-            for service in SERVICES:
-                for way in DIRECTIONS:
-                    network.join(machine, service, way)
+    # Network and servers.
 
-        return undo
+    def _cut(self, machines: Iterable[Machine], services: Iterable[Service]) -> None:
+        names = [machine.name for machine in machines]
+        self._add(self._cluster.network.cuts, *product(names, services, DIRECTIONS))
 
-    def _swizzle(self, hardship: Fault, random: Random) -> Undo:
-        """Each of some machines is cut at a moment of its own, and joined at another."""
-        machines = self._targets.machines()
-        chosen = random.sample(machines, max(1, len(machines) // 2))
-        undo: dict[str, Undo] = {}
+    def _cut_one_way(self) -> None:
+        choice = self._random.choice
+        link = choice(self._cluster.machines).name, choice(SERVICES), choice(DIRECTIONS)
+        self._add(self._cluster.network.cuts, link)
 
-        def cut(machine: str) -> None:
-            if not self._is_over:
-                undo[machine] = self._cut_off(machine)
+    def _swizzle(self) -> None:
+        machines, cuts = self._cluster.machines, self._cluster.network.cuts
+        for machine in self._random.sample(machines, len(machines) // 2):
+            begin, end = sorted(self._random.uniform(0.0, self._seconds) for _ in range(2))
+            for link in product([machine.name], SERVICES, DIRECTIONS):
+                self._call_later(begin, cuts.append, link)
+                self._call_later(end, cuts.remove, link)
 
-        def join(machine: str) -> None:
-            if machine in undo:
-                undo.pop(machine)()
+    def _hang(self, service: Service) -> None:
+        self._cluster.network.hangs_until[service] = self._cluster.scheduler.now + self._seconds
 
-        for machine in chosen:
-            begin, end = sorted(random.uniform(0.0, hardship.seconds) for _ in range(2))
-            self._world.scheduler.call_later(begin, partial(cut, machine))
-            self._world.scheduler.call_later(end, partial(join, machine))
+    def _fill_disk(self) -> None:
+        refusal = "NATS refused a request: insufficient resources (error 10023)"
+        self._set(self._cluster.server, "refusal", refusal, "")
 
-        def undo_all() -> None:
-            for machine in chosen:
-                join(machine)
+    def _roll_back_log(self, position: int) -> None:
+        """The server comes up with a shorter tape, and a start script opens the run again.
 
-        return undo_all
+        When the fault ends, an operator restores the whole tape.
+        """
+        cluster, tape = self._cluster, self._cluster.server.tape
+        cluster.checks.is_log_lost = True
+        self._set(tape, "items", tape.items[:position], tape.items)
+        self._set(tape, "audiences", tape.audiences[:position], tape.audiences)
+        self.undo.callback(tape.wake)
+        tape.wake()
+        cluster.start(Machine("opener", "opener"))
 
-    def _down(self, service: Service) -> Undo:
-        self._world.network.take_down(service)
-        return lambda: self._world.network.bring_up(service)
+    # Data.
 
-    def _lose_calls(self, *kinds: str) -> Undo:
-        shares = self._world.network.loss_shares
-        for kind in kinds:
-            shares[kind] = FAULT_SHARE
+    def _tear_recording(self) -> None:
+        checks = self._cluster.checks
+        fault = check_torn_recording(RUN, checks.records, self._random)
+        checks.tape.recordings.require(not fault, fault, checks.position)
 
-        def undo() -> None:
-            for kind in kinds:
-                shares[kind] = 0.0
+    def _poison(self) -> None:
+        corruption = self._random.choice(bad_data.CORRUPTIONS)
+        self._add(self._cluster.poisoned, (self._machine("learner").name, corruption))
 
-        return undo
+    def _break_model(self) -> None:
+        machine = self._machine("learner")
+        for process, model in self._cluster.models.items():
+            if process.machine is machine:
+                model.values[0] = np.nan
 
-    def _duplicate_messages(self, hardship: Fault, random: Random) -> Undo:
-        self._duplicating += 1
+    def _blow_up(self) -> None:
+        """Multiplies the parameters of the next learner that joins, and watches the merged ones."""
+        cluster, checks = self._cluster, self._cluster.checks
 
-        def undo() -> None:
-            self._duplicating -= 1
+        def blow_up(process: Process, point: str) -> None:
+            if point == "joined":
+                cluster.traps.remove(blow_up)
+                cluster.models[process].values *= BLOW_UP_FACTOR
 
-        return undo
+        def check_merged() -> None:
+            for index, merged in enumerate(checks.tape.state.fragments):
+                key = global_key(RUN, index, merged.version, merged.parameters)
+                for name, array in read_tensors(checks.blobs, key, merged.parameters).items():
+                    largest = float(np.abs(array).max())
+                    fault = f"version {merged.version} of {name} contains {largest:.3g}"
+                    checks.model.require(largest < PARAMETER_MAX, fault, checks.position)
 
-    def _late_messages(self, hardship: Fault, random: Random) -> Undo:
-        network = self._world.network
-        network.late_seconds_max = random.choice((0.5, 3.0))
+        cluster.traps.append(blow_up)
+        for second in range(int(self._seconds)):
+            self._call_later(second, check_merged)
 
-        def undo() -> None:
-            network.late_seconds_max = 0.0
-
-        return undo
-
-    def _store_errors(self, hardship: Fault, random: Random) -> Undo:
-        store = self._world.store
-        store.error_share = random.choice((0.02, 0.2, 0.9))
-
-        def undo() -> None:
-            store.error_share = 0.0
-
-        return undo
-
-    def _store_slow(self, hardship: Fault, random: Random) -> Undo:
-        store = self._world.store
-        store.slowness = random.choice((3.0, 15.0))
-
-        def undo() -> None:
-            store.slowness = 1.0
-
-        return undo
-
-    def _corrupt_store(self, how: str) -> Undo:
-        shares = self._world.store.corruption_shares
-        shares[how] = FAULT_SHARE
-
-        def undo() -> None:
-            shares.pop(how, None)
-
-        return undo
-
-    def _tear_recording(self, hardship: Fault, random: Random) -> Undo | None:
-        world = self._world
-        wrong = check_torn_recording(world.run, world.tape.records, random)
-        world.invariants.recordings.require(not wrong, wrong, len(world.tape.records))
-        return None
-
-    def _clock_jump(self, hardship: Fault, random: Random) -> Undo:
-        machine = random.choice(self._world.config.syncers)
-        self.clock_seconds[machine] = random.choice((-1e6, -3600.0, 0.5, 7200.0, 1e6))
-
-        def undo() -> None:
-            self.clock_seconds.pop(machine, None)
-
-        return undo
-
-    def _poison(self, hardship: Fault, random: Random) -> Undo:
-        learner = random.choice(self._world.config.learners).id
-        self._poisoned[learner] = random.choice(bad_data.CORRUPTIONS)
-
-        def undo() -> None:
-            self._poisoned.pop(learner, None)
-
-        return undo
-
-    def _break_model(self, hardship: Fault, random: Random) -> Undo | None:
-        learner = self._targets.learner(random)
-        if learner is not None:
-            learner.model.break_down()
-        return None
-
-    def _send_bad_messages(self, messages: bad_data.RawMessages, random: Random) -> Undo | None:
-        inbox = self._targets.inbox(random)
-        for speaker, kind, payload in messages(random, self._world):
-            inbox.put(speaker, kind, payload)
-        return None
-
-    def _churn(self, hardship: Fault, random: Random) -> Undo | None:
-        for learner in self._targets.alive():
-            if random.random() < 0.4:
-                learner.run(learner.leave)
-        return None
-
-    def _duplicate_learner(self, hardship: Fault, random: Random) -> Undo | None:
-        case = random.choice(self._world.config.learners)
-        self._world.start_learner(case, doubled=True)
-        return None
-
-
-def _put_again(inbox: WorldInbox, speaker: str, kind: str, payload: bytes) -> None:
-    inbox.put(speaker, kind, payload)
+    def _send(self, messages: bad_data.RawMessages) -> None:
+        config = self._cluster.config
+        region = self._random.choice(config.opening.run.regions)
+        for sender, kind, payload in messages(self._random, config):
+            self._cluster.server.put(region, sender, kind, payload)

@@ -1,7 +1,4 @@
-"""A recording of the world's tape in a file of its own machine, torn and taken up again.
-
-The file is real, as the production writer makes it; where it lies is told to nobody.
-"""
+"""Tears a real tape file within a record, and lets the shipped writer continue it."""
 
 from __future__ import annotations
 
@@ -15,15 +12,12 @@ from replay.tape.file_writer import open_writer
 from streams.envelope import Envelope
 from streams.errors import Failure
 
-RECORDS_MAX = 200  # of a tape's first ones: each is read twice
+RECORDS_MAX = 200  # from the start of the tape
 TORN_BYTES_MAX = 150  # less than any record has
 
 
 def check_torn_recording(run: str, records: Sequence[Envelope], random: Random) -> str:
-    """Records the tape, tears the file within its last record, goes on, seals, reads it back.
-
-    Says what is wrong with what was read; nothing when it is the tape.
-    """
+    """Returns what is wrong with the continued file, or "" if it has exactly these records."""
     records = records[:RECORDS_MAX]
     header = TapeFileHeader(run, "memory://world")
     with TemporaryDirectory(prefix="world-") as folder:
@@ -40,6 +34,6 @@ def check_torn_recording(run: str, records: Sequence[Envelope], random: Random) 
             writer.seal()
             again = [envelope.digest for envelope in read_tape_file(path)]
         except Failure as failure:
-            return f"a torn recording cannot be taken up: {failure}"
+            return f"a torn recording cannot be continued: {failure}"
     same = again == [envelope.digest for envelope in records]
     return "" if same else f"{len(again)} records are read back; {len(records)} were written"

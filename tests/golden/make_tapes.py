@@ -26,7 +26,8 @@ from replay.progress import ignore_progress
 from replay.state.rebuild import state_at
 from replay.tape.source import TapeSource, find_source
 from replay.verify.verification import verify_run
-from replay.world.campaign import create_world, save_record
+from replay.world.campaign import save_record
+from replay.world.world import World
 from streams.envelope import Envelope
 from streams.events import FragmentMerged, LearnerJoined, SyncerTookOver
 from tests.support.process_cluster import ProcessCluster, until
@@ -95,7 +96,7 @@ async def _run_scenario(cluster: ProcessCluster) -> None:
 
 def make_world(folder: Path) -> None:
     """Simulates a run with many faults."""
-    world = create_world(SEED, merges=MERGES)
+    world = World(SEED, merges=MERGES)
     outcome = world.play()
     assert outcome.broken is None, outcome.broken
     save_record(world, folder)

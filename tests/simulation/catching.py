@@ -1,8 +1,7 @@
-"""How many seeds each planted fault needs to be caught; `python -m tests.simulation.catching`
-measures it for all of them and writes `caught.json`, from which the reference page is made.
-"""
+"""Measures how many seeds each planted bug needs: `python -m tests.simulation.catching [NAME...]`.
 
-from __future__ import annotations
+It writes `caught.json`, from which tests take the seed to try first and the docs their table.
+"""
 
 import json
 import sys
@@ -13,45 +12,33 @@ from tests.simulation.planted_bugs import BUGS, planted
 from tests.support.reference_fold import ReferenceFold
 
 MERGES = 40
+SEEDS_MAX = 80
 CAUGHT = Path(__file__).with_name("caught.json")
 
 
-def catch(name: str, likely: int = 1) -> tuple[str, int]:
-    """The invariant that a fault broke last, and in which of the seeds that it may need.
-
-    The likely one is played first, then all others in order.
-    """
+def catching_seed(name, likely=1):
+    """A seed from 1 on with which the bug breaks its invariant, or 0. `likely` is tried first."""
     bug = BUGS[name]
-    second = ReferenceFold if bug.plain_fold else None
-    broken = ""
-    for number in sorted(range(bug.seeds_max), key=lambda each: each + 1 != likely):
+    for seed in sorted(range(1, SEEDS_MAX + 1), key=lambda seed: seed != likely):
         with planted(bug):
-            told = World(bug.first_seed + number, MERGES, second=second).play()
-        broken = told.broken.invariant if told.broken else broken
-        if broken == bug.invariant:
-            return broken, number + 1
-    return broken, bug.seeds_max
+            outcome = World(
+                seed, None, MERGES, ReferenceFold if bug.reference_fold else None
+            ).play()
+        if outcome.broken and outcome.broken.invariant == bug.invariant:
+            return seed
+        if outcome.broken:
+            print(f"    seed {seed} breaks another invariant: {outcome.broken}", flush=True)
+    return 0
 
 
-def measured() -> dict[str, int]:
-    """What was measured last, by the fault's name."""
-    found: dict[str, int] = json.loads(CAUGHT.read_text())
-    return found
-
-
-def measure(names: list[str]) -> int:
-    """Measures these faults, or all; how many were not caught by the invariant that is named."""
-    found = measured() if names and CAUGHT.exists() else {}
-    missed = 0
-    for name in names or BUGS:
-        broken, seeds = catch(name)
-        is_caught = broken == BUGS[name].invariant
-        missed += not is_caught
-        found[name] = seeds if is_caught else 0
-        print(f"{seeds:3} {name}: {broken}{'' if is_caught else ' NOT AS NAMED'}", flush=True)
-    CAUGHT.write_text(json.dumps({name: found.get(name, 0) for name in BUGS}, indent=1) + "\n")
-    return missed
+def measured():
+    return json.loads(CAUGHT.read_text())
 
 
 if __name__ == "__main__":
-    sys.exit(min(1, measure(sys.argv[1:])))
+    seeds = {name: measured().get(name, 0) for name in BUGS}
+    for name in sys.argv[1:] or BUGS:
+        seeds[name] = catching_seed(name)
+        print(f"{seeds[name] or 'NOT CAUGHT':3} {name}", flush=True)
+    CAUGHT.write_text(json.dumps(seeds, indent=1) + "\n")
+    sys.exit(not all(seeds.values()))

@@ -1,4 +1,4 @@
-"""The rule of rounds on the production machines: syncer's and learners', one heap of moments.
+"""The state machines of syncer and learners with fixed latencies, to measure the round schedule.
 
 One second is one step of a nominal learner. No tensor moves: uploads, downloads, merges and the
 tape only take their time. Each token is one inner step, so token fates count work.
@@ -13,7 +13,7 @@ from random import Random
 
 from decodiloco.fragments.schedule import rounds_ahead
 from decodiloco.learner import commands, machine, outbox
-from decodiloco.learner import state as asks
+from decodiloco.learner import state as learner_state
 from decodiloco.learner.local_events import (
     FetchCompleted,
     FetchStarted,
@@ -26,7 +26,7 @@ from decodiloco.learner.local_events import (
     VersionsAdopted,
 )
 from decodiloco.merge.order import StoredMerge
-from decodiloco.syncer import commands as syncer_owed
+from decodiloco.syncer import commands as syncer_commands
 from decodiloco.syncer.batches import EventDraft, TapeWriter, compose_batch
 from decodiloco.syncer.draft_events import (
     MeasuredWaits,
@@ -47,7 +47,7 @@ TAPE_SECONDS, MERGE_SECONDS, JITTER = 0.05, 0.1, 0.05
 
 
 @dataclass(frozen=True)
-class Case:
+class RoundsCase:
     """A cluster: seconds a step of each learner, seconds of an upload and of a download."""
 
     steps: tuple[float, ...]
@@ -58,10 +58,10 @@ class Case:
     overlap: int = 2
 
 
-class Syncer:
-    """The syncer's machine with a clock: carries out what it owes at once."""
+class TimedSyncer:
+    """The syncer's machine with a clock: it runs each command when it is due."""
 
-    def __init__(self, world: World, case: Case) -> None:
+    def __init__(self, world: RoundsSimulation, case: RoundsCase) -> None:
         window = {"overlap": case.overlap, "upload_seconds": case.transfer_seconds}
         self.driver = SyncerDriver(
             case.fragments,
@@ -78,12 +78,15 @@ class Syncer:
         self.sequence = 0
         self.wakes: set[float] = set()
 
-    def receive(self, word: LearnerMessage) -> None:
+    def receive(self, message: LearnerMessage) -> None:
         self.sequence += 1
-        letter = InboxMessage(
-            Source("home", "life", self.sequence), sender_of(word), word.kind, encode_event(word)
+        received = InboxMessage(
+            Source("home", "inbox", self.sequence),
+            sender_of(message),
+            message.kind,
+            encode_event(message),
         )
-        self.write(from_message(letter, lambda _, verdict: refuse(verdict)))
+        self.write(from_message(received, lambda _, verdict: refuse(verdict)))
 
     def write(self, draft: EventDraft) -> None:
         batch = compose_batch(self.driver.state, [draft], TapeWriter("syncer-1", 1), 0.0)
@@ -93,42 +96,46 @@ class Syncer:
             for learner in self.world.learners:
                 self.world.later(TAPE_SECONDS, lambda le=learner, e=envelope: le.read_tape(e))
         if batch:
-            self.look()
+            self.run_commands()
 
-    def look(self) -> None:
+    def run_commands(self) -> None:
         """Carries out what is due; comes back when the next wait ends."""
-        for ask in syncer_owed.pending_commands(self.driver.state):
-            if isinstance(ask, syncer_owed.MergeFragment):
-                if ask.key not in self.merging:
-                    self.merging.add(ask.key)
-                    self.world.later(MERGE_SECONDS, lambda a=ask: self.write(self.merged(a)))
-            elif isinstance(ask, (syncer_owed.OpenRound, syncer_owed.CloseWindow)):
-                since = self.folded_at.get(ask.since, 0.0)
-                left = since + ask.after_seconds - self.world.now
+        for command in syncer_commands.pending_commands(self.driver.state):
+            if isinstance(command, syncer_commands.MergeFragment):
+                if command.key not in self.merging:
+                    self.merging.add(command.key)
+                    self.world.later(MERGE_SECONDS, lambda a=command: self.write(self.merged(a)))
+            elif isinstance(command, (syncer_commands.OpenRound, syncer_commands.CloseWindow)):
+                since = self.folded_at.get(command.since, 0.0)
+                left = since + command.after_seconds - self.world.now
                 if left > 1e-9:
-                    self.wake_at(since + ask.after_seconds)
+                    self.wake_at(since + command.after_seconds)
                     continue
-                quorum_at = getattr(ask, "quorum_at", 0)
+                quorum_at = getattr(command, "quorum_at", 0)
                 quorum = self.folded_at.get(quorum_at, since) - since
                 waited = MeasuredWaits(quorum, self.world.now - since)
-                self.write(from_timed_command(ask, waited, "syncer-1"))
+                self.write(from_timed_command(command, waited, "syncer-1"))
                 return
 
     def wake_at(self, moment: float) -> None:
         if moment not in self.wakes:
             self.wakes.add(moment)
-            self.world.later(moment - self.world.now, self.look)
+            self.world.later(moment - self.world.now, self.run_commands)
 
-    def merged(self, ask: syncer_owed.MergeFragment) -> EventDraft:
-        blob = manifest(f"round {ask.round}")
-        offers = self.driver.state.rounds[ask.round].offers
-        return from_merge(ask, StoredMerge(offers, (), blob, blob, blob, 0.0, ()), MERGE_SECONDS)
+    def merged(self, command: syncer_commands.MergeFragment) -> EventDraft:
+        blob = manifest(f"round {command.round}")
+        offers = self.driver.state.rounds[command.round].offers
+        return from_merge(
+            command, StoredMerge(offers, (), blob, blob, blob, 0.0, ()), MERGE_SECONDS
+        )
 
 
-class Learner:
-    """A learner's machine with a clock: trains, copies, uploads, fetches, adopts, speaks."""
+class TimedLearner:
+    """A learner's machine with a clock: trains, copies, uploads, fetches, adopts and sends."""
 
-    def __init__(self, world: World, name: str, step_seconds: float, case: Case) -> None:
+    def __init__(
+        self, world: RoundsSimulation, name: str, step_seconds: float, case: RoundsCase
+    ) -> None:
         self.world, self.step_seconds, self.case = world, step_seconds, case
         self.state = machine.begin(world.syncer.driver.opening, name)
         self.opened_at = 0.0
@@ -138,8 +145,8 @@ class Learner:
         world.later(0.0, lambda: world.syncer.receive(
             outbox.join_message(self.state, "home", "test", moments)))  # fmt: skip
 
-    def apply(self, happening: object) -> None:
-        self.state = machine.fold(self.state, happening)
+    def apply(self, event: object) -> None:
+        self.state = machine.fold(self.state, event)
 
     def read_tape(self, envelope: Envelope) -> None:
         joined = self.state.incarnation
@@ -148,7 +155,7 @@ class Learner:
         self.state = machine.fold(self.state, envelope)
         if self.state.incarnation and not joined:
             self.world.later(self.world.random.random() * self.step_seconds, self.boundary)
-        self.beside()
+        self.run_background()
 
     def boundary(self) -> None:
         self.apply(StepTrained(1, 1.0, b"", self.step_seconds))
@@ -157,59 +164,60 @@ class Learner:
         ahead = rounds_ahead(
             state.round, state.pace_seconds, since, self.step_seconds, self.case.fragments
         )
-        for ask in commands.boundary_commands(state, ahead):
-            if isinstance(ask, asks.CopyFragments):
-                self.apply(FragmentsCopied(ask.fragments))
-            elif isinstance(ask, asks.AdoptVersions):
-                self.apply(VersionsAdopted(ask.versions, ask.refresh))
-        self.beside()
+        for command in commands.boundary_commands(state, ahead):
+            if isinstance(command, learner_state.CopyFragments):
+                self.apply(FragmentsCopied(command.fragments))
+            elif isinstance(command, learner_state.AdoptVersions):
+                self.apply(VersionsAdopted(command.versions, command.refresh))
+        self.run_background()
         jitter = 1 + JITTER * (2 * self.world.random.random() - 1)
         self.world.later(self.step_seconds * jitter, self.boundary)
 
-    def beside(self) -> None:
+    def run_background(self) -> None:
         takes = self.case.transfer_seconds * (1 + 0.2 * (2 * self.world.random.random() - 1))
-        for ask in commands.background_commands(self.state):
-            if isinstance(ask, asks.OfferDelta):
-                self.apply(OfferStarted(ask.round, ask.copy))
-                blob = delta_manifest(f"{self.state.learner} {ask.round}")
-                stored = OfferStored(ask.round, ask.copy, blob, takes)
-                self.world.later(takes, lambda s=stored: self.then(s))
+        for command in commands.background_commands(self.state):
+            if isinstance(command, learner_state.OfferDelta):
+                self.apply(OfferStarted(command.round, command.copy))
+                blob = delta_manifest(f"{self.state.learner} {command.round}")
+                stored = OfferStored(command.round, command.copy, blob, takes)
+                self.world.later(takes, lambda s=stored: self.finish_transfer(s))
             else:
-                self.apply(FetchStarted(ask.fragment, ask.version))
-                fetched = FetchCompleted(ask.fragment, ask.version, takes)
-                self.world.later(takes, lambda f=fetched: self.then(f))
-        word = outbox.next_message(self.state)
-        if word is not None:
-            assert not isinstance(word, CheckpointStored)
-            self.apply(MessageSent(word))
-            self.world.later(TAPE_SECONDS, lambda: self.world.syncer.receive(word))
+                self.apply(FetchStarted(command.fragment, command.version))
+                fetched = FetchCompleted(command.fragment, command.version, takes)
+                self.world.later(takes, lambda f=fetched: self.finish_transfer(f))
+        message = outbox.next_message(self.state)
+        if message is not None:
+            assert not isinstance(message, CheckpointStored)
+            self.apply(MessageSent(message))
+            self.world.later(TAPE_SECONDS, lambda: self.world.syncer.receive(message))
 
-    def then(self, happening: object) -> None:
-        self.apply(happening)
-        self.beside()
+    def finish_transfer(self, event: object) -> None:
+        self.apply(event)
+        self.run_background()
 
 
-class World:
-    """The heap of moments."""
+class RoundsSimulation:
+    """A discrete-event simulation of one case."""
 
-    def __init__(self, case: Case, seed: int) -> None:
+    def __init__(self, case: RoundsCase, seed: int) -> None:
         self.now, self.random = 0.0, Random(seed)
         self.heap: list[tuple[float, int, Callable[[], None]]] = []
         self.count = 0
-        self.syncer = Syncer(self, case)
+        self.syncer = TimedSyncer(self, case)
         self.learners = [
-            Learner(self, f"l{number}", seconds, case) for number, seconds in enumerate(case.steps)
+            TimedLearner(self, f"l{number}", seconds, case)
+            for number, seconds in enumerate(case.steps)
         ]
 
-    def later(self, seconds: float, happen: Callable[[], None]) -> None:
+    def later(self, seconds: float, callback: Callable[[], None]) -> None:
         self.count += 1
-        heapq.heappush(self.heap, (self.now + seconds, self.count, happen))
+        heapq.heappush(self.heap, (self.now + seconds, self.count, callback))
 
     def run(self, until: float) -> None:
         while self.heap and self.heap[0][0] <= until:
-            self.now, _, happen = heapq.heappop(self.heap)
-            happen()
+            self.now, _, callback = heapq.heappop(self.heap)
+            callback()
 
 
 def refuse(verdict: object) -> None:
-    raise AssertionError(f"a sound learner was not understood: {verdict}")
+    raise AssertionError(f"a valid message was refused: {verdict}")

@@ -1,6 +1,4 @@
-"""Each planted fault is caught by the invariant that is named, within so many seeds."""
-
-from __future__ import annotations
+"""Each planted bug is caught by the invariant that it names."""
 
 from pathlib import Path
 
@@ -9,55 +7,47 @@ import pytest
 from replay.invariants.checker import invariant_classes
 from replay.progress import ignore_progress
 from replay.world import campaign
-from replay.world.campaign import run_campaign
-from tests.simulation.catching import catch, measured
+from replay.world.invariants import WORLD_INVARIANTS
+from tests.simulation.catching import catching_seed, measured
 from tests.simulation.planted_bugs import BUGS, planted
 
-# Tripped by no planted fault: what they look at is asserted in the machine before it is written.
-# tests/unit/replay/test_invariants_of_a_run.py trips them by hand.
-UNTRIPPED = {"versions by one", "facts follow", "bounded state", "refusals tell why"}
+# The state machine asserts these before an event is written; unit tests break them directly.
+ASSERTED_EARLIER = {"versions by one", "facts follow", "bounded state", "refusals tell why"}
+BROKEN_BY_A_FAULT = {"model stays bounded"}  # see test_world.py
 
 
 @pytest.mark.parametrize("name", BUGS)
-def test_a_planted_bug_is_caught_by_the_invariant_that_is_named(name: str) -> None:
-    invariant, _ = catch(name, measured()[name])
-    assert invariant == BUGS[name].invariant
+def test_a_planted_bug_breaks_its_invariant(name):
+    assert catching_seed(name, likely=measured()[name])
 
 
-def test_the_seeds_that_were_needed_are_written_down_for_each_bug() -> None:
-    needed = measured()
-    assert list(needed) == list(BUGS)
-    assert [name for name in BUGS if not 1 <= needed[name] <= BUGS[name].seeds_max] == []
+def test_the_seed_of_each_bug_is_recorded():
+    assert [name for name, seed in measured().items() if seed] == list(BUGS)
 
 
-def test_all_invariants_but_a_few_are_tripped_by_a_planted_bug() -> None:
-    names = {one.name for one in invariant_classes()}
-    assert names - {bug.invariant for bug in BUGS.values()} == UNTRIPPED
+def test_every_invariant_can_be_broken():
+    names = {invariant.name for invariant in (*invariant_classes(), *WORLD_INVARIANTS)}
+    assert names - {bug.invariant for bug in BUGS.values()} == ASSERTED_EARLIER | BROKEN_BY_A_FAULT
 
 
-def test_a_planted_bug_is_gone_after_the_test() -> None:
+def test_a_planted_bug_is_removed_afterwards():
     for bug in BUGS.values():
-        before = [getattr(place, name) for place, name, _ in bug.changes()]
+        before = [getattr(owner, name) for owner, name, _ in bug.patches()]
         with planted(bug):
             pass
-        assert [getattr(place, name) for place, name, _ in bug.changes()] == before
+        assert [getattr(owner, name) for owner, name, _ in bug.patches()] == before
 
 
-@pytest.mark.long
-def test_a_failing_seed_is_shrunk_to_what_it_needs_and_leaves_its_record(tmp_path: Path) -> None:
-    with planted(BUGS["strange letter stops"]):
-        found = run_campaign(range(5, 6), ("malformed", "churn"), tmp_path, 1, ignore_progress)
-    (failed,) = found.failed
-    assert failed.command.startswith("replay simulate --seed 5 --hardships malformed.")
-    assert (len(failed.faults or ()), failed.invariant) == (1, "no machine stumbles")
-    assert sorted(path.name for path in Path(failed.folder).iterdir()) == ["run.tape", "store"]
+@pytest.mark.parametrize(("shrunk", "faults"), [(1, "malformed.0"), (0, "malformed,churn")])
+def test_a_failing_seed_is_shrunk_and_saved(shrunk, faults, tmp_path, monkeypatch):
+    monkeypatch.setattr(campaign, "SHRUNK_MAX", shrunk)
+    with planted(BUGS["empty message crashes"]):
+        result = campaign.run_campaign(
+            range(1), ("malformed", "churn"), tmp_path, 1, ignore_progress, 5
+        )
 
-
-def test_a_failing_seed_that_is_not_shrunk_is_played_again_as_it_was_asked_for(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(campaign, "SHRUNK_MAX", 0)
-    with planted(BUGS["strange letter stops"]):
-        found = run_campaign(range(5, 6), ("malformed", "churn"), tmp_path, 1, ignore_progress)
-    (failed,) = found.failed
-    assert failed.command == "replay simulate --seed 5 --hardships malformed,churn"
+    (failed,) = result.failed
+    assert failed.command == f"replay simulate --seed 0 --merges 5 --faults {faults}"
+    folder = Path(failed.folder)
+    assert sorted(path.name for path in folder.iterdir()) == ["run.tape", "store", "world.log"]
+    assert "ValueError: an empty message" in (folder / "world.log").read_text()

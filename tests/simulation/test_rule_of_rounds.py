@@ -13,27 +13,27 @@ import pytest
 
 from decodiloco.syncer.state import RunState
 from decodiloco.syncer.token_accounts import TOKEN_FATES
-from tests.simulation.rounds_driver import Case, World
+from tests.simulation.rounds_driver import RoundsCase, RoundsSimulation
 
 CASES = {
-    "8 equal, upload 0.2": (Case((1.0,) * 8), 1.0, {1.0: 93}),
-    "8 equal, upload 1": (Case((1.0,) * 8, 1.0, overlap=4), 1.0, {1.0: 86}),
-    "8 equal, upload 3": (Case((1.0,) * 8, 3.0, overlap=8), 1.0, {1.0: 68}),
-    "one 4 x slow": (Case((1.0,) * 7 + (4.0,)), 1.0, {1.0: 93, 4.0: 80}),
+    "8 equal, upload 0.2": (RoundsCase((1.0,) * 8), 1.0, {1.0: 93}),
+    "8 equal, upload 1": (RoundsCase((1.0,) * 8, 1.0, overlap=4), 1.0, {1.0: 86}),
+    "8 equal, upload 3": (RoundsCase((1.0,) * 8, 3.0, overlap=8), 1.0, {1.0: 68}),
+    "one 4 x slow": (RoundsCase((1.0,) * 7 + (4.0,)), 1.0, {1.0: 93, 4.0: 80}),
     "one 4 x slow, upload 3": (
-        Case((1.0,) * 7 + (4.0,), 3.0, overlap=8), 1.0, {1.0: 68, 4.0: 56},
+        RoundsCase((1.0,) * 7 + (4.0,), 3.0, overlap=8), 1.0, {1.0: 68, 4.0: 56},
     ),
     "one 10 x slow, upload 1": (
-        Case((1.0,) * 7 + (10.0,), 1.0, overlap=4), 1.0, {1.0: 86, 10.0: 49},
+        RoundsCase((1.0,) * 7 + (10.0,), 1.0, overlap=4), 1.0, {1.0: 86, 10.0: 49},
     ),
     "four slower by 18 %": (
-        Case((1.0,) * 4 + (1.18,) * 4, 1.0, overlap=4), 1 / 1.09, {1.0: 86, 1.18: 85},
+        RoundsCase((1.0,) * 4 + (1.18,) * 4, 1.0, overlap=4), 1 / 1.09, {1.0: 86, 1.18: 85},
     ),
-    "two fast": (Case((0.5,) * 2 + (1.0,) * 6, 1.0, overlap=4), 1.0, {0.5: 88, 1.0: 86}),
-    "P = 1": (Case((1.0,) * 8, fragments=1, overlap=1), 1 / 24, {1.0: 91}),
-    "H = 36, P = 24": (Case((1.0,) * 8, inner_steps=36), 24 / 36, {1.0: 95}),
-    "K = 4": (Case((1.0,) * 8, quorum=4), 1.0, {1.0: 93}),
-    "K = 8": (Case((1.0,) * 8, quorum=8), 1.0, {1.0: 93}),
+    "two fast": (RoundsCase((0.5,) * 2 + (1.0,) * 6, 1.0, overlap=4), 1.0, {0.5: 88, 1.0: 86}),
+    "P = 1": (RoundsCase((1.0,) * 8, fragments=1, overlap=1), 1 / 24, {1.0: 91}),
+    "H = 36, P = 24": (RoundsCase((1.0,) * 8, inner_steps=36), 24 / 36, {1.0: 95}),
+    "K = 4": (RoundsCase((1.0,) * 8, quorum=4), 1.0, {1.0: 93}),
+    "K = 8": (RoundsCase((1.0,) * 8, quorum=8), 1.0, {1.0: 93}),
 }  # fmt: skip
 
 
@@ -51,7 +51,7 @@ def counts(state: RunState) -> dict[str, tuple[int, int]]:
 def test_the_rule_of_rounds_holds_its_figures(name: str) -> None:
     case, rounds_per_second, shares = CASES[name]
     until = 240.0 if case.fragments > 1 else 480.0
-    world = World(case, seed=1)
+    world = RoundsSimulation(case, seed=1)
     world.run(until / 5)
     early, early_counts = world.syncer.driver.state, counts(world.syncer.driver.state)
     world.run(until)
@@ -74,4 +74,4 @@ def test_the_rule_of_rounds_holds_its_figures(name: str) -> None:
         assert 100 * merged / settled == pytest.approx(expected, abs=5)
     for learner in late.learners.values():
         for number in range(case.fragments):
-            assert learner.token_fates(number)["merged"] > 0, "a fragment of its got nothing"
+            assert learner.token_fates(number)["merged"] > 0, "one fragment was never merged"

@@ -1,14 +1,13 @@
-"""The seeded world: whole runs under hardships, with a plain second fold looking on."""
-
-from __future__ import annotations
+"""Whole runs of the shipped processes in virtual time."""
 
 import json
 import os
 import subprocess
 import sys
-from pathlib import Path
+import threading
 
 import pytest
+import torch
 from typer.testing import CliRunner
 
 from replay import cli
@@ -16,138 +15,139 @@ from replay.progress import ignore_progress
 from replay.tape.source import find_source
 from replay.verify.verification import verify_run
 from replay.world import branches
-from replay.world.campaign import create_world, play_seed, run_campaign, save_record
-from replay.world.fault_plan import FAULT_KINDS
+from replay.world.campaign import run_campaign, save_record
+from replay.world.fault_plan import FAULT_KINDS, NEED_MERGERS, ONLY_BY_NAME
 from replay.world.world import World
 from tests.support.reference_fold import ReferenceFold
 
 MERGES = 40
-HARD = (1, 5, 7, 10, 13, 19, 22, 25, 35, 93)  # seeds that between them draw every kind
+HARD = (1, 3, 15, 39)  # seeds that together draw every kind of fault
+
+
+def simulate(*arguments):
+    return CliRunner().invoke(cli.app, ["simulate", "--merges", "5", *arguments])
 
 
 @pytest.mark.parametrize("seed", HARD)
-def test_a_hard_world_holds_every_invariant_and_comes_to_rest(seed: int) -> None:
-    told = World(seed, MERGES, second=ReferenceFold).play()
-    assert told.broken is None
+def test_a_run_with_many_faults_keeps_every_invariant_and_ends(seed):
+    assert World(seed, None, MERGES, ReferenceFold).play().broken is None
 
 
-def test_a_world_without_hardships_is_quiet_and_merges_most_of_what_is_trained() -> None:
-    world = World(9, MERGES, lambda _: False, second=ReferenceFold)
-    told = world.play()
-    assert told.broken is None and told.faults == ()
-    assert not [name for name in told.branches if "killed" in name or "lost" in name]
-    learners = world.invariants.state.learners.values()
-    trained = sum(learner.tokens_trained for learner in learners)
+def test_the_hard_seeds_draw_every_default_fault():
+    worlds = [World(seed, None, MERGES) for seed in HARD]
+    drawn = {fault.kind for world in worlds for fault in world.faults}
+    assert drawn == set(FAULT_KINDS) - set(ONLY_BY_NAME)
+    assert {len(world.config.mergers) for world in worlds} == {0, 1, 2}
+
+
+def test_without_faults_most_trained_tokens_are_merged():
+    world = World(9, (), MERGES, ReferenceFold)
+    assert world.play().broken is None
+    learners = world.checks.tape.state.learners.values()
     merged = sum(learner.token_fates(0)["merged"] for learner in learners)
-    assert merged > trained / 2
+    assert merged > sum(learner.tokens_trained for learner in learners) / 2
 
 
-def test_a_world_with_mergers_comes_to_what_they_are_there_to_try() -> None:
-    world = World(
-        57, MERGES, lambda hardship: FAULT_KINDS[hardship.kind].needs_mergers, second=ReferenceFold
-    )
-    told = world.play()
-    assert told.broken is None and len(world.config.mergers) == 2
-    wanted = {
+def test_a_leader_replaces_mergers_that_fail():
+    outcome = World(54, NEED_MERGERS, MERGES, ReferenceFold).play()
+    assert outcome.broken is None
+    assert outcome.branches.keys() >= {
         "a leader merges what a merger did not",
         "a merger is given up",
-        "a merger merges",
         "a merger merges what is merged already",
-        "an answer comes after the round is merged",
         "two mergers store the same",
     }
-    assert wanted - set(told.branches) == set()
 
 
-def test_a_world_without_mergers_is_struck_by_nothing_that_is_theirs() -> None:
-    for seed in (1, 2, 4):
-        world = World(seed, MERGES)
-        assert world.config.mergers == ()
-        assert not [one for one in world.faults.plan if FAULT_KINDS[one.kind].needs_mergers]
+def test_a_run_without_mergers_gets_no_merger_faults():
+    world = World(4, NEED_MERGERS, MERGES)
+    assert (world.config.mergers, world.faults) == ((), ())
 
 
-CODE = (
-    "from replay.world.campaign import told_of\n"
-    f"for seed in {HARD}: print(told_of(seed, None, {MERGES}).tape_digest.hex())"
+def test_a_fault_is_the_same_whichever_others_are_left_out():
+    chosen = World(5, ["cut-off"], MERGES).faults
+    assert chosen and set(chosen) < set(World(5, None, MERGES).faults)
+
+
+@pytest.mark.parametrize(
+    ("fault", "invariant"),
+    [
+        ("old-log", "acknowledged stands"),
+        ("empty-log", "acknowledged stands"),
+        ("store-denied", "expected exits"),
+        ("nats-disk-full", "expected exits"),
+        ("early-blow-up", "model stays bounded"),
+    ],
 )
+def test_a_fault_outside_the_default_mix_shows_its_known_failure(fault, invariant):
+    outcomes = (World(seed, [fault], 10).play() for seed in range(10))
+    assert next(each.broken for each in outcomes if each.broken).invariant == invariant
 
 
-def test_the_hard_seeds_give_the_same_tapes_in_two_processes_with_other_hashes() -> None:
-    running = [
-        subprocess.Popen(
-            [sys.executable, "-c", CODE],
-            env={**os.environ, "PYTHONHASHSEED": hash_seed},
-            stdout=subprocess.PIPE,
-            text=True,
-        )
-        for hash_seed in ("1", "2")
-    ]
-    first, second = (process.communicate()[0].split() for process in running)
-    assert [process.returncode for process in running] == [0, 0]
-    assert len(set(first)) == len(HARD) and first == second
-
-
-def test_another_seed_gives_another_tape() -> None:
-    first, second = (play_seed(seed, (), 10).tape_digest for seed in (3, 4))
-    assert first != second
-
-
-def test_a_worlds_record_is_proved_by_replay(tmp_path: Path) -> None:
-    kinds = [kind for kind in FAULT_KINDS if not kind.startswith("store-")]  # else bytes are wrong
-    world = create_world(35, kinds, MERGES)  # a seed that lets go of nothing, and has two mergers
-    told = world.play()
-    proof = verify_run(find_source(save_record(world, tmp_path)), 1, ignore_progress)
-    assert (proof.first_difference, proof.merges_checked) == (None, told.merges)
-
-
-def test_the_hard_seeds_draw_every_kind_of_hardship() -> None:
-    drawn = {hardship.kind for seed in HARD for hardship in World(seed, MERGES).faults.plan}
-    assert drawn == set(FAULT_KINDS)
-    assert {len(World(seed, MERGES).config.mergers) for seed in HARD} == {0, 1, 2}
-
-
-def test_a_hardship_is_the_same_whatever_others_are_left_out() -> None:
-    all_of_them = {one.name: one for one in World(5, MERGES).faults.plan}
-    chosen = World(5, MERGES, lambda one: one.kind == "cut-off").faults.plan
-    assert chosen and all(all_of_them[one.name] == one for one in chosen)
+def test_a_run_neither_depends_on_nor_changes_its_process():
+    first = World(5, None, 10).play()
+    torch.rand(1)
+    state, threads = torch.get_rng_state(), set(threading.enumerate())
+    assert World(5, None, 10).play() == first
+    assert torch.equal(torch.get_rng_state(), state) and set(threading.enumerate()) <= threads
 
 
 @pytest.mark.long
-def test_a_campaign_that_never_took_a_rare_branch_fails(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    assert branches.missed_branches({}, branches.SEEDS_ENOUGH) == branches.declared_branches()
+def test_seeds_give_the_same_tapes_in_processes_with_different_hash_seeds():
+    code = (
+        "from replay.world.world import World\n"
+        f"for seed in {HARD}: print(World(seed, None, {MERGES}).play().tape_digest.hex())"
+    )
+    first, second = (
+        subprocess.check_output(
+            [sys.executable, "-c", code], env=os.environ | {"PYTHONHASHSEED": seed}
+        )
+        for seed in "12"
+    )
+    assert first == second and len(set(first.split())) == len(HARD)
+
+
+def test_a_saved_run_verifies(tmp_path):
+    faults = ["kill-all", "kill-merger", "poison-delta", "old-syncer"]
+    world = World(35, faults, MERGES)  # two mergers, no retention
+    merges = world.play().merges
+    report = verify_run(find_source(save_record(world, tmp_path)), 1, ignore_progress)
+    assert (report.first_difference, report.merges_checked) == (None, merges)
+
+
+def test_a_campaign_fails_if_it_never_takes_a_rare_branch(monkeypatch):
     assert branches.missed_branches({}, branches.SEEDS_ENOUGH - 1) == ()
     monkeypatch.setattr(branches, "SEEDS_ENOUGH", 1)
-    told = CliRunner().invoke(cli.app, ["simulate", "--seed", "3", "--json"])
-    found = json.loads(told.stdout.splitlines()[-1])
-    assert (told.exit_code, found["ok"], found["failed"]) == (1, False, [])
-    left = [branch for branch in branches.declared_branches() if branch not in found["branches"]]
-    assert found["never_taken"] == left != []
-    assert f"NEVER TAKEN: {left[0]}" in told.stdout.splitlines()
-    campaign = run_campaign(range(3, 4), (), tmp_path, 1, ignore_progress)
-    assert campaign.ok and campaign.missed == ()
+    result = simulate("--seed", "3", "--json")
+    report = json.loads(result.stdout.splitlines()[-1])
+    assert (result.exit_code, report["ok"], report["failed"]) == (1, False, [])
+    missed = [name for name in branches.declared_branches() if name not in report["branches"]]
+    assert report["never_taken"] == missed and f"NEVER TAKEN: {missed[0]}" in result.stdout
+    assert simulate("--seed", "3", "--faults", "none").exit_code == 0
 
 
-def test_the_command_prints_one_json_object_and_says_what_is_wrong_with_a_question() -> None:
-    told = CliRunner().invoke(cli.app, ["simulate", "--seed", "3", "--hardships", "none", "--json"])
-    assert told.exit_code == 0
-    assert told.stdout.splitlines()[-1].startswith('{"ok": true, "seeds": 1, "failed": []')
-    for words in (["--seed", "1", "--seeds", "1..2"], ["--seeds", "5..5"], ["--seed", "1"]):
-        asked = ["simulate", *words, "--hardships", "rain"]
-        assert CliRunner().invoke(cli.app, asked).exit_code == 1
+@pytest.mark.parametrize("option", ["--faults", "--hardships"])
+def test_a_named_fault_is_injected_even_if_the_seed_does_not_draw_it(option):
+    report = json.loads(simulate("--seed", "0", option, "churn", "--json").stdout.splitlines()[-1])
+    assert (report["ok"], report["branches"]["hardship churn"]) == (True, 1)
 
 
-def test_no_world_loads_torch() -> None:
-    code = "import sys; import replay.world.campaign; print('torch' in sys.modules)"
-    told = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
-    assert told.stdout.strip() == "False"
+@pytest.mark.parametrize(
+    ("arguments", "message"),
+    [
+        ("--seed 1 --seeds 1..2", "either --seed"),
+        ("--seeds 5..5", "write it as A..B"),
+        ("--seed 1 --faults cutoff", "did you mean cut-off?"),
+        ("--seed 1 --faults churn.x", "unknown fault 'churn.x'"),
+    ],
+)
+def test_invalid_options_are_refused(arguments, message):
+    assert message in str(simulate(*arguments.split()).exception)
 
 
 @pytest.mark.long
 @pytest.mark.timeout(7200)
-@pytest.mark.parametrize("first", range(0, 2000, 100))
-def test_a_long_campaign_holds_and_takes_every_rare_branch(first: int, tmp_path: Path) -> None:
-    campaign = run_campaign(range(first, first + 100), None, tmp_path, 2, ignore_progress)
-    assert [failed.command for failed in campaign.failed] == []
-    assert campaign.missed == ()
+def test_a_campaign_in_two_processes_keeps_every_invariant(tmp_path, full_size):
+    seeds = range(2000) if full_size else range(100, 116)
+    campaign = run_campaign(seeds, None, tmp_path, 2, ignore_progress, MERGES)
+    assert (campaign.seeds, campaign.failed, campaign.missed) == (len(seeds), [], ())

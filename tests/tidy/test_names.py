@@ -67,8 +67,8 @@ def test_no_class_name_is_defined_twice():
 
 
 def test_modules_have_no_import_cycle():
-    """Counts imports inside functions too. replay/world is exempt."""
-    paths = [path for path in python_files(*PACKAGES) if not path.startswith("replay/world/")]
+    """Counts imports inside functions too."""
+    paths = python_files(*PACKAGES)
     graph = {module_name(path): set(imported_modules(path)) for path in paths}
     TopologicalSorter(graph).prepare()  # raises CycleError, which names the modules
 

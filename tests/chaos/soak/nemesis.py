@@ -95,7 +95,9 @@ class Nemesis:
     async def _inject(self, fault: PlannedFault) -> None:
         await asyncio.sleep(fault.offset_seconds)
         began = time.monotonic()
-        self._journal.note(at=began, injected=fault.kind, target=fault.target, seconds=fault.seconds)
+        self._journal.note(
+            at=began, injected=fault.kind, target=fault.target, seconds=fault.seconds
+        )
         await self._faults.inject(fault)
         ended = time.monotonic()
         self._journal.note(at=ended, over=fault.kind, target=fault.target)

@@ -1,0 +1,131 @@
+"""Checks of a simulated run: the invariants of every tape, and those that need to see more.
+
+Only a simulation knows which faults there were, why each process exited, and what it uploaded.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+
+from greenlet import getcurrent, greenlet
+
+from decodiloco import errors
+from decodiloco.merge.report import decode_report
+from decodiloco.store.memory import MemoryStore
+from decodiloco.store.opening import Opening
+from replay.invariants import InvariantChecker
+from replay.invariants.run_end import AcknowledgedIsRecorded, FinishedWithFinalModel
+from replay.invariants.state import ReferenceFold
+from replay.world import invariants
+from replay.world.branches import branches_of
+from replay.world.case import RUN
+from replay.world.process import Process
+from replay.world.store import blob_kind
+from streams.envelope import Envelope
+from streams.errors import Failure, ServerUnreachable
+from streams.events import DeltaOffered, DeltaRefused, LearnerLost, SyncerTookOver
+
+EXPECTED_EXITS = (ServerUnreachable, errors.StoreUnreachable, errors.Orphaned, errors.LifeEnded)
+
+
+class WorldChecks:
+    """Each `on_*` method raises InvariantBroken if what it is shown must not happen."""
+
+    def __init__(
+        self,
+        opening: Opening,
+        blobs: MemoryStore,
+        branches: Counter[str],
+        reference: ReferenceFold | None,
+    ) -> None:
+        self.blobs = blobs
+        self.damaged_keys: set[str] = set()
+        self.records: list[Envelope] = []
+        self.tape = InvariantChecker(opening, blobs, self.damaged_keys.__contains__, reference)
+        self.silent_learners: set[str] = set()  # an offer removes its learner
+        self.had_fault = False
+        self.is_log_lost = False
+        self.messages = invariants.MessagesAreRecorded()
+        self.model = invariants.ModelStaysBounded()
+        self._residuals = invariants.ResidualsMergedOnce()
+        self._quiet = invariants.QuietWithoutFaults()
+        self._exits = invariants.ExitsAreExpected()
+        self._branches = branches
+        self._uploads: dict[tuple[greenlet, str], str] = {}
+        self._merges: dict[tuple[int, ...], tuple[tuple[str, str], Process]] = {}
+        self._different_merge = ""
+
+    @property
+    def position(self) -> int:
+        return len(self.records)
+
+    def counts(self) -> Counter[str]:
+        own = self.messages, self.model, self._residuals, self._quiet, self._exits
+        return Counter({**self.tape.counts(), **{each.name: each.checked for each in own}})
+
+    def on_record(self, envelope: Envelope) -> None:
+        event = envelope.event
+        if envelope.position <= self.position:
+            fault = f"{envelope.writer} wrote over a record; {self.position} were acknowledged"
+            AcknowledgedIsRecorded().require(False, fault, envelope.position)
+        self.records.append(envelope)
+        self._residuals.check(self.tape.ledger, envelope)
+        self.tape.check(envelope)
+        for branch in branches_of(event, self.tape.state.config):
+            self._branches[branch] += 1
+        if isinstance(event, DeltaOffered | DeltaRefused):
+            self.silent_learners.discard(event.learner)
+        if isinstance(event, SyncerTookOver) and event.fence > 1:
+            self.require_fault(f"{event.syncer} takes over")
+        if isinstance(event, LearnerLost) and event.reason != "quarantined":
+            self.require_fault(f"learner {event.learner} is declared lost")
+        if self._different_merge:
+            self.tape.same_bytes.require(False, self._different_merge, self.position)
+
+    def require_fault(self, what: str) -> None:
+        """Something happened that only a fault can excuse."""
+        self._quiet.require(self.had_fault, what, self.position)
+
+    def on_failure(self, name: str, error: Exception) -> None:
+        """A process exited with an error. One that is no Failure is a bug, and is raised."""
+        what = f"{name} exits with {type(error).__name__}: {error}"
+        if not isinstance(error, Failure):
+            raise error
+        if isinstance(error, errors.Disagreement):
+            is_syncer = name.startswith("syncer")
+            invariant = self.tape.state_digest if is_syncer else FinishedWithFinalModel()
+            invariant.require(False, what, self.position)
+        is_expected = self.is_log_lost or isinstance(error, EXPECTED_EXITS)
+        self._exits.require(is_expected, what, self.position)
+        if not isinstance(error, errors.Quarantined):
+            self.require_fault(what)
+
+    def on_delete(self, key: str) -> None:
+        self.tape.deletions.check_delete(self.records, RUN, key)
+
+    def on_put(self, process: Process, key: str, blob: bytes) -> None:
+        """Compares repeated merges. A thread uploads parameters, momentum, then the report.
+
+        A difference is raised with the next record: here the process itself would catch it.
+        """
+        thread, kind = getcurrent(), blob_kind(key)
+        self._uploads[thread, kind] = key
+        if kind != "report":
+            return
+        report = decode_report(blob)
+        inputs = (report.round, *(contributor.position for contributor in report.contributors))
+        keys = self._uploads[thread, "global"], self._uploads[thread, "outer"]
+        is_merger = process.machine.role == "merger"
+        if is_merger:
+            self._branches["a merger merges"] += 1
+            if self.tape.state.versions[report.fragment] >= report.version:
+                self._branches["a merger merges what is merged already"] += 1
+        if inputs in self._merges:
+            first_keys, first = self._merges[inputs]
+            self._branches["a merge is made twice"] += 1
+            if is_merger and first.machine.role == "merger" and first.machine != process.machine:
+                self._branches["two mergers store the same"] += 1
+            self.tape.same_bytes.checked += 1
+            if keys != first_keys:
+                self._different_merge = f"round {report.round} gave {first_keys}, then {keys}"
+        self._merges[inputs] = keys, process

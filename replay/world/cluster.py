@@ -1,0 +1,181 @@
+"""The servers and machines of a world, and the supervisor that starts their processes.
+
+Processes run the shipped entry points: `run_syncer`, `run_merger`, and `join` in a training loop.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable
+from functools import partial
+from random import Random
+
+import torch
+
+from decodiloco.backends import Backends
+from decodiloco.config import Config
+from decodiloco.errors import Orphaned
+from decodiloco.fragments.trained_tensors import trained_tensors
+from decodiloco.learner.session import join
+from decodiloco.merger.service import run_merger
+from decodiloco.open_run import append_opening
+from decodiloco.syncer.service import run_syncer
+from replay.world.bad_data import poison_offer
+from replay.world.branches import LOGGED_BRANCHES
+from replay.world.case import WorldConfig
+from replay.world.checks import WorldChecks
+from replay.world.loop import WorldScheduler
+from replay.world.model import ToyModel
+from replay.world.network import Network
+from replay.world.ports import WorldCalls, WorldConnection, WorldHeartbeats, WorldInbox, WorldTape
+from replay.world.process import Machine, Process, Role
+from replay.world.server import WorldServer
+from replay.world.store import WorldStore, WorldStoreClient
+from streams.events import DeltaOffered, LearnerMessage
+
+RESTART_SECONDS = 2.0
+RETURN_SECONDS = 20.0  # until a learner that was asked to stop is started again
+
+
+class WorldCluster:
+    """Restarts each process that fails or is killed, until the run is over for its machine."""
+
+    def __init__(self, config: WorldConfig, checks: WorldChecks, branches: Counter[str]) -> None:
+        self.config = config
+        self.checks = checks
+        self.branches = branches
+        self.scheduler = WorldScheduler()
+        self.network = Network(self.scheduler, Random(f"network {config.seed}"), branches)
+        self.server = WorldServer(config.opening.run.regions, checks.on_record)
+        self.store = WorldStore(checks.blobs, self.network, checks.damaged_keys)
+        self.machines = [
+            *(Machine(name, "syncer", config.merge_seconds) for name in config.syncers),
+            *(Machine(name, "merger", config.merge_seconds) for name in config.mergers),
+            *(Machine(each.id, "learner", 0.0, each.transfer_seconds) for each in config.learners),
+        ]
+        self.unfinished = [machine.name for machine in self.machines]
+        self.log: list[str] = []
+        self.models: dict[Process, ToyModel] = {}
+        self.poisoned: list[tuple[str, str]] = []  # a learner, and how its deltas are corrupted
+        self.traps: list[Callable[[Process, str], None]] = []  # faults that wait at a point
+        self._processes: list[Process] = []
+
+    def running(self, role: Role | None = None) -> list[Process]:
+        return [
+            process
+            for process in self._processes
+            if not process.loop.is_dead and role in (None, process.machine.role)
+        ]
+
+    def ensure_running(self, machine: Machine) -> None:
+        is_running = any(process.machine is machine for process in self.running())
+        if machine.name in self.unfinished and not is_running:
+            self.start(machine)
+
+    def start(self, machine: Machine) -> None:
+        """Starts a process, even if one of this name is running."""
+        random = Random(f"process {self.config.seed} {len(self._processes)}")
+        process = Process(self.scheduler, machine, random, self)
+        self._processes.append(process)
+        self.write_log(machine.name, "starts")
+        process.start(partial(self._main, process))
+
+    def kill(self, process: Process, down_seconds: float) -> None:
+        self.write_log(process.machine.name, "is killed")
+        process.kill()
+        self.scheduler.call_later(down_seconds, self.ensure_running, process.machine)
+
+    def shut_down(self) -> None:
+        """Kills all processes and frees their tasks and threads."""
+        self.scheduler.clear_timers()
+        for process in self.running():
+            process.kill()
+        self.scheduler.run_for(0.0)
+
+    def write_log(self, name: str, text: str) -> None:
+        position = len(self.server.tape.items)
+        self.log.append(f"{self.scheduler.now:8.3f} s  {position:5}  {name:9} {text}")
+
+    def on_point(self, process: Process, point: str) -> None:
+        if point == "snapshot read" and process not in self.server.listeners:
+            self.branches["a syncer begins from a snapshot"] += 1
+        for trap in tuple(self.traps):
+            trap(process, point)
+
+    def on_log(self, process: Process, level: str, event: str, **fields: object) -> None:
+        if process.loop.is_dead:
+            return
+        name = process.machine.name
+        self.write_log(name, f"{level}: {event} {fields or ''}")
+        if event in LOGGED_BRANCHES:
+            self.branches[LOGGED_BRANCHES[event]] += 1
+        if level != "info" and process.machine.role != "learner":
+            self.scheduler.call_later(0.0, self.checks.require_fault, f"{name} warns: {event}")
+
+    def on_exit(self, process: Process, error: Exception | None) -> None:
+        machine = process.machine
+        self.write_log(machine.name, f"exits: {error!r}" if error else "exits")
+        if error is not None:
+            self.branches[f"a process ends of {type(error).__name__}"] += 1
+            self.checks.on_failure(machine.name, error)
+        if error is None and process.is_asked_to_stop:
+            self.branches["a learner leaves early"] += 1
+            self.scheduler.call_later(RETURN_SECONDS, self.ensure_running, machine)
+        elif error is None or self._has_missed_the_end(machine, error):
+            self.unfinished = [name for name in self.unfinished if name != machine.name]
+        else:
+            self.scheduler.call_later(RESTART_SECONDS, self.ensure_running, machine)
+
+    def _has_missed_the_end(self, machine: Machine, error: Exception) -> bool:
+        """A merger learns of the run's end from syncers only, and these may all have exited."""
+        has_syncer = any(name in self.unfinished for name in self.config.syncers)
+        return machine.role == "merger" and isinstance(error, Orphaned) and not has_syncer
+
+    def _main(self, process: Process) -> None:
+        name, run = process.machine.name, self.config.opening.run
+        connection = WorldConnection(process, self.network, self.server)
+        backends = Backends(
+            tape=WorldTape(connection),
+            inboxes={each: WorldInbox(connection, each, self._tamper) for each in run.regions},
+            heartbeats=WorldHeartbeats(connection),
+            store=WorldStoreClient(process, self.store, self.checks),
+            calls=WorldCalls(connection),
+            host=process.host,
+        )
+        config = self.config.of_process(name)
+        match process.machine.role:
+            case "syncer":
+                process.run(run_syncer(config, name, backends))
+            case "merger":
+                process.run(run_merger(config, name, backends))
+            case "learner":
+                self._train(process, config, backends)
+            case "opener":
+                tensors = trained_tensors(ToyModel(run.fragments, self.config.seed))
+                tape, store = backends.tape, backends.store
+                process.run(append_opening(config, tensors, tape, store, process.host))
+
+    def _train(self, process: Process, config: Config, backends: Backends) -> None:
+        """A user's training loop."""
+        learner = next(each for each in self.config.learners if each.id == process.machine.name)
+        model = ToyModel(config.run.fragments, self.config.seed, process.random.getrandbits(32))
+        optimizer = torch.optim.SGD(model.parameters())
+        with join(config, learner.id, model, optimizer, backends) as session:
+            self.models[process] = model
+            process.reach("joined")
+            batch = session.cursor or 0
+            state = optimizer.state[next(model.parameters())]
+            while not session.finished and not process.is_asked_to_stop:
+                process.compute(learner.step_seconds)
+                state["step"] = batch = batch + 1
+                session.step(learner.tokens, model.train_step(), cursor=batch)
+                if not state["step"]:  # healing resets the optimizer
+                    self.branches["a learner refreshes all to heal"] += 1
+                process.reach("stepped")
+            session.leave("preempted")
+
+    def _tamper(self, message: LearnerMessage) -> LearnerMessage:
+        for learner, corruption in self.poisoned:
+            if isinstance(message, DeltaOffered) and message.learner == learner:
+                return poison_offer(corruption, message, self.store.blobs)
+        return message

@@ -1,0 +1,70 @@
+"""Invariants that hold in a simulation, whose learners are honest and whose faults are known."""
+
+from __future__ import annotations
+
+from replay.invariants.invariant import Invariant
+from replay.invariants.ledger import Ledger
+from streams.envelope import Envelope
+from streams.events import DeltaOffered, FragmentMerged
+
+
+class QuietWithoutFaults(Invariant):
+    """Before the first fault no standby takes over, no learner is lost and no syncer warns."""
+
+    name = "quiet without faults"
+
+
+class ExitsAreExpected(Invariant):
+    """A process fails only if it cannot reach the run, is quarantined or is replaced."""
+
+    name = "expected exits"
+
+
+class MessagesAreRecorded(Invariant):
+    """Each evaluation that an inbox accepted is on the tape once, even that of the final model."""
+
+    name = "messages recorded"
+
+
+class ModelStaysBounded(Invariant):
+    """One learner whose parameters blow up does not blow up the merged model."""
+
+    name = "model stays bounded"
+
+
+class ResidualsMergedOnce(Invariant):
+    """A residual is that of a merged offer of the same learner and fragment, and is merged once."""
+
+    name = "residuals once"
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._merged: dict[int, tuple[str, int]] = {}
+        self._merged_with: dict[int, int] = {}  # residual -> the merged offer that contained it
+
+    def check(self, ledger: Ledger, envelope: Envelope) -> None:
+        event, position = envelope.event, envelope.position
+        if isinstance(event, DeltaOffered):
+            owner = event.learner, event.fragment
+            for residual in event.residuals:
+                fault = f"{residual} is not a merged offer of learner and fragment {owner}"
+                self.require(self._merged.get(residual) == owner, fault, position)
+        if isinstance(event, FragmentMerged):
+            for offer in event.contributions:
+                self._merge(offer, ledger.offers[offer], position)
+
+    def _merge(self, position: int, offer: DeltaOffered, merged_at: int) -> None:
+        for residual in offer.residuals:
+            first = self._merged_with.setdefault(residual, position)
+            fault = f"the residual of {residual} is merged with {first} and with {position}"
+            self.require(first == position, fault, merged_at)
+        self._merged[position] = offer.learner, offer.fragment
+
+
+WORLD_INVARIANTS = (
+    QuietWithoutFaults,
+    ExitsAreExpected,
+    MessagesAreRecorded,
+    ModelStaysBounded,
+    ResidualsMergedOnce,
+)

@@ -1,0 +1,167 @@
+"""asyncio in virtual time: one scheduler for a world, and an event loop on it for each process.
+
+When no callback is ready, time jumps to the next timer. Nothing here depends on a real clock or on
+memory addresses, so the same callbacks run in the same order every time.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Callable
+from concurrent.futures import Executor
+from heapq import heappop, heappush
+from itertools import count
+from typing import Any, TypeVarTuple
+
+Ts = TypeVarTuple("Ts")
+
+TICK_SECONDS = 1e-6  # each callback takes some time, so that a wait for a rounding error ends
+BUSY_CALLBACKS_MAX = 50_000
+
+
+class Handle:
+    """A callback that is ready or waits for its time; `loop` is None for those of the world."""
+
+    __slots__ = ("args", "callback", "loop")
+
+    def __init__(
+        self, loop: VirtualLoop | None, callback: Callable[..., object], args: tuple[Any, ...]
+    ) -> None:
+        self.loop = loop
+        self.callback: Callable[..., object] | None = callback
+        self.args = args
+
+    def cancel(self) -> None:
+        self.callback = None
+
+
+class WorldScheduler:
+    """The clock of a world and the order of all its callbacks."""
+
+    def __init__(self) -> None:
+        self.now = 0.0
+        self.ready: deque[Handle] = deque()
+        self._timers: list[tuple[float, int, Handle]] = []
+        self._order = count()
+
+    def call_later(self, seconds: float, callback: Callable[..., object], *args: Any) -> None:
+        """Schedules a callback that belongs to no process: a server's, or a fault's."""
+        self.add_timer(self.now + seconds, Handle(None, callback, args))
+
+    def add_timer(self, when: float, handle: Handle) -> Handle:
+        heappush(self._timers, (when, next(self._order), handle))
+        return handle
+
+    def run_for(self, seconds: float) -> None:
+        """Runs all callbacks of the next `seconds`. Raises what a callback raises."""
+        deadline = self.now + seconds
+        ready, timers = self.ready, self._timers
+        outer = running = asyncio._get_running_loop()
+        busy = 0
+        try:
+            while ready or (timers and timers[0][0] <= deadline):
+                if ready:
+                    busy += 1
+                    assert busy < BUSY_CALLBACKS_MAX, "a process spins without ever waiting"
+                    handle = ready.popleft()
+                else:
+                    when, _, handle = heappop(timers)
+                    if when > self.now:
+                        self.now, busy = when, 0
+                if handle.callback is None:
+                    continue
+                if (loop := handle.loop) is not None:
+                    if loop.held is not None:
+                        loop.held.append(handle)
+                        continue
+                    if loop is not running:
+                        asyncio._set_running_loop(running := loop)
+                self.now += TICK_SECONDS
+                handle.callback(*handle.args)
+        finally:
+            asyncio._set_running_loop(outer)
+        self.now = max(self.now, deadline)
+
+    def clear_timers(self) -> None:
+        self._timers.clear()
+
+
+class VirtualLoop(asyncio.BaseEventLoop):
+    """The event loop of one process. It has no sockets and ignores context variables."""
+
+    executor: Executor
+    """Runs the calls of `asyncio.to_thread`."""
+
+    def __init__(self, scheduler: WorldScheduler, uptime_seconds: float = 0.0) -> None:
+        super().__init__()
+        self.set_debug(False)
+        self.held: list[Handle] | None = None  # what came due while the process is paused
+        self.is_dead = False
+        self._scheduler = scheduler
+        self._uptime_seconds = uptime_seconds
+        self._tasks: dict[asyncio.Task[Any], None] = {}
+        self._task_numbers = count()
+
+    def __del__(self) -> None:
+        """Nothing needs closing."""
+
+    def time(self) -> float:
+        return self._scheduler.now + self._uptime_seconds
+
+    def call_soon(self, callback: Callable[[*Ts], object], *args: *Ts, context: Any = None) -> Any:
+        handle = Handle(self, callback, args)
+        self._scheduler.ready.append(handle)
+        return handle
+
+    call_soon_threadsafe = call_soon
+
+    def call_at(
+        self, when: float, callback: Callable[[*Ts], object], *args: *Ts, context: Any = None
+    ) -> Any:
+        return self._scheduler.add_timer(when - self._uptime_seconds, Handle(self, callback, args))
+
+    def call_later(
+        self, delay: float, callback: Callable[[*Ts], object], *args: *Ts, context: Any = None
+    ) -> Any:
+        return self._scheduler.add_timer(self._scheduler.now + delay, Handle(self, callback, args))
+
+    def create_task(self, coro: Any, **options: Any) -> asyncio.Task[Any]:
+        task = _OrderedTask(coro, self, next(self._task_numbers))
+        self._tasks[task] = None
+        task.add_done_callback(self._tasks.pop)
+        if self.is_dead:
+            task.cancel()
+        return task
+
+    def run_in_executor(
+        self, executor: Any, func: Callable[[*Ts], Any], *args: *Ts
+    ) -> asyncio.Future[Any]:
+        return asyncio.wrap_future((executor or self.executor).submit(func, *args), loop=self)
+
+    def call_exception_handler(self, context: dict[str, Any]) -> None:
+        """Ignores results that nobody read: the garbage collector reports them at any time."""
+
+    def pause(self) -> None:
+        """Like SIGSTOP: callbacks that come due wait for `resume`, and the clock keeps running."""
+        if self.held is None and not self.is_dead:
+            self.held = []
+
+    def resume(self) -> None:
+        self._scheduler.ready.extend(self.held or ())
+        self.held = None
+
+    def cancel_tasks(self) -> None:
+        for task in list(self._tasks):
+            task.cancel()
+
+
+class _OrderedTask(asyncio.Task[Any]):
+    """A task that hashes by its number: a TaskGroup cancels its tasks in the order of a set."""
+
+    def __init__(self, coroutine: Any, loop: VirtualLoop, number: int) -> None:
+        self._number = number
+        super().__init__(coroutine, loop=loop)
+
+    def __hash__(self) -> int:
+        return self._number

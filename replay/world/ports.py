@@ -1,0 +1,238 @@
+"""The ports of `streams` for a simulated process, with the time-outs of the NATS client."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import AsyncGenerator, Callable, Sequence
+from dataclasses import dataclass
+from functools import partial
+from typing import Any, TypeVar
+
+from replay.world.case import RUN
+from replay.world.network import FAULT_SHARE, Network, RequestKind
+from replay.world.process import Process
+from replay.world.server import INBOX_ID, WorldServer, WorldStream
+from streams import times
+from streams.calls import CallHandler
+from streams.codec import encode_event
+from streams.envelope import Envelope
+from streams.errors import Failure, ServerUnreachable
+from streams.events import LearnerMessage, sender_of
+from streams.heartbeats import QUEUED_HEARTBEATS_MAX, Heartbeat
+from streams.inbox import InboxMessage
+from streams.last_known_record import truncated_error
+from streams.tape import BATCH_MAX, Appended, AppendOutcome, AppendUnknown
+
+T = TypeVar("T")
+
+APPEND = RequestKind("nats", "append", times.APPEND_SECONDS)
+READ = RequestKind("nats", "read", times.API_SECONDS)
+SEND = RequestKind("nats", "say", times.SEND_ATTEMPT_SECONDS)
+CALL = RequestKind("nats", "call", times.CALL_SECONDS)
+
+
+@dataclass(frozen=True, slots=True)
+class WorldConnection:
+    """A process's connection to the server."""
+
+    process: Process
+    network: Network
+    server: WorldServer
+
+    async def request(self, kind: RequestKind, operation: Callable[[], T]) -> T:
+        """The result of an operation at the server. Raises ServerUnreachable at its time-out."""
+        self.server.check_accepting()
+        answer: asyncio.Future[T | Failure] = self.process.loop.create_future()
+        self.network.request(self.process, kind, operation, partial(_resolve, answer))
+        result = await answer
+        if isinstance(result, Failure):
+            raise result
+        return result
+
+    async def pull(
+        self, stream: WorldStream[T], after: int, learner: str | None = None
+    ) -> tuple[list[T], int]:
+        """Waits for items after an offset; returns those for this follower and the next offset."""
+        process, network = self.process, self.network
+        process.check_alive()
+        arrived = process.loop.create_future()
+
+        def send() -> None:
+            process.loop.call_later(network.delay("nats"), _resolve, arrived, None)
+
+        if len(stream.items) == after:
+            stream.waiting.append((learner, send))
+        else:
+            send()
+        await arrived
+        while not network.is_open(process, "nats", "from"):
+            reconnect_seconds = network.random.uniform(0.02, times.RECONNECT_PAUSE_SECONDS_MAX)
+            await asyncio.sleep(reconnect_seconds)
+        self.server.check_accepting()
+        end = len(stream.items)
+        if end < after:
+            raise truncated_error("the stream", after, end)
+        return [
+            stream.items[offset]
+            for offset in range(after, end)
+            if learner is None or stream.audiences[offset] in (None, learner)
+        ], end
+
+
+class _WorldPort:
+    run = RUN
+
+    def __init__(self, connection: WorldConnection) -> None:
+        self._connection = connection
+        self._process = connection.process
+        self._network = connection.network
+        self._server = connection.server
+
+    async def close(self) -> None:
+        """Nothing is held open."""
+
+
+class WorldTape(_WorldPort):
+    async def append(self, batch: Sequence[Envelope]) -> AppendOutcome:
+        for envelope in batch:
+            self._process.reach(f"{envelope.event.kind} composed")
+        positions = {envelope.digest: envelope.position for envelope in batch}
+        self._server.attempted.update(positions)
+        branches = self._network.branches
+        try:
+            outcome = await self._connection.request(APPEND, partial(self._server.append, batch))
+        except ServerUnreachable as error:
+            branches["an append has no answer"] += 1
+            if batch[0] in self._server.tape.items[batch[0].position - 1 :]:
+                branches["an append without an answer was stored"] += 1
+            self._process.reach("batch sent")
+            return AppendUnknown(str(error))
+        if isinstance(outcome, Appended):
+            self._server.acknowledged.update(positions)
+        else:
+            branches["an append is refused"] += 1
+        self._process.reach("append answered")
+        return outcome
+
+    async def read(self, after: int, limit: int = BATCH_MAX) -> list[Envelope]:
+        tape = self._server.tape
+        return await self._connection.request(READ, lambda: tape.items[after : after + limit])
+
+    async def follow(
+        self, after: int, learner: str | None = None
+    ) -> AsyncGenerator[Envelope, None]:
+        while True:
+            records, after = await self._connection.pull(self._server.tape, after, learner)
+            for envelope in records:
+                yield envelope
+                self._process.reach(f"{envelope.event.kind} folded")
+
+    async def last(self) -> int:
+        return await self._connection.request(READ, lambda: len(self._server.tape.items))
+
+
+class WorldInbox(_WorldPort):
+    """`tamper` lets a fault replace a message before it is sent."""
+
+    def __init__(
+        self,
+        connection: WorldConnection,
+        region: str,
+        tamper: Callable[[LearnerMessage], LearnerMessage],
+    ) -> None:
+        super().__init__(connection)
+        self.region = region
+        self._tamper = tamper
+
+    async def inbox_id(self) -> str:
+        return await self._connection.request(READ, lambda: INBOX_ID)
+
+    async def send(self, message: LearnerMessage) -> int:
+        self._process.reach(f"{message.kind} composed")
+        payload = encode_event(self._tamper(message))
+        sequence = await self._connection.request(SEND, partial(self._store, message, payload))
+        self._process.reach(f"{message.kind} acknowledged")
+        return sequence
+
+    async def follow(self, after: int) -> AsyncGenerator[InboxMessage, None]:
+        while True:
+            messages, after = await self._connection.pull(self._server.inboxes[self.region], after)
+            for message in messages:
+                yield message
+                self._process.reach("inbox read")
+
+    def _store(self, message: LearnerMessage, payload: bytes) -> int:
+        put = partial(self._server.put, self.region, sender_of(message), message.kind, payload)
+        network = self._network
+        if self._server.duplicates_messages and network.random.random() < FAULT_SHARE:
+            network.branches["a letter comes twice"] += 1
+            network.scheduler.call_later(network.random.choice((0.0, 3.0, 30.0)), put)
+        return put()
+
+
+class WorldHeartbeats(_WorldPort):
+    async def send(self, heartbeat: Heartbeat) -> None:
+        self._process.check_alive()
+        network = self._network
+        if network.is_open(self._process, "nats", "to"):
+            network.scheduler.call_later(network.delay("nats"), self._server.publish, heartbeat)
+
+    async def listen(self) -> AsyncGenerator[Heartbeat, None]:
+        process = self._process
+        queue: deque[Heartbeat] = deque(maxlen=QUEUED_HEARTBEATS_MAX)
+
+        def deliver(heartbeat: Heartbeat) -> None:
+            if self._network.is_open(process, "nats", "from"):
+                queue.append(heartbeat)
+                _resolve(arrived, None)
+
+        self._server.listeners[process] = deliver
+        try:
+            while True:
+                arrived = process.loop.create_future()
+                await arrived
+                while queue:
+                    yield queue.popleft()
+        finally:
+            del self._server.listeners[process]
+
+
+class WorldCalls(_WorldPort):
+    async def call(self, name: str, request: bytes) -> bytes | None:
+        try:
+            async with asyncio.timeout(CALL.timeout_seconds):
+                reply = await self._connection.request(CALL, partial(self._forward, name, request))
+                return await reply
+        except (ServerUnreachable, TimeoutError):
+            return None
+
+    async def serve(self, name: str, handler: CallHandler) -> None:
+        self._process.check_alive()
+        self._server.handlers[name] = self._process, handler
+        try:
+            await self._process.loop.create_future()
+        finally:
+            del self._server.handlers[name]
+
+    def _forward(self, name: str, request: bytes) -> asyncio.Future[bytes]:
+        """At the server: passes a request on. A paused process handles it when it resumes."""
+        if name not in self._server.handlers:
+            raise ServerUnreachable(f"no responders for {name}")
+        callee, handler = self._server.handlers[name]
+        reply = self._process.loop.create_future()
+
+        def handle() -> None:
+            if not callee.loop.is_dead:
+                answer = handler(request)
+                if self._network.is_open(callee, "nats", "to"):
+                    _resolve(reply, answer)
+
+        if self._network.is_open(callee, "nats", "from"):
+            callee.loop.call_soon(handle)
+        return reply
+
+
+def _resolve(future: asyncio.Future[Any], result: object) -> None:
+    if not future.done():
+        future.set_result(result)

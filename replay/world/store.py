@@ -1,0 +1,128 @@
+"""The simulated object store, and the port through which a process's threads reach it."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Protocol, TypeVar
+
+from decodiloco.errors import StoreDenied, StoreUnreachable
+from decodiloco.store.blobs import JoinedParts, Part
+from decodiloco.store.memory import MemoryStore
+from replay.world.network import FAULT_SHARE, Network, RequestKind
+from replay.world.process import Process
+from streams.errors import Failure
+
+T = TypeVar("T")
+
+TIMEOUT_SECONDS = 2.0
+PUT = RequestKind("store", "put", TIMEOUT_SECONDS)
+GET = RequestKind("store", "transfer", TIMEOUT_SECONDS)
+
+
+class StoreObserver(Protocol):
+    def on_put(self, process: Process, key: str, blob: bytes) -> None:
+        """A thread of the process is about to upload a blob."""
+
+    def on_delete(self, key: str) -> None:
+        """The store is about to delete a blob."""
+
+
+class WorldStore:
+    """Blobs, and how the store misbehaves at present. Faults set the public attributes."""
+
+    def __init__(self, blobs: MemoryStore, network: Network, damaged: set[str]) -> None:
+        self.blobs = blobs
+        self.network = network
+        self.error_share = 0.0
+        self.slowness = 1.0
+        self.is_full = False
+        self.denies = False
+        self.damages: list[str] = []  # of new deltas: "corrupt", "torn" or "missing"
+        self._damaged = damaged
+
+    def answer(self, operation: Callable[[], T]) -> T:
+        if self.denies:
+            raise StoreDenied(f"store {self.blobs.url}: 403 Forbidden")
+        if self.error_share and self.network.random.random() < self.error_share:
+            self.network.branches["the store answers with an error"] += 1
+            raise StoreUnreachable(f"store {self.blobs.url}: 503 Service Unavailable")
+        return operation()
+
+    def put(self, key: str, blob: bytes) -> None:
+        if self.is_full:
+            raise StoreUnreachable(f"store {self.blobs.url}: no space left on device")
+        if key in self._damaged:
+            return
+        random = self.network.random
+        may_damage = self.damages and "/delta/" in key and self.blobs.size(key) is None
+        if may_damage and random.random() < FAULT_SHARE:
+            self._damaged.add(key)
+            damage, offset = random.choice(self.damages), random.randrange(1, len(blob))
+            if damage == "missing":
+                return
+            flipped = bytes([blob[offset] ^ 1 << random.randrange(8)])
+            blob = blob[:offset] + (b"" if damage == "torn" else flipped + blob[offset + 1 :])
+        self.blobs.put(key, [blob])
+
+
+class WorldStoreClient:
+    """A `BlobStore` whose calls block the calling thread in virtual time."""
+
+    def __init__(self, process: Process, store: WorldStore, observer: StoreObserver) -> None:
+        self.url = store.blobs.url
+        self._process = process
+        self._store = store
+        self._observer = observer
+
+    def put(self, key: str, parts: Sequence[Part]) -> None:
+        blob = b"".join(JoinedParts(parts))
+        self._transfer()
+        self._observer.on_put(self._process, key, blob)
+        self._request(PUT, partial(self._store.put, key, blob))
+        self._process.reach(f"{blob_kind(key)} stored")
+
+    def read(self, key: str, start: int, stop: int, bypass_cache: bool = False) -> Part:
+        read = partial(self._store.blobs.read, key, start, stop)
+        if start:  # a later range of a small blob takes no time, but may fail
+            return self._store.answer(read)
+        self._transfer()
+        part = self._request(GET, read)
+        self._process.reach(f"{blob_kind(key)} read")
+        return part
+
+    def size(self, key: str) -> int | None:
+        return self._request(GET, partial(self._store.blobs.size, key))
+
+    def keys(self, prefix: str) -> list[str]:
+        return self._request(GET, partial(self._store.blobs.keys, prefix))
+
+    def delete(self, key: str) -> None:
+        def delete() -> None:
+            self._observer.on_delete(key)
+            self._store.blobs.delete(key)
+
+        self._request(PUT, delete)
+        self._process.reach("blobs deleted")
+
+    def close(self) -> None:
+        """Nothing is held open."""
+
+    def _transfer(self) -> None:
+        self._process.check_alive()
+        self._process.compute(self._process.machine.transfer_seconds * self._store.slowness)
+
+    def _request(self, kind: RequestKind, operation: Callable[[], T]) -> T:
+        threads, store = self._process.threads, self._store
+        store.network.request(
+            self._process, kind, partial(store.answer, operation), threads.waker()
+        )
+        result: T | Failure = threads.block()
+        if isinstance(result, Failure):
+            raise result
+        return result
+
+
+def blob_kind(key: str) -> str:
+    """The part of a key after the name of the run, such as delta or snapshot."""
+    return key.split("/", 2)[1]

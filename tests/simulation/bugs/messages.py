@@ -1,0 +1,159 @@
+"""Bugs in what learners send, and in its admission."""
+
+from dataclasses import replace
+
+from decodiloco.learner import commands, outbox, rounds, versions
+from decodiloco.learner.state import FragmentCopy
+from decodiloco.syncer import admission, draft_events, machine, offer_gates, stored_snapshot
+from decodiloco.syncer.admission import Admitted
+from tests.simulation.bugs.registry import after, around, bug, constant, updated
+
+
+def without_gates(*names):
+    removed = [getattr(offer_gates, f"_check_{name}") for name in names]
+    return offer_gates, "GATES", tuple(gate for gate in offer_gates.GATES if gate not in removed)
+
+
+def joins_with(**fields):
+    def change(result):
+        return Admitted(updated(result.event, **fields)) if isinstance(result, Admitted) else result
+
+    return after(admission, "_admit_join", change)
+
+
+def without_cursors(state):
+    learners = {name: replace(learner, said=0) for name, learner in state.learners.items()}
+    return replace(state, inboxes={}, learners=learners)
+
+
+@bug("steps once")
+def no_overlap_gate():
+    """Learners offer merged work again, and it is admitted."""
+    yield without_gates("overlap")
+    yield constant(commands, "_is_free", True)
+    yield constant(rounds, "_overlaps", False)
+
+
+@bug("digest of the state")
+def cursor_before_append():
+    """The inbox cursor passes a message before its event is on the tape."""
+
+    def wrong(advance, state, source):
+        return advance(state, replace(source, sequence=source.sequence + 1))
+
+    yield around(machine, "_advance_inbox", wrong)
+
+
+@bug("digest of the state")
+def cursor_back_at_takeover():
+    """A syncer that starts from a snapshot reads its inboxes from the start."""
+    yield after(stored_snapshot, "decode_state", without_cursors)
+
+
+@bug("words once")
+def messages_again():
+    """An offer that is on the tape already is admitted again."""
+
+    def wrong(admit, state, message, *rest):
+        if message.kind == "delta_offered" and message.learner in state.learners:
+            return admission._admit_offer(state, state.learners[message.learner], message)
+        return admit(state, message, *rest)
+
+    yield around(admission, "_admit_decoded", wrong)
+
+
+@bug("own words")
+def any_incarnation_sends():
+    """A checkpoint of an older incarnation is admitted."""
+
+    def wrong(admit, state, message, *rest):
+        if message.kind == "checkpoint_stored" and message.learner in state.learners:
+            return Admitted(message)
+        return admit(state, message, *rest)
+
+    yield around(admission, "_admit_decoded", wrong)
+
+
+@bug("base is real")
+def staleness_unchecked():
+    """An offer may be any number of versions behind."""
+    yield without_gates("staleness")
+
+
+@bug("goes on")
+def adoptions_unreported():
+    """Learners never report what they adopted."""
+    yield constant(outbox, "_reportable_adoptions", ())
+
+
+@bug("lives in order")
+def slot_of_another():
+    """Every learner gets the first data shard."""
+    yield joins_with(slot=0)
+
+
+@bug("lives in order")
+def incarnation_begins_at_zero():
+    """A learner that returns counts its steps from zero."""
+    yield joins_with(learner_step=0, tokens_trained=0)
+
+
+@bug("data go on")
+def data_from_the_start():
+    """A learner that returns reads its data from the start."""
+    yield joins_with(cursor=b"")
+
+
+@bug("counters grow")
+def a_token_too_many():
+    """Learners offer one token more than they trained, and admission does not count."""
+    tokens = property(lambda copy: copy.tokens_trained - copy.base.tokens_trained + 1)
+    yield FragmentCopy, "tokens", tokens
+    yield without_gates("counters", "adoptions", "held_back", "overlap")
+
+
+@bug("letters once", reference_fold=False)
+def cursor_stays():
+    """The state forgets which inbox messages were read."""
+    yield machine, "_advance_inbox", lambda state, _: state.inboxes
+    yield around(
+        draft_events, "admit", lambda admit, state, raw: admit(without_cursors(state), raw)
+    )
+
+
+@bug("no machine stumbles")
+def empty_message_crashes():
+    """An empty message crashes the syncer that reads it."""
+
+    def wrong(decode, payload):
+        if not payload:
+            raise ValueError("an empty message")
+        return decode(payload)
+
+    yield around(admission, "decode_message", wrong)
+
+
+@bug("no version back")
+def adopts_backwards():
+    """A learner reports version 2 as version 0, and admission accepts it."""
+
+    def change(state):
+        old = (updated(each, version=0) if each.version == 2 else each for each in state.adoptions)
+        return replace(state, adoptions=tuple(old))
+
+    yield after(versions, "on_versions_adopted", change)
+    yield constant(offer_gates, "adoption_error", None)
+    yield without_gates("base")
+
+
+@bug("residuals once")
+def residual_added_again():
+    """Each offer also names the residuals of the learner's previous offer."""
+    previous = {}
+
+    def change(offer):
+        both = {*previous.get((offer.learner, offer.fragment), ()), *offer.residuals}
+        previous[offer.learner, offer.fragment] = offer.residuals
+        return updated(offer, residuals=tuple(sorted(both)))
+
+    yield after(outbox, "_delta_offered", change)

@@ -1,0 +1,67 @@
+"""Bugs in which blobs are deleted, and when."""
+
+from dataclasses import replace
+
+from decodiloco.store.retention import deletable_blobs
+from decodiloco.syncer import horizon, retention_jobs
+from tests.simulation.bugs.registry import around, bug, constant
+
+NEEDED, BELOW = "horizon keeps what is needed", "only below the horizon"
+
+
+def keeps(wrong):
+    return around(retention_jobs, "positions_kept", wrong)
+
+
+@bug(NEEDED)
+def open_offers_go():
+    """A horizon does not keep the offers that were open at its position."""
+    yield keeps(lambda kept, events, at, needs: kept(events, at, replace(needs, open_offers=())))
+
+
+@bug(NEEDED)
+def base_version_goes():
+    """A horizon keeps the newest versions, but not those that later merges start from."""
+    yield keeps(
+        lambda kept, events, at, needs: kept(events, at, replace(needs, at_horizon=needs.newest))
+    )
+
+
+@bug(NEEDED)
+def checkpoints_go():
+    """A horizon keeps no checkpoint below it."""
+
+    def wrong(kept, events, *rest):
+        return kept([each for each in events if each.event.kind != "checkpoint_stored"], *rest)
+
+    yield keeps(wrong)
+
+
+@bug(NEEDED)
+def horizon_too_early():
+    """A snapshot becomes the horizon as soon as it is stored."""
+    yield constant(horizon, "can_raise_horizon", True)
+
+
+@bug(BELOW)
+def swept_above():
+    """A sweep goes ten events beyond the horizon."""
+
+    def wrong(deletable, run, events, position, kept):
+        return deletable(run, events, position + 10, kept)
+
+    yield around(retention_jobs, "deletable_blobs", wrong)
+
+
+@bug(BELOW)
+def swept_before_the_event():
+    """Blobs are deleted before the horizon is on the tape."""
+
+    def wrong(raise_horizon, store, state, command, events):
+        draft = raise_horizon(store, state, command, events)
+        kept = draft.decide(state).kept
+        for key, _ in deletable_blobs(state.run, events, command.position, kept):
+            store.delete(key)
+        return draft
+
+    yield around(retention_jobs, "raise_horizon", wrong)
