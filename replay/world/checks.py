@@ -23,7 +23,7 @@ from replay.world.process import Process
 from replay.world.store import blob_kind
 from streams.envelope import Envelope
 from streams.errors import Failure, ServerUnreachable
-from streams.events import DeltaOffered, DeltaRefused, LearnerLost, SyncerTookOver
+from streams.events import LearnerLost, SyncerTookOver
 
 EXPECTED_EXITS = (ServerUnreachable, errors.StoreUnreachable, errors.Orphaned, errors.LifeEnded)
 
@@ -42,7 +42,6 @@ class WorldChecks:
         self.damaged_keys: set[str] = set()
         self.records: list[Envelope] = []
         self.tape = InvariantChecker(opening, blobs, self.damaged_keys.__contains__, reference)
-        self.silent_learners: set[str] = set()  # an offer removes its learner
         self.had_fault = False
         self.is_log_lost = False
         self.messages = invariants.MessagesAreRecorded()
@@ -73,8 +72,6 @@ class WorldChecks:
         self.tape.check(envelope)
         for branch in branches_of(event, self.tape.state.config):
             self._branches[branch] += 1
-        if isinstance(event, DeltaOffered | DeltaRefused):
-            self.silent_learners.discard(event.learner)
         if isinstance(event, SyncerTookOver) and event.fence > 1:
             self.require_fault(f"{event.syncer} takes over")
         if isinstance(event, LearnerLost) and event.reason != "quarantined":

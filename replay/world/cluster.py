@@ -56,6 +56,7 @@ class WorldCluster:
         self.unfinished = [machine.name for machine in self.machines]
         self.log: list[str] = []
         self.models: dict[Process, ToyModel] = {}
+        self.last_offers: dict[Process, DeltaOffered] = {}
         self.poisoned: list[tuple[str, str]] = []  # a learner, and how its deltas are corrupted
         self.traps: list[Callable[[Process, str], None]] = []  # faults that wait at a point
         self._processes: list[Process] = []
@@ -134,9 +135,10 @@ class WorldCluster:
     def _main(self, process: Process) -> None:
         name, run = process.machine.name, self.config.opening.run
         connection = WorldConnection(process, self.network, self.server)
+        on_send = partial(self._on_send, process)
         backends = Backends(
             tape=WorldTape(connection),
-            inboxes={each: WorldInbox(connection, each, self._tamper) for each in run.regions},
+            inboxes={each: WorldInbox(connection, each, on_send) for each in run.regions},
             heartbeats=WorldHeartbeats(connection),
             store=WorldStoreClient(process, self.store, self.checks),
             calls=WorldCalls(connection),
@@ -174,8 +176,11 @@ class WorldCluster:
                 process.reach("stepped")
             session.leave("preempted")
 
-    def _tamper(self, message: LearnerMessage) -> LearnerMessage:
+    def _on_send(self, process: Process, message: LearnerMessage) -> LearnerMessage:
+        if not isinstance(message, DeltaOffered):
+            return message
+        self.last_offers[process] = message
         for learner, corruption in self.poisoned:
-            if isinstance(message, DeltaOffered) and message.learner == learner:
+            if message.learner == learner:
                 return poison_offer(corruption, message, self.store.blobs)
         return message

@@ -133,24 +133,24 @@ class WorldTape(_WorldPort):
 
 
 class WorldInbox(_WorldPort):
-    """`tamper` lets a fault replace a message before it is sent."""
+    """`on_send` sees each message, and returns the one to send: a fault may replace it."""
 
     def __init__(
         self,
         connection: WorldConnection,
         region: str,
-        tamper: Callable[[LearnerMessage], LearnerMessage],
+        on_send: Callable[[LearnerMessage], LearnerMessage],
     ) -> None:
         super().__init__(connection)
         self.region = region
-        self._tamper = tamper
+        self._on_send = on_send
 
     async def inbox_id(self) -> str:
         return await self._connection.request(READ, lambda: INBOX_ID)
 
     async def send(self, message: LearnerMessage) -> int:
         self._process.reach(f"{message.kind} composed")
-        payload = encode_event(self._tamper(message))
+        payload = encode_event(self._on_send(message))
         sequence = await self._connection.request(SEND, partial(self._store, message, payload))
         self._process.reach(f"{message.kind} acknowledged")
         return sequence

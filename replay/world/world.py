@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import traceback
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from random import Random
 
@@ -25,9 +25,10 @@ from replay.world.cluster import WorldCluster
 from replay.world.fault_plan import Fault, draw_faults
 from replay.world.faults import FaultInjector
 from replay.world.model import seeded_global_generators
-from replay.world.process import START_TIME_SECONDS
+from replay.world.process import START_TIME_SECONDS, Process
 from streams.codec import make_envelope
 from streams.envelope import genesis_digest
+from streams.events import DeltaOffered
 
 MERGES = 200
 RECOVERY_SECONDS = 40.0  # a takeover with backoff, a restart and a resent message
@@ -119,16 +120,16 @@ class World:
         checks.tape.deletions.check_store(checks.records, opening, self.blobs.size, is_damaged)
 
     def _check_progress(self) -> None:
-        """Every learner offers, every fragment gets two versions, and the run all its merges."""
+        """Sent offers are recorded, each fragment gets two versions, and the run all its merges."""
         config, tape = self.config, self.checks.tape
         before = tape.state.versions
-        silent = self.checks.silent_learners = {learner.id for learner in config.learners}
+        offers = dict(self.cluster.last_offers)
 
         def has_progressed() -> bool:
             state = tape.state
             gains = (new - old for old, new in zip(before, state.versions, strict=True))
             has_merged = state.step >= config.merges and min(gains) >= 2
-            return state.closing is not None or (has_merged and not silent)
+            return state.closing is not None or (has_merged and not self._unrecorded(offers))
 
         merges_left = max(0, config.merges - tape.state.step)
         estimate_seconds = config.pass_seconds + merges_left * config.merge_every_seconds
@@ -136,9 +137,18 @@ class World:
         tape.liveness.require(
             self._run_until(has_progressed, seconds),
             f"in {seconds:.0f} s without faults, versions {before} became {tape.state.versions}; "
-            f"learners without an offer: {sorted(silent)}",
+            f"learners with an unrecorded offer: {self._unrecorded(offers)}",
             self.checks.position,
         )
+
+    def _unrecorded(self, offers: Mapping[Process, DeltaOffered]) -> list[str]:
+        """The running learners for whose offer the tape has neither an event nor a refusal."""
+        learners = self.checks.tape.state.learners
+        return [
+            offer.learner
+            for process, offer in offers.items()
+            if not process.loop.is_dead and learners[offer.learner].said < offer.said
+        ]
 
     def _check_close(self) -> None:
         """The run closes on request, and every process exits."""
