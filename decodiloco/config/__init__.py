@@ -28,6 +28,8 @@ if TYPE_CHECKING:
 else:
 
     def __getattr__(name: str) -> object:
+        if f"{name}Config" in __all__:  # released as Run, Here, Times and so on
+            name = f"{name}Config"
         if name not in __all__:
             raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
         settings = import_module("decodiloco.config.settings")

@@ -48,6 +48,9 @@ class SessionClock:
     closing: bool
 
 
+Clock = SessionClock  # its released name
+
+
 def join(
     config: Path | str | Config,
     learner: str,

@@ -145,3 +145,9 @@ def test_error_feedback_defaults_to_int4_and_is_refused_for_fp32():
     assert CodecsConfig(delta="bf16", feedback=True).feeds_back
     with pytest.raises(ValueError, match="fp32 has no coding error"):
         CodecsConfig(delta="fp32", feedback=True)
+
+
+def test_config_classes_keep_their_released_names():
+    from decodiloco.config import Here, Run, Times
+
+    assert [c.__name__ for c in (Here, Run, Times)] == ["HereConfig", "RunConfig", "TimesConfig"]
