@@ -22,7 +22,7 @@ from decodiloco.config.times import (
     NETWORK_CALL_MARGIN_SECONDS,
     TRANSFER_WAIT_LOG_SECONDS,
 )
-from decodiloco.errors import ConfigInvalid, Orphaned
+from decodiloco.errors import ConfigInvalid, Orphaned, StoreUnreachable
 from decodiloco.fragments.trained_tensors import TrainedTensors
 from decodiloco.learner import joining
 from decodiloco.learner.checkpoint import RawArrays
@@ -39,6 +39,8 @@ from streams.errors import Failure, Trouble
 from streams.event_parts import Moments
 
 T = TypeVar("T")
+
+LOAD_TRIES_MAX = 5
 
 
 class LearnerRuntime:
@@ -164,9 +166,20 @@ class LearnerRuntime:
                 self._load()  # the run was closed while we joined
 
     def _load(self) -> None:
-        jobs = self.core.newest_fetch_jobs()
-        results = self._run(self._transport.fetch(jobs))
-        self.core.write_fetched(jobs, cast("list[Arrays]", results), self.host.random_bytes(16))
+        """Loads the newest versions; again if retention deletes one before it is downloaded."""
+        for _ in range(LOAD_TRIES_MAX):
+            jobs = self.core.newest_fetch_jobs()
+            results = self._run(self._transport.fetch(jobs))
+            if None not in results:
+                nonce = self.host.random_bytes(16)
+                self.core.write_fetched(jobs, cast("list[Arrays]", results), nonce)
+                return
+            self._waits.info("a version was deleted during its download; loading the newest")
+        raise StoreUnreachable(
+            f"run {self.core.run.name}: learner {self._learner} could not download the model "
+            f"before retention deleted it, in {LOAD_TRIES_MAX} tries; keep more merges "
+            "(`decodiloco retain`)"
+        )
 
     def _restore_moments(
         self, optimizer: torch.optim.Optimizer, trained: TrainedTensors

@@ -17,13 +17,13 @@ from decodiloco.config.times import (
     SYNCER_WAIT_LOG_SECONDS,
     TRANSFER_WAIT_LOG_SECONDS,
 )
-from decodiloco.errors import Orphaned, StoreDenied, StoreUnreachable
+from decodiloco.errors import BlobMissing, Orphaned, StoreDenied, StoreUnreachable
 from decodiloco.learner.checkpoint import RawArrays
 from decodiloco.learner.core import LearnerCore
 from decodiloco.learner.jobs import CheckpointJob, FetchCheckpointJob, FetchJob, Job, Result
 from decodiloco.learner.wait_log import WaitLog
 from decodiloco.process.changes import ChangeNotifier
-from streams.errors import Corrupt, PermissionDenied, Trouble
+from streams.errors import Corrupt, PermissionDenied, ServerUnreachable, Trouble
 from streams.event_parts import Moments
 from streams.events import LearnerLeft, LearnerMessage, RoundOpened, learner_of
 from streams.heartbeats import Heartbeat
@@ -79,7 +79,7 @@ class Transport:
 
         if not await self.changes.wait(caught_up, SYNCER_WAIT_LOG_SECONDS):
             seconds_max = self.core.run.times.orphan_seconds_max
-            self.wait_log.begin("tape", f"reading up to position {position} before joining")
+            self.wait_log.begin("tape", f"reading up to position {position}")
             read = self.core.state.position
             while not await self.changes.wait(caught_up, seconds_max):
                 if self.core.state.position == read:
@@ -127,7 +127,10 @@ class Transport:
     async def fetch(
         self, jobs: list[FetchJob] | list[FetchCheckpointJob]
     ) -> list[Result | RawArrays | None]:
-        """Downloads concurrently, retrying for `JOIN_FETCH_SECONDS_MAX`; results are in order."""
+        """Downloads concurrently, retrying for `JOIN_FETCH_SECONDS_MAX`; results are in order.
+
+        The result is None for a version that retention has deleted meanwhile.
+        """
         tries = [self._retry(job, lambda: True, JOIN_FETCH_SECONDS_MAX) for job in jobs]
         return list(await asyncio.gather(*tries))
 
@@ -286,8 +289,10 @@ class Transport:
                 result = await self._attempt(job, timeout_seconds is not None)
                 self.wait_log.end("store")
                 return result
-            except Corrupt:
+            except Corrupt as error:
                 if tries >= CORRUPT_READS_MAX:
+                    if isinstance(error, BlobMissing) and await self._may_be_deleted(job):
+                        return None
                     raise
             except Trouble as error:
                 self.wait_log.begin("store", str(error))
@@ -300,6 +305,20 @@ class Transport:
             await asyncio.sleep(pause_seconds)
             pause_seconds = min(2 * pause_seconds, RETRY_SECONDS_MAX)
         return None
+
+    async def _may_be_deleted(self, job: Job | FetchCheckpointJob) -> bool:
+        """Whether retention can explain a missing version: the tape has a newer one, or may have.
+
+        A learner that is slow, paused or cut off from the tape can ask for such a version.
+        """
+        if not isinstance(job, FetchJob):
+            return False
+        try:
+            await self.catch_up()
+        except (ServerUnreachable, Orphaned) as error:
+            self.wait_log.begin("tape", str(error))
+            return True
+        return not self.core.is_wanted(job)
 
     async def _attempt(self, job: Job | FetchCheckpointJob, is_joining: bool) -> Result | RawArrays:
         """Runs a job in the thread pool and logs if it is slow.

@@ -1,0 +1,49 @@
+"""A learner asks for a version that is no longer in the store."""
+
+import pytest
+
+from replay.world.world import World
+
+
+@pytest.fixture
+def world():
+    """A run that keeps one merge and whose quorum does not need its last learner."""
+    world = World(381, (), 60)
+    run = world.config.opening.run
+    assert (run.retention.keep_merges, run.quorum, run.times.orphan_seconds_max) == (1, 1, 60)
+    world.checks.had_fault = True
+    return world
+
+
+def stall_download(world, is_joining):
+    """Stalls a download of the last learner until retention has deleted that version."""
+    cluster, machine = world.cluster, world.cluster.machines[-1]
+    link = machine.name, "nats", "from"
+
+    def after_some_merges(process, point):
+        if process.machine is machine and world.checks.tape.state.step >= 8:
+            cluster.traps[:] = [stall]
+            if is_joining:
+                cluster.kill(process, 0.0)
+
+    def stall(process, point):
+        if process.machine is machine and point == "global read":
+            cluster.traps.clear()
+            if not is_joining:
+                cluster.network.cuts.append(link)
+                cluster.scheduler.call_later(55.0, cluster.network.cuts.remove, link)
+            process.threads.sleep(45.0)
+
+    cluster.traps.append(after_some_merges)
+
+
+def test_a_joining_learner_loads_the_newest_versions_instead(world):
+    stall_download(world, is_joining=True)
+    assert world.play().broken is None
+    assert any("deleted during its download" in line for line in world.cluster.log)
+
+
+def test_a_learner_that_is_cut_off_from_the_tape_keeps_training(world):
+    stall_download(world, is_joining=False)
+    assert world.play().broken is None
+    assert not any("exits: " in line for line in world.cluster.log)
