@@ -57,7 +57,9 @@ def test_an_unusable_bucket_leaves_no_run_config_behind(s3, tmp_path, monkeypatc
         (f"{s3.url}/runs", "wrong", "access is denied"),
     ):
         monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", secret)
-        done = demo(folder, "--store", store, "--store-endpoint", s3.endpoint)
+        done = decodiloco(
+            "demo", "--dir", folder, "--store", store, "--store-endpoint", s3.endpoint
+        )
         assert_error(done, 3, hint)
         assert done.stderr.startswith("decodiloco: open: blob ")
         assert not (folder / "run.toml").exists()
