@@ -22,12 +22,12 @@ _is_deferred = False
 
 
 def defer() -> None:
-    """Make `are_ready` return False instead of loading, until `load_beside` has loaded them."""
+    """Make `are_ready` return False instead of loading, until `load_in_background` is done."""
     global _is_deferred
     _is_deferred = True
 
 
-def load_beside(then: Callable[[], None]) -> None:
+def load_in_background(then: Callable[[], None]) -> None:
     """Load the kernels in a thread, which then calls `then`; only the first call has an effect.
 
     The next `are_ready` raises what fails here.

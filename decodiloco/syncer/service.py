@@ -107,8 +107,8 @@ class Syncer:
         """Until the compiled kernels are loaded, merges use the numpy definition."""
         clock = self._backends.host.monotonic
         began = clock()
-        kernel_loading.load_beside(
-            lambda: self._log.info("loops loaded", seconds=round(clock() - began, 1))
+        kernel_loading.load_in_background(
+            lambda: self._log.info("merge kernels loaded", seconds=round(clock() - began, 1))
         )
 
     def _is_over(self) -> bool:

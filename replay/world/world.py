@@ -75,7 +75,9 @@ class World:
     def play(self) -> WorldOutcome:
         """Runs until all processes have exited, or until an invariant breaks."""
         kernel_loading.are_ready()
-        kernel_loading.load_beside(lambda: None)  # else the first leader logs from a real thread
+        kernel_loading.load_in_background(
+            lambda: None
+        )  # else the first leader logs from a real thread
         checks, broken = self.checks, None
         with seeded_global_generators():
             try:

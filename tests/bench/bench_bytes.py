@@ -13,8 +13,8 @@ from dataclasses import dataclass
 
 from replay.goodput.bandwidth import Traffic
 from streams.events import CheckpointStored, DeltaOffered, FragmentMerged
+from tests.bench.bandwidth import by_model, by_utilisation, gradients_reduced, ours, streamed
 from tests.bench.figures import Figure, at_least
-from tests.bench.lines import by_model, by_utilisation, gradients_reduced, ours, streamed
 from tests.support.trained_run import TrainedRun, small_run
 
 CODECS = ("fp32", "bf16", "int8", "int4")
@@ -63,7 +63,7 @@ def counted(codec: str, learners: int = 2) -> BytesPerStep:
     stored = [
         each.manifest.bytes for each in run.events_of(CheckpointStored) if each.learner == "a"
     ]
-    steps = run.pupils["a"].core.state.learner_step
+    steps = run.learners["a"].core.state.learner_step
     elements = sum(tensor.elements for tensor in run.opening.layout.tensors)
     each = elements * steps
     return BytesPerStep(

@@ -43,7 +43,7 @@ class SmoothRun(SampleRun):
 
     rows = 1 << 20
 
-    def _hardships(self) -> Iterator[object]:
+    def _faults(self) -> Iterator[object]:
         return iter(())
 
 

@@ -32,7 +32,7 @@ from streams.events import (
     SyncerTookOver,
 )
 from tests.bench.figures import Figure, at_most
-from tests.tidy.house import ROOT
+from tests.tidy.repository import ROOT
 
 TAPE = str(ROOT / "tests/golden/tapes/live.tape")
 IDLE = "-c", "pass"

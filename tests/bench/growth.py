@@ -44,7 +44,7 @@ from tests.bench.growth_page import pictures_of, tables_of
 from tests.bench.page import write_page
 from tests.bench.stored import order_of, put_all
 from tests.support.syncer_driver import opening_of
-from tests.tidy.house import ROOT
+from tests.tidy.repository import ROOT
 
 PAGE = ROOT / "docs" / "explanation" / "growth.md"
 RESULTS = PAGE.with_suffix("") / "growth.json"

@@ -17,7 +17,7 @@ from tests.bench.figures import format_number
 from tests.bench.growth_page import describe_machine, row, table
 from tests.study.chart import Chart, Point, Series, even_ticks, svg_of
 from tests.study.page import fill_tables
-from tests.tidy.house import ROOT
+from tests.tidy.repository import ROOT
 
 PAGE = ROOT / "docs" / "explanation" / "performance.md"
 RESULTS = PAGE.with_suffix("") / "bench.json"

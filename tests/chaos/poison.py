@@ -122,10 +122,10 @@ def train(way: str, seed: int, gates: bool, learners: str = LEARNERS) -> PoisonR
     for name in learners:
         poisoned_run.begin(name)
     poisoned_run.go(ROUNDS)
-    return told_of(poisoned_run)
+    return result_of(poisoned_run)
 
 
-def told_of(run: PoisonedRun) -> PoisonResult:
+def result_of(run: PoisonedRun) -> PoisonResult:
     """Counts each learner's merged and left-out offers on the tape."""
     offers = {e.position: e.event.learner for e in run.tape if e.event.kind == "delta_offered"}
     left_out, merged = dict.fromkeys(LEARNERS, 0), dict.fromkeys(LEARNERS, 0)

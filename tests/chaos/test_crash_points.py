@@ -145,7 +145,7 @@ class TrappedStore:
 
 def trapped(run: ScriptedRun, trap: Trap) -> Backends:
     """The run's backends with crash points, for one syncer."""
-    backends = run.places
+    backends = run.backends
     return replace(
         backends,
         tape=TrappedTape(backends.tape, trap),
@@ -189,12 +189,12 @@ async def run_with_crashes(name: str, trap: Trap) -> RunOutcome:
 
 async def check_the_store(run: ScriptedRun) -> None:
     """Blobs below the last completed sweep are deleted; those above the horizon exist."""
-    records = await run.places.tape.read(0, 10_000)
+    records = await run.backends.tape.read(0, 10_000)
     swept = [each.event for each in records if isinstance(each.event, StoreSwept)]
     assert len(swept) >= 2 and swept[-1].blobs > 0
     raised = horizon_of(records)
     done = horizon_of(records[: raised.raised_at - (raised.position > swept[-1].position)])
-    opening, store = (await run.state()).opening, run.places.store
+    opening, store = (await run.state()).opening, run.backends.store
     for envelope in records:
         for key, manifest in blobs_named_by(run.config.run.name, envelope.event, opening.fragments):
             if raised.has_blobs_at(envelope.position):
@@ -207,7 +207,7 @@ async def outcome_of(run: ScriptedRun) -> RunOutcome:
     offers: dict[int, tuple[str, int]] = {}
     members: dict[int, list[tuple[str, int]]] = {}
     blobs: dict[int, tuple[bytes, bytes]] = {}
-    for envelope in await run.places.tape.read(0, 10_000):
+    for envelope in await run.backends.tape.read(0, 10_000):
         event = envelope.event
         if isinstance(event, DeltaOffered):
             offers[envelope.position] = (event.learner, event.learner_step)
@@ -291,7 +291,7 @@ def test_lost_acknowledgements_change_nothing(undisturbed):
         run = await open_scripted_run(short_retention("deaf"), memory_backends("deaf"))
         learners = asyncio.create_task(run.learners())
         backends = trapped(run, Trap("never"))
-        lossy = TrappedTape(run.places.tape, Trap("never"), loses=lambda batch: True)
+        lossy = TrappedTape(run.backends.tape, Trap("never"), loses=lambda batch: True)
         await asyncio.wait_for(run_syncer(run.config, "s", replace(backends, tape=lossy)), 60)
         await learners
         return await outcome_of(run)

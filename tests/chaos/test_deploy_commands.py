@@ -13,7 +13,7 @@ from tests.chaos.cluster import (
 from tests.support.forked import ForkedProcess, json_output, run_forked
 from tests.support.process_cluster import until
 from tests.tidy.compose import RUN_TOML, roles
-from tests.tidy.house import ROOT
+from tests.tidy.repository import ROOT
 
 CLUSTER = ("syncer-1", "syncer-2", "learner-a", "learner-b", "learner-c", "learner-d", "evaluator")
 

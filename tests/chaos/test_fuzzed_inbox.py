@@ -22,8 +22,8 @@ from tests.chaos.cluster import (
     watched_cluster,
 )
 from tests.chaos.test_hostile_messages import assert_rate_of_refusals, counted
-from tests.fuzz.bending import Bender
-from tests.fuzz.messages import bent, sound_words
+from tests.fuzz.messages import mutate_msgpack, valid_messages
+from tests.fuzz.mutation import Mutator
 from tests.support.hostile_learner import RunObserver
 from tests.support.process_cluster import until
 
@@ -71,14 +71,14 @@ async def send_all(follower: RunObserver, count: int) -> Counter[str]:
     outcomes: Counter[str] = Counter()
     wire = follower.backends.connections[0].link
     for number in range(count):
-        bender = Bender(f"{SEED} live {number}")
-        sender = bender.chance.choice(SENDERS)
-        payload = bent(bender, bender.chance.choice(sound_words()).payload)
+        mutator = Mutator(f"{SEED} live {number}")
+        sender = mutator.rng.choice(SENDERS)
+        payload = mutate_msgpack(mutator, mutator.rng.choice(valid_messages()).payload)
         message = try_decode(payload)
         if message is not None and message.kind in ENDING:
             payload, message = b"\xc1" + payload, None
         outcomes["unreadable" if message is None else message.kind] += 1
-        kind = bender.chance.choice(KINDS)
+        kind = mutator.rng.choice(KINDS)
         link = await wire.live_link()
         await link.publish(Message(f"in.tiny.home.{sender}.{kind}", payload))
         await link.publish(Message(f"pulse.tiny.learner.{sender}", payload))

@@ -17,7 +17,7 @@ from tests.chaos.cluster import (
 )
 from tests.support.forked import json_output
 from tests.support.sample_run import SampleRun
-from tests.unit.merge.test_merge_is_portable import hideable
+from tests.unit.merge.test_merge_is_portable import optional_cpu_features
 
 AT_ONCE = 2
 
@@ -28,8 +28,8 @@ def platforms() -> list[Platform]:
     """Every combination of thread count and CPU features of torch and numpy; hash seeds rotate."""
     seeds = itertools.cycle(("0", "1", "4242"))
     hidden: list[dict[str, str]] = [{}]
-    if hideable():
-        hidden.append({"NPY_DISABLE_CPU_FEATURES": hideable()})
+    if optional_cpu_features():
+        hidden.append({"NPY_DISABLE_CPU_FEATURES": optional_cpu_features()})
     return [
         (threads, {"ATEN_CPU_CAPABILITY": torch, **numpy, "PYTHONHASHSEED": next(seeds)})
         for threads in (1, 2)

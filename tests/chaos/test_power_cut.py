@@ -22,7 +22,7 @@ from streams.nats_connection import connect
 from streams.nats_server import NatsServer
 from streams.provision import provision
 from tests.chaos.power import CutDisk
-from tests.contract.witnesses import Witnesses, nothing_is_lost, witnesses
+from tests.contract.write_load import WriteLoad, nothing_is_lost, write_load
 from tests.support.nats_cluster import NatsCluster
 
 SYNC = "sync_interval: always"
@@ -92,7 +92,7 @@ def test_a_power_cut_loses_what_was_not_synced(tmp_path, monkeypatch):
 @contextmanager
 def after_power_cut(
     folder: Path, kind: type[SingleServer] | type[ThreeServers], seed: int
-) -> Iterator[tuple[SingleServer | ThreeServers, Witnesses]]:
+) -> Iterator[tuple[SingleServer | ThreeServers, WriteLoad]]:
     """Yields servers restarted after a power cut, and the clients that wrote before it."""
     with CutDisk(folder) as disk:
         servers = kind(disk)
@@ -112,15 +112,15 @@ def after_power_cut(
 
 async def _write_until_the_cut(
     servers: SingleServer | ThreeServers, disk: CutDisk, rng: random.Random
-) -> Witnesses:
+) -> WriteLoad:
     run = "cut"
     connection = await connect(servers.url, "test")
     await provision(connection, run, ["home"], servers.replicas)
-    async with witnesses(connection, run, rng.choice((1, 20, 150))) as seen:
-        await seen.go_on(rng.randint(5, 120))
+    async with write_load(connection, run, rng.choice((1, 20, 150))) as seen:
+        await seen.wait_for_progress(rng.randint(5, 120))
         for pid in servers.pids:  # pause all writers, so that the copy is consistent
             os.kill(pid, signal.SIGSTOP)
-        await seen.see(lambda: all(_stopped(pid) for pid in servers.pids))
+        await seen.wait_until(lambda: all(_stopped(pid) for pid in servers.pids))
         disk.cut()
     await connection.close()
     return seen

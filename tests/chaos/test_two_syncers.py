@@ -129,7 +129,7 @@ async def pause_leaders(
 
 async def check(run: ScriptedRun, syncers: TwoSyncers, changes: int) -> None:
     state, merges, fences = initial_state(run.opening), [], []
-    while records := await run.places.tape.read(state.position):
+    while records := await run.backends.tape.read(state.position):
         for envelope in records:
             state = fold(state, envelope)
             if isinstance(envelope.event, FragmentMerged):
@@ -145,7 +145,7 @@ async def check(run: ScriptedRun, syncers: TwoSyncers, changes: int) -> None:
     assert len(stood_down) >= changes - 1
     assert all(line["fence"] > line["my_fence"] for line in stood_down)
     assert "Traceback" not in logs
-    await run.places.close()
+    await run.backends.close()
 
 
 def play(folder: Path, server: NatsServer, seconds: float) -> None:

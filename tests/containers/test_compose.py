@@ -13,7 +13,7 @@ from tests.containers.cluster import WATCHER, running
 from tests.containers.engine import run_command
 from tests.containers.faults import inject, killed
 from tests.tidy.compose import VARIABLE, services
-from tests.tidy.house import ROOT
+from tests.tidy.repository import ROOT
 
 STEPS = 120
 ONE_OF_EACH_KIND = ("learner-c", "evaluator", "archive", WATCHER, "nats-2", "object-store")

@@ -15,19 +15,19 @@ from streams.tape import Appended, Tape, append_confirmed
 from tests.support.builders import opened, round_opened
 
 
-class Line:
+class NatsProxy:
     """A TCP proxy that can drop connections, refuse new ones, or discard the server's replies."""
 
     def __init__(self, target_port: int) -> None:
         self._target_port = target_port
         self._writers: list[asyncio.StreamWriter] = []
         self._tasks: list[asyncio.Task[None]] = []
-        self.deaf = False  # discard all bytes from the server
+        self.drops_replies = False  # discard all bytes from the server
         self.down = False  # abort new connections
         self.url = ""
 
     @asynccontextmanager
-    async def open(self) -> AsyncIterator[Line]:
+    async def open(self) -> AsyncIterator[NatsProxy]:
         server = await asyncio.start_server(self._accept, "127.0.0.1", 0)
         self.url = f"nats://127.0.0.1:{server.sockets[0].getsockname()[1]}"
         try:
@@ -65,7 +65,7 @@ class Line:
     ) -> None:
         with suppress(OSError):
             while chunk := await reader.read(65536):
-                if not (from_server and self.deaf):
+                if not (from_server and self.drops_replies):
                     writer.write(chunk)
         writer.transport.abort()
 

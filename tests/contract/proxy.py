@@ -10,7 +10,7 @@ from urllib.parse import urlsplit
 
 CHUNK_BYTES = 256 * 1024
 
-Hardship = Callable[[bytes, bytes], bytes | None]
+ReplyFault = Callable[[bytes, bytes], bytes | None]
 """Maps the request line and a reply chunk to the bytes to forward; None drops the connection."""
 
 
@@ -18,7 +18,7 @@ Refusal = Callable[[bytes], bytes | None]
 """Maps the request line to a reply that replaces the server's; None forwards the request."""
 
 
-def unharmed(head: bytes, chunk: bytes) -> bytes | None:
+def no_fault(head: bytes, chunk: bytes) -> bytes | None:
     return chunk
 
 
@@ -33,8 +33,8 @@ class Proxy:
     """
 
     def __init__(self, endpoint: str) -> None:
-        self.turn_to(endpoint)
-        self.fault: Hardship = unharmed
+        self.retarget(endpoint)
+        self.fault: ReplyFault = no_fault
         self.refusal: Refusal = let_through
         self.closed = threading.Event()
         self._listener = socket.create_server(("127.0.0.1", 0))
@@ -42,7 +42,7 @@ class Proxy:
         self.endpoint = f"http://127.0.0.1:{self._listener.getsockname()[1]}"
         threading.Thread(target=self._listen, daemon=True).start()
 
-    def turn_to(self, endpoint: str) -> None:
+    def retarget(self, endpoint: str) -> None:
         """Forwards new connections to another server."""
         parts = urlsplit(endpoint)
         self._target = (parts.hostname, parts.port)

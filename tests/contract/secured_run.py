@@ -20,7 +20,7 @@ from streams.provision import provision
 from tests.contract.nats_faults import raises_within
 from tests.contract.ports import connected
 from tests.support.nats_cluster import NatsCluster
-from tests.tidy.house import text_of
+from tests.tidy.repository import text_of
 
 LEARNERS = ("a", "b")
 MODEL = {"layers": 1, "width": 8, "heads": 1, "context": 16}

@@ -18,7 +18,7 @@ from streams.nats_connection import Connection, connect
 from streams.nats_server import NatsServer
 from streams.provision import provision
 from streams.tape import Appended, AppendRefused, AppendUnknown, append_confirmed
-from tests.contract.nats_faults import Line, RoundWriter, port_of
+from tests.contract.nats_faults import NatsProxy, RoundWriter, port_of
 from tests.contract.ports import opened_run, rounds, take, until
 from tests.support.builders import offered, opened, round_opened, tape_of, took_over
 
@@ -89,17 +89,17 @@ async def test_an_old_writer_is_refused_after_a_takeover(run, nats_server):
 async def test_a_batch_whose_reply_is_lost_is_stored_once(run, nats_server, size):
     async with (
         opened_run(nats_server.url, run) as other,
-        Line(port_of(nats_server.url)).open() as proxy,
+        NatsProxy(port_of(nats_server.url)).open() as proxy,
     ):
         connection = await connect(proxy.url, "test")
         tape = connection.tape(run)
         batch = rounds(run, size)
-        proxy.deaf = True
+        proxy.drops_replies = True
         sending = asyncio.create_task(tape.append(batch))
         await until(lambda: _ends_at(other, run, size))
         proxy.cut()
         assert isinstance(await sending, AppendUnknown)
-        proxy.deaf = False
+        proxy.drops_replies = False
         assert await append_confirmed(tape, batch) == Appended(size)
         assert await other.tape(run).read(0) == list(batch)
         await connection.close()
@@ -112,14 +112,14 @@ async def _ends_at(connection: Connection, run: str, position: int) -> bool:
 async def test_a_message_whose_reply_is_lost_is_resent_and_stored_once(run, nats_server):
     async with (
         opened_run(nats_server.url, run) as other,
-        Line(port_of(nats_server.url)).open() as proxy,
+        NatsProxy(port_of(nats_server.url)).open() as proxy,
     ):
         connection = await connect(proxy.url, "test")
-        proxy.deaf = True
+        proxy.drops_replies = True
         sending = asyncio.create_task(connection.inbox(run, "home").send(offered("a", said=1)))
         entries = other.inbox(run, "home").follow(0)
         first = await anext(entries)
-        proxy.deaf = False
+        proxy.drops_replies = False
         proxy.cut()
         assert await sending == first.source.sequence == 1
         assert await other.inbox(run, "home").send(offered("a", said=2)) == 2
@@ -133,16 +133,16 @@ async def test_the_watchdog_detects_a_silent_connection(run, short_ping_timeout,
 
     async with (
         opened_run(nats_server.url, run) as other,
-        Line(port_of(nats_server.url)).open() as proxy,
+        NatsProxy(port_of(nats_server.url)).open() as proxy,
     ):
         connection = await connect(proxy.url, "test")
         follower = connection.tape(run).follow(0)
         waiting = asyncio.create_task(take(follower, 2))
         batch = rounds(run, 2)
         await other.tape(run).append(batch[:1])
-        proxy.deaf = True
+        proxy.drops_replies = True
         await until(lambda: not connection.is_healthy())
-        proxy.deaf = False
+        proxy.drops_replies = False
         await other.tape(run).append(batch[1:])
         assert await waiting == list(batch)
         await until(lambda: connection.is_healthy())
@@ -276,7 +276,7 @@ async def test_an_invalid_record_raises_corrupt(run, connection):
 
 async def test_a_follower_detects_a_truncated_tape(run, servers):
     batch = rounds(run, 9)
-    async with Line(port_of(servers[0].url)).open() as proxy:
+    async with NatsProxy(port_of(servers[0].url)).open() as proxy:
         connection = await connect(proxy.url, "test")
         await provision(connection, run, ["home"])
         await connection.tape(run).append(batch[:8])

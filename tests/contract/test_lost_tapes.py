@@ -26,7 +26,7 @@ from streams.permissions import Identity
 from streams.provision import provision, tape_settings
 from streams.read_only_tape import PolledTape
 from streams.tape import Appended, AppendRefused, append_confirmed
-from tests.contract.nats_faults import Line, port_of
+from tests.contract.nats_faults import NatsProxy, port_of
 from tests.contract.ports import connected, new_run, opened_run, rounds, take
 from tests.support.builders import round_opened
 
@@ -87,17 +87,20 @@ async def stored_digests(operator: Connection, run: str) -> list[bytes]:
 @asynccontextmanager
 async def proxied_run(
     server: NatsServer,
-) -> AsyncIterator[tuple[Line, str, Connection, Connection]]:
+) -> AsyncIterator[tuple[NatsProxy, str, Connection, Connection]]:
     """A run of END records. Yields a proxy, the run's name, a direct and a proxied connection."""
     run = new_run()
-    async with Line(port_of(server.url)).open() as proxy, opened_run(server.url, run) as operator:
+    async with (
+        NatsProxy(port_of(server.url)).open() as proxy,
+        opened_run(server.url, run) as operator,
+    ):
         await operator.tape(run).append(rounds(run, END))
         async with connected(proxy.url) as connection:
             yield proxy, run, operator, connection
 
 
 async def damage_while_disconnected(
-    proxy: Line, operator: Connection, run: str, damage: str
+    proxy: NatsProxy, operator: Connection, run: str, damage: str
 ) -> None:
     """Damages the tape while the proxied client is disconnected."""
     proxy.down = True

@@ -91,7 +91,7 @@ def hub_and_region(folder: Path, is_secure: bool) -> Iterator[HubAndRegion]:
         settings["LEAF_SEED"] = (keys / "leaf-east.nk").read_text().splitlines()[-1]
     east = GeoServer(folder / "east", confs["region"], settings)
     try:
-        east.await_told("JetStream using domains")
+        east.wait_for_log("JetStream using domains")
         yield HubAndRegion(config, hub, east, keys)
     finally:
         east.stop()

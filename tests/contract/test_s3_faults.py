@@ -14,7 +14,7 @@ from decodiloco.store import s3
 from decodiloco.store.s3 import Credentials, S3Store
 from decodiloco.store.small_blobs import put_small, read_small
 from streams.manifest import Manifest
-from tests.contract.proxy import Hardship
+from tests.contract.proxy import ReplyFault
 
 MIB = 1024 * 1024
 LIMIT_SECONDS = 3.0
@@ -36,7 +36,7 @@ def impatient(s3_proxy, s3_url):
     store.close()
 
 
-def times(count: int, fault: Hardship) -> Hardship:
+def times(count: int, fault: ReplyFault) -> ReplyFault:
     """Applies a fault until it has changed `count` chunks."""
 
     def limited(head: bytes, chunk: bytes) -> bytes | None:
@@ -55,7 +55,7 @@ def cut_body(head: bytes, chunk: bytes) -> bytes | None:
     return chunk[: len(chunk) // 2] if chunk.startswith(b"HTTP/1.1 2") else None
 
 
-def drop_reply(method: bytes) -> Hardship:
+def drop_reply(method: bytes) -> ReplyFault:
     """Drops the reply after the server has executed the request."""
 
     def drop(head: bytes, chunk: bytes) -> bytes | None:

@@ -25,7 +25,7 @@ from streams.manifest import Manifest
 from tests.contract.proxy import Proxy
 from tests.contract.secured_run import make_certificates
 from tests.geo.servers import free_ports
-from tests.geo.store_cache import Asked, Nginx, StoreCache, missing
+from tests.geo.store_cache import LoggedRequest, Nginx, StoreCache, missing
 
 MIB = 1024 * 1024
 REVALIDATION_BYTES_MAX = 4096
@@ -123,7 +123,7 @@ def test_a_later_read_only_revalidates(readers, hub, meter, cache):
     read_tensors(readers[1], key, manifest)
 
     assert 0 < meter.take_bytes() < REVALIDATION_BYTES_MAX
-    assert [(entry.how, entry.store_status) for entry in logged_requests(cache)[-2:]] == [
+    assert [(entry.cache_status, entry.store_status) for entry in logged_requests(cache)[-2:]] == [
         ("REVALIDATED", "304"),
         ("REVALIDATED", "304"),
     ]
@@ -185,7 +185,7 @@ def test_only_blobs_that_several_learners_read_are_cached(readers, cache):
         readers[0].read(f"geo/{kind}0123456789abcdef", 1, 3)
 
     assert len(cache.entries()) == 3
-    assert {entry.how for entry in logged_requests(cache) if entry.method == "HEAD"} == {
+    assert {entry.cache_status for entry in logged_requests(cache) if entry.method == "HEAD"} == {
         "BYPASS",
         "-",
     }
@@ -201,7 +201,9 @@ def test_a_corrupt_cache_entry_is_bypassed_and_replaced(readers, hub, cache, met
     again = read_tensors(readers[1], key, manifest)["w"]
 
     assert again.tobytes() == good.tobytes()
-    assert "BYPASS" in {entry.how for entry in logged_requests(cache) if entry.method == "GET"}
+    assert "BYPASS" in {
+        entry.cache_status for entry in logged_requests(cache) if entry.method == "GET"
+    }
     await_stale(cache)
     meter.take_bytes()
     read_tensors(readers[0], key, manifest)
@@ -239,11 +241,11 @@ def test_an_https_store_needs_a_trusted_certificate(s3_server, hub, s3_url, tmp_
                 read_tensors(reader, key, manifest)
 
 
-def logged_requests(cache: StoreCache) -> list[Asked]:
+def logged_requests(cache: StoreCache) -> list[LoggedRequest]:
     """The access log. nginx logs after it replies, so one more request flushes the last entry."""
     with suppress(HTTPError):
         urlopen(cache.endpoint, timeout=10)
-    return [entry for entry in cache.asked() if entry.path != "/"]
+    return [entry for entry in cache.requests() if entry.path != "/"]
 
 
 def corrupt(cache: StoreCache, part: bytes) -> None:

@@ -17,9 +17,9 @@ from streams.nats_connection import Connection, connect
 from streams.provision import provision
 from streams.times import API_SECONDS
 from tests.contract.ports import new_run
-from tests.contract.witnesses import Witnesses, nothing_is_lost, witnesses
+from tests.contract.write_load import WriteLoad, nothing_is_lost, write_load
 from tests.support.builders import fault_injected
-from tests.support.nats_cluster import NatsCluster, leader_of, whole
+from tests.support.nats_cluster import NatsCluster, leader_of, wait_until_replicated
 
 DEAD_SECONDS = 12.0  # longer than any election
 
@@ -30,7 +30,7 @@ class LoadedCluster:
 
     servers: NatsCluster
     connection: Connection
-    load: Witnesses
+    load: WriteLoad
 
     @property
     def tape(self) -> str:
@@ -39,12 +39,12 @@ class LoadedCluster:
     async def wait_for_appends(self) -> None:
         """Waits for more acknowledged events; the inbox may still be down."""
         events = len(self.load.writer.acknowledged) + 5 * self.load.writer.size
-        await self.load.see(lambda: len(self.load.writer.acknowledged) >= events)
+        await self.load.wait_until(lambda: len(self.load.writer.acknowledged) >= events)
 
     async def wait_for_recovery(self) -> None:
         """Waits until the tape has three replicas again, and tape and inbox accept writes."""
-        await whole(self.connection, self.tape)
-        await self.load.go_on()
+        await wait_until_replicated(self.connection, self.tape)
+        await self.load.wait_for_progress()
 
 
 async def lose_a_minority(cluster: LoadedCluster) -> None:
@@ -91,7 +91,7 @@ async def lose_a_majority(cluster: LoadedCluster) -> None:
     written = len(cluster.load.writer.acknowledged)
     with pytest.raises(TimeoutError):
         async with asyncio.timeout(DEAD_SECONDS):
-            await cluster.load.see(lambda: len(cluster.load.writer.acknowledged) > written)
+            await cluster.load.wait_until(lambda: len(cluster.load.writer.acknowledged) > written)
     for number in lost:
         cluster.servers.start(number)
     await cluster.wait_for_recovery()
@@ -121,8 +121,8 @@ async def lose_all(cluster: LoadedCluster) -> None:
 async def test_acknowledged_writes_survive_server_faults(run, own_cluster, fault, size):
     connection = await connect(own_cluster.url, "test")
     await provision(connection, run, ["home"], replicas=3)
-    async with witnesses(connection, run, size) as load:
-        await load.go_on()
+    async with write_load(connection, run, size) as load:
+        await load.wait_for_progress()
         await fault(LoadedCluster(own_cluster, connection, load))
     await connection.close()
     await nothing_is_lost(own_cluster.url, load)

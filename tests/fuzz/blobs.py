@@ -41,8 +41,8 @@ from streams.codec import unpack
 from streams.errors import SegmentCorrupt
 from streams.manifest import Manifest
 from streams.segment import decode_segment, encode_segment
-from tests.fuzz.bending import TEXTS, Bender, as_json, as_msgpack
 from tests.fuzz.messages import staged_drivers
+from tests.fuzz.mutation import TEXTS, Mutator, as_json, as_msgpack
 from tests.support.merge_orders import FragmentBench, filled, manifest_of, tensor
 
 ENOUGH_BYTES, ENOUGH_DEPTH = 2**26, 20
@@ -50,11 +50,11 @@ TENSORS = (tensor("bias", ()), tensor("embedding", (4, 8), rule="mean"), tensor(
 KEY = "trial/delta/b/3/f0-24-0011223344556677"
 
 
-def mutate_blob(mutator: Bender, payload: bytes, codec: str) -> tuple[bytes, Manifest]:
+def mutate_blob(mutator: Mutator, payload: bytes, codec: str) -> tuple[bytes, Manifest]:
     """A tensor blob with a mutated header or payload, and a manifest for it."""
     size = LENGTH_BYTES + int.from_bytes(payload[:LENGTH_BYTES], "little")
     start, rest = payload[:size], payload[size:]
-    roll = mutator.chance.random()
+    roll = mutator.rng.random()
     if roll < 0.1 and codec in QUANTIZERS:
         start, rest = _mutate_blocks(mutator, start, rest)
     elif roll < 0.3:
@@ -69,67 +69,65 @@ def mutate_blob(mutator: Bender, payload: bytes, codec: str) -> tuple[bytes, Man
         rest = mutator.bytes(rest)
     whole, known = start + rest, len(start)
     fields = {"bytes": len(whole), "digest": blake3(start).digest(), "codec": codec}
-    if mutator.chance.random() < 0.05:
-        fields["codec"] = mutator.chance.choice(
+    if mutator.rng.random() < 0.05:
+        fields["codec"] = mutator.rng.choice(
             ("fp32", "bf16", "raw", "msgpack", "int8", "int4", "int2")
         )
-    if mutator.chance.random() < 0.05:
-        fields["bytes"] = mutator.chance.choice((0, 1, 7, 8, known, len(whole) + 1, 2**53))
-    if mutator.chance.random() < 0.05:
+    if mutator.rng.random() < 0.05:
+        fields["bytes"] = mutator.rng.choice((0, 1, 7, 8, known, len(whole) + 1, 2**53))
+    if mutator.rng.random() < 0.05:
         fields["digest"] = blake3(payload[:size]).digest()
     return whole, Manifest(**fields)
 
 
-def _mutate_blocks(mutator: Bender, start: bytes, rest: bytes) -> tuple[bytes, bytes]:
+def _mutate_blocks(mutator: Mutator, start: bytes, rest: bytes) -> tuple[bytes, bytes]:
     """Mutate scales and padding nibbles, and update the digests."""
     payload, header = bytearray(rest), parse_header(start, KEY)
-    for _ in range(1 + mutator.chance.randrange(3)):
-        entry = mutator.chance.choice(header.entries)
-        at = mutator.chance.choice((entry.start, entry.start + 1, entry.stop - 1))
-        payload[at] = mutator.chance.choice((0, 0x7B, 0x7F, 0x80, 0xC0, 0xFF))
+    for _ in range(1 + mutator.rng.randrange(3)):
+        entry = mutator.rng.choice(header.entries)
+        at = mutator.rng.choice((entry.start, entry.start + 1, entry.stop - 1))
+        payload[at] = mutator.rng.choice((0, 0x7B, 0x7F, 0x80, 0xC0, 0xFF))
     whole = bytes(payload)
     return render_header(replace(header, chunks=(blake3(whole).digest(),))), whole
 
 
-def _lying_header(mutator: Bender, start: bytes) -> bytes:
+def _lying_header(mutator: Mutator, start: bytes) -> bytes:
     """A header in canonical form, of other tensors or with other sums or digests."""
-    header, draw = parse_header(start, KEY), mutator.chance.randrange
+    header, draw = parse_header(start, KEY), mutator.rng.randrange
     specs = [(entry.name, entry.dtype, entry.shape) for entry in header.entries]
     chunks, squares = list(header.chunks), list(header.squares or [])
     at = draw(len(specs))
     name, dtype, shape = specs[at]
     match draw(8):
         case 0:
-            specs[at] = (mutator.chance.choice(TEXTS), dtype, shape)
+            specs[at] = (mutator.rng.choice(TEXTS), dtype, shape)
         case 1:
             specs[at] = (name, dtype, (*shape[::-1], *([1] * draw(3))))
         case 2:
-            specs[at] = (name, mutator.chance.choice(sorted(ITEM_BYTES)), shape)
+            specs[at] = (name, mutator.rng.choice(sorted(ITEM_BYTES)), shape)
         case 3:
             specs[at] = (name, dtype, (2**30, 2**22)[: draw(3)])
         case 4:
             del specs[at]
         case 5 if squares:
-            squares[at] = mutator.chance.choice((float("nan"), float("inf"), -1.0, 1e300, 0.5))
+            squares[at] = mutator.rng.choice((float("nan"), float("inf"), -1.0, 1e300, 0.5))
         case 6:
-            chunks = mutator.chance.choice(([], chunks * 2, [b"\0" * 32]))
+            chunks = mutator.rng.choice(([], chunks * 2, [b"\0" * 32]))
         case _:
-            mutator.chance.shuffle(specs)
+            mutator.rng.shuffle(specs)
     specs = list({entry[0]: entry for entry in specs}.values())
     kept = tuple(squares) if header.squares is not None else None
     shapes = header.shapes
     if shapes is not None and draw(2):
         other = (shapes[0][::-1], (2**30, 2**22), (), (0,))
-        shapes = mutator.chance.choice(
-            (None, shapes[1:], (*shapes[1:], mutator.chance.choice(other)))
-        )
+        shapes = mutator.rng.choice((None, shapes[1:], (*shapes[1:], mutator.rng.choice(other))))
     return render_header(BlobHeader(lay_out(specs), tuple(chunks), kept, shapes))
 
 
-def _mutate_header(mutator: Bender, text: bytes) -> bytes:
+def _mutate_header(mutator: Mutator, text: bytes) -> bytes:
     """Mutate the header's JSON, or the JSON nested in its metadata."""
     table = json.loads(text)
-    if mutator.chance.random() < 0.5:
+    if mutator.rng.random() < 0.5:
         metadata = mutator.tree(json.loads(table["__metadata__"][METADATA_KEY]))
         table["__metadata__"][METADATA_KEY] = as_json(metadata)
     else:
@@ -151,8 +149,8 @@ class TensorTarget:
     def __init__(self) -> None:
         _valid_blob("raw")  # loads torch's optimizer outside the timed cases
 
-    def read(self, mutator: Bender) -> str:
-        codec = mutator.chance.choice(("bf16", "fp32", "int4", "int8", "raw"))
+    def read(self, mutator: Mutator) -> str:
+        codec = mutator.rng.choice(("bf16", "fp32", "int4", "int8", "raw"))
         payload, manifest = mutate_blob(mutator, _valid_blob(codec), codec)
         store = MemoryStore("fuzz")
         store.put(KEY, [payload])
@@ -191,8 +189,8 @@ class DeltaTarget:
             for codec in ("bf16", "int8", "int4")
         }
 
-    def read(self, mutator: Bender) -> str:
-        codec = mutator.chance.choice(sorted(self._orders))
+    def read(self, mutator: Mutator) -> str:
+        codec = mutator.rng.choice(sorted(self._orders))
         honest = self._orders[codec]
         payload, manifest = mutate_blob(mutator, _valid_blob(codec), codec)
         key = delta_key("trial", "b", 3, 0, 24, manifest)
@@ -218,9 +216,9 @@ class SmallBlobTarget:
     def __init__(self) -> None:
         self._kinds = _small_kinds()
 
-    def read(self, mutator: Bender) -> str:
-        name, payload, decode = mutator.chance.choice(self._kinds)
-        if name == "segment" or mutator.chance.random() < 0.15:
+    def read(self, mutator: Mutator) -> str:
+        name, payload, decode = mutator.rng.choice(self._kinds)
+        if name == "segment" or mutator.rng.random() < 0.15:
             data = mutator.bytes(payload)
         else:
             data = as_msgpack(mutator.tree(unpack(payload, ENOUGH_BYTES, ENOUGH_DEPTH)))
@@ -257,19 +255,19 @@ class CheckpointTarget:
     def __init__(self) -> None:
         self._arrays = _checkpoint()
 
-    def read(self, mutator: Bender) -> str:
+    def read(self, mutator: Mutator) -> str:
         arrays = dict(self._arrays)
-        if mutator.chance.random() < 0.8:
+        if mutator.rng.random() < 0.8:
             notes = mutator.tree(unpack(arrays["notes"].tobytes(), ENOUGH_BYTES, ENOUGH_DEPTH))
             arrays["notes"] = np.frombuffer(as_msgpack(notes), np.uint8)
         else:
-            name = mutator.chance.choice(sorted(arrays))
+            name = mutator.rng.choice(sorted(arrays))
             shorter, empty = arrays[name].reshape(-1)[:-1], np.zeros((0,), np.float32)
             others = (shorter, empty, np.zeros((3, 2), np.int64), np.ones((), np.int64))
-            arrays[name] = mutator.chance.choice(others)
+            arrays[name] = mutator.rng.choice(others)
         model, optimizer = _trained()
         before = optimizer.state_dict()
-        own = mutator.chance.random() < 0.5
+        own = mutator.rng.random() < 0.5
         try:
             fits = checkpoint.restore(optimizer, dict(model.named_parameters()), arrays, own)
         except BlobCorrupt:

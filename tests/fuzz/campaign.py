@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Protocol
 
 from streams.errors import Failure
-from tests.fuzz.bending import Bender
+from tests.fuzz.mutation import Mutator
 
 CASE_SECONDS_MAX = 2.0  # of processor time; the slowest valid case takes a few milliseconds
 EXTRA_BYTES = 1 << 30  # address space that a campaign may add to the process
@@ -34,7 +34,7 @@ class FuzzTarget(Protocol):
     name: str
     allowed: tuple[type[Failure], ...]
 
-    def read(self, mutator: Bender) -> str:
+    def read(self, mutator: Mutator) -> str:
         """Mutate a valid input, parse it, and return a label for the outcome."""
 
 
@@ -76,7 +76,7 @@ def campaign(
 
 
 def _case(target: FuzzTarget, seed: int, number: int, result: FuzzResult) -> None:
-    mutator = Bender(f"{seed} {FORMER_NAMES.get(target.name, target.name)} {number}")
+    mutator = Mutator(f"{seed} {FORMER_NAMES.get(target.name, target.name)} {number}")
     is_measured = number % MEASURED_EVERY == 0
     if is_measured:
         tracemalloc.start()

@@ -30,8 +30,8 @@ from streams.errors import AskedWrongly, BadName, ChainBroken
 from streams.framing import encode_record, encode_seal
 from streams.key_file import read_key
 from streams.subjects import check_name
-from tests.fuzz.bending import TEXTS, Bender, as_json, as_msgpack, as_toml, mutable_copy
 from tests.fuzz.messages import staged_drivers
+from tests.fuzz.mutation import TEXTS, Mutator, as_json, as_msgpack, as_toml, mutable_copy
 
 ENOUGH_BYTES = 2**26
 
@@ -48,8 +48,8 @@ class TapeTarget:
         self._records = [encode_envelope(record) for record in self._driver.tape]
         self._whole = self._sealed(self._records)
 
-    def read(self, mutator: Bender) -> str:
-        roll = mutator.chance.random()
+    def read(self, mutator: Mutator) -> str:
+        roll = mutator.rng.random()
         if roll < 0.3:
             payload = mutator.bytes(self._whole)
         else:
@@ -70,12 +70,12 @@ class TapeTarget:
             raise
         return f"{scan.ending} tape"
 
-    def _mutate_records(self, mutator: Bender, count: int) -> list[bytes]:
+    def _mutate_records(self, mutator: Mutator, count: int) -> list[bytes]:
         """Mutate one record and re-chain those after it."""
-        at = mutator.chance.randrange(count)
+        at = mutator.rng.randrange(count)
         mutated = list(self._records)
         fields = unpack(mutated[at], ENOUGH_BYTES)
-        if mutator.chance.random() < 0.7:
+        if mutator.rng.random() < 0.7:
             fields = [*mutable_copy(fields)[:-1], mutator.tree(fields[-1])]
         else:
             fields = mutator.tree(fields)
@@ -109,7 +109,7 @@ class KeyTarget:
         self._path = folder / "mutated.nk"
         self._path.touch(0o600)
 
-    def read(self, mutator: Bender) -> str:
+    def read(self, mutator: Mutator) -> str:
         try:
             return self._read(mutator)
         except self.allowed as error:
@@ -117,29 +117,29 @@ class KeyTarget:
             assert seed not in message and message.isprintable(), message
             raise
 
-    def _read(self, mutator: Bender) -> str:
-        if mutator.chance.random() < 0.5:
+    def _read(self, mutator: Mutator) -> str:
+        if mutator.rng.random() < 0.5:
             roster = as_json(mutator.tree(self._roster)).encode("utf-8", "surrogatepass")
-            roster = mutator.bytes(roster) if mutator.chance.random() < 0.3 else roster
+            roster = mutator.bytes(roster) if mutator.rng.random() < 0.3 else roster
             (self._path.parent / ROSTER_FILE).write_bytes(roster)
             return f"{len(read_roster(self._path.parent, 'trial'))} in the roster"
         lines = self._key.split(b"\n")
-        at = mutator.chance.randrange(len(lines))
-        if mutator.chance.random() < 0.4:
+        at = mutator.rng.randrange(len(lines))
+        if mutator.rng.random() < 0.4:
             lines[at] = lines[at].partition(b": ")[0] + b": " + _some_text(mutator)
-        elif mutator.chance.random() < 0.2:
+        elif mutator.rng.random() < 0.2:
             raw = mutator.bytes(base64.b32decode(lines[-2] + b"======"))
             lines[-2] = base64.b32encode(raw).rstrip(b"=")
         text = b"\n".join(lines)
-        self._path.write_bytes(mutator.bytes(text) if mutator.chance.random() < 0.5 else text)
+        self._path.write_bytes(mutator.bytes(text) if mutator.rng.random() < 0.5 else text)
         key = read_key(str(self._path))
         assert key.seed not in repr(key) and key.seed not in str(key)
         check_name(key.identity.run, "run"), check_name(key.identity.id, "id")
         return f"a key of a {key.identity.role}"
 
 
-def _some_text(mutator: Bender) -> bytes:
-    return mutator.chance.choice(TEXTS).encode("utf-8", "surrogatepass")
+def _some_text(mutator: Mutator) -> bytes:
+    return mutator.rng.choice(TEXTS).encode("utf-8", "surrogatepass")
 
 
 class ConfigTarget:
@@ -155,16 +155,16 @@ class ConfigTarget:
         config = parse_config({"run": {"name": "trial"}, "here": here})
         self._tables = json.loads(config.model_dump_json(exclude_none=True))
 
-    def read(self, mutator: Bender) -> str:
-        text = as_toml(mutator.tree(self._tables), mutator.chance).encode("utf-8", "surrogatepass")
-        if mutator.chance.random() < 0.3:
+    def read(self, mutator: Mutator) -> str:
+        text = as_toml(mutator.tree(self._tables), mutator.rng).encode("utf-8", "surrogatepass")
+        if mutator.rng.random() < 0.3:
             text = mutator.bytes(text)
         self._path.write_bytes(text)
         settings = ()
-        if mutator.chance.random() < 0.3:
-            key = mutator.chance.choice(("here.id", "name", "outer.lr", "\udcff", *TEXTS))
-            value = mutator.chance.choice(("\udcff", "9" * 5000, "0x" + "f" * 9000, "[" * 2000, ""))
-            settings = (f"{key}={mutator.chance.choice((value, mutator.scalar()))}",)
+        if mutator.rng.random() < 0.3:
+            key = mutator.rng.choice(("here.id", "name", "outer.lr", "\udcff", *TEXTS))
+            value = mutator.rng.choice(("\udcff", "9" * 5000, "0x" + "f" * 9000, "[" * 2000, ""))
+            settings = (f"{key}={mutator.rng.choice((value, mutator.scalar()))}",)
         try:
             config = load_config(self._path, settings)
         except ConfigInvalid as error:
@@ -187,11 +187,11 @@ class AddressTarget:
         "runs/demo",
     )
 
-    def read(self, mutator: Bender) -> str:
-        text = mutator.chance.choice(self.valid)
+    def read(self, mutator: Mutator) -> str:
+        text = mutator.rng.choice(self.valid)
         mutated = mutator.bytes(text.encode()).decode("utf-8", "replace")
         parsers = (parse_address, find_source, resolve_run)
-        parse = mutator.chance.choice(parsers)
+        parse = mutator.rng.choice(parsers)
         try:
             parse(mutated)
         except self.allowed as error:

@@ -22,7 +22,7 @@ from streams.envelope import Source
 from streams.events import LEARNER_MESSAGES, DeltaRefused, LearnerMessage, MessageRefused, sender_of
 from streams.heartbeats import HEARTBEAT_ROLES, Heartbeat, decode_heartbeat, encode_heartbeat
 from streams.inbox import InboxMessage
-from tests.fuzz.bending import TEXTS, Bender, as_msgpack
+from tests.fuzz.mutation import TEXTS, Mutator, as_msgpack
 from tests.support.builders import (
     adopted,
     checkpointed,
@@ -54,16 +54,16 @@ class MessageTarget:
     allowed = ()
 
     def __init__(self) -> None:
-        self._valid = sound_words()
+        self._valid = valid_messages()
 
-    def read(self, mutator: Bender) -> str:
-        valid = mutator.chance.choice(self._valid)
+    def read(self, mutator: Mutator) -> str:
+        valid = mutator.rng.choice(self._valid)
         sender, kind = sender_of(valid.message), valid.message.kind
         delivery = InboxMessage(
-            Source("home", "life", 10_000 + mutator.chance.randrange(9)),
-            sender if mutator.chance.random() < 0.97 else mutator.chance.choice(TEXTS),
-            kind if mutator.chance.random() < 0.97 else mutator.chance.choice(TEXTS),
-            bent(mutator, valid.payload),
+            Source("home", "life", 10_000 + mutator.rng.randrange(9)),
+            sender if mutator.rng.random() < 0.97 else mutator.rng.choice(TEXTS),
+            kind if mutator.rng.random() < 0.97 else mutator.rng.choice(TEXTS),
+            mutate_msgpack(mutator, valid.payload),
         )
         return check_admission(valid.state, delivery)
 
@@ -110,9 +110,9 @@ def _kind_of(reason: str) -> str:
     return re.split("[:;]", re.sub("[0-9]+ ", "", reason))[0]
 
 
-def bent(mutator: Bender, payload: bytes) -> bytes:
+def mutate_msgpack(mutator: Mutator, payload: bytes) -> bytes:
     """Mutate a msgpack payload as values, as bytes, or both."""
-    roll = mutator.chance.random()
+    roll = mutator.rng.random()
     if roll < 0.9:
         payload = as_msgpack(mutator.tree(unpack(payload, ENOUGH_BYTES)))
     if roll > 0.85:
@@ -129,13 +129,13 @@ class HeartbeatTarget:
     def __init__(self) -> None:
         self._driver = staged_drivers()[-1]
 
-    def read(self, mutator: Bender) -> str:
+    def read(self, mutator: Mutator) -> str:
         driver = self._driver
         values = {"learner_step": 4, "tokens_trained": 400, "step_seconds": 0.5, "loss": 3.25,
                   "waiting": "", "fence": 1, "leading": 1, "position": 9}  # fmt: skip
-        role = mutator.chance.choice((*HEARTBEAT_ROLES, "learner", "syncer", "stranger"))
-        sender = "a" if mutator.chance.random() < 0.9 else mutator.chance.choice(TEXTS)
-        payload = bent(mutator, encode_heartbeat(Heartbeat("learner", "a", values)))
+        role = mutator.rng.choice((*HEARTBEAT_ROLES, "learner", "syncer", "stranger"))
+        sender = "a" if mutator.rng.random() < 0.9 else mutator.rng.choice(TEXTS)
+        payload = mutate_msgpack(mutator, encode_heartbeat(Heartbeat("learner", "a", values)))
         heartbeat = decode_heartbeat(role, sender, payload)
         if heartbeat is None:
             return "dropped"
@@ -194,7 +194,7 @@ def _driver(stage: int, carry: bool) -> SyncerDriver:
 
 
 @cache
-def sound_words() -> tuple[ValidMessage, ...]:
+def valid_messages() -> tuple[ValidMessage, ...]:
     """Well-formed messages of every kind, for each stage."""
     return tuple(
         ValidMessage(driver.state, message, encode_event(message))

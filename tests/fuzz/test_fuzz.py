@@ -13,7 +13,7 @@ from streams.events import LEARNER_MESSAGES
 from tests.fuzz.__main__ import TARGETS
 from tests.fuzz.blobs import with_length
 from tests.fuzz.campaign import campaign
-from tests.fuzz.messages import sound_words
+from tests.fuzz.messages import valid_messages
 
 PART = 500  # run 1/500 of the cases of `make fuzz`
 
@@ -29,7 +29,7 @@ def test_mutated_input_is_parsed_or_refused(name, monkeypatch, tmp_path):
 
 
 def test_every_message_kind_is_fuzzed():
-    assert {type(valid.message) for valid in sound_words()} == set(LEARNER_MESSAGES)
+    assert {type(valid.message) for valid in valid_messages()} == set(LEARNER_MESSAGES)
 
 
 HEADERS = {

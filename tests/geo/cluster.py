@@ -78,7 +78,7 @@ class GeoCluster:
         variables = {"LISTEN": "0.0.0.0:4222", "REGION": name, "HUB_LEAF": "nats://127.0.0.1:7422"}
         server = GeoServer(self.folder / name, GEO / "region.conf", variables, network.within)
         self._stack.callback(server.stop)
-        server.await_told("JetStream using domains")
+        server.wait_for_log("JetStream using domains")
         self.servers[name] = server
         cache_folder = self.folder / f"cache-{name}"
         cache = StoreCache(cache_folder, "127.0.0.1:8334", "127.0.0.1:8333", network.within)

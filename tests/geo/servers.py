@@ -11,7 +11,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from streams.nats_server import find_binary
-from tests.tidy.house import ROOT
+from tests.tidy.repository import ROOT
 
 GEO = ROOT / "deploy" / "geo"
 READY_SECONDS_MAX = 20.0
@@ -49,7 +49,7 @@ class GeoServer:
     def log_file(self) -> Path:
         return self.folder / "nats-server.log"
 
-    def await_told(self, line: str, times: int = 1) -> None:
+    def wait_for_log(self, line: str, times: int = 1) -> None:
         """Wait until the server has logged `line` this many times."""
         deadline = time.monotonic() + READY_SECONDS_MAX
         while self.log_file.read_text(encoding="utf-8").count(line) < times:

@@ -29,8 +29,8 @@ def missing() -> str:
     return "" if shutil.which("nginx") else "nginx is not installed (Debian: nginx-light)"
 
 
-class Asked(NamedTuple):
-    """An access log line. `how` is the cache status; `store_status` is `-` if not forwarded.
+class LoggedRequest(NamedTuple):
+    """An access log line. `store_status` is `-` if not forwarded.
 
     `body_bytes` were sent to the client, and `store_bytes` received from the store.
     """
@@ -38,7 +38,7 @@ class Asked(NamedTuple):
     method: str
     path: str
     status: int
-    how: str
+    cache_status: str
     store_status: str
     body_bytes: int
     store_bytes: int
@@ -106,13 +106,19 @@ class StoreCache(Nginx):
     def endpoint(self) -> str:
         return f"http://{self.listen}"
 
-    def asked(self) -> list[Asked]:
+    def requests(self) -> list[LoggedRequest]:
         """All requests so far, in the order in which they were answered."""
         lines = (self.folder / "access.log").read_text(encoding="utf-8").splitlines()
         found = []
-        for method, path, status, how, store, body, sizes in (line.split("\t") for line in lines):
+        for method, path, status, cache_status, store, body, sizes in (
+            line.split("\t") for line in lines
+        ):
             store_bytes = sum(int(each) for each in sizes.split(", ") if each != "-")
-            found.append(Asked(method, path, int(status), how, store, int(body), store_bytes))
+            found.append(
+                LoggedRequest(
+                    method, path, int(status), cache_status, store, int(body), store_bytes
+                )
+            )
         return found
 
     def entries(self) -> list[Path]:

@@ -16,7 +16,7 @@ from decodiloco.training.gpt import build_gpt
 from replay import open_tape
 from streams.events import DeltaOffered, FragmentMerged, HardshipInjected, RoundOpened
 from streams.nats_connection import connect
-from tests.bench.lines import by_utilisation, gradients_reduced, ours, streamed
+from tests.bench.bandwidth import by_utilisation, gradients_reduced, ours, streamed
 from tests.geo import net, store_cache
 from tests.geo.cluster import LEARNERS, REGIONS, GeoCluster
 from tests.geo.net import LinkBytes
@@ -193,8 +193,10 @@ def print_links(tape, result, run, parameters):
 
 def cached(cache):
     """Bytes of merged fragments served to a region's learners, and fetched from the store."""
-    asked = [each for each in cache.asked() if each.method == "GET" and "/global/" in each.path]
-    return sum(each.body_bytes for each in asked), sum(each.store_bytes for each in asked)
+    requests = [
+        each for each in cache.requests() if each.method == "GET" and "/global/" in each.path
+    ]
+    return sum(each.body_bytes for each in requests), sum(each.store_bytes for each in requests)
 
 
 @pytest.fixture(scope="module")

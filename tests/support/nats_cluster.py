@@ -114,7 +114,7 @@ async def leader_of(connection: Connection, stream: str) -> int:
     return int(info["cluster"]["leader"].removeprefix("s"))
 
 
-async def whole(connection: Connection, stream: str) -> None:
+async def wait_until_replicated(connection: Connection, stream: str) -> None:
     """Waits until all three replicas of a stream are up to date."""
     async with asyncio.timeout(READY_SECONDS_MAX):
         while True:

@@ -98,7 +98,7 @@ class SampleRun:
         self.take_over("syncer-1")
         for learner in self.learners.values():
             self.join(learner)
-        faults = self._hardships()
+        faults = self._faults()
         while self.state.closed is None:
             self._execute_next(faults)
         for learner in self.learners.values():
@@ -265,7 +265,7 @@ class SampleRun:
             )
         )
 
-    def _hardships(self) -> Iterator[Callable[[int], None]]:
+    def _faults(self) -> Iterator[Callable[[int], None]]:
         """What goes wrong in the n-th round, in order."""
         a, b, c = self.learners.values()
 

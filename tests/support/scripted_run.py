@@ -69,7 +69,7 @@ class ScriptedRun:
     """An opened run, and the learners' side of it."""
 
     config: Config
-    places: Backends
+    backends: Backends
     opening: Opening
 
     async def learners(self) -> None:
@@ -83,12 +83,12 @@ class ScriptedRun:
     async def send_heartbeats(self) -> None:
         while True:
             for name in ("a", "b"):
-                await self.places.heartbeats.send(Heartbeat("learner", name, {"learner_step": 0}))
+                await self.backends.heartbeats.send(Heartbeat("learner", name, {"learner_step": 0}))
             await asyncio.sleep(self.config.run.times.heartbeat_seconds)
 
     async def send_messages(self) -> None:
         """Joins, answers every round and leaves, without heartbeats."""
-        inbox = self.places.inboxes["home"]
+        inbox = self.backends.inboxes["home"]
         incarnations: dict[str, int] = {}
         sent = {"a": 0, "b": 0}
         reported = {"a": [0] * FRAGMENTS, "b": [0] * FRAGMENTS}
@@ -96,7 +96,7 @@ class ScriptedRun:
             await inbox.send(
                 joined(name, layout_digest=self.opening.layout.digest, versions=(0,) * FRAGMENTS)
             )
-        async for envelope in self.places.tape.follow(0):
+        async for envelope in self.backends.tape.follow(0):
             event = envelope.event
             if isinstance(event, LearnerJoined):
                 incarnations[event.learner] = envelope.position
@@ -124,7 +124,7 @@ class ScriptedRun:
             {f"t{fragment}": values(name, event.round)}, self.config.run.codecs.delta, squares=True
         )
         key = delta_key(self.config.run.name, name, incarnation, fragment, step, delta.manifest)
-        self.places.store.put(key, delta.parts)
+        self.backends.store.put(key, delta.parts)
         adoptions, inner = (), step
         if event.version - 1 > reported[fragment]:
             reported[fragment], inner = event.version - 1, STEPS
@@ -152,7 +152,7 @@ class ScriptedRun:
     async def state(self) -> RunState:
         """Folds the whole tape, independently of any syncer."""
         state = initial_state(self.opening)
-        while records := await self.places.tape.read(state.position):
+        while records := await self.backends.tape.read(state.position):
             for envelope in records:
                 state = fold(state, envelope)
         return state

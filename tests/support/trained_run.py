@@ -76,7 +76,7 @@ class TrainedRun(SteppedRun):
         super().__init__(run, build_gpt(run.model), MemoryStore("trained"))
         self.run = run
         self.corpus = corpus
-        self.pupils: dict[str, GptLearner] = {}
+        self.learners: dict[str, GptLearner] = {}
 
     def begin(self, learner: str) -> None:
         """Starts or restarts a learner, restoring its moments as a session does."""
@@ -107,11 +107,11 @@ class TrainedRun(SteppedRun):
         )
         if core.state.cursor:
             batches.resume(unpack(core.state.cursor, CURSOR_BYTES_MAX))
-        self.pupils[learner] = GptLearner(core, gpt, batches)
+        self.learners[learner] = GptLearner(core, gpt, batches)
 
     def kill(self, learner: str) -> None:
         """Ends an incarnation without a message."""
-        trainer = self.pupils.pop(learner, None)
+        trainer = self.learners.pop(learner, None)
         if trainer is not None:
             self.cores.remove(trainer.core)
 
@@ -120,7 +120,7 @@ class TrainedRun(SteppedRun):
         for _ in range(rounds):
             self.open_round()
             for _ in range(2):
-                for learner, trainer in self.pupils.items():
+                for learner, trainer in self.learners.items():
                     seed_random_states(self.run, learner)  # each has a process of its own
                     trainer.step(self.run)
                 self.exchange()
@@ -129,7 +129,7 @@ class TrainedRun(SteppedRun):
                 self.work(core)
 
 
-def played(**settings: object) -> TrainedRun:
+def sample_trained_run(**settings: object) -> TrainedRun:
     """Three learners; one is killed and comes back, another joins late on borrowed moments."""
     run = TrainedRun(small_run(**settings))
     run.begin("a")

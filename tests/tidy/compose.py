@@ -8,7 +8,7 @@ from typing import Any
 
 import yaml
 
-from tests.tidy.house import ROOT
+from tests.tidy.repository import ROOT
 
 VARIABLE = re.compile(r"\$\{([A-Z_]+)(?::-([^}]*))?\}")
 RUN_TOML = "/etc/decodiloco/run.toml"

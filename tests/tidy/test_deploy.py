@@ -8,8 +8,8 @@ import pytest
 
 from decodiloco.config import load_config
 from tests.tidy.compose import RUN_TOML, compose, roles, services, variables
-from tests.tidy.house import ROOT, text_of
 from tests.tidy.programs import check_nats_config, output_of, parse_command
+from tests.tidy.repository import ROOT, text_of
 
 DEPLOY = ROOT / "deploy"
 

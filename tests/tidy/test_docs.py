@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.tidy.house import ROOT, text_of, tracked
+from tests.tidy.repository import ROOT, text_of, tracked
 
 PAGES = tuple(path for path in tracked() if path.endswith(".md"))
 LINK = re.compile(r"(?<!!)\[[^\]\n]+\]\(([^)\s]+)\)")

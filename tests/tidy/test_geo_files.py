@@ -9,8 +9,8 @@ import yaml
 from decodiloco.commands.keys import ACCOUNTS_FILE, DEFAULT_KEYS, KeyRequest, make_keys
 from decodiloco.config import load_config
 from tests.tidy.compose import VARIABLE
-from tests.tidy.house import ROOT, text_of
 from tests.tidy.programs import check_nats_config, output_of
+from tests.tidy.repository import ROOT, text_of
 
 GEO = ROOT / "deploy" / "geo"
 FILES = sorted(path.name for path in GEO.glob("*.conf"))

@@ -13,8 +13,8 @@ import pytest
 import yaml
 
 from decodiloco.config import load_config
-from tests.tidy.house import ROOT, text_of
 from tests.tidy.programs import check_nats_config, output_of, parse_command, run_wrapper, write_stub
+from tests.tidy.repository import ROOT, text_of
 
 FOLDER = ROOT / "deploy" / "kubernetes"
 VERSIONS = ("1.31.0", kubernetes_validate.latest_version())

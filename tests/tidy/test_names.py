@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from graphlib import TopologicalSorter
 from pathlib import PurePosixPath
 
-from tests.tidy.house import (
+from tests.tidy.repository import (
     PACKAGES,
     imports_of,
     module_name,

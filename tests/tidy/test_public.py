@@ -6,7 +6,7 @@ import importlib
 import pytest
 
 from decodiloco.config import Config, ConfigTable
-from tests.tidy.house import PACKAGES, module_name, python_files, tree_of
+from tests.tidy.repository import PACKAGES, module_name, python_files, tree_of
 
 Definition = ast.FunctionDef | ast.AsyncFunctionDef | ast.ClassDef
 

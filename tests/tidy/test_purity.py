@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.tidy.house import (
+from tests.tidy.repository import (
     ROOT,
     imports_of,
     module_name,

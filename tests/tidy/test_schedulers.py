@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 import yaml
 
-from tests.tidy.house import ROOT, text_of
 from tests.tidy.programs import parse_command, run_wrapper, write_stub
+from tests.tidy.repository import ROOT, text_of
 
 SBATCH = "deploy/slurm/learners.sbatch"
 UNITS = sorted(path.name for path in (ROOT / "deploy" / "systemd").glob("*.service"))

@@ -2,7 +2,7 @@
 
 import ast
 
-from tests.tidy.house import nodes_of, python_files, text_of
+from tests.tidy.repository import nodes_of, python_files, text_of
 
 FILE_LINES_MAX = 400
 FUNCTION_LINES_MAX = 70

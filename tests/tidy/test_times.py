@@ -12,7 +12,7 @@ from decodiloco.config.time_constraints import FIXED_CONSTRAINTS, SETTING_CONSTR
 from replay import times as replay_times
 from streams import times as streams_times
 from streams.times import Timeout, timeouts_in
-from tests.tidy.house import PACKAGES, nodes_of, python_files, text_of, tree_of
+from tests.tidy.repository import PACKAGES, nodes_of, python_files, text_of, tree_of
 
 TABLES = {
     "streams/times.py": streams_times,

@@ -2,7 +2,7 @@
 
 import re
 
-from tests.tidy.house import text_of, tracked
+from tests.tidy.repository import text_of, tracked
 
 THIS = "tests/tidy/test_tracked.py"
 

@@ -13,7 +13,7 @@ from pathlib import Path
 
 from streams.events import SyncerTookOver
 from tests.chaos.failover.cluster import LEARNERS, SYNCERS, FailoverCluster, failover_cluster
-from tests.support.nats_cluster import leader_of, whole
+from tests.support.nats_cluster import leader_of, wait_until_replicated
 from tests.support.process_cluster import until
 
 ONE_SERVER_SECONDS_MAX = 4.0
@@ -84,7 +84,7 @@ async def kill_syncer_and_server(folder: Path, tries: int) -> list[Measurement]:
             run.nats_cluster.start(server)
             growths.append(await run.growth_steps(LEARNERS, killed))
             await run.stands_by(leader)
-            await whole(run.connection, "TAPE_tiny")
+            await wait_until_replicated(run.connection, "TAPE_tiny")
     return [
         Measurement(
             "syncer and the tape's leading server killed: next merge",
@@ -120,7 +120,7 @@ async def kill_the_inbox(folder: Path, tries: int) -> list[Measurement]:
             await run.merge_of(opened)
             seconds.append(time.monotonic() - killed)
             growths.append(await run.growth_steps(LEARNERS, killed))
-            await whole(run.connection, "TAPE_tiny")
+            await wait_until_replicated(run.connection, "TAPE_tiny")
     return [
         Measurement(
             "the inbox's server killed and started again: next round merged",

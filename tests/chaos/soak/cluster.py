@@ -25,7 +25,7 @@ from tests.chaos.soak.processes import SoakProcesses
 from tests.chaos.soak.servers import SoakServers
 from tests.chaos.soak.settings import LEARNERS, PACE_SECONDS, ROGUE, SYNCERS, tables
 from tests.chaos.soak.watcher import SoakWatcher
-from tests.contract.proxy import Proxy, let_through, unharmed
+from tests.contract.proxy import Proxy, let_through, no_fault
 
 RUN = "soak"
 EVALUATOR = "evaluator"
@@ -105,7 +105,7 @@ class SoakCluster:
             if not disk.why_not:
                 await asyncio.to_thread(disk.empty)
         for line in self.lines.values():
-            line.deaf = line.down = False
+            line.drops_replies = line.down = False
             line.delay_seconds = 0.0
         self.heal_store()
         for name in self.processes.slots:
@@ -114,7 +114,7 @@ class SoakCluster:
         await asyncio.to_thread(servers.start_nats)
 
     def heal_store(self) -> None:
-        self.proxy.fault, self.proxy.refusal = unharmed, let_through
+        self.proxy.fault, self.proxy.refusal = no_fault, let_through
 
     def _process(self, module: str, id_: str, slot: str) -> list[str]:
         return [

@@ -15,7 +15,7 @@ from tests.chaos.soak import network_faults
 from tests.chaos.soak.cluster import ENTER_SECONDS_MAX, PREFIX, SoakCluster
 from tests.chaos.soak.plan import BY_NAME, PlannedFault
 from tests.chaos.soak.settings import LEARNERS, ROGUE, SYNCERS
-from tests.contract.proxy import Hardship, Refusal
+from tests.contract.proxy import Refusal, ReplyFault
 
 REPEATED = 30
 DELTAS_MAX = 3
@@ -198,12 +198,12 @@ class FaultInjector:
 
     async def _start_store(self) -> None:
         await asyncio.to_thread(self._cluster.servers.start_store)
-        self._cluster.proxy.turn_to(self._cluster.servers.store.endpoint)
+        self._cluster.proxy.retarget(self._cluster.servers.store.endpoint)
 
     async def _store(
         self,
         fault: PlannedFault,
-        response_fault: Hardship | None = None,
+        response_fault: ReplyFault | None = None,
         refusal: Refusal | None = None,
     ) -> None:
         proxy = self._cluster.proxy
@@ -269,11 +269,11 @@ class FaultInjector:
 
     async def _deafen(self, fault: PlannedFault, _: Random) -> None:
         line = self._cluster.lines[fault.target]
-        line.deaf = True
+        line.drops_replies = True
         try:
             await asyncio.sleep(fault.seconds)
         finally:
-            line.deaf = False
+            line.drops_replies = False
 
     async def _poison(self, fault: PlannedFault, _: Random) -> None:
         try:

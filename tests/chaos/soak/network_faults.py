@@ -8,8 +8,8 @@ from collections.abc import Callable
 from contextlib import suppress
 from itertools import count
 
-from tests.contract.nats_faults import Line
-from tests.contract.proxy import Hardship, Refusal
+from tests.contract.nats_faults import NatsProxy
+from tests.contract.proxy import Refusal, ReplyFault
 
 SLOW_SECONDS = 0.3
 REFUSALS = {
@@ -19,7 +19,7 @@ REFUSALS = {
 BODY = b"<Error><Code>%s</Code><Message>on purpose</Message></Error>"
 
 
-class SlowLine(Line):
+class SlowLine(NatsProxy):
     """A TCP proxy that delays both directions and preserves order."""
 
     def __init__(self, target_port: int) -> None:
@@ -33,7 +33,7 @@ class SlowLine(Line):
             while piece := await reader.read(65536):
                 if self.delay_seconds:
                     await asyncio.sleep(self.delay_seconds)
-                if not (from_server and self.deaf):
+                if not (from_server and self.drops_replies):
                     writer.write(piece)
         writer.transport.abort()
 
@@ -51,7 +51,7 @@ def refusing(status: str, one_in: int = 2) -> Refusal:
     return refuse
 
 
-def slow(closed: threading.Event) -> Hardship:
+def slow(closed: threading.Event) -> ReplyFault:
     """Delays each chunk of a response."""
 
     def wait(head: bytes, piece: bytes) -> bytes | None:
@@ -61,7 +61,7 @@ def slow(closed: threading.Event) -> Hardship:
     return wait
 
 
-def cut(one_in: int = 2) -> Hardship:
+def cut(one_in: int = 2) -> ReplyFault:
     """Truncates one response in `one_in` to its first half."""
     numbers = count()
 
@@ -73,7 +73,7 @@ def cut(one_in: int = 2) -> Hardship:
     return halve
 
 
-def lose_answers(one_in: int = 2) -> Hardship:
+def lose_answers(one_in: int = 2) -> ReplyFault:
     """Drops the response to one successful PUT in `one_in`."""
     numbers = count()
 
@@ -85,7 +85,7 @@ def lose_answers(one_in: int = 2) -> Hardship:
     return lose
 
 
-def tampering(corrupt: Callable[[str], None], times: int) -> Hardship:
+def tampering(corrupt: Callable[[str], None], times: int) -> ReplyFault:
     """Calls `corrupt` on stored deltas before the PUT returns, so before any merge reads them."""
     left = [times]
     lock = threading.Lock()

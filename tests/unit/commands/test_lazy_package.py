@@ -5,8 +5,8 @@ import sys
 import pytest
 
 import decodiloco
-from tests.tidy.house import ROOT
 from tests.tidy.programs import output_of
+from tests.tidy.repository import ROOT
 
 HEAVY = ("torch", "nats", "numpy", "pydantic")
 HEAVIEST = ("torch", "numba", "llvmlite", "sympy", "botocore", "aiobotocore", "s3fs", "matplotlib")

@@ -46,8 +46,8 @@ def test_deferred_kernels_are_ready_after_background_loading():
     may_end, second_call = threading.Event(), threading.Event()
 
     assert not kernel_loading.are_ready()
-    kernel_loading.load_beside(may_end.wait)
-    kernel_loading.load_beside(second_call.set)  # a second call is ignored
+    kernel_loading.load_in_background(may_end.wait)
+    kernel_loading.load_in_background(second_call.set)  # a second call is ignored
     assert not kernel_loading.are_ready()
     may_end.set()
     kernel_loading._loading.result(timeout=60)
@@ -58,7 +58,7 @@ def test_deferred_kernels_are_ready_after_background_loading():
 
 def test_a_background_failure_is_raised_by_the_next_check():
     kernel_loading.defer()
-    kernel_loading.load_beside(fail)
+    kernel_loading.load_in_background(fail)
     kernel_loading._loading.exception(timeout=60)
 
     with pytest.raises(Trouble, match="OSError: the disk is full; set NUMBA_CACHE_DIR to"):

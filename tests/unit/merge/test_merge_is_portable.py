@@ -30,7 +30,7 @@ print(json.dumps(results))
 """
 
 
-def hideable():
+def optional_cpu_features():
     """The CPU features that numpy dispatches on and that can be disabled on this machine."""
     has = numpy_core.__cpu_features__
     return " ".join(name for name in numpy_core.__cpu_dispatch__ if has.get(name))
@@ -50,8 +50,8 @@ def test_any_cpu_any_hash_seed_and_any_number_of_threads_give_the_same_bits():
         (2, {"PYTHONHASHSEED": "1", "ATEN_CPU_CAPABILITY": "default"}),
         (1, {"PYTHONHASHSEED": "2", "ATEN_CPU_CAPABILITY": "avx2"}),
     ]
-    if hideable():
-        hidden = {"NPY_DISABLE_CPU_FEATURES": hideable()}
+    if optional_cpu_features():
+        hidden = {"NPY_DISABLE_CPU_FEATURES": optional_cpu_features()}
         variants.append((1, {**hidden, "PYTHONHASHSEED": "3"}))
         variants.append((2, {**hidden, "PYTHONHASHSEED": "4", "ATEN_CPU_CAPABILITY": "default"}))
     with ThreadPoolExecutor(2) as pool:

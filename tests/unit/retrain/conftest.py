@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from tests.support.trained_run import TrainedRun, played
+from tests.support.trained_run import TrainedRun, sample_trained_run
 
 
 @pytest.fixture(scope="package")
 def run() -> TrainedRun:
-    return played()
+    return sample_trained_run()

@@ -37,7 +37,7 @@ from streams.events import (
 )
 from tests.support.stepped_run import SteppedRun, plain_run
 from tests.support.tape_queries import select_events, select_records
-from tests.support.trained_run import CONTEXT, CORPUS, TrainedRun, played, small_run
+from tests.support.trained_run import CONTEXT, CORPUS, TrainedRun, sample_trained_run, small_run
 
 Change = Callable[[Event], Event]
 
@@ -90,7 +90,7 @@ OTHER_CURSOR = pack({"pass": 0, "batch": 3})
     ids=["overwrite", "blend", "carry", "fp32", "overlap", "int4", "int8 fed back"],
 )
 def test_every_delta_matches_across_a_kill_a_rejoin_and_borrowed_optimizer_state(settings):
-    run = played(**settings)
+    run = sample_trained_run(**settings)
 
     result = retrain(run)
 
@@ -107,7 +107,7 @@ def test_every_delta_matches_across_a_kill_a_rejoin_and_borrowed_optimizer_state
 
 
 def test_residuals_survive_a_kill_and_misreported_ones_are_detected():
-    run = played(codecs={"delta": "int4"})
+    run = sample_trained_run(codecs={"delta": "int4"})
     offers = {record.position: record.event for record in select_records(run.tape, DeltaOffered)}
     uses = [(offers[at], offer) for offer in offers.values() for at in offer.residuals]
     later = {offer.learner for before, offer in uses if before.incarnation < offer.incarnation}
@@ -169,7 +169,7 @@ def withhold_adoption(offer: Event, is_held: bool) -> Event:
 
 
 def test_an_adoption_reported_only_as_held_is_replayed():
-    run = played(fragments=4)
+    run = sample_trained_run(fragments=4)
     offers = select_events(run.tape, DeltaOffered)
 
     def stays_unreported(index: int) -> bool:
@@ -319,12 +319,12 @@ def test_a_reset_after_non_finite_parameters_is_reproduced():
     run.begin("b")
     run.go(5)
     with torch.no_grad():
-        next(run.pupils["b"].gpt.parameters()).fill_(math.nan)
+        next(run.learners["b"].gpt.parameters()).fill_(math.nan)
     run.go(6)
 
     result = retrain(run)
 
-    assert run.pupils["b"].core.state.healed_step > 0
+    assert run.learners["b"].core.state.healed_step > 0
     assert select_events(run.tape, DeltaRefused)
     assert result.ok and result.deltas.identical == result.deltas.compared > 15
 

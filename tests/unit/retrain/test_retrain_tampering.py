@@ -56,7 +56,7 @@ def killed() -> TrainedRun:
     run.begin("b")
     run.go(4)
     for _ in range(4):
-        run.pupils["b"].step(run.run)
+        run.learners["b"].step(run.run)
         run.exchange()
     run.begin("b")
     run.go(3)

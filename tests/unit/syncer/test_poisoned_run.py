@@ -9,7 +9,7 @@ from replay.state.checked_fold import fold_checked
 from replay.verify.event_blobs import CheckContext, blob_checks
 from replay.verify.event_checks import EventChecker
 from streams.events import FragmentMerged, LearnerLost
-from tests.chaos.poison import BAD, PoisonedRun, told_of
+from tests.chaos.poison import BAD, PoisonedRun, result_of
 from tests.support.reference_fold import ReferenceFold
 from tests.support.trained_run import CORPUS, small_run
 
@@ -30,7 +30,7 @@ def run() -> PoisonedRun:
 
 
 def test_only_the_bad_learner_is_quarantined_after_three_strikes(run):
-    summary = told_of(run)
+    summary = result_of(run)
     assert summary.left_out == {"a": 0, "b": 0, "c": 0, BAD: 3}
     assert summary.merged == {"a": ROUNDS, "b": ROUNDS, "c": ROUNDS, BAD: 0}
     assert list(summary.quarantined) == [BAD]
@@ -68,4 +68,4 @@ def test_a_repaired_learner_is_merged_again_after_it_rejoins():
     run.begin(BAD)
     run.go(4)
     assert (run.state.learners[BAD].status, run.state.learners[BAD].marks) == ("live", 0)
-    assert told_of(run).merged[BAD] == 4
+    assert result_of(run).merged[BAD] == 4

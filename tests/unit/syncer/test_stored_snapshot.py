@@ -26,8 +26,8 @@ from streams.envelope import Envelope
 from streams.events import Event, RunOpened, SnapshotStored, SyncerTookOver
 from streams.memory import MemoryHeartbeats, MemoryTape
 from streams.tape import BATCH_MAX
+from tests.support.forged_tapes import chained
 from tests.support.sample_run import SampleRun
-from tests.unit.replay.test_replay_verify import chained
 
 
 @pytest.fixture(scope="module")

@@ -130,7 +130,7 @@ async def frozen_before_a_merge(name: str, is_deposed: bool) -> None:
     times = config.run.times.model_copy(update={"fetch_seconds_max": 0.05})
     config = config.model_copy(update={"run": config.run.model_copy(update={"times": times})})
     run = await served(config, memory_backends(name), "s")
-    records = await run.places.tape.read(0, 10_000)
+    records = await run.backends.tape.read(0, 10_000)
     window = [each for each in records if isinstance(each.event, WindowClosed)][3]
     tape = PausedTape(name, window.position)
     others = records[: window.position]
@@ -140,7 +140,9 @@ async def frozen_before_a_merge(name: str, is_deposed: bool) -> None:
             make_envelope(window.position + 1, window.digest, 2, "another", None, 0.0, event)
         )
     await MemoryTape.append(tape, others)
-    backends = Backends(tape, {"home": MemoryInbox(name)}, MemoryHeartbeats(name), run.places.store)
+    backends = Backends(
+        tape, {"home": MemoryInbox(name)}, MemoryHeartbeats(name), run.backends.store
+    )
     follower = TapeFollower(backends, initial_state(run.opening))
     following = asyncio.create_task(follower.follow())
     await follower.wait_for_position(window.position)
@@ -169,20 +171,20 @@ async def test_a_current_leader_fails_with_the_key_of_a_missing_blob():
 @async_test
 async def test_a_planned_state_is_used_only_for_the_record_that_was_planned():
     run = await open_scripted_run(config_of("foreseen"), memory_backends("foreseen"))
-    follower = TapeFollower(run.places, initial_state(run.opening))
+    follower = TapeFollower(run.backends, initial_state(run.opening))
     following = asyncio.create_task(follower.follow())
     try:
         await follower.wait_for_position(1)
         stored, other = takeover_by("s", follower.state), takeover_by("t", follower.state)
         follower.expect(other)
-        await run.places.tape.append([each.envelope for each in stored])
+        await run.backends.tape.append([each.envelope for each in stored])
         await follower.wait_for_position(2)
         assert follower.state == stored[-1].state and follower.state.leader == "s"
 
         joins = [EventDraft(lambda _, who=who: joined(who)) for who in "ab"]
         batch = plan_batch(follower.state, joins, TapeWriter("s", 1), 2.0)
         follower.expect(batch)
-        await run.places.tape.append([each.envelope for each in batch])
+        await run.backends.tape.append([each.envelope for each in batch])
         await follower.wait_for_position(4)
         assert follower.state is batch[-1].state  # it was not folded again
         assert follower.state == await run.state()

@@ -9,7 +9,7 @@ import pytest
 from tests.bench.growth_laws import Point, exponent_of, law_of
 from tests.bench.growth_page import pictures_of, tables_of
 from tests.study.page import fill_tables
-from tests.tidy.house import ROOT
+from tests.tidy.repository import ROOT
 
 PAGE = ROOT / "docs" / "explanation" / "growth.md"
 FOLDER = PAGE.with_suffix("")

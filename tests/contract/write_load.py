@@ -44,45 +44,45 @@ class MessageSender:
 
 
 @dataclass(frozen=True)
-class Witnesses:
+class WriteLoad:
     """The tape writer and the message sender of a run."""
 
     run: str
     writer: RoundWriter
     speaker: MessageSender
 
-    async def see(self, condition: Callable[[], bool]) -> None:
+    async def wait_until(self, condition: Callable[[], bool]) -> None:
 
         await until(condition, LIMIT_SECONDS)
 
-    async def go_on(self, batches: int = 5) -> None:
+    async def wait_for_progress(self, batches: int = 5) -> None:
         """Waits until more batches and at least one more message are acknowledged."""
         events = len(self.writer.acknowledged) + batches * self.writer.size
         messages = len(self.speaker.acknowledged) + 1
-        await self.see(lambda: len(self.writer.acknowledged) >= events)
-        await self.see(lambda: len(self.speaker.acknowledged) >= messages)
+        await self.wait_until(lambda: len(self.writer.acknowledged) >= events)
+        await self.wait_until(lambda: len(self.speaker.acknowledged) >= messages)
 
 
 @asynccontextmanager
-async def witnesses(connection: Connection, run: str, size: int) -> AsyncIterator[Witnesses]:
+async def write_load(connection: Connection, run: str, size: int) -> AsyncIterator[WriteLoad]:
     """Writes to existing streams while the block runs; cancels writes in flight at its end."""
     writer = RoundWriter(run, connection.tape(run), size)
     speaker = MessageSender(connection.inbox(run, "home"))
     async with asyncio.TaskGroup() as group:
         tasks = [group.create_task(writer.write()), group.create_task(speaker.send_forever())]
-        yield Witnesses(run, writer, speaker)
+        yield WriteLoad(run, writer, speaker)
         for task in tasks:
             task.cancel()
 
 
-async def nothing_is_lost(url: str, load: Witnesses) -> None:
+async def nothing_is_lost(url: str, load: WriteLoad) -> None:
     """Asserts that each acknowledged write is stored once, in order, and the chain is intact."""
     async with connected(url, "checker") as connection:
         await _check_tape(connection, load)
         await _check_inbox(connection, load)
 
 
-async def _check_tape(connection: Connection, load: Witnesses) -> None:
+async def _check_tape(connection: Connection, load: WriteLoad) -> None:
     tape, chain, found = connection.tape(load.run), Chain(load.run), []
     while records := await tape.read(chain.position, BATCH_MAX):
         for envelope in records:
@@ -94,7 +94,7 @@ async def _check_tape(connection: Connection, load: Witnesses) -> None:
     assert await _read(tape.follow(0), len(found)) == found
 
 
-async def _check_inbox(connection: Connection, load: Witnesses) -> None:
+async def _check_inbox(connection: Connection, load: WriteLoad) -> None:
     messages = load.speaker.acknowledged
     entries = await _read(connection.inbox(load.run, "home").follow(0), messages[-1][0])
     stored = [(entry.source.sequence, decode_message(entry.payload).said) for entry in entries]

@@ -72,34 +72,34 @@ SLOTS_MAX = 200
 _PACKER = msgpack.Packer(use_bin_type=True)
 
 
-class Bender:
+class Mutator:
     """The seeded source of one case's mutations."""
 
     def __init__(self, seed: str) -> None:
-        self.chance = random.Random(seed)
+        self.rng = random.Random(seed)
 
     def tree(self, value: Any) -> Any:
         """A copy of nested values with one to three mutations."""
         root = [mutable_copy(value)]
-        for _ in range(self.chance.choice((1, 1, 1, 2, 3))):
-            parent, key = self.chance.choice(_slots(root))
+        for _ in range(self.rng.choice((1, 1, 1, 2, 3))):
+            parent, key = self.rng.choice(_slots(root))
             parent[key] = self._changed(parent[key])
         return root[0]
 
     def bytes(self, payload: bytes) -> bytes:
         """The bytes with one to four changes: flipped, cut, doubled, moved, grown."""
         data = bytearray(payload)
-        for _ in range(self.chance.choice((1, 1, 2, 4))):
+        for _ in range(self.rng.choice((1, 1, 2, 4))):
             self._change(data)
         return bytes(data)
 
     def scalar(self) -> Any:
         """An edge-case value of any type."""
         kinds: tuple[tuple[Any, ...], ...] = (NUMBERS, TEXTS, BLOBS, (None,))
-        return self.chance.choice(self.chance.choice(kinds))
+        return self.rng.choice(self.rng.choice(kinds))
 
     def _change(self, data: bytearray) -> None:
-        draw, size = self.chance.randrange, len(data)
+        draw, size = self.rng.randrange, len(data)
         at = draw(size + 1)
         stop = min(size, at + draw(1, 17))
         match draw(9):
@@ -108,7 +108,7 @@ class Bender:
             case 1 if at < size:
                 data[at] = draw(256)
             case 2:
-                data[at:stop] = self.chance.randbytes(draw(0, 9))
+                data[at:stop] = self.rng.randbytes(draw(0, 9))
             case 3:
                 del data[at:stop]
             case 4:
@@ -116,9 +116,9 @@ class Bender:
             case 5:
                 del data[at:]
             case 6:
-                data += self.chance.randbytes(draw(1, 64))
+                data += self.rng.randbytes(draw(1, 64))
             case 7:
-                data[at:at] = self.chance.choice(FORMS)
+                data[at:at] = self.rng.choice(FORMS)
             case _:
                 data[at:stop] = b"\xff" * (stop - at)
 
@@ -130,17 +130,17 @@ class Bender:
         return self._leaf(node)
 
     def _leaf(self, node: Any) -> Any:
-        match self.chance.randrange(8):
+        match self.rng.randrange(8):
             case 0 | 1 if isinstance(node, int | float) and not isinstance(node, bool):
-                return self.chance.choice((node + 1, node - 1, -node, node * 2, float(node)))
+                return self.rng.choice((node + 1, node - 1, -node, node * 2, float(node)))
             case 0 | 1 if isinstance(node, str):
-                return self.chance.choice((node + "x", node[:-1], node.upper(), f"../{node}"))
+                return self.rng.choice((node + "x", node[:-1], node.upper(), f"../{node}"))
             case 0 | 1 if isinstance(node, bytes):
-                return self.chance.choice((node + b"x", node[:-1], node[::-1], node.hex()))
+                return self.rng.choice((node + b"x", node[:-1], node[::-1], node.hex()))
             case 2:
-                return Raw(self.chance.choice(FORMS))
+                return Raw(self.rng.choice(FORMS))
             case 3:
-                return self.nest(self.chance.choice((1, 3, 6, 12, 100)))
+                return self.nest(self.rng.choice((1, 3, 6, 12, 100)))
             case _:
                 return self.scalar()
 
@@ -148,20 +148,20 @@ class Bender:
         """A scalar inside `depth` lists or maps."""
         value = self.scalar()
         for _ in range(depth):
-            value = [value] if self.chance.random() < 0.7 else {"a": value}
+            value = [value] if self.rng.random() < 0.7 else {"a": value}
         return value
 
     def _list(self, node: list[Any]) -> Any:
-        at = self.chance.randrange(len(node) + 1)
-        match self.chance.randrange(6):
+        at = self.rng.randrange(len(node) + 1)
+        match self.rng.randrange(6):
             case 0:
                 del node[at:]
             case 1:
                 node.insert(at, self.scalar())
             case 2 if node:
-                node.extend(node[:1] * self.chance.choice((1, 3, 64, 1024)))
+                node.extend(node[:1] * self.rng.choice((1, 3, 64, 1024)))
             case 3:
-                self.chance.shuffle(node)
+                self.rng.shuffle(node)
             case 4:
                 return self.scalar()
             case _:
@@ -170,21 +170,21 @@ class Bender:
 
     def _map(self, node: dict[Any, Any]) -> Any:
         keys = list(node)
-        match self.chance.randrange(7):
+        match self.rng.randrange(7):
             case 0 if keys:
-                del node[self.chance.choice(keys)]
+                del node[self.rng.choice(keys)]
             case 1:
                 node[self.scalar_key()] = self.scalar()
             case 2 if keys:
-                key = self.chance.choice(keys)
+                key = self.rng.choice(keys)
                 return Pairs([*node.items(), (key, self.scalar())])
             case 3 if keys:
-                node[self.scalar_key()] = node.pop(self.chance.choice(keys))
+                node[self.scalar_key()] = node.pop(self.rng.choice(keys))
             case 4:
                 return list(node.values())
             case 5 if keys:
-                key = self.chance.choice(keys)
-                node[key] = node[self.chance.choice(keys)]
+                key = self.rng.choice(keys)
+                node[key] = node[self.rng.choice(keys)]
             case _:
                 return self.scalar()
         return node
@@ -270,12 +270,12 @@ def _text(key: Any) -> str:
     return key if isinstance(key, str) else repr(key)
 
 
-def as_toml(tables: Any, chance: random.Random) -> str:
+def as_toml(tables: Any, rng: random.Random) -> str:
     """Serialize mutated tables with one dotted key per line."""
     lines: list[str] = []
     _flatten("", tables, lines)
-    if chance.random() < 0.2:
-        chance.shuffle(lines)
+    if rng.random() < 0.2:
+        rng.shuffle(lines)
     return "\n".join(lines) + "\n"
 
 
