@@ -164,10 +164,10 @@ def test_all_learners_can_still_be_retrained_from_the_opening(swept):
 
 def test_the_retention_of_a_closed_run_cannot_be_changed(swept):
     dry = decodiloco("retain", swept, "--keep-merges", "2")
-    assert dry.returncode == 0 and "nothing was asked" in dry.stdout
-    assert "blobs would go" in dry.stdout
+    assert dry.returncode == 0 and "dry run: add --apply" in dry.stdout
+    assert "blobs would be deleted" in dry.stdout
     asked = decodiloco("retain", swept, "--keep-merges", "2", "--apply")
-    assert (asked.returncode, "keeps what it has" in asked.stderr) == (2, True)
+    assert (asked.returncode, "retention cannot change" in asked.stderr) == (2, True)
 
 
 def test_horizons_rise_one_after_the_other(tape):
