@@ -57,20 +57,23 @@ def _global_options(
 
 
 app.command(
+    short_help="Train a small model locally, with injected faults.",
     epilog=examples(
         "decodiloco demo", "decodiloco demo --kill learner@20 --kill syncer@45 --dir runs/mine"
-    )
+    ),
 )(demo)
 app.command(
+    short_help="Run a whole cluster for your config on this machine.",
     epilog=examples(
         "decodiloco up --config run.toml --learners 2 --syncers 1 --set end.steps=50",
         "decodiloco up --config run.toml --learners 2 --mergers 1 --spot nights.csv",
-    )
+    ),
 )(up)
 
 
 @app.command(
     "open",
+    short_help="Open a run with the built-in model.",
     epilog=examples(
         "decodiloco open --config run.toml", "decodiloco open --config run.toml --set name=second"
     ),
@@ -86,10 +89,11 @@ def open_(config: ConfigFile, settings: Settings = None) -> None:
 
 
 @app.command(
+    short_help="Run a syncer, as leader or standby.",
     epilog=examples(
         "decodiloco syncer --config run.toml --id syncer-1",
         "decodiloco syncer --config run.toml --id syncer-2 --set here.nats=nats://10.0.0.5:4222",
-    )
+    ),
 )
 def syncer(config: ConfigFile, id_: ProcessId = None, settings: Settings = None) -> None:
     """Run a syncer: it leads, or stands by to take over, until the run is closed."""
@@ -103,10 +107,11 @@ def syncer(config: ConfigFile, id_: ProcessId = None, settings: Settings = None)
 
 
 @app.command(
+    short_help="Compute merges for the leading syncer.",
     epilog=examples(
         "decodiloco merger --config run.toml --id m1",
         "decodiloco merger --config run.toml --id m2 --set here.threads=16",
-    )
+    ),
 )
 def merger(config: ConfigFile, id_: ProcessId = None, settings: Settings = None) -> None:
     """Compute merges for the leading syncer, on any host, until the run is closed."""
@@ -132,10 +137,11 @@ def learner(config: ConfigFile, id_: ProcessId = None, settings: Settings = None
 
 
 @app.command(
+    short_help="Report the merged model's validation loss.",
     epilog=examples(
         "decodiloco evaluator --config run.toml",
         "decodiloco evaluator --config runs/demo/run.toml --set here.region=home",
-    )
+    ),
 )
 def evaluator(
     config: ConfigFile,
@@ -163,11 +169,12 @@ def close(run: RunArgument, store_endpoint: StoreEndpoint = None) -> None:
 
 
 @app.command(
+    short_help="Preview or set the deletion of old blobs.",
     epilog=examples(
         "decodiloco retain runs/demo --keep-merges 500",
         "decodiloco retain nats://127.0.0.1:4222/demo --keep-merges 500 --apply",
         "decodiloco retain runs/demo --keep-merges 0 --apply",
-    )
+    ),
 )
 def retain(
     run: RunArgument,
@@ -190,7 +197,8 @@ def retain(
 
 
 @app.command(
-    epilog=examples("decodiloco status runs/demo --watch", "decodiloco status runs/demo --json")
+    short_help="Show the learners and progress of a live run.",
+    epilog=examples("decodiloco status runs/demo --watch", "decodiloco status runs/demo --json"),
 )
 def status(
     run: RunArgument,
@@ -221,23 +229,26 @@ app.command(
         "decodiloco exporter nats://127.0.0.1:4222/demo --listen 0.0.0.0:9464",
     )
 )(exporter)
-app.command(epilog=examples("decodiloco archive runs/demo", "decodiloco archive runs/demo --once"))(
-    archive
-)
 app.command(
+    short_help="Copy the tape to the object store.",
+    epilog=examples("decodiloco archive runs/demo", "decodiloco archive runs/demo --once"),
+)(archive)
+app.command(
+    short_help="Restore a run's tape from its archive.",
     epilog=examples(
         "decodiloco restore --config run.toml",
         "decodiloco restore --config run.toml --keys keys",
         "decodiloco restore --config runs/demo/run.toml --local",
-    )
+    ),
 )(restore)
 
 
 @app.command(
+    short_help="Check the installation, NATS server and store.",
     epilog=examples(
         "decodiloco doctor --config run.toml",
         "decodiloco doctor --config run.toml --set here.nats=nats://10.0.0.5:4222 --json",
-    )
+    ),
 )
 def doctor(config: ConfigFile, settings: Settings = None, as_json: AsJson = False) -> None:
     """Check the installation, time-outs, NATS server, store and permissions from this machine."""
@@ -254,11 +265,12 @@ def _key_option(role: str) -> Any:
 
 
 @app.command(
+    short_help="Create the NATS keys and accounts file of a run.",
     epilog=examples(
         "decodiloco keys run.toml --out keys --learner a --learner b@east",
         "decodiloco keys run.toml --out keys --apply",
         "decodiloco keys run.toml --out keys --s3-policies",
-    )
+    ),
 )
 def keys(
     config: Annotated[Path, typer.Argument(metavar="RUN.toml", help="The run's TOML file.")],

@@ -43,7 +43,7 @@ def _examples(*lines: str) -> str:
 app = typer.Typer(
     name="replay",
     help="Read a run's tape: print its events, rebuild any state, verify its merges.\n\n"
-    "Exit codes: 0 agreed, 1 differed, 2 usage error, 3 external failure.",
+    "Exit codes: 0 success, 1 mismatch, 2 usage error, 3 external failure.",
     epilog=_examples("replay show runs/demo --learner a", "replay verify runs/demo"),
     no_args_is_help=True,
     add_completion=False,
@@ -73,10 +73,11 @@ def _global_options(
 
 
 @app.command(
+    short_help="Write a live run's tape to a file.",
     epilog=_examples(
         "replay record runs/demo -o demo.tape",
         "replay record nats://127.0.0.1:4222/demo -o demo.tape --follow",
-    )
+    ),
 )
 def record(
     run: Annotated[str, typer.Argument(metavar="RUN", help=RUN_HELP)],
@@ -104,10 +105,11 @@ def record(
 
 
 @app.command(
+    short_help="Print the tape as a table.",
     epilog=_examples(
         "replay show runs/demo --from 100 --to 160",
         "replay show demo.tape --learner b --fragment 3 --clocks | less",
-    )
+    ),
 )
 def show(
     place: TapeArgument,
@@ -193,10 +195,11 @@ def state(
 
 
 @app.command(
+    short_help="Check every digest and recompute every merge.",
     epilog=_examples(
         "replay verify runs/demo",
         "replay verify demo.tape --store file:///backup/store --threads 2 --json",
-    )
+    ),
 )
 def verify(
     place: TapeArgument,
@@ -275,46 +278,51 @@ def _check_invariants(source: TapeSource, with_bytes: bool) -> tuple[bool, dict[
 
 
 app.command(
+    short_help="Print or verify a live run's events as they arrive.",
     epilog=_examples(
         "replay follow runs/demo --from now",
         "replay follow runs/demo --verify --alarm /run/decodiloco/alarm.json",
         "replay follow nats://host:4222/demo?key=viewer.key --verify --from 120000 --json",
-    )
+    ),
 )(follow)
 
 
 app.command(
+    short_help="Show where two tapes diverge.",
     epilog=_examples(
         "replay diff runs/demo runs/demo/run.tape",
         "replay diff monday.tape tuesday.tape --merges 8",
         "replay diff runs/demo backup/run.tape --store-b file:///backup/store --bytes",
-    )
+    ),
 )(diff)
 
 
 app.command(
+    short_help="Repeat a run's training and compare every delta.",
     epilog=_examples(
         "replay retrain runs/demo",
         "replay retrain demo.tape --learner b --until 400 --data 'texts/**/*.txt' --json",
-    )
+    ),
 )(retrain)
 
 
 app.command(
+    short_help="Simulate the goodput of a large cluster.",
     epilog=_examples(
         "replay goodput --table --json",
         "replay goodput --chips 2400000 --learners 16 --days 28 --seeds 1",
         "replay goodput --chips 2400000 --tape runs/many --run run.toml",
-    )
+    ),
 )(goodput)
 
 
 app.command(
+    short_help="Run a cluster in virtual time, with injected faults.",
     epilog=_examples(
         "replay simulate --seed 7",
         "replay simulate --seeds 0..200 --json",
         "replay simulate --seed 93 --faults cut-off,doubled-learner.0",
-    )
+    ),
 )(simulate)
 
 

@@ -51,16 +51,16 @@ class Transport:
         self.silent_seconds = 0.0
         self.is_leave_delivered = False
         self.wait_log = waits
-        self._last_message_seconds: float = LAST_MESSAGE_SECONDS
-        self._answered_seconds = 0.0
+        self._leave_wait_seconds: float = LAST_MESSAGE_SECONDS
+        self._last_job_done_seconds = 0.0
         self._executor = backends.host.daemon_executor(UPLOADS_AT_ONCE, "decodiloco-bytes")
 
     async def run(self) -> None:
         """Runs until cancelled. Raises unrecoverable errors, such as a corrupt tape."""
         try:
             async with asyncio.TaskGroup() as group:
-                group.create_task(self._follow())
-                group.create_task(self._listen())
+                group.create_task(self._follow_tape())
+                group.create_task(self._receive_heartbeats())
                 group.create_task(self._send_heartbeats())
                 group.create_task(self._send_messages())
                 group.create_task(self._start_jobs(group))
@@ -80,15 +80,15 @@ class Transport:
         if not await self.changes.wait(caught_up, SYNCER_WAIT_LOG_SECONDS):
             seconds_max = self.core.run.times.orphan_seconds_max
             self.wait_log.begin("tape", f"reading up to position {position}")
-            read = self.core.state.position
+            reached = self.core.state.position
             while not await self.changes.wait(caught_up, seconds_max):
-                if self.core.state.position == read:
+                if self.core.state.position == reached:
                     raise Orphaned(
                         f"run {self.core.run.name}: learner {self.core.state.learner} has read its "
-                        f"tape up to {read} of {position}, and no further in {seconds_max:.0f} s; "
-                        "check its NATS server, then join again"
+                        f"tape up to {reached} of {position}, and no further in "
+                        f"{seconds_max:.0f} s; check its NATS server, then join again"
                     )
-                read = self.core.state.position
+                reached = self.core.state.position
         self.wait_log.end("tape")
 
     async def join(self, fingerprint: str, moments: Moments) -> None:
@@ -97,15 +97,17 @@ class Transport:
         Rebuilds it each time: a late message of the previous incarnation may move the counters.
         """
 
-        def settled() -> bool:
+        def is_joined_or_closed() -> bool:
             return bool(self.core.state.incarnation or self.core.state.closed)
 
         deadline = self._clock() + self.core.run.times.orphan_seconds_max
-        while not settled():
+        while not is_joined_or_closed():
             await self._send_once(self.core.join_message(self._region, fingerprint, moments))
-            if not await self.changes.wait(settled, SYNCER_WAIT_LOG_SECONDS):
+            if not await self.changes.wait(is_joined_or_closed, SYNCER_WAIT_LOG_SECONDS):
                 self.wait_log.begin("syncer", self._why_not_admitted())
-                await self.changes.wait(settled, RESEND_SECONDS - SYNCER_WAIT_LOG_SECONDS)
+                await self.changes.wait(
+                    is_joined_or_closed, RESEND_SECONDS - SYNCER_WAIT_LOG_SECONDS
+                )
             if self._clock() > deadline:
                 raise Orphaned(
                     f"run {self.core.run.name}: learner {self.core.state.learner} was not "
@@ -131,10 +133,10 @@ class Transport:
 
         The result is None for a version that retention has deleted meanwhile.
         """
-        tries = [self._retry(job, lambda: True, JOIN_FETCH_SECONDS_MAX) for job in jobs]
-        return list(await asyncio.gather(*tries))
+        downloads = [self._retry(job, lambda: True, JOIN_FETCH_SECONDS_MAX) for job in jobs]
+        return list(await asyncio.gather(*downloads))
 
-    async def _follow(self) -> None:
+    async def _follow_tape(self) -> None:
         learner = self.core.state.learner
         async with aclosing(self._backends.tape.follow(0, learner)) as envelopes:
             async for envelope in envelopes:
@@ -144,7 +146,7 @@ class Transport:
                 self.core.fold(envelope)
                 self.changes.notify()
 
-    async def _listen(self) -> None:
+    async def _receive_heartbeats(self) -> None:
         async with aclosing(self._backends.heartbeats.listen()) as heartbeats:
             async for heartbeat in heartbeats:
                 if heartbeat.role == "syncer":
@@ -208,11 +210,11 @@ class Transport:
                 if await self._wait_recorded(message):
                     self.wait_log.end("tape")
                 elif is_delivered and self._delays_leave(message):
-                    self._last_message_seconds = 0.0  # no leader: do not wait for later ones
+                    self._leave_wait_seconds = 0.0  # no leader: do not wait for later ones
                     core.release_in_flight()
                 elif is_delivered:
                     self.wait_log.begin(
-                        "tape", f"{message.kind} is not recorded yet{self._refusal()}"
+                        "tape", f"{message.kind} is not recorded yet{self._refusal_suffix()}"
                     )
 
     async def _wait_recorded(self, message: LearnerMessage) -> bool:
@@ -222,19 +224,19 @@ class Transport:
         def is_recorded() -> bool:
             return core.state.in_flight is None
 
-        def is_enough() -> bool:
+        def can_stop_waiting() -> bool:
             return is_recorded() or self._delays_leave(message)
 
-        await self.changes.wait(is_enough, RESEND_SECONDS)
+        await self.changes.wait(can_stop_waiting, RESEND_SECONDS)
         return is_recorded() or (
             self._delays_leave(message)
-            and await self.changes.wait(is_recorded, self._last_message_seconds)
+            and await self.changes.wait(is_recorded, self._leave_wait_seconds)
         )
 
     def _delays_leave(self, message: LearnerMessage) -> bool:
         return self.core.state.leaving is not None and not isinstance(message, LearnerLeft)
 
-    def _refusal(self) -> str:
+    def _refusal_suffix(self) -> str:
         complaint = self.core.state.complaint
         return f" ({complaint})" if complaint else ""
 
@@ -277,7 +279,7 @@ class Transport:
         """Runs a job with exponential backoff; returns None if it is given up.
 
         Raises after a few tries for a corrupt or missing blob or a denied request, and for any
-        other trouble after `timeout_seconds`.
+        other I/O failure after `timeout_seconds`.
         """
         loop = asyncio.get_running_loop()
         give_up_seconds = None if timeout_seconds is None else loop.time() + timeout_seconds
@@ -335,7 +337,7 @@ class Transport:
             self.wait_log.begin(
                 "store", f"{job.description} takes longer than {TRANSFER_WAIT_LOG_SECONDS:.0f} s"
             )
-            since_seconds = max(begun_seconds, self._answered_seconds)
+            since_seconds = max(begun_seconds, self._last_job_done_seconds)
             if is_joining and self._clock() - since_seconds > seconds_max:
                 raise StoreUnreachable(
                     f"store {self.store.url}: {job.description} timed out after {seconds_max:.0f} s"
@@ -343,14 +345,14 @@ class Transport:
         return running.result()
 
     def _on_job_done(self, future: asyncio.Future[Result | RawArrays]) -> None:
-        """Retrieves the exception, so that asyncio does not log it for an abandoned job."""
-        self._answered_seconds = self._clock()
+        """Records the time. Retrieves the exception, which asyncio logs for an abandoned job."""
+        self._last_job_done_seconds = self._clock()
         if not future.cancelled():
             future.exception()
 
 
 async def last_position_for(tape: Tape, learner: str) -> int:
-    """The newest position of the tape as filtered for this learner; 0 if there is none."""
+    """The position of the newest event about this learner or the whole run; 0 if there is none."""
     last = await tape.last()
     while last > 0:
         after = max(0, last - READ_BACK_RECORDS)

@@ -1,6 +1,6 @@
 """Decides which event an inbox message becomes. Pure.
 
-A refused offer is recorded as DeltaRefused, so that its learner can settle it. Messages that are
+A refused offer is recorded as DeltaRefused, so that its learner stops resending. Messages that are
 unreadable, inconsistent or sent under another id are only counted (`InvalidMessage`). Messages
 that are already on the tape are ignored.
 """
@@ -13,7 +13,7 @@ from typing import assert_never
 from decodiloco.syncer import offer_gates
 from decodiloco.syncer.state import Learner, RunState
 from streams.codec import decode_message
-from streams.errors import Unreadable as CannotRead
+from streams.errors import Unreadable
 from streams.events import (
     CheckpointStored,
     DeltaOffered,
@@ -68,7 +68,7 @@ def admit(state: RunState, received: InboxMessage) -> AdmissionResult:
         return Ignored("already read from this inbox")
     try:
         message = decode_message(received.payload)
-    except CannotRead as error:
+    except Unreadable as error:
         return InvalidMessage(subject, str(error)[:200])
     if sender_of(message) != received.sender or message.kind != received.kind:
         return InvalidMessage(subject, "said under another's id or kind")
@@ -97,7 +97,7 @@ def _admit_decoded(
                 return Ignored("already on the tape")
             if isinstance(message, DeltaOffered):
                 return _admit_offer(state, learner, message)
-            return _admit_learner_message(state, learner, message, subject)
+            return _admit_leave_or_checkpoint(state, learner, message, subject)
         case _:
             assert_never(message)
 
@@ -107,9 +107,9 @@ def _admit_join(
 ) -> AdmissionResult:
     """A new incarnation continues from the last admitted message of this learner id.
 
-    Step, tokens and cursor come from the state, not from the message: an incarnation that is still
-    running is always ahead of its admitted messages, and could never be replaced otherwise. Only a
-    joiner that has seen the newest incarnation may replace it, so that a late duplicate of an old
+    Step, tokens and cursor come from the state, not from the message: a running incarnation keeps
+    advancing them, so a joiner that had to match them could never replace it. Only a joiner that
+    has seen the newest incarnation may replace it, so that a late duplicate of an old
     LearnerJoined cannot end a healthy incarnation.
     """
     known = state.learners.get(message.learner)
@@ -129,13 +129,13 @@ def _admit_join(
         return InvalidMessage(subject, "joins at versions that do not exist")
     if known is None and len(state.learners) >= LEARNERS_MAX:
         return InvalidMessage(subject, f"this run has {LEARNERS_MAX} learners; take the id of one")
-    filled: dict[str, object] = {
+    from_state: dict[str, object] = {
         "slot": known.slot if known else len(state.learners),
         "learner_step": known.learner_step if known else 0,
         "tokens_trained": known.tokens_trained if known else 0,
         "cursor": known.cursor if known else b"",
     }
-    return Admitted(message.model_copy(update=filled))
+    return Admitted(message.model_copy(update=from_state))
 
 
 def _admit_non_learner_message(
@@ -143,10 +143,10 @@ def _admit_non_learner_message(
     message: EvaluationReported | HardshipInjected | RetentionAsked | RunClosing,
     subject: str,
 ) -> AdmissionResult:
-    incarnation, number = state.speakers.get(message.speaker, (0, 0))
+    incarnation, last_number = state.speakers.get(message.speaker, (0, 0))
     if message.said < 1 or message.life < 1:
         return InvalidMessage(subject, "life and said begin at 1")
-    if incarnation == message.life and message.said <= number:
+    if incarnation == message.life and message.said <= last_number:
         return Ignored("already on the tape")
     if message.speaker not in state.speakers and len(state.speakers) >= SENDERS_MAX:
         return InvalidMessage(subject, f"this run has heard {SENDERS_MAX} speakers")
@@ -172,11 +172,11 @@ def _could_have_existed(state: RunState, message: EvaluationReported) -> bool:
     )
 
 
-def _admit_learner_message(
+def _admit_leave_or_checkpoint(
     state: RunState, learner: Learner, message: LearnerLeft | CheckpointStored, subject: str
 ) -> AdmissionResult:
-    is_over = learner.status in ("left", "quarantined")
-    if message.incarnation != learner.incarnation or is_over:
+    has_ended = learner.status in ("left", "quarantined")
+    if message.incarnation != learner.incarnation or has_ended:
         return Ignored("sent by an incarnation that has ended")
     if isinstance(message, LearnerLeft):
         error = offer_gates.leave_error(state, learner, message)

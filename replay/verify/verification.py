@@ -35,7 +35,7 @@ class VerificationResult:
     """What a verification found. `source` describes where the tape was read.
 
     `merges` are those on the tape, `merges_checked` those recomputed. `horizon` is the position up
-    to which blobs were deleted, 0 for none. A `synthetic` tape has no blobs but its opening's.
+    to which blobs were deleted, 0 for none. A `synthetic` tape has only the blobs of RunOpened.
     """
 
     run: str
@@ -91,7 +91,7 @@ class TapeSurvey:
                 pass
 
     def release_state(self, envelope: Envelope, states: dict[int, RunState]) -> None:
-        """Removes a state once the checks of all its snapshots were created."""
+        """Drops a position's entry in `states` after the last SnapshotStored for that position."""
         if isinstance(envelope.event, SnapshotStored):
             position = envelope.event.position
             self.snapshots[position] -= 1
@@ -154,7 +154,7 @@ def _run_checks(
     result: VerificationResult,
     report_progress: ReportProgress,
 ) -> None:
-    """Raises the Corrupt that comes first on the tape."""
+    """Runs all checks and fills in `result`. Raises the difference that is first on the tape."""
     checks = _all_checks(source, store, opening, survey, result, report_progress)
     with CheckPool(threads) as pool:
         try:
@@ -172,7 +172,7 @@ def _run_checks(
 
 
 def _collect_before_error(checks: Iterator[BlobCheck], pool: CheckPool) -> Iterator[BlobCheck]:
-    """Collects pending checks before it raises an error of `checks`, which comes after them."""
+    """Yields `checks`. On Corrupt, finishes pending checks first: they cover earlier events."""
     try:
         yield from checks
     except Corrupt:
@@ -193,18 +193,18 @@ def _all_checks(
     context = CheckContext(
         store, opening, survey.left_out_reasons, survey.horizon, survey.read_by, survey.base_merges
     )
-    snapshots: dict[int, RunState] = {}
+    states: dict[int, RunState] = {}
     last: RunState | None = None
     records = _take_until(source.envelopes(), survey.events)
     for folded in fold_checked(records, opening, checker.check):
         last, event = folded.after, folded.envelope.event
         if last.position in survey.snapshots:
-            snapshots[last.position] = last
+            states[last.position] = last
         if not survey.marker.is_synthetic or isinstance(event, RunOpened):
-            yield from blob_checks(folded, context, snapshots)
+            yield from blob_checks(folded, context, states)
         elif isinstance(event, FragmentMerged):
             _check_synthetic(store, source.run, last.position, event)
-        survey.release_state(folded.envelope, snapshots)
+        survey.release_state(folded.envelope, states)
         report_progress(last.position, survey.events)
     assert last is not None and last.position == survey.events
     result.token_accounts = checker.token_accounts(last)
@@ -212,7 +212,7 @@ def _all_checks(
 
 
 def _check_horizon(source: TapeSource, survey: TapeSurvey, error: Corrupt) -> None:
-    """Raises BeyondHorizon when a live run deleted a missing blob after the survey."""
+    """Raises BeyondHorizon if retention deleted the missing blob after the first pass."""
     position = difference_from(error).position
     if position is None or not isinstance(error, BlobGone):
         return
@@ -229,7 +229,7 @@ def _check_synthetic(store: BlobStore, run: str, position: int, event: FragmentM
 
 
 def _take_until(envelopes: Iterator[Envelope], last: int) -> Iterator[Envelope]:
-    """The surveyed records: the tape of a live run grows meanwhile."""
+    """Yields records up to position `last`: a live tape may have grown since the first pass."""
     for envelope in envelopes:
         if envelope.position > last:
             return
