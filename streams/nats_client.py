@@ -6,6 +6,7 @@ client that fails on it would fail again and again.
 
 from __future__ import annotations
 
+import asyncio
 import re
 
 from nats.aio.client import Client
@@ -33,6 +34,12 @@ class TolerantClient(Client):
     ) -> None:
         readable = subject.decode(errors="replace").encode()
         await super()._process_msg(sid, readable, reply, data, headers)
+
+    async def _process_pong(self) -> None:
+        """nats-py's read loop dies of a PONG whose waiter has timed out or was cancelled."""
+        if self._pongs and self._pongs[0].done():
+            self._pongs[0] = asyncio.get_running_loop().create_future()
+        await super()._process_pong()
 
     async def _process_headers(self, headers: bytes) -> dict[str, str] | None:
         """Parses the headers of status messages only; records need none, and parsing is slow."""
