@@ -202,7 +202,9 @@ class LearnerRuntime:
                 learner_step=skipped.learner_step,
                 reason=skipped.reason,
             )
-        self._waits.info("took moments", source=moments.source, age_steps=moments.age_steps)
+        self._waits.info(
+            "optimizer state loaded", source=moments.source, age_steps=moments.age_steps
+        )
         return moments
 
     def _run(self, coroutine: Coroutine[Any, Any, T], seconds: float | None = None) -> T:

@@ -153,7 +153,7 @@ class Session:
         now_seconds = self._runtime.host.monotonic()
         self._core.step(
             tokens=int(tokens),
-            loss=float(loss),
+            loss=float(loss.detach() if isinstance(loss, torch.Tensor) else loss),
             cursor=packed,
             step_seconds=now_seconds - self._stepped_seconds,
             since_seconds=max(0.0, now_seconds - self._runtime.round_opened_seconds),
