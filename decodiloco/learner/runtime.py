@@ -29,7 +29,7 @@ from decodiloco.learner.checkpoint import RawArrays
 from decodiloco.learner.core import LearnerCore
 from decodiloco.learner.error_feedback import CodedResidual
 from decodiloco.learner.host_copies import Arrays
-from decodiloco.learner.jobs import FetchCheckpointJob
+from decodiloco.learner.jobs import FetchCheckpointJob, FetchJob
 from decodiloco.learner.state import CheckpointRecord
 from decodiloco.learner.transport import Transport
 from decodiloco.learner.wait_log import WaitLog
@@ -156,29 +156,34 @@ class LearnerRuntime:
         self._transport = Transport(self.core, backends, region, self._waits)
         self._running = self._start(self._transport.run())
         self._run(self._transport.catch_up())
+        was_closed = self.core.state.closed is not None
         self._load()
         moments = self._restore_moments(optimizer, trained)
         if not self.core.state.closed:
             device = next(iter(trained.tensors.values())).device
             fingerprint = self.host.fingerprint or joining.fingerprint(device)
             self._run(self._transport.join(fingerprint, moments))
-            if not self.core.state.incarnation:
-                self._load()  # the run was closed while we joined
+        if not self.core.state.incarnation and not was_closed:
+            self._load()  # the run was closed while this learner loaded or joined
 
     def _load(self) -> None:
         """Loads the newest versions; again if retention deletes one before it is downloaded."""
+        loaded: dict[int, tuple[FetchJob, Arrays]] = {}
         for _ in range(LOAD_TRIES_MAX):
-            jobs = self.core.newest_fetch_jobs()
-            results = self._run(self._transport.fetch(jobs))
-            if None not in results:
-                nonce = self.host.random_bytes(16)
-                self.core.write_fetched(jobs, cast("list[Arrays]", results), nonce)
+            newest = self.core.newest_fetch_jobs()
+            jobs = [job for job in newest if job.command.fragment not in loaded]
+            for job, arrays in zip(jobs, self._run(self._transport.fetch(jobs)), strict=True):
+                if arrays is not None:
+                    loaded[job.command.fragment] = job, cast(Arrays, arrays)
+            if len(loaded) == len(newest):
+                done, results = zip(*(loaded[index] for index in sorted(loaded)), strict=True)
+                self.core.write_fetched(list(done), list(results), self.host.random_bytes(16))
                 return
             self._waits.info("a version was deleted during its download; loading the newest")
         raise StoreUnreachable(
-            f"run {self.core.run.name}: learner {self._learner} could not download the model "
-            f"before retention deleted it, in {LOAD_TRIES_MAX} tries; keep more merges "
-            "(`decodiloco retain`)"
+            f"run {self.core.run.name}: in {LOAD_TRIES_MAX} tries, the newest versions that "
+            f"learner {self._learner} knew of were missing from the store; run "
+            "`decodiloco doctor`, and keep more merges if retention is on"
         )
 
     def _restore_moments(

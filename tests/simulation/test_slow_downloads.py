@@ -1,8 +1,11 @@
-"""A learner asks for a version that is no longer in the store."""
+"""A learner downloads so slowly that the run moves on."""
 
 import pytest
 
+from replay.world.process import Machine
 from replay.world.world import World
+
+pytestmark = pytest.mark.long
 
 
 @pytest.fixture
@@ -47,3 +50,17 @@ def test_a_learner_that_is_cut_off_from_the_tape_keeps_training(world):
     stall_download(world, is_joining=False)
     assert world.play().broken is None
     assert not any("exits: " in line for line in world.cluster.log)
+
+
+def test_a_learner_gets_the_final_model_of_a_run_that_closes_while_it_loads():
+    world = World(35, (), 5)  # no retention
+    cluster, tape = world.cluster, world.checks.tape
+    late = Machine(cluster.machines[-1].name, "learner")
+
+    def stall(process, point):
+        while process.machine is late and point == "global read" and not tape.state.closed:
+            process.threads.sleep(1.0)
+
+    cluster.traps.append(stall)
+    cluster.scheduler.call_later(world.config.fault_seconds, cluster.start, late)
+    assert world.play().broken is None
