@@ -14,7 +14,12 @@ from dataclasses import dataclass
 from typing import Any
 
 from decodiloco.process.logs import get_logger
-from decodiloco.process.threads import DaemonExecutor, LoopThread, NetworkThread, wait_until_done
+from decodiloco.process.threads import (
+    BackgroundLoop,
+    DaemonExecutor,
+    NetworkThread,
+    wait_until_done,
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -35,7 +40,7 @@ class Host:
     daemon_executor: Callable[[int, str], Executor] = DaemonExecutor
     """Threads that do not delay the exit."""
 
-    loop_thread: Callable[[str], LoopThread] = NetworkThread
+    loop_thread: Callable[[str], BackgroundLoop] = NetworkThread
     """An event loop beside the calling thread."""
 
     wait: Callable[[Future[Any], float | None], bool] = wait_until_done

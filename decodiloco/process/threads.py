@@ -26,7 +26,7 @@ def wait_until_done(future: Future[Any], seconds: float | None) -> bool:
     return future.done()
 
 
-class LoopThread(Protocol):
+class BackgroundLoop(Protocol):
     """An event loop that runs beside the calling thread."""
 
     @property

@@ -143,7 +143,7 @@ def shrink(outcome: WorldOutcome, merges: int) -> tuple[str, ...]:
 
     kept = [fault.name for fault in outcome.faults]
     tries = 0
-    size = len(kept)
+    size = 2 * len(kept)  # halved below: the first try is without any fault
     while size >= 1 and tries < SHRINK_TRIES_MAX:
         size = max(1, size // 2) if size > 1 else 0
         start = 0

@@ -18,6 +18,8 @@ DUPLICATE_EVERY = 3  # every third evaluation is sent twice
 
 
 class WorldClients:
+    """The scripted senders of one world."""
+
     def __init__(self, cluster: WorldCluster) -> None:
         self._cluster = cluster
         self._sent: Counter[str] = Counter()

@@ -24,11 +24,13 @@ from streams.errors import AskedWrongly
 if TYPE_CHECKING:
     from replay.world.campaign import Campaign
 
-SEEDS = re.compile(r"(\d+)\.\.(\d+)")
+SEEDS = re.compile(r"(\d{1,15})\.\.(\d{1,15})")
+SEED_MAX = 10**15
+SEEDS_PER_CAMPAIGN_MAX = 1_000_000
 
 
 def simulate(
-    seed: Annotated[int | None, typer.Option(min=0, help="Simulate one run.")] = None,
+    seed: Annotated[int | None, typer.Option(min=0, max=SEED_MAX, help="Simulate one run.")] = None,
     seeds: Annotated[
         str | None, typer.Option(metavar="A..B", help="Simulate many runs: seeds A to B - 1.")
     ] = None,
@@ -66,9 +68,18 @@ def simulate(
         return
     wanted = _parse_faults(faults)
     asked = _parse_seeds(seed, seeds)
+    if not next(path for path in (folder, *folder.absolute().parents) if path.exists()).is_dir():
+        raise AskedWrongly(f"--dir {folder}: a file is in the way; choose another folder")
     from replay.world import campaign
     from replay.world.world import World
 
+    if keep and seed is None:
+        typer.echo("--keep needs --seed: only failing seeds are saved", err=True)
+    if wanted and seed is not None:
+        planned = World(seed, wanted, merges).faults
+        for name in wanted:
+            if not any(name in (fault.kind, fault.name) for fault in planned):
+                typer.echo(f"seed {seed} has no fault {name}: it is not injected", err=True)
     count = processes or os.cpu_count() or 1
     began = time.monotonic()
     with progress("simulating") as report:
@@ -94,13 +105,16 @@ def _parse_seeds(seed: int | None, seeds: str | None) -> range:
     match = SEEDS.fullmatch(seeds or "")
     if match is None or int(match[1]) >= int(match[2]):
         raise AskedWrongly(f"--seeds {seeds}: write it as A..B, such as 0..200; B is excluded")
-    return range(int(match[1]), int(match[2]))
+    chosen = range(int(match[1]), int(match[2]))
+    if len(chosen) > SEEDS_PER_CAMPAIGN_MAX:
+        raise AskedWrongly(f"--seeds {seeds}: at most {SEEDS_PER_CAMPAIGN_MAX:,} seeds at a time")
+    return chosen
 
 
 def _parse_faults(faults: str | None) -> tuple[str, ...] | None:
     if faults is None:
         return None
-    names = () if faults == "none" else tuple(name for name in faults.split(",") if name)
+    names = () if faults in ("none", "") else tuple(faults.rstrip(",").split(","))
     for name in names:
         kind, dot, number = name.partition(".")
         if kind not in FAULT_KINDS or (dot and not number.isdecimal()):

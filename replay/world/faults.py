@@ -31,6 +31,8 @@ PARAMETER_MAX = 100.0  # healthy parameters are about standard normal
 
 
 class FaultInjector:
+    """Schedules a plan of faults, and records each on the tape as it begins."""
+
     def __init__(self, cluster: WorldCluster, clients: WorldClients, plan: Iterable[Fault]) -> None:
         self._cluster = cluster
         self._clients = clients
@@ -126,6 +128,7 @@ class ActiveFault:
         }
 
     def _set(self, target: object, name: str, faulty: object, healthy: object) -> None:
+        """Faults that overlap in one attribute end together, with the first of them."""
         assert hasattr(target, name)
         setattr(target, name, faulty)
         self.undo.callback(setattr, target, name, healthy)
@@ -217,7 +220,7 @@ class ActiveFault:
         When the fault ends, an operator restores the whole tape.
         """
         cluster, tape = self._cluster, self._cluster.server.tape
-        cluster.checks.is_log_lost = True
+        self._set(cluster.checks, "is_log_lost", True, False)
         self._set(tape, "items", tape.items[:position], tape.items)
         self._set(tape, "audiences", tape.audiences[:position], tape.audiences)
         self.undo.callback(tape.wake)

@@ -14,6 +14,8 @@ from heapq import heappop, heappush
 from itertools import count
 from typing import Any, TypeVarTuple
 
+from streams.errors import Failure
+
 Ts = TypeVarTuple("Ts")
 
 TICK_SECONDS = 1e-6  # each callback takes some time, so that a wait for a rounding error ends
@@ -129,7 +131,7 @@ class VirtualLoop(asyncio.BaseEventLoop):
     def create_task(self, coro: Any, **options: Any) -> asyncio.Task[Any]:
         task = _OrderedTask(coro, self, next(self._task_numbers))
         self._tasks[task] = None
-        task.add_done_callback(self._tasks.pop)
+        task.add_done_callback(self._on_task_done)
         if self.is_dead:
             task.cancel()
         return task
@@ -154,6 +156,13 @@ class VirtualLoop(asyncio.BaseEventLoop):
     def cancel_tasks(self) -> None:
         for task in list(self._tasks):
             task.cancel()
+
+    def _on_task_done(self, task: asyncio.Task[Any]) -> None:
+        """An error that is no Failure is a bug, even in a task that nobody awaits."""
+        del self._tasks[task]
+        error = None if task.cancelled() or self.is_dead else task.exception()
+        if error is not None and not isinstance(error, Failure | ExceptionGroup):
+            raise error
 
 
 class _OrderedTask(asyncio.Task[Any]):

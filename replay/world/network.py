@@ -28,6 +28,8 @@ DIRECTIONS: tuple[Direction, ...] = ("to", "from")
 
 
 class RequestKind(NamedTuple):
+    """A kind of request: its service, its name in branches, and its time-out."""
+
     service: Service
     name: str
     timeout_seconds: float

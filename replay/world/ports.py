@@ -94,6 +94,8 @@ class _WorldPort:
 
 
 class WorldTape(_WorldPort):
+    """A `Tape`. It also notes which records were sent and which acknowledged."""
+
     async def append(self, batch: Sequence[Envelope]) -> AppendOutcome:
         for envelope in batch:
             self._process.reach(f"{envelope.event.kind} composed")
@@ -172,6 +174,8 @@ class WorldInbox(_WorldPort):
 
 
 class WorldHeartbeats(_WorldPort):
+    """`Heartbeats`, which are lost while a link is cut."""
+
     async def send(self, heartbeat: Heartbeat) -> None:
         self._process.check_alive()
         network = self._network
@@ -199,6 +203,8 @@ class WorldHeartbeats(_WorldPort):
 
 
 class WorldCalls(_WorldPort):
+    """`Calls`, routed through the server."""
+
     async def call(self, name: str, request: bytes) -> bytes | None:
         try:
             async with asyncio.timeout(CALL.timeout_seconds):

@@ -31,6 +31,8 @@ class Machine:
 
 
 class ProcessObserver(Protocol):
+    """What the world sees of a process."""
+
     def on_point(self, process: Process, point: str) -> None:
         """The process passes a point at which it may be killed or paused."""
 

@@ -21,6 +21,8 @@ GET = RequestKind("store", "transfer", TIMEOUT_SECONDS)
 
 
 class StoreObserver(Protocol):
+    """What checks see of the store."""
+
     def on_put(self, process: Process, key: str, blob: bytes) -> None:
         """A thread of the process is about to upload a blob."""
 
@@ -84,6 +86,7 @@ class WorldStoreClient:
 
     def read(self, key: str, start: int, stop: int, bypass_cache: bool = False) -> Part:
         read = partial(self._store.blobs.read, key, start, stop)
+        self._process.check_alive()
         if start:  # a later range of a small blob takes no time, but may fail
             return self._store.answer(read)
         self._transfer()
@@ -110,6 +113,8 @@ class WorldStoreClient:
 
     def _transfer(self) -> None:
         self._process.check_alive()
+        if self._process.loop.held is not None:  # it was paused at its last point
+            self._process.threads.sleep(0.0)
         self._process.compute(self._process.machine.transfer_seconds * self._store.slowness)
 
     def _request(self, kind: RequestKind, operation: Callable[[], T]) -> T:

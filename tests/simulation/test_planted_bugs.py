@@ -16,6 +16,7 @@ ASSERTED_EARLIER = {"versions by one", "facts follow", "bounded state", "refusal
 BROKEN_BY_A_FAULT = {"model stays bounded"}  # see test_world.py
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", BUGS)
 def test_a_planted_bug_breaks_its_invariant(name):
     assert catching_seed(name, likely=measured()[name])

@@ -68,3 +68,13 @@ def test_the_cleanup_of_a_killed_process_has_no_effect(recorder):
     recorder.process.kill()
     recorder.scheduler.run_for(9000)
     assert recorder == [] and not asyncio.all_tasks(recorder.process.loop)
+
+
+def test_a_crash_in_a_task_that_nobody_awaits_is_raised():
+    async def crash():
+        raise ZeroDivisionError
+
+    recorder = Recorder()
+    recorder.process.loop.create_task(crash())
+    with pytest.raises(ZeroDivisionError):
+        recorder.scheduler.run_for(1)

@@ -47,6 +47,7 @@ def counts(state: RunState) -> dict[str, tuple[int, int]]:
     return table
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", CASES)
 def test_the_rule_of_rounds_holds_its_figures(name: str) -> None:
     case, rounds_per_second, shares = CASES[name]

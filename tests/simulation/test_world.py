@@ -40,6 +40,7 @@ def test_the_hard_seeds_draw_every_default_fault():
     assert {len(world.config.mergers) for world in worlds} == {0, 1, 2}
 
 
+@pytest.mark.long
 def test_without_faults_most_trained_tokens_are_merged():
     world = World(9, (), MERGES, ReferenceFold)
     assert world.play().broken is None
@@ -48,6 +49,7 @@ def test_without_faults_most_trained_tokens_are_merged():
     assert merged > sum(learner.tokens_trained for learner in learners) / 2
 
 
+@pytest.mark.long
 def test_a_leader_replaces_mergers_that_fail():
     outcome = World(54, NEED_MERGERS, MERGES, ReferenceFold).play()
     assert outcome.broken is None
@@ -107,6 +109,10 @@ def test_seeds_give_the_same_tapes_in_processes_with_different_hash_seeds():
     assert first == second and len(set(first.split())) == len(HARD)
 
 
+def test_a_named_fault_that_the_seed_cannot_have_is_reported():
+    assert "has no fault kill-merger" in simulate("--seed", "4", "--faults", "kill-merger").stderr
+
+
 def test_a_saved_run_verifies(tmp_path):
     faults = ["kill-all", "kill-merger", "poison-delta", "old-syncer"]
     world = World(35, faults, MERGES)  # two mergers, no retention
@@ -136,6 +142,8 @@ def test_a_named_fault_is_injected_even_if_the_seed_does_not_draw_it(option):
     ("arguments", "message"),
     [
         ("--seed 1 --seeds 1..2", "either --seed"),
+        ("--seeds 0..2000000", "at most 1,000,000"),
+        (f"--seed 1 --dir {sys.executable}/runs", "a file is in the way"),
         ("--seeds 5..5", "write it as A..B"),
         ("--seed 1 --faults cutoff", "did you mean cut-off?"),
         ("--seed 1 --faults churn.x", "unknown fault 'churn.x'"),
