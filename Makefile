@@ -51,9 +51,10 @@ check: setup
 	$(BIN)/lint-imports
 	$(BIN)/python -m pytest tests/tidy
 
-# Every test that is not marked long, with coverage of the pure files.
+# The tests that are not marked long, with coverage of the pure files. `check` runs tests/tidy.
 test: setup
-	$(PYTEST_PARALLEL) --cov --cov-config=tests/pure.coverage.ini --cov-report=term:skip-covered
+	$(PYTEST_PARALLEL) --ignore tests/tidy \
+	  --cov --cov-config=tests/pure.coverage.ini --cov-report=term:skip-covered
 
 # The tests marked long, except those of compose-test, compose-chaos and geo-test.
 test-long: setup

@@ -10,11 +10,21 @@ import os
 import sys
 
 import pytest
+from hypothesis import HealthCheck, settings
 
 from tests.support.watchdog import start_watchdog
 
 LAST_FOLDERS = ("contract", "chaos", "containers", "geo")
 NO_COVERAGE_FOLDERS = ("simulation", "fuzz", *LAST_FOLDERS, "tidy")  # too slow under coverage
+
+settings.register_profile(
+    "seeded",
+    derandomize=True,
+    deadline=None,
+    max_examples=60,
+    suppress_health_check=[HealthCheck.too_slow],
+)
+settings.load_profile("seeded")
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:

@@ -15,6 +15,8 @@ from tests.support.process_cluster import until
 from tests.tidy.compose import RUN_TOML, roles
 from tests.tidy.repository import ROOT
 
+pytestmark = pytest.mark.long
+
 CLUSTER = ("syncer-1", "syncer-2", "learner-a", "learner-b", "learner-c", "learner-d", "evaluator")
 
 SMALL = {"layers": 1, "width": 32, "heads": 2, "context": 32}
@@ -47,7 +49,6 @@ def run_service(service, config, *options):
     return done
 
 
-@pytest.mark.long
 async def test_the_compose_commands_open_train_close_and_verify_a_run(config, tmp_path, request):
     run_service("doctor", config)
     run_service("open", config)

@@ -12,6 +12,8 @@ from tests.chaos.cluster import ForkedCluster, assert_error, run_python
 from tests.support.forked import decodiloco, json_output, replay
 from tests.support.process_cluster import tiny, until
 
+pytestmark = pytest.mark.long
+
 
 class ExternalServer:
     """The packaged nats-server with its default settings."""
@@ -49,7 +51,6 @@ async def next_merge(cluster):
     await until(lambda: cluster.status()["step"] > step, "the next merge")
 
 
-@pytest.mark.long
 async def test_a_manual_run_is_opened_taken_over_closed_and_verified(cluster):
     config = cluster.config_path
     assert cluster.log("open") == "run tiny is open; learners may join\n"
@@ -112,7 +113,6 @@ def test_an_open_run_refuses_another_config(cluster):
     assert_error(done, 3, "decodiloco: run tiny is open already; learners may join it\n")
 
 
-@pytest.mark.long
 async def test_a_newer_incarnation_of_a_learner_ends_the_older_one(cluster):
     cluster.start("syncer", "one")
     for name in ("older", "newer"):
@@ -125,7 +125,6 @@ async def test_a_newer_incarnation_of_a_learner_ends_the_older_one(cluster):
     assert "the same command joins again" in cluster.log("newer")
 
 
-@pytest.mark.long
 async def test_all_roles_survive_a_nats_outage(cluster):
     cluster.start_all()
     cluster.start("evaluator", "evaluator")
@@ -145,7 +144,6 @@ async def test_all_roles_survive_a_nats_outage(cluster):
     assert replay("verify", cluster.config_path).returncode == 0
 
 
-@pytest.mark.long
 async def test_an_evaluation_after_the_close_is_recorded_by_the_next_syncer(cluster):
     cluster.start_all()
     await until(lambda: cluster.status()["step"] > 2, "three merges")
@@ -159,7 +157,6 @@ async def test_an_evaluation_after_the_close_is_recorded_by_the_next_syncer(clus
     assert report["loss_step"] == report["step"]
 
 
-@pytest.mark.long
 def test_a_server_without_jetstream_is_reported(tmp_path, request):
     server, config = ExternalServer(), tmp_path / "run.toml"
     request.addfinalizer(server.stop)

@@ -22,6 +22,8 @@ from tests.chaos.tampering import TapeParts
 from tests.support.forked import run_forked
 from tests.support.sample_run import SampleRun
 
+pytestmark = pytest.mark.long
+
 MEMORY_BYTES_MAX = 1536 * 1024**2  # on top of the imports
 SECONDS_MAX = 30.0
 

@@ -15,6 +15,8 @@ from tests.chaos.cluster import (
 from tests.support.forked import ForkedProcess
 from tests.support.process_cluster import until
 
+pytestmark = pytest.mark.long
+
 LIMIT_SECONDS = 120.0
 ALARM_SECONDS_MAX = 15.0  # under a second on an idle machine
 
@@ -41,7 +43,6 @@ class ShadowProcess:
         return self._err.read_text(encoding="utf-8")
 
 
-@pytest.mark.long
 async def test_killing_a_syncer_a_learner_and_the_server_raises_no_alarm(tmp_path):
     async with watched_cluster(tmp_path) as (cluster, follower):
         cluster.start_all(["one", "two"])
@@ -73,7 +74,6 @@ async def test_killing_a_syncer_a_learner_and_the_server_raises_no_alarm(tmp_pat
         assert not shadow.alarm.exists()
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("corruption", ["parameters", "state", "store"])
 async def test_silent_corruption_raises_an_alarm_within_seconds(tmp_path, corruption):
     with ForkedCluster(tmp_path) as cluster:

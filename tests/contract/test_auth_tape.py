@@ -23,6 +23,8 @@ from streams.tape import Appended, Tape, append_confirmed
 from tests.contract.secured_run import ACCOUNTS_CONFIG, secured_run
 from tests.support.builders import joined, opened, round_opened, tape_of
 
+pytestmark = pytest.mark.long
+
 
 @pytest.fixture
 def secured(tmp_path):
@@ -84,7 +86,6 @@ async def test_two_incarnations_that_share_a_consumer_miss_nothing(secured):
             assert incarnation.result() == [1, 2, *range(4, 24)]
 
 
-@pytest.mark.long
 async def test_a_follower_misses_nothing_if_another_incarnation_resets_its_consumer(secured):
     """The other incarnation resets the shared consumer at random and takes records from it."""
     rng = random.Random(4)
@@ -135,7 +136,6 @@ async def test_a_learner_resumes_after_the_server_is_killed(secured):
                 assert (await anext(follower)).position == 4
 
 
-@pytest.mark.long
 async def test_polling_survives_an_outage_longer_than_the_request_timeout(secured):
     await secured.open()
     async with secured.connect("syncer-s1", "viewer") as (syncer, viewer):

@@ -22,6 +22,8 @@ from tests.contract.nats_faults import NatsProxy, RoundWriter, port_of
 from tests.contract.ports import opened_run, rounds, take, until
 from tests.support.builders import offered, opened, round_opened, tape_of, took_over
 
+pytestmark = pytest.mark.long
+
 
 @pytest.fixture
 def servers(tmp_path):

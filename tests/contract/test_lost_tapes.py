@@ -30,6 +30,8 @@ from tests.contract.nats_faults import NatsProxy, port_of
 from tests.contract.ports import connected, new_run, opened_run, rounds, take
 from tests.support.builders import round_opened
 
+pytestmark = pytest.mark.long
+
 END = 8
 ERROR_BY_DAMAGE = {
     "emptied": r"position 8: .* found none",

@@ -16,6 +16,8 @@ from decodiloco.commands.keys import KeyRequest, make_keys
 from decodiloco.config import Config, load_config
 from streams.address import parse_address
 
+pytestmark = pytest.mark.long
+
 MARKER = "7fzq"  # occurs in every secret, and nowhere else
 USER, PASSWORD = f"user{MARKER}", f"pass{MARKER}"
 NATS = f"nats://{USER}:{PASSWORD}@HOST"

@@ -29,6 +29,8 @@ from tests.contract.secured_run import make_certificates
 from tests.geo.servers import GEO, GeoServer, free_ports
 from tests.support.builders import joined
 
+pytestmark = pytest.mark.long
+
 RUN = "geo"
 REGIONS = ("hub", "east")
 READ_SECONDS_MAX = 20.0
