@@ -62,5 +62,5 @@ def test_a_learner_gets_the_final_model_of_a_run_that_closes_while_it_loads():
             process.threads.sleep(1.0)
 
     cluster.traps.append(stall)
-    cluster.scheduler.call_later(world.config.fault_seconds, cluster.start, late)
+    cluster.scheduler.call_later(world.config.fault_seconds - 5, cluster.start, late)
     assert world.play().broken is None

@@ -156,6 +156,7 @@ def test_invalid_options_are_refused(arguments, message):
 @pytest.mark.long
 @pytest.mark.timeout(7200)
 def test_a_campaign_in_two_processes_keeps_every_invariant(tmp_path, full_size):
-    seeds = range(2000) if full_size else range(100, 116)
+    seeds = range(2000) if full_size else range(16)
     campaign = run_campaign(seeds, None, tmp_path, 2, ignore_progress, MERGES)
     assert (campaign.seeds, campaign.failed, campaign.missed) == (len(seeds), [], ())
+    assert set(branches.LOGGED_BRANCHES.values()) - set(campaign.branches) == set()
