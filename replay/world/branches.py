@@ -13,6 +13,7 @@ from replay.world.fault_plan import FAULT_KINDS, ONLY_BY_NAME
 from streams import events
 
 SEEDS_ENOUGH = 200  # with fewer seeds a branch may be missed by chance
+SEEDS_ENOUGH_FOR_KILLS = 2000  # the rarest point is hit once in several hundred seeds
 
 LOGGED_BRANCHES = {
     "all mergers failed; merging locally": "a leader merges what a merger did not",
@@ -119,15 +120,17 @@ def branches_of(event: events.Event, run: RunConfig) -> Iterator[str]:
             yield "a store is swept"
 
 
-def declared_branches() -> tuple[str, ...]:
-    """All that a campaign must take."""
-    kills = [f"a {role} is killed: {point}" for role in POINTS for point in POINTS[role]]
-    faults = [f"hardship {kind}" for kind in FAULT_KINDS if kind not in ONLY_BY_NAME]
-    return (*LOGGED_BRANCHES.values(), *OBSERVED_BRANCHES, *kills, *faults)
+def required_branches(seeds: int) -> list[str]:
+    """The branches that a campaign of so many seeds must take."""
+    required: list[str] = []
+    if seeds >= SEEDS_ENOUGH:
+        required += [*LOGGED_BRANCHES.values(), *OBSERVED_BRANCHES]
+        required += [f"hardship {kind}" for kind in FAULT_KINDS if kind not in ONLY_BY_NAME]
+    if seeds >= SEEDS_ENOUGH_FOR_KILLS:
+        required += [f"a {role} is killed: {point}" for role in POINTS for point in POINTS[role]]
+    return required
 
 
 def missed_branches(taken: Mapping[str, int], seeds: int) -> tuple[str, ...]:
-    """The declared branches that were never taken; none if the seeds are too few to judge."""
-    if seeds < SEEDS_ENOUGH:
-        return ()
-    return tuple(branch for branch in declared_branches() if not taken.get(branch))
+    """The required branches that were never taken."""
+    return tuple(branch for branch in required_branches(seeds) if not taken.get(branch))

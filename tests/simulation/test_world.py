@@ -123,11 +123,12 @@ def test_a_saved_run_verifies(tmp_path):
 
 def test_a_campaign_fails_if_it_never_takes_a_rare_branch(monkeypatch):
     assert branches.missed_branches({}, branches.SEEDS_ENOUGH - 1) == ()
+    assert "a learner is killed: joined" in branches.missed_branches({}, 2000)
     monkeypatch.setattr(branches, "SEEDS_ENOUGH", 1)
     result = simulate("--seed", "3", "--json")
     report = json.loads(result.stdout.splitlines()[-1])
     assert (result.exit_code, report["ok"], report["failed"]) == (1, False, [])
-    missed = [name for name in branches.declared_branches() if name not in report["branches"]]
+    missed = [name for name in branches.required_branches(1) if name not in report["branches"]]
     assert report["never_taken"] == missed and f"NEVER TAKEN: {missed[0]}" in result.stdout
     assert simulate("--seed", "3", "--faults", "none").exit_code == 0
 
