@@ -88,7 +88,8 @@ async def lose_a_majority(cluster: LoadedCluster) -> None:
     lost = (leader, (leader + 1) % 3)
     for number in lost:
         cluster.servers.kill(number)
-    written = len(cluster.load.writer.acknowledged)
+    # The one batch in flight may have been committed before the kill, its reply still unread.
+    written = len(cluster.load.writer.acknowledged) + cluster.load.writer.size
     with pytest.raises(TimeoutError):
         async with asyncio.timeout(DEAD_SECONDS):
             await cluster.load.wait_until(lambda: len(cluster.load.writer.acknowledged) > written)
