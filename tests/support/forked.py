@@ -25,11 +25,12 @@ from pathlib import Path
 
 import psutil
 
-_CONTEXT = multiprocessing.get_context("forkserver")
-_CONTEXT.set_forkserver_preload(
+CONTEXT = multiprocessing.get_context("forkserver")
+CONTEXT.set_forkserver_preload(
     [
         "decodiloco.merge.compiled",  # numba and the kernels
         "s3fs",
+        "torch.distributed.fsdp",
         "torch._dynamo",  # imported by the first optimizer
         "decodiloco.syncer.service",
         "decodiloco.training.trainer",
@@ -53,7 +54,7 @@ class ForkedProcess:
         outputs = (stdout, stderr or stdout)
         for path in outputs:
             path.touch()
-        self._process = _CONTEXT.Process(
+        self._process = CONTEXT.Process(
             target=_main, args=(self.args, outputs, dict(os.environ), limits)
         )
         with _LOCK:

@@ -1,0 +1,73 @@
+"""Runs a function in the ranks of a gloo group on loopback. Ranks are forks, so they start fast."""
+
+import gc
+import os
+import tempfile
+import threading
+import traceback
+from contextlib import contextmanager
+
+import torch
+import torch.distributed as dist
+
+from tests.support.forked import CONTEXT
+
+SECONDS_MAX = 120
+
+
+class Ranks:
+    """Running ranks. `function` must be importable, and return plain values or numpy arrays."""
+
+    def __init__(self, count, folder, function, arguments):
+        self.processes, self._pipes = [], []
+        for rank in range(count):
+            ours, theirs = CONTEXT.Pipe(duplex=False)
+            process = CONTEXT.Process(
+                target=_main, args=(rank, count, folder, theirs, function, arguments), daemon=True
+            )
+            process.start()
+            theirs.close()
+            self.processes.append(process)
+            self._pipes.append(ours)
+
+    def result(self, rank):
+        assert self._pipes[rank].poll(SECONDS_MAX), f"rank {rank} did not return"
+        error, value = self._pipes[rank].recv()
+        assert not error, f"rank {rank} failed:\n{error}"
+        return value
+
+    def results(self):
+        return [self.result(rank) for rank in range(len(self.processes))]
+
+
+@contextmanager
+def started_ranks(count, function, *arguments):
+    with tempfile.TemporaryDirectory() as folder:
+        ranks = Ranks(count, folder, function, arguments)
+        try:
+            yield ranks
+        finally:
+            for process in ranks.processes:
+                process.kill()
+            for process in ranks.processes:
+                process.join()
+
+
+def run_ranks(count, function, *arguments):
+    """What `function(*arguments)` returned on each rank."""
+    with started_ranks(count, function, *arguments) as ranks:
+        return ranks.results()
+
+
+def _main(rank, count, folder, pipe, function, arguments):
+    gc.freeze()
+    torch.set_num_threads(1)
+    os.environ.update(GLOO_SOCKET_IFNAME="lo", LOCAL_RANK=str(rank))
+    dist.init_process_group("gloo", f"file://{folder}/store", rank=rank, world_size=count)
+    try:
+        pipe.send(("", function(*arguments)))
+    except BaseException:
+        traceback.print_exc()
+        pipe.send((traceback.format_exc(), None))
+    else:
+        threading.Event().wait(SECONDS_MAX)  # the others may still need this rank's sockets
