@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from typing import Annotated, Literal
+from typing import Annotated, ClassVar, Literal
 
 from pydantic import BaseModel, ConfigDict, Field, StringConstraints
 
 CURSOR_BYTES_MAX = 1024
 FRAGMENTS_MAX = 1024
 RESIDUALS_MAX = 64  # in one delta; usually there is one
+PARTS_MAX = 128  # blobs of a checkpoint besides that of rank 0
 KEPT_MAX = 1700  # positions; more do not fit into one event
 
 Name = Annotated[str, StringConstraints(pattern=r"^[a-z0-9][a-z0-9-]{0,47}$")]
@@ -26,6 +27,12 @@ class EventPart(BaseModel):
     """Base of events and their parts: frozen, strict, without unknown fields."""
 
     model_config = ConfigDict(frozen=True, extra="forbid", strict=True)
+
+
+class EventBase(EventPart):
+    """The base class of all events; `kind` is the stored name."""
+
+    kind: ClassVar[str]
 
 
 class Adoption(EventPart):

@@ -7,34 +7,28 @@ by the syncer itself. Counts are integers, durations are seconds, digests are bl
 
 from __future__ import annotations
 
-from typing import Annotated, ClassVar, Literal, get_args
+from typing import Annotated, Literal, get_args
 
 from pydantic import Field, StringConstraints
 
 from streams.event_parts import (
     FRAGMENTS_MAX,
     KEPT_MAX,
-    RESIDUALS_MAX,
-    Adoption,
     Count,
-    Cursor,
     Duration,
-    EventPart,
     Finite,
-    Integer,
     LeftOut,
-    Moments,
     Name,
     Reason,
 )
+from streams.event_parts import EventBase as EventBase
+from streams.learner_events import CheckpointStored as CheckpointStored
+from streams.learner_events import DeltaOffered as DeltaOffered
+from streams.learner_events import DeltaRefused as DeltaRefused
+from streams.learner_events import LearnerJoined as LearnerJoined
+from streams.learner_events import LearnerLeft as LearnerLeft
+from streams.learner_events import LearnerLost as LearnerLost
 from streams.manifest import Digest, Manifest
-
-
-class EventBase(EventPart):
-    """The base class of all events; `kind` is the stored name."""
-
-    kind: ClassVar[str]
-
 
 Fact = EventBase  # old public name
 
@@ -51,60 +45,6 @@ class RunOpened(EventBase):
     rules: Count
 
 
-class LearnerJoined(EventBase):
-    """A learner joined. The position of this event is the learner's incarnation.
-
-    `slot` counts the learners that joined before this learner's first join; it selects the data
-    shard. Admission sets it, and sets `learner_step`, `tokens_trained` and `cursor` to the values
-    in the last admitted message of this learner id.
-    """
-
-    kind = "learner_joined"
-    learner: Name
-    slot: Count
-    nonce: Annotated[bytes, Field(min_length=16, max_length=16)]
-    seen: Count
-    region: Name
-    layout_digest: Digest
-    fingerprint: Annotated[str, StringConstraints(max_length=400)]
-    cursor: Cursor
-    learner_step: Count
-    tokens_trained: Count
-    versions: Annotated[tuple[Count, ...], Field(max_length=FRAGMENTS_MAX)]
-    moments: Moments
-
-
-class LearnerLeft(EventBase):
-    """A learner stops: the reason, and its progress."""
-
-    kind = "learner_left"
-    learner: Name
-    incarnation: Count
-    said: Count
-    seen: Count
-    reason: Literal["finished", "asked", "preempted", "failed"]
-    learner_step: Count
-    tokens_trained: Count
-    cursor: Cursor
-    adopted: Annotated[tuple[Adoption, ...], Field(max_length=64)]
-    digest: Annotated[bytes, Field(max_length=32)]
-
-
-class LearnerLost(EventBase):
-    """A learner was silent for too long, or was quarantined for too many unfit deltas.
-
-    This ends the incarnation; the learner may join again. `why` is the reason of its last penalty
-    point.
-    """
-
-    kind = "learner_lost"
-    learner: Name
-    incarnation: Count
-    reason: Literal["silent", "quarantined"]
-    silent_seconds: Duration
-    why: Annotated[str, StringConstraints(max_length=200)] = ""
-
-
 class RoundOpened(EventBase):
     """A round begins: deltas of one fragment are collected for this version."""
 
@@ -115,53 +55,6 @@ class RoundOpened(EventBase):
     pace_seconds: Duration
     grace_seconds_max: Duration
     tokens: Count
-
-
-class DeltaOffered(EventBase):
-    """A learner's delta is durable in the store. It covers the learner's last `inner_steps`.
-
-    `adopted` lists adoptions that count from here on. `held` lists adoptions that were made, but
-    are reported in the `adopted` of a later message, once an older offer of their fragment is sent;
-    `replay retrain` needs them if the learner dies before that. `residuals` are positions of merged
-    offers of this learner and fragment: this delta contains their encoding error.
-    """
-
-    kind = "delta_offered"
-    learner: Name
-    incarnation: Count
-    said: Count
-    seen: Count
-    round: Count
-    fragment: Count
-    base_version: Count
-    learner_step: Integer
-    inner_steps: Integer
-    tokens: Integer
-    tokens_trained: Integer
-    step_seconds: Duration
-    upload_seconds: Duration
-    loss: float
-    cursor: Cursor
-    adopted: Annotated[tuple[Adoption, ...], Field(max_length=64)]
-    held: Annotated[tuple[Adoption, ...], Field(max_length=64)] = ()
-    residuals: Annotated[tuple[Count, ...], Field(max_length=RESIDUALS_MAX)] = ()
-    manifest: Manifest
-
-
-class DeltaRefused(EventBase):
-    """An offer that admission refused, and why."""
-
-    kind = "delta_refused"
-    learner: Name
-    incarnation: Count
-    said: Count
-    round: Count
-    fragment: Count
-    learner_step: Integer
-    inner_steps: Integer
-    tokens: Integer
-    tokens_trained: Integer
-    reason: Reason
 
 
 class MessageRefused(EventBase):
@@ -229,23 +122,6 @@ class EvaluationReported(EventBase):
     tokens: Count
     loss: Finite
     dataset_digest: Digest
-
-
-class CheckpointStored(EventBase):
-    """A learner's inner optimizer moments and random states are durable in the store.
-
-    `residuals` are positions of offers whose encoding error is stored too, because no merged delta
-    contains it yet.
-    """
-
-    kind = "checkpoint_stored"
-    learner: Name
-    incarnation: Count
-    said: Count
-    learner_step: Count
-    step: Count
-    residuals: Annotated[tuple[Count, ...], Field(max_length=KEPT_MAX)] = ()
-    manifest: Manifest
 
 
 class SnapshotStored(EventBase):
