@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import os
 import sys
 from collections.abc import Iterator, Mapping
@@ -10,6 +9,8 @@ from contextlib import contextmanager
 from typing import Annotated
 
 import typer
+
+from streams.json_text import to_json
 
 TAPE_HELP = "A run folder, run.toml, nats://host:port/run, tape file, or archive: s3://bucket/run."
 RUN_HELP = "A live run: a run folder, its run.toml, or nats://host:port/run."
@@ -35,7 +36,7 @@ def print_note(text: str) -> None:
 
 def print_json(fields: Mapping[str, object]) -> None:
     """Prints the result of `--json`: one object on one line."""
-    print(json.dumps(fields), flush=True)
+    print(to_json(fields), flush=True)
 
 
 @contextmanager

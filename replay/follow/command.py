@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -22,6 +21,7 @@ from replay.options import (
     print_note,
 )
 from streams.errors import AskedWrongly
+from streams.json_text import to_json
 
 if TYPE_CHECKING:
     from replay.follow.live_verifier import FollowOutput
@@ -135,7 +135,7 @@ def _report_alarm(alarm: Alarm, path: Path | None, as_json: bool) -> None:
         return
     temporary = path.with_name(f".{path.name}.aside")
     try:
-        temporary.write_text(json.dumps(alarm.as_json()) + "\n", encoding="utf-8")
+        temporary.write_text(to_json(alarm.as_json()) + "\n", encoding="utf-8")
         temporary.replace(path)
     except OSError as error:
         print_note(f"alarm file {path}: {error.strerror or error}; it was not written")
