@@ -9,7 +9,7 @@ from __future__ import annotations
 import os
 import sys
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import Annotated, Any
 
 import typer
 
@@ -23,11 +23,12 @@ from decodiloco.commands.options import (
     StoreEndpoint,
     examples,
 )
+from decodiloco.commands.prepare import prepare_process
+from decodiloco.doctor.command import doctor
 from decodiloco.local.command import demo, up
 from decodiloco.metrics.command import exporter
-
-if TYPE_CHECKING:
-    from decodiloco.config import Config
+from decodiloco.status.command import status
+from decodiloco.training.command import evaluator, learner
 
 app = typer.Typer(
     help="Decoupled DiLoCo: train one model on machines that may fail. "
@@ -80,7 +81,7 @@ app.command(
 )
 def open_(config: ConfigFile, settings: Settings = None) -> None:
     """Open a run: store the built-in model as version 0 and write the first event. Run it once."""
-    loaded, _ = _prepare_process(config, settings, "open", "opener")
+    loaded, _ = prepare_process(config, settings, "open", "opener")
     from decodiloco.open_run import open_run
     from decodiloco.training.gpt import build_gpt
 
@@ -97,7 +98,7 @@ def open_(config: ConfigFile, settings: Settings = None) -> None:
 )
 def syncer(config: ConfigFile, id_: ProcessId = None, settings: Settings = None) -> None:
     """Run a syncer: it leads, or stands by to take over, until the run is closed."""
-    loaded, process_id = _prepare_process(config, settings, "syncer", id_)
+    loaded, process_id = prepare_process(config, settings, "syncer", id_)
     from decodiloco.merge import kernel_loading
     from decodiloco.process.signals import run_until_stopped
     from decodiloco.syncer.service import run_syncer
@@ -115,44 +116,26 @@ def syncer(config: ConfigFile, id_: ProcessId = None, settings: Settings = None)
 )
 def merger(config: ConfigFile, id_: ProcessId = None, settings: Settings = None) -> None:
     """Compute merges for the leading syncer, on any host, until the run is closed."""
-    loaded, process_id = _prepare_process(config, settings, "merger", id_)
+    loaded, process_id = prepare_process(config, settings, "merger", id_)
     from decodiloco.merger.service import run_merger
     from decodiloco.process.signals import run_until_stopped
 
     run_until_stopped(run_merger(loaded, process_id))
 
 
-@app.command(
+app.command(
     epilog=examples(
         "decodiloco learner --config run.toml --id a",
         "decodiloco learner --config run.toml --id b --set here.threads=2",
     )
-)
-def learner(config: ConfigFile, id_: ProcessId = None, settings: Settings = None) -> None:
-    """Train with the built-in trainer until the run is closed. SIGTERM stops it gracefully."""
-    loaded, process_id = _prepare_process(config, settings, "learner", id_)
-    from decodiloco.training.trainer import run_learner
-
-    run_learner(loaded, process_id)
-
-
-@app.command(
+)(learner)
+app.command(
     short_help="Report the merged model's validation loss.",
     epilog=examples(
         "decodiloco evaluator --config run.toml",
         "decodiloco evaluator --config runs/demo/run.toml --set here.region=home",
     ),
-)
-def evaluator(
-    config: ConfigFile,
-    id_: Annotated[str, typer.Option("--id", help="Id of this process.")] = "evaluator",
-    settings: Settings = None,
-) -> None:
-    """Report the merged model's loss on held-out text until the run is closed."""
-    loaded, process_id = _prepare_process(config, settings, "evaluator", id_)
-    from decodiloco.training.evaluator import run_evaluator
-
-    run_evaluator(loaded, process_id)
+)(evaluator)
 
 
 @app.command(
@@ -196,33 +179,10 @@ def retain(
     typer.echo(json.dumps(plan.as_plain()) if as_json else "\n".join(plan.lines()))
 
 
-@app.command(
+app.command(
     short_help="Show the learners and progress of a live run.",
     epilog=examples("decodiloco status runs/demo --watch", "decodiloco status runs/demo --json"),
-)
-def status(
-    run: RunArgument,
-    watch: Annotated[bool, typer.Option("--watch", help="Refresh every second.")] = False,
-    as_json: AsJson = False,
-    store_endpoint: StoreEndpoint = None,
-) -> None:
-    """Show the learners, fragments, open rounds, tokens, loss and goodput of a live run."""
-    import asyncio
-    import json
-
-    from decodiloco.commands.run_connection import resolve_run
-    from decodiloco.process.signals import run_until_stopped
-    from decodiloco.status.report import format_report
-    from decodiloco.status.watch import read_status, watch_status
-
-    address = resolve_run(run, store_endpoint)
-    if watch:
-        run_until_stopped(watch_status(address, as_json))
-        return
-    report = asyncio.run(read_status(address))
-    typer.echo(json.dumps(report) if as_json else "\n".join(format_report(report)))
-
-
+)(status)
 app.command(
     epilog=examples(
         "decodiloco exporter runs/demo",
@@ -241,23 +201,13 @@ app.command(
         "decodiloco restore --config runs/demo/run.toml --local",
     ),
 )(restore)
-
-
-@app.command(
+app.command(
     short_help="Check the installation, NATS server and store.",
     epilog=examples(
         "decodiloco doctor --config run.toml",
         "decodiloco doctor --config run.toml --set here.nats=nats://10.0.0.5:4222 --json",
     ),
-)
-def doctor(config: ConfigFile, settings: Settings = None, as_json: AsJson = False) -> None:
-    """Check the installation, time-outs, NATS server, store and permissions from this machine."""
-    from decodiloco.config import load_config
-
-    loaded = load_config(config, settings or ())
-    from decodiloco.doctor.run_checks import print_report, run_checks
-
-    raise typer.Exit(print_report(run_checks(loaded), as_json))
+)(doctor)
 
 
 def _key_option(role: str) -> Any:
@@ -349,27 +299,6 @@ def main() -> None:
         sys.exit(130)
     except BrokenPipeError:  # the reader, such as `head`, has exited
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
-
-
-def _prepare_process(
-    path: Path, settings: list[str] | None, role: str, id_: str | None
-) -> tuple[Config, str]:
-    """Load the config, run the quick checks and set up logging. Returns config and process id."""
-    from decodiloco.backends import check_backends, check_key
-    from decodiloco.config import load_config
-    from decodiloco.errors import ConfigInvalid
-    from decodiloco.process.logs import configure_logging
-    from streams.subjects import check_name
-
-    config = load_config(path, settings or ())
-    process_id = id_ or config.here.id
-    if process_id is None:
-        raise ConfigInvalid("this process has no id: give --id, or set here.id in the config")
-    check_name(process_id, "id")
-    check_backends(config)
-    check_key(config, role, process_id)
-    configure_logging(run=config.run.name, role=role, id=process_id)
-    return config, process_id
 
 
 if __name__ == "__main__":

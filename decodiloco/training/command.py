@@ -1,0 +1,34 @@
+"""The commands `learner` and `evaluator`. Imports are deferred to keep --help fast."""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+import typer
+
+from decodiloco.commands.options import (
+    ConfigFile,
+    ProcessId,
+    Settings,
+)
+from decodiloco.commands.prepare import prepare_process
+
+
+def learner(config: ConfigFile, id_: ProcessId = None, settings: Settings = None) -> None:
+    """Train with the built-in trainer until the run is closed. SIGTERM stops it gracefully."""
+    loaded, process_id = prepare_process(config, settings, "learner", id_)
+    from decodiloco.training.trainer import run_learner
+
+    run_learner(loaded, process_id)
+
+
+def evaluator(
+    config: ConfigFile,
+    id_: Annotated[str, typer.Option("--id", help="Id of this process.")] = "evaluator",
+    settings: Settings = None,
+) -> None:
+    """Report the merged model's loss on held-out text until the run is closed."""
+    loaded, process_id = prepare_process(config, settings, "evaluator", id_)
+    from decodiloco.training.evaluator import run_evaluator
+
+    run_evaluator(loaded, process_id)
