@@ -17,14 +17,13 @@ if TYPE_CHECKING:
         GatesConfig,
         HereConfig,
         MergeConfig,
-        ModelConfig,
         OuterConfig,
         RetentionConfig,
         RunConfig,
-        TrainingConfig,
         WindowConfig,
     )
     from decodiloco.config.table import ConfigTable
+    from decodiloco.config.training import ModelConfig, TrainingConfig
 else:
 
     def __getattr__(name: str) -> object:

@@ -9,10 +9,11 @@ from __future__ import annotations
 from typing import Literal
 
 from blake3 import blake3
-from pydantic import Field, model_validator
+from pydantic import Field, field_validator, model_validator
 
 from decodiloco.config.run_times import TimesConfig
 from decodiloco.config.table import ConfigTable, Positive, Share, WholePositive
+from decodiloco.config.training import ModelConfig, TrainingConfig
 from streams.address import add_key_files
 from streams.codec import pack
 from streams.event_parts import Name
@@ -81,8 +82,9 @@ class GatesConfig(ConfigTable):
         3,
         ge=0,
         le=100,
-        description="A learner is quarantined after this many deltas that were left out; merged "
-        "deltas reduce the count. 0 disables quarantine.",
+        description="A learner is quarantined after this many strikes. Deltas that are left out "
+        "give at most one strike per stretch of inner_steps; merged deltas reduce the count. "
+        "0 disables quarantine.",
     )
 
 
@@ -123,11 +125,25 @@ class AdoptionConfig(ConfigTable):
 class RetentionConfig(ConfigTable):
     """How long blobs are kept in the store. The tape itself is never truncated."""
 
-    keep_merges: WholePositive | None = Field(
-        None,
+    keep_merges: int = Field(
+        0,
+        ge=0,
+        le=2**53,
         description="Keep the blobs of at least this many newest merges, and of at most about "
-        "twice as many; older blobs are deleted. Default: keep everything.",
+        "twice as many; older blobs are deleted. 0 keeps everything, also every checkpoint.",
     )
+    keep_checkpoints: int = Field(
+        0,
+        ge=0,
+        le=100,
+        description="Keep this many newest checkpoints of each learner. 0 keeps checkpoints as "
+        "long as the merges of their time.",
+    )
+
+    @field_validator("keep_merges", mode="before")
+    @classmethod
+    def _read_none_as_everything(cls, value: object) -> object:
+        return 0 if value is None else value  # as earlier releases store it
 
 
 class CodecsConfig(ConfigTable):
@@ -162,49 +178,6 @@ class EndConfig(ConfigTable):
     tokens: WholePositive | None = Field(None, description="End after this many trained tokens.")
 
 
-class ModelConfig(ConfigTable):
-    """The built-in decoder, for runs without a model of their own."""
-
-    layers: int = Field(4, ge=1, le=128, description="Transformer blocks.")
-    width: int = Field(128, ge=8, le=16384, description="Width of the residual stream.")
-    heads: int = Field(4, ge=1, le=256, description="Attention heads; must divide the width.")
-    context: int = Field(128, ge=8, le=65536, description="Tokens per sequence.")
-    tied: bool = Field(True, description="Whether the output layer shares the embedding's weights.")
-    seed: int = Field(0, ge=0, description="Seed of the initial parameters, drawn at opening.")
-
-    @model_validator(mode="after")
-    def _check_heads(self) -> ModelConfig:
-        if self.width % self.heads:
-            raise ValueError(f"heads ({self.heads}) must divide width ({self.width})")
-        return self
-
-
-class TrainingConfig(ConfigTable):
-    """The built-in trainer: data, and AdamW with warm-up and cosine decay on the run's clock."""
-
-    data: str = Field(
-        "stdlib",
-        description="Training text: an fsspec glob of text files, or `stdlib` for the source code "
-        "of Python's standard library.",
-    )
-    held_out_share: float = Field(
-        0.1, gt=0, lt=0.9, description="Fraction of the files that is held out for evaluation."
-    )
-    shards: int = Field(64, ge=1, le=4096, description="Number of disjoint shards of the text.")
-    batch_sequences: int = Field(8, ge=1, le=65536, description="Sequences per inner step.")
-    lr: Positive = Field(2e-3, description="Peak learning rate of AdamW.")
-    weight_decay: float = Field(0.1, ge=0, description="Weight decay of AdamW (matrices only).")
-    warmup_share: Share = Field(0.1, description="Fraction of the run with warm-up.")
-    clip: Positive = Field(1.0, description="Maximum gradient norm; larger ones are clipped.")
-    checkpoint_steps: WholePositive | None = Field(
-        None, description="Inner steps between two checkpoints of a learner; default H."
-    )
-    evaluate_merges: WholePositive | None = Field(
-        None, description="Merges between two evaluations; default P."
-    )
-    evaluate_tokens: WholePositive = Field(32768, description="Held-out tokens per evaluation.")
-
-
 class RunConfig(ConfigTable):
     """Settings that all processes of a run share; their digest is recorded in `RunOpened`."""
 
@@ -224,7 +197,13 @@ class RunConfig(ConfigTable):
     partition: Literal["balanced", "layer", "tensor"] = Field(
         "balanced", description="How tensors are assigned to fragments (paper section C)."
     )
-    quorum: int = Field(1, ge=1, le=1024, description="K: distinct learners that a merge requires.")
+    quorum: int = Field(
+        1,
+        ge=1,
+        le=1024,
+        description="K: distinct learners that a merge requires. It falls while quarantines leave "
+        "fewer live learners.",
+    )
     learners_min: int = Field(
         1, ge=1, le=1024, description="The first round opens when this many learners have joined."
     )

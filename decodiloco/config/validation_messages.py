@@ -9,6 +9,7 @@ from typing import Any, cast
 
 from pydantic import BaseModel, ValidationError
 
+from decodiloco.config.resolving import first_difference as first_difference
 from streams.sanitize import sanitize
 from streams.subjects import NAME_RULE
 
@@ -28,28 +29,6 @@ def validation_messages(error: ValidationError, origin: str, root: type[BaseMode
     return [
         f"{origin}: {location}: {', or: '.join(reasons)}" for location, reasons in by_key.items()
     ]
-
-
-def first_difference(ours: BaseModel, theirs: BaseModel) -> str | None:
-    """A message about the first setting of our `[run]` that differs from the run's, or None."""
-    here, there = _flat(ours.model_dump(mode="json")), _flat(theirs.model_dump(mode="json"))
-    for key in sorted(here):
-        if here[key] != there[key]:
-            return (
-                f"run.{key} is {here[key]!r} here and {there[key]!r} in the run; "
-                "set it back, or open a run of another name"
-            )
-    return None
-
-
-def _flat(table: dict[str, Any], prefix: str = "") -> dict[str, Any]:
-    flat: dict[str, Any] = {}
-    for key, value in table.items():
-        if isinstance(value, dict):
-            flat.update(_flat(value, f"{prefix}{key}."))
-        else:
-            flat[prefix + key] = value
-    return flat
 
 
 def _message(fault: Any, root: type[BaseModel]) -> str:

@@ -9,6 +9,7 @@ from blake3 import blake3
 from pydantic import ValidationError
 
 from decodiloco.config import RunConfig
+from decodiloco.config.resolving import stored_run_config
 from decodiloco.config.validation_messages import validation_messages
 from decodiloco.errors import BlobCorrupt
 from decodiloco.fragments.layout import Layout
@@ -131,9 +132,9 @@ def _plain_settings(opening: Opening) -> Any:
 
 
 def _decode_run(stored: Any) -> RunConfig:
-    """The settings, with defaults for those that are not stored. Unknown ones are refused."""
+    """The settings, as the release that stored them meant them. Unknown ones are refused."""
     try:
-        return RunConfig.model_validate(stored)
+        return stored_run_config(stored)
     except ValidationError as error:
         messages = "; ".join(validation_messages(error, "run", RunConfig))
         raise BlobCorrupt(

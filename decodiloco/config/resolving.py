@@ -1,0 +1,108 @@
+"""Combines a config with the settings that its run was opened with.
+
+Defaults apply when a run is opened. After that, a key that the config leaves out has the opening's
+value, and a key that an older opening lacks has the value that describes the older release.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from decodiloco.config.settings import Config, RunConfig
+from decodiloco.config.table import STORED
+from decodiloco.errors import ConfigDiffers
+
+RELEASED_VALUES: Mapping[str, Any] = {
+    "retention.keep_merges": 0,
+    "retention.keep_checkpoints": 0,
+}
+"""What earlier releases did, for every setting whose default does something else."""
+
+
+def resolve_config(config: Config, opened: RunConfig) -> Config:
+    """The config with the `[run]` of the opening. Raises ConfigDiffers if they contradict."""
+    difference = first_difference(config.run, opened)
+    if difference is not None:
+        raise ConfigDiffers(f"run {config.run.name}: {difference}")
+    return config.model_copy(update={"run": opened})
+
+
+def first_difference(ours: RunConfig, opened: RunConfig) -> str | None:
+    """A message about the first setting that we give and the run has otherwise, or None."""
+    for key, here, there in _differences(ours, opened):
+        advice = "set it back or leave it out, or open a run of another name"
+        if key == "regions":
+            advice = "every config of a run must list its regions"
+        elif key == "retention.keep_merges":
+            advice = "leave it out, and change it with `decodiloco retain`"
+        return f"run.{key} is {here!r} here and {there!r} in the run; {advice}"
+    return None
+
+
+def stored_run_config(stored: Any) -> RunConfig:
+    """The settings in an opening of any release. Raises pydantic's ValidationError."""
+    if isinstance(stored, dict):
+        stored = _overlay(_nested(RELEASED_VALUES), stored)
+    return RunConfig.model_validate(stored, context=STORED)
+
+
+def folder_differences(existing: Config, requested: Config) -> list[str]:
+    """One line for each requested setting that contradicts the run.toml of a run folder.
+
+    Of `[here]`, only the store is compared. The file does not say which release's defaults apply,
+    so `RELEASED_VALUES` are left to the comparison with the opening.
+    """
+    found = [
+        (f"run.{key}", here, there)
+        for key, here, there in _differences(requested.run, existing.run)
+        if key not in RELEASED_VALUES
+    ]
+    if requested.here.store != existing.here.store:
+        found.insert(0, ("here.store", requested.here.store, existing.here.store))
+    return [f"{key}: {there!r} in the folder, {here!r} requested" for key, here, there in found]
+
+
+def continued_config(existing: Config, requested: Config) -> Config:
+    """The requested config, completed with the `[run]` keys of a run folder's run.toml."""
+    given = _flat(existing.run.model_dump(mode="json", exclude_unset=True))
+    inherited = _nested({key: given[key] for key in given if key not in RELEASED_VALUES})
+    tables = _overlay(inherited, requested.run.model_dump(mode="json", exclude_unset=True))
+    return requested.model_copy(update={"run": RunConfig.model_validate(tables, context=STORED)})
+
+
+def _differences(ours: RunConfig, theirs: RunConfig) -> list[tuple[str, Any, Any]]:
+    """Key and both values of each setting that we give and that differs.
+
+    The regions always count: a process connects to their inboxes before it reads the opening.
+    """
+    here = _flat(ours.model_dump(mode="json", exclude_unset=True))
+    here["regions"] = list(ours.regions)
+    there = _flat(theirs.model_dump(mode="json"))
+    return [(key, here[key], there[key]) for key in sorted(here) if here[key] != there[key]]
+
+
+def _flat(table: Mapping[str, Any], prefix: str = "") -> dict[str, Any]:
+    flat: dict[str, Any] = {}
+    for key, value in table.items():
+        if isinstance(value, dict):
+            flat.update(_flat(value, f"{prefix}{key}."))
+        else:
+            flat[prefix + key] = value
+    return flat
+
+
+def _nested(flat: Mapping[str, Any]) -> dict[str, Any]:
+    tables: dict[str, Any] = {}
+    for path, value in flat.items():
+        table, _, key = path.rpartition(".")
+        (tables.setdefault(table, {}) if table else tables)[key] = value
+    return tables
+
+
+def _overlay(below: dict[str, Any], above: dict[str, Any]) -> dict[str, Any]:
+    merged = {**below, **above}
+    for key, table in below.items():
+        if isinstance(table, dict) and isinstance(above.get(key), dict):
+            merged[key] = _overlay(table, above[key])
+    return merged

@@ -1,0 +1,65 @@
+"""`[run.model]` and `[run.training]`: the settings of the built-in model and trainer."""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+from pydantic import Field, model_validator
+
+from decodiloco.config.table import (
+    FLOAT32_MAX,
+    ConfigTable,
+    Positive,
+    Share,
+    WholePositive,
+    new_runs_at_most,
+)
+
+
+class ModelConfig(ConfigTable):
+    """The built-in decoder, for runs without a model of their own."""
+
+    layers: int = Field(4, ge=1, le=128, description="Transformer blocks.")
+    width: int = Field(128, ge=8, le=16384, description="Width of the residual stream.")
+    heads: int = Field(4, ge=1, le=256, description="Attention heads; must divide the width.")
+    context: int = Field(128, ge=8, le=65536, description="Tokens per sequence.")
+    tied: bool = Field(True, description="Whether the output layer shares the embedding's weights.")
+    seed: Annotated[int, new_runs_at_most(2**64 - 1)] = Field(
+        0, ge=0, description="Seed of the initial parameters, drawn at opening."
+    )
+
+    @model_validator(mode="after")
+    def _check_heads(self) -> ModelConfig:
+        if self.width % self.heads:
+            raise ValueError(f"heads ({self.heads}) must divide width ({self.width})")
+        return self
+
+
+class TrainingConfig(ConfigTable):
+    """The built-in trainer: data, and AdamW with warm-up and cosine decay on the run's clock."""
+
+    data: str = Field(
+        "stdlib",
+        description="Training text: an fsspec glob of text files, or `stdlib` for the source code "
+        "of Python's standard library.",
+    )
+    held_out_share: float = Field(
+        0.1, gt=0, lt=0.9, description="Fraction of the files that is held out for evaluation."
+    )
+    shards: int = Field(64, ge=1, le=4096, description="Number of disjoint shards of the text.")
+    batch_sequences: int = Field(8, ge=1, le=65536, description="Sequences per inner step.")
+    lr: Annotated[Positive, new_runs_at_most(FLOAT32_MAX)] = Field(
+        2e-3, description="Peak learning rate of AdamW."
+    )
+    weight_decay: Annotated[float, new_runs_at_most(FLOAT32_MAX)] = Field(
+        0.1, ge=0, description="Weight decay of AdamW (matrices only)."
+    )
+    warmup_share: Share = Field(0.1, description="Fraction of the run with warm-up.")
+    clip: Positive = Field(1.0, description="Maximum gradient norm; larger ones are clipped.")
+    checkpoint_steps: WholePositive | None = Field(
+        None, description="Inner steps between two checkpoints of a learner; default H."
+    )
+    evaluate_merges: WholePositive | None = Field(
+        None, description="Merges between two evaluations; default P."
+    )
+    evaluate_tokens: WholePositive = Field(32768, description="Held-out tokens per evaluation.")
