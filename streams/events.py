@@ -175,6 +175,19 @@ class SyncerTookOver(EventBase):
     fingerprint: Annotated[str, StringConstraints(max_length=400)]
 
 
+class EventsGivenUp(EventBase):
+    """The operator continued from an old copy of the tape, which ended at `position`.
+
+    The store proved that the lost tape had reached `lost_position` and merged `lost_round`; each is
+    0 if it proved nothing beyond this tape.
+    """
+
+    kind = "events_given_up"
+    position: Count
+    lost_position: Count
+    lost_round: Count
+
+
 class HardshipInjected(EventBase):
     """A fault is about to be injected into the run on purpose."""
 
@@ -223,6 +236,7 @@ RunEvent = (
     | StoreSwept
     | RetentionAsked
     | SyncerTookOver
+    | EventsGivenUp
     | HardshipInjected
     | RunClosing
     | RunClosed

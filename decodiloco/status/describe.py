@@ -14,6 +14,7 @@ from streams.events import (
     DeltaRefused,
     EvaluationReported,
     Event,
+    EventsGivenUp,
     FragmentMerged,
     HardshipInjected,
     HorizonRaised,
@@ -79,6 +80,11 @@ def describe(event: Event) -> Description:
             return Description(f"held-out loss {event.loss:.4f} at step {event.step}", "notice")
         case SyncerTookOver():
             return Description(f"{event.syncer} leads (fence {event.fence})", "alarm")
+        case EventsGivenUp():
+            proven = {"position": event.lost_position, "round": event.lost_round}
+            end = ", ".join(f"{name} {value}" for name, value in proven.items() if value)
+            text = f"gave up the lost events after position {event.position}"
+            return Description(f"{text} (up to {end})" if end else text, "alarm")
         case HardshipInjected():
             return Description(f"injecting fault: {event.hardship} {event.target}", "alarm")
         case RunOpened():

@@ -25,6 +25,7 @@ from streams.events import (
     EvaluationReported,
     Event,
     EventBase,
+    EventsGivenUp,
     FragmentMerged,
     HardshipInjected,
     HorizonRaised,
@@ -112,7 +113,7 @@ def _on_syncer_took_over(state: RunState, event: SyncerTookOver) -> RunState:
     return replace(state, fence=event.fence, leader=event.syncer, rules=event.rules)
 
 
-def _on_message_refused(state: RunState, _: MessageRefused) -> RunState:
+def _unchanged(state: RunState, _: MessageRefused | EventsGivenUp) -> RunState:
     return state
 
 
@@ -255,6 +256,7 @@ TRANSITIONS: dict[type[EventBase], Callable[[RunState, Any], RunState]] = {
     RetentionAsked: _on_retention_asked,
     RunClosing: _on_run_closing,
     RunClosed: _on_run_closed,
-    MessageRefused: _on_message_refused,
+    MessageRefused: _unchanged,
+    EventsGivenUp: _unchanged,
 }
 """The handler of each event type."""

@@ -13,6 +13,7 @@ from streams.envelope import Envelope
 from streams.events import (
     EvaluationReported,
     Event,
+    EventsGivenUp,
     FragmentMerged,
     LearnerLeft,
     MergeAbandoned,
@@ -112,6 +113,8 @@ class EventChecker:
                 return rules.abandon_fault(event, _closed_window(before, event.round), quorum)
             case SnapshotStored() if not 1 <= event.position < position:
                 return f"a snapshot of position {event.position}, which is not before this event"
+            case EventsGivenUp() if not 1 <= event.position < position:
+                return f"gives up events after {event.position}, which is not before this event"
             case EvaluationReported():
                 return self._evaluation_fault(before, event)
             case RunClosed():

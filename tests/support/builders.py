@@ -280,6 +280,10 @@ def took_over(syncer: str = "syncer-1", fence: int = 1, **fields: object) -> eve
     )
 
 
+def given_up(position: int = 1, **fields: object) -> events.EventsGivenUp:
+    return _build(events.EventsGivenUp, fields, position=position, lost_position=90, lost_round=9)
+
+
 def fault_injected(kind: str = "kill", target: str = "learner a", **fields: object) -> Event:
     return _build(
         events.HardshipInjected,
@@ -330,6 +334,7 @@ def one_of_each() -> tuple[Event, ...]:
         horizon_raised(8, 5),
         swept(),
         retention(),
+        given_up(),
         fault_injected(),
         lost(),
         closing(),
