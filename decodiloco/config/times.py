@@ -15,6 +15,13 @@ from streams.times import Timeout
 if TYPE_CHECKING:
     from decodiloco.config.run_times import TimesConfig
 
+# The start of any process.
+
+OPEN_WAIT_SECONDS = Timeout(900.0, "the run to be opened", "the command fails")
+OPEN_POLL_SECONDS = Timeout(0.5, "the run to be opened, between looks at the tape", "another look")
+OPEN_LOG_SECONDS = Timeout(30.0, "the run to be opened", "a line in the log, a look at the store")
+TAPE_RECHECK_SECONDS = Timeout(0.2, "a tape that is behind the store", "it is read again")
+
 # The syncer.
 
 TAPE_APPEND_SECONDS_MAX = Timeout(
@@ -87,6 +94,16 @@ NETWORK_CALL_MARGIN_SECONDS = Timeout(
 NETWORK_STOP_SECONDS = Timeout(5.0, "the network thread to stop", "the process exits without it")
 TRAINER_LOG_SECONDS = Timeout(15.0, "the next log line with step and loss", "a line in the log")
 
+# The ranks of one learner.
+
+RANKS_JOIN_SECONDS_MAX = Timeout(
+    45.0, "the other ranks of a learner to call `join`", "`join` fails"
+)
+RANK_POLL_SECONDS = Timeout(0.05, "the other ranks in `join`, between looks", "another look")
+RANK_WAIT_LOG_SECONDS = Timeout(30.0, "another rank", "the log names that rank")
+RANK_WATCH_SECONDS = Timeout(0.5, "another rank", "the wait is compared with its limit")
+RANK_LOAD_SECONDS_MAX = Timeout(21600.0, "rank 0 to open or join the run", "the other ranks fail")
+
 # The store.
 
 S3_TOTAL_SECONDS_MAX = Timeout(
@@ -124,6 +141,30 @@ ARCHIVE_STOP_SECONDS_MAX = Timeout(
 METRICS_REFRESH_SECONDS = Timeout(1.0, "the next update of the metrics", "a new page")
 METRICS_SIZES_REFRESH_SECONDS = Timeout(5.0, "the next query of stream sizes", "a new page")
 STATUS_REFRESH_SECONDS = Timeout(1.0, "the next update of `status --watch`", "a new screen")
+STATUS_STORE_SECONDS = Timeout(
+    0.6, "the store or a disk to answer `status`; see --wait", "it reports what NATS knows"
+)
+STATUS_CHECK_SECONDS = Timeout(
+    10.0,
+    "a store that has answered `status` to be compared with the tape",
+    "it reports that the store hangs",
+)
+DIAGNOSIS_SECONDS = Timeout(2.0, "the next diagnosis by the leader", "new problems are logged")
+PROBLEM_RECENT_SECONDS = Timeout(
+    300.0, "another refusal or replaced incarnation", "the problem is no longer reported"
+)
+ROUND_STALLED_SECONDS = Timeout(
+    30.0, "a round to be merged, or ten times its pace if that is longer", "a problem is reported"
+)
+RATE_WINDOW_SECONDS = Timeout(
+    10.0, "more steps for the token rate of a learner", "older steps no longer count"
+)
+GROWTH_WINDOW_SECONDS = Timeout(
+    3600.0, "more events for the growth of store and log", "older events no longer count"
+)
+DISK_PROBE_SECONDS = Timeout(
+    3.0, "a disk or NATS monitoring port to answer the exporter", "its size is left out"
+)
 
 # One machine: `demo` and `up`.
 

@@ -52,6 +52,12 @@ class BlobStore(Protocol):
         Listing is slow in a large store: keep it off the hot path.
         """
 
+    def keys_after(self, prefix: str, after: str, limit: int) -> list[str]:
+        """The first `limit` sorted keys below `prefix` that are greater than `prefix + after`.
+
+        `after` is any text. In S3, up to 1,000 keys take one request.
+        """
+
     def delete(self, key: str) -> None:
         """Delete a blob, if it exists.
 

@@ -7,6 +7,7 @@ A killed writer leaves only a temporary file, whose name is not a valid key.
 from __future__ import annotations
 
 import errno
+import heapq
 import mmap
 import os
 import secrets
@@ -79,16 +80,12 @@ class LocalStore:
             return _file_size(self._path(key))
 
     def keys(self, prefix: str) -> list[str]:
-        found: list[str] = []
         with self._translate_errors(f"cannot list {prefix}"):
-            top = self.folder / checked_prefix(prefix)
-            for folder, _, names in os.walk(top, onerror=_raise_unless_missing):
-                paths = (Path(folder) / name for name in names)
-                keys = (path.relative_to(self.folder).as_posix() for path in paths)
-                found += [
-                    key for key in keys if is_key(key) and _file_size(self.folder / key) is not None
-                ]
-        return sorted(found)
+            return sorted(self._walk(checked_prefix(prefix), ""))
+
+    def keys_after(self, prefix: str, after: str, limit: int) -> list[str]:
+        with self._translate_errors(f"cannot list {prefix}"):
+            return heapq.nsmallest(limit, self._walk(checked_prefix(prefix), prefix + after))
 
     def delete(self, key: str) -> None:
         missing_ok = suppress(FileNotFoundError, NotADirectoryError)
@@ -100,6 +97,20 @@ class LocalStore:
 
     def _path(self, key: str) -> Path:
         return self.folder / checked_key(key)
+
+    def _walk(self, prefix: str, above: str) -> Iterator[str]:
+        """The keys below `prefix` that are greater than `above`, without a stat for each."""
+        try:
+            entries = os.scandir(self.folder / prefix)
+        except (FileNotFoundError, NotADirectoryError):
+            return
+        with entries:
+            for entry in entries:
+                key = prefix + entry.name
+                if entry.is_dir(follow_symlinks=False):
+                    yield from self._walk(f"{key}/", above)
+                elif key > above and is_key(key) and entry.is_file():
+                    yield key
 
     def _make_durable_folder(self, folder: Path) -> None:
         """Create and sync a folder and its parents, once per store object."""
@@ -123,11 +134,6 @@ class LocalStore:
             if error.errno in _DENIED:
                 raise StoreDenied(f"{reason}; give this user write access to it") from error
             raise StoreUnreachable(reason) from error
-
-
-def _raise_unless_missing(error: OSError) -> None:
-    if not isinstance(error, FileNotFoundError | NotADirectoryError):
-        raise error
 
 
 def _file_size(path: Path) -> int | None:

@@ -50,6 +50,9 @@ class MemoryStore:
         with self._lock:
             return sorted(key for key in self._blobs if key.startswith(prefix))
 
+    def keys_after(self, prefix: str, after: str, limit: int) -> list[str]:
+        return [key for key in self.keys(prefix) if key > prefix + after][:limit]
+
     def delete(self, key: str) -> None:
         with self._lock:
             self._blobs.pop(checked_key(key), None)

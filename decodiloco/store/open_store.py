@@ -5,15 +5,18 @@ from __future__ import annotations
 from pathlib import Path
 from urllib.parse import unquote
 
+from decodiloco.config.times import S3_TOTAL_SECONDS_MAX
 from decodiloco.errors import ConfigInvalid
 from decodiloco.store.blobs import BlobStore, hide_credentials
 
 
-def open_store(url: str, endpoint: str | None = None) -> BlobStore:
+def open_store(
+    url: str, endpoint: str | None = None, limit_seconds: float | None = None
+) -> BlobStore:
     """The store at `memory://name`, `file:///folder` or `s3://bucket/prefix`.
 
     `endpoint` is the address of an S3 server that is not AWS. Raises ConfigInvalid for any other
-    URL; there is no default store.
+    URL; there is no default store. `limit_seconds` is how long S3 requests are retried.
     """
     scheme, separator, rest = url.partition("://")
     if not separator or scheme not in ("memory", "file", "s3"):
@@ -37,4 +40,8 @@ def open_store(url: str, endpoint: str | None = None) -> BlobStore:
         return LocalStore(Path(unquote(rest)))
     from decodiloco.store.s3 import S3Store
 
-    return S3Store(url, endpoint)
+    return S3Store(
+        url,
+        endpoint,
+        limit_seconds=S3_TOTAL_SECONDS_MAX if limit_seconds is None else limit_seconds,
+    )

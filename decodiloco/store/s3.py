@@ -10,10 +10,11 @@ from __future__ import annotations
 import random
 import re
 import time
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from functools import partial
+from itertools import islice
 from typing import Any, NamedTuple, TypeVar
 from urllib.parse import urlsplit
 
@@ -48,6 +49,7 @@ PART_BYTES = 16 * 1024 * 1024
 SINGLE_PUT_BYTES_MAX = 2 * PART_BYTES
 PARTS_MAX = 9_000
 RANGE_BYTES_MAX = 8 * 1024 * 1024
+PAGE_KEYS_MAX = 1000
 THREADS = 4
 
 _BUCKET = re.compile(r"[a-z0-9][a-z0-9.-]{1,61}[a-z0-9]")
@@ -161,17 +163,10 @@ class S3Store:
         return int(response["ContentLength"])
 
     def keys(self, prefix: str) -> list[str]:
-        path = self._object_key(checked_prefix(prefix)[:-1]) + "/"
-        start = len(path) - len(prefix)
-        request: dict[str, str] = {"Prefix": path}
-        found: list[str] = []
-        while True:
-            response = self._call(prefix, "list_objects_v2", **request)
-            names = (str(entry["Key"])[start:] for entry in response.get("Contents", ()))
-            found += [name for name in names if is_key(name)]
-            if not response.get("IsTruncated"):
-                return sorted(found)
-            request["ContinuationToken"] = response["NextContinuationToken"]
+        return sorted(self._list(prefix, "", PAGE_KEYS_MAX))
+
+    def keys_after(self, prefix: str, after: str, limit: int) -> list[str]:
+        return list(islice(self._list(prefix, after, min(limit, PAGE_KEYS_MAX)), limit))
 
     def delete(self, key: str) -> None:
         with suppress(BlobMissing):  # unlike AWS, some servers report a missing key
@@ -182,6 +177,19 @@ class S3Store:
         client = getattr(self._files, "_s3", None)  # the public attribute would connect first
         if client is not None:
             self._files.close_session(self._files.loop, client)
+
+    def _list(self, prefix: str, after: str, page_keys: int) -> Iterator[str]:
+        """The keys in the server's order. A page is requested only when it is needed."""
+        path = self._object_key(checked_prefix(prefix)[:-1]) + "/"
+        start = len(path) - len(prefix)
+        page = {"StartAfter": path + after} if after else {}
+        while True:
+            response = self._call(prefix, "list_objects_v2", Prefix=path, MaxKeys=page_keys, **page)
+            names = (str(entry["Key"])[start:] for entry in response.get("Contents", ()))
+            yield from (name for name in names if is_key(name) and name > prefix + after)
+            if not response.get("IsTruncated"):
+                return
+            page = {"ContinuationToken": response["NextContinuationToken"]}
 
     def _put_multipart(self, key: str, path: str, body: JoinedParts) -> bool:
         """Upload in equal parts; False if the object exists. A failed upload is aborted."""

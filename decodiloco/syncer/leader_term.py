@@ -18,12 +18,10 @@ from decodiloco.syncer import draft_events
 from decodiloco.syncer.batches import EventDraft, TapeWriter, plan_batch
 from decodiloco.syncer.command_runner import CommandRunner
 from decodiloco.syncer.commands import (
-    BeginClosing,
     CloseRun,
     CloseWindow,
     Command,
     DeclareLost,
-    OpenRound,
     pending_commands,
 )
 from decodiloco.syncer.follower import TapeFollower
@@ -53,6 +51,7 @@ class LeaderTerm:
     ) -> None:
         self.fence = writer.fence
         self.waits_for = ""
+        self.waits_why = ""
         self._config = config
         self._backends = backends
         self._log = backends.host.logger("syncer")
@@ -189,7 +188,7 @@ class LeaderTerm:
         drafts: list[EventDraft] = []
         checks_silence, soonest = self._check_silence_now()
         for command in commands:
-            if not isinstance(command, (OpenRound, CloseWindow, DeclareLost, BeginClosing)):
+            if not isinstance(command, draft_events.TimedCommand):
                 continue
             if isinstance(command, DeclareLost) and command.after_seconds and not checks_silence:
                 continue

@@ -37,6 +37,9 @@ class OverlayStore:
         local = [key for key in self._blobs if key.startswith(prefix)]
         return sorted({*local, *self.base.keys(prefix)})
 
+    def keys_after(self, prefix: str, after: str, limit: int) -> list[str]:
+        return [key for key in self.keys(prefix) if key > prefix + after][:limit]
+
     def delete(self, key: str) -> None:
         raise AssertionError(f"retraining must not delete blobs: {key}")
 
