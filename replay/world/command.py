@@ -5,7 +5,6 @@ Heavy imports are inside the functions, so that `replay --help` answers at once.
 
 from __future__ import annotations
 
-import json
 import os
 import re
 import time
@@ -20,6 +19,7 @@ from replay.code_version import code_version
 from replay.progress import progress
 from replay.world.fault_plan import FAULT_KINDS, ONLY_BY_NAME
 from streams.errors import AskedWrongly
+from streams.json_text import to_json
 
 if TYPE_CHECKING:
     from replay.world.campaign import Campaign
@@ -92,7 +92,7 @@ def simulate(
     for line in _lines(result, seconds):
         print(line)
     if as_json:
-        print(json.dumps(_as_json(result, seconds)), flush=True)
+        print(to_json(_as_json(result, seconds)), flush=True)
     if not result.ok:
         raise typer.Exit(1)
 

@@ -100,6 +100,9 @@ class WorldStoreClient:
     def keys(self, prefix: str) -> list[str]:
         return self._request(GET, partial(self._store.blobs.keys, prefix))
 
+    def keys_after(self, prefix: str, after: str, limit: int) -> list[str]:
+        return [key for key in self.keys(prefix) if key > prefix + after][:limit]
+
     def delete(self, key: str) -> None:
         def delete() -> None:
             self._observer.on_delete(key)
