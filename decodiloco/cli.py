@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import os
 import sys
+import traceback
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -29,6 +30,7 @@ from decodiloco.local.command import demo, up
 from decodiloco.metrics.command import exporter
 from decodiloco.status.command import status
 from decodiloco.training.command import evaluator, learner
+from streams.json_text import to_json
 
 app = typer.Typer(
     help="Decoupled DiLoCo: train one model on machines that may fail. "
@@ -170,13 +172,12 @@ def retain(
 ) -> None:
     """Show which blobs a retention setting would delete; with --apply, set it."""
     import asyncio
-    import json
 
     from decodiloco.commands.retain import retain as retain_run
     from decodiloco.commands.run_connection import resolve_run
 
     plan = asyncio.run(retain_run(resolve_run(run, store_endpoint), keep_merges, apply))
-    typer.echo(json.dumps(plan.as_plain()) if as_json else "\n".join(plan.lines()))
+    typer.echo(to_json(plan.as_plain()) if as_json else "\n".join(plan.lines()))
 
 
 app.command(
@@ -252,7 +253,6 @@ def keys(
     its inbox and a mirror of the tape on its own NATS server (docs/how-to/regions.md).
     """
     import asyncio
-    import json
 
     from decodiloco.commands import keys as command
     from decodiloco.config import load_config
@@ -268,7 +268,7 @@ def keys(
     if s3_policies:
         if wanted or apply:
             raise AskedWrongly("--s3-policies only prints; create and apply the keys first")
-        typer.echo(json.dumps(command.store_policies(loaded, out), indent=1))
+        typer.echo(to_json(command.store_policies(loaded, out), indent=1))
         return
     if wanted or not apply:
         for path in command.make_keys(loaded, out, wanted):
@@ -299,6 +299,9 @@ def main() -> None:
         sys.exit(130)
     except BrokenPipeError:  # the reader, such as `head`, has exited
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
+    except Exception:  # Python's own exit code, 1, would tell a supervisor that data is corrupt
+        traceback.print_exc()
+        sys.exit(Failure.exit_code)
 
 
 if __name__ == "__main__":

@@ -4,6 +4,7 @@ Failure
 ├── Corrupt                    1
 │   ├── BlobCorrupt               a stored blob whose bytes do not match its digest
 │   ├── BlobMissing               a blob that the tape names is not in the store
+│   ├── TapeBehind                the store proves events that the tape does not have
 │   └── Disagreement              two things that must be equal are not
 ├── AskedWrongly               2
 │   ├── ConfigInvalid             a setting that is unknown, missing or out of bounds
@@ -16,12 +17,15 @@ Failure
     ├── StoreDenied               the object store rejects the credentials or the operation
     ├── LifeEnded                 a newer incarnation of this learner has joined the run
     │   └── Quarantined               too many of its deltas could not be merged
+    ├── RankFailed                another rank of this learner failed, died or did not answer
+    ├── StreamMissing
+    │   └── TapeLost                  the store has a run of which the server has no event
     └── Orphaned                  the learner had no contact with the run for too long
 """
 
 from __future__ import annotations
 
-from streams.errors import AskedWrongly, Corrupt, Trouble
+from streams.errors import AskedWrongly, Corrupt, StreamMissing, Trouble
 
 
 class BlobCorrupt(Corrupt):
@@ -30,6 +34,10 @@ class BlobCorrupt(Corrupt):
 
 class BlobMissing(Corrupt):
     """A blob that the tape names is not in the store."""
+
+
+class TapeBehind(Corrupt):
+    """The store proves events that the tape does not have: the tape is an old copy."""
 
 
 class Disagreement(Corrupt):
@@ -70,6 +78,14 @@ class LifeEnded(Trouble):
 
 class Quarantined(LifeEnded):
     """Too many deltas of this incarnation could not be merged, so the run ignores it."""
+
+
+class RankFailed(Trouble):
+    """Another rank of this learner failed, died or did not answer."""
+
+
+class TapeLost(StreamMissing):
+    """The store has a run of which the server has no event."""
 
 
 class Orphaned(Trouble):

@@ -26,3 +26,9 @@ AsJson = Annotated[bool, typer.Option("--json", help="One JSON object on the las
 StoreEndpoint = Annotated[
     str | None, typer.Option("--store-endpoint", help="Address of an S3 server that is not AWS.")
 ]
+WaitForOpen = Annotated[
+    float,
+    typer.Option(
+        "--wait-for-open", min=0, metavar="SECONDS", help="How long to wait for the run to open."
+    ),
+]

@@ -33,6 +33,8 @@ BLOB_KINDS = (
     "checkpoint",
     "snapshot",
     "archive",
+    "recovery",
+    "given-up",
     "doctor",
 )
 
@@ -97,6 +99,11 @@ def archive_key(run: str, first: int, manifest: Manifest) -> str:
     return f"{prefixes_of(run)['archive']}{first}-{_digest_prefix(manifest)}"
 
 
+def recovery_key(run: str, numbers: Iterable[int], manifest: Manifest) -> str:
+    """The note of a recovery. Its numbers are in the key, for roles that may list but not read."""
+    return f"{prefixes_of(run)['recovery']}{'-'.join(map(str, numbers))}-{_digest_prefix(manifest)}"
+
+
 def blobs_named_by(
     run: str, event: Event, first: Iterable[Manifest] = ()
 ) -> tuple[tuple[str, Manifest], ...]:
@@ -118,8 +125,9 @@ def blobs_named_by(
                 (outer_key(run, fragment, version, event.momentum), event.momentum),
                 (report_key(run, event.round, event.report), event.report),
             )
-        case CheckpointStored():
-            return ((key_of_checkpoint(run, event), event.manifest),)
+        case CheckpointStored(learner=learner, learner_step=step):
+            manifests = (event.manifest, *event.parts)
+            return tuple((checkpoint_key(run, learner, step, each), each) for each in manifests)
         case SnapshotStored():
             return ((snapshot_key(run, event.position, event.manifest), event.manifest),)
         case _:

@@ -21,7 +21,6 @@ from decodiloco.syncer.batches import EventDraft, TapeWriter, compose_batch
 from decodiloco.syncer.follower import TapeFollower, catch_up
 from decodiloco.syncer.leader_term import LeaderTerm
 from decodiloco.syncer.leadership import Liveness, TakeoverBackoff, send_heartbeats
-from decodiloco.syncer.state import RULES_VERSION
 from streams.errors import ServerUnreachable
 from streams.events import SyncerTookOver
 from streams.heartbeats import Heartbeat
@@ -147,7 +146,7 @@ class Syncer:
         event = SyncerTookOver(
             syncer=self.name,
             fence=fence,
-            rules=RULES_VERSION,
+            rules=state.rules,
             self_test=self._self_test,
             fingerprint=self._backends.host.fingerprint or fingerprint(),
         )
