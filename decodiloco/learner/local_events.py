@@ -123,6 +123,7 @@ class CheckpointSaved:
     step: int
     manifest: Manifest
     residuals: tuple[int, ...] = ()
+    parts: tuple[Manifest, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)

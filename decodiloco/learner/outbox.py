@@ -118,6 +118,7 @@ def _checkpoint_stored(state: LearnerState, draft: DraftMessage) -> CheckpointSt
         step=draft.step,
         residuals=draft.residuals,
         manifest=draft.manifest,
+        parts=draft.parts,
     )
 
 

@@ -152,8 +152,8 @@ class FragmentState:
 class DraftMessage:
     """A message to send once its turn comes; its blob is durable.
 
-    An offer has `round` and `copy`; a checkpoint has `learner_step`, the run's `step`, and the
-    positions of the residuals that it contains.
+    An offer has `round` and `copy`; a checkpoint has `learner_step`, the run's `step`, the
+    positions of the residuals that it contains, and the `parts` of ranks other than 0.
     """
 
     manifest: Manifest
@@ -162,6 +162,7 @@ class DraftMessage:
     learner_step: int = 0
     step: int = 0
     residuals: tuple[int, ...] = ()
+    parts: tuple[Manifest, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -181,6 +182,7 @@ class CheckpointRecord:
     step: int
     manifest: Manifest
     residuals: tuple[int, ...] = ()
+    parts: tuple[Manifest, ...] = ()
 
 
 @dataclass(frozen=True)
@@ -204,6 +206,7 @@ class LearnerState:
     opening: Opening
     learner: str
     fragments: tuple[FragmentState, ...]
+    rules: int = 1  # of the run, from RunOpened
     nonce: bytes = b""
     position: int = 0
     incarnation: int = 0
