@@ -9,6 +9,7 @@ import torch
 
 from decodiloco.errors import BlobCorrupt
 from decodiloco.learner.host_copies import Arrays
+from decodiloco.store.tensors import Floats
 
 
 def write(parameters: Mapping[str, torch.Tensor], merged: Arrays, alpha: float) -> Arrays:
@@ -29,7 +30,7 @@ def write(parameters: Mapping[str, torch.Tensor], merged: Arrays, alpha: float) 
                 new = alpha * kept + (1 - alpha) * new
             if live.dtype != torch.float32:
                 new = new.to(live.dtype).to(torch.float32)
-            live.copy_(new)
+            live.copy_(new, non_blocking=live.is_cuda)
             anchor[name] = new.numpy()
     return anchor
 
@@ -39,17 +40,18 @@ def add_progress(parameters: Mapping[str, torch.Tensor], merged: Arrays, since: 
     with torch.no_grad():
         for name, array in merged.items():
             live = parameters[name]
-            now = live.detach().to(device="cpu", dtype=torch.float32)
-            live.copy_(torch.from_numpy(array) + (now - torch.from_numpy(since[name])))
+            progress = live.to(torch.float32)  # the live tensor itself, if that is float32
+            progress.sub_(_on_device(since[name], live)).add_(_on_device(array, live))
+            live.copy_(progress)
 
 
 def round_to_live_dtype(parameters: Mapping[str, torch.Tensor], arrays: Arrays) -> Arrays:
-    """Returns float32 copies of the arrays, rounded to the dtypes of the live tensors."""
+    """The arrays rounded to the live dtypes, as float32. May share memory with `arrays`."""
     rounded: Arrays = {}
     for name, array in arrays.items():
         live, new = parameters[name], torch.from_numpy(array)
         _check_shape(name, new, live)
-        rounded[name] = new.to(live.dtype).to(torch.float32, copy=True).numpy()
+        rounded[name] = new.to(live.dtype).to(torch.float32).numpy()
     return rounded
 
 
@@ -59,6 +61,11 @@ def zero_moments(optimizer: torch.optim.Optimizer) -> None:
         for state in optimizer.state.values():
             for key, value in list(state.items()):
                 state[key] = _zeroed(value)
+
+
+def _on_device(array: Floats, live: torch.Tensor) -> torch.Tensor:
+    """Blocks: torch does not track the use of pinned memory that it gets back from numpy."""
+    return torch.from_numpy(array).to(live.device)
 
 
 def _check_shape(name: str, new: torch.Tensor, live: torch.Tensor) -> None:

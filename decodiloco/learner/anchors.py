@@ -13,7 +13,7 @@ import torch
 
 from decodiloco.config import AdoptionConfig
 from decodiloco.learner.adopt import add_progress, round_to_live_dtype, write
-from decodiloco.learner.host_copies import Arrays, HostBuffers, HostCopy
+from decodiloco.learner.host_copies import Arrays, CopyEvent, HostBuffers, HostCopy
 
 LiveTensors = Mapping[str, torch.Tensor]
 
@@ -30,6 +30,7 @@ class Anchors:
         self._buffers = buffers or HostBuffers()
         self._anchors: dict[int, Arrays] = {}
         self._copies: dict[int, dict[int, Arrays]] = {}
+        self._copied: dict[int, CopyEvent | None] = {}  # of each fragment's newest copy
 
     def load(self, parameters: LiveTensors, fragment: int, arrays: Arrays) -> None:
         """Overwrites a fragment and drops its copies, regardless of `run.adoption`.
@@ -46,7 +47,7 @@ class Anchors:
         live, copied = self._buffers.copy_tensors(parameters, names)
         copy = HostCopy(self._anchors[fragment], live, copied)
         if self._carry:
-            copy.wait()  # the next boundary may already read it
+            self._copied[fragment] = copied
             self._copies.setdefault(fragment, {})[learner_step] = live
         return copy
 
@@ -67,6 +68,8 @@ class Anchors:
         if not self._carry:
             self._anchors[fragment] = write(parameters, arrays, self._alpha)
             return
+        if (copied := self._copied.pop(fragment, None)) is not None:
+            copied.synchronize()
         anchor, copies = self._anchors[fragment], self._copies.pop(fragment, {})
         merged = round_to_live_dtype(parameters, arrays)
         if merged_step is None:
@@ -83,4 +86,6 @@ class Anchors:
 def _rebase(copy: Arrays, anchor: Arrays, merged: Arrays) -> Arrays:
     """Applies a copy's progress since the anchor to the merged fragment, in float32."""
     with np.errstate(all="ignore"):
-        return {name: merged[name] + (array - anchor[name]) for name, array in copy.items()}
+        return {
+            name: np.asarray(merged[name] + (array - anchor[name])) for name, array in copy.items()
+        }

@@ -72,10 +72,7 @@ def capture(
         for key, value in state.items():
             if isinstance(value, torch.Tensor):
                 array_name = f"{MOMENT_PREFIX}{name}/{key}"
-                if buffers is not None and value.dtype == torch.float32:
-                    arrays[array_name] = buffers.copy_tensor(value)
-                else:
-                    arrays[array_name] = _to_array(value)
+                arrays[array_name] = _to_array(value)
                 dtype = str(value.dtype).removeprefix("torch.")
                 tensors.setdefault(name, {})[key] = [array_name, dtype, list(value.shape)]
             elif isinstance(value, (int, float, bool)):

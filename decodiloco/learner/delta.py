@@ -1,25 +1,24 @@
-"""Computes and encodes a fragment's delta: anchor minus live parameters."""
+"""Computes and encodes a fragment's delta, anchor minus live parameters, one tile at a time."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import math
+from collections.abc import Callable, Iterator, Mapping, Sequence
 
 import numpy as np
 
-from decodiloco.learner.error_feedback import CodedResidual, add_residuals, encode_with_residual
+from decodiloco.learner.error_feedback import CodedResidual
 from decodiloco.learner.host_copies import Arrays, HostCopy
-from decodiloco.store.tensors import PreparedBlob, encode_tensors
+from decodiloco.merge.exact import TILE_ELEMENTS, SquareSum
+from decodiloco.store.codecs import decode, encoded_bytes, encoded_view
+from decodiloco.store.tensors import Floats, PreparedBlob, blob_of_encoded
+
+Shapes = Mapping[str, tuple[int, ...]]
 
 
 def compute_delta(copy: HostCopy) -> Arrays:
-    """delta = anchor - live, per tensor, in float32 (paper section D.2).
-
-    The anchor is the live tensor's value after the last adoption, so that a fragment
-    without training has a delta of exactly zero, whatever the tensor's dtype.
-    """
-    copy.wait()
-    with np.errstate(all="ignore"):  # the merge detects and records non-finite values
-        return {name: np.subtract(copy.base[name], live) for name, live in copy.live.items()}
+    """The whole delta in float32."""
+    return {name: copy.difference(name) for name in copy.live}
 
 
 def encode_delta(
@@ -29,7 +28,74 @@ def encode_delta(
 
     Unless `residuals` is None, adds them to the delta and also returns the new residual.
     """
-    delta = compute_delta(copy)
-    if residuals is None:
-        return encode_tensors(delta, codec, squares=True), None
-    return encode_with_residual(add_residuals(delta, residuals, codec), codec)
+
+    def tiles_of(name: str) -> Iterator[Floats]:
+        return map(np.subtract, _tiles(copy.base[name]), _tiles(copy.live[name]))
+
+    copy.wait()
+    shapes = {name: array.shape for name, array in copy.live.items()}
+    return _encode(shapes, tiles_of, codec, residuals)
+
+
+def encode_differences(
+    shapes: Shapes,
+    difference: Callable[[str], Floats],
+    codec: str,
+    residuals: Sequence[CodedResidual] | None = None,
+) -> tuple[PreparedBlob, CodedResidual | None]:
+    """Like `encode_delta`, for a delta that is gathered from several ranks.
+
+    Calls `difference` once for each name, in sorted order, and drops each result before the next.
+    """
+    return _encode(shapes, lambda name: _tiles(difference(name)), codec, residuals)
+
+
+def _encode(
+    shapes: Shapes,
+    tiles_of: Callable[[str], Iterator[Floats]],
+    codec: str,
+    residuals: Sequence[CodedResidual] | None,
+) -> tuple[PreparedBlob, CodedResidual | None]:
+    encoded, sums, lost = [], [], {}
+    for name in sorted(shapes):
+        held = None if residuals is None else [residual[name] for residual in residuals]
+        with np.errstate(all="ignore"):  # the merge detects and records non-finite values
+            payload, squares, lost[name] = _encode_tensor(
+                tiles_of(name), math.prod(shapes[name]), codec, held
+            )
+        encoded.append((name, payload))
+        sums.append(squares)
+    return blob_of_encoded(shapes, encoded, codec, sums), None if residuals is None else lost
+
+
+def _encode_tensor(
+    tiles: Iterator[Floats], elements: int, codec: str, residuals: Sequence[bytes] | None
+) -> tuple[memoryview, float, bytes]:
+    """C(x), its sum of squares, and the residual C(x - C(x)), where C is the coding of the run.
+
+    x = delta + residuals, added in their order, in float32. The second coding loses about a
+    fifteenth of the residual with int4, and less with the other codecs.
+    """
+    payload = np.empty(encoded_bytes(elements, codec), np.uint8).data
+    lost = np.empty(0 if residuals is None else payload.nbytes, np.uint8).data
+    squares, done = SquareSum(), 0
+    for tile in tiles:
+        span = slice(encoded_bytes(done, codec), encoded_bytes(done + tile.size, codec))
+        values = tile
+        for residual in residuals or ():
+            values = values + decode(residual[span], codec, tile.size)
+        payload[span] = encoded_view(values, codec)
+        decoded = decode(payload[span], codec, tile.size)
+        squares.add(decoded)
+        if residuals is not None:
+            lost[span] = encoded_view(values - decoded, codec)
+        done += tile.size
+    assert done == elements, f"a delta of {done} elements for a tensor of {elements}"
+    return payload, squares.total(), bytes(lost)
+
+
+def _tiles(array: Floats) -> Iterator[Floats]:
+    """A tile holds whole blocks of every codec and of the sum of squares."""
+    flat = array.reshape(-1)
+    for start in range(0, flat.size, TILE_ELEMENTS):
+        yield flat[start : start + TILE_ELEMENTS]

@@ -1,4 +1,4 @@
-"""The arithmetic of error feedback: a delta's coding error is added to a later delta.
+"""The residuals of error feedback: a delta's coding error is added to a later delta.
 
 Residuals are encoded in the run's codec to keep memory and checkpoints small.
 `decodiloco.learner.residuals` decides which residual is added to which delta.
@@ -15,29 +15,11 @@ import numpy.typing as npt
 from decodiloco.errors import BlobCorrupt
 from decodiloco.fragments.layout import Layout
 from decodiloco.learner.state import Residual
-from decodiloco.store.codecs import decode, encode, encoded_bytes
-from decodiloco.store.tensors import PreparedBlob, encode_with_residuals
+from decodiloco.store.codecs import decode, encoded_bytes
 
 CodedResidual = Mapping[str, bytes]  # a residual: the coded elements of each tensor
 
-Arrays = Mapping[str, npt.NDArray[np.float32]]
 RESIDUAL_PREFIX = "residual/"  # of the arrays that hold residuals in a checkpoint
-
-
-def add_residuals(delta: Arrays, residuals: Sequence[CodedResidual], codec: str) -> Arrays:
-    """x = delta + residuals, added in their order, in float32."""
-    with np.errstate(all="ignore"):  # the merge detects and records non-finite values
-        return {name: _add(array, name, residuals, codec) for name, array in delta.items()}
-
-
-def encode_with_residual(delta: Arrays, codec: str) -> tuple[PreparedBlob, CodedResidual]:
-    """The blob of x, and its residual.
-
-    With C the coding of the run, the blob holds C(x), and the residual is C(x - C(x)): the second
-    coding loses about a fifteenth of it with int4, and less with others.
-    """
-    encoded, lost = encode_with_residuals(delta, codec)
-    return encoded, {name: encode(array, codec) for name, array in lost.items()}
 
 
 class ResidualStore:
@@ -90,14 +72,6 @@ def residuals_from_arrays(
             residual[tensor.name] = payload
         found[entry.position] = residual
     return found
-
-
-def _add(
-    array: npt.NDArray[np.float32], name: str, residuals: Sequence[CodedResidual], codec: str
-) -> npt.NDArray[np.float32]:
-    for residual in residuals:
-        array = array + decode(residual[name], codec, array.size).reshape(array.shape)
-    return array
 
 
 def _is_valid(payload: bytes, codec: str, elements: int) -> bool:

@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-import weakref
-from collections import defaultdict, deque
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, Protocol
 
 import numpy as np
 import numpy.typing as npt
@@ -14,94 +12,78 @@ import torch
 
 Arrays = dict[str, npt.NDArray[np.float32]]
 
-_CUDA: Any = torch.cuda  # torch gives the constructors of its streams and events no types
+
+class CopyEvent(Protocol):
+    """An accelerator's event that marks the end of a copy."""
+
+    def synchronize(self) -> None:
+        """Blocks the calling thread until the copy is complete."""
 
 
 @dataclass(frozen=True, slots=True)
 class HostCopy:
     """A fragment's arrays at a step boundary, and those of its anchor.
 
-    Both are read-only: uploads and later boundaries share the memory. A CUDA model is copied
-    asynchronously on a side stream, so call `wait` before reading `live`.
+    Both are read-only: uploads and later boundaries share the memory. A copy from an accelerator
+    is asynchronous, so call `wait` before reading `live`.
     """
 
     base: Arrays
     live: Arrays
-    copied_event: torch.cuda.Event | None = None
+    copied_event: CopyEvent | None = None
 
     def wait(self) -> None:
         """Blocks until `live` is complete; returns immediately for a CPU model."""
         if self.copied_event is not None:
             self.copied_event.synchronize()
 
+    def difference(self, name: str) -> npt.NDArray[np.float32]:
+        """delta = anchor - live of one tensor, as a new float32 array (paper section D.2).
+
+        The anchor is the live tensor's value after the last adoption, so that a fragment
+        without training has a delta of exactly zero, whatever the tensor's dtype.
+        """
+        self.wait()
+        with np.errstate(all="ignore"):  # the merge detects and records non-finite values
+            return np.asarray(self.base[name] - self.live[name])
+
 
 class HostBuffers:
-    """A pool of host memory. A buffer returns to the pool when its array is garbage-collected.
+    """Allocates and fills host copies. A copy's memory is freed with the last view of it.
 
-    Reuse saves the training thread a page fault every 4 KiB. The pool never exceeds the peak use.
-    For a CUDA model the memory is pinned, so that copies overlap with kernels.
+    For an accelerator with streams the memory is pinned, so that copies overlap with kernels.
     """
 
     def __init__(self) -> None:
-        self._spare: dict[int, deque[torch.Tensor]] = defaultdict(deque)
-        self._stream: torch.cuda.Stream | None = None
+        self._stream: Any = None
 
     def copy_tensors(
         self, parameters: Mapping[str, torch.Tensor], names: Iterable[str]
-    ) -> tuple[Arrays, torch.cuda.Event | None]:
-        """Copies the named tensors into pooled memory; the event signals the end of a CUDA copy."""
+    ) -> tuple[Arrays, CopyEvent | None]:
+        """Copies the named tensors. If there is an event, the copy is complete only after it."""
         live = {name: parameters[name].detach() for name in names}
-        taken = {name: self._take(tensor) for name, tensor in live.items()}
-        arrays = {name: array for name, (_, array) in taken.items()}
-        if not any(tensor.is_cuda for tensor in live.values()):
-            for name, (memory, _) in taken.items():
-                memory.copy_(live[name])
-            return arrays, None
-        return arrays, self._copy_async(live, {name: memory for name, (memory, _) in taken.items()})
-
-    def copy_tensor(self, tensor: torch.Tensor) -> npt.NDArray[np.float32]:
-        """Copies one float32 tensor into pooled memory, synchronously."""
-        memory, array = self._take(tensor.detach())
-        if self._stream is not None:
-            self._stream.synchronize()  # an abandoned copy may still be writing to this buffer
-        memory.copy_(tensor.detach())
-        return array
+        devices = {tensor.device for tensor in live.values()}
+        if len(devices) == 1 and (device := devices.pop()).type != "cpu":
+            backend = getattr(torch, device.type, None)
+            if hasattr(backend, "Stream"):
+                return self._copy_async(live, backend, device)
+        return copy_to_host(live, live), None
 
     def _copy_async(
-        self, live: Mapping[str, torch.Tensor], into: Mapping[str, torch.Tensor]
-    ) -> torch.cuda.Event:
+        self, live: Mapping[str, torch.Tensor], backend: Any, device: torch.device
+    ) -> tuple[Arrays, CopyEvent]:
         """Clones on the training stream, then copies the clones to the host on a side stream."""
-        device = next(iter(live.values())).device
-        if self._stream is None:
-            self._stream = _CUDA.Stream(device)
-        clones = {
-            name: tensor.to(torch.float32, copy=True, memory_format=torch.contiguous_format)
-            for name, tensor in live.items()
-        }
-        self._stream.wait_stream(torch.cuda.current_stream(device))
-        with torch.cuda.stream(self._stream):
+        if self._stream is None or self._stream.device != device:
+            self._stream = backend.Stream(device)
+        clones = {name: _float32_copy(tensor, device) for name, tensor in live.items()}
+        self._stream.wait_stream(backend.current_stream(device))
+        arrays: Arrays = {}
+        with backend.stream(self._stream):
             for name, clone in clones.items():
-                into[name].copy_(clone, non_blocking=True)
+                pinned = torch.empty_like(clone, device="cpu", pin_memory=True)
+                arrays[name] = pinned.copy_(clone, non_blocking=True).numpy()
                 clone.record_stream(self._stream)
-            copied: torch.cuda.Event = _CUDA.Event()
-            copied.record(self._stream)
-        return copied
-
-    def _take(self, like: torch.Tensor) -> tuple[torch.Tensor, npt.NDArray[np.float32]]:
-        """Takes a buffer from the pool and returns it as a tensor and as an array.
-
-        The array's base is a torch tensor, so every view keeps the array alive. With a numpy base,
-        views would refer to that base directly and the buffer would be reused too early.
-        """
-        spare = self._spare[like.numel()]
-        try:
-            flat = spare.pop()
-        except IndexError:
-            flat = torch.empty(like.numel(), dtype=torch.float32, pin_memory=like.is_cuda)
-        memory = flat.view(like.shape)
-        array: npt.NDArray[np.float32] = memory.numpy()
-        weakref.finalize(array, spare.append, flat).atexit = False
-        return memory, array
+        return arrays, self._stream.record_event()
 
 
 def copy_to_host(parameters: Mapping[str, torch.Tensor], names: Iterable[str]) -> Arrays:
@@ -109,11 +91,8 @@ def copy_to_host(parameters: Mapping[str, torch.Tensor], names: Iterable[str]) -
 
     Every bfloat16 and float16 value is a float32 value, so nothing is rounded.
     """
-    return {
-        name: parameters[name]
-        .detach()
-        .to(device="cpu", dtype=torch.float32, copy=True)
-        .contiguous()
-        .numpy()
-        for name in names
-    }
+    return {name: _float32_copy(parameters[name], torch.device("cpu")).numpy() for name in names}
+
+
+def _float32_copy(tensor: torch.Tensor, device: torch.device) -> torch.Tensor:
+    return torch.empty(tensor.shape, dtype=torch.float32, device=device).copy_(tensor.detach())

@@ -19,7 +19,7 @@ from blake3 import blake3
 
 from decodiloco.errors import BlobCorrupt
 from decodiloco.merge.exact import square_sum
-from decodiloco.store.codecs import QUANTIZERS, decode, encoded_bytes, encoded_view
+from decodiloco.store.codecs import LOSSLESS, QUANTIZERS, decode, encoded_bytes, encoded_view
 from decodiloco.store.header import (
     CHUNK_BYTES,
     HEADER_BYTES_MAX,
@@ -78,22 +78,7 @@ def encode_tensors(
     sums = None
     if squares:
         sums = [square_sum(decode(part, codec, tensors[name].size)) for name, part in encoded]
-    return _blob_of_encoded(tensors, encoded, codec, sums)
-
-
-def encode_with_residuals(
-    tensors: Mapping[str, Floats], codec: str
-) -> tuple[PreparedBlob, dict[str, Floats]]:
-    """Encode a delta like `encode_tensors`; also return x - decode(encode(x)), flattened."""
-    encoded, sums, residuals = [], [], {}
-    for name in sorted(tensors):
-        part = encoded_view(tensors[name], codec)
-        decoded = decode(part, codec, tensors[name].size)
-        encoded.append((name, part))
-        sums.append(square_sum(decoded))
-        with np.errstate(all="ignore"):  # the merge rejects non-finite deltas
-            residuals[name] = np.subtract(tensors[name].reshape(-1), decoded)
-    return _blob_of_encoded(tensors, encoded, codec, sums), residuals
+    return blob_of_encoded({name: tensors[name].shape for name in names}, encoded, codec, sums)
 
 
 def encode_raw(arrays: Mapping[str, npt.NDArray[Any]]) -> PreparedBlob:
@@ -101,7 +86,7 @@ def encode_raw(arrays: Mapping[str, npt.NDArray[Any]]) -> PreparedBlob:
 
     Wider elements come first, so that all are aligned; within one width, sorted by name.
     """
-    dtypes = {name: _raw_dtype(name, array) for name, array in arrays.items()}
+    dtypes = {name: raw_dtype(name, array) for name, array in arrays.items()}
     names = sorted(arrays, key=lambda name: (-arrays[name].dtype.itemsize, name))
     payload = [np.ascontiguousarray(arrays[name]).reshape(-1).view(np.uint8).data for name in names]
     specs = [(name, dtypes[name], arrays[name].shape) for name in names]
@@ -229,15 +214,36 @@ class TensorBlob:
 
     def read(self, name: str) -> Floats:
         """The whole tensor in its shape, as a new array."""
+        if self.codec == LOSSLESS:
+            return self.read_raw(name)
         shape = self.shape(name)
         return self._read_elements(name, 0, math.prod(shape)).reshape(shape).copy()
 
     def read_raw(self, name: str) -> npt.NDArray[Any]:
         """The whole array in its own dtype, as a new array."""
         entry = self._entry(name)
-        payload = self._read_payload(entry.start, entry.stop)
-        values: npt.NDArray[Any] = np.frombuffer(payload, _RAW_DTYPES[entry.dtype])
-        return values.reshape(entry.shape).copy()
+        payload = self.read_bytes(name, 0, self.size_bytes(name))
+        values: npt.NDArray[Any] = payload.view(_RAW_DTYPES[entry.dtype])
+        return values.reshape(entry.shape)
+
+    def size_bytes(self, name: str) -> int:
+        """The stored size of a tensor."""
+        entry = self._entry(name)
+        return entry.stop - entry.start
+
+    def read_bytes(self, name: str, start: int, stop: int) -> npt.NDArray[np.uint8]:
+        """A range of a tensor's stored bytes, as a new array. Holds one chunk at a time."""
+        assert 0 <= start <= stop <= self.size_bytes(name), (name, start, stop)
+        origin, done = self._entry(name).start + start, 0
+        if start < stop:  # a blob that is shorter than its header claims fails before allocation
+            self._read_cached_chunk(origin // CHUNK_BYTES)
+        result = np.empty(stop - start, np.uint8)
+        while done < result.size:
+            index, offset = divmod(origin + done, CHUNK_BYTES)
+            size = min(CHUNK_BYTES - offset, result.size - done)
+            result[done : done + size] = self._read_cached_chunk(index)[offset : offset + size]
+            done += size
+        return result
 
     def _read_elements(self, name: str, first: int, last: int) -> Floats:
         """Decode elements [first, last). For int8 and int4, `first` must start a block."""
@@ -294,17 +300,17 @@ class TensorBlob:
             return self._cached_chunk[1]
 
 
-def _blob_of_encoded(
-    tensors: Mapping[str, Floats],
+def blob_of_encoded(
+    shape_of: Mapping[str, tuple[int, ...]],
     encoded: Sequence[tuple[str, memoryview]],
     codec: str,
     sums: Sequence[float] | None,
 ) -> PreparedBlob:
     """Assemble encoded tensors. The header of a quantized blob also has the decoded shapes."""
     dtype, payload = _DTYPE_OF_CODEC[codec], [part for _, part in encoded]
-    shapes = tuple(tensors[name].shape for name, _ in encoded)
+    shapes = tuple(shape_of[name] for name, _ in encoded)
     if codec not in QUANTIZERS:
-        specs = [(name, dtype, tensors[name].shape) for name, _ in encoded]
+        specs = [(name, dtype, shape_of[name]) for name, _ in encoded]
         return _build_blob(specs, payload, codec, sums)
     return _build_blob(
         [(name, dtype, (part.nbytes,)) for name, part in encoded], payload, codec, sums, shapes
@@ -328,11 +334,12 @@ def _build_blob(
     sums: Sequence[float] | None,
     shapes: tuple[tuple[int, ...], ...] | None = None,
 ) -> PreparedBlob:
-    start, manifest = build_header(specs, _chunk_digests(payload), codec, sums, shapes)
+    start, manifest = build_header(specs, chunk_digests(payload), codec, sums, shapes)
     return PreparedBlob((start, *(part for part in payload if part.nbytes)), manifest)
 
 
-def _chunk_digests(payload: Iterable[memoryview]) -> tuple[bytes, ...]:
+def chunk_digests(payload: Iterable[memoryview]) -> tuple[bytes, ...]:
+    """The digest of each chunk of the concatenated parts."""
     digests, hasher, remaining = [], blake3(), CHUNK_BYTES
     for part in payload:
         while part.nbytes:
@@ -347,7 +354,8 @@ def _chunk_digests(payload: Iterable[memoryview]) -> tuple[bytes, ...]:
     return tuple(digests)
 
 
-def _raw_dtype(name: str, array: npt.NDArray[Any]) -> str:
+def raw_dtype(name: str, array: npt.NDArray[Any]) -> str:
+    """The header's name for the dtype of a raw array."""
     for tag, dtype in _RAW_DTYPES.items():
         if array.dtype == dtype:
             return tag

@@ -4,9 +4,9 @@ import numpy as np
 import pytest
 import torch
 
+from decodiloco.config import AdoptionConfig
 from decodiloco.learner.adopt import write
-from decodiloco.learner.checkpoint import capture
-from decodiloco.learner.delta import compute_delta
+from decodiloco.learner.anchors import Anchors
 from decodiloco.learner.host_copies import HostBuffers, HostCopy, copy_to_host
 
 NAMES = ["matrix", "gain"]
@@ -33,15 +33,17 @@ def test_a_copy_is_not_changed_by_later_training(dtype):
         np.testing.assert_array_equal(arrays[name], expected[name])
 
 
-def test_memory_is_reused_once_the_array_is_dropped():
-    buffers, tensors = HostBuffers(), live()
-    first, _ = buffers.copy_tensors(tensors, NAMES)
-    addresses = {name: first[name].ctypes.data for name in NAMES}
+@pytest.mark.parametrize("shape", [(0, 6), (3, 0), ()])
+@pytest.mark.parametrize("adoption", [{}, {"alpha": 0.5}, {"carry": True}])
+def test_empty_parts_and_scalars_are_copied_and_adopted(shape, adoption):
+    tensors, anchors = {"a": torch.zeros(shape)}, Anchors(AdoptionConfig(**adoption))
+    anchors.load(tensors, 0, {"a": np.ones(shape, np.float32)})
 
-    del first
-    again, _ = buffers.copy_tensors(tensors, NAMES)
+    copy = anchors.copy(tensors, 0, ["a"], 1)
+    anchors.adopt(tensors, 0, {"a": np.ones(shape, np.float32)}, None)
 
-    assert {name: again[name].ctypes.data for name in NAMES} == addresses
+    assert torch.equal(torch.from_numpy(copy.difference("a")), torch.zeros(shape))
+    assert torch.equal(tensors["a"], torch.ones(shape))
 
 
 @pytest.mark.parametrize(
@@ -92,24 +94,6 @@ def test_training_after_an_adoption_leaves_the_anchor_alone():
         np.testing.assert_array_equal(anchor[name], before[name])
 
 
-def test_a_checkpoint_is_the_same_in_pooled_and_in_fresh_memory():
-    parameters = {name: torch.nn.Parameter(tensor.clone()) for name, tensor in live().items()}
-    optimizer = torch.optim.AdamW(parameters.values())
-    for parameter in parameters.values():
-        parameter.grad = torch.ones_like(parameter)
-    optimizer.step()
-    fresh, buffers = capture(optimizer, parameters), HostBuffers()
-
-    capture(optimizer, parameters, buffers)  # dropped, so that its memory is reused
-    pooled = capture(optimizer, parameters, buffers)
-    optimizer.step()
-
-    assert pooled.keys() == fresh.keys()
-    for name, array in fresh.items():
-        np.testing.assert_array_equal(pooled[name], array)
-        assert pooled[name].shape == array.shape
-
-
 @pytest.mark.skipif(not torch.cuda.is_available(), reason="needs a CUDA device")
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
 def test_an_asynchronous_cuda_copy_is_not_changed_by_later_training(dtype):
@@ -120,7 +104,7 @@ def test_an_asynchronous_cuda_copy_is_not_changed_by_later_training(dtype):
     for tensor in tensors.values():
         tensor.zero_()
     zeroes = {name: np.zeros_like(array) for name, array in arrays.items()}
-    delta = compute_delta(HostCopy(zeroes, arrays, copied))
+    delta = {name: HostCopy(zeroes, arrays, copied).difference(name) for name in NAMES}
 
     assert copied is not None
     for name in NAMES:

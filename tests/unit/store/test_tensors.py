@@ -18,7 +18,6 @@ from decodiloco.store.memory import MemoryStore
 from decodiloco.store.tensors import (
     encode_raw,
     encode_tensors,
-    encode_with_residuals,
     open_tensors,
     read_raw,
     read_tensors,
@@ -81,14 +80,6 @@ def test_quantized_tensors_can_be_read_whole_or_in_ranges(codec):
         assert opened.read(name).tobytes() == values.tobytes()
         chunks = list(opened.iter_elements(name, 65_536))
         assert np.concatenate([*chunks, values[:0]]).tobytes() == values.tobytes()
-
-
-def test_residuals_are_the_quantization_error():
-    blob, residuals = encode_with_residuals(SMALL, "int4")
-    decoded = read_tensors(*stored(blob))
-    assert blob_bytes(blob) == blob_bytes(encode_tensors(SMALL, "int4", squares=True))
-    for name, array in SMALL.items():
-        assert residuals[name].tobytes() == (array - decoded[name]).reshape(-1).tobytes()
 
 
 BAD_SHAPES = {

@@ -1,0 +1,70 @@
+"""A delta that is encoded tile by tile has the bytes of one that is encoded whole."""
+
+import tracemalloc
+import weakref
+
+import numpy as np
+import pytest
+
+from decodiloco.learner.delta import encode_delta, encode_differences
+from decodiloco.learner.host_copies import HostCopy
+from decodiloco.merge.exact import TILE_ELEMENTS
+from decodiloco.store.codecs import CODECS, decode, encode
+from decodiloco.store.tensors import encode_tensors
+
+SHAPES = {"tiles": (3, TILE_ELEMENTS // 2 + 11), "scalar": (), "empty": (0, 4), "odd": (7,)}
+
+
+def drawn(seed):
+    draw = np.random.default_rng(seed)
+    return {name: draw.random(shape, np.float32) for name, shape in SHAPES.items()}
+
+
+def coded(array, codec):
+    return decode(encode(array, codec), codec, array.size).reshape(array.shape)
+
+
+@pytest.mark.parametrize("codec", CODECS)
+@pytest.mark.parametrize("count", [None, 0, 2])
+def test_blob_and_residual_are_those_of_whole_tensors(codec, count):
+    copy, residuals = HostCopy(drawn(0), drawn(1)), None if count is None else []
+    whole = {name: copy.base[name] - copy.live[name] for name in SHAPES}
+    for added in map(drawn, range(2, 2 + (count or 0))):
+        residuals.append({name: encode(added[name], codec) for name in SHAPES})
+        whole = {name: whole[name] + coded(added[name], codec) for name in SHAPES}
+    expected = encode_tensors(whole, codec, squares=True)
+    lost = {name: encode(array - coded(array, codec), codec) for name, array in whole.items()}
+
+    for blob, residual in (
+        encode_delta(copy, codec, residuals),
+        encode_differences(SHAPES, copy.difference, codec, residuals),
+    ):
+        assert blob.manifest == expected.manifest
+        assert b"".join(blob.parts) == b"".join(expected.parts)
+        assert residual == (None if count is None else lost)
+
+
+@pytest.mark.parametrize("codec", CODECS)
+def test_differences_are_requested_once_in_order_and_held_one_at_a_time(codec):
+    given = []
+
+    def difference(name):
+        assert all(array() is None for _, array in given)
+        array = np.ones(SHAPES[name], np.float32)
+        given.append((name, weakref.ref(array)))
+        return array
+
+    encode_differences(SHAPES, difference, codec, ())
+
+    assert [name for name, _ in given] == sorted(SHAPES)
+
+
+def test_encoding_allocates_the_blob_and_a_few_tiles():
+    arrays = {"a": np.zeros(24 * TILE_ELEMENTS, np.float32)}
+    tracemalloc.start()
+    try:
+        blob, _ = encode_delta(HostCopy(arrays, arrays), "bf16")
+        _, peak_bytes = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert peak_bytes < blob.manifest.bytes + 10 * 4 * TILE_ELEMENTS
