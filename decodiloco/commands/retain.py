@@ -12,6 +12,7 @@ from typing import Any
 
 from decodiloco.commands.close import SENDER, random_incarnation, send_and_wait
 from decodiloco.commands.run_connection import RunAddress, RunConnection, connect_run, read_events
+from decodiloco.store.checkpoints import superseded_positions
 from decodiloco.store.retention import (
     PositionedBlobEvent,
     RetainedVersions,
@@ -19,6 +20,7 @@ from decodiloco.store.retention import (
     has_deletable_blobs,
     positions_kept,
 )
+from decodiloco.syncer.checkpoint_pruner import checkpoints_to_keep
 from decodiloco.syncer.machine import fold, initial_state
 from decodiloco.syncer.state import RunState
 from streams.errors import AskedWrongly
@@ -135,7 +137,8 @@ async def _read_run(connection: RunConnection) -> tuple[RunState, list[Positione
     if horizon is not None:
         kept = frozenset(horizon.kept)
         events = [each for each in events if each[0] > horizon.position or each[0] in kept]
-    return state, events
+    superseded = superseded_positions(events, checkpoints_to_keep(state))
+    return state, [each for each in events if each.position not in superseded]
 
 
 def _recorded_message(message: RetentionAsked, event: object, position: int) -> str | None:

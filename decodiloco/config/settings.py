@@ -130,15 +130,23 @@ class RetentionConfig(ConfigTable):
         ge=0,
         le=2**53,
         description="Keep the blobs of at least this many newest merges, and of at most about "
-        "twice as many; older blobs are deleted. 0 keeps everything, also every checkpoint.",
+        "twice as many; older blobs are deleted. 0 keeps everything.",
     )
-    keep_checkpoints: int = Field(
-        0,
+    keep_checkpoints: int | None = Field(
+        None,
         ge=0,
         le=100,
-        description="Keep this many newest checkpoints of each learner. 0 keeps checkpoints as "
-        "long as the merges of their time.",
+        description="A checkpoint is deleted when its learner has this many newer ones. 0 keeps it "
+        "as long as the merges of its time, and stores checkpoints even while nothing is merged. "
+        "Default: 2; all if `keep_merges` is 0.",
     )
+
+    @property
+    def checkpoints_kept(self) -> int:
+        """Newest checkpoints that are kept per learner; 0 leaves checkpoints to the horizon."""
+        if self.keep_checkpoints is None:
+            return 2 if self.keep_merges else 0
+        return self.keep_checkpoints
 
     @field_validator("keep_merges", mode="before")
     @classmethod
@@ -272,6 +280,15 @@ class HereConfig(ConfigTable):
     id: Name | None = Field(None, description="Id of this learner or syncer (`--id`).")
     threads: int = Field(1, ge=1, le=1024, description="Threads of torch, or of a merger's merge.")
     device: str = Field("cpu", description="Device of the built-in trainer.")
+    parallel: Literal["ddp", "fsdp"] = Field(
+        "ddp",
+        description="How the built-in trainer uses several ranks: replicas (DDP) or shards "
+        "(FSDP2).",
+    )
+    accept_changed_text: bool = Field(
+        False,
+        description="Continue although the training text has changed since this learner last ran.",
+    )
 
     @property
     def nats_endpoint(self) -> str:

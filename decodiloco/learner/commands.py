@@ -19,7 +19,7 @@ from decodiloco.learner.state import (
     OfferDelta,
     StoreCheckpoint,
 )
-from streams.events import DeltaOffered
+from streams.events import CheckpointStored, DeltaOffered
 from streams.fast_dataclass import replace
 
 
@@ -120,10 +120,23 @@ def _at_boundary(state: LearnerState, ahead: tuple[int, ...]) -> Iterator[Bounda
     versions = adoptable_versions(state)
     if versions:
         yield AdoptVersions(versions, state.refresh)
-    if not (state.checkpointing or state.closed or state.refresh):
-        since_steps = state.learner_step - state.checkpointed_step
-        if since_steps >= state.opening.run.checkpoint_steps or _must_prove_alive(state):
-            yield StoreCheckpoint(state.learner_step)
+    is_busy = state.checkpointing or state.closed or state.refresh
+    if not is_busy and (_is_checkpoint_due(state) or _must_prove_alive(state)):
+        yield StoreCheckpoint(state.learner_step)
+
+
+def _is_checkpoint_due(state: LearnerState) -> bool:
+    """Requires a merge since the last checkpoint, so that a stalled run does not fill the store."""
+    if state.learner_step - state.checkpointed_step < state.opening.run.checkpoint_steps:
+        return False
+    if state.opening.run.retention.keep_checkpoints == 0:
+        return True
+    steps = [draft.step for draft in state.drafts if draft.copy is None]
+    if isinstance(state.in_flight, CheckpointStored):
+        steps.append(state.in_flight.step)
+    if state.learner in state.checkpoints:
+        steps.append(state.checkpoints[state.learner].step)
+    return state.step > max(steps, default=0)
 
 
 def _must_prove_alive(state: LearnerState) -> bool:

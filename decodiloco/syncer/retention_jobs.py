@@ -11,7 +11,7 @@ from collections.abc import Callable, Collection, Iterator
 from decodiloco.backends import Backends
 from decodiloco.errors import BlobCorrupt, BlobMissing
 from decodiloco.store.blobs import BlobStore
-from decodiloco.store.keys import global_key, outer_key, report_key
+from decodiloco.store.keys import global_key, outer_key, prefixes_of, report_key
 from decodiloco.store.retention import (
     PositionedBlobEvent,
     RetainedVersions,
@@ -59,6 +59,9 @@ def execute_retention(
     assert horizon is not None
     deletable = deletable_blobs(state.run, events, horizon.position, horizon.kept)
     delete_blobs(store, [key for key, _ in deletable], check)
+    if state.config.retention.checkpoints_kept:  # most were deleted when they were superseded
+        prefix = prefixes_of(state.run)["checkpoint"]
+        deletable = tuple(each for each in deletable if not each[0].startswith(prefix))
     size_bytes = sum(manifest.bytes for _, manifest in deletable)
     return draft_events.from_sweep(command, len(deletable), size_bytes)
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from typing import TYPE_CHECKING, Annotated
 
 import typer
@@ -22,6 +22,7 @@ if TYPE_CHECKING:
     from replay.diff.comparison import Comparison
     from replay.diff.opened_tapes import OpenedTape
     from replay.progress import ReportProgress
+    from streams.events import Event
 
 STORE_HELP = "Blob store of {}, instead of the one on its tape."
 
@@ -129,6 +130,8 @@ def _compare_bytes(
                 report_progress(envelope.position, comparison.agreed.position)
                 if not all(horizon.has_blobs_at(envelope.position) for horizon in horizons):
                     continue
+                if _is_deleted_checkpoint(envelope.event, tapes):
+                    continue
                 yield from blobs_named_by(one.source.run, envelope.event, first)
 
         compare_copies(compared, named(), one.store, other.store)
@@ -143,6 +146,17 @@ def _compare_bytes(
     runs = one.source.run, other.source.run
     compare_merges(compared, shown, runs, one.store, other.store)
     return compared
+
+
+def _is_deleted_checkpoint(event: Event, tapes: Iterable[OpenedTape]) -> bool:
+    """Whether retention has deleted this checkpoint in one of the stores."""
+    from replay.tape.checkpoints import is_deleted_from
+
+    return any(
+        is_deleted_from(each.store, each.opening.run, event)
+        for each in tapes
+        if each.store is not None and each.opening is not None
+    )
 
 
 def _broken_lines(tapes: tuple[OpenedTape, OpenedTape]) -> Iterator[str]:

@@ -189,6 +189,7 @@ class LiveVerifier:
                 return
             self._running.popleft()
             result.events += 1
+            result.checkpoints_deleted = self._shadow.deleted.count
             result.takeovers += isinstance(work.pending.envelope.event, SyncerTookOver)
             result.position, result.step = work.pending.envelope.position, work.pending.step
 

@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from typing import Literal
 
 from decodiloco.status.describe import format_bytes
+from replay.tape.checkpoints import describe_deleted
 from streams.envelope import Envelope
 from streams.events import Event
 
@@ -96,6 +97,7 @@ class FollowResult:
     merges_checked: int = 0
     bytes_checked: int = 0
     unchecked_snapshots: int = 0
+    checkpoints_deleted: int = 0
     takeovers: int = 0
     lag_events_max: int = 0
     lag_seconds_max: float = 0.0
@@ -115,6 +117,7 @@ class FollowResult:
             "merges_checked": self.merges_checked,
             "bytes_checked": self.bytes_checked,
             "snapshots_unjudged": self.unchecked_snapshots,
+            "checkpoints_deleted": self.checkpoints_deleted,
             "takeovers": self.takeovers,
             "lag_facts_max": self.lag_events_max,
             "lag_seconds_max": round(self.lag_seconds_max, 2),
@@ -130,6 +133,8 @@ class FollowResult:
         }[self.ended]
         count = self.unchecked_snapshots
         unchecked = f"; {count} snapshots not compared" if count else ""
+        if self.checkpoints_deleted:
+            unchecked += f"; {describe_deleted(self.checkpoints_deleted)}"
         return (
             f"run {self.run}, positions {self.first} to {self.position}: {self.events} events, "
             f"{self.merges_checked} merges recomputed, {format_bytes(self.bytes_checked)} compared"

@@ -16,6 +16,7 @@ from decodiloco.syncer.commands import StoreSnapshot, pending_commands
 from decodiloco.syncer.machine import initial_state
 from decodiloco.syncer.state import RunState
 from replay.state.checked_fold import FoldedEvent, next_state
+from replay.tape.checkpoints import DeletedCheckpoints
 from replay.verify.event_blobs import BlobCheck, CheckContext, blob_checks
 from replay.verify.event_checks import EventChecker
 from streams.envelope import Envelope
@@ -59,7 +60,8 @@ class ShadowSyncer:
         self.state = initial_state(opening) if state is None else state
         self.unchecked_snapshots = 0
         self._first = first
-        self._context = CheckContext(store, opening, {})
+        self.deleted = DeletedCheckpoints()
+        self._context = CheckContext(store, opening, {}, deleted=self.deleted)
         answer = self_test()
         self._event_checker = (
             EventChecker.from_state(answer, state) if state else EventChecker(answer)

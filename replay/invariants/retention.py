@@ -131,12 +131,15 @@ class HorizonKeepsNeededBlobs(Invariant):
 
 
 class DeletesOnlyBelowHorizon(Invariant):
-    """A blob is deleted only when the horizon has passed every event that names it."""
+    """A blob is deleted only when each event that names it is below the horizon or superseded."""
 
     name = "only below the horizon"
 
-    def __init__(self) -> None:
+    def __init__(self, checkpoints_kept: int = 0) -> None:
         super().__init__()
+        self._checkpoints_kept = checkpoints_kept
+        self._checkpoints: dict[str, list[int]] = {}  # learner: positions of its newest ones
+        self._superseded: set[int] = set()
         self._horizon = BlobHorizon()
         self._named: dict[str, list[int]] = {}
         self._read = 0
@@ -145,12 +148,21 @@ class DeletesOnlyBelowHorizon(Invariant):
         """Checks a blob about to be deleted against the records so far."""
         for envelope in records[self._read :]:
             self._horizon = self._horizon.after(envelope)
+            if self._checkpoints_kept and isinstance(envelope.event, CheckpointStored):
+                newest = self._checkpoints.setdefault(envelope.event.learner, [])
+                newest.append(envelope.position)
+                if len(newest) > self._checkpoints_kept:
+                    self._superseded.add(newest.pop(0))
             for name, _ in blobs_named_by(run, envelope.event):
                 self._named.setdefault(name, []).append(envelope.position)
         self._read = len(records)
         positions = self._named.get(key, [])
         self.require(bool(positions), f"{key} is deleted, but no event names it", len(records))
-        needing = [position for position in positions if self._horizon.has_blobs_at(position)]
+        needing = [
+            position
+            for position in positions
+            if self._horizon.has_blobs_at(position) and position not in self._superseded
+        ]
         fault = f"{key} is deleted, but the events at {needing} need it"
         self.require(not needing, fault, len(records))
 
@@ -165,9 +177,11 @@ class DeletesOnlyBelowHorizon(Invariant):
         horizon = BlobHorizon()
         for envelope in records:
             horizon = horizon.after(envelope)
+        has_deleted = horizon.position or self._superseded
         for envelope in records:
             position = envelope.position
-            if not horizon.position or not horizon.has_blobs_at(position):
+            is_kept = horizon.has_blobs_at(position) and position not in self._superseded
+            if not has_deleted or not is_kept:
                 continue
             blobs = blobs_named_by(opening.run.name, envelope.event, opening.fragments)
             for key, manifest in blobs:

@@ -14,7 +14,6 @@ from decodiloco.store.blobs import BlobStore
 from decodiloco.store.keys import (
     blobs_named_by,
     global_key,
-    key_of_checkpoint,
     key_of_offer,
     snapshot_key,
 )
@@ -23,7 +22,7 @@ from decodiloco.store.tensors import read_tensors
 from decodiloco.syncer.commands import merge_order
 from decodiloco.syncer.snapshot import decode_state, encode_state
 from decodiloco.syncer.state import RunState
-from replay.errors import Differs
+from replay.errors import BlobGone, Differs
 from replay.state.blob_checks import (
     blob_errors_as_differs,
     check_tensor_header,
@@ -31,6 +30,7 @@ from replay.state.blob_checks import (
     read_small_blob,
 )
 from replay.state.checked_fold import FoldedEvent
+from replay.tape.checkpoints import DeletedCheckpoints
 from replay.tape.horizon import NO_HORIZON, BlobHorizon
 from replay.verify.recompute import (
     MergeReads,
@@ -82,6 +82,7 @@ class CheckContext:
     horizon: BlobHorizon = NO_HORIZON
     read_by: Mapping[int, int] = field(default_factory=dict)
     base_merges: Mapping[int, int] = field(default_factory=dict)
+    deleted: DeletedCheckpoints = field(default_factory=DeletedCheckpoints)
 
     def is_read_by_merge(self, position: int) -> bool:
         """Whether a recomputed merge reads the whole blobs of this offer or merge."""
@@ -153,8 +154,7 @@ def blob_checks(
                 run = partial(check_abandoned_merge, store, order, event, position)
                 yield BlobCheck(position, run)
         case CheckpointStored():
-            key = key_of_checkpoint(before.run, event)
-            yield BlobCheck(position, partial(check_tensors, store, key, event.manifest, position))
+            yield BlobCheck(position, partial(_check_checkpoint, context, event, position))
         case SnapshotStored():
             state = snapshots[event.position]
             yield BlobCheck(position, partial(_check_snapshot, context, state, event, position))
@@ -168,6 +168,18 @@ def _check_version(store: BlobStore, before: RunState, event: FragmentMerged, po
     """Reads a version's whole parameters and momentum."""
     tensors, named = before.layout.tensors_of(event.fragment), blobs_named_by(before.run, event)
     return sum(check_tensors(store, *each, position, tensors) for each in named[:2])
+
+
+def _check_checkpoint(context: CheckContext, event: CheckpointStored, position: int) -> int:
+    """Reads the blobs of all ranks, unless retention has deleted them."""
+    store, run = context.store, context.opening.run
+    blobs = blobs_named_by(run.name, event)
+    try:
+        return sum(check_tensors(store, *each, position) for each in blobs)
+    except BlobGone:
+        if not context.deleted.accept(store, run, event, position):
+            raise
+        return 0
 
 
 def _check_snapshot(

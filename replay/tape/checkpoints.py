@@ -1,0 +1,75 @@
+"""Distinguishes a checkpoint that retention deleted from one that was lost."""
+
+from __future__ import annotations
+
+import threading
+
+from decodiloco.config import RunConfig
+from decodiloco.store.blobs import BlobStore
+from decodiloco.store.keys import blobs_named_by, prefixes_of
+from replay.errors import BeyondHorizon
+from streams.envelope import Envelope
+from streams.events import CheckpointStored, Event, RunClosed
+
+
+class DeletedCheckpoints:
+    """Judges and counts the missing checkpoints of a run; `accept` may be called in any thread."""
+
+    def __init__(self) -> None:
+        self.count = 0
+        self._positions: dict[str, list[int]] = {}  # by learner
+        self._is_closed = False
+        self._lock = threading.Lock()
+
+    def observe(self, envelope: Envelope) -> None:
+        """Takes the records of a first pass over the tape, if there is one."""
+        event = envelope.event
+        if type(event) is CheckpointStored:
+            self._positions.setdefault(event.learner, []).append(envelope.position)
+        self._is_closed |= type(event) is RunClosed
+
+    def accept(
+        self, store: BlobStore, run: RunConfig, event: CheckpointStored, position: int
+    ) -> bool:
+        """Whether retention explains that this checkpoint is missing.
+
+        The tape of a closed run decides alone. An open run may be ahead of the tape that was read.
+        """
+        keep = run.retention.checkpoints_kept
+        positions = self._positions.get(event.learner, [])
+        is_deleted = 0 < keep < len(positions) and position < positions[-keep]
+        if not is_deleted and not self._is_closed:
+            is_deleted = is_superseded_in(store, run, event)
+        with self._lock:
+            self.count += is_deleted
+        return is_deleted
+
+
+def is_superseded_in(store: BlobStore, run: RunConfig, event: Event) -> bool:
+    """Whether the run deletes old checkpoints, and the store has a later one than this event's."""
+    if not isinstance(event, CheckpointStored) or not run.retention.checkpoints_kept:
+        return False
+    prefix = f"{prefixes_of(run.name)['checkpoint']}{event.learner}/"
+    steps = (key.removeprefix(prefix).partition("-")[0] for key in store.keys(prefix))
+    return any(step.isdecimal() and int(step) > event.learner_step for step in steps)
+
+
+def is_deleted_from(store: BlobStore, run: RunConfig, event: Event) -> bool:
+    """Whether this is a superseded checkpoint of which the store lacks a blob."""
+    return is_superseded_in(store, run, event) and any(
+        store.size(key) is None for key, _ in blobs_named_by(run.name, event)
+    )
+
+
+def describe_deleted(count: int) -> str:
+    """The note of all commands on the checkpoints that they could not read."""
+    return f"{count:,} old checkpoints were deleted (run.retention.keep_checkpoints) and not read"
+
+
+def deleted_checkpoint_error(run: RunConfig, event: CheckpointStored) -> BeyondHorizon:
+    """The error for a request that needs a deleted checkpoint."""
+    return BeyondHorizon(
+        f"run {run.name}: a learner started from the checkpoint of {event.learner} at its step "
+        f"{event.learner_step}, which was deleted (run.retention.keep_checkpoints) and cannot be "
+        "recomputed here. Stop before it with --until, or name a store that has it with --store"
+    )
