@@ -22,9 +22,11 @@ from decodiloco.commands.options import (
     RunArgument,
     Settings,
     StoreEndpoint,
+    WaitForOpen,
     examples,
 )
 from decodiloco.commands.prepare import prepare_process
+from decodiloco.config.times import OPEN_WAIT_SECONDS
 from decodiloco.doctor.command import doctor
 from decodiloco.local.command import demo, up
 from decodiloco.metrics.command import exporter
@@ -81,13 +83,19 @@ app.command(
         "decodiloco open --config run.toml", "decodiloco open --config run.toml --set name=second"
     ),
 )
-def open_(config: ConfigFile, settings: Settings = None) -> None:
+def open_(
+    config: ConfigFile,
+    settings: Settings = None,
+    exist_ok: Annotated[
+        bool, typer.Option("--exist-ok", help="Succeed if the run is open with the same config.")
+    ] = False,
+) -> None:
     """Open a run: store the built-in model as version 0 and write the first event. Run it once."""
     loaded, _ = prepare_process(config, settings, "open", "opener")
     from decodiloco.open_run import open_run
     from decodiloco.training.gpt import build_gpt
 
-    open_run(loaded, build_gpt(loaded.run.model))
+    open_run(loaded, build_gpt(loaded.run.model), exist_ok=exist_ok)
     typer.echo(f"run {loaded.run.name} is open; learners may join")
 
 
@@ -98,13 +106,20 @@ def open_(config: ConfigFile, settings: Settings = None) -> None:
         "decodiloco syncer --config run.toml --id syncer-2 --set here.nats=nats://10.0.0.5:4222",
     ),
 )
-def syncer(config: ConfigFile, id_: ProcessId = None, settings: Settings = None) -> None:
+def syncer(
+    config: ConfigFile,
+    id_: ProcessId = None,
+    settings: Settings = None,
+    wait_seconds: WaitForOpen = OPEN_WAIT_SECONDS,
+) -> None:
     """Run a syncer: it leads, or stands by to take over, until the run is closed."""
     loaded, process_id = prepare_process(config, settings, "syncer", id_)
+    from decodiloco.commands.wait_for_open import wait_for_open
     from decodiloco.merge import kernel_loading
     from decodiloco.process.signals import run_until_stopped
     from decodiloco.syncer.service import run_syncer
 
+    wait_for_open(loaded, "syncer", wait_seconds)
     kernel_loading.defer()  # a standby needs no kernels, and a leader must not wait for the JIT
     run_until_stopped(run_syncer(loaded, process_id))
 
@@ -116,12 +131,19 @@ def syncer(config: ConfigFile, id_: ProcessId = None, settings: Settings = None)
         "decodiloco merger --config run.toml --id m2 --set here.threads=16",
     ),
 )
-def merger(config: ConfigFile, id_: ProcessId = None, settings: Settings = None) -> None:
+def merger(
+    config: ConfigFile,
+    id_: ProcessId = None,
+    settings: Settings = None,
+    wait_seconds: WaitForOpen = OPEN_WAIT_SECONDS,
+) -> None:
     """Compute merges for the leading syncer, on any host, until the run is closed."""
     loaded, process_id = prepare_process(config, settings, "merger", id_)
+    from decodiloco.commands.wait_for_open import wait_for_open
     from decodiloco.merger.service import run_merger
     from decodiloco.process.signals import run_until_stopped
 
+    wait_for_open(loaded, "merger", wait_seconds)
     run_until_stopped(run_merger(loaded, process_id))
 
 

@@ -7,6 +7,7 @@ from pathlib import Path
 
 from torch import nn
 
+from decodiloco.archive.tape_check import check_tape, compare_with_store, last_position
 from decodiloco.backends import Backends
 from decodiloco.config import Config, RunConfig
 from decodiloco.fragments.trained_tensors import TrainedTensors, trained_tensors
@@ -14,31 +15,42 @@ from decodiloco.learner.host_copies import copy_to_host
 from decodiloco.learner.joining import as_config, read_opening
 from decodiloco.process.host import REAL_HOST, Host
 from decodiloco.store.blobs import BlobStore
-from decodiloco.store.keys import global_key, opening_key, prefixes_of
+from decodiloco.store.keys import global_key, opening_key
 from decodiloco.store.open_store import open_store
 from decodiloco.store.opening import Opening, encode_opening, run_opened_event
 from decodiloco.store.tensors import encode_tensors
 from decodiloco.syncer.state import RULES_VERSION
 from streams.codec import make_envelope
 from streams.envelope import genesis_digest
-from streams.errors import StreamExists, StreamMissing
+from streams.errors import Corrupt, StreamExists
 from streams.events import RunOpened
 from streams.manifest import Manifest
-from streams.tape import AppendRefused, Tape, append_confirmed
+from streams.tape import AppendRefused, Tape, append_confirmed, read_existing
 
 
-def open_run(config: Path | str | Config, model: nn.Module, places: Backends | None = None) -> None:
+def open_run(
+    config: Path | str | Config,
+    model: nn.Module,
+    places: Backends | None = None,
+    *,
+    exist_ok: bool = False,
+) -> None:
     """Open the run that the config describes, with this model's parameters as version 0.
 
-    Raises StreamExists when the run is open already, ConfigDiffers when it is open under another
-    config, StreamMissing when its tape is lost and its archive is not, ConfigInvalid when the model
-    has too few tensors for `run.fragments`, ModelUnfit for a model that cannot be trained here.
+    Raises StreamExists when the run is open already, unless `exist_ok`; ConfigDiffers when it is
+    open under another config; TapeLost or TapeBehind when the store proves that its tape is lost or
+    an old copy; ConfigInvalid when the model has too few tensors for `run.fragments`; ModelUnfit
+    for a model that cannot be trained here. A refused call creates no stream.
     If `places` is given, its connections replace the config's addresses and are left open.
     """
     config = as_config(config)
     trained = trained_tensors(model)
     trained.layout(config.run)  # reject an unsuitable model before anything is created
-    asyncio.run(_open(config, trained, places))
+    try:
+        asyncio.run(_open(config, trained, places))
+    except StreamExists:
+        if not exist_ok:
+            raise
 
 
 async def _open(config: Config, trained: TrainedTensors, places: Backends | None) -> None:
@@ -52,8 +64,16 @@ async def _open(config: Config, trained: TrainedTensors, places: Backends | None
     connection = await connect(config.here.nats_endpoint, "opener")
     try:
         run = config.run
+        tape, heartbeats = connection.tape(run.name), connection.heartbeats(run.name)
+        backends = Backends(tape, {}, heartbeats, store, connections=(connection,))
+        await check_tape(backends, may_read_archive=True)
+        if opened := await _opened_config(config, tape, store):
+            # Recreates an inbox or a mirror that was deleted.
+            await provision(connection, run.name, opened.regions, opened.tape_replicas)
+            raise _exists_error(config)
+        opening = await asyncio.to_thread(store_opening, run, trained, store)
         await provision(connection, run.name, run.regions, run.tape_replicas)
-        await append_opening(config, trained, connection.tape(config.run.name), store)
+        await _append_first_event(config, opening, tape, store, REAL_HOST)
     finally:
         await connection.close()
         await asyncio.to_thread(store.close)
@@ -63,36 +83,37 @@ async def append_opening(
     config: Config, trained: TrainedTensors, tape: Tape, store: BlobStore, host: Host = REAL_HOST
 ) -> None:
     """Stores version 0 and writes RunOpened, unless the run exists or has existed."""
-    await _check_empty(config, tape, store)
-    await asyncio.to_thread(_check_not_archived, config.run.name, store)
+    await compare_with_store(tape, store, may_read_archive=True)
+    if await _opened_config(config, tape, store):
+        raise _exists_error(config)
     opening = await asyncio.to_thread(store_opening, config.run, trained, store)
+    await _append_first_event(config, opening, tape, store, host)
+
+
+async def _append_first_event(
+    config: Config, opening: Opening, tape: Tape, store: BlobStore, host: Host
+) -> None:
     event = run_opened_event(opening, store.url, RULES_VERSION)
     first = make_envelope(
         1, genesis_digest(event.run), 0, config.here.id or "opener", None, host.wall_time(), event
     )
     if isinstance(await append_confirmed(tape, [first]), AppendRefused):
-        await _check_empty(config, tape, store)
+        await _opened_config(config, tape, store)  # another opener was faster
+        raise _exists_error(config)
 
 
-async def _check_empty(config: Config, tape: Tape, store: BlobStore) -> None:
-    """Raise StreamExists or ConfigDiffers if the run is already open."""
-    records = await tape.read(0, 1)
-    if not records:
-        return
-    opened = records[0].event
-    if isinstance(opened, RunOpened) and opened.config_digest != config.run.digest:
-        await asyncio.to_thread(read_opening, store, config.run, opened)  # raises ConfigDiffers
-    raise StreamExists(f"run {config.run.name} is open already; learners may join it")
+async def _opened_config(config: Config, tape: Tape, store: BlobStore) -> RunConfig | None:
+    """The settings of the run if it is open. Raises ConfigDiffers if they are not the config's."""
+    if not await last_position(tape):
+        return None
+    opened = (await read_existing(tape, 0, 1))[0].event
+    if not isinstance(opened, RunOpened):
+        raise Corrupt(f"run {tape.run}: its tape begins with {opened.kind}")
+    return (await asyncio.to_thread(read_opening, store, config.run, opened)).run
 
 
-def _check_not_archived(run: str, store: BlobStore) -> None:
-    """Raise StreamMissing if the run has an archive: its tape is lost and should be restored."""
-    prefix = prefixes_of(run)["archive"]
-    if store.keys(prefix):
-        raise StreamMissing(
-            f"run {run} has no tape, but has an archive in {store.url}: recover it with "
-            f"`decodiloco restore`. To start over, choose another run.name or delete {prefix} there"
-        )
+def _exists_error(config: Config) -> StreamExists:
+    return StreamExists(f"run {config.run.name} is open already; learners may join it")
 
 
 def store_opening(run: RunConfig, trained: TrainedTensors, store: BlobStore) -> Opening:

@@ -78,6 +78,22 @@ async def provision_consumers(connection: Connection, identity: Identity) -> Non
         await connection.link.api_request(call, body, region=identity.regions[0])
 
 
+async def find_stream(connection: Connection, name: str, region: str = "") -> dict[str, Any] | None:
+    """Info of a stream, or None if it does not exist. Waits for a cluster that has just started."""
+    try:
+        return await _info(connection, name, region)
+    except ApiError as error:
+        if error.code != STREAM_NOT_FOUND:
+            raise
+        return None
+
+
+async def has_mirror(connection: Connection, run: str) -> bool:
+    """Whether the connected server has a mirror of the run's tape instead of the tape."""
+    info = await find_stream(connection, tape_stream(run))
+    return info is not None and bool(info["config"].get("mirror"))
+
+
 async def list_runs(connection: Connection) -> list[str]:
     """Names of the runs that have a tape on this server, sorted."""
     names: list[str] = []
@@ -151,11 +167,8 @@ def _settings(name: str, subject: str) -> dict[str, Any]:
 async def _ensure(connection: Connection, wanted: dict[str, Any], region: str = "") -> None:
     name = wanted["name"]
     is_inbox = wanted["max_age"] > 0
-    try:
-        info = await _info(connection, name, region)
-    except ApiError as error:
-        if error.code != STREAM_NOT_FOUND:
-            raise
+    info = await find_stream(connection, name, region)
+    if info is None:
         metadata = dict(wanted["metadata"])
         if is_inbox:
             metadata["life"] = secrets.token_hex(8)

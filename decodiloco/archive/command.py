@@ -7,8 +7,15 @@ from typing import Annotated
 
 import typer
 
-from decodiloco.commands.options import ConfigFile, RunArgument, Settings, StoreEndpoint
-from decodiloco.config.times import ARCHIVE_AGE_SECONDS
+from decodiloco.commands.options import (
+    ConfigFile,
+    RunArgument,
+    Settings,
+    StoreEndpoint,
+    WaitForOpen,
+)
+from decodiloco.config.times import ARCHIVE_AGE_SECONDS, OPEN_WAIT_SECONDS
+from streams.errors import AskedWrongly
 
 
 def archive(
@@ -20,16 +27,20 @@ def archive(
         bool, typer.Option("--once", help="Archive up to the tape's current end and exit.")
     ] = False,
     store_endpoint: StoreEndpoint = None,
+    wait_seconds: WaitForOpen = OPEN_WAIT_SECONDS,
 ) -> None:
     """Copy the tape to the object store, so that the run survives losing its NATS servers."""
     import asyncio
 
     from decodiloco.archive.archiver import run_archive
     from decodiloco.commands.run_connection import resolve_run
+    from decodiloco.commands.wait_for_open import wait_for_open
     from decodiloco.process.logs import configure_logging
 
     address = resolve_run(run, store_endpoint)
     configure_logging(run=address.run, role="archive")
+    if not once:
+        wait_for_open(address, "archive", wait_seconds)
     result = asyncio.run(run_archive(address, seconds, once))
     typer.echo(
         f"run {address.run} is archived up to position {result.position}: "
@@ -45,18 +56,40 @@ def restore(
     local: Annotated[
         bool, typer.Option("--local", help="Use the embedded server of a demo or up run folder.")
     ] = False,
+    replace: Annotated[
+        bool,
+        typer.Option(
+            "--replace",
+            help="Delete an old or damaged tape first, unless it is longer than the archive.",
+        ),
+    ] = False,
+    give_up: Annotated[
+        bool,
+        typer.Option(
+            "--give-up-lost-events",
+            help="Restore nothing: continue from the server's old copy of the tape, and record "
+            "on it that all later training is lost.",
+        ),
+    ] = False,
     settings: Settings = None,
 ) -> None:
     """Restore a run's tape from its archive to NATS servers that have lost it.
 
-    The streams must be missing or empty. Stop the run's processes first and restart them after.
+    Stop the run's processes first and restart them after.
     """
     from decodiloco.config import load_config
 
+    if replace and give_up:
+        raise AskedWrongly("give either --replace or --give-up-lost-events, not both")
     loaded = load_config(config, settings or ())
     from decodiloco.archive.restore import restore_run
     from decodiloco.local.run_folder import embedded_server
 
     with embedded_server(config.parent, loaded.here.nats, local):
-        for line in restore_run(loaded, config.parent, keys):
+        for line in restore_run(
+            loaded,
+            config.parent,
+            keys,
+            "continue" if give_up else "replace" if replace else "refuse",
+        ):
             typer.echo(line)

@@ -12,7 +12,10 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from itertools import count, islice
 from pathlib import Path
+from typing import Literal
 
+from decodiloco.archive.give_up import give_up_run
+from decodiloco.archive.recovery_note import write_note
 from decodiloco.archive.segments import read_archive
 from decodiloco.commands.keys import operator_endpoint, roster_learners
 from decodiloco.config import Config
@@ -32,6 +35,7 @@ from streams.events import (
     LearnerJoined,
     LearnerLeft,
     LearnerLost,
+    RoundOpened,
     RunClosed,
     RunOpened,
 )
@@ -46,17 +50,24 @@ class ArchiveSummary:
     chain: Chain
     opened: RunOpened | None = None
     step: int = 0
+    round: int = 0
     time_seconds: float = 0.0
     closed: bool = False
     learner_steps: dict[str, int] = field(default_factory=dict)
     """The step of each active learner's last join or offer."""
     newest_merges: dict[int, FragmentMerged] = field(default_factory=dict)
     """The last merge of each fragment, from which the run resumes."""
+    inboxes: dict[str, tuple[str, int]] = field(default_factory=dict)
+    """The id of each region's inbox, and the sequence of its last recorded message."""
 
     def add(self, record: Envelope) -> None:
         self.chain = Chain(self.chain.run, record.position, record.digest)
         self.time_seconds = record.time_seconds
+        if source := record.source:
+            self.inboxes[source.inbox] = source.life, source.sequence
         match record.event:
+            case RoundOpened():
+                self.round = record.event.round
             case RunOpened():
                 self.opened = record.event
             case FragmentMerged(step=step, fragment=fragment):
@@ -92,16 +103,25 @@ class ArchiveSummary:
         yield "start the syncers, then the learners; each joins as a new incarnation"
 
 
-def restore_run(config: Config, folder: Path, keys: Path | None = None) -> Iterator[str]:
+def restore_run(
+    config: Config,
+    folder: Path,
+    keys: Path | None = None,
+    old_tape: Literal["refuse", "replace", "continue"] = "refuse",
+) -> Iterator[str]:
     """Restore the run and yield the lines of a report.
 
     `folder` contains run.toml and possibly a recording; `keys` is the run's key folder.
+    `old_tape` says what to do with a tape that the server still has.
     """
     endpoint, learners = config.here.nats_endpoint, list[Identity]()
     if keys is not None:
         endpoint, learners = operator_endpoint(config, keys), roster_learners(keys, config.run.name)
-    summary = asyncio.run(restore(config, endpoint, learners))
-    yield from summary.describe(time.time())
+    if old_tape == "continue":
+        yield from asyncio.run(give_up_run(config, endpoint, learners))
+    else:
+        summary = asyncio.run(restore(config, endpoint, learners, old_tape == "replace"))
+        yield from summary.describe(time.time())
     yield from _rename_recording(folder / "run.tape")
     if config.here.nats_key is not None and keys is None:
         yield "create the learners' consumers with `decodiloco keys RUN.toml --out DIR --apply`"
@@ -123,13 +143,15 @@ def _rename_recording(recording: Path) -> Iterator[str]:
     yield f"renamed {recording} to {renamed.name}; it may contain the lost events"
 
 
-async def restore(config: Config, endpoint: str, learners: Sequence[Identity]) -> ArchiveSummary:
+async def restore(
+    config: Config, endpoint: str, learners: Sequence[Identity], replace: bool = False
+) -> ArchiveSummary:
     """Restore the tape and create consumers for `learners`. Resumes an interrupted restore.
 
     `endpoint` is the NATS address, with the operator's key if the run uses keys. Raises
     SegmentCorrupt for a gap, a fork or an altered segment; ConfigDiffers if the run was opened with
     other settings; BlobMissing if the newest versions are gone; Trouble if there is no archive; and
-    StreamExists if the server already has events of this run.
+    StreamExists if the server already has events of this run; with `replace`, unarchived ones.
     """
     from streams import restore
     from streams.nats_connection import connect  # the NATS client loads only where it is used
@@ -141,11 +163,16 @@ async def restore(config: Config, endpoint: str, learners: Sequence[Identity]) -
         summary = await asyncio.to_thread(check_archive, config, store)
         connection = await connect(endpoint, "restore")
         try:
+            position = summary.chain.position
+            if replace:
+                await restore.delete_tape(connection, run.name, position)
             restored = await restore.begin_restore(connection, run.name, run.tape_replicas)
             await append_missing(connection.tape(run.name), store, restored, summary.chain)
-            for identity in learners:
-                await provision_consumers(connection, identity)
+            await asyncio.to_thread(write_note, store, run.name, position, summary.round)
+            await restore.delete_old_inboxes(connection, run.name, summary.inboxes)
             await restore.end_restore(connection, run.name, run.regions, run.tape_replicas)
+            for identity in learners:  # after the mirrors, to which they may belong
+                await provision_consumers(connection, identity)
         finally:
             await connection.close()
     finally:

@@ -11,6 +11,7 @@ import platform
 
 import numpy as np
 
+from decodiloco.archive.tape_check import check_tape
 from decodiloco.backends import Backends, open_backends
 from decodiloco.config import Config
 from decodiloco.config.validation_messages import first_difference
@@ -193,6 +194,7 @@ async def run_syncer(config: Config, name: str, backends: Backends | None = None
     owns_backends = backends is None
     backends = backends or await open_backends(config, f"syncer-{name}")
     try:
+        await check_tape(backends, may_read_archive=True)
         state = await catch_up(backends)
         difference = first_difference(config.run, state.config)
         if difference is not None:

@@ -1,0 +1,153 @@
+"""`decodiloco restore --give-up-lost-events`: continues a run from an old copy of its tape.
+
+The loss is recorded on the tape before any evidence is set aside. No blob is destroyed, and an
+interrupted command can be repeated.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+
+from decodiloco.archive.evidence import Evidence, TapeEnd, find_evidence
+from decodiloco.archive.recovery_note import write_note
+from decodiloco.archive.segments import SegmentName, list_segments, read_segment
+from decodiloco.archive.tape_check import check_tape
+from decodiloco.backends import Backends
+from decodiloco.config import Config
+from decodiloco.config.validation_messages import first_difference
+from decodiloco.errors import BlobMissing, ConfigDiffers, Disagreement, TapeBehind
+from decodiloco.merge.self_test import self_test
+from decodiloco.store.blobs import BlobStore
+from decodiloco.store.keys import global_key, prefixes_of
+from decodiloco.store.open_store import open_store
+from decodiloco.syncer.batches import EventDraft, TapeWriter, compose_batch
+from decodiloco.syncer.follower import catch_up
+from decodiloco.syncer.service import fingerprint
+from decodiloco.syncer.state import RunState
+from streams.errors import AskedWrongly, SegmentCorrupt
+from streams.events import EventsGivenUp, SyncerTookOver
+from streams.permissions import Identity
+from streams.segment import RECORDS_MAX
+from streams.tape import Appended, append_confirmed, read_existing
+
+WRITER = "restore"
+
+
+async def give_up_run(config: Config, endpoint: str, learners: Sequence[Identity]) -> list[str]:
+    """Gives up the lost events, resets what refers to them, and returns the lines of a report."""
+    from streams.nats_connection import connect  # the NATS client loads only where it is used
+    from streams.provision import provision, provision_consumers
+    from streams.restore import delete_mirrors, delete_old_inboxes
+
+    run = config.run
+    store = await asyncio.to_thread(open_store, config.here.store, config.here.store_endpoint)
+    connection = await connect(endpoint, WRITER)
+    tape, heartbeats = connection.tape(run.name), connection.heartbeats(run.name)
+    backends = Backends(tape, {}, heartbeats, store, connections=(connection,))
+    try:
+        state, event = await give_up_lost_events(config, backends)
+        await delete_old_inboxes(connection, run.name, state.inboxes)
+        await delete_mirrors(connection, run.name, run.regions)
+        await provision(connection, run.name, run.regions, state.config.tape_replicas)
+        for identity in learners:
+            await provision_consumers(connection, identity)
+    finally:
+        await backends.close()
+    return [
+        f"run {run.name} continues from position {event.position}, after {state.step} merges",
+        "given up, and recorded on the tape: every later event, at least up to "
+        f"{Evidence(event.lost_position, event.lost_round, 0)}",
+        "start the syncers, then the learners; each joins as a new incarnation",
+    ]
+
+
+async def give_up_lost_events(config: Config, backends: Backends) -> tuple[RunState, EventsGivenUp]:
+    """Records the loss and sets its evidence aside. Returns the old copy's state and the event.
+
+    Raises AskedWrongly if nothing is lost, TapeLost if there is no copy to continue from, and
+    BlobMissing if retention has deleted that copy's newest versions.
+    """
+    is_behind = False
+    try:
+        await check_tape(backends, may_read_archive=True)
+    except TapeBehind:
+        is_behind = True
+    state = await catch_up(backends)
+    if difference := first_difference(config.run, state.config):
+        raise ConfigDiffers(f"run {state.run}: {difference}")
+    position = state.position
+    if is_behind:
+        await asyncio.to_thread(_check_newest_blobs, backends.store, state)
+        position = await _record_loss(backends, state)
+    event = (await read_existing(backends.tape, position - 1, 1))[0].event
+    if not isinstance(event, EventsGivenUp):
+        raise AskedWrongly(
+            f"run {state.run}: nothing to give up; {backends.store.url} proves no event after the "
+            f"tape's end, position {position}"
+        )
+    await _set_segments_aside(backends, position)
+    await asyncio.to_thread(write_note, backends.store, state.run, position, state.next_round - 1)
+    return state, event
+
+
+async def _record_loss(backends: Backends, state: RunState) -> int:
+    """Takes over, since only a leader writes, and appends EventsGivenUp; returns its position."""
+    end, fence = TapeEnd(state.position, state.next_round - 1), state.fence + 1
+    lost = await asyncio.to_thread(find_evidence, backends.store, state.run, end, True)
+    takeover = SyncerTookOver(
+        syncer=WRITER,
+        fence=fence,
+        rules=state.rules,
+        self_test=self_test(),
+        fingerprint=backends.host.fingerprint or fingerprint(),
+    )
+    event = EventsGivenUp(position=end.position, lost_position=lost.position, lost_round=lost.round)
+    drafts = [EventDraft(lambda _: takeover), EventDraft(lambda _: event)]
+    batch = compose_batch(state, drafts, TapeWriter(WRITER, fence), backends.host.wall_time())
+    outcome = await append_confirmed(backends.tape, batch)
+    if not isinstance(outcome, Appended):
+        raise Disagreement(
+            f"run {state.run}: another process writes to the tape ({outcome.why}); stop every "
+            "syncer and try again"
+        )
+    return outcome.last
+
+
+def _check_newest_blobs(store: BlobStore, state: RunState) -> None:
+    for fragment, merged in enumerate(state.fragments):
+        # Retention deletes a version's parameters before its momentum and report.
+        key = global_key(state.run, fragment, merged.version, merged.parameters)
+        if store.size(key) != merged.parameters.bytes:
+            raise BlobMissing(
+                f"run {state.run} cannot continue from position {state.position}: blob {key} is "
+                f"not in {store.url} any more. It was deleted by retention or lost. Nothing was "
+                "given up; use newer NATS data, or `decodiloco restore --replace`"
+            )
+
+
+async def _set_segments_aside(backends: Backends, position: int) -> None:
+    """Moves segments with lost events out of the archive, which would fork. Leaves no gap."""
+    store = backends.store
+    names = await asyncio.to_thread(list_segments, store, backends.tape.run)
+    recent = [name for name in names if name.first_position + 2 * RECORDS_MAX > position]
+    for index, name in enumerate(recent):
+        if not await _is_on_tape(backends, name):
+            for lost in reversed(recent[index:]):
+                await asyncio.to_thread(_move_segment, store, backends.tape.run, lost.key)
+            return
+
+
+async def _is_on_tape(backends: Backends, name: SegmentName) -> bool:
+    try:
+        segment = await asyncio.to_thread(read_segment, backends.store, backends.tape.run, name)
+    except SegmentCorrupt:
+        return False
+    found = await backends.tape.read(segment.last - 1, 1)
+    return bool(found) and found[0].digest == segment.records[-1].digest
+
+
+def _move_segment(store: BlobStore, run: str, key: str) -> None:
+    payload = store.read(key, 0, store.size(key) or 0)
+    store.put(prefixes_of(run)["given-up"] + key.rpartition("/")[2], [payload])
+    store.delete(key)
