@@ -45,7 +45,8 @@ def open_run(
     """
     config = as_config(config)
     trained = trained_tensors(model)
-    trained.layout(config.run)  # reject an unsuitable model before anything is created
+    if "fragments" in config.run.model_fields_set:  # otherwise an open run's number applies
+        trained.layout(config.run)  # reject an unsuitable model without a server
     try:
         asyncio.run(_open(config, trained, places))
     except StreamExists:

@@ -38,8 +38,8 @@ async def begin_restore(connection: Connection, run: str, replicas: int) -> int:
         if last:
             raise StreamExists(
                 f"run {run} already has a tape of {last} events at {connection.address}, which is "
-                "not overwritten. If it is an old copy or damaged, stop the run's processes and add "
-                f"--replace, which deletes the stream {name}"
+                "not overwritten. If it is an old copy or damaged, stop the run's processes and "
+                f"add --replace, which deletes the stream {name}"
             )
         info = await connection.link.api_request(f"STREAM.UPDATE.{name}", settings, STREAM_SECONDS)
     return int(info["state"]["last_seq"])

@@ -15,8 +15,8 @@ from decodiloco.archive.segments import SegmentName, list_segments, read_segment
 from decodiloco.archive.tape_check import check_tape
 from decodiloco.backends import Backends
 from decodiloco.config import Config
-from decodiloco.config.validation_messages import first_difference
-from decodiloco.errors import BlobMissing, ConfigDiffers, Disagreement, TapeBehind
+from decodiloco.config.resolving import resolve_config
+from decodiloco.errors import BlobMissing, Disagreement, TapeBehind
 from decodiloco.merge.self_test import self_test
 from decodiloco.store.blobs import BlobStore
 from decodiloco.store.keys import global_key, prefixes_of
@@ -74,8 +74,7 @@ async def give_up_lost_events(config: Config, backends: Backends) -> tuple[RunSt
     except TapeBehind:
         is_behind = True
     state = await catch_up(backends)
-    if difference := first_difference(config.run, state.config):
-        raise ConfigDiffers(f"run {state.run}: {difference}")
+    resolve_config(config, state.config)
     position = state.position
     if is_behind:
         await asyncio.to_thread(_check_newest_blobs, backends.store, state)

@@ -18,9 +18,9 @@ from decodiloco.archive.give_up import give_up_run
 from decodiloco.archive.recovery_note import write_note
 from decodiloco.archive.segments import read_archive
 from decodiloco.commands.keys import operator_endpoint, roster_learners
-from decodiloco.config import Config
-from decodiloco.config.validation_messages import first_difference
-from decodiloco.errors import BlobMissing, ConfigDiffers, Disagreement
+from decodiloco.config import Config, RunConfig
+from decodiloco.config.resolving import resolve_config
+from decodiloco.errors import BlobMissing, Disagreement
 from decodiloco.store.blobs import BlobStore
 from decodiloco.store.keys import blobs_named_by, opening_key
 from decodiloco.store.open_store import open_store
@@ -49,6 +49,7 @@ class ArchiveSummary:
 
     chain: Chain
     opened: RunOpened | None = None
+    replicas: int = 1
     step: int = 0
     round: int = 0
     time_seconds: float = 0.0
@@ -166,11 +167,11 @@ async def restore(
             position = summary.chain.position
             if replace:
                 await restore.delete_tape(connection, run.name, position)
-            restored = await restore.begin_restore(connection, run.name, run.tape_replicas)
+            restored = await restore.begin_restore(connection, run.name, summary.replicas)
             await append_missing(connection.tape(run.name), store, restored, summary.chain)
             await asyncio.to_thread(write_note, store, run.name, position, summary.round)
             await restore.delete_old_inboxes(connection, run.name, summary.inboxes)
-            await restore.end_restore(connection, run.name, run.regions, run.tape_replicas)
+            await restore.end_restore(connection, run.name, run.regions, summary.replicas)
             for identity in learners:  # after the mirrors, to which they may belong
                 await provision_consumers(connection, identity)
         finally:
@@ -187,7 +188,7 @@ def check_archive(config: Config, store: BlobStore) -> ArchiveSummary:
     for record in read_archive(store, run):
         summary.add(record)
         if record.position == 1:
-            _check_opening(config, store, record)
+            summary.replicas = _check_opening(config, store, record).tape_replicas
     if not summary.chain.position:
         raise Trouble(
             f"run {run} has no archive in {store.url}, so it cannot be restored; "
@@ -253,14 +254,12 @@ def _next_batch(records: Iterator[Envelope]) -> list[Envelope]:
     return list(islice(records, BATCH_MAX))
 
 
-def _check_opening(config: Config, store: BlobStore, first: Envelope) -> None:
+def _check_opening(config: Config, store: BlobStore, first: Envelope) -> RunConfig:
     opened, run = first.event, config.run
     if not isinstance(opened, RunOpened) or opened.run != run.name:
         raise SegmentCorrupt(f"the archive of run {run.name} does not begin with its opening")
     if opened.config_digest == run.digest:
-        return
+        return run
     key = opening_key(run.name, opened.opening)
     opening = decode_opening(read_small(store, key, opened.opening), opened.opening)
-    difference = first_difference(run, opening.run)
-    if difference is not None:
-        raise ConfigDiffers(f"run {run.name}: {difference}")
+    return resolve_config(config, opening.run).run

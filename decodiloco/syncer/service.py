@@ -14,8 +14,7 @@ import numpy as np
 from decodiloco.archive.tape_check import check_tape
 from decodiloco.backends import Backends, open_backends
 from decodiloco.config import Config
-from decodiloco.config.validation_messages import first_difference
-from decodiloco.errors import ConfigDiffers
+from decodiloco.config.resolving import resolve_config
 from decodiloco.merge import kernel_loading
 from decodiloco.merge.self_test import self_test
 from decodiloco.syncer.batches import EventDraft, TapeWriter, compose_batch
@@ -196,9 +195,7 @@ async def run_syncer(config: Config, name: str, backends: Backends | None = None
     try:
         await check_tape(backends, may_read_archive=True)
         state = await catch_up(backends)
-        difference = first_difference(config.run, state.config)
-        if difference is not None:
-            raise ConfigDiffers(f"run {config.run.name}: {difference}")
+        config = resolve_config(config, state.config)
         await Syncer(config, name, backends, TapeFollower(backends, state)).run()
     except ExceptionGroup as group:  # a task group wraps the error of its failed task
         raise group.exceptions[0] from None
