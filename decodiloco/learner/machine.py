@@ -93,6 +93,8 @@ def _fold_record(state: LearnerState, event: events.Event) -> LearnerState:
             return _on_checkpoint_stored(state, event)
         case events.MessageRefused() if event.source.split(".")[3:4] == [state.learner]:
             return replace(state, complaint=event.reason)
+        case events.RunOpened():
+            return replace(state, rules=event.rules)
         case events.RoundOpened():
             return rounds.on_round_opened(state, event)
         case events.WindowClosed():
@@ -203,6 +205,7 @@ def _on_checkpoint_saved(state: LearnerState, event: local.CheckpointSaved) -> L
         learner_step=event.learner_step,
         step=event.step,
         residuals=event.residuals,
+        parts=event.parts,
     )
     offers = tuple(other for other in state.drafts if other.copy is not None)
     drafts = state.drafts if state.closed else (*offers, draft)
@@ -212,7 +215,7 @@ def _on_checkpoint_saved(state: LearnerState, event: local.CheckpointSaved) -> L
 
 def _on_checkpoint_stored(state: LearnerState, event: events.CheckpointStored) -> LearnerState:
     stored = CheckpointRecord(
-        event.learner, event.learner_step, event.step, event.manifest, event.residuals
+        event.learner, event.learner_step, event.step, event.manifest, event.residuals, event.parts
     )
     state = replace(state, checkpoints={**state.checkpoints, event.learner: stored})
     if event.learner == state.learner and event.incarnation == state.incarnation:

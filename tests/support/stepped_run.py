@@ -36,7 +36,7 @@ from decodiloco.syncer.commands import (
     pending_commands,
 )
 from decodiloco.syncer.machine import fold, initial_state
-from decodiloco.syncer.state import RunState
+from decodiloco.syncer.state import RULES_VERSION, RunState
 from replay.tape.file import TapeFileHeader
 from replay.tape.file_writer import open_writer
 from streams.codec import encode_event, pack
@@ -86,6 +86,8 @@ class SteppedRun:
     `unknown` names a setting, such as "adoption.carry", to omit as an older release would.
     """
 
+    rules = RULES_VERSION
+
     def __init__(
         self, run: RunConfig, model: nn.Module, store: BlobStore | None = None, unknown: str = ""
     ) -> None:
@@ -114,10 +116,10 @@ class SteppedRun:
             layout_digest=layout.digest,
             store=self.store.url,
             opening=manifest,
-            rules=1,
+            rules=self.rules,
         )
         self.write(opened)
-        self.write(took_over(fence=1, self_test=self_test()))
+        self.write(took_over(fence=1, rules=self.rules, self_test=self_test()))
 
     def write(self, event: Event) -> None:
         """Appends an event as the leader would."""
