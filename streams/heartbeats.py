@@ -50,10 +50,10 @@ class Heartbeat:
         value = self.values.get(name)
         return float(value) if isinstance(value, int | float) else None
 
-    def text(self, name: str) -> str:
+    def text(self, name: str, length_max: int = TEXT_LENGTH_MAX) -> str:
         """A text that is safe for a terminal; empty if it is absent."""
         value = self.values.get(name)
-        return sanitize(value)[:TEXT_LENGTH_MAX] if isinstance(value, str) else ""
+        return sanitize(value)[:length_max] if isinstance(value, str) else ""
 
 
 class Heartbeats(Protocol):

@@ -1,8 +1,13 @@
-"""Tracks what a learner waits for, for its log and its heartbeats."""
+"""What a learner waits for and what is wrong with its run, for its log and its heartbeats."""
 
 from __future__ import annotations
 
+from decodiloco.health.problem_log import ProblemLog
+from decodiloco.health.problems import Problem
+from decodiloco.health.relay import is_leading, problems_in, wait_values
+from decodiloco.health.token_rate import TokenRate
 from decodiloco.process.host import REAL_HOST, Host
+from streams.heartbeats import Heartbeat, HeartbeatValue
 
 
 class WaitLog:
@@ -12,9 +17,13 @@ class WaitLog:
         self._clock = host.monotonic
         self._log = host.logger("learner").bind(run=run, learner=learner)
         self._since_seconds: dict[str, float] = {}
+        self._reasons: dict[str, str] = {}
+        self._problems = ProblemLog(self._log)
+        self._rate = TokenRate()
 
     def begin(self, what: str, why: str) -> None:
         """Logs the start of a wait, unless it has already started."""
+        self._reasons[what] = why
         if what not in self._since_seconds:
             self._since_seconds[what] = self._clock()
             self._log.warning(f"waits for the {what}", reason=why)
@@ -29,6 +38,22 @@ class WaitLog:
     def longest(self) -> str:
         """What has been waited for the longest; empty while there is no wait."""
         return next(iter(self._since_seconds), "")
+
+    def heartbeat_values(self, tokens_trained: int) -> dict[str, HeartbeatValue]:
+        """The longest wait and the current token rate. Call it for each heartbeat."""
+        what = self.longest()
+        if "syncer" in self._since_seconds:
+            self._problems.update([Problem("no_leader", self._reasons["syncer"])], False)
+        return {
+            **(wait_values(what, self._reasons[what]) if what else {"waiting": ""}),
+            "tokens_per_second": self._rate.measure(self._clock(), tokens_trained),
+        }
+
+    def hear(self, heartbeat: Heartbeat) -> None:
+        """Logs the new problems in a leader's heartbeat."""
+        if is_leading(heartbeat) and "problems" in heartbeat.values:
+            problems = problems_in(heartbeat)
+            self._problems.update(problems, len(problems) == heartbeat.count("problems"))
 
     def info(self, event: str, **fields: object) -> None:
         """Logs a line with the names of the run and the learner."""

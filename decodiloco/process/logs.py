@@ -9,6 +9,8 @@ from typing import Any
 
 import structlog
 
+from streams.json_text import to_json
+
 
 def configure_logging(level: str = "info", **bound: Any) -> None:
     """Sets up logging for this process; every line has the `bound` fields, such as run and id."""
@@ -16,7 +18,7 @@ def configure_logging(level: str = "info", **bound: Any) -> None:
     renderer: Any = (
         structlog.dev.ConsoleRenderer()
         if pretty
-        else structlog.processors.JSONRenderer(sort_keys=False)
+        else structlog.processors.JSONRenderer(serializer=to_json)
     )
     structlog.configure(
         processors=[

@@ -1,0 +1,1 @@
+"""What is wrong with a run: one diagnosis for `status`, the exporter, the demo and the logs."""

@@ -1,0 +1,150 @@
+"""The reducer that the diagnosis reads: who is in the run, and what happened lately. Pure.
+
+Unlike the syncer's state it needs no opening and may start at any position, so the end of a tape
+is enough when the store is gone. Its memory does not grow with the tape. Times are the tape's.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from dataclasses import dataclass, field
+
+from decodiloco.health.growth import GrowthMeter
+from streams import events
+from streams.envelope import Envelope
+from streams.sanitize import sanitize
+
+REFUSALS_KEPT_MAX = 1000
+REPLACEMENTS_KEPT_MAX = 100
+OFFERS_KEPT_MAX = 16_384
+
+
+@dataclass(slots=True)
+class Presence:
+    """A learner id: live, left, lost or quarantined, and when the tape last had a sign of it.
+
+    `replaced_seconds` are the times at which a join ended an incarnation that was still live.
+    """
+
+    status: str
+    seen_seconds: float | None = None
+    why: str = ""
+    replaced_seconds: tuple[float, ...] = ()
+
+
+@dataclass(slots=True)
+class UnmergedRound:
+    """A round between its opening and its merge."""
+
+    opened_seconds: float
+    is_merging: bool = False
+    answered: set[str] = field(default_factory=set)
+
+
+@dataclass(frozen=True, slots=True)
+class RecentRefusal:
+    """Deltas or messages of one sender that admission refused or a merge left out."""
+
+    seconds: float
+    sender: str
+    reason: str
+    count: int = 1
+
+
+@dataclass(slots=True)
+class RunActivity:
+    """`round_seconds` is the time that the newest merged round took."""
+
+    position: int = 0
+    time_seconds: float = 0.0
+    phase: str = "open"
+    leader: str = ""
+    fence: int = 0
+    step: int | None = None
+    pace_seconds: float = 0.0
+    round_seconds: float = 0.0
+    learners: dict[str, Presence] = field(default_factory=dict)
+    rounds: dict[int, UnmergedRound] = field(default_factory=dict)
+    refusals: deque[RecentRefusal] = field(default_factory=lambda: deque(maxlen=REFUSALS_KEPT_MAX))
+    growth: GrowthMeter = field(default_factory=GrowthMeter)
+    _offered_by: dict[int, str] = field(default_factory=dict)
+
+    def apply(self, envelope: Envelope) -> None:
+        """Apply the next event."""
+        self.position, self.time_seconds = envelope.position, envelope.time_seconds
+        if envelope.fence != self.fence:
+            self.leader, self.fence = envelope.writer, envelope.fence
+        self.growth.apply(envelope)
+        match event := envelope.event:
+            case events.DeltaOffered():
+                self._on_offer(event)
+            case events.RoundOpened():
+                self.rounds[event.round] = UnmergedRound(self.time_seconds)
+                self.pace_seconds = event.pace_seconds
+            case events.WindowClosed():
+                self._round(event.round).is_merging = True
+            case events.FragmentMerged() | events.MergeAbandoned():
+                self._on_merge(event)
+            case events.LearnerJoined():
+                self._on_join(event.learner)
+            case events.LearnerLeft():
+                self._see(event.learner, "left")
+            case events.LearnerLost():
+                learner = self._see(event.learner, event.reason.replace("silent", "lost"))
+                learner.seen_seconds = self.time_seconds - event.silent_seconds
+                learner.why = sanitize(event.why)
+            case events.CheckpointStored():
+                self._see(event.learner, "live")
+            case events.DeltaRefused():
+                self._refuse(event.learner, event.reason)
+            case events.MessageRefused():
+                sender = "".join(event.source.split(".")[3:4]) or event.source
+                self._refuse(sender, event.reason, event.count)
+            case events.RunOpened():
+                self.step = 0
+            case events.RunClosing():
+                self.phase = "closing"
+            case events.RunClosed():
+                self.phase, self.step = "closed", event.step
+            case _:
+                pass
+
+    def _see(self, name: str, status: str) -> Presence:
+        learner = self.learners.setdefault(name, Presence(status))
+        learner.status, learner.seen_seconds = status, self.time_seconds
+        return learner
+
+    def _round(self, number: int) -> UnmergedRound:
+        return self.rounds.setdefault(number, UnmergedRound(self.time_seconds))
+
+    def _refuse(self, sender: str, reason: str, count: int = 1) -> None:
+        refusal = RecentRefusal(self.time_seconds, sanitize(sender), sanitize(reason), count)
+        self.refusals.append(refusal)
+
+    def _on_join(self, name: str) -> None:
+        was_live = name in self.learners and self.learners[name].status == "live"
+        learner = self._see(name, "live")
+        if was_live:
+            times = (*learner.replaced_seconds, self.time_seconds)
+            learner.replaced_seconds = times[-REPLACEMENTS_KEPT_MAX:]
+
+    def _on_offer(self, offer: events.DeltaOffered) -> None:
+        self._see(offer.learner, "live")
+        if offer.round in self.rounds:
+            self.rounds[offer.round].answered.add(offer.learner)
+        self._offered_by[self.position] = offer.learner
+        if len(self._offered_by) > OFFERS_KEPT_MAX:  # superseded offers are in no merge
+            self._offered_by = dict(list(self._offered_by.items())[OFFERS_KEPT_MAX // 2 :])
+
+    def _on_merge(self, merge: events.FragmentMerged | events.MergeAbandoned) -> None:
+        round_ = self._round(merge.round)
+        round_.is_merging = False
+        for each in merge.left_out:
+            sender = self._offered_by.pop(each.position, f"position {each.position}")
+            round_.answered.discard(sender)
+            self._refuse(sender, each.reason)
+        if isinstance(merge, events.FragmentMerged):
+            self.step = merge.step
+            self.round_seconds = self.time_seconds - self.rounds.pop(merge.round).opened_seconds
+            for position in merge.contributions:
+                self._offered_by.pop(position, None)

@@ -1,0 +1,205 @@
+"""The problems of a run, from its activity and the newest heartbeats. Pure."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
+from typing import Any
+
+from decodiloco.config.times import PROBLEM_RECENT_SECONDS, ROUND_STALLED_SECONDS
+from decodiloco.health.activity import Presence, RunActivity
+from decodiloco.health.problems import Problem, format_age, format_some, worst_first
+from decodiloco.health.relay import is_leading, problems_in, wait_in
+from decodiloco.syncer.state import RunState
+from streams.heartbeats import Heartbeat
+
+REPLACEMENTS_MIN = 3  # fewer are ordinary restarts after a kill
+_START_SOMETHING = ("no_leader", "too_few_joined", "no_quorum", "quarantined", "quorum_lowered")
+_REASON_WORDS = re.compile(r"[a-zA-Z]+(?: [a-zA-Z]+){0,4}")
+
+
+@dataclass(frozen=True, slots=True)
+class QuorumSizes:
+    """K as it is now and as configured, and the learners that the first round needs."""
+
+    current: int
+    configured: int
+    to_start: int
+
+
+def quorum_sizes(state: RunState) -> QuorumSizes:
+    """The sizes that hold in this state."""
+    config = state.config
+    return QuorumSizes(config.quorum, config.quorum, max(config.quorum, config.learners_min))
+
+
+def diagnose(
+    activity: RunActivity,
+    quorum: QuorumSizes | None,
+    heartbeats: Mapping[str, Heartbeat],
+    now_seconds: float,
+    observed: Sequence[Problem] = (),
+) -> list[Problem]:
+    """The problems, worst first, at most one of each kind.
+
+    `heartbeats` are the recent ones by `role/id`. `observed` are problems that the caller found in
+    the store or on a disk. `quorum` is None if the caller has only the end of the tape; the
+    leader's diagnosis then fills the gaps.
+    """
+    if wrong_log := [each for each in observed if each.kind in ("log_lost", "log_old")]:
+        return wrong_log  # all else would be concluded from the wrong tape
+    found = [*_waits(heartbeats), *observed]
+    if activity.phase == "closed":
+        return worst_first(found)
+    leaders = [each for each in heartbeats.values() if is_leading(each)]
+    if not leaders:
+        found.append(_no_leader(activity, heartbeats, now_seconds))
+    if quorum is not None:
+        found += _quorum(activity, quorum, heartbeats, now_seconds)
+    if all(each.kind in ("quorum_lowered", "disk_filling") for each in found):
+        found += _stalled_round(activity, now_seconds)
+    found += _duplicate_ids(activity, now_seconds)
+    found += _quarantines(activity)
+    found += _refusals(activity, now_seconds)
+    if quorum is None:
+        found += [problem for leader in leaders for problem in problems_in(leader)]
+    if not leaders and any(each.kind.startswith("store_") for each in observed):
+        # Only the store can show whether this log is the newest.
+        first = "repair the store first, then run `decodiloco status` again"
+        found = [
+            replace(each, instead=first) if each.kind in _START_SOMETHING else each
+            for each in found
+        ]
+    return worst_first(found)
+
+
+def recent_refusals(activity: RunActivity, now_seconds: float) -> list[dict[str, Any]]:
+    """Counts by sender and class of reason, most frequent first, with the newest reason."""
+    groups: dict[tuple[str, str], dict[str, Any]] = {}
+    for each in activity.refusals:
+        if now_seconds - each.seconds <= PROBLEM_RECENT_SECONDS:
+            empty = {"sender": each.sender, "count": 0, "since": each.seconds}
+            group = groups.setdefault((each.sender, reason_class(each.reason)), empty)
+            group.update(count=group["count"] + each.count, reason=each.reason)
+    return sorted(groups.values(), key=lambda group: -group["count"])
+
+
+def reason_class(reason: str) -> str:
+    """The first words of a reason, up to a number or a name."""
+    words = _REASON_WORDS.match(reason.replace("_", " ").replace("-", " "))
+    return words.group(0).lower() if words else "other"
+
+
+def repeated_replacements(learner: Presence, now_seconds: float) -> list[float]:
+    """The recent times at which a live incarnation was replaced, if they are too many."""
+    times = [at for at in learner.replaced_seconds if now_seconds - at <= PROBLEM_RECENT_SECONDS]
+    return times if len(times) >= REPLACEMENTS_MIN else []
+
+
+def _waits(heartbeats: Mapping[str, Heartbeat]) -> Iterator[Problem]:
+    waiting: dict[str, dict[str, str]] = {}
+    for _, heartbeat in sorted(heartbeats.items()):
+        kind, why = wait_in(heartbeat)
+        if kind:
+            waiting.setdefault(kind, {})[f"{heartbeat.role} {heartbeat.sender}"] = why
+    for kind, reasons in waiting.items():
+        why = next((f" ({each})" for each in reasons.values() if each), "")
+        verb = "waits" if len(reasons) == 1 else "wait"
+        yield Problem(kind, f"{format_some(list(reasons))} {verb} for it{why}")
+
+
+def _no_leader(
+    activity: RunActivity, heartbeats: Mapping[str, Heartbeat], now_seconds: float
+) -> Problem:
+    who = f"{activity.leader} led last" if activity.leader else "none has led yet"
+    detail = f"{who}; the last event was {format_age(now_seconds - activity.time_seconds)} ago"
+    standbys = sorted(each.sender for each in heartbeats.values() if each.role == "syncer")
+    wait = f"wait for {format_some(standbys)} to take over; if that fails, its log says why"
+    return Problem("no_leader", detail, activity.time_seconds, instead=wait if standbys else "")
+
+
+def _quorum(
+    activity: RunActivity,
+    quorum: QuorumSizes,
+    heartbeats: Mapping[str, Heartbeat],
+    now_seconds: float,
+) -> Iterator[Problem]:
+    learners = activity.learners
+    if len(learners) < quorum.to_start:
+        names = f" ({format_some(sorted(learners))})" if learners else ""
+        yield Problem("too_few_joined", f"{len(learners)} of {quorum.to_start} have joined{names}")
+        return
+    if quorum.current < quorum.configured:
+        detail = f"K = {quorum.current} instead of {quorum.configured}, after a quarantine"
+        yield Problem("quorum_lowered", detail, subject=str(quorum.current))
+    missing = [
+        (name, learner)
+        for name, learner in sorted(learners.items())
+        if learner.status in ("left", "quarantined") or f"learner/{name}" not in heartbeats
+    ]
+    live = len(learners) - len(missing)
+    if live >= quorum.current or activity.phase != "open":  # closing needs no quorum
+        return
+    missing.sort(key=lambda item: -(item[1].seen_seconds or 0.0))
+    who = format_some([f"{name} ({_absence(each, now_seconds)})" for name, each in missing])
+    since_seconds = missing[quorum.current - live - 1][1].seen_seconds
+    age = "" if since_seconds is None else f" for {format_age(now_seconds - since_seconds)}"
+    detail = f"K = {quorum.current}, {live} live; too few{age}; missing: {who}"
+    yield Problem("no_quorum", detail, since_seconds)
+
+
+def _absence(learner: Presence, now_seconds: float) -> str:
+    status = "silent" if learner.status == "live" else learner.status
+    if learner.seen_seconds is None:
+        return status
+    return f"{status}, last seen {format_age(now_seconds - learner.seen_seconds)} ago"
+
+
+def _stalled_round(activity: RunActivity, now_seconds: float) -> Iterator[Problem]:
+    limit = max(ROUND_STALLED_SECONDS, 10 * activity.pace_seconds, 2 * activity.round_seconds)
+    for number, round_ in sorted(activity.rounds.items()):
+        if now_seconds - round_.opened_seconds <= limit:
+            continue
+        missing = [
+            name
+            for name, learner in sorted(activity.learners.items())
+            if learner.status == "live" and name not in round_.answered
+        ]
+        awaited = f"a usable delta of {format_some(missing)}"
+        if round_.is_merging or not missing:
+            awaited = f"its merge by {activity.leader}, which needs the store"
+        age = format_age(now_seconds - round_.opened_seconds)
+        detail = f"round {number} opened {age} ago and waits for {awaited}"
+        yield Problem("round_stalled", detail, round_.opened_seconds)
+
+
+def _duplicate_ids(activity: RunActivity, now_seconds: float) -> Iterator[Problem]:
+    replaced = {
+        name: times
+        for name, learner in sorted(activity.learners.items())
+        if (times := repeated_replacements(learner, now_seconds))
+    }
+    if replaced:
+        parts = [
+            f"{name} was replaced {len(times)} times in {format_age(times[-1] - times[0])}, "
+            f"last {format_age(now_seconds - times[-1])} ago"
+            for name, times in replaced.items()
+        ]
+        yield Problem("duplicate_id", format_some(parts, "; "), min(replaced.values())[0])
+
+
+def _quarantines(activity: RunActivity) -> Iterator[Problem]:
+    found = [item for item in activity.learners.items() if item[1].status == "quarantined"]
+    if found:
+        found.sort(key=lambda item: (item[1].seen_seconds or 0.0, item[0]), reverse=True)
+        detail = format_some([f"{name} ({learner.why})" for name, learner in found])
+        yield Problem("quarantined", detail, found[-1][1].seen_seconds, subject=found[0][0])
+
+
+def _refusals(activity: RunActivity, now_seconds: float) -> Iterator[Problem]:
+    if groups := recent_refusals(activity, now_seconds):
+        parts = [f"{each['count']} of {each['sender']} ({each['reason']})" for each in groups]
+        since_seconds = min(each["since"] for each in groups)
+        detail = f"in the last {format_age(now_seconds - since_seconds)}, {format_some(parts)}"
+        yield Problem("refusals", detail, since_seconds)

@@ -1,0 +1,163 @@
+"""The kinds of problems that a run can have, worst first, each with what to do. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
+from typing import Any, Literal
+
+NAMES_SHOWN_MAX = 4
+
+
+@dataclass(frozen=True, slots=True)
+class ProblemKind:
+    """With an `error` the run does not advance, or loses work; with a `warning` it goes on."""
+
+    severity: Literal["error", "warning"]
+    headline: str
+    advice: str
+
+
+_RESTORE = (
+    "start nothing; point here.nats at the right server, or run `decodiloco restore` "
+    "(docs/how-to/restore.md)"
+)
+
+KINDS = {
+    "log_lost": ProblemKind("error", "the log is lost", _RESTORE),
+    "log_old": ProblemKind("error", "the log is an old copy", _RESTORE),
+    "log_full": ProblemKind(
+        "error", "the NATS disk is full", "free space or raise its limit, then restart NATS"
+    ),
+    "store_full": ProblemKind(
+        "error",
+        "the store is full",
+        "free space, and the run continues; `decodiloco retain` keeps fewer blobs",
+    ),
+    "store_denied": ProblemKind(
+        "error",
+        "the store denies access",
+        "check the credentials, their rights and the clock; `decodiloco doctor` tests them",
+    ),
+    "store_damaged": ProblemKind(
+        "error", "the store lacks the run's data", "check here.store, and that it is mounted"
+    ),
+    "store_unreachable": ProblemKind(
+        "error",
+        "the store does not answer",
+        "check the store and the network to it; the run continues when it answers",
+    ),
+    "log_stalled": ProblemKind(
+        "error", "the log accepts no events", "check the NATS servers, their disks and their logs"
+    ),
+    "no_leader": ProblemKind("error", "no syncer leads", "start one with `decodiloco syncer`"),
+    "duplicate_id": ProblemKind(
+        "error",
+        "two processes use one learner id",
+        "give each its own --id; if there is only one, its log says why it keeps crashing",
+    ),
+    "too_few_joined": ProblemKind(
+        "error",
+        "waiting for learners",
+        "start them with `decodiloco learner`; if they run, their logs say what they wait for",
+    ),
+    "no_quorum": ProblemKind(
+        "error", "the quorum cannot be met", "start the missing learners, or others with new ids"
+    ),
+    "round_stalled": ProblemKind(
+        "error", "a round is not merged", "see the logs of the processes that it waits for"
+    ),
+    "quarantined": ProblemKind(
+        "warning",
+        "a learner is quarantined",
+        "fix its machine, data or learning rate, then restart it",
+    ),
+    "quorum_lowered": ProblemKind(
+        "warning", "the quorum is lowered", "repair and restart the quarantined learners"
+    ),
+    "refusals": ProblemKind(
+        "warning",
+        "work is refused",
+        "`replay show` prints each refusal; docs/how-to/alerts.md explains the reasons",
+    ),
+    "disk_filling": ProblemKind(
+        "warning",
+        "a disk is filling up",
+        "add space; for the store, `decodiloco retain` keeps fewer blobs",
+    ),
+}
+"""A cause comes before its effects. The keys are public: they are in JSON and in metrics."""
+
+
+@dataclass(frozen=True, slots=True)
+class Problem:
+    """One problem. A log reports it again only if its `subject` changes.
+
+    `since_seconds` is Unix time, if it is known. `instead` replaces the advice of the kind.
+    """
+
+    kind: str
+    detail: str
+    since_seconds: float | None = None
+    subject: str = ""
+    instead: str = ""
+
+    @property
+    def text(self) -> str:
+        return f"{KINDS[self.kind].headline}: {self.detail}"
+
+    @property
+    def advice(self) -> str:
+        return self.instead or KINDS[self.kind].advice
+
+    def as_plain(self) -> dict[str, Any]:
+        """With the keys that `--json` prints."""
+        return {
+            "kind": self.kind,
+            "severity": KINDS[self.kind].severity,
+            "text": self.text,
+            "advice": self.advice,
+            "since": self.since_seconds,
+        }
+
+
+def worst_first(problems: Iterable[Problem]) -> list[Problem]:
+    """The first problem of each kind, in the order of KINDS."""
+    first: dict[str, Problem] = {}
+    for problem in problems:
+        first.setdefault(problem.kind, problem)
+    return [first[kind] for kind in KINDS if kind in first]
+
+
+def kind_of_wait(what: str, why: str) -> str:
+    """The kind of problem behind a wait with this error text; empty if the wait proves none."""
+    why = why.lower()
+    is_full = any(words in why for words in ("disk full", "is full", "no space", "free some space"))
+    if what != "store":
+        return "log_full" if is_full else ""
+    if is_full:
+        return "store_full"
+    is_denied = "denied" in why or "write access" in why
+    return "store_denied" if is_denied else "store_unreachable"
+
+
+def format_some(items: Sequence[str], separator: str = ", ") -> str:
+    """The first items, and how many follow."""
+    more = len(items) - NAMES_SHOWN_MAX
+    return separator.join(items[:NAMES_SHOWN_MAX]) + (f" and {more} more" if more > 0 else "")
+
+
+def format_age(seconds: float) -> str:
+    """A duration in one unit. Clocks differ, so it may be negative, which is shown as 0."""
+    for unit, length in (("days", 86400), ("h", 3600), ("min", 60)):
+        if seconds >= 2 * length:
+            return f"{seconds / length:.0f} {unit}"
+    return f"{max(0.0, seconds):.0f} s"
+
+
+def format_size(size_bytes: float) -> str:
+    """A size in decimal units."""
+    for unit, length in (("TB", 1e12), ("GB", 1e9), ("MB", 1e6)):
+        if size_bytes >= length:
+            return f"{size_bytes / length:.1f} {unit}"
+    return f"{size_bytes / 1e3:.0f} kB"

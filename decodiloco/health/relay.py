@@ -1,0 +1,60 @@
+"""Waits and problems in heartbeats. Pure.
+
+A process reports what it waits for, and why. The leader reports its diagnosis, since learners
+read neither the events nor the heartbeats of other learners. Older releases ignore these keys.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from decodiloco.health.problems import KINDS, Problem, kind_of_wait
+from streams.heartbeats import Heartbeat, HeartbeatValue
+
+PROBLEMS_SENT_MAX = 4
+TEXT_BYTES_MAX = 280  # five texts and their keys must fit into a heartbeat
+
+
+def wait_values(what: str, why: str) -> dict[str, HeartbeatValue]:
+    """The heartbeat values of a wait."""
+    return {"waiting": what, "waiting_why": _shorten(why), "waiting_kind": kind_of_wait(what, why)}
+
+
+def wait_in(heartbeat: Heartbeat) -> tuple[str, str]:
+    """The kind of problem that the sender waits on, if any, and its error text."""
+    what, kind = heartbeat.text("waiting"), heartbeat.text("waiting_kind")
+    if kind not in ("store_full", "store_denied", "log_full"):
+        is_append = (heartbeat.role, what) == ("syncer", "tape")
+        kind = "log_stalled" if is_append else kind_of_wait(what, "")
+    return kind, heartbeat.text("waiting_why", TEXT_BYTES_MAX)
+
+
+def problem_values(problems: Sequence[Problem]) -> dict[str, HeartbeatValue]:
+    """The heartbeat values of the worst problems."""
+    return {
+        f"problem.{each.kind}.{each.subject}": _shorten(each.detail)
+        for each in problems[:PROBLEMS_SENT_MAX]
+    }
+
+
+def problems_in(heartbeat: Heartbeat) -> list[Problem]:
+    """The problems that a leader reports, without kinds that this build does not know."""
+    found = []
+    for key in heartbeat.values:
+        match key.split("."):
+            case ["problem", kind, subject] if kind in KINDS:
+                found.append(Problem(kind, heartbeat.text(key, TEXT_BYTES_MAX), subject=subject))
+    return found
+
+
+def is_leading(heartbeat: Heartbeat) -> bool:
+    """Whether the sender is a syncer that reports that it leads."""
+    return heartbeat.role == "syncer" and heartbeat.count("leading") == 1
+
+
+def _shorten(text: str) -> str:
+    """Drops the middle: errors begin with an address and end with the cause."""
+    data, half = text.encode(errors="replace"), (TEXT_BYTES_MAX - 3) // 2
+    if len(data) > TEXT_BYTES_MAX:
+        data = data[:half] + b"..." + data[-half:]
+    return data.decode(errors="ignore")

@@ -1,0 +1,30 @@
+"""The current token rate of a learner, by its own clock. Pure."""
+
+from __future__ import annotations
+
+from collections import deque
+
+from decodiloco.config.times import RATE_WINDOW_SECONDS
+
+
+class TokenRate:
+    """Tokens a second over the last RATE_WINDOW_SECONDS, or the last step if that is longer."""
+
+    def __init__(self) -> None:
+        self._changes: deque[tuple[float, int]] = deque()
+
+    def measure(self, now_seconds: float, tokens: int) -> float:
+        """Takes the tokens trained so far. The rate falls to 0 when the training loop hangs."""
+        changes = self._changes
+        if not changes or tokens != changes[-1][1]:
+            changes.append((now_seconds, tokens))
+        while len(changes) > 2 and now_seconds - changes[0][0] > RATE_WINDOW_SECONDS:
+            changes.popleft()
+        (first_seconds, first_tokens), last_seconds = changes[0], changes[-1][0]
+        if last_seconds <= first_seconds:
+            return 0.0
+        gap_seconds = (last_seconds - first_seconds) / (len(changes) - 1)
+        if now_seconds - last_seconds > max(RATE_WINDOW_SECONDS, 3 * gap_seconds):
+            return 0.0
+        end_seconds = max(last_seconds, now_seconds - gap_seconds)
+        return (tokens - first_tokens) / (end_seconds - first_seconds)
