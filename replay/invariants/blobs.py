@@ -23,6 +23,7 @@ from decodiloco.store.tensors import read_tensors
 from replay.invariants.invariant import Invariant
 from replay.invariants.ledger import Ledger
 from replay.invariants.outliers import ROBUST_RULES, find_outlier
+from replay.tape.checkpoints import is_superseded_in
 from replay.tape.horizon import NO_HORIZON, BlobHorizon
 from streams.envelope import Envelope
 from streams.errors import Corrupt
@@ -56,6 +57,8 @@ class BlobsBeforeEvents(Invariant):
             if self._is_excused(key):
                 continue
             size = self._store.size(key)
+            if size is None and is_superseded_in(self._store, opening.run, envelope.event):
+                continue
             fault = f"{key} has {size} bytes in the store; the event names {manifest.bytes}"
             self.require(size == manifest.bytes, fault, envelope.position)
 

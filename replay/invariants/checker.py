@@ -116,7 +116,7 @@ class InvariantChecker:
         self.liveness = run_end.RunRecovers()
         self.recordings = run_end.TornRecordingContinues()
         self.same_bytes = run_end.MergesAreReproducible()
-        self.deletions = retention.DeletesOnlyBelowHorizon()
+        self.deletions = retention.DeletesOnlyBelowHorizon(opening.run.retention.checkpoints_kept)
         self.internal_errors = NoInternalErrors()
         self._reference_fold = reference
         self._digests: list[bytes] = []

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping
 
 from decodiloco.status.describe import format_bytes
+from replay.tape.checkpoints import describe_deleted
 from replay.verify.event_checks import TokenAccount
 from replay.verify.verification import VerificationResult
 
@@ -13,7 +14,7 @@ COLUMNS = ("merged", "left_out", "refused", "superseded", "dropped", "lost", "op
 
 def result_as_json(result: VerificationResult) -> Mapping[str, object]:
     """The fields that `replay verify --json` prints."""
-    difference = result.first_difference
+    difference, deleted = result.first_difference, result.checkpoints_deleted
     return {
         "ok": result.ok,
         "events": result.events,
@@ -22,6 +23,7 @@ def result_as_json(result: VerificationResult) -> Mapping[str, object]:
         "bytes_checked": result.bytes_checked,
         **({"synthetic": True} if result.synthetic else {}),
         **({"horizon": result.horizon} if result.horizon else {}),
+        **({"checkpoints_deleted": deleted} if deleted else {}),
         "first_difference": None
         if difference is None
         else {"what": difference.what, "position": difference.position, "key": difference.key},
@@ -42,6 +44,8 @@ def report_lines(result: VerificationResult, by_fragment: bool) -> Iterator[str]
             f"horizon: position {result.horizon}; up to there only events are checked, their blobs "
             "were deleted"
         )
+    if result.checkpoints_deleted:
+        yield describe_deleted(result.checkpoints_deleted)
     if result.synthetic:
         yield "SYNTHETIC: nothing was trained; only the events and the opening are checked"
     difference = result.first_difference

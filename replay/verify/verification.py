@@ -19,6 +19,7 @@ from replay.progress import ReportProgress
 from replay.state.checked_fold import fold_checked
 from replay.state.rebuild import opening_event, read_opening
 from replay.synthetic.marker import SyntheticMarker
+from replay.tape.checkpoints import DeletedCheckpoints
 from replay.tape.horizon import NO_HORIZON, BlobHorizon, horizon_of
 from replay.tape.source import TapeSource
 from replay.verify.check_pool import CheckPool, Difference, difference_from
@@ -47,6 +48,7 @@ class VerificationResult:
     bytes_checked: int = 0
     first_difference: Difference | None = None
     horizon: int = 0
+    checkpoints_deleted: int = 0
     token_accounts: tuple[TokenAccount, ...] = ()
     closed: bool = False
     synthetic: bool = False
@@ -72,11 +74,13 @@ class TapeSurvey:
     snapshots: dict[int, int] = field(default_factory=dict)
     marker: SyntheticMarker = field(default_factory=SyntheticMarker)
     horizon: BlobHorizon = NO_HORIZON
+    deleted: DeletedCheckpoints = field(default_factory=DeletedCheckpoints)
     _last_merges: dict[int, int] = field(default_factory=dict)  # positions by fragment
 
     def add(self, envelope: Envelope) -> None:
         self.events = envelope.position
         self.marker.observe(envelope)
+        self.deleted.observe(envelope)
         self.horizon = self.horizon.after(envelope)
         match envelope.event:
             case FragmentMerged(left_out=left_out):
@@ -169,6 +173,7 @@ def _run_checks(
         finally:
             result.merges_checked = pool.merges_checked
             result.bytes_checked = pool.bytes_checked
+            result.checkpoints_deleted = survey.deleted.count
 
 
 def _collect_before_error(checks: Iterator[BlobCheck], pool: CheckPool) -> Iterator[BlobCheck]:
@@ -191,7 +196,13 @@ def _all_checks(
     """Checks every event and yields its blob checks, in the order of the tape."""
     checker = EventChecker(self_test())
     context = CheckContext(
-        store, opening, survey.left_out_reasons, survey.horizon, survey.read_by, survey.base_merges
+        store,
+        opening,
+        survey.left_out_reasons,
+        survey.horizon,
+        survey.read_by,
+        survey.base_merges,
+        survey.deleted,
     )
     states: dict[int, RunState] = {}
     last: RunState | None = None
