@@ -1,0 +1,133 @@
+"""A tape that is behind its store is refused, and no other."""
+
+import asyncio
+from dataclasses import replace
+
+import pytest
+
+from decodiloco.archive.archiver import archive
+from decodiloco.archive.evidence import TapeEnd, find_evidence
+from decodiloco.archive.give_up import give_up_lost_events
+from decodiloco.archive.segments import read_archive
+from decodiloco.archive.tape_check import check_tape
+from decodiloco.errors import BlobMissing, TapeBehind, TapeLost
+from decodiloco.syncer.service import run_syncer
+from streams.errors import AskedWrongly
+from streams.events import EventsGivenUp, RoundOpened
+from streams.memory import MemoryTape
+from tests.contract.ports import new_run
+from tests.support.sample_run import SampleRun
+from tests.support.scripted_run import config_of, memory_backends
+
+
+class WatchedRun(SampleRun):
+    """Looks for evidence before each event, when the event's blobs are already stored."""
+
+    def _put(self, draft):
+        end = TapeEnd(self.state.position, self.state.next_round - 1)
+        assert not find_evidence(self.store, self.name, end, True).is_beyond(end)
+        super()._put(draft)
+
+
+@pytest.fixture
+def run(monkeypatch):
+    monkeypatch.setattr("decodiloco.archive.tape_check.TAPE_RECHECK_SECONDS", 0.0)
+    name = new_run()
+    return WatchedRun(memory_backends(name).store, name=name).play()
+
+
+async def copy_of(run, length):
+    backends = replace(memory_backends(run.name), store=run.store)
+    for record in run.tape[:length]:
+        await backends.tape.append([record])
+    return backends
+
+
+async def archive_all(backends):
+    await archive(backends.tape, backends.store, asyncio.Event(), 0.0, once=True)
+
+
+def config_for(run):
+    return config_of(run.name).model_copy(update={"run": run.opening.run})
+
+
+def round_positions(run):
+    return [record.position for record in run.tape if isinstance(record.event, RoundOpened)]
+
+
+async def test_without_an_archive_every_copy_that_lacks_a_merged_round_is_refused(run):
+    positions = round_positions(run)
+    for position in positions:
+        with pytest.raises(
+            TapeBehind, match=rf"position {position - 1} .*round {len(positions)}\."
+        ):
+            await check_tape(await copy_of(run, position - 1))
+    await check_tape(await copy_of(run, len(run.tape)))
+
+
+async def test_with_an_archive_a_syncer_notices_one_lost_event_and_writes_nothing(run):
+    last = len(run.tape)
+    await archive_all(await copy_of(run, last))
+    old = await copy_of(run, last - 1)
+
+    with pytest.raises(TapeBehind, match=rf"position {last - 1} .*position {last}\..*--replace"):
+        await run_syncer(config_for(run), "s", old)
+    assert await old.tape.last() == last - 1
+
+
+@pytest.mark.parametrize("length", [0, 10])
+async def test_a_tape_that_grows_during_the_check_passes(run, length):
+    class GrowingTape(MemoryTape):
+        async def last(self):
+            last = await super().last()
+            for record in run.tape[last : last + len(run.tape) // 3]:
+                await self.append([record])
+            return last
+
+    tape = GrowingTape(run.name)
+    for record in run.tape[:length]:
+        await tape.append([record])
+    await check_tape(replace(await copy_of(run, 0), tape=tape))
+
+
+async def test_an_empty_tape_is_refused_and_cannot_be_continued(run):
+    with pytest.raises(TapeLost, match="holds a run of that name"):
+        await give_up_lost_events(config_for(run), await copy_of(run, 0))
+
+
+async def test_giving_up_is_recorded_once_and_a_second_loss_is_noticed(run):
+    positions, last = round_positions(run), len(run.tape)
+    for length in (5, positions[3], last):
+        await archive_all(await copy_of(run, length))
+    old = await copy_of(run, positions[1])
+
+    for _ in range(2):
+        await give_up_lost_events(config_for(run), old)
+
+    records = await old.tape.read(0)
+    assert [record.event for record in records[positions[1] + 1 :]] == [
+        EventsGivenUp(position=positions[1], lost_position=last, lost_round=len(positions))
+    ]
+    assert len(run.store.keys(f"{run.name}/given-up/")) == 2
+    for may_read in (False, True):
+        await check_tape(old, may_read)
+    with pytest.raises(TapeBehind):
+        await check_tape(await copy_of(run, positions[1]))
+    await archive_all(old)
+    assert list(read_archive(run.store, run.name)) == records
+    run.store.put(f"{run.name}/report/3-{'0' * 16}", [b"round 3, merged again"])
+    with pytest.raises(TapeBehind, match=r"reached round 3\."):
+        await check_tape(old, may_read_archive=True)
+
+
+async def test_nothing_is_given_up_for_a_whole_tape_or_a_copy_below_the_horizon(run):
+    with pytest.raises(AskedWrongly, match="nothing to give up"):
+        await give_up_lost_events(config_for(run), await copy_of(run, len(run.tape)))
+    for key in run.store.keys(f"{run.name}/"):
+        if key.rpartition("/")[2].startswith(("1-", "2-", "3-", "4-")):
+            run.store.delete(key)
+    old = await copy_of(run, round_positions(run)[1])
+
+    with pytest.raises(BlobMissing, match="deleted by retention"):
+        await give_up_lost_events(config_for(run), old)
+    assert await old.tape.last() == round_positions(run)[1]

@@ -1,0 +1,47 @@
+"""The search for the highest numbered key agrees with a full listing, in few requests."""
+
+from bisect import bisect_right
+
+from hypothesis import example, given, settings
+from hypothesis import strategies as st
+
+from decodiloco.archive.numbered_keys import SEARCH_STEPS_MAX, highest_key, number_of
+from decodiloco.archive.recovery_note import newest_note
+
+PREFIX = "run/recovery/"
+DIGEST = "0123456789abcdef"
+
+
+class SortedKeys:
+    """Answers listings as S3 does, and counts them."""
+
+    def __init__(self, names):
+        self.keys, self.requests = sorted(PREFIX + name for name in names), 0
+
+    def keys_after(self, prefix, after, limit):
+        self.requests += 1
+        start = bisect_right(self.keys, prefix + after)
+        return self.keys[start : start + limit]
+
+
+@settings(max_examples=15, deadline=None)
+@given(st.integers(1, 10**7), st.integers(1, 1000), st.integers(1, 5000), st.floats(0, 1))
+@example(1, 1, 100_000, 0.0)
+@example(1, 1, 10_000, 0.99995)
+@example(5_000_000, 1, 500, 0.00001)  # retention has deleted everything near the floor
+def test_the_highest_key_is_found_from_any_floor(first, stride, count, share):
+    numbers = range(first, first + stride * count, stride)
+    store, highest = SortedKeys(f"{number}-{DIGEST}" for number in numbers), numbers[-1]
+
+    assert (highest_key(store, PREFIX, highest).number, store.requests) == (0, 2)
+    assert highest_key(store, PREFIX, min(int(highest * share), highest - 1)).number == highest
+    assert store.requests <= 4 + 4 * SEARCH_STEPS_MAX
+
+
+@given(st.text("0123456789-a/²", max_size=30), st.sampled_from(["", f"-{DIGEST}"]))
+def test_any_name_is_parsed_or_ignored(name, ending):
+    number = number_of(PREFIX + name + ending, PREFIX)
+    note = newest_note(SortedKeys([name + ending]), "run")
+
+    assert number == 0 or (name + ending).startswith(f"{number}-")
+    assert note.key in ("", PREFIX + name + ending)
