@@ -6,7 +6,7 @@ Leader and standby do the same: a leader's own events reach its state when they 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import aclosing
 
 from decodiloco.backends import Backends
@@ -33,11 +33,12 @@ class TapeFollower:
         self._last_record_at = asyncio.get_running_loop().time()
         self._changed = asyncio.Event()
 
-    async def follow(self) -> None:
+    async def follow(self, observe: Callable[[Envelope], None] = lambda _: None) -> None:
         """Folds until cancelled. Raises Corrupt at a record that does not fit the state."""
         loop = asyncio.get_running_loop()
         async for envelope in self._backends.tape.follow(self.state.position):
             self.state = self._fold(envelope)
+            observe(envelope)
             self._last_record_at = self._folded_at[envelope.position] = loop.time()
             self._trim_folded_at()
             self.notify()

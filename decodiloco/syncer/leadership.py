@@ -16,6 +16,7 @@ from decodiloco.syncer.state import RunState
 from streams.heartbeats import Heartbeat, Heartbeats
 
 Key = TypeVar("Key")
+Value = TypeVar("Value")
 
 BACKOFF_DOUBLINGS_MAX = 3
 SENDERS_TRACKED_MAX = 10_000  # senders choose their names; the longest silent are evicted
@@ -34,6 +35,7 @@ class Liveness:
         self._times = times
         self._clock = clock
         self._heard_at: dict[tuple[str, str], float] = {}
+        self._newest: dict[tuple[str, str], Heartbeat] = {}
         self._leader_heard_at: dict[int, float] = {}  # by fence
         self._started_at = clock()
         self._own_heard_at = 0.0
@@ -51,6 +53,9 @@ class Liveness:
                 self._counting_since = now  # we were disconnected: restart the count
             self._own_heard_at = now
         self.record(heartbeat.role, heartbeat.sender)
+        _keep_newest(
+            self._newest, (heartbeat.role, heartbeat.sender), heartbeat, SENDERS_TRACKED_MAX
+        )
         fence = heartbeat.values.get("fence")
         if (
             heartbeat.role == "syncer"
@@ -84,6 +89,15 @@ class Liveness:
         since = self._clock() - seconds
         return {name for (of, name), at in self._heard_at.items() if of == role and at >= since}
 
+    def recent_heartbeats(self, seconds: float) -> dict[str, Heartbeat]:
+        """The newest heartbeat of each process heard in the last `seconds`, by `role/id`."""
+        since = self._clock() - seconds
+        return {
+            "/".join(key): each
+            for key, each in self._newest.items()
+            if self._heard_at.get(key, since) > since
+        }
+
     def listened_seconds(self) -> float:
         """Seconds for which heartbeats have been received without interruption."""
         return self._clock() - self._counting_since
@@ -99,12 +113,12 @@ class Liveness:
         return self._clock() - max(self._started_at, self._counting_since, *heard)
 
 
-def _keep_newest(heard_at: dict[Key, float], key: Key, now: float, limit: int) -> None:
-    """Sets a key's time and evicts the oldest key beyond `limit`."""
-    heard_at.pop(key, None)
-    heard_at[key] = now
-    if len(heard_at) > limit:
-        del heard_at[next(iter(heard_at))]
+def _keep_newest(values: dict[Key, Value], key: Key, value: Value, limit: int) -> None:
+    """Sets a key's value and evicts the oldest key beyond `limit`."""
+    values.pop(key, None)
+    values[key] = value
+    if len(values) > limit:
+        del values[next(iter(values))]
 
 
 class TakeoverBackoff:

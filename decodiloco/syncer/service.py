@@ -15,6 +15,8 @@ from decodiloco.archive.tape_check import check_tape
 from decodiloco.backends import Backends, open_backends
 from decodiloco.config import Config
 from decodiloco.config.resolving import resolve_config
+from decodiloco.health.leader import LeaderDiagnosis
+from decodiloco.health.relay import wait_values
 from decodiloco.merge import kernel_loading
 from decodiloco.merge.self_test import self_test
 from decodiloco.syncer.batches import EventDraft, TapeWriter, compose_batch
@@ -42,6 +44,7 @@ class Syncer:
         times = config.run.times
         clock = asyncio.get_running_loop().time
         self._liveness = Liveness(name, times, clock)
+        self._diagnosis = LeaderDiagnosis(follower.state, self._liveness, backends.host)
         self._backoff = TakeoverBackoff(times, clock)
         self._term: LeaderTerm | None = None
         self._self_test = self_test()
@@ -51,7 +54,9 @@ class Syncer:
         times = self._config.run.times
         async with asyncio.TaskGroup() as group:
             tasks = [
-                group.create_task(self._follower.follow(), name="follow the tape"),
+                group.create_task(
+                    self._follower.follow(self._diagnosis.activity.apply), name="follow the tape"
+                ),
                 group.create_task(self._liveness.listen(self._backends.heartbeats), name="listen"),
                 group.create_task(
                     send_heartbeats(
@@ -170,7 +175,7 @@ class Syncer:
     def _heartbeat(self) -> Heartbeat:
         state = self._follower.state
         term = self._term
-        return Heartbeat(
+        heartbeat = Heartbeat(
             "syncer",
             self.name,
             {
@@ -178,9 +183,10 @@ class Syncer:
                 "position": state.position,
                 "leading": 1 if term else 0,
                 "closed": 0 if state.closed is None else 1,
-                **({"waiting": term.waits_for} if term and term.waits_for else {}),
+                **(wait_values(term.waits_for, term.waits_why) if term and term.waits_for else {}),
             },
         )
+        return self._diagnosis.annotate(heartbeat, state)
 
 
 def fingerprint() -> str:
