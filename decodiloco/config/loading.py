@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import codecs
 import json
+import re
 import tomllib
+import unicodedata
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
@@ -30,15 +33,20 @@ def load_config(path: Path | str, settings: Sequence[str] = ()) -> Config:
             payload = file.read(CONFIG_BYTES_MAX + 1)
         if len(payload) > CONFIG_BYTES_MAX:
             raise ConfigInvalid(f"config {path}: larger than {CONFIG_BYTES_MAX} bytes")
-        text = payload.decode("utf-8")
+        text = payload.decode(_encoding_of(payload))
     except OSError as error:
         raise ConfigInvalid(f"config {path}: {error.strerror or error}") from None
     except UnicodeDecodeError as error:
-        raise ConfigInvalid(f"config {path}: not TOML: not text in UTF-8 ({error})") from None
+        line = error.object[: error.start].count(b"\n") + 1
+        raise ConfigInvalid(
+            f"config {path}: not TOML: not text in UTF-8 (line {line}: {error.reason}); "
+            "save it as UTF-8"
+        ) from None
     try:
         tables = tomllib.loads(text)
     except (ValueError, RecursionError) as error:  # TOMLDecodeError, or an overlong number
-        raise ConfigInvalid(f"config {path}: not TOML: {sanitize(str(error))}") from None
+        problem = sanitize(str(error)) + _character_hint(text, str(error))
+        raise ConfigInvalid(f"config {path}: not TOML: {problem}") from None
     for setting in settings:
         apply_override(tables, setting)
     return parse_config(tables, str(path))
@@ -61,3 +69,28 @@ def parse_config(tables: dict[str, Any], origin: str = "config") -> Config:
             f"({', '.join(config.run.regions)})"
         )
     return config
+
+
+def _encoding_of(payload: bytes) -> str:
+    """Windows tools write byte order marks and UTF-16. TOML begins with an ASCII character."""
+    if payload.startswith((codecs.BOM_UTF32_LE, codecs.BOM_UTF32_BE)):
+        return "utf-32"
+    if payload.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
+        return "utf-16"
+    if payload[:2].count(0) == 1:
+        return "utf-16-le" if payload[0] else "utf-16-be"
+    return "utf-8-sig"
+
+
+def _character_hint(text: str, error: str) -> str:
+    """Names the character at a syntax error if it is hard to see, like a no-break space."""
+    at = re.search(r"\(at line (\d+), column (\d+)\)$", error)
+    if at is None:
+        return ""
+    line, column = int(at[1]), int(at[2])
+    char = text.replace("\r\n", "\n").split("\n")[line - 1][column - 1 : column]
+    if char == "\r":
+        return "; lines must end with LF or CR LF, not CR"
+    if char.isascii() and (char.isprintable() or char == "\t"):
+        return ""
+    return f"; replace or delete the {unicodedata.name(char, 'character')} (U+{ord(char):04X})"

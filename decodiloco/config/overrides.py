@@ -5,6 +5,8 @@ from __future__ import annotations
 import tomllib
 from typing import Any
 
+from decodiloco.config.key_paths import takes_text
+from decodiloco.config.settings import Config
 from decodiloco.errors import ConfigInvalid
 from streams.address import strip_credentials
 
@@ -19,6 +21,8 @@ def apply_override(tables: dict[str, Any], setting: str) -> None:
     if keys[0] not in ("run", "here"):
         keys.insert(0, "run")
     value = _parse_value(text)
+    if takes_text(Config, keys) and not isinstance(value, str | list | dict):
+        value = text  # a name such as 2024, 1e3 or inf
     table = tables
     for key in keys[:-1]:
         table = table.setdefault(key, {})

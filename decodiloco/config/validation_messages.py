@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import difflib
 import re
 from collections.abc import Sequence
 from typing import Any, cast
 
 from pydantic import BaseModel, ValidationError
 
+from decodiloco.config.key_paths import nearest_paths
 from decodiloco.config.resolving import first_difference as first_difference
 from streams.sanitize import sanitize
 from streams.subjects import NAME_RULE
@@ -34,7 +34,7 @@ def validation_messages(error: ValidationError, origin: str, root: type[BaseMode
 def _message(fault: Any, root: type[BaseModel]) -> str:
     kind, given = fault["type"], _format_value(fault["input"])
     if kind == "extra_forbidden":
-        return _unknown_setting_message(fault["loc"], root)
+        return _unknown_setting_message(fault["loc"], root, isinstance(fault["input"], dict))
     if kind == "missing":
         return _missing_setting_message(fault["loc"], root)
     if kind in _NOT_A_TABLE:
@@ -43,13 +43,22 @@ def _message(fault: Any, root: type[BaseModel]) -> str:
         return f"{given}: {NAME_RULE}"
     if kind == "value_error":
         return str(fault["ctx"]["error"])
-    return str(fault["msg"]).replace("Input", given)
+    return str(fault["msg"]).replace("Input", given) + _spelling_hint(kind, fault["input"])
 
 
-def _unknown_setting_message(loc: Sequence[Any], root: type[BaseModel]) -> str:
+def _spelling_hint(kind: str, value: Any) -> str:
+    """How to write a value whose meaning is clear and whose TOML type is wrong."""
+    if kind == "string_type" and isinstance(value, int | float):
+        return "; put it in quotes"
+    if kind == "int_type" and isinstance(value, float):
+        return f"; write {int(value):_}" if value.is_integer() and abs(value) <= 2**53 else ""
+    return ""
+
+
+def _unknown_setting_message(loc: Sequence[Any], root: type[BaseModel], is_table: bool) -> str:
     known = sorted(_table_at(loc[:-1], root).model_fields)
-    near = difflib.get_close_matches(str(loc[-1]), known, n=1, cutoff=0.4)
-    hint = f"did you mean {near[0]}?" if near else f"known are {', '.join(known)}"
+    near = nearest_paths(root, tuple(map(str, loc)), is_table)
+    hint = f"did you mean {' or '.join(near)}?" if near else f"known are {', '.join(known)}"
     return f"no such setting; {hint}"
 
 

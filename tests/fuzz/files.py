@@ -156,7 +156,8 @@ class ConfigTarget:
         self._tables = json.loads(config.model_dump_json(exclude_none=True))
 
     def read(self, mutator: Mutator) -> str:
-        text = as_toml(mutator.tree(self._tables), mutator.rng).encode("utf-8", "surrogatepass")
+        encoding = mutator.rng.choice(("utf-8",) * 4 + ("utf-8-sig", "utf-16", "utf-16-be"))
+        text = as_toml(mutator.tree(self._tables), mutator.rng).encode(encoding, "surrogatepass")
         if mutator.rng.random() < 0.3:
             text = mutator.bytes(text)
         self._path.write_bytes(text)

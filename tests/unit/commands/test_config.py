@@ -7,6 +7,7 @@ from typing import Any
 import pytest
 
 from decodiloco.config import CodecsConfig, Config, load_config, parse_config
+from decodiloco.config.key_paths import key_paths, takes_text
 from decodiloco.errors import ConfigInvalid
 
 RUN: dict[str, Any] = {"name": "trial"}
@@ -57,8 +58,8 @@ def test_the_digest_covers_the_run_table_only():
 @pytest.mark.parametrize(
     ("run", "message"),
     [
-        ({"fragmets": 3}, "config: run.fragmets: no such setting; did you mean fragments?"),
-        ({"outer": {"momentun": 0.5}}, "run.outer.momentun: no such setting; did you mean momen"),
+        ({"fragmets": 3}, "config: run.fragmets: no such setting; did you mean run.fragments?"),
+        ({"outer": {"momentun": 0.5}}, "momentun: no such setting; did you mean run.outer.momen"),
         ({"outer": {"zzz": 1}}, "run.outer.zzz: no such setting; known are lr, momentum"),
         ({"quorum": 0}, "run.quorum: 0 should be greater than or equal to 1"),
         ({"name": "No Good"}, "run.name: 'No Good': use 1 to 48 of a-z"),
@@ -151,3 +152,68 @@ def test_config_classes_keep_their_released_names():
     from decodiloco.config import Here, Run, Times
 
     assert [c.__name__ for c in (Here, Run, Times)] == ["HereConfig", "RunConfig", "TimesConfig"]
+
+
+@pytest.mark.parametrize("mark", ["", "\ufeff"])
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-16-le", "utf-16-be"])
+def test_a_file_that_windows_saved_is_read(tmp_path, mark, encoding):
+    path = tmp_path / "run.toml"
+    path.write_bytes(f"{mark}# größer\n{GOOD}".replace("\n", "\r\n").encode(encoding))
+    assert load_config(path) == config()
+
+
+@pytest.mark.parametrize(
+    ("payload", "message"),
+    [
+        ("[run]\n# größer".encode("cp1252"), r"line 2: .*save it as UTF-8"),
+        ("[run]\r\nname\xa0= 1".encode(), r"line 2.*NO-BREAK SPACE \(U\+00A0\)"),
+        ("name = \u201ca\u201d".encode(), "LEFT DOUBLE QUOTATION MARK"),
+        (b"[run]\rname = 1\r", "lines must end with LF"),
+    ],
+)
+def test_a_character_that_toml_forbids_is_named(tmp_path, payload, message):
+    (tmp_path / "run.toml").write_bytes(payload)
+    with pytest.raises(ConfigInvalid, match=message):
+        load_config(tmp_path / "run.toml")
+
+
+@pytest.mark.parametrize(
+    ("text", "meant"),
+    [
+        ("[run]\nsteps = 200", "run.end.steps"),
+        ("[outer]\nmomentum = 0.5", "[run.outer]"),
+        ("[Run]\nquorum = 1", "[run]"),
+        ("[run.here]\nthreads = 1", "[here]"),
+        ("quorum = 1", "run.quorum"),
+        ("[run]\nlr = 0.1", "run.outer.lr or run.training.lr"),
+        ("[run]\nouter-lr = 0.1", "run.outer.lr"),
+        ("[run.outer]\nLR = 0.1", "run.outer.lr"),
+        ("[run.times]\nlost = 9", "run.times.lost_seconds"),
+        ("[run.end]\nstore = 'a'", "here.store"),
+    ],
+)
+def test_a_misplaced_key_is_found_in_any_table(tmp_path, text, meant):
+    with pytest.raises(ConfigInvalid, match=re.escape(f"did you mean {meant}?")):
+        load_config(write(tmp_path, text))
+
+
+@pytest.mark.parametrize("name", ["2024", "007", "1e3", "0x10", "inf", "nan", "true", "2026-01-02"])
+def test_an_override_keeps_a_name_that_looks_like_a_number(tmp_path, name):
+    settings = [f"name={name}", f"here.id={name}", f"training.data={name}"]
+    loaded = load_config(write(tmp_path, GOOD), settings)
+    assert (loaded.run.name, loaded.here.id, loaded.run.training.data) == (name,) * 3
+
+
+def test_a_value_of_the_wrong_type_is_refused_with_its_right_spelling():
+    assert error_of({"name": 2024}).endswith("2024 should be a valid string; put it in quotes")
+    assert error_of({"end": {"tokens": 1e9}}).endswith("write 1_000_000_000")
+    assert error_of({"model": {"seed": 2**64}}).endswith(f"between 0 and {2**64 - 1}")
+
+
+@pytest.mark.parametrize("value", ["inf", "-inf", "nan", "1" + "0" * 400], ids=lambda v: v[:4])
+def test_no_setting_takes_a_number_that_is_not_finite(tmp_path, value):
+    path = write(tmp_path, GOOD)
+    for keys, _ in key_paths(Config):
+        if not takes_text(Config, keys):
+            with pytest.raises(ConfigInvalid, match=re.escape(".".join(keys))):
+                load_config(path, [f"{'.'.join(keys)}={value}"])
