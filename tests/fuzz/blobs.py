@@ -10,14 +10,13 @@ import json
 from collections.abc import Callable
 from dataclasses import replace
 from functools import cache
-from typing import Any
 
 import numpy as np
 import torch
 from blake3 import blake3
 
 from decodiloco.errors import BlobCorrupt
-from decodiloco.learner import checkpoint
+from decodiloco.learner.inner_state import InnerState
 from decodiloco.merge.gates import check_header
 from decodiloco.merge.order import Contribution, MergeOrder
 from decodiloco.merge.report import decode_report
@@ -43,6 +42,7 @@ from streams.manifest import Manifest
 from streams.segment import decode_segment, encode_segment
 from tests.fuzz.messages import staged_drivers
 from tests.fuzz.mutation import TEXTS, Mutator, as_json, as_msgpack
+from tests.support.checkpoints import captured_arrays, restore_arrays
 from tests.support.merge_orders import FragmentBench, filled, manifest_of, tensor
 
 ENOUGH_BYTES, ENOUGH_DEPTH = 2**26, 20
@@ -168,7 +168,7 @@ class TensorTarget:
 @cache
 def _valid_blob(codec: str) -> bytes:
     if codec == "raw":
-        return b"".join(encode_raw(_checkpoint()).parts)
+        return b"".join(encode_raw(captured_arrays(_trained(1))).parts)
     squares = codec != "fp32"
     return b"".join(encode_tensors(filled(1, tensors=TENSORS), codec, squares=squares).parts)
 
@@ -253,11 +253,19 @@ class CheckpointTarget:
     allowed = (BlobCorrupt,)
 
     def __init__(self) -> None:
-        self._arrays = _checkpoint()
+        self._arrays = {schema: captured_arrays(_trained(schema)) for schema in (1, 2)}
+        whole = self._arrays[2].pop("moment/weight/exp_avg")
+        for row in range(2):
+            self._arrays[2][f"part/moment/weight/exp_avg@{row},0+1,3"] = whole[row : row + 1]
 
     def read(self, mutator: Mutator) -> str:
-        arrays = dict(self._arrays)
-        if mutator.rng.random() < 0.8:
+        schema = mutator.rng.choice((1, 2))
+        arrays = dict(self._arrays[schema])
+        if schema == 2 and mutator.rng.random() < 0.2:
+            sizes = mutator.rng.choices(("0", "1", "1", "3", "-1", "-3", "", "1,1", "9" * 30), k=4)
+            name = "part/moment/weight/exp_avg@{},{}+{},{}"
+            arrays[name.format(*sizes)] = arrays.pop(name.format(1, 0, 1, 3))
+        elif mutator.rng.random() < 0.8:
             notes = mutator.tree(unpack(arrays["notes"].tobytes(), ENOUGH_BYTES, ENOUGH_DEPTH))
             arrays["notes"] = np.frombuffer(as_msgpack(notes), np.uint8)
         else:
@@ -265,34 +273,25 @@ class CheckpointTarget:
             shorter, empty = arrays[name].reshape(-1)[:-1], np.zeros((0,), np.float32)
             others = (shorter, empty, np.zeros((3, 2), np.int64), np.ones((), np.int64))
             arrays[name] = mutator.rng.choice(others)
-        model, optimizer = _trained()
-        before = optimizer.state_dict()
-        own = mutator.rng.random() < 0.5
+        state = _trained(schema)
+        before = encode_raw(captured_arrays(state)).manifest
         try:
-            fits = checkpoint.restore(optimizer, dict(model.named_parameters()), arrays, own)
-        except BlobCorrupt:
-            after = optimizer.state_dict()
-            assert _same(before["state"], after["state"]), "a bad checkpoint changed the optimizer"
-            return "BlobCorrupt"
-        return "restored" if fits else "of another kind"
+            restore_arrays(state, arrays, is_own=mutator.rng.random() < 0.5)
+        except BlobCorrupt as error:
+            after = encode_raw(captured_arrays(state)).manifest
+            assert after == before, "a bad checkpoint changed the optimizer"
+            return "of another kind" if "another kind" in str(error) else "BlobCorrupt"
+        state.capture()  # whatever was accepted can be stored again
+        state.reset()
+        return "restored"
 
 
-def _same(before: Any, after: Any) -> bool:
-    return before.keys() == after.keys() and all(
-        torch.equal(torch.as_tensor(before[i][key]), torch.as_tensor(after[i][key]))
-        for i in before
-        for key in before[i].keys() | after[i].keys()
-    )
-
-
-def _trained() -> tuple[torch.nn.Module, torch.optim.Optimizer]:
+def _trained(schema: int) -> InnerState:
     model = torch.nn.Linear(3, 2)
-    optimizer = torch.optim.AdamW(model.parameters())
+    optimizers = [torch.optim.AdamW(model.parameters())]
     model(torch.ones(1, 3)).sum().backward()
-    optimizer.step()
-    return model, optimizer
-
-
-def _checkpoint() -> checkpoint.RawArrays:
-    model, optimizer = _trained()
-    return checkpoint.capture(optimizer, dict(model.named_parameters()))
+    optimizers[0].step()
+    if schema == 2:
+        optimizers.append(torch.optim.SGD(model.parameters()))
+        optimizers[1].state[model.bias]["nested"] = [None, {1: (torch.ones(2).to_sparse(), "a")}]
+    return InnerState(optimizers, dict(model.named_parameters()))

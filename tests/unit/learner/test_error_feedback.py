@@ -5,14 +5,13 @@ import pytest
 
 from decodiloco.errors import BlobCorrupt
 from decodiloco.learner.core import LearnerCore
+from decodiloco.learner.delta import encode_differences
 from decodiloco.learner.error_feedback import (
-    Arrays,
     CodedResidual,
-    add_residuals,
-    encode_with_residual,
     residuals_from_arrays,
     residuals_to_arrays,
 )
+from decodiloco.learner.host_copies import Arrays
 from decodiloco.learner.jobs import FetchCheckpointJob
 from decodiloco.store.codecs import decode
 from replay.retrain.overlay_store import tensors_of
@@ -21,6 +20,7 @@ from tests.support.merge_orders import numbers
 from tests.support.stepped_run import SteppedRun, plain_run, small_model, train
 
 SIZE = 5000
+SHAPES = {"a": (SIZE,)}
 CODECS = ("bf16", "int8", "int4")
 
 
@@ -35,8 +35,8 @@ def test_with_feedback_the_total_error_stays_near_that_of_one_coding(codec):
     once = 0.0
     for seed in range(30):
         delta: Arrays = {"a": numbers(SIZE, seed) + np.float32(0.02)}
-        blob, residual = encode_with_residual(add_residuals(delta, residuals, codec), codec)
-        alone, _ = encode_with_residual(delta, codec)
+        blob, residual = encode_differences(SHAPES, delta.get, codec, residuals)
+        alone, _ = encode_differences(SHAPES, delta.get, codec, ())
         trained += delta["a"]
         coded += tensors_of(blob)["a"]
         without_feedback += tensors_of(alone)["a"]
@@ -49,7 +49,7 @@ def test_with_feedback_the_total_error_stays_near_that_of_one_coding(codec):
 @pytest.mark.parametrize("codec", CODECS)
 def test_a_residual_approximates_the_coding_error(codec):
     delta: Arrays = {"a": numbers(SIZE, 1)}
-    blob, residual = encode_with_residual(delta, codec)
+    blob, residual = encode_differences(SHAPES, delta.get, codec, ())
     lost = delta["a"] - tensors_of(blob)["a"]
     assert norm(decode(residual["a"], codec, SIZE) - lost) < 0.12 * norm(lost)
 

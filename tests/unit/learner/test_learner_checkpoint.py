@@ -1,6 +1,8 @@
-"""Training continues bit for bit from a stored checkpoint; a malformed one is refused."""
+"""A checkpoint's bytes, its way through a temporary file, and the refusal of malformed ones."""
 
 import random
+import resource
+import tracemalloc
 from copy import deepcopy
 
 import numpy as np
@@ -8,13 +10,14 @@ import pytest
 import torch
 from torch import nn
 
-from decodiloco.errors import BlobCorrupt
+from decodiloco.errors import BlobCorrupt, StoreUnreachable
 from decodiloco.fragments.trained_tensors import trained_tensors
-from decodiloco.learner.adopt import zero_moments
-from decodiloco.learner.checkpoint import RawArrays, capture, restore
+from decodiloco.learner.inner_state import InnerState
+from decodiloco.store.local import LocalStore
 from decodiloco.store.memory import MemoryStore
 from decodiloco.store.tensors import encode_raw, read_raw
 from streams.codec import pack, unpack
+from tests.support.checkpoints import captured_arrays, restore_arrays
 from tests.support.stepped_run import small_model, train_plainly
 
 
@@ -22,46 +25,93 @@ def adamw(model: nn.Module) -> torch.optim.AdamW:
     return torch.optim.AdamW(model.parameters(), lr=0.01)
 
 
-def through_a_store(arrays: RawArrays) -> RawArrays:
-    store = MemoryStore("checkpoints")
-    encoded = encode_raw(arrays)
-    store.put("k", encoded.parts)
-    return read_raw(store, "k", encoded.manifest)
+def inner(optimizer, model) -> InnerState:
+    return InnerState([optimizer], trained_tensors(model).tensors)
 
 
-@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
-def test_training_continues_bit_for_bit(dtype):
-    model = small_model(dtype=dtype)
+def with_moments(rows: int, columns: int, dtype=torch.float32):
+    model = nn.Linear(columns, rows, bias=False, dtype=dtype)
     optimizer = adamw(model)
-    for seed in range(3):
-        train_plainly(model, optimizer, seed)
-    twin = deepcopy(model)
-    again = adamw(twin)
-    stored = through_a_store(capture(optimizer, trained_tensors(model).tensors))
-    assert restore(again, trained_tensors(twin).tensors, stored, is_own=True)
-    for seed in range(3, 6):
-        train_plainly(model, optimizer, seed)
-        train_plainly(twin, again, seed)
-    for ours, theirs in zip(model.parameters(), twin.parameters(), strict=True):
-        assert torch.equal(ours, theirs)
+    moment = torch.arange(rows * columns).view(rows, columns).to(dtype)
+    fields = {"step": torch.tensor(3.0), "exp_avg": -moment, "exp_avg_sq": moment}
+    optimizer.state[model.weight] = fields
+    return inner(optimizer, model), optimizer.state, model.weight
+
+
+@pytest.mark.parametrize(
+    "dtype, digest", [(torch.float32, "81c27ce831824a71"), (torch.bfloat16, "4f0a7c28c372b1c6")]
+)
+def test_one_adamw_has_the_bytes_that_releases_wrote(dtype, digest):
+    state, _, _ = with_moments(2, 3, dtype)
+    for seed in (torch.manual_seed, random.seed, np.random.seed):
+        seed(1)
+    extra = {"residual/7/weight": np.ones(5, np.uint8)}
+
+    manifest = state.capture().store(MemoryStore("checkpoints"), lambda _: "k", extra)
+
+    assert manifest.digest.hex()[:16] == digest
+
+
+def test_a_large_checkpoint_is_stored_without_a_copy_in_memory_and_again_after_an_error(tmp_path):
+    state, live, weight = with_moments(2100, 2001)
+    expected, store = deepcopy(live[weight]), LocalStore(tmp_path)
+    (tmp_path / "blocked").touch()
+
+    tracemalloc.start()
+    try:
+        captured = state.capture()
+        live[weight]["exp_avg"].zero_()
+        with pytest.raises(StoreUnreachable):
+            captured.store(store, lambda _: "blocked/k", {})
+        manifest = captured.store(store, lambda _: "k", {})
+        _, peak_bytes = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    state.restore(state.read(store, [("k", manifest)], is_own=True))
+
+    assert peak_bytes < manifest.bytes / 4
+    assert manifest == encode_raw(read_raw(store, "k", manifest)).manifest
+    assert all(torch.equal(live[weight][key], value) for key, value in expected.items())
+
+
+def test_a_checkpoint_stays_in_memory_if_the_temporary_file_cannot_grow():
+    state, store = with_moments(1100, 2000)[0], MemoryStore("checkpoints")
+    expected = state.capture().store(store, lambda _: "a", {})
+    limits = resource.getrlimit(resource.RLIMIT_FSIZE)
+
+    resource.setrlimit(resource.RLIMIT_FSIZE, (12_000_000, limits[1]))
+    try:
+        with pytest.warns(RuntimeWarning, match="kept in memory: cannot buffer 18 MB .* TMPDIR"):
+            captured = state.capture()
+    finally:
+        resource.setrlimit(resource.RLIMIT_FSIZE, limits)
+
+    assert captured.store(store, lambda _: "b", {}) == expected
+
+
+def test_moments_that_are_not_finite_are_refused():
+    state, live, weight = with_moments(2, 3)
+    live[weight]["exp_avg"][1, 1] = torch.inf
+    with pytest.raises(BlobCorrupt, match="weight/exp_avg is not finite"):
+        restore_arrays(state, captured_arrays(state))
 
 
 def test_random_states_of_torch_python_and_numpy_come_back():
     model = small_model()
     optimizer = adamw(model)
-    stored = through_a_store(capture(optimizer, trained_tensors(model).tensors))
+    stored = captured_arrays(inner(optimizer, model))
     drawn = (torch.rand(2).tolist(), random.random(), np.random.random())
-    assert restore(optimizer, trained_tensors(model).tensors, stored, is_own=True)
+    restore_arrays(inner(optimizer, model), stored, is_own=True)
     assert (torch.rand(2).tolist(), random.random(), np.random.random()) == drawn
 
 
 def test_borrowed_moments_leave_the_random_states_alone():
     model = small_model()
     optimizer = adamw(model)
-    stored = through_a_store(capture(optimizer, trained_tensors(model).tensors))
+    stored = captured_arrays(inner(optimizer, model))
     torch.rand(5)
     here = torch.get_rng_state()
-    assert restore(optimizer, trained_tensors(model).tensors, stored, is_own=False)
+    restore_arrays(inner(optimizer, model), stored, is_own=False)
     assert torch.equal(torch.get_rng_state(), here)
 
 
@@ -69,16 +119,16 @@ def test_a_checkpoint_of_another_model_is_refused():
     model = small_model()
     optimizer = adamw(model)
     train_plainly(model, optimizer, 0)
-    stored = capture(optimizer, trained_tensors(model).tensors)
+    stored = captured_arrays(inner(optimizer, model))
     other = nn.Sequential(nn.Embedding(7, 4), nn.Linear(4, 6), nn.Linear(6, 3))
     with pytest.raises(BlobCorrupt, match="does not fit this model"):
-        restore(adamw(other), trained_tensors(other).tensors, stored, is_own=False)
+        restore_arrays(inner(adamw(other), other), stored, is_own=False)
     with pytest.raises(BlobCorrupt):
-        restore(optimizer, trained_tensors(model).tensors, {}, is_own=True)
+        restore_arrays(inner(optimizer, model), {}, is_own=True)
 
 
 @pytest.mark.parametrize("kind", [torch.optim.AdamW, torch.optim.Adagrad, torch.optim.NAdam])
-def test_zeroed_moments_leave_an_optimizer_that_still_steps(kind):
+def test_a_reset_leaves_an_optimizer_that_still_steps(kind):
     model = small_model()
     optimizer = kind(model.parameters(), lr=0.01)
     train_plainly(model, optimizer, 0)
@@ -86,7 +136,7 @@ def test_zeroed_moments_leave_an_optimizer_that_still_steps(kind):
         for state in optimizer.state.values():
             for value in state.values():
                 value.fill_(float("nan"))
-    zero_moments(optimizer)
+    inner(optimizer, model).reset()
     train_plainly(model, optimizer, 1)
     assert all(bool(torch.isfinite(parameter).all()) for parameter in model.parameters())
 
@@ -111,10 +161,10 @@ def test_a_malformed_checkpoint_is_refused_and_changes_nothing(defect):
     model = small_model()
     optimizer = adamw(model)
     train_plainly(model, optimizer, seed=1)
-    arrays = capture(optimizer, trained_tensors(model).tensors)
+    arrays = captured_arrays(inner(optimizer, model))
     notes = unpack(arrays["notes"].tobytes(), 2**20)
     arrays["notes"] = np.frombuffer(pack(DEFECTS[defect](notes)), np.uint8)
     moments, states = deepcopy(optimizer.state_dict()), random.getstate()
     with pytest.raises(BlobCorrupt, match="does not fit this model"):
-        restore(optimizer, trained_tensors(model).tensors, arrays, is_own=True)
+        restore_arrays(inner(optimizer, model), arrays, is_own=True)
     assert repr(optimizer.state_dict()) == repr(moments) and random.getstate() == states

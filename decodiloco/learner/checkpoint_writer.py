@@ -1,0 +1,107 @@
+"""Describes optimizer state as a checkpoint's notes, and collects the tensors of one rank."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+import numpy as np
+import numpy.typing as npt
+import torch
+
+from decodiloco.errors import ModelUnfit
+from decodiloco.fragments.part import is_dtensor, is_first_replica, local_tensor, part_of
+from decodiloco.learner.checkpoint import MOMENT_PREFIX
+from decodiloco.learner.checkpoint_format import DTYPES, NESTING_MAX, SCALARS, Notes, part_name
+from decodiloco.learner.checkpoint_optimizers import InnerOptimizer
+
+
+class StateWriter:
+    """`tensors` are views of the live state, by array name; nothing is copied."""
+
+    def __init__(self, rank: int) -> None:
+        self.tensors: dict[str, torch.Tensor] = {}
+        self.has_parts = False
+        self._rank = rank
+        self._names: set[str] = set()
+        self._kind = ""
+        self._is_sharded = False  # the parameter whose state is being described
+
+    def describe(self, optimizer: InnerOptimizer) -> Notes:
+        """Raises ModelUnfit, naming the value, for state that a checkpoint cannot hold."""
+        self._kind, state = optimizer.kind, {}
+        for name, parameter in sorted(optimizer.parameters.items()):
+            if fields := optimizer.state.get(parameter):
+                self._is_sharded = is_dtensor(parameter) and parameter.device_mesh.size() > 1
+                state[name] = self._fields(fields, name)
+        self._is_sharded = False
+        return {
+            "kind": optimizer.kind,
+            "state": state,
+            "shapes": {name: tuple(optimizer.parameters[name].shape) for name in state},
+            "shared": self._fields(optimizer.shared_state(), "state"),
+            "counters": [
+                self._fields(counters, f"param_groups/{index}")
+                for index, counters in enumerate(optimizer.counters())
+            ],
+        }
+
+    def _fields(self, fields: Mapping[str, Any], path: str) -> Notes:
+        if not isinstance(fields, dict) or not all(isinstance(key, str) for key in fields):
+            raise self._unfit(path, "is not a dict with string keys")
+        return {key: self._value(fields[key], f"{path}/{key}", 0) for key in sorted(fields)}
+
+    def _value(self, value: Any, path: str, depth: int) -> Any:
+        if isinstance(value, np.generic):
+            value = value.item()
+        if isinstance(value, SCALARS):
+            return value
+        if isinstance(value, torch.Tensor):
+            return self._tensor(value, path)
+        if depth == NESTING_MAX:
+            raise self._unfit(path, f"is nested more than {NESTING_MAX} deep")
+        if type(value) in (list, tuple, torch.Size):
+            items = [self._value(item, f"{path}/{at}", depth + 1) for at, item in enumerate(value)]
+            return ["list" if isinstance(value, list) else "tuple", items]
+        if type(value) is dict and all(isinstance(key, SCALARS) for key in value):
+            pairs = [[key, self._value(value[key], f"{path}/{key}", depth + 1)] for key in value]
+            return ["dict", pairs]
+        raise self._unfit(path, f"is a {type(value).__name__}")
+
+    def _tensor(self, tensor: torch.Tensor, path: str) -> list[Any]:
+        if tensor.is_sparse:  # coalescing would change the order of later additions
+            indices = self._tensor(tensor._indices(), f"{path}/indices")
+            values = self._tensor(tensor._values(), f"{path}/values")
+            return ["sparse", tuple(tensor.shape), tensor.is_coalesced(), indices, values]
+        local, dtype = local_tensor(tensor), str(tensor.dtype).removeprefix("torch.")
+        if type(local) is not torch.Tensor or local.layout != torch.strided or dtype not in DTYPES:
+            raise self._unfit(path, f"is a {type(local).__name__} of {dtype}, {local.layout}")
+        name = MOMENT_PREFIX + path
+        while name in self._names:  # two optimizers may have state at the same path
+            name += "'"
+        self._names.add(name)
+        if is_dtensor(tensor):
+            if any(placement.is_partial() for placement in tensor.placements):
+                raise self._unfit(path, "is a DTensor with a pending reduction")
+            self.has_parts = True
+            if local.numel() and is_first_replica(tensor, self._rank):
+                self.tensors[part_name(name, part_of(tensor))] = local
+        elif self._is_sharded and tensor.ndim:
+            raise self._unfit(path, "is a plain tensor for a sharded parameter, not a DTensor")
+        elif self._rank == 0:
+            self.tensors[name] = local
+        return ["tensor", name, dtype, tuple(tensor.shape)]
+
+    def _unfit(self, path: str, problem: str) -> ModelUnfit:
+        return ModelUnfit(
+            f"optimizer {self._kind} cannot be checkpointed: its {path} {problem}; use an "
+            "optimizer whose state is tensors, numbers, strings, and lists and dicts of them"
+        )
+
+
+def to_array(tensor: torch.Tensor) -> npt.NDArray[Any]:
+    """A view if the tensor is contiguous and on the host. Dtypes that blobs lack become bytes."""
+    host = tensor.cpu().contiguous()
+    if host.dtype in (torch.float32, torch.int64, torch.uint8):
+        return host.numpy()
+    return host.reshape(-1).view(torch.uint8).numpy()
