@@ -110,6 +110,19 @@ class MergeAbandoned(EventBase):
     left_out: Annotated[tuple[LeftOut, ...], Field(max_length=64)]
 
 
+class QuorumChanged(EventBase):
+    """Windows that close from now on need this quorum. Never written under rules 1.
+
+    It falls when quarantines leave fewer live learners, and rises to at most the `configured` one
+    when more learners have had a delta merged.
+    """
+
+    kind = "quorum_changed"
+    quorum: Count
+    configured: Count
+    reason: Literal["quarantine", "recovered"]
+
+
 class EvaluationReported(EventBase):
     """The loss, in nats per token, of the merged model at these versions on held-out text."""
 
@@ -229,6 +242,7 @@ RunEvent = (
     | WindowClosed
     | FragmentMerged
     | MergeAbandoned
+    | QuorumChanged
     | EvaluationReported
     | CheckpointStored
     | SnapshotStored

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from typing import Annotated, Literal
 
 from pydantic import Field, StringConstraints
@@ -84,7 +85,8 @@ class DeltaOffered(EventBase):
     `adopted` lists adoptions that count from here on. `held` lists adoptions that were made, but
     are reported in the `adopted` of a later message, once an older offer of their fragment is sent;
     `replay retrain` needs them if the learner dies before that. `residuals` are positions of merged
-    offers of this learner and fragment: this delta contains their encoding error.
+    offers of this learner and fragment: this delta contains their encoding error. `loss` is what
+    the training loop reported; it may be NaN or infinite.
     """
 
     kind = "delta_offered"
@@ -107,6 +109,17 @@ class DeltaOffered(EventBase):
     held: Annotated[tuple[Adoption, ...], Field(max_length=64)] = ()
     residuals: Annotated[tuple[Count, ...], Field(max_length=RESIDUALS_MAX)] = ()
     manifest: Manifest
+
+    def __eq__(self, other: object) -> bool:
+        """Two copies of an offer are equal even if its loss is NaN."""
+        if not isinstance(other, DeltaOffered):
+            return NotImplemented
+        if math.isnan(self.loss) and math.isnan(other.loss):
+            return self.__dict__ | {"loss": None} == other.__dict__ | {"loss": None}
+        return self.__dict__ == other.__dict__
+
+    def __hash__(self) -> int:
+        return hash((self.learner, self.incarnation, self.said))
 
 
 class DeltaRefused(EventBase):

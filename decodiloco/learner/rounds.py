@@ -26,6 +26,8 @@ from streams.events import (
 from streams.fast_dataclass import replace
 
 NOT_FINITE = "not finite"
+EXTREME_NORM = "extreme norm"
+STORE_REASONS = ("missing", "unreachable", "corrupt")
 REFUSALS_PER_ROUND_MAX = 3  # then the learner waits H steps before it offers the fragment again
 
 
@@ -88,7 +90,7 @@ def on_delta_refused(state: LearnerState, event: DeltaRefused) -> LearnerState:
             if fragment.refusals >= REFUSALS_PER_ROUND_MAX:
                 fragment = replace(fragment, copy=None, wait_steps=state.opening.run.inner_steps)
             state = state.with_fragment(event.fragment, fragment)
-    return _heal_if_not_finite(state, event.reason, event.learner_step)
+    return _heal_if_needed(state, event.reason, event.learner_step)
 
 
 def on_round_opened(state: LearnerState, event: RoundOpened) -> LearnerState:
@@ -185,12 +187,28 @@ def _drop_left_out(
         fragment = state.fragments[offer.fragment]
         if reopened_round and fragment.answered == offer.round == reopened_round:
             state = state.with_fragment(offer.fragment, replace(fragment, answered=0))
-        state = _heal_if_not_finite(state, reasons[offer.position], offer.learner_step)
+        state = _heal_if_needed(
+            state, reasons[offer.position], offer.learner_step, reopened_round > 0
+        )
     return state
 
 
-def _heal_if_not_finite(state: LearnerState, reason: str, learner_step: int) -> LearnerState:
+def needs_healing(rules: int, reason: str, is_abandoned: bool = False) -> bool:
+    """Whether this verdict makes a learner reload the model and reset its optimizer.
+
+    After an abandoned merge no new version overwrites the bad work, which would be offered again.
+    """
+    if rules == 1:
+        return reason.startswith(NOT_FINITE)
+    if is_abandoned:
+        return not reason.startswith(STORE_REASONS)
+    return reason.startswith((NOT_FINITE, EXTREME_NORM))
+
+
+def _heal_if_needed(
+    state: LearnerState, reason: str, learner_step: int, is_abandoned: bool = False
+) -> LearnerState:
     """Offers from before the last healing are ignored."""
-    if reason.startswith(NOT_FINITE) and learner_step > state.healed_step:
+    if needs_healing(state.rules, reason, is_abandoned) and learner_step > state.healed_step:
         return start_healing(state)
     return state

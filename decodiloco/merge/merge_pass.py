@@ -21,15 +21,14 @@ from decodiloco.merge import direction, gates, kernel_loading, tensor_numpy
 from decodiloco.merge.direction import Agreement, DirectionSums
 from decodiloco.merge.exact import TILE_ELEMENTS, Floats, normalize_weights, tree_sum
 from decodiloco.merge.geometric import gram_matrix
+from decodiloco.merge.norms import measure_window
 from decodiloco.merge.order import MergedFragment, MergeOrder
 from decodiloco.merge.plan import (
     COHORT_SIZE_MIN,
-    HISTORY_VERSIONS,
     Clipping,
     MergePlan,
     SquareSums,
     compute_factor_and_norm,
-    median,
     plan_merge,
 )
 from decodiloco.merge.read_ahead import ReadAheadPool, chunks_ahead_per_blob
@@ -38,7 +37,6 @@ from decodiloco.merge.report import (
     Report,
     TensorReport,
     append_median,
-    append_version,
     encode_report,
 )
 from decodiloco.merge.self_test import self_test
@@ -73,10 +71,6 @@ class PreviousVersion:
 
     def median_norms(self, name: str) -> tuple[float, ...]:
         return () if self.report is None else self.report.median_norms(name)
-
-    @property
-    def step_norms(self) -> tuple[float, ...]:
-        return () if self.report is None else self.report.step_norms
 
 
 @dataclass(frozen=True, slots=True)
@@ -118,16 +112,17 @@ class MergePass:
         self._weights = [offer.weight for offer in self._offers]
         self._squares = [_delta_squares(delta) for delta in self._deltas]
         norms = [math.sqrt(squares) for squares in self._squares]
-        self._step_norms = [
-            norm / offer.inner_steps for norm, offer in zip(norms, self._offers, strict=True)
-        ]
+        steps = [offer.inner_steps for offer in self._offers]
+        self._window = measure_window(order, norms, steps, previous.report, previous.parameters)
         self._unit_scales = direction.unit_scales(norms)
         is_small = len(self._deltas) < COHORT_SIZE_MIN
         self._is_momentum_compared = (
             is_small and len(self._deltas) > 1 and previous.momentum is not None
         )
-        self._is_direction_compared = order.settings.direction is not None and (
-            self._is_momentum_compared or not is_small
+        self._is_direction_compared = (
+            order.settings.direction is not None
+            and not self._window.is_converged
+            and (self._is_momentum_compared or not is_small)
         )
         assert order.settings.fragment_codec == LOSSLESS, "fragments are stored without loss"
         shapes = {tensor.name: tensor.shape for tensor in order.tensors}
@@ -139,13 +134,10 @@ class MergePass:
         ratio_max = self._order.settings.norm_extreme
         if ratio_max is None or self._order.settled:
             return {}
-        norms, history = self._step_norms, self._previous.step_norms
-        if len(norms) < COHORT_SIZE_MIN:
-            norms = list(history) if len(history) == HISTORY_VERSIONS else []
-        middle = median(norms)
+        norms, references = self._window.norms, self._window.references()
         return {
             offer.position: reason
-            for offer, norm in zip(self._offers, self._step_norms, strict=True)
+            for offer, norm, middle in zip(self._offers, norms, references, strict=True)
             if (reason := gates.check_norm(norm, middle, ratio_max)) is not None
         }
 
@@ -194,7 +186,7 @@ class MergePass:
                 order.version,
                 self._contributors(agreements),
                 tuple(tensor.report for tensor in tensors),
-                append_version(self._previous.step_norms, median(self._step_norms)),
+                *self._window.next_history(order.settings.norm_clip),
             )
         )
         return MergedFragment(
@@ -219,7 +211,7 @@ class MergePass:
                 None if agreement is None else agreement.rest,
             )
             for offer, weight, norm, agreement in zip(
-                self._offers, weights, self._step_norms, agreements, strict=False
+                self._offers, weights, self._window.norms, agreements, strict=False
             )
         )
 
@@ -250,7 +242,9 @@ class MergePass:
         gram = None
         if tensor.rule == "median" and len(self._deltas) > 1:
             gram = gram_matrix(self._tile_streams(name, self._deltas), tensor.elements)
-        clipping = Clipping(settings.norm_clip, history)
+        clipping = Clipping(
+            settings.norm_clip, history, self._window.early_clips(settings.norm_clip)
+        )
         plan = plan_merge(tensor.rule, self._weights, squares, clipping, gram)
         parameter, momentum = self._parameters.tensor(name), self._momentum.tensor(name)
         sums, direction_sums = self._sum_deltas(name, plan, inputs, momentum, executor)

@@ -57,7 +57,7 @@ class MergeOrder:
     learner ids. `parameters`, `momentum` and `report` name the blobs of the previous version; at
     version 1 there is no momentum (it is zero) and no report. `report_round` is the round of the
     fragment's last merge. If `settled`, the contributions are already decided, and deltas are not
-    compared with each other again.
+    compared with each other again. `rules` is the run's version of the rules.
     """
 
     run: str
@@ -73,6 +73,7 @@ class MergeOrder:
     report_round: int | None
     settings: MergeSettings
     settled: bool = False
+    rules: int = 1
 
     @property
     def elements(self) -> int:

@@ -29,11 +29,13 @@ class Clipping:
     """Norms are clipped to `norm_clip` times the median of this round and of the history.
 
     `history` holds the tensor's median norm in each of its last versions, oldest first. It is used
-    once it is full: norms grow tenfold while a run warms up.
+    once it is full: norms grow tenfold while a run warms up. Until then, fewer than three deltas
+    are multiplied by `early_clips`, if given (`decodiloco.merge.norms`).
     """
 
     norm_clip: float | None
     history: tuple[float, ...] = ()
+    early_clips: tuple[float, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -82,7 +84,9 @@ def plan_merge(
     w = normalize_weights(weights)
     norms = tuple(_checked_norm(value) for value in squares)
     limit = _norm_limit(norms, clipping)
-    clips = tuple(1.0 if limit is None or norm <= limit else limit / norm for norm in norms)
+    clips = clipping.early_clips or tuple(
+        1.0 if limit is None or norm <= limit else limit / norm for norm in norms
+    )
     if rule == "mean" or len(norms) == 1:
         return MergePlan(w, norms, limit, clips, mean_scales(w, clips), None)
     if rule == "trimmed":

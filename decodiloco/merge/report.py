@@ -60,7 +60,8 @@ class TensorReport:
 @dataclass(frozen=True, slots=True)
 class Report:
     """The report of one merge. `step_norms` has the median of the contributors' `step_norm` in each
-    of the last versions, this one last.
+    of the last versions, this one last. `peak_step_norm` is the largest median that `step_norms`
+    ever had; under rules 1 it is 0 and not stored.
     """
 
     round: int
@@ -69,6 +70,7 @@ class Report:
     contributors: tuple[Contributor, ...]
     tensors: tuple[TensorReport, ...]
     step_norms: tuple[float, ...] = ()
+    peak_step_norm: float = 0.0
 
     def median_norms(self, name: str) -> tuple[float, ...]:
         """The median norms of a tensor's last versions, oldest first."""
@@ -101,6 +103,7 @@ def encode_report(report: Report) -> tuple[bytes, Manifest]:
                 for entry in report.contributors
             ],
             "step_norms": report.step_norms,
+            **({"peak_step_norm": report.peak_step_norm} if report.peak_step_norm else {}),
             "tensors": [_tensor_fields(tensor) for tensor in report.tensors],
         }
     )

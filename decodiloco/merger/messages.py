@@ -7,13 +7,13 @@ to equal bytes, so a request can be repeated until it is answered.
 from __future__ import annotations
 
 import math
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from typing import Annotated, Literal
 
 from pydantic import Field, TypeAdapter, ValidationError
 
 from decodiloco.merge.order import AbandonedMerge, MergeOrder, StoredMerge
-from decodiloco.syncer.state import RULES_VERSION
+from decodiloco.syncer.state import KNOWN_RULES, RULES_VERSION
 from streams.calls import CALL_BYTES_MAX
 from streams.codec import pack, unpack
 from streams.errors import Unreadable
@@ -73,20 +73,21 @@ _ANSWER: TypeAdapter[MergerAnswer] = TypeAdapter(
 
 def encode_order(order: MergeOrder) -> bytes:
     """The result may exceed CALL_BYTES_MAX; the caller must check."""
-    return pack([SCHEMA, RULES_VERSION, asdict(order)])
+    plain = asdict(order)
+    return pack([SCHEMA, plain.pop("rules"), plain])
 
 
 def decode_order(payload: bytes) -> MergeOrder:
     """Raises Unreadable for malformed bytes, or another schema or rules version."""
     schema, rules, plain = _unpack_array(payload, 3)
-    if (schema, rules) != (SCHEMA, RULES_VERSION):
+    if schema != SCHEMA or type(rules) is not int or rules not in KNOWN_RULES:
         raise Unreadable(
             f"an order of schema {_printable_value(schema)} and rules {_printable_value(rules)}; "
-            f"this merger follows {SCHEMA} and {RULES_VERSION}: "
+            f"this merger follows schema {SCHEMA} and rules 1 to {RULES_VERSION}: "
             "run the decodiloco of the syncer here"
         )
     try:
-        return _ORDER.validate_python(plain)
+        return replace(_ORDER.validate_python(plain), rules=rules)
     except ValidationError as error:
         raise Unreadable(f"no order: {describe_first_error(error)}") from None
 

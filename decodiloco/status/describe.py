@@ -5,6 +5,7 @@ Pure, and cheap to import: knows the events and nothing else.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Mapping
 from typing import Literal, NamedTuple, assert_never
 
@@ -23,6 +24,7 @@ from streams.events import (
     LearnerLost,
     MergeAbandoned,
     MessageRefused,
+    QuorumChanged,
     RetentionAsked,
     RoundOpened,
     RunClosed,
@@ -62,17 +64,21 @@ def describe(event: Event) -> Description:
         case DeltaOffered():
             size = f"{event.inner_steps} steps {format_count(event.tokens)} tokens"
             text = f"r{event.round} f{event.fragment} on v{event.base_version}: {size}"
-            return Description(f"{text} loss {event.loss:.4g}", learner=event.learner)
+            loss = f"{event.loss:.4g}" if math.isfinite(event.loss) else "missing"
+            return Description(f"{text} loss {loss}", learner=event.learner)
         case DeltaRefused():
             text = f"refused r{event.round} f{event.fragment}: {event.reason}"
             return Description(text, "alarm", event.learner)
         case CheckpointStored():
-            text = f"checkpoint at step {event.learner_step}, {format_bytes(event.manifest.bytes)}"
+            size = format_bytes(sum(each.bytes for each in (event.manifest, *event.parts)))
+            text = f"checkpoint at step {event.learner_step}, {size}"
             return Description(text, learner=event.learner)
         case RoundOpened() | WindowClosed() | FragmentMerged() | MergeAbandoned():
             return _describe_round(event)
         case SnapshotStored() | HorizonRaised() | StoreSwept() | RetentionAsked():
             return Description(_retention_text(event))
+        case QuorumChanged():
+            return _describe_quorum(event)
         case MessageRefused():
             text = f"messages refused from {event.source} ({event.count}): {event.reason}"
             return Description(text, "alarm")
@@ -162,6 +168,14 @@ def _describe_membership(event: LearnerJoined | LearnerLeft | LearnerLost) -> De
         case LearnerLost():
             text = f"lost after {event.silent_seconds:.1f} s of silence"
             return Description(text, "alarm", event.learner)
+
+
+def _describe_quorum(event: QuorumChanged) -> Description:
+    quorum = f"{event.quorum} (configured: {event.configured})"
+    if event.reason == "recovered":
+        return Description(f"quorum raised to {quorum}", "notice")
+    advice = "repair and restart the quarantined learners"
+    return Description(f"quorum lowered to {quorum}: {advice}", "alarm")
 
 
 def _describe_round(

@@ -17,11 +17,12 @@ from decodiloco.syncer import horizon
 from decodiloco.syncer.merge_inputs import merge_order
 from decodiloco.syncer.pace import Pace, pace_of
 from decodiloco.syncer.penalties import is_due_for_quarantine
-from decodiloco.syncer.quorum import decide_window
+from decodiloco.syncer.quorum import decide_window, wanted_quorum
 from decodiloco.syncer.state import Round, RunState
 
 __all__ = [
     "BeginClosing",
+    "ChangeQuorum",
     "CloseRun",
     "CloseWindow",
     "Command",
@@ -101,6 +102,19 @@ class DeclareLost:
 
 
 @dataclass(frozen=True, slots=True)
+class ChangeQuorum:
+    """Lower the quorum after a quarantine, or raise it again."""
+
+    quorum: int
+    since: int = 0
+    after_seconds: float = 0.0
+
+    @property
+    def key(self) -> str:
+        return f"change quorum to {self.quorum}"
+
+
+@dataclass(frozen=True, slots=True)
 class StoreSnapshot:
     """Store a snapshot of the state; the last one was recorded at `last_step`."""
 
@@ -170,6 +184,7 @@ Command = (
     | CloseWindow
     | MergeFragment
     | DeclareLost
+    | ChangeQuorum
     | StoreSnapshot
     | RaiseHorizon
     | SweepStore
@@ -197,6 +212,8 @@ def _find_commands(state: RunState) -> Iterator[Command]:
     yield from _learner_commands(state)
     if state.closed is not None:
         return
+    if (quorum := wanted_quorum(state)) != state.quorum:
+        yield ChangeQuorum(quorum)
     for number in sorted(state.rounds):
         yield from _round_commands(state, number)
     if state.closing is None:
@@ -279,7 +296,7 @@ def _closing_commands(state: RunState) -> Iterator[Command]:
     more = state.next_round <= state.closing_rounds[-1]
     if not more and not state.rounds:
         yield CloseRun(state.step, state.closing_at, 0.0)
-    elif len(state.live_learners) >= state.config.quorum:
+    elif len(state.live_learners) >= state.quorum:
         if more:
             yield from _open_next_round(state, pace_of(state), 0.0)
     elif not any(_needs_no_more_offers(state, round_) for round_ in state.rounds.values()):

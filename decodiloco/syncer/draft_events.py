@@ -14,6 +14,7 @@ from decodiloco.syncer.admission import Admitted, InvalidMessage, admit
 from decodiloco.syncer.batches import EventDraft
 from decodiloco.syncer.commands import (
     BeginClosing,
+    ChangeQuorum,
     CloseWindow,
     Command,
     DeclareLost,
@@ -32,6 +33,7 @@ from streams.events import (
     LearnerLost,
     MergeAbandoned,
     MessageRefused,
+    QuorumChanged,
     RoundOpened,
     RunClosed,
     RunClosing,
@@ -45,7 +47,7 @@ from streams.manifest import Manifest
 LEFT_OUT_MAX = 24  # with reasons and a thousand contributions they fill an event
 SUPERSEDED_MAX = 512
 
-TimedCommand = OpenRound | CloseWindow | DeclareLost | BeginClosing
+TimedCommand = OpenRound | CloseWindow | DeclareLost | ChangeQuorum | BeginClosing
 
 
 @dataclass(frozen=True, slots=True)
@@ -189,6 +191,12 @@ def _timed_event(
                 reason=command.reason,
                 silent_seconds=waited.waited_seconds if command.reason == "silent" else 0.0,
                 why=command.why,
+            )
+        case ChangeQuorum():
+            return QuorumChanged(
+                quorum=command.quorum,
+                configured=state.config.quorum,
+                reason="quarantine" if command.quorum < state.quorum else "recovered",
             )
         case BeginClosing():
             return RunClosing(speaker=syncer, life=0, said=0, reason=command.reason)

@@ -12,8 +12,8 @@ from typing import Any, Literal
 
 from decodiloco.fragments.schedule import fragment_of_round
 from decodiloco.store.opening import Opening
-from decodiloco.syncer import horizon, offers, rounds
-from decodiloco.syncer.state import RULES_VERSION, FragmentVersion, Learner, RunState
+from decodiloco.syncer import horizon, offers, quorum, rounds
+from decodiloco.syncer.state import FragmentVersion, Learner, RunState
 from decodiloco.syncer.token_accounts import FragmentAccount
 from streams.chain import check_follows
 from streams.envelope import Envelope, Source, genesis_digest
@@ -34,6 +34,7 @@ from streams.events import (
     LearnerLost,
     MergeAbandoned,
     MessageRefused,
+    QuorumChanged,
     RetentionAsked,
     RoundOpened,
     RunClosed,
@@ -88,9 +89,9 @@ def _check_fence(state: RunState, envelope: Envelope) -> None:
             raise ChainBroken(
                 envelope.position, f"takeover with fence {event.fence} after {state.fence}"
             )
-        if event.rules != RULES_VERSION:
+        if event.rules != state.rules:
             raise ChainBroken(
-                envelope.position, f"rules {event.rules}; this build follows rules {RULES_VERSION}"
+                envelope.position, f"rules {event.rules}; the run has rules {state.rules}"
             )
     elif envelope.fence != state.fence:
         raise ChainBroken(
@@ -110,7 +111,7 @@ def _on_run_opened(state: RunState, event: RunOpened) -> RunState:
 
 
 def _on_syncer_took_over(state: RunState, event: SyncerTookOver) -> RunState:
-    return replace(state, fence=event.fence, leader=event.syncer, rules=event.rules)
+    return replace(state, fence=event.fence, leader=event.syncer)
 
 
 def _unchanged(state: RunState, _: MessageRefused | EventsGivenUp) -> RunState:
@@ -241,6 +242,7 @@ TRANSITIONS: dict[type[EventBase], Callable[[RunState, Any], RunState]] = {
     LearnerJoined: _on_learner_joined,
     LearnerLeft: _on_learner_left,
     LearnerLost: _on_learner_lost,
+    QuorumChanged: quorum.on_quorum_changed,
     RoundOpened: rounds.on_round_opened,
     DeltaOffered: offers.on_delta_offered,
     DeltaRefused: offers.on_delta_refused,

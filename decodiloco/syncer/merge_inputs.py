@@ -32,13 +32,14 @@ def merge_order(
         fragment=round_.fragment,
         version=round_.version,
         tensors=state.layout.tensors_of(round_.fragment),
-        quorum=config.quorum,
+        quorum=state.merge_quorum(round_number),
         contributions=tuple(_contribution(state, round_, offer) for offer in offers),
         parameters=before.parameters,
         momentum=before.momentum,
         report=before.report,
         report_round=before.round if before.report else None,
         settings=merge_settings(config),
+        rules=state.rules,
     )
 
 

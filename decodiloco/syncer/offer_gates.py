@@ -218,7 +218,10 @@ def _check_manifest(state: RunState, learner: Learner, message: DeltaOffered) ->
 
 
 def _check_loss(state: RunState, learner: Learner, message: DeltaOffered) -> str | None:
-    return None if math.isfinite(message.loss) else f"not finite: loss {message.loss}"
+    """From rules 2 on, only the bytes of a delta say whether it is finite."""
+    if state.rules >= 2 or math.isfinite(message.loss):
+        return None
+    return f"not finite: loss {message.loss}"
 
 
 def _check_overlap(state: RunState, learner: Learner, message: DeltaOffered) -> str | None:

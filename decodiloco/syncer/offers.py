@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from bisect import bisect_left
 from collections.abc import Iterable, Sequence
 from operator import attrgetter
@@ -38,7 +39,7 @@ def on_delta_offered(state: RunState, event: DeltaOffered) -> RunState:
             before.tokens_trained, event.tokens_trained, _tokens_trained_max(adoptions)
         ),
         cursor=event.cursor if step >= before.learner_step else before.cursor,
-        loss=event.loss,
+        loss=event.loss if math.isfinite(event.loss) else None,
         step_seconds=moving_average(before.step_seconds, event.step_seconds),
         upload_seconds=moving_average(before.upload_seconds, event.upload_seconds),
         fetch_seconds=_fetch_average(before.fetch_seconds, event.adopted),

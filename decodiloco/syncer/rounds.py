@@ -49,7 +49,11 @@ def on_window_closed(state: RunState, event: WindowClosed) -> RunState:
         rounds={
             **state.rounds,
             event.round: replace(
-                round_, offers=event.offers, distrusted=distrusted, closed_at=state.position
+                round_,
+                offers=event.offers,
+                distrusted=distrusted,
+                closed_at=state.position,
+                lowered_quorum=state.lowered_quorum,
             ),
         },
         superseded=tuple(pair for pair in state.superseded if pair[0] not in reported),
@@ -98,7 +102,9 @@ def on_merge_abandoned(state: RunState, event: MergeAbandoned) -> RunState:
     assert not round_.is_open, "only a closed round is abandoned"
     state = penalties.apply_penalties(state, (), (), event.left_out)
     state = offers.settle_offers(state, _offer_fates((), event.left_out))
-    again = replace(round_, offers=(), distrusted=(), closed_at=0, since=state.position)
+    again = replace(
+        round_, offers=(), distrusted=(), closed_at=0, lowered_quorum=0, since=state.position
+    )
     state = replace(state, rounds={**state.rounds, event.round: again})
     return offers.drop_quarantined_offers(offers.keep_newest_offers(state, round_.fragment))
 

@@ -24,7 +24,12 @@ SCHEMA = 1
 SNAPSHOT_BYTES_MAX = 64 * 1024 * 1024  # the limit of small blobs
 SNAPSHOT_DEPTH_MAX = 12
 
-_OPTIONAL_FIELDS = {"retention": RetentionState()}
+_OPTIONAL_FIELDS = {
+    "retention": RetentionState(),
+    "lowered_quorum": 0,
+    "marked_step": 0,
+    "marks_max": 0,
+}
 _NO_DEFAULT = object()
 _MAPPING_FIELDS = ("rounds", "offers", "learners", "speakers", "inboxes")
 _PLAIN_TYPES = frozenset((bool, int, float, str, bytes, type(None)))
@@ -32,16 +37,16 @@ _STATE = TypeAdapter(RunState)
 
 
 def state_digest(state: RunState) -> bytes:
-    """State digest v1: blake3 of canonical msgpack of integers, strings and bytes only.
+    """The state digest: blake3 of canonical msgpack of integers, strings and bytes only.
 
     It covers run, next position, fence, step, versions, digests of parameters and momentum, open
     rounds with their offers, inbox cursors, and for each learner the incarnation, message number,
     penalty points, last merged steps and token fates. FragmentMerged carries the digest of the
     state before it. Caching the encoded rows of unchanged accounts costs more than it saves (205
-    instead of 127 µs per merge).
+    instead of 127 µs per merge). Rules 2 add the quorums and the penalized stretches.
     """
-    plain = (
-        1,
+    plain: tuple[Any, ...] = (
+        state.rules,
         state.run,
         state.position + 1,
         state.fence,
@@ -53,6 +58,13 @@ def state_digest(state: RunState) -> bytes:
         [_learner_values(state.learners[name]) for name in sorted(state.learners)],
         [(inbox, *state.inboxes[inbox]) for inbox in sorted(state.inboxes)],
     )
+    if state.rules >= 2:
+        learners = [state.learners[name] for name in sorted(state.learners)]
+        plain += (
+            state.lowered_quorum,
+            [state.rounds[number].lowered_quorum for number in sorted(state.rounds)],
+            [(each.id, each.marked_step, each.marks_max) for each in learners if each.marks_max],
+        )
     return blake3(pack_plain(plain)).digest()
 
 
@@ -88,13 +100,7 @@ def encode_state(state: RunState) -> bytes:
     Fields that were added later are omitted at their default, so that older snapshots keep their
     bytes.
     """
-    plain = {
-        field.name: _to_plain(value)
-        for field in fields(state)
-        if field.name != "opening"
-        and (value := getattr(state, field.name)) != _OPTIONAL_FIELDS.get(field.name, _NO_DEFAULT)
-    }
-    payload = pack([SCHEMA, plain])
+    payload = pack([SCHEMA, _to_plain(state)])
     assert len(payload) <= SNAPSHOT_BYTES_MAX
     return payload
 
@@ -122,4 +128,9 @@ def _to_plain(value: Any) -> Any:
         return [_to_plain(item) for item in value]
     if isinstance(value, Mapping):
         return [[key, _to_plain(value[key])] for key in sorted(value)]
-    return {field.name: _to_plain(getattr(value, field.name)) for field in fields(value)}
+    return {
+        field.name: _to_plain(item)
+        for field in fields(value)
+        if field.name != "opening"
+        and (item := getattr(value, field.name)) != _OPTIONAL_FIELDS.get(field.name, _NO_DEFAULT)
+    }

@@ -20,7 +20,8 @@ from decodiloco.syncer.token_accounts import FragmentAccount
 from streams.events import RunClosed
 from streams.manifest import Manifest
 
-RULES_VERSION = 1  # version of the rules for fold, merge and digest
+RULES_VERSION = 2  # of fold, merge and digest in new runs; a run keeps those of its RunOpened
+KNOWN_RULES = (1, 2)
 TOKENS_MAX = 2**53  # the largest count in an event; sums of false counts are capped to it
 
 
@@ -30,7 +31,8 @@ class Learner:
 
     `said` is the number of its last message. `adopted` and `anchor_steps` hold, per fragment, the
     version in the live parameters and the learner step at which it was adopted. `marks` are
-    penalty points, `marked_for` the last reason (see `decodiloco.syncer.penalties`).
+    penalty points, `marked_for` the last reason. The last penalized stretch of work ended at
+    `marked_step` and can raise the points to `marks_max` (see `decodiloco.syncer.penalties`).
     """
 
     id: str
@@ -54,6 +56,8 @@ class Learner:
     accounts: tuple[FragmentAccount, ...]
     marks: int = 0
     marked_for: str = ""
+    marked_step: int = 0
+    marks_max: int = 0
 
     def token_fates(self, fragment: int) -> dict[str, int]:
         """Tokens of one fragment by fate, including `open`; they add up to all trained tokens."""
@@ -70,7 +74,8 @@ class Round:
     """A round that is not merged yet. `since` is the position at which it was last opened.
 
     `offers`, `distrusted` and `closed_at` are set while its window is closed. `distrusted` are the
-    offers whose learner had too many penalty points when the window closed.
+    offers whose learner had too many penalty points when the window closed. `lowered_quorum` is
+    that of the run at that moment.
     """
 
     number: int
@@ -81,6 +86,7 @@ class Round:
     offers: tuple[int, ...] = ()
     distrusted: tuple[int, ...] = ()
     closed_at: int = 0
+    lowered_quorum: int = 0
 
     @property
     def is_open(self) -> bool:
@@ -151,7 +157,8 @@ class RunState:
 
     `speakers` maps other senders to the incarnation and number of their last message, `inboxes`
     each inbox to its id and the last sequence read. `superseded` are offers (position, fragment)
-    that were replaced and are not yet reported in a WindowClosed event.
+    that were replaced and are not yet reported in a WindowClosed event. `lowered_quorum` is 0
+    while the configured quorum applies.
     """
 
     opening: Opening
@@ -180,11 +187,22 @@ class RunState:
     closing_at: int = 0
     closing_rounds: tuple[int, ...] = ()
     closed: RunClosed | None = None
+    lowered_quorum: int = 0
 
     @property
     def config(self) -> RunConfig:
         """The run's settings."""
         return self.opening.run
+
+    @property
+    def quorum(self) -> int:
+        """The quorum in effect: the configured one, unless quarantines have lowered it."""
+        return self.lowered_quorum or self.config.quorum
+
+    def merge_quorum(self, round_number: int) -> int:
+        """The quorum that a round's merge needs: the one in effect when its window closed."""
+        round_ = self.rounds.get(round_number)
+        return (round_.lowered_quorum if round_ else 0) or self.config.quorum
 
     @property
     def keep_merges(self) -> int:

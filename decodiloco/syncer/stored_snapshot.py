@@ -16,7 +16,7 @@ from decodiloco.store.keys import snapshot_key
 from decodiloco.store.opening import Opening
 from decodiloco.store.small_blobs import read_small
 from decodiloco.syncer.snapshot import decode_state
-from decodiloco.syncer.state import RULES_VERSION, RunState
+from decodiloco.syncer.state import KNOWN_RULES, RULES_VERSION, RunState
 from streams.envelope import Envelope
 from streams.events import SnapshotStored
 from streams.manifest import Manifest
@@ -35,9 +35,9 @@ Warn = Callable[[str], None]
 
 def check_rules(rules: int, what: str) -> None:
     """Raises RulesUnknown unless this build implements that rules version."""
-    if rules != RULES_VERSION:
+    if rules not in KNOWN_RULES:
         raise RulesUnknown(
-            f"{what}: written by rules {rules}, and this build knows rules {RULES_VERSION}; "
+            f"{what}: written by rules {rules}, and this build knows rules 1 to {RULES_VERSION}; "
             f"install the decodiloco whose rules are {rules}"
         )
 

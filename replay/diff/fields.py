@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, fields, is_dataclass
 from typing import Any
@@ -35,7 +36,8 @@ def field_changes(one: object, other: object, path: str = "") -> Iterator[FieldC
         return
     parts, others = _parts(one), _parts(other)
     if parts is None or others is None:
-        if one != other or type(one) is not type(other):
+        is_nan = all(isinstance(each, float) and math.isnan(each) for each in (one, other))
+        if (one != other and not is_nan) or type(one) is not type(other):
             yield FieldChange(path, format_value(one), format_value(other))
         return
     for name in (*parts, *(name for name in others if name not in parts)):

@@ -9,7 +9,6 @@ from __future__ import annotations
 import math
 from collections.abc import Callable
 from fractions import Fraction
-from statistics import median
 
 import numpy as np
 import numpy.typing as npt
@@ -22,7 +21,14 @@ from decodiloco.store.small_blobs import read_small
 from decodiloco.store.tensors import read_tensors
 from replay.invariants.invariant import Invariant
 from replay.invariants.ledger import Ledger
-from replay.invariants.outliers import ROBUST_RULES, find_outlier
+from replay.invariants.outliers import (
+    ROBUST_RULES,
+    Deltas,
+    NormHistory,
+    Tensors,
+    find_outlier,
+    positive_median,
+)
 from replay.tape.checkpoints import is_superseded_in
 from replay.tape.horizon import NO_HORIZON, BlobHorizon
 from streams.envelope import Envelope
@@ -72,6 +78,7 @@ class MergeMatchesDeltas(Invariant):
         super().__init__()
         self._store, self._horizon = store, horizon
         self._medians: dict[str, list[float]] = {}
+        self._histories: dict[int, NormHistory] = {}
         self._skipped: dict[int, FragmentMerged] = {}  # by fragment: last merge below the horizon
 
     def check(self, ledger: Ledger, envelope: Envelope) -> None:
@@ -101,16 +108,14 @@ class MergeMatchesDeltas(Invariant):
         exact = [float(np.float32(share)) for share in shares]
         fault = f"the report has the weights {found}; the token counts give {exact}"
         self.require(found == exact, fault, position)
-        steps, gates = [offer.inner_steps for offer in offers], ledger.opening.run.gates
-        fault = find_outlier(deltas, steps, gates, event.left_out)
-        self.require(not fault, fault, position)
+        early_clips = self._check_gates(ledger, event, deltas, before[0], position)
         for tensor in ledger.opening.layout.tensors_of(event.fragment):
             name = tensor.name
             merged = [parameters[name], momentum[name]]
             is_finite = all(bool(np.isfinite(array).all()) for array in merged)
             self.require(is_finite, f"{name} is not finite", position)
             gradient = self._outer_gradient(
-                ledger, tensor, shares, [delta[name] for delta in deltas]
+                ledger, tensor, shares, [delta[name] for delta in deltas], early_clips
             )
             outer = ledger.opening.run.outer
             velocity = outer.momentum * before[1][name].astype(np.float64) + gradient
@@ -120,6 +125,20 @@ class MergeMatchesDeltas(Invariant):
                 fault = f"{name}: {what} differ from the recomputed merge"
                 self.require(_is_close(array, other), fault, position)
 
+    def _check_gates(
+        self, ledger: Ledger, event: FragmentMerged, deltas: Deltas, before: Tensors, position: int
+    ) -> list[float]:
+        """Requires that no delta is an outlier. Returns the factors that clip whole deltas."""
+        run = ledger.opening.run
+        steps = [ledger.offers[each].inner_steps for each in event.contributions]
+        history = None
+        if ledger.rules >= 2:
+            history = self._histories.setdefault(event.fragment, NormHistory())
+        fault = find_outlier(deltas, steps, run.gates, event.left_out, history)
+        self.require(not fault, fault, position)
+        bound = math.inf if run.merge.norm_clip == "none" else run.merge.norm_clip
+        return history.add_merge(deltas, steps, bound, before) if history else [1.0] * len(deltas)
+
     def _read_report(self, run: str, event: FragmentMerged) -> Report:
         key = report_key(run, event.round, event.report)
         return decode_report(read_small(self._store, key, event.report))
@@ -127,7 +146,10 @@ class MergeMatchesDeltas(Invariant):
     def _load_medians(self, run: str, event: FragmentMerged | None) -> None:
         """Continues the medians from the report of the last merge below the horizon."""
         if event is not None:
-            for tensor in self._read_report(run, event).tensors:
+            report = self._read_report(run, event)
+            history = NormHistory(list(report.step_norms), report.peak_step_norm)
+            self._histories[event.fragment] = history
+            for tensor in report.tensors:
                 self._medians[tensor.name] = list(tensor.medians)
 
     def _read(self, key: str, manifest: Manifest) -> dict[str, npt.NDArray[np.float32]]:
@@ -151,12 +173,13 @@ class MergeMatchesDeltas(Invariant):
         tensor: LayoutTensor,
         shares: list[float],
         deltas: list[npt.NDArray[np.float32]],
+        early_clips: list[float],
     ) -> Float64s:
         """sum w c Delta, or its direction with the mean clipped norm as its length (paper D.2)."""
         wide = [delta.astype(np.float64) for delta in deltas]
         lengths = [math.sqrt(float(np.square(delta).sum())) for delta in wide]
         norms = [length if length >= NORM_MIN else 0.0 for length in lengths]
-        clips = self._clip_factors(ledger, tensor.name, norms)
+        clips = self._clip_factors(ledger, tensor.name, norms, early_clips)
         if tensor.rule in ROBUST_RULES and len(wide) > 1:
             clipped = [clip * delta for clip, delta in zip(clips, wide, strict=True)]
             return ROBUST_RULES[tensor.rule](clipped, shares)
@@ -175,24 +198,24 @@ class MergeMatchesDeltas(Invariant):
         radial = sum(w * c * norm for w, c, norm in zip(shares, clips, norms, strict=True))
         return direction * (radial / length)
 
-    def _clip_factors(self, ledger: Ledger, name: str, norms: list[float]) -> list[float]:
+    def _clip_factors(
+        self, ledger: Ledger, name: str, norms: list[float], early_clips: list[float]
+    ) -> list[float]:
         """Factors that limit norms to `norm_clip` medians of this round and the last versions."""
         history = self._medians.setdefault(name, [])
         full = history if len(history) == HISTORY_VERSIONS else []
-        middle = _median(full)
+        middle = positive_median(full)
         if len(norms) >= 3:
-            middle = max(_median(norms), _median([*norms, *full]))
+            middle = max(positive_median(norms), positive_median([*norms, *full]))
         bound = ledger.opening.run.merge.norm_clip
         limit = math.inf if bound == "none" or middle == 0.0 else bound * middle
-        clips = [1.0 if norm <= limit else limit / norm for norm in norms]
-        history.append(_median([c * norm for c, norm in zip(clips, norms, strict=True)]))
+        clips = [
+            early if norm <= limit else limit / norm
+            for norm, early in zip(norms, early_clips, strict=True)
+        ]
+        history.append(positive_median([c * norm for c, norm in zip(clips, norms, strict=True)]))
         del history[:-HISTORY_VERSIONS]
         return clips
-
-
-def _median(values: list[float]) -> float:
-    counted = [value for value in values if value > 0.0]
-    return median(counted) if counted else 0.0
 
 
 def _is_close(found: npt.NDArray[np.float32], expected: Float64s) -> bool:

@@ -20,9 +20,11 @@ from streams.events import (
     LearnerLeft,
     LearnerLost,
     MergeAbandoned,
+    QuorumChanged,
     RoundOpened,
     RunClosed,
     RunClosing,
+    RunOpened,
     SyncerTookOver,
     WindowClosed,
 )
@@ -54,6 +56,9 @@ class LearnerRecord:
     has_left: bool = False
     is_quarantined: bool = False
     penalty_points: int = 0
+    penalized_step: int | None = None
+    points_before_stretch: int = 0
+    has_contributed: bool = False
 
     def adopt(self, adoptions: Iterable[Adoption]) -> None:
         """Records adopted versions."""
@@ -74,13 +79,14 @@ class LearnerRecord:
 
 @dataclass(slots=True)
 class UnmergedRound:
-    """An open round, or one with a closed window: the offers in `window`."""
+    """An open round, or one with a closed window: the offers in `window`, and its `quorum`."""
 
     fragment: int
     version: int
     opened_at: int
     grace_seconds: float
     window: tuple[int, ...] | None = None
+    quorum: int = 0
 
 
 @dataclass(slots=True)
@@ -90,6 +96,8 @@ class Ledger:
     opening: Opening
     position: int = 0
     digest: bytes = b""
+    rules: int = 1
+    quorum: int = 0
     fence: int = 0
     writer: str = ""
     step: int = 0
@@ -108,6 +116,7 @@ class Ledger:
 
     def __post_init__(self) -> None:
         count = self.opening.run.fragments
+        self.quorum = self.opening.run.quorum
         self.versions = [0] * count
         self.parameters = list(self.opening.fragments)
         self.momentum = [None] * count
@@ -144,6 +153,10 @@ class Ledger:
         self.position, self.digest = envelope.position, envelope.digest
         event = envelope.event
         match event:
+            case RunOpened():
+                self.rules = event.rules
+            case QuorumChanged():
+                self.quorum = event.quorum
             case SyncerTookOver():
                 self.fence, self.writer = event.fence, envelope.writer
             case LearnerJoined():
@@ -194,8 +207,16 @@ class Ledger:
         """Adds penalty points to the incarnation that made an offer, if it is still the newest."""
         offer = self.offers[position]
         learner = self.learners[offer.learner]
-        if learner.incarnation == offer.incarnation:
-            learner.penalty_points = max(0, learner.penalty_points + points)
+        if learner.incarnation != offer.incarnation:
+            return
+        total = max(0, learner.penalty_points + points)
+        if self.rules >= 2 and points > 0:
+            last, end = learner.penalized_step, offer.learner_step
+            overlaps = last is not None and end - offer.inner_steps < last
+            if last is None or end >= last + (8 if overlaps else 1) * self.opening.run.inner_steps:
+                learner.penalized_step, learner.points_before_stretch = end, learner.penalty_points
+            total = min(total, learner.points_before_stretch + STRIKE_POINTS)
+        learner.penalty_points = total
 
     def _add_strikes(self, left_out: Iterable[LeftOut]) -> None:
         for each in left_out:
@@ -239,6 +260,7 @@ class Ledger:
                 )
             case WindowClosed():
                 self.rounds[event.round].window = event.offers
+                self.rounds[event.round].quorum = self.quorum
                 for position in event.superseded:
                     self.unreported_superseded.pop(position, None)
             case MergeAbandoned():
@@ -267,6 +289,8 @@ class Ledger:
         for position in event.contributions:
             self._add_points(position, 1 if position in event.doubted else -1)
             offer = self.offers.pop(position)
+            learner = self.learners[offer.learner]
+            learner.has_contributed |= learner.incarnation == offer.incarnation
             account = offer.learner, offer.fragment
             self.merged_steps[account] = offer.learner_step
             self.merged_tokens[account] = self.merged_tokens.get(account, 0) + offer.tokens

@@ -5,11 +5,11 @@ from __future__ import annotations
 from replay.invariants.invariant import Invariant
 from replay.invariants.ledger import STRIKE_POINTS, Ledger
 from streams.envelope import Envelope
-from streams.events import DeltaOffered, LearnerLost, WindowClosed
+from streams.events import DeltaOffered, LearnerLost, QuorumChanged, WindowClosed
 
 
 class QuarantinedForStrikes(Invariant):
-    """Only a learner's newest incarnation with enough strikes is quarantined, and then for good."""
+    """Only an incarnation with enough strikes is quarantined, for good; only that lowers K."""
 
     name = "quarantined for strikes"
 
@@ -30,6 +30,9 @@ class QuarantinedForStrikes(Invariant):
                 is_over = ledger.learners[event.learner].is_quarantined
                 fault = f"{event.kind} of {event.learner}, which is quarantined"
                 self.require(not is_over, fault, position)
+            case QuorumChanged():
+                fault = f"the quorum changes from {ledger.quorum} to {event.quorum} without cause"
+                self.require(_may_change_quorum(ledger, event.quorum), fault, position)
             case WindowClosed():
                 names = [ledger.offers[each].learner for each in event.offers]
                 inside = [name for name in names if ledger.learners[name].is_quarantined]
@@ -37,3 +40,13 @@ class QuarantinedForStrikes(Invariant):
                 self.require(not inside, fault, position)
             case _:
                 return
+
+
+def _may_change_quorum(ledger: Ledger, quorum: int) -> bool:
+    configured, learners = ledger.opening.run.quorum, ledger.learners.values()
+    if ledger.rules == 1 or not 1 <= quorum <= configured or quorum == ledger.quorum:
+        return False
+    if quorum > ledger.quorum:
+        return quorum <= sum(each.is_live and each.has_contributed for each in learners)
+    quarantined = sum(each.is_quarantined for each in learners)
+    return quorum >= max(len(ledger.live_learners()), configured - quarantined)

@@ -96,7 +96,7 @@ class QuorumReached(Invariant):
         event, position = envelope.event, envelope.position
         if not isinstance(event, WindowClosed):
             return
-        fault = window_fault(event, ledger.offers, ledger.opening.run.quorum)
+        fault = window_fault(event, ledger.offers, ledger.quorum)
         self.require(not fault, fault, position)
         offers = [ledger.offers[each] for each in event.offers]
         answered = {offer.learner for offer in offers if offer.round == event.round}
@@ -122,7 +122,8 @@ class OffersJudgedOnce(Invariant):
         event, position = envelope.event, envelope.position
         if not isinstance(event, FragmentMerged | MergeAbandoned):
             return
-        round_, quorum = ledger.rounds.get(event.round), ledger.opening.run.quorum
+        round_ = ledger.rounds.get(event.round)
+        quorum = ledger.quorum if round_ is None else round_.quorum
         window = () if round_ is None else round_.window or ()
         if isinstance(event, MergeAbandoned):
             fault = abandon_fault(event, window, quorum)

@@ -10,14 +10,14 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field, replace
 
 from decodiloco.config import RunConfig
-from decodiloco.learner.machine import NOT_FINITE
+from decodiloco.learner.rounds import NOT_FINITE, needs_healing
 from decodiloco.learner.state import RUN_START, RunClock
 from decodiloco.store.opening import Opening
 from replay.errors import Differs
 from replay.retrain.incarnations import AdoptedVersion, IncarnationHistory
 from replay.synthetic.marker import SyntheticMarker
 from streams.envelope import Envelope
-from streams.event_parts import Adoption, LeftOut
+from streams.event_parts import Adoption
 from streams.events import (
     CheckpointStored,
     DeltaOffered,
@@ -27,6 +27,7 @@ from streams.events import (
     LearnerLeft,
     MergeAbandoned,
     RoundOpened,
+    RunOpened,
 )
 
 Version = tuple[int, int]  # a fragment and its version
@@ -49,6 +50,7 @@ class TrainingHistory:
     checkpoint_uses: Counter[int] = field(default_factory=Counter)
     residual_uses: Counter[int] = field(default_factory=Counter)
     is_synthetic: bool = False
+    rules: int = 1
 
     def clock(self, fragment: int, version: int) -> RunClock:
         """The run's clock at a version; zero for the initial version."""
@@ -70,7 +72,7 @@ def read_history(
 
 @dataclass(slots=True)
 class _IncarnationEvents:
-    """One incarnation's adoptions, offers and non-finite deltas, in tape order."""
+    """One incarnation's adoptions, offers and verdicts that cause a reset, in tape order."""
 
     adoptions: dict[tuple[int, int, int], Adoption] = field(default_factory=dict)
     offers: list[tuple[int, DeltaOffered]] = field(default_factory=list)
@@ -96,6 +98,8 @@ class _HistoryReader:
         position, event = envelope.position, envelope.event
         self._marker.observe(envelope)
         match event:
+            case RunOpened():
+                self._history.rules = event.rules
             case LearnerJoined():
                 self._joined(position, event)
             case DeltaOffered():
@@ -113,7 +117,7 @@ class _HistoryReader:
             case FragmentMerged():
                 self._merged(position, event)
             case MergeAbandoned():
-                self._left_out(position, event.left_out)
+                self._left_out(position, event)
             case _:
                 pass
 
@@ -190,12 +194,13 @@ class _HistoryReader:
             history.merged_at[offer] = position
             self._versions[offer] = event.version
         self._steps.append((position, event.step))
-        self._left_out(position, event.left_out)
+        self._left_out(position, event)
 
-    def _left_out(self, position: int, left_out: Iterable[LeftOut]) -> None:
-        for entry in left_out:
+    def _left_out(self, position: int, event: FragmentMerged | MergeAbandoned) -> None:
+        rules, is_abandoned = self._history.rules, isinstance(event, MergeAbandoned)
+        for entry in event.left_out:
             offer = self._offers.get(entry.position)
-            if offer is not None and entry.reason.startswith(NOT_FINITE):
+            if offer is not None and needs_healing(rules, entry.reason, is_abandoned):
                 self._events[offer.incarnation].faults.append((position, offer.learner_step))
 
     def _incarnation_of(
@@ -291,7 +296,7 @@ class _HistoryReader:
     ) -> list[int]:
         """The steps at which the learner reloaded all fragments and reset its optimizer.
 
-        After a `not finite` verdict, a learner copies nothing until the reset. The reset is
+        After a verdict that needs one, a learner copies nothing until the reset. The reset is
         therefore the first step that adopts every fragment, at or after the base of its next
         offers.
         """

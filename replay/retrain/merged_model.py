@@ -33,7 +33,14 @@ VersionManifests = tuple[Manifest, Manifest, Manifest]  # of parameters, momentu
 class RetrainedModel:
     """The fragments merged so far. `uses` counts the expected `take_version` calls per version."""
 
-    def __init__(self, opening: Opening, store: OverlayStore, uses: Mapping[Version, int]) -> None:
+    def __init__(
+        self,
+        opening: Opening,
+        store: OverlayStore,
+        uses: Mapping[Version, int],
+        rules: int,
+    ) -> None:
+        self._rules = rules
         self._opening = opening
         self._store = store
         self._remaining_uses = dict(uses)
@@ -88,6 +95,7 @@ class RetrainedModel:
             report_round=None if report is None else report[1],
             settings=self._settings,
             settled=True,
+            rules=self._rules,
         )
 
     def merge(self, order: MergeOrder, position: int) -> MergedFragment:

@@ -121,7 +121,7 @@ class _Retraining:
         self._opening = opening
         self._store = overlay
         self._corpus = corpus
-        self._model = RetrainedModel(opening, overlay, history.version_uses)
+        self._model = RetrainedModel(opening, overlay, history.version_uses, history.rules)
         self._context = make_context(opening, corpus, history, self._model.take_version)
         self._comparator = TapeComparator(opening, overlay.base, self.result)
         self._gpt = build_gpt(opening.run.model)

@@ -26,7 +26,6 @@ from decodiloco.syncer.draft_events import (
     from_timed_command,
 )
 from decodiloco.syncer.machine import fold, initial_state
-from decodiloco.syncer.state import RULES_VERSION
 from replay.synthetic.context import SyntheticContext
 from replay.synthetic.marker import FINGERPRINT, NAME
 from streams.codec import encode_event, make_envelope
@@ -60,7 +59,7 @@ class SyntheticSyncer:
         took_over = SyncerTookOver(
             syncer=NAME,
             fence=1,
-            rules=RULES_VERSION,
+            rules=opened.rules,
             self_test=self_test(),
             fingerprint=FINGERPRINT,
         )

@@ -11,6 +11,7 @@ from typing import TypeGuard
 from decodiloco.syncer.admission import Admitted, admit
 from decodiloco.syncer.commands import (
     BeginClosing,
+    ChangeQuorum,
     CloseWindow,
     DeclareLost,
     OpenRound,
@@ -31,6 +32,7 @@ from streams.events import (
     LearnerLeft,
     LearnerLost,
     LearnerMessage,
+    QuorumChanged,
     RetentionAsked,
     RoundOpened,
     RunClosing,
@@ -39,14 +41,14 @@ from streams.events import (
 )
 from streams.inbox import InboxMessage
 
-TimedEvent = RoundOpened | WindowClosed | LearnerLost | RunClosing
+TimedEvent = RoundOpened | WindowClosed | LearnerLost | QuorumChanged | RunClosing
 
 
 def check_decision(before: RunState, envelope: Envelope) -> None:
     """Raises Differs when the syncer would not have written this event in this state."""
     event = envelope.event
     match event:
-        case RoundOpened() | WindowClosed() | LearnerLost() | RunClosing(said=0):
+        case RoundOpened() | WindowClosed() | LearnerLost() | QuorumChanged() | RunClosing(said=0):
             _check_pending(before, event, envelope)
         case (
             LearnerJoined()
@@ -93,7 +95,11 @@ def _check_pending(before: RunState, event: TimedEvent, envelope: Envelope) -> N
 
 def _is_command_for(command: object, event: TimedEvent) -> TypeGuard[TimedCommand]:
     match event, command:
-        case (RoundOpened(), OpenRound()) | (RunClosing(), BeginClosing()):
+        case (
+            (RoundOpened(), OpenRound())
+            | (RunClosing(), BeginClosing())
+            | (QuorumChanged(), ChangeQuorum())
+        ):
             return True
         case WindowClosed(), CloseWindow():
             return command.round == event.round

@@ -95,22 +95,22 @@ class EventChecker:
         return tuple(accounts)
 
     def _fault(self, before: RunState, event: Event, position: int) -> str:
-        quorum = before.config.quorum
         match event:
             case SyncerTookOver():
                 return rules.self_test_fault(event, self.self_test)
             case WindowClosed():
-                return rules.window_fault(event, before.offers, quorum)
+                return rules.window_fault(event, before.offers, before.quorum)
             case FragmentMerged():
                 window = _closed_window(before, event.round, event.fragment)
-                fault = rules.merge_fault(event, window, quorum)
+                fault = rules.merge_fault(event, window, before.merge_quorum(event.round))
                 if not fault:  # only now is the fragment known to exist
                     fault = rules.version_fault(event, before.versions[event.fragment], before.step)
                 if not fault:
                     self._count_merge(before, event)
                 return fault
             case MergeAbandoned():
-                return rules.abandon_fault(event, _closed_window(before, event.round), quorum)
+                window = _closed_window(before, event.round)
+                return rules.abandon_fault(event, window, before.merge_quorum(event.round))
             case SnapshotStored() if not 1 <= event.position < position:
                 return f"a snapshot of position {event.position}, which is not before this event"
             case EventsGivenUp() if not 1 <= event.position < position:

@@ -7,6 +7,7 @@ from typing import Any
 
 from blake3 import blake3
 
+from decodiloco.syncer.state import RULES_VERSION
 from streams import event_parts, events
 from streams.codec import make_envelope
 from streams.envelope import Envelope, Source, genesis_digest
@@ -38,7 +39,7 @@ def opened(run: str = RUN, **fields: object) -> events.RunOpened:
         layout_digest=digest("layout"),
         store="memory://trial",
         opening=manifest("opening", codec="msgpack"),
-        rules=1,
+        rules=RULES_VERSION,
     )
 
 
@@ -274,7 +275,7 @@ def took_over(syncer: str = "syncer-1", fence: int = 1, **fields: object) -> eve
         fields,
         syncer=syncer,
         fence=fence,
-        rules=1,
+        rules=RULES_VERSION,
         self_test=digest("merge v1"),
         fingerprint="test",
     )
@@ -282,6 +283,10 @@ def took_over(syncer: str = "syncer-1", fence: int = 1, **fields: object) -> eve
 
 def given_up(position: int = 1, **fields: object) -> events.EventsGivenUp:
     return _build(events.EventsGivenUp, fields, position=position, lost_position=90, lost_round=9)
+
+
+def quorum_changed(quorum: int = 1, **fields: object) -> events.QuorumChanged:
+    return _build(events.QuorumChanged, fields, quorum=quorum, configured=2, reason="quarantine")
 
 
 def fault_injected(kind: str = "kill", target: str = "learner a", **fields: object) -> Event:
@@ -337,6 +342,7 @@ def one_of_each() -> tuple[Event, ...]:
         given_up(),
         fault_injected(),
         lost(),
+        quorum_changed(),
         closing(),
         closed(),
         left(),

@@ -15,6 +15,7 @@ from decodiloco.syncer.admission import InvalidMessage
 from decodiloco.syncer.batches import EventDraft, TapeWriter, compose_batch
 from decodiloco.syncer.commands import (
     BeginClosing,
+    ChangeQuorum,
     CloseRun,
     CloseWindow,
     Command,
@@ -35,7 +36,7 @@ from streams.inbox import InboxMessage
 from tests.support.builders import digest, manifest, opened, took_over
 from tests.support.reference_accounts import ReferenceAccounts
 
-TIMED = (OpenRound, CloseWindow, DeclareLost, BeginClosing)
+TIMED = (OpenRound, CloseWindow, DeclareLost, ChangeQuorum, BeginClosing)
 REASONS = ("not finite: t000", "direction: cosine", "missing", "corrupt")
 
 
@@ -191,7 +192,7 @@ class RandomSyncer:
         bad = [p for p in offers if has_bad_deltas and self.random.random() < 0.6]
         out = tuple(LeftOut(position=p, reason=self.random.choice(REASONS)) for p in bad)
         kept = tuple(p for p in offers if p not in bad)
-        if len(kept) < state.config.quorum:
+        if len(kept) < state.merge_quorum(command.round):
             return draft_events.from_merge(command, AbandonedMerge(out), 0.1)
         blob = manifest(f"round {command.round} {kept}")
         doubted = tuple(p for p in kept if has_bad_deltas and self.random.random() < 0.3)

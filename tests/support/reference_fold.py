@@ -25,8 +25,10 @@ from streams.events import (
     LearnerLeft,
     LearnerLost,
     MergeAbandoned,
+    QuorumChanged,
     RoundOpened,
     RunClosed,
+    RunOpened,
     SyncerTookOver,
     WindowClosed,
 )
@@ -124,6 +126,7 @@ class ReferenceLearner:
     is_lost: bool = False
     is_quarantined: bool = False
     points: int = 0
+    stretch: tuple[int, int] | None = None  # its last step, and the points that it can lead to
     tokens: list[TokenArrays] = field(default_factory=list)
 
 
@@ -134,6 +137,7 @@ class ReferenceRound:
     fragment: int
     version: int
     closed_at: int = 0
+    lowered: int = 0
     window: list[int] = field(default_factory=list)
 
 
@@ -143,6 +147,7 @@ class ReferenceFold:
     def __init__(self, opening: Opening) -> None:
         self.run = opening.run.name
         self.carries = opening.run.adoption.carry
+        self.inner_steps, self.rules, self.lowered = opening.run.inner_steps, 0, 0
         count = opening.run.fragments
         self.position = self.fence = self.step = 0
         self.versions = [0] * count
@@ -154,9 +159,9 @@ class ReferenceFold:
         self.inboxes: dict[str, tuple[str, int]] = {}
 
     def digest(self) -> bytes:
-        """State digest v1 of the events so far."""
+        """The state digest of the events so far."""
         plain = [
-            1,
+            self.rules,
             self.run,
             self.position + 1,
             self.fence,
@@ -168,6 +173,11 @@ class ReferenceFold:
             [self._learner(name) for name in sorted(self.learners)],
             [[inbox, *self.inboxes[inbox]] for inbox in sorted(self.inboxes)],
         ]
+        if self.rules == 2:
+            learners = sorted(self.learners.items())
+            plain.append(self.lowered)
+            plain.append([self.rounds[number].lowered for number in sorted(self.rounds)])
+            plain.append([[name, *each.stretch] for name, each in learners if each.stretch])
         return blake3(pack(plain)).digest()
 
     def apply(self, envelope: Envelope) -> None:
@@ -178,13 +188,17 @@ class ReferenceFold:
             read = before[1] if before[0] == inbox_id else 0
             self.inboxes[inbox] = inbox_id, max(read, envelope.source.sequence)
         match envelope.event:
+            case RunOpened(rules=rules):
+                self.rules = rules
+            case QuorumChanged(quorum=quorum, configured=configured):
+                self.lowered = 0 if quorum == configured else quorum
             case SyncerTookOver(fence=fence):
                 self.fence = fence
             case LearnerJoined() as event:
                 learner = self.learners.setdefault(event.learner, ReferenceLearner())
                 self._die(learner)
                 learner.incarnation, learner.said, learner.is_lost = self.position, 0, False
-                learner.points, learner.is_quarantined = 0, False
+                learner.points, learner.is_quarantined, learner.stretch = 0, False, None
                 learner.tokens = learner.tokens or [TokenArrays() for _ in self.versions]
                 learner.trained = event.tokens_trained
             case LearnerLeft() as event:
@@ -213,6 +227,7 @@ class ReferenceFold:
             case WindowClosed(round=number, offers=offers):
                 self.rounds[number].closed_at = self.position
                 self.rounds[number].window = list(offers)
+                self.rounds[number].lowered = self.lowered
             case FragmentMerged() as event:
                 self._merged(event)
             case MergeAbandoned(round=number, left_out=left_out):
@@ -220,6 +235,7 @@ class ReferenceFold:
                     self._strike(each)
                     self._end(each.position, "left_out")
                 self.rounds[number].closed_at, self.rounds[number].window = 0, []
+                self.rounds[number].lowered = 0
                 self._keep_newest(self.rounds[number].fragment)
                 self._drop_quarantined()
             case RunClosed():
@@ -284,8 +300,15 @@ class ReferenceFold:
         """Penalty points go to the incarnation that offered, never to a later one."""
         offer = self.offers[position]
         learner = self.learners[offer.learner]
-        if offer.incarnation == learner.incarnation:
-            learner.points = min(1000, max(0, learner.points + points))
+        if offer.incarnation != learner.incarnation:
+            return
+        most = 1000
+        if self.rules == 2 and points > 0:
+            gap = min(8 * self.inner_steps, max(self.inner_steps, offer.inner_steps))
+            if not learner.stretch or offer.learner_step >= learner.stretch[0] + gap:
+                learner.stretch = offer.learner_step, learner.points + 4
+            most = min(most, learner.stretch[1])
+        learner.points = min(most, max(0, learner.points + points))
 
     def _drop_quarantined(self) -> None:
         """Leaves out the waiting offers of quarantined learners."""

@@ -39,7 +39,7 @@ from decodiloco.syncer.commands import (
 )
 from decodiloco.syncer.machine import fold, initial_state
 from decodiloco.syncer.snapshot import encode_state
-from decodiloco.syncer.state import RunState
+from decodiloco.syncer.state import RULES_VERSION, RunState
 from replay.tape.file import TapeFileHeader
 from replay.tape.file_writer import open_writer
 from streams.codec import encode_event
@@ -110,7 +110,11 @@ class SampleRun:
         fence, answer = self.tape_writer.fence, self_test()
         self.write(
             SyncerTookOver(
-                syncer=syncer, fence=fence, rules=1, self_test=answer, fingerprint="test"
+                syncer=syncer,
+                fence=fence,
+                rules=RULES_VERSION,
+                self_test=answer,
+                fingerprint="test",
             )
         )
 
@@ -261,7 +265,7 @@ class SampleRun:
                 layout_digest=self.opening.layout.digest,
                 store=self.store.url,
                 opening=manifest,
-                rules=1,
+                rules=RULES_VERSION,
             )
         )
 

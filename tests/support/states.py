@@ -98,6 +98,12 @@ def a_learner_is_lost(driver: SyncerDriver) -> None:
 
 
 @register
+def a_learner_is_quarantined(driver: SyncerDriver) -> None:
+    a_round_is_open(driver)
+    driver.lose("a", reason="quarantined")
+
+
+@register
 def a_learner_has_left(driver: SyncerDriver) -> None:
     a_round_is_open(driver)
     driver.send(leave_message(driver))

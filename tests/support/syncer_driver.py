@@ -18,7 +18,7 @@ from decodiloco.syncer.commands import CloseWindow, Command, OpenRound, pending_
 from decodiloco.syncer.draft_events import MeasuredWaits, from_message, from_timed_command
 from decodiloco.syncer.machine import fold, initial_state
 from decodiloco.syncer.snapshot import state_digest
-from decodiloco.syncer.state import RunState
+from decodiloco.syncer.state import RULES_VERSION, RunState
 from streams.codec import encode_event
 from streams.envelope import Envelope, Source
 from streams.events import DeltaOffered, DeltaRefused, Event, LearnerMessage, sender_of
@@ -66,15 +66,15 @@ def delta_manifest(name: str) -> Manifest:
 class SyncerDriver:
     """A run's state and its tape. Methods that append an event return its position."""
 
-    def __init__(self, fragments: int = 4, **settings: object) -> None:
+    def __init__(self, fragments: int = 4, rules: int = RULES_VERSION, **settings: object) -> None:
         self.opening = opening_of(fragments, **settings)
         self.state: RunState = initial_state(self.opening)
         self.tape: list[Envelope] = []
         self.sequence = 0
         self.said: dict[str, int] = {}
         self.steps: dict[str, int] = {}
-        self.write(opened(layout_digest=self.opening.layout.digest), fence=0)
-        self.write(took_over())
+        self.write(opened(layout_digest=self.opening.layout.digest, rules=rules), fence=0)
+        self.write(took_over(rules=rules))
 
     def write(self, event: Event, fence: int | None = None) -> int:
         """Appends an event without admission."""

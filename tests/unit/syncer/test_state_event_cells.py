@@ -14,6 +14,7 @@ from decodiloco.syncer import draft_events
 from decodiloco.syncer.admission import AdmissionResult, Admitted, Ignored, InvalidMessage, admit
 from decodiloco.syncer.commands import (
     BeginClosing,
+    ChangeQuorum,
     CloseRun,
     CloseWindow,
     Command,
@@ -126,6 +127,7 @@ TABLE = {
     "a snapshot has enough merges behind it": (REFUSES_OFFERS, 2, *AT_THE_END, RaiseHorizon),
     "a horizon is raised": (REFUSES_OFFERS, 2, *AT_THE_END, SweepStore),
     "a learner is lost": (ACCEPTS_OFFERS, 1),
+    "a learner is quarantined": ((*GONE, REFUSED, *OTHERS, EVENT), 1, ChangeQuorum),
     "a learner has left": ((*GONE, REFUSED, *OTHERS, EVENT), 1),
     "the run is closing": (WHILE_CLOSING, 2, OpenRound),
     "it closes below its quorum": (LEFT_WHILE_CLOSING, 1, CloseRun),
