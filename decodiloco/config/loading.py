@@ -89,6 +89,8 @@ def _character_hint(text: str, error: str) -> str:
         return ""
     line, column = int(at[1]), int(at[2])
     char = text.replace("\r\n", "\n").split("\n")[line - 1][column - 1 : column]
+    if char == "`":
+        return "; delete the backticks of Markdown"
     if char == "\r":
         return "; lines must end with LF or CR LF, not CR"
     if char.isascii() and (char.isprintable() or char == "\t"):

@@ -6,13 +6,20 @@ one machine and is not hashed.
 
 from __future__ import annotations
 
-from typing import Literal
+from typing import Annotated, Literal
 
 from blake3 import blake3
 from pydantic import Field, field_validator, model_validator
 
 from decodiloco.config.run_times import TimesConfig
-from decodiloco.config.table import ConfigTable, Positive, Share, WholePositive
+from decodiloco.config.table import (
+    FLOAT32_MAX,
+    ConfigTable,
+    Positive,
+    Share,
+    WholePositive,
+    new_runs_at_most,
+)
 from decodiloco.config.training import ModelConfig, TrainingConfig
 from streams.address import add_key_files
 from streams.codec import pack
@@ -91,7 +98,9 @@ class GatesConfig(ConfigTable):
 class OuterConfig(ConfigTable):
     """The outer optimizer: SGD with Nesterov momentum (paper section 2)."""
 
-    lr: Positive = Field(0.7, description="Outer learning rate.")
+    lr: Annotated[Positive, new_runs_at_most(FLOAT32_MAX)] = Field(
+        0.7, description="Outer learning rate."
+    )
     momentum: float = Field(
         0.9,
         ge=0,
@@ -126,7 +135,7 @@ class RetentionConfig(ConfigTable):
     """How long blobs are kept in the store. The tape itself is never truncated."""
 
     keep_merges: int = Field(
-        0,
+        500,
         ge=0,
         le=2**53,
         description="Keep the blobs of at least this many newest merges, and of at most about "

@@ -50,6 +50,8 @@ def _spelling_hint(kind: str, value: Any) -> str:
     """How to write a value whose meaning is clear and whose TOML type is wrong."""
     if kind == "string_type" and isinstance(value, int | float):
         return "; put it in quotes"
+    if kind in ("int_type", "float_type", "bool_type") and isinstance(value, str):
+        return "; leave out the quotes" if re.fullmatch(r"[0-9.]+|true|false", value) else ""
     if kind == "int_type" and isinstance(value, float):
         return f"; write {int(value):_}" if value.is_integer() and abs(value) <= 2**53 else ""
     return ""

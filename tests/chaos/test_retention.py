@@ -10,6 +10,7 @@ from typing import Any
 
 import pytest
 
+from decodiloco.store.checkpoints import superseded_positions
 from decodiloco.store.keys import blobs_named_by
 from decodiloco.store.open_store import open_store
 from replay.state.rebuild import read_opening
@@ -17,6 +18,7 @@ from replay.tape.horizon import horizon_of
 from replay.tape.source import find_source
 from streams.envelope import Envelope
 from streams.events import (
+    CheckpointStored,
     EvaluationReported,
     FragmentMerged,
     HorizonRaised,
@@ -31,7 +33,7 @@ from tests.chaos.cluster import (
     watch,
 )
 from tests.support.forked import decodiloco, json_output, replay
-from tests.support.process_cluster import until
+from tests.support.process_cluster import tiny, until
 
 pytestmark = [pytest.mark.long, pytest.mark.xdist_group("retention")]
 
@@ -83,21 +85,20 @@ def tape(swept: Path) -> list[Envelope]:
     return list(find_source(swept / "run.tape").envelopes())
 
 
-def test_only_blobs_below_the_horizon_are_deleted(swept, tape):
+def test_only_blobs_below_the_horizon_and_old_checkpoints_are_deleted(swept, tape):
     horizon = horizon_of(tape)
     store = open_store((swept / "store").as_uri())
     opened = tape[0].event
     assert isinstance(opened, RunOpened)
     opening = read_opening(store, opened)
+    superseded = superseded_positions(((each.position, each.event) for each in tape), 2)
     gone = 0
     for each in tape:
+        is_kept = horizon.has_blobs_at(each.position) and each.position not in superseded
         for key, manifest in blobs_named_by("swept", each.event, opening.fragments):
             there = store.size(key)
             assert there in (manifest.bytes, None)
-            assert (there is None) <= (not horizon.has_blobs_at(each.position)), (
-                each.position,
-                key,
-            )
+            assert (there is None) <= (not is_kept), (each.position, key)
             gone += there is None
     assert gone > 60
 
@@ -160,6 +161,30 @@ def test_all_learners_can_still_be_retrained_from_the_opening(swept):
     done = replay("retrain", swept / "run.tape", "--until", 120)
     assert done.returncode == 0, done.stdout + done.stderr
     assert "PROVED" in done.stdout
+
+
+def test_a_default_run_keeps_two_checkpoints_and_is_verified_and_retrained(tmp_path):
+    async def train(cluster):
+        def stored():
+            return len(list(tmp_path.glob("store/pruned/checkpoint/a/[0-9]*")))
+
+        def recorded():
+            return sum(each.learner == "a" for each in follower.events_of(CheckpointStored))
+
+        async with watch(cluster.config) as follower:
+            cluster.start_all(["one"])
+            await until(lambda: recorded() >= 5 and stored() == 2, "two of five checkpoints", 90)
+            await cluster.close_run(follower, *cluster.processes)
+
+    training = {**tiny()["training"], "checkpoint_steps": 8}
+    with ForkedCluster(tmp_path, name="pruned", training=training) as cluster:
+        asyncio.run(train(cluster))
+        found = json_output(replay("verify", tmp_path, "--invariants", "--json"))
+        retrained = replay("retrain", tmp_path)
+
+    assert found["ok"] and found["merges_checked"] == found["merges"]
+    assert found["checkpoints_deleted"] >= 3
+    assert retrained.returncode == 0 and "PROVED" in retrained.stdout, retrained.stderr
 
 
 def test_the_retention_of_a_closed_run_cannot_be_changed(swept):

@@ -168,6 +168,7 @@ def test_a_file_that_windows_saved_is_read(tmp_path, mark, encoding):
         ("[run]\n# größer".encode("cp1252"), r"line 2: .*save it as UTF-8"),
         ("[run]\r\nname\xa0= 1".encode(), r"line 2.*NO-BREAK SPACE \(U\+00A0\)"),
         ("name = \u201ca\u201d".encode(), "LEFT DOUBLE QUOTATION MARK"),
+        (b"```toml\n[run]", "delete the backticks"),
         (b"[run]\rname = 1\r", "lines must end with LF"),
     ],
 )
@@ -206,6 +207,7 @@ def test_an_override_keeps_a_name_that_looks_like_a_number(tmp_path, name):
 
 def test_a_value_of_the_wrong_type_is_refused_with_its_right_spelling():
     assert error_of({"name": 2024}).endswith("2024 should be a valid string; put it in quotes")
+    assert error_of({"quorum": "2"}).endswith("leave out the quotes")
     assert error_of({"end": {"tokens": 1e9}}).endswith("write 1_000_000_000")
     assert error_of({"model": {"seed": 2**64}}).endswith(f"between 0 and {2**64 - 1}")
 

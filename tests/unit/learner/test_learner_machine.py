@@ -154,8 +154,30 @@ def test_a_failed_fetch_is_retried(learner):
     assert learner.pending_kinds() == [FetchVersion]
 
 
+def test_a_checkpoint_is_due_only_after_a_merge_since_the_last_one():
+    learner = LearnerDriver(training={"checkpoint_steps": 1}).join()
+
+    def is_due():
+        learner.step()
+        return isinstance(boundary_commands(learner.state)[-1], StoreCheckpoint)
+
+    assert not is_due()
+    learner.open(1), learner.finish_round(1)
+    assert is_due()
+    learner.apply(local.CheckpointCaptured(2))
+    learner.apply(local.CheckpointSaved(2, 1, manifest("c", codec="raw")))
+    assert not is_due()
+    message = learner.send(events.CheckpointStored)
+    assert not is_due()
+    learner.record(message)
+    assert not is_due()
+    learner.open(2), learner.finish_round(2)
+    assert is_due()
+
+
 def test_checkpoints_are_periodic_and_never_overlap():
-    learner = LearnerDriver(training={"checkpoint_steps": 2}).join()
+    every_one = {"keep_checkpoints": 0}
+    learner = LearnerDriver(training={"checkpoint_steps": 2}, retention=every_one).join()
     learner.step(), learner.step()
     assert boundary_commands(learner.state)[-1] == StoreCheckpoint(2)
     learner.apply(local.CheckpointCaptured(2))
