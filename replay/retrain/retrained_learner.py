@@ -10,16 +10,16 @@ from dataclasses import dataclass, field
 
 import torch
 
-from decodiloco.errors import BlobCorrupt
 from decodiloco.fragments.trained_tensors import layout_difference, trained_tensors
-from decodiloco.learner.adopt import zero_moments
 from decodiloco.learner.anchors import Anchors
-from decodiloco.learner.checkpoint import RawArrays, capture, restore
+from decodiloco.learner.checkpoint import RawArrays
 from decodiloco.learner.delta import encode_delta
 from decodiloco.learner.error_feedback import CodedResidual, residuals_to_arrays
 from decodiloco.learner.host_copies import Arrays, HostCopy
+from decodiloco.learner.inner_state import InnerState
+from decodiloco.store.memory import MemoryStore
 from decodiloco.store.opening import Opening
-from decodiloco.store.tensors import PreparedBlob, encode_raw
+from decodiloco.store.tensors import PreparedBlob, encode_raw, read_raw
 from decodiloco.training.corpus import Corpus
 from decodiloco.training.gpt import build_gpt
 from decodiloco.training.learning_rate import learning_rate
@@ -36,6 +36,8 @@ from streams.codec import unpack
 from streams.errors import AskedWrongly, Unreadable
 from streams.event_parts import CURSOR_BYTES_MAX
 from streams.events import CheckpointStored, DeltaOffered
+
+_KEY = "checkpoint"
 
 Cursor = dict[str, int]
 TakeVersion = Callable[[int, int], Arrays]
@@ -119,6 +121,7 @@ class RetrainedLearner:
         self._gpt.train()
         self._optimizer = build_adamw(self._gpt, run.training)
         self._parameters = trained_tensors(self._gpt).tensors
+        self._inner = InnerState([self._optimizer], self._parameters)
         self._anchors = Anchors(run.adoption)
         self._batches = _batches(incarnation, context)
         self._batch_sizes = BatchSizes(
@@ -133,8 +136,9 @@ class RetrainedLearner:
 
     def load_moments(self, moments: RawArrays) -> None:
         """Loads optimizer state. Raises BlobCorrupt if it belongs to another optimizer."""
-        if not restore(self._optimizer, self._parameters, moments, is_own=False):
-            raise BlobCorrupt("the checkpoint does not match the built-in trainer's optimizer")
+        store, encoded = MemoryStore(_KEY), encode_raw(moments)
+        store.put(_KEY, encoded.parts)
+        self._inner.restore(self._inner.read(store, [(_KEY, encoded.manifest)], is_own=False))
 
     def resume(self, cursor: Cursor) -> None:
         """Continues reading at the cursor of an earlier incarnation."""
@@ -169,13 +173,17 @@ class RetrainedLearner:
             if history.is_synthetic and position not in history.checkpoint_uses:
                 return
             seed_random_states(self._context.opening.run, self.incarnation.learner)
-            arrays = capture(self._optimizer, self._parameters)
+            arrays = self._capture()
             if not history.is_synthetic:
                 arrays |= residuals_to_arrays(
                     {at: self._context.take_residual(at) for at in stored.residuals}
                 )
             is_reported = self.incarnation.is_fully_reported(position, self.step)
             yield RecomputedCheckpoint(position, stored, encode_raw(arrays), arrays, is_reported)
+
+    def _capture(self) -> RawArrays:
+        store = MemoryStore(_KEY)
+        return read_raw(store, _KEY, self._inner.capture().store(store, lambda _: _KEY, {}))
 
     def _encode_delta(self, copy: HostCopy, position: int, offer: DeltaOffered) -> PreparedBlob:
         """Encodes a delta with the offer's residuals, and keeps the new residual if it is used."""
@@ -202,7 +210,7 @@ class RetrainedLearner:
             self._clock = self._clock.later(context.history.clock(fragment, version))
         self.adoptions += len(boundary.adoptions)
         if boundary.is_reset:
-            zero_moments(self._optimizer)
+            self._inner.reset()
 
     def _train(self) -> None:
         run = self._context.opening.run
