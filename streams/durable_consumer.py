@@ -129,6 +129,7 @@ async def _reset(link: Link, consumer: DurableConsumer, first: int) -> int:
     A reset of a missing consumer gets no answer, so CONSUMER.INFO, which is answered, tells the
     cause.
     """
+    link.require_version("learners with keys")
     name = f"{consumer.stream}.{consumer.name}"
     try:
         answer = await link.api_request(f"CONSUMER.RESET.{name}", {"seq": first}, RESET_SECONDS)

@@ -12,12 +12,14 @@ from blake3 import blake3
 from streams.codec import encode_event
 from streams.envelope import Source
 from streams.ephemeral_consumer import follow_stream
-from streams.errors import ServerUnreachable, StreamMissing, StreamUnfit
+from streams.errors import ServerUnreachable, StreamMissing, StreamUnfit, Trouble
 from streams.events import LearnerMessage, sender_of
+from streams.full_disk import ONLY_READS
 from streams.inbox import InboxMessage
 from streams.link import (
     STREAM_NOT_FOUND,
     ApiError,
+    Link,
     Message,
     NoAnswer,
     NoResponders,
@@ -25,7 +27,7 @@ from streams.link import (
 )
 from streams.reconnecting_link import ReconnectingLink
 from streams.subjects import check_name, inbox_stream, inbox_subject
-from streams.times import SEND_ATTEMPT_SECONDS, SEND_SECONDS
+from streams.times import API_RETRY_SECONDS, SEND_ATTEMPT_SECONDS, SEND_SECONDS
 
 
 class JetStreamInbox:
@@ -108,7 +110,7 @@ class JetStreamInbox:
         message = Message(subject, payload, {"Nats-Msg-Id": message_id})
         loop = asyncio.get_running_loop()
         deadline = loop.time() + SEND_SECONDS
-        pause_seconds = 0.02
+        pause_seconds, first_link = 0.02, self._link.live_link_now()
         while True:
             left_seconds = max(0.05, deadline - loop.time())
             try:
@@ -116,6 +118,7 @@ class JetStreamInbox:
                 reply = await link.request(message, seconds=min(SEND_ATTEMPT_SECONDS, left_seconds))
                 return int(parse_api_reply(subject, reply)["seq"])
             except NoResponders:
+                first_link = None
                 with suppress(ServerUnreachable):
                     await self.inbox_id()  # raises StreamMissing if that is why
             except ServerUnreachable:
@@ -124,9 +127,19 @@ class JetStreamInbox:
                 raise NoAnswer(
                     f"run {self.run}: no answer from inbox {self._stream} at {self._link.address} "
                     f"within {SEND_SECONDS:.0f} s; the message may be sent again"
+                    f"{await self._explain_silence(first_link)}"
                 )
             await asyncio.sleep(pause_seconds)
             pause_seconds = min(2 * pause_seconds, 0.5)
+
+    async def _explain_silence(self, link: Link | None) -> str:
+        """A hint if the link has lasted through all attempts and the stream answers a read."""
+        if link is not None and not link.ended.is_set():
+            with suppress(Trouble):
+                call = f"STREAM.INFO.{self._stream}"
+                await link.api_request(call, seconds=API_RETRY_SECONDS, region=self.region)
+                return f". {ONLY_READS}"
+        return ""
 
     def _raise_missing(self, error: ApiError) -> NoReturn:
         if error.code != STREAM_NOT_FOUND:

@@ -17,7 +17,8 @@ from typing import NoReturn
 from streams.codec import decode_envelope, encode_envelope
 from streams.envelope import Envelope
 from streams.ephemeral_consumer import follow_stream
-from streams.errors import ChainBroken, ServerUnreachable, StreamMissing, StreamUnfit, Trouble
+from streams.errors import ChainBroken, ServerUnreachable, StreamMissing, StreamUnfit
+from streams.full_disk import STORE_FAILED
 from streams.last_known_record import LastKnownRecord, truncated_error
 from streams.link import STREAM_NOT_FOUND, ApiError, Message, NoResponders, parse_api_reply
 from streams.reconnecting_link import ReconnectingLink
@@ -32,7 +33,6 @@ RESTORING = "restoring"  # metadata key that is set while the stream is being re
 
 WRONG_LAST_SEQUENCE = 10071
 MESSAGE_NOT_FOUND = 10037
-STREAM_FULL = 10077
 NO_ATOMIC_BATCHES = 10174
 BATCH_INCOMPLETE = 10176
 
@@ -49,9 +49,8 @@ class JetStreamTape:
     async def append(self, batch: Sequence[Envelope]) -> AppendOutcome:
         """See `Tape.append`. The caller must have only one batch in flight at a time.
 
-        Raises StreamMissing, StreamUnfit, PermissionDenied, and Trouble if the stream is full; and
-        ChainBroken, before anything is sent, if the last record is not the one that the batch
-        follows.
+        Raises StreamMissing, StreamUnfit and PermissionDenied; and ChainBroken, before anything is
+        sent, if the last record is not the one that the batch follows.
         """
         assert 1 <= len(batch) <= BATCH_MAX
         for earlier, later in itertools.pairwise(batch):
@@ -192,8 +191,8 @@ class JetStreamTape:
     def _outcome_of(self, error: ApiError) -> AppendOutcome:
         if error.code == WRONG_LAST_SEQUENCE:
             return AppendRefused(error.description)
-        if error.code == STREAM_FULL:
-            raise Trouble(f"{self._stream} is full: raise its size limit (`nats stream edit`)")
+        if error.is_full or error.code == STORE_FAILED:
+            return AppendUnknown(str(error))  # other replicas may have stored it
         if error.code == NO_ATOMIC_BATCHES:
             raise StreamUnfit(
                 f"{self._stream}: allow_atomic is off, but a tape needs atomic batches"

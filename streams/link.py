@@ -23,15 +23,16 @@ from nats.aio.subscription import Subscription
 
 from streams.endpoint import Endpoint, describe_error
 from streams.errors import PermissionDenied, ServerUnreachable, Trouble
+from streams.full_disk import INSUFFICIENT_RESOURCES, explain_full
 from streams.nats_client import TolerantClient
 from streams.permissions import API, domain_api_prefix
+from streams.server_version import VERSION_MIN, VERSION_NEEDED, check_version
 from streams.times import API_RETRY_SECONDS, API_SECONDS, CLOSE_SECONDS, CONNECT_SECONDS
 
 PENDING_BYTES_MAX = 256 * 1024
 STREAM_NOT_FOUND = 10059
 # Errors of a cluster in which a server is down; the request may succeed later.
 UNAVAILABLE_CODES = (10008, 10118, 10119)  # no leader; stream offline; consumer offline
-INSUFFICIENT_RESOURCES = 10023  # for a consumer: the servers of its stream are down
 
 _AUTH_ERROR = re.compile(r"authorization|nkeys? not supported|nonce")
 _PERMISSION_ERROR = re.compile(r"permissions violation for (publish|subscription) to \"([^\"]*)\"")
@@ -49,7 +50,10 @@ class ApiError(Trouble):
     """The JetStream API refused a request, with its error code."""
 
     def __init__(self, subject: str, code: int, description: str) -> None:
-        super().__init__(f"NATS refused {subject}: {description} (error {code})")
+        text = f"NATS refused {subject}: {description} (error {code})"
+        cause = explain_full(code, description)
+        super().__init__(f"{text}; {cause}" if cause else text)
+        self.is_full = bool(cause)
         self.code = code
         self.description = description
 
@@ -121,7 +125,7 @@ class Link:
         """Connects to the first server that accepts a link, in one attempt.
 
         A server that accepts the link and then hangs uses up the whole time, so let another be the
-        first next time. Raises ServerUnreachable or PermissionDenied.
+        first next time. Raises ServerUnreachable, PermissionDenied, or Trouble if it is too old.
         """
         shown = self.endpoint.address.redacted
         options: dict[str, Any] = {
@@ -154,6 +158,15 @@ class Link:
                 f"no NATS server answers at {shown} ({reason}): start one there, or correct the "
                 f"address{_tls_hint(error, reason)}"
             ) from None
+        try:
+            self.require_version("a tape", VERSION_MIN)
+        except Trouble:
+            await self.close()
+            raise
+
+    def require_version(self, feature: str, needed: tuple[int, int] = VERSION_NEEDED) -> None:
+        """Raises Trouble if the server is too old for a feature."""
+        check_version(self.endpoint.address.redacted, self.client.server_version, needed, feature)
 
     async def publish(self, message: Message, reply: str = "") -> None:
         """Writes a message to the socket, without confirmation."""
@@ -200,7 +213,7 @@ class Link:
                     await asyncio.wait({future}, timeout=again_seconds)
                 reply = future.result()
         except TimeoutError:
-            raise NoAnswer(f"no future on {last.subject} within {seconds:.0f} s") from None
+            raise NoAnswer(f"no reply on {last.subject} within {seconds:.0f} s") from None
         finally:
             del self._pending_requests[token]
             if future.done() and not future.cancelled():
@@ -338,7 +351,8 @@ def parse_api_reply(subject: str, reply: Msg) -> dict[str, Any]:
         error = answer["error"]
         code, description = int(error.get("err_code", 0)), str(error.get("description", ""))
         if code in UNAVAILABLE_CODES or (
-            code == INSUFFICIENT_RESOURCES and ".CONSUMER.CREATE." in subject
+            code == INSUFFICIENT_RESOURCES
+            and ".CONSUMER.CREATE." in subject  # its stream is offline
         ):
             raise NoAnswer(f"a server of the cluster is down for {subject}: {description}")
         raise ApiError(subject, code, description)

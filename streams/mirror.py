@@ -55,6 +55,7 @@ async def provision_mirrors(connection: Connection, run: str, regions: Sequence[
     remote = [region for region in regions if hub and region != hub]
     if not remote:
         return
+    (await connection.link.live_link()).require_version("regions")
     tape = await connection.link.idempotent_request(f"STREAM.INFO.{tape_stream(run)}")
     for region in remote:
         await _ensure(connection, run, region, _settings(run, region, hub, tape["created"]))

@@ -29,6 +29,11 @@ class TolerantClient(Client):
         """The server's JetStream domain; empty if it has none."""
         return str(self._server_info.get("domain") or "")
 
+    @property
+    def server_version(self) -> str:
+        """The version that the server announces."""
+        return str(self._server_info.get("version") or "")
+
     async def _process_msg(
         self, sid: int, subject: bytes, reply: bytes, data: bytes, headers: bytes
     ) -> None:

@@ -10,7 +10,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from streams.endpoint import Endpoint
-from streams.errors import PermissionDenied, ServerUnreachable, Trouble
+from streams.errors import ServerUnreachable, Trouble
 from streams.link import Link
 from streams.times import (
     API_SECONDS,
@@ -143,7 +143,7 @@ class ReconnectingLink:
                     self._use_link(await self._open_link())
                     break
                 except Trouble as error:
-                    if isinstance(error, PermissionDenied):
+                    if not isinstance(error, ServerUnreachable):
                         self._last_error = str(error)
                 await asyncio.sleep(pause_seconds * random.uniform(0.5, 1.5))
                 pause_seconds = min(2 * pause_seconds, RECONNECT_PAUSE_SECONDS_MAX)

@@ -6,17 +6,19 @@ Every implementation (memory, JetStream) passes the same contract tests.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, Sequence
+from collections.abc import AsyncGenerator, Callable, Sequence
 from dataclasses import dataclass
 from typing import Protocol
 
 from streams.envelope import Envelope
-from streams.errors import Trouble
+from streams.errors import ServerUnreachable, Trouble
+from streams.full_disk import ONLY_READS
 from streams.last_known_record import truncated_error
 from streams.times import APPEND_CONFIRM_SECONDS, END_CHECK_PAUSE_SECONDS
 
 BATCH_MAX = 200
 END_CHECKS_MAX = 5
+UNSTORED_APPENDS_MIN = 3  # in a row, each followed by a successful read, that suggest a full disk
 
 
 @dataclass(frozen=True, slots=True)
@@ -35,7 +37,7 @@ class AppendRefused:
 
 @dataclass(frozen=True, slots=True)
 class AppendUnknown:
-    """No reply came: the batch may be on the tape or not."""
+    """No reply came, or the server has no space: the batch may be on the tape or not."""
 
     why: str
 
@@ -74,19 +76,22 @@ class Tape(Protocol):
 
 
 async def append_confirmed(
-    tape: Tape, batch: Sequence[Envelope], patience_seconds: float = APPEND_CONFIRM_SECONDS
+    tape: Tape,
+    batch: Sequence[Envelope],
+    patience_seconds: float = APPEND_CONFIRM_SECONDS,
+    on_retry: Callable[[str], None] = lambda why: None,
 ) -> Appended | AppendRefused:
     """Appends a batch and determines the outcome even if the reply is lost.
 
     AppendUnknown is resolved by reading the batch's first position: our digest means it was
     appended, another digest that it was refused, and no record that the same bytes are sent again.
-    Raises Trouble if the tape cannot be reached for `patience_seconds`, and ChainBroken if it has
-    lost the record that the batch follows.
+    `on_retry` is called with the reason first. Raises ServerUnreachable if nothing is stored for
+    `patience_seconds`, and ChainBroken if the tape has lost the record that the batch follows.
     """
     assert 1 <= len(batch) <= BATCH_MAX
     loop = asyncio.get_running_loop()
     deadline = loop.time() + patience_seconds
-    pause_seconds, checks = 0.05, 0
+    pause_seconds, checks, unstored = 0.05, 0, 0
     while True:
         outcome = await tape.append(batch)
         if isinstance(outcome, Appended):
@@ -95,18 +100,23 @@ async def append_confirmed(
             found = await tape.read(batch[0].position - 1, 1)
             if isinstance(outcome, AppendRefused) and not found:
                 await _check_not_shorter(tape, batch[0].position - 1, checks := checks + 1)
+            unstored = unstored + 1 if isinstance(outcome, AppendUnknown) else 0
         except Trouble as error:
-            found = []
+            found, unstored = [], 0
             outcome = AppendUnknown(str(error))
         if found:
             if found[0].digest == batch[0].digest:
                 return Appended(batch[-1].position)
             return AppendRefused(f"position {found[0].position} has another writer's record")
+        why = outcome.why
+        if unstored >= UNSTORED_APPENDS_MIN and " full" not in why:
+            why = f"{why}. {ONLY_READS}"
         if loop.time() > deadline:
-            raise Trouble(
+            raise ServerUnreachable(
                 f"run {tape.run}: an append at position {batch[0].position} is still unconfirmed "
-                f"after {patience_seconds:.0f} s ({outcome.why}); check the NATS server"
+                f"after {patience_seconds:.0f} s ({why}); check the NATS server"
             )
+        on_retry(why)
         await asyncio.sleep(pause_seconds)
         pause_seconds = min(2 * pause_seconds, 2.0)
 
