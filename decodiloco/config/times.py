@@ -117,6 +117,18 @@ S3_SILENCE_SECONDS_MAX = Timeout(
 )
 S3_PAUSE_SECONDS_MIN = Timeout(0.05, "an S3 server that failed, first pause", "the next attempt")
 S3_PAUSE_SECONDS_MAX = Timeout(2.0, "an S3 server that failed, longest pause", "the next attempt")
+S3_CREDENTIALS_SECONDS = Timeout(
+    2.0, "new credentials while access is denied", "they are read again"
+)
+S3_CLOCK_SKEW_SECONDS = Timeout(
+    300.0, "nothing: the offset from the store's clock", "a denial is blamed on the clocks"
+)
+UPLOAD_IDLE_SECONDS_MAX = Timeout(
+    900.0, "the next part of an unfinished upload; checked this often", "the leader aborts it"
+)
+UPLOADS_ABORT_SECONDS_MAX = Timeout(
+    5.0, "unfinished uploads to be aborted", "the process continues without waiting"
+)
 
 # Processes that follow the tape.
 
@@ -129,6 +141,7 @@ EVALUATION_RECORDED_SECONDS_MAX = Timeout(
 ARCHIVE_AGE_SECONDS = Timeout(
     10.0, "more events for a segment", "the archive stores a shorter segment"
 )
+ARCHIVE_DENIED_SECONDS_MAX = Timeout(600.0, "a store that denies access", "the archive fails")
 ARCHIVE_POLL_SECONDS = Timeout(1.0, "new events to archive", "another look")
 ARCHIVE_COMPLETE_SECONDS = Timeout(
     5.0, "LearnerLeft events after RunClosed", "the archive is complete"

@@ -1,38 +1,29 @@
-"""A learner's I/O on the network thread: tape, inbox, heartbeats, uploads and downloads."""
+"""A learner's I/O on the network thread: tape, inbox and heartbeats."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
-from concurrent.futures import Future
 from contextlib import aclosing
 
 from decodiloco.backends import Backends
 from decodiloco.config.times import (
-    JOIN_FETCH_SECONDS_MAX,
     LAST_MESSAGE_SECONDS,
     RESEND_SECONDS,
-    RETRY_SECONDS_MAX,
-    RETRY_SECONDS_MIN,
     SYNCER_WAIT_LOG_SECONDS,
-    TRANSFER_WAIT_LOG_SECONDS,
 )
-from decodiloco.errors import BlobMissing, Orphaned, StoreDenied, StoreUnreachable
-from decodiloco.learner.checkpoint import RawArrays
+from decodiloco.errors import Orphaned
 from decodiloco.learner.core import LearnerCore
-from decodiloco.learner.jobs import CheckpointJob, FetchCheckpointJob, FetchJob, Job, Result
+from decodiloco.learner.jobs import FetchCheckpointJob, FetchJob, Result
+from decodiloco.learner.transfers import Transfers
 from decodiloco.learner.wait_log import WaitLog
 from decodiloco.process.changes import ChangeNotifier
-from streams.errors import Corrupt, PermissionDenied, ServerUnreachable, Trouble
+from decodiloco.store.unfinished import UploadCleaner
+from streams.errors import PermissionDenied, Trouble
 from streams.event_parts import Moments
 from streams.events import LearnerLeft, LearnerMessage, RoundOpened, learner_of
 from streams.heartbeats import Heartbeat
 from streams.tape import Tape
 
-UPLOADS_AT_ONCE = 4
-CORRUPT_READS_MAX = 3
-CHECKPOINT_TRIES_MAX = 8
-DENIED_TRIES_MAX = 3
 READ_BACK_RECORDS = 50
 
 
@@ -48,12 +39,12 @@ class Transport:
         self._backends = backends
         self._region = region
         self._inbox = backends.inboxes[region]
+        self._inbox_error = ""
         self.silent_seconds = 0.0
         self.is_leave_delivered = False
         self.wait_log = waits
         self._leave_wait_seconds: float = LAST_MESSAGE_SECONDS
-        self._last_job_done_seconds = 0.0
-        self._executor = backends.host.daemon_executor(UPLOADS_AT_ONCE, "decodiloco-bytes")
+        self._transfers = Transfers(core, backends, waits, self.changes, self.catch_up)
 
     async def run(self) -> None:
         """Runs until cancelled. Raises unrecoverable errors, such as a corrupt tape."""
@@ -63,9 +54,9 @@ class Transport:
                 group.create_task(self._receive_heartbeats())
                 group.create_task(self._send_heartbeats())
                 group.create_task(self._send_messages())
-                group.create_task(self._start_jobs(group))
+                group.create_task(self._transfers.start_jobs(group))
         finally:
-            self._executor.shutdown()
+            self._transfers.close()
 
     async def catch_up(self) -> None:
         """Waits until the core has folded all current records for this learner.
@@ -120,21 +111,20 @@ class Transport:
             self.wait_log.info(
                 "joined", position=state.incarnation, learner_step=state.learner_step
             )
+            # Earlier incarnations have ended, and this one has not begun an upload.
+            host, run = self._backends.host, self.core.run.name
+            await UploadCleaner(self.store, host, run, state.learner).abort(0.0)
 
     def _why_not_admitted(self) -> str:
-        return self.core.state.complaint or (
-            "no syncer has admitted it yet; start one with `decodiloco syncer --config ...`"
+        return (
+            self._inbox_error
+            or self.core.state.complaint
+            or ("no syncer has admitted it yet; start one with `decodiloco syncer --config ...`")
         )
 
-    async def fetch(
-        self, jobs: list[FetchJob] | list[FetchCheckpointJob]
-    ) -> list[Result | RawArrays | None]:
-        """Downloads concurrently, retrying for `JOIN_FETCH_SECONDS_MAX`; results are in order.
-
-        The result is None for a version that retention has deleted meanwhile.
-        """
-        downloads = [self._retry(job, lambda: True, JOIN_FETCH_SECONDS_MAX) for job in jobs]
-        return list(await asyncio.gather(*downloads))
+    async def fetch(self, jobs: list[FetchJob] | list[FetchCheckpointJob]) -> list[Result | None]:
+        """See `Transfers.fetch`."""
+        return await self._transfers.fetch(jobs)
 
     async def _follow_tape(self) -> None:
         learner = self.core.state.learner
@@ -153,6 +143,7 @@ class Transport:
                     self.silent_seconds = 0.0
                     if self.core.state.incarnation:
                         self.wait_log.end("syncer")
+                    self.wait_log.hear(heartbeat)
 
     async def _send_heartbeats(self) -> None:
         """Sends heartbeats once joined, and measures how long the run has been silent.
@@ -181,7 +172,7 @@ class Transport:
                     "tokens_trained": state.tokens_trained,
                     "step_seconds": state.step_seconds or 0.0,
                     "loss": state.loss,
-                    "waiting": self.wait_log.longest(),
+                    **self.wait_log.heartbeat_values(state.tokens_trained),
                 }
                 await self._backends.heartbeats.send(Heartbeat("learner", state.learner, values))
             await asyncio.sleep(times.heartbeat_seconds)
@@ -247,108 +238,15 @@ class Transport:
         except PermissionDenied:
             raise
         except Trouble as error:
-            self.wait_log.begin("inbox", str(error))
+            self._inbox_error = str(error)
+            self.wait_log.begin("inbox", self._inbox_error)
             return False
+        self._inbox_error = ""
         self.wait_log.end("inbox")
         if isinstance(message, LearnerLeft):
             self.is_leave_delivered = True
             self.changes.notify()
         return True
-
-    async def _start_jobs(self, group: asyncio.TaskGroup) -> None:
-        while True:
-            for job in self.core.take_jobs():
-                group.create_task(self._run_job(job))
-            await self.changes.wait(self.core.has_jobs)
-
-    async def _run_job(self, job: Job) -> None:
-        started_seconds = self._clock()
-        result = await self._retry(job, lambda: self.core.is_wanted(job))
-        if result is None:
-            self.core.fail_job(job)
-        else:
-            self.core.complete_job(job, result, self._clock() - started_seconds)
-        self.changes.notify()
-
-    async def _retry(
-        self,
-        job: Job | FetchCheckpointJob,
-        is_wanted: Callable[[], bool],
-        timeout_seconds: float | None = None,
-    ) -> Result | RawArrays | None:
-        """Runs a job with exponential backoff; returns None if it is given up.
-
-        Raises after a few tries for a corrupt or missing blob or a denied request, and for any
-        other I/O failure after `timeout_seconds`.
-        """
-        loop = asyncio.get_running_loop()
-        give_up_seconds = None if timeout_seconds is None else loop.time() + timeout_seconds
-        pause_seconds: float = RETRY_SECONDS_MIN
-        tries = 0
-        while is_wanted():
-            tries += 1
-            try:
-                result = await self._attempt(job, timeout_seconds is not None)
-                self.wait_log.end("store")
-                return result
-            except Corrupt as error:
-                if tries >= CORRUPT_READS_MAX:
-                    if isinstance(error, BlobMissing) and await self._may_be_deleted(job):
-                        return None
-                    raise
-            except Trouble as error:
-                self.wait_log.begin("store", str(error))
-                if isinstance(error, StoreDenied) and tries >= DENIED_TRIES_MAX:
-                    raise
-                if give_up_seconds is not None and loop.time() > give_up_seconds:
-                    raise
-                if isinstance(job, CheckpointJob) and tries >= CHECKPOINT_TRIES_MAX:
-                    return None
-            await asyncio.sleep(pause_seconds)
-            pause_seconds = min(2 * pause_seconds, RETRY_SECONDS_MAX)
-        return None
-
-    async def _may_be_deleted(self, job: Job | FetchCheckpointJob) -> bool:
-        """Whether retention can explain a missing version: the tape has a newer one, or may have.
-
-        A learner that is slow, paused or cut off from the tape can ask for such a version.
-        """
-        if not isinstance(job, FetchJob):
-            return False
-        try:
-            await self.catch_up()
-        except (ServerUnreachable, Orphaned) as error:
-            self.wait_log.begin("tape", str(error))
-            return True
-        return not self.core.is_wanted(job)
-
-    async def _attempt(self, job: Job | FetchCheckpointJob, is_joining: bool) -> Result | RawArrays:
-        """Runs a job in the thread pool and logs if it is slow.
-
-        While joining, raises StoreUnreachable if no job at all ends for `orphan_seconds_max`: this
-        one may be queued behind others.
-        """
-        begun_seconds = self._clock()
-        seconds_max = self.core.run.times.orphan_seconds_max
-        submitted: Future[Result | RawArrays] = self._executor.submit(job.run_on, self.store)
-        running = asyncio.wrap_future(submitted)
-        running.add_done_callback(self._on_job_done)
-        while not (await asyncio.wait({running}, timeout=TRANSFER_WAIT_LOG_SECONDS))[0]:
-            self.wait_log.begin(
-                "store", f"{job.description} takes longer than {TRANSFER_WAIT_LOG_SECONDS:.0f} s"
-            )
-            since_seconds = max(begun_seconds, self._last_job_done_seconds)
-            if is_joining and self._clock() - since_seconds > seconds_max:
-                raise StoreUnreachable(
-                    f"store {self.store.url}: {job.description} timed out after {seconds_max:.0f} s"
-                )
-        return running.result()
-
-    def _on_job_done(self, future: asyncio.Future[Result | RawArrays]) -> None:
-        """Records the time. Retrieves the exception, which asyncio logs for an abandoned job."""
-        self._last_job_done_seconds = self._clock()
-        if not future.cancelled():
-            future.exception()
 
 
 async def last_position_for(tape: Tape, learner: str) -> int:

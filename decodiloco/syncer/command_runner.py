@@ -14,7 +14,8 @@ import numpy as np
 
 from decodiloco.backends import Backends
 from decodiloco.config.times import STORE_RETRY_SECONDS_MAX
-from decodiloco.errors import StoreUnreachable
+from decodiloco.errors import StoreDenied, StoreUnreachable
+from decodiloco.health.waits import DenialLimit, Waits
 from decodiloco.merge.compute_slots import WAITING_JOBS_MAX, ComputeSlots
 from decodiloco.merge.merge_and_store import merge_and_store
 from decodiloco.merge.model_digest import model_digest
@@ -46,10 +47,12 @@ class CommandRunner:
         jobs: int,
         done: Callable[[str, EventDraft], None],
         mergers: MergerClient | None = None,
+        waits: Waits | None = None,
     ) -> None:
         self._backends = backends
         self._log = backends.host.logger("syncer")
         self._mergers = mergers
+        self._waits = waits or Waits("syncer", backends.host)
         self._on_done = done
         self._jobs: dict[str, asyncio.Task[None]] = {}
         self._slots = ComputeSlots(jobs, backends.host)
@@ -88,38 +91,53 @@ class CommandRunner:
         self._pool.shutdown(wait=False, cancel_futures=True)
 
     async def _run_command(self, state: RunState, command: LongCommand) -> None:
-        loop = asyncio.get_running_loop()
-        pause_seconds = 0.2
+        try:
+            draft = await self._retry(state, command)
+        except Failure as error:
+            if not isinstance(command, RetentionCommand):
+                raise
+            # Extra blobs do no harm: the run continues, and the next leader retries.
+            self._log_retention_failure(command, error)
+        else:
+            self._waits.end(command.key)
+            self._on_done(command.key, draft)
+        finally:
+            self._waits.abandon(command.key)
+
+    async def _retry(self, state: RunState, command: LongCommand) -> EventDraft:
+        """Retries while a server fails; a denial that stalls the run, for `orphan_seconds_max`."""
+        denial = DenialLimit(self._backends.host.monotonic, state.config.times.orphan_seconds_max)
+        pause_seconds, was_denied = 0.2, False
         while True:
             try:
-                remote = await self._merge_remotely(state, command)
-                if remote is not None:
-                    draft = remote
-                elif isinstance(command, RetentionCommand):
-                    draft = await self._run_retention(state, command)
+                return await self._attempt(state, command)
+            except (StoreUnreachable, StoreDenied, ServerUnreachable) as error:
+                self._log.debug("server unreachable; retrying", command=command.key)
+                if isinstance(error, StoreDenied) and isinstance(command, RetentionCommand):
+                    self._waits.abandon(command.key)  # the run does not wait for retention
+                    if not was_denied:
+                        self._log_retention_failure(command, error)
+                    was_denied = True
                 else:
-                    draft = await loop.run_in_executor(
-                        self._pool, self._run_in_thread, state, command
-                    )
-            except (StoreUnreachable, ServerUnreachable) as error:
-                self._log.warning(
-                    "server unreachable; retrying", command=command.key, error=str(error)
-                )
-                await asyncio.sleep(pause_seconds)
-                pause_seconds = min(2 * pause_seconds, STORE_RETRY_SECONDS_MAX)
-                continue
-            except Failure as error:
-                if not isinstance(command, RetentionCommand):
-                    raise
-                # Extra blobs do no harm: the run continues, and the next leader retries.
-                self._log.error(
-                    "retention failed; blobs were not deleted",
-                    command=command.key,
-                    error=str(error),
-                )
-                return
-            self._on_done(command.key, draft)
-            return
+                    denial.check(error)
+                    what = "tape" if isinstance(error, ServerUnreachable) else "store"
+                    self._waits.begin(what, str(error), command.key)
+            await asyncio.sleep(pause_seconds)
+            pause_seconds = min(2 * pause_seconds, STORE_RETRY_SECONDS_MAX)
+
+    async def _attempt(self, state: RunState, command: LongCommand) -> EventDraft:
+        if isinstance(command, RetentionCommand):
+            return await self._run_retention(state, command)
+        remote = await self._merge_remotely(state, command)
+        if remote is not None:
+            return remote
+        loop = asyncio.get_running_loop()
+        return await loop.run_in_executor(self._pool, self._run_in_thread, state, command)
+
+    def _log_retention_failure(self, command: RetentionCommand, error: Failure) -> None:
+        self._log.error(
+            "retention failed; blobs were not deleted", command=command.key, error=str(error)
+        )
 
     async def _merge_remotely(self, state: RunState, command: LongCommand) -> EventDraft | None:
         """The draft of a merger's result, or None if the command must run locally."""

@@ -11,11 +11,14 @@ from collections.abc import Callable
 
 from decodiloco.backends import Backends
 from decodiloco.config import Config
-from decodiloco.config.times import TAPE_APPEND_SECONDS_MAX
+from decodiloco.config.times import TAPE_APPEND_SECONDS_MAX, UPLOAD_IDLE_SECONDS_MAX
 from decodiloco.errors import BlobMissing
+from decodiloco.health.waits import Waits
 from decodiloco.merge.compute_slots import CONCURRENT_MERGES_MAX
+from decodiloco.store.unfinished import UploadCleaner
 from decodiloco.syncer import draft_events
 from decodiloco.syncer.batches import EventDraft, TapeWriter, plan_batch
+from decodiloco.syncer.checkpoint_pruner import CheckpointPruner
 from decodiloco.syncer.command_runner import CommandRunner
 from decodiloco.syncer.commands import (
     CloseRun,
@@ -32,7 +35,7 @@ from decodiloco.syncer.state import RunState
 from streams.envelope import Envelope
 from streams.errors import ServerUnreachable
 from streams.inbox import Inbox, InboxMessage
-from streams.tape import BATCH_MAX, Appended, AppendRefused, append_confirmed
+from streams.tape import BATCH_MAX, Appended, AppendRefused, Tape, append_confirmed
 
 MESSAGES_QUEUED_MAX = 1000
 BATCH_SHARE = BATCH_MAX // 4  # limit for each of: timed commands, finished jobs, invalid messages
@@ -50,14 +53,15 @@ class LeaderTerm:
         writer: TapeWriter,
     ) -> None:
         self.fence = writer.fence
-        self.waits_for = ""
-        self.waits_why = ""
+        self.waits = Waits("syncer", backends.host)
         self._config = config
         self._backends = backends
         self._log = backends.host.logger("syncer")
         self._follower = follower
         self._liveness = liveness
         self._writer = writer
+        self._pruner = CheckpointPruner(backends, lambda: follower.state)
+        self._uploads = UploadCleaner(backends.store, backends.host, config.run.name)
         self._clock = asyncio.get_running_loop().time
         self._started_at = self._clock()
         self._messages: asyncio.Queue[InboxMessage] = asyncio.Queue(MESSAGES_QUEUED_MAX)
@@ -66,31 +70,45 @@ class LeaderTerm:
         self._logged_reasons: dict[str, str] = {}
         self._next_silence_check = self._started_at
 
+    @property
+    def waits_for(self) -> str:
+        return self.waits.longest[0]
+
+    @property
+    def waits_why(self) -> str:
+        return self.waits.longest[1]
+
     async def run(self, is_over: Callable[[], bool]) -> None:
         """Leads until a higher fence is on the tape, or the run is over."""
         calls, host, times = self._backends.calls, self._backends.host, self._config.run.times
         mergers = None if calls is None else MergerClient(calls, self._liveness, times, host)
-        runner = CommandRunner(self._backends, CONCURRENT_MERGES_MAX, self._on_job_done, mergers)
-        readers = [
+        runner = CommandRunner(
+            self._backends, CONCURRENT_MERGES_MAX, self._on_job_done, mergers, self.waits
+        )
+        tasks = [
             asyncio.create_task(self._read_inbox(inbox), name=f"read inbox {region}")
             for region, inbox in sorted(self._backends.inboxes.items())
         ]
+        tasks.append(asyncio.create_task(self._pruner.run(), name="prune checkpoints"))
+        tasks.append(asyncio.create_task(self._abort_stale_uploads(), name="abort uploads"))
         try:
             while self._follower.state.fence == self.fence and not is_over():
                 await self._step(runner)
                 await asyncio.sleep(0)  # a flood of messages must not starve the heartbeat task
                 await self._raise_job_failures(runner)
-                for reader in readers:
-                    if reader.done():
-                        reader.result()
+                for task in tasks:
+                    if task.done():
+                        task.result()
         finally:
-            for reader in readers:
-                reader.cancel()
-            await asyncio.gather(*readers, return_exceptions=True)
+            for task in tasks:
+                task.cancel()
+            await asyncio.gather(*tasks, return_exceptions=True)
             await runner.close()
             self._follower.expect(())
         state = self._follower.state
-        if state.fence != self.fence:
+        if state.fence == self.fence:
+            await self._uploads.abort(0.0)  # the run is over
+        else:
             self._log.warning(
                 "standing down: another syncer leads now",
                 my_fence=self.fence,
@@ -158,30 +176,20 @@ class LeaderTerm:
                 return
             batch = [record.envelope for record in planned]
             self._follower.expect(planned)
-            outcome = await self._append(batch)
+            outcome = await append_and_report(
+                self._backends.tape, batch, self.waits, self._config.run.times.takeover_seconds
+            )
             if isinstance(outcome, Appended):
                 await self._follower.wait_for_position(outcome.last)
+                self._pruner.add(batch)
                 return
             self._log.warning("a batch was refused", fence=self.fence, why=outcome.why)
             await self._follower.wait_for_position(batch[0].position)
 
-    async def _append(self, batch: list[Envelope]) -> Appended | AppendRefused:
-        """Appends a batch; log and heartbeat report a wait longer than `takeover_seconds`."""
-        appending = asyncio.ensure_future(
-            append_confirmed(self._backends.tape, batch, TAPE_APPEND_SECONDS_MAX)
-        )
-        try:
-            limit_seconds = self._config.run.times.takeover_seconds
-            if not (await asyncio.wait({appending}, timeout=limit_seconds))[0]:
-                self.waits_for = "tape"
-                self._log.warning("waits for the tape", position=batch[0].position)
-            outcome = await appending
-            if self.waits_for:
-                self._log.info("the tape answers again", position=batch[0].position)
-            return outcome
-        finally:
-            self.waits_for = ""
-            appending.cancel()
+    async def _abort_stale_uploads(self) -> None:
+        while True:
+            await self._uploads.abort(UPLOAD_IDLE_SECONDS_MAX)
+            await asyncio.sleep(UPLOAD_IDLE_SECONDS_MAX)
 
     def _due_drafts(self, commands: tuple[Command, ...]) -> tuple[list[EventDraft], float]:
         """Drafts of the timed commands that are due, and seconds until the next is due."""
@@ -272,3 +280,27 @@ class LeaderTerm:
             if self._logged_reasons.get(key) != reason:
                 self._log.debug(key, reason=reason, position=state.position)
         self._logged_reasons = current
+
+
+async def append_and_report(
+    tape: Tape, batch: list[Envelope], waits: Waits, quiet_seconds: float
+) -> Appended | AppendRefused:
+    """Appends a batch, and reports a wait longer than `quiet_seconds` with its latest cause."""
+    why = f"no reply to the append at position {batch[0].position}"
+
+    def on_retry(reason: str) -> None:
+        nonlocal why
+        why = reason
+
+    appending = asyncio.ensure_future(
+        append_confirmed(tape, batch, TAPE_APPEND_SECONDS_MAX, on_retry)
+    )
+    try:
+        while not (await asyncio.wait({appending}, timeout=quiet_seconds))[0]:
+            waits.begin("tape", why)
+        outcome = appending.result()
+        waits.end()
+        return outcome
+    finally:
+        waits.abandon()
+        appending.cancel()

@@ -8,9 +8,10 @@ import pytest
 from structlog.testing import capture_logs
 
 from decodiloco.errors import LifeEnded, StoreDenied, StoreUnreachable
-from decodiloco.learner import transport
+from decodiloco.learner import transfers
 from streams.errors import PermissionDenied, ServerUnreachable
 from streams.events import DeltaOffered, FragmentMerged, LearnerLeft
+from tests.support.learner_cluster import ORPHAN_SOON, MemoryCluster
 
 
 @contextmanager
@@ -31,20 +32,24 @@ def broken_store(cluster, error=None):
         repaired.set()
 
 
-def test_an_unreachable_store_is_retried_while_training_continues(cluster):
+@pytest.mark.parametrize("error", [StoreUnreachable("the store is down"), StoreDenied("403")])
+def test_a_failing_store_is_retried_while_training_continues(cluster, monkeypatch, error):
+    monkeypatch.setattr(transfers, "RETRY_SECONDS_MIN", 0.005)
     loop = cluster.join()
-    with broken_store(cluster, StoreUnreachable("the store is down")) as failed:
-        loop.train_until(lambda: len(failed) >= 2)
+    with broken_store(cluster, error) as failed:
+        loop.train_until(lambda: failed and failed.count(failed[0]) >= 5)
         assert cluster.events_of(FragmentMerged) == []
     loop.train_until(lambda: cluster.events_of(FragmentMerged))
     loop.session.close()
     assert len(cluster.events_of(LearnerLeft)) == 1
 
 
-def test_a_store_that_denies_access_ends_the_session(cluster):
-    loop, error = cluster.join(), StoreDenied("read only")
-    with broken_store(cluster, error), pytest.raises(StoreDenied, match="read only"):
-        loop.train_to_end()
+def test_a_store_that_keeps_denying_access_ends_the_session():
+    cluster = MemoryCluster(times=ORPHAN_SOON)
+    with cluster.syncer():
+        loop, error = cluster.join(), StoreDenied("read only")
+        with broken_store(cluster, error), pytest.raises(StoreDenied, match=r"read only .gave up"):
+            loop.train_to_end()
 
 
 def test_an_inbox_that_denies_access_ends_the_session(cluster):
@@ -55,7 +60,7 @@ def test_an_inbox_that_denies_access_ends_the_session(cluster):
 
 
 def test_a_hanging_store_is_logged(cluster, monkeypatch):
-    monkeypatch.setattr(transport, "TRANSFER_WAIT_LOG_SECONDS", 0.05)
+    monkeypatch.setattr(transfers, "TRANSFER_WAIT_LOG_SECONDS", 0.05)
     with capture_logs() as lines:
         loop = cluster.join()
         lines.clear()
@@ -100,5 +105,5 @@ def test_a_replaced_incarnation_starts_no_more_uploads(cluster):
     old, new = older.session.incarnation, newer.session.incarnation
     assert {offer.incarnation for offer in cluster.events_of(DeltaOffered)} <= {old, new}
     late = [key for key in set(store._blobs) - before if "/a/" in key and f"/{old}/" in key]
-    assert len(late) <= transport.UPLOADS_AT_ONCE
+    assert len(late) <= transfers.UPLOADS_AT_ONCE
     assert [left.incarnation for left in cluster.events_of(LearnerLeft)] == [new]
