@@ -10,6 +10,8 @@ Schema 2 has for each optimizer its `kind`, the `state` and `shapes` of its para
     ["sparse", shape, is coalesced, indices, values]
     ["list", values]    ["tuple", values]    ["dict", pairs of key and value]
 
+`omitted` names the first state that has no such form and was left out.
+
 The array of a DTensor's shard is named `part/<array name>@<start>+<shape>`, so that a reader finds
 its rows from the blobs' headers alone.
 

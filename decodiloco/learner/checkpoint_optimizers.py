@@ -131,6 +131,7 @@ class InnerOptimizer:
         for key in (*self.parameters.values(), *self.shared_state()):
             self.state.pop(key, None)
         self.state.update(loaded.state)
+        self._add_fresh_state()
         self._counters.set(self._optimizer.param_groups, loaded.counters)
 
     def validate(self) -> None:
@@ -150,9 +151,15 @@ class InnerOptimizer:
                         local_tensor(value).fill_(initial if key == "sum" else 0)
             return
         self.state.clear()
-        self.state.update(deepcopy(self._fresh_shared))
+        self._add_fresh_state()
+
+    def _add_fresh_state(self) -> None:
+        """Fills in missing entries that only the optimizer's constructor would create."""
+        for key, value in self._fresh_shared.items():
+            self.state.setdefault(key, deepcopy(value))
         for parameter, makers in self._fresh.items():
-            self.state[parameter] = {key: make() for key, make in makers.items()}
+            if parameter not in self.state:
+                self.state[parameter] = {key: make() for key, make in makers.items()}
 
 
 def inner_optimizers(

@@ -63,7 +63,7 @@ class StateReader:
 
         state: dict[Any, Any] = fields(notes["shared"])
         for name, parameter in optimizer.parameters.items():
-            if name in notes["state"]:
+            if notes["state"].get(name):
                 state[parameter] = fields(notes["state"][name], name)
         return OptimizerState(state, [fields(counters) for counters in notes["counters"]])
 

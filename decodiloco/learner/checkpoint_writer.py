@@ -17,10 +17,11 @@ from decodiloco.learner.checkpoint_optimizers import InnerOptimizer
 
 
 class StateWriter:
-    """`tensors` are views of the live state, by array name; nothing is copied."""
+    """`tensors` are views of the live state, by array name. `omitted` says what was left out."""
 
     def __init__(self, rank: int) -> None:
         self.tensors: dict[str, torch.Tensor] = {}
+        self.omitted: list[str] = []
         self.has_parts = False
         self._rank = rank
         self._names: set[str] = set()
@@ -28,7 +29,7 @@ class StateWriter:
         self._is_sharded = False  # the parameter whose state is being described
 
     def describe(self, optimizer: InnerOptimizer) -> Notes:
-        """Raises ModelUnfit, naming the value, for state that a checkpoint cannot hold."""
+        """The notes of one optimizer."""
         self._kind, state = optimizer.kind, {}
         for name, parameter in sorted(optimizer.parameters.items()):
             if fields := optimizer.state.get(parameter):
@@ -47,9 +48,17 @@ class StateWriter:
         }
 
     def _fields(self, fields: Mapping[str, Any], path: str) -> Notes:
-        if not isinstance(fields, dict) or not all(isinstance(key, str) for key in fields):
-            raise self._unfit(path, "is not a dict with string keys")
-        return {key: self._value(fields[key], f"{path}/{key}", 0) for key in sorted(fields)}
+        """All fields or none: optimizers initialize empty state, but fail on incomplete state."""
+        count = len(self.tensors)
+        try:
+            if not isinstance(fields, dict) or not all(isinstance(key, str) for key in fields):
+                raise self._unfit(path, "is not a dict with string keys")
+            return {key: self._value(fields[key], f"{path}/{key}", 0) for key in sorted(fields)}
+        except ModelUnfit as error:
+            self.omitted.append(str(error))
+            while len(self.tensors) > count:
+                self.tensors.popitem()
+            return {}
 
     def _value(self, value: Any, path: str, depth: int) -> Any:
         if isinstance(value, np.generic):
@@ -93,10 +102,7 @@ class StateWriter:
         return ["tensor", name, dtype, tuple(tensor.shape)]
 
     def _unfit(self, path: str, problem: str) -> ModelUnfit:
-        return ModelUnfit(
-            f"optimizer {self._kind} cannot be checkpointed: its {path} {problem}; use an "
-            "optimizer whose state is tensors, numbers, strings, and lists and dicts of them"
-        )
+        return ModelUnfit(f"optimizer {self._kind} cannot be checkpointed: its {path} {problem}")
 
 
 def to_array(tensor: torch.Tensor) -> npt.NDArray[Any]:

@@ -5,6 +5,7 @@ Nothing here communicates with other ranks.
 
 from __future__ import annotations
 
+import warnings
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -39,13 +40,13 @@ from decodiloco.store.tensors import RangeReader, TensorBlob, open_tensors
 from streams.codec import pack, unpack
 from streams.errors import Unreadable
 from streams.manifest import Manifest
-from streams.sanitize import describe_first_error
+from streams.sanitize import describe_first_error, sanitize
 
+_ADVICE = "use an optimizer whose state is tensors, numbers, strings, and lists and dicts of them"
 _MALFORMED_ERRORS = (
     ArithmeticError,
     AttributeError,
     LookupError,
-    ModelUnfit,
     RuntimeError,
     TypeError,
     ValueError,
@@ -76,13 +77,15 @@ class LoadedState:
     optimizers: list[OptimizerState]
     random: RandomStates | None
     extra: RawArrays
+    omitted: str
 
 
 class InnerState:
     """Captures, reads, restores and resets. All but `read` belong to the training thread.
 
     `parameters` are the tensors that the optimizers hold, by their names in the layout. State that
-    cannot be stored raises ModelUnfit: here, or in `capture` if only a step creates it.
+    cannot be stored raises ModelUnfit. If only a later step creates it, it is left out with a
+    warning, so that training goes on.
     """
 
     def __init__(
@@ -96,15 +99,20 @@ class InnerState:
         self._parameters = parameters
         self._device = next(iter(parameters.values())).device
         self._rank, self._ranks = rank, ranks
-        self._describe()
+        self._has_warned = False
+        if omitted := self._describe()[1].omitted:
+            raise ModelUnfit(f"{omitted[0]}; {_ADVICE}")
 
     def capture(self) -> CapturedState:
         """Copies this rank's parts, tensor by tensor. Of replicas only the first is copied."""
-        notes, tensors = self._describe()
+        notes, writer = self._describe()
+        if writer.omitted and not self._has_warned:
+            self._has_warned = True
+            _warn_omitted("this learner's checkpoints are incomplete", writer.omitted[0])
         arrays, notes["random"] = capture_random(self._device)
         arrays[NOTES] = np.frombuffer(pack(notes), np.uint8)
-        spool = Spool(sum(tensor.nbytes for tensor in tensors.values()))
-        for name, tensor in tensors.items():
+        spool = Spool(sum(tensor.nbytes for tensor in writer.tensors.values()))
+        for name, tensor in writer.tensors.items():
             spool.add(name, to_array(tensor))
         for name, array in arrays.items():
             spool.add(name, array)
@@ -121,7 +129,8 @@ class InnerState:
         """
         opened = [open_tensors(store, key, manifest) for key, manifest in blobs]
         with _refuse_malformed():
-            described = self._optimizer_notes(_read_notes(opened[0]))
+            first = _read_notes(opened[0])
+            described = self._optimizer_notes(first)
             reader, states = StateReader(opened), []
             for optimizer, notes in zip(self._optimizers, described, strict=True):
                 for name in notes["state"]:
@@ -135,7 +144,7 @@ class InnerState:
             has_random = is_own and len(opened) == self._ranks
             random = self._read_random(opened[self._rank]) if has_random else None
             extra = _read_extra(opened[0]) if is_own and self._rank == 0 else {}
-        return LoadedState(states, random, extra)
+        return LoadedState(states, random, extra, sanitize(str(first.get("omitted", ""))[:300]))
 
     def restore(self, loaded: LoadedState) -> None:
         """Hands the loaded tensors to the optimizers. Raises BlobCorrupt after rolling back."""
@@ -145,28 +154,31 @@ class InnerState:
                 for optimizer, state in zip(self._optimizers, loaded.optimizers, strict=True):
                     optimizer.set(state)
                     optimizer.validate()
-                self._describe()  # else the next capture would fail
                 if loaded.random is not None:
                     loaded.random.restore(self._device)
         except BaseException:
             for optimizer, state in zip(self._optimizers, before, strict=True):
                 optimizer.set(state)
             raise
+        if loaded.omitted:
+            _warn_omitted("the restored checkpoint is incomplete", loaded.omitted)
 
     def reset(self) -> None:
         """Gives every optimizer fresh state. Call it after the parameters are healed."""
         for optimizer in self._optimizers:
             optimizer.reset()
 
-    def _describe(self) -> tuple[Notes, dict[str, torch.Tensor]]:
+    def _describe(self) -> tuple[Notes, StateWriter]:
         writer, described = StateWriter(self._rank), []
         for optimizer in self._optimizers:
             optimizer.find_parameters()
             described.append(writer.describe(optimizer))
         if self._rank:
-            return {"schema": 2}, writer.tensors
+            return {"schema": 2}, writer
+        if writer.omitted:
+            return {"schema": 2, "optimizers": described, "omitted": writer.omitted[0]}, writer
         notes = None if writer.has_parts else to_schema_1(described)
-        return notes or {"schema": 2, "optimizers": described}, writer.tensors
+        return notes or {"schema": 2, "optimizers": described}, writer
 
     def _optimizer_notes(self, notes: Notes) -> list[Notes]:
         kinds = [optimizer.kind for optimizer in self._optimizers]
@@ -180,6 +192,11 @@ class InnerState:
         names = [name for name in blob.names if name.startswith(RANDOM_PREFIX)]
         arrays = {name: blob.read_raw(name) for name in names}
         return read_random(arrays, _read_notes(blob)["random"], self._device)
+
+
+def _warn_omitted(what: str, problem: str) -> None:
+    message = f"{what}: {problem}. Such parameters restart with fresh state; {_ADVICE}"
+    warnings.warn(message, RuntimeWarning, stacklevel=1)
 
 
 def _read_notes(blob: TensorBlob) -> Notes:

@@ -114,3 +114,4 @@ class DaemonExecutor(Executor):
     def _work(self) -> None:
         while (call := self._calls.get()) is not None:
             call()
+            del call  # an idle thread must not keep the tensors of its last call alive

@@ -177,6 +177,24 @@ def test_moments_of_float32_masters_can_be_borrowed_without_masters():
     assert [float(state["step"]) for state in second.optimizers[0].state.values()] == [6, 6]
 
 
+@pytest.mark.parametrize("kind", ["AdamW", "counting"])
+def test_a_foreign_object_that_appears_later_costs_only_its_parameters_state(kind):
+    first, second = Trainer(kind), Trainer(kind)
+    first.train()
+    expected = second.moments() | {k: v for k, v in first.moments().items() if "0.weight" not in k}
+    first.optimizers[0].state[first.named["0.weight"]]["window"] = deque()
+
+    with pytest.warns(RuntimeWarning, match="weight/window is a deque") as warned:
+        first.state.capture()
+        arrays = captured_arrays(first.state)
+    with pytest.warns(RuntimeWarning, match="restored checkpoint is incomplete.* is a deque"):
+        restore_arrays(second.state, arrays)
+
+    assert len(warned) == 1
+    assert second.moments() | {"notes": b""} == expected | {"notes": b""}
+    second.train()
+
+
 def test_what_cannot_be_restored_is_refused_by_name():
     class Hiding(optim.SGD):
         def state_dict(self):

@@ -127,7 +127,7 @@ def refuse():
 
     model, optimizer, state = build("fsdp")
     optimizer.state[model[0].weight]["local"] = torch.ones(4, 5)
-    with pytest.raises(ModelUnfit, match="weight/local is a plain tensor for a sharded parameter"):
+    with pytest.warns(RuntimeWarning, match="weight/local is a plain tensor for a sharded"):
         state.capture()
     model = nn.Linear(2, 2)
     sharded = ZeroRedundancyOptimizer(model.parameters(), torch.optim.AdamW)
@@ -135,5 +135,5 @@ def refuse():
         InnerState([sharded], dict(model.named_parameters()), dist.get_rank(), 2)
 
 
-def test_state_that_is_sharded_without_dtensors_is_refused():
+def test_state_that_is_sharded_without_dtensors_is_reported():
     run_ranks(2, refuse)
