@@ -1,0 +1,87 @@
+"""Peak resident memory of each rank of a learner, with and without a session. Linux only.
+
+python -m tests.bench.bench_memory [--model 500m] [--ranks 4]
+
+One incarnation trains, stores checkpoints and leaves. A second restores the checkpoint and trains
+to the end of the run. NATS and the syncer are separate processes, and are not counted.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import subprocess
+import sys
+import tempfile
+from collections.abc import Iterator
+from contextlib import ExitStack
+from pathlib import Path
+
+from torch.multiprocessing import spawn
+
+from decodiloco.local.run_folder import write_config
+from streams.nats_server import NatsServer
+from tests.bench import memory_learner
+from tests.bench.figures import Figure, at_most
+
+RESTART_MERGES, END_MERGES = 30, 36
+RUN = {
+    "name": "memory",
+    "fragments": 24,
+    "inner_steps": 24,
+    "end": {"steps": END_MERGES},
+    "window": {"step_seconds": 2.0, "upload_seconds": 2.0},
+}
+
+
+def figures(model: str, ranks: int) -> Iterator[Figure]:
+    with ExitStack() as stack:
+        folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
+        plain = _peaks(model, ranks, folder, None)
+        server = NatsServer.start(folder / "nats")
+        stack.callback(server.stop)
+        here = {"store": f"file://{folder}/store", "nats": server.url}
+        write_config(folder, {"run": RUN, "here": here})
+        spawn(memory_learner.open_run, (model, folder))
+        command = ["-m", "decodiloco.cli", "syncer", "--config", folder / "run.toml", "--id", "s"]
+        syncer = stack.enter_context(subprocess.Popen([sys.executable, *command]))
+        stack.callback(syncer.kill)
+        first = _peaks(model, ranks, folder, RESTART_MERGES)
+        second = _peaks(model, ranks, folder, sys.maxsize)
+        share_bytes = int((folder / "model_bytes").read_text()) / ranks
+    for rank, (without, *sessions) in enumerate(zip(plain, first, second, strict=True)):
+        yield Figure(
+            f"memory: {model}, rank {rank} of {ranks}, added by a session",
+            (max(sessions) - without) / share_bytes,
+            "x its share",
+            at_most(2.5),
+            f"share {share_bytes / 1e6:.0f} MB, plain {without / 1e6:.0f}, "
+            f"training {sessions[0] / 1e6:.0f}, restart and end {sessions[1] / 1e6:.0f}",
+        )
+
+
+def _peaks(model: str, ranks: int, folder: Path, merges: int | None) -> list[int]:
+    spawn(memory_learner.train, (ranks, model, folder, merges), ranks)
+    results = [json.loads((folder / f"rank-{rank}.json").read_text()) for rank in range(ranks)]
+    assert all(result["is_restored"] == (merges == sys.maxsize) for result in results)
+    megabytes = [round(peak / 1e6) for peak in results[0]["peaks"]]
+    print("peak MB of rank 0, step by step:", *megabytes, file=sys.stderr)
+    return [result["peaks"][-1] for result in results]
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(prog="python -m tests.bench.bench_memory", description=__doc__)
+    parser.add_argument(
+        "--model",
+        choices=memory_learner.MODELS,
+        default="100m",
+        help="distilgpt2 needs transformers",
+    )
+    parser.add_argument("--ranks", type=int, default=1, help="more than one use FSDP2")
+    options = parser.parse_args()
+    for figure in figures(options.model, options.ranks):
+        print(figure)
+
+
+if __name__ == "__main__":
+    main()
