@@ -2,10 +2,16 @@
 # evaluator, an archive and optionally a merger. See README.md; .env.example lists the variables.
 name: decodiloco
 
+# Docker keeps all output of a container unless it is given a limit.
+x-logging: &logging
+  driver: json-file
+  options: {max-size: 20m, max-file: "5"}
+
 x-role: &role
   image: ${DECODILOCO_IMAGE:-decodiloco:local}
   pull_policy: missing
   networks: [run]
+  logging: *logging
   env_file: [store.env]
   volumes: [./run.toml:/etc/decodiloco/run.toml:ro]
   read_only: true
@@ -40,6 +46,7 @@ x-nats: &nats
   restart: unless-stopped
   stop_grace_period: 45s
   networks: [run]
+  logging: *logging
   healthcheck: &nats-healthcheck
     test: ["CMD", "wget", "-q", "-O", "-", "http://127.0.0.1:8222/healthz"]
     interval: 2s
@@ -79,6 +86,7 @@ services:
     env_file: [store.env]
     environment: {S3_BUCKET: decodiloco}
     networks: [run]
+    logging: *logging
     volumes: ["object-store:/data"]
     mem_limit: 2g
     restart: unless-stopped
@@ -88,7 +96,7 @@ services:
       timeout: 2s
       retries: 30
 
-  # Opens the run. If it is already open, reports that and exits. No service depends on this one.
+  # Opens the run unless it is open already. The other roles wait for that by themselves.
   open:
     <<: *role
     build:
@@ -102,7 +110,7 @@ services:
         PIP_EXTRA_INDEX_URL: ${PIP_EXTRA_INDEX_URL:-}
         PIP_FIND_LINKS: ${PIP_FIND_LINKS:-}
     restart: "no"
-    command: ["open", "--config", "/etc/decodiloco/run.toml"]
+    command: ["open", "--config", "/etc/decodiloco/run.toml", "--exist-ok"]
 
   syncer-1:
     <<: *syncer
@@ -151,11 +159,19 @@ services:
     <<: *role
     profiles: [watch]
     restart: unless-stopped
-    command: ["exporter", "/etc/decodiloco/run.toml", "--listen", "0.0.0.0:9464"]
+    command:
+      - exporter
+      - /etc/decodiloco/run.toml
+      - --listen
+      - 0.0.0.0:9464
+      - --nats-disk=http://nats-1:8222
+      - --nats-disk=http://nats-2:8222
+      - --nats-disk=http://nats-3:8222
   prometheus:
     image: ${PROMETHEUS_IMAGE:-prom/prometheus:v3.5.0}
     profiles: [watch]
     networks: [run]
+    logging: *logging
     volumes:
       - ./grafana/prometheus.yml:/etc/prometheus/prometheus.yml:ro
       - ./grafana/alerts.yml:/etc/prometheus/alerts.yml:ro
@@ -171,6 +187,7 @@ services:
     image: ${GRAFANA_IMAGE:-grafana/grafana:12.1.0}
     profiles: [watch]
     networks: [run]
+    logging: *logging
     ports: ["127.0.0.1:3000:3000"]
     volumes:
       - ./grafana/datasource.yml:/etc/grafana/provisioning/datasources/decodiloco.yml:ro

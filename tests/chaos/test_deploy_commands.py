@@ -7,9 +7,6 @@ import pytest
 from decodiloco.config import load_config
 from decodiloco.local.settings import explicit_settings, to_toml
 from streams.nats_server import NatsServer
-from tests.chaos.cluster import (
-    assert_error,
-)
 from tests.support.forked import ForkedProcess, json_output, run_forked
 from tests.support.process_cluster import until
 from tests.tidy.compose import RUN_TOML, roles
@@ -70,7 +67,7 @@ async def test_the_compose_commands_open_train_close_and_verify_a_run(config, tm
     run_service("verify", config)
 
 
-def test_the_open_service_reports_a_run_that_is_already_open(config):
+def test_the_open_service_succeeds_on_a_run_that_is_already_open(config):
     run_service("open", config)
-    done = run_forked(*command_of("open", config))
-    assert_error(done, 3, "decodiloco: run compose is open already; learners may join it\n")
+    done = run_service("open", config)
+    assert "open already" in done.stdout + done.stderr

@@ -26,12 +26,28 @@ def parse_command(program, command, *arguments):
     return app.commands[command].make_context(command, list(arguments))
 
 
+def parse_torchrun(line):
+    """Parse the arguments of `torchrun ... -m decodiloco`: its own, and those of the command."""
+    options = importlib.import_module("torch.distributed.run").parse_args(line.split())
+    assert options.module and options.max_restarts > 0
+    return options, parse_command(options.training_script, *options.training_script_args).params
+
+
+def write_script(path, text):
+    path.parent.mkdir(parents=True, exist_ok=True)
+    path.write_text(f"#!/bin/sh\n{text}\n")
+    path.chmod(0o755)
+
+
+def write_torchrun(folder):
+    """A torchrun that prints its arguments, if the variable that restarts need is set."""
+    write_script(folder / "torchrun", '[ "$TORCH_DISABLE_SHARE_RDZV_TCP_STORE" = 1 ] && echo "$@"')
+
+
 def write_stub(path, exit_code):
     """A program that prints its arguments and exits; with None it exits with 0 on SIGTERM."""
     end = "while :; do sleep 0.01; done" if exit_code is None else f"exit {exit_code}"
-    path.parent.mkdir(parents=True, exist_ok=True)
-    path.write_text(f"#!/bin/sh\ntrap 'exit 0' TERM\necho \"$@\"\n{end}\n")
-    path.chmod(0o755)
+    write_script(path, f'trap \'exit 0\' TERM\necho $$ > "$0.pid"\necho "$@"\n{end}')
 
 
 def run_wrapper(command, stubs, stop, **variables) -> tuple[int, list[str]]:

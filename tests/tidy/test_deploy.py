@@ -71,6 +71,11 @@ def test_every_variable_has_a_default_and_is_in_the_example():
     assert example == variables()
 
 
+def test_every_log_is_rotated():
+    for name, service in services().items():
+        assert service["logging"]["options"].keys() == {"max-size", "max-file"}, name
+
+
 def test_every_image_is_a_variable():
     for name, service in services().items():
         assert service["image"].startswith("${"), name

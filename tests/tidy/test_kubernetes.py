@@ -13,7 +13,15 @@ import pytest
 import yaml
 
 from decodiloco.config import load_config
-from tests.tidy.programs import check_nats_config, output_of, parse_command, run_wrapper, write_stub
+from tests.tidy.programs import (
+    check_nats_config,
+    output_of,
+    parse_command,
+    parse_torchrun,
+    run_wrapper,
+    write_stub,
+    write_torchrun,
+)
 from tests.tidy.repository import ROOT, text_of
 
 FOLDER = ROOT / "deploy" / "kubernetes"
@@ -156,6 +164,41 @@ def test_a_job_that_gets_sigterm_does_not_count_as_complete(tmp_path, exit_code,
     assert run_wrapper([*ROLES[0][1], "a", "b"], tmp_path, stop) == (expected, ["a b"])
 
 
+def test_a_failing_index_neither_ends_nor_delays_the_others():
+    for job in (owner["spec"] for _, _, owner in PODS if owner["kind"] == "Job"):
+        assert job["backoffLimitPerIndex"] and not {"backoffLimit", "maxFailedIndexes"} & set(job)
+        assert [rule["action"] for rule in job["podFailurePolicy"]["rules"]] == [
+            "Ignore",
+            "FailIndex",
+        ]
+
+
+def test_the_open_job_completes_on_an_open_run():
+    (container,) = spec_of("Job", "open")["template"]["spec"]["containers"]
+    assert parse_arguments(container)["exist_ok"]
+
+
+@pytest.mark.parametrize(
+    ("hosts", "index", "learner", "first"), [(1, 3, 3, 3), (2, 2, 1, 2), (2, 3, 1, 2)]
+)
+def test_consecutive_pods_form_a_learner_under_torchrun(tmp_path, hosts, index, learner, first):
+    job = yaml.safe_load((FOLDER / "overlays/torchrun/learners.yaml").read_text("utf-8"))["spec"]
+    pod = job["template"]["spec"]
+    (container,) = pod["containers"]
+    assert job["completions"] == job["parallelism"] == 4 * int(environment(pod)["HOSTS"])
+    assert spec_of("Service", pod["subdomain"])["clusterIP"] == "None"
+    variables = {"HOSTS": str(hosts), "JOB_COMPLETION_INDEX": str(index), "POD_IP": "pod"}
+    write_torchrun(tmp_path)
+
+    command = container["command"] + container["args"]
+    _, (line,) = run_wrapper(command, tmp_path, None, **environment(pod) | variables)
+
+    options, params = parse_torchrun(line)
+    assert (options.nnodes, params["id_"]) == (str(hosts), f"learner-{learner}")
+    assert options.rdzv_endpoint == f"learners-{first}.{pod['subdomain']}:29400"
+    assert f"is_host={int(index == first)}" in options.rdzv_conf
+
+
 def test_services_and_budgets_select_existing_pods():
     labels = [owner["spec"]["template"]["metadata"]["labels"] for _, _, owner in PODS]
     for case in MANIFESTS:
@@ -194,6 +237,11 @@ def test_nats_has_the_same_config_as_in_compose():
     base = text_of("deploy/kubernetes/cluster/server.conf")
     assert base == text_of("deploy/nats/server.conf")
     assert "sync_interval: always" in base
+    ours, theirs = (
+        text_of(f"deploy/{folder}/cluster.conf").partition("\n")[2].partition("routes:")[0]
+        for folder in ("kubernetes/cluster", "nats")
+    )
+    assert ours == theirs
 
 
 REGIONS = ROOT / TWO

@@ -4,13 +4,20 @@ import configparser
 import os
 import re
 import shlex
-import subprocess
+import signal
 from typing import Any
 
 import pytest
 import yaml
 
-from tests.tidy.programs import parse_command, run_wrapper, write_stub
+from tests.tidy.programs import (
+    parse_command,
+    parse_torchrun,
+    run_wrapper,
+    write_script,
+    write_stub,
+    write_torchrun,
+)
 from tests.tidy.repository import ROOT, text_of
 
 SBATCH = "deploy/slurm/learners.sbatch"
@@ -25,23 +32,55 @@ def parsed(line: str) -> Any:
     return parse_command("decodiloco", *plain)
 
 
-def test_slurm_runs_a_valid_command():
-    text = text_of(SBATCH).replace("\\\n", " ")
-    (line,) = re.findall(r"srun (.*) & early", text)
-    context = parsed(line)
+def run_sbatch(stubs, code=0, stop=None, **variables):
+    """The lines that task 3 of array 70 prints: the command's arguments, and a requeue."""
+    write_stub(stubs / "decodiloco", code)
+    write_stub(stubs / "scontrol", 0)
+    write_torchrun(stubs)
+    write_script(stubs / "srun", '[ "$1" = --cpus-per-task=8 ] && shift 3 && exec "$@"')
+    forward = f'[ "$*" = "--signal=TERM 70_3" ] && kill "$(cat {stubs}/decodiloco.pid)"'
+    write_script(stubs / "scancel", forward)
+    job = {
+        "ARRAY_JOB_ID": 70,
+        "ARRAY_TASK_ID": 3,
+        "JOB_ID": 70,
+        "JOB_NUM_NODES": 1,
+        "CPUS_PER_TASK": 8,
+    }
+    variables = {f"SLURM_{name}": str(value) for name, value in job.items()} | variables
+    return run_wrapper(["bash", ROOT / SBATCH, "run.toml"], stubs, stop, **variables)[1]
+
+
+def test_slurm_runs_a_valid_command(tmp_path):
+    (line,) = run_sbatch(tmp_path)
+    context = parse_command("decodiloco", *line.split())
     assert context.info_name == "learner"
-    assert context.params["id_"] == "learner-7"
-    assert context.params["settings"] == ["here.threads=7"]
-    subprocess.run(["bash", "-n", str(ROOT / SBATCH)], check=True)
+    assert (context.params["id_"], context.params["settings"]) == ("learner-3", ["here.threads=8"])
 
 
-@pytest.mark.parametrize(("code", "requeues"), [(0, False), (2, False), (3, True), (None, True)])
-def test_slurm_requeues_after_a_failure_or_sigterm(tmp_path, code, requeues):
-    write_stub(tmp_path / "srun", code)
-    write_stub(tmp_path / "scontrol", 0)
-    command, stop = ["bash", ROOT / SBATCH, "run.toml"], os.kill if code is None else None
-    _, lines = run_wrapper(command, tmp_path, stop, SLURM_ARRAY_TASK_ID="3", SLURM_JOB_ID="71")
-    assert lines[1:] == (["requeue 71"] if requeues else [])
+@pytest.mark.parametrize(
+    ("nodes", "gpus", "threads"), [("1", "4", 2), ("2", "1", 8), ("2", "16", 1)]
+)
+def test_slurm_runs_several_gpus_or_nodes_under_torchrun(tmp_path, nodes, gpus, threads):
+    (line,) = run_sbatch(tmp_path, SLURM_JOB_NUM_NODES=nodes, SLURM_GPUS_ON_NODE=gpus)
+    options, params = parse_torchrun(line)
+    assert (options.nnodes, options.nproc_per_node) == (nodes, gpus)
+    assert (params["id_"], params["settings"]) == ("learner-3", [f"here.threads={threads}"])
+
+
+@pytest.mark.parametrize(
+    ("code", "seconds", "requeues"),
+    [(0, 900, False), (1, 0, False), (1, 900, True), (2, 900, False), (3, 0, True), (137, 0, True)],
+)
+def test_slurm_requeues_after_a_failure_that_may_pass(tmp_path, code, seconds, requeues):
+    lines = run_sbatch(tmp_path, code, SECONDS=str(seconds))
+    assert lines[1:] == (["requeue 70_3"] if requeues else [])
+
+
+def test_slurm_requeues_at_the_time_limit_but_not_after_scancel(tmp_path):
+    warned = run_sbatch(tmp_path, None, lambda pid, _: os.kill(pid, signal.SIGUSR1))
+    cancelled = run_sbatch(tmp_path, None, os.killpg)
+    assert (warned[1:], cancelled[1:]) == (["requeue 70_3"], [])
 
 
 @pytest.mark.parametrize("unit", UNITS)
@@ -53,7 +92,7 @@ def test_a_unit_runs_a_valid_command(unit):
     context = parsed(service["ExecStart"].replace("/opt/decodiloco/bin/", ""))
     assert context.info_name in unit and context.params["id_"] == "7"
     assert str(context.params["config"]) == "/etc/decodiloco/run.toml"
-    assert service["RestartPreventExitStatus"] == "2"
+    assert service["RestartPreventExitStatus"] == "1 2"
     assert int(service["TimeoutStopSec"]) >= 30
 
 
@@ -61,21 +100,44 @@ def test_there_is_a_unit_for_learners_for_mergers_and_for_syncers():
     assert [f"decodiloco-{role}@.service" for role in ("learner", "merger", "syncer")] == UNITS
 
 
-def test_skypilot_runs_a_valid_command():
+def run_skypilot(home, code=0, stop=None, nodes=1, gpus=1):
+    """Exit code and output of the task's last node."""
+    write_stub(home / "decodiloco" / "bin" / "decodiloco", code)
+    write_torchrun(home / "decodiloco" / "bin")
     task = yaml.safe_load(text_of(SKYPILOT))
-    lines = task["run"].replace("\\\n", " ").splitlines()
-    (line,) = [line for line in lines if "bin/decodiloco" in line]
-    context = parsed(line.split("bin/", 1)[1])
-    assert context.info_name == "learner"
+    hosts = "\n".join(f"host-{index}" for index in range(nodes))
+    node = {
+        "NUM_NODES": nodes,
+        "NUM_GPUS_PER_NODE": gpus,
+        "NODE_RANK": nodes - 1,
+        "NODE_IPS": hosts,
+    }
+    variables = {f"SKYPILOT_{name}": str(value) for name, value in node.items()} | task["envs"]
+    return run_wrapper(["bash", "-c", task["run"]], home, stop, HOME=str(home), **variables)
+
+
+@pytest.mark.parametrize(("nodes", "is_host"), [(1, 1), (2, 0)])
+def test_skypilot_runs_several_gpus_under_torchrun(tmp_path, nodes, is_host):
+    _, (line,) = run_skypilot(tmp_path, nodes=nodes, gpus=8)
+    options, params = parse_torchrun(line)
+    assert (options.nnodes, options.nproc_per_node, params["id_"]) == (str(nodes), "8", "a")
+    assert (options.rdzv_endpoint, options.rdzv_conf) == ("host-0:29400", f"is_host={is_host}")
+    assert options.local_addr == f"host-{nodes - 1}"
+
+
+def test_skypilot_runs_a_valid_command(tmp_path):
+    task = yaml.safe_load(text_of(SKYPILOT))
+    _, (line,) = run_skypilot(tmp_path)
+    context = parse_command("decodiloco", *line.split())
+    assert (context.info_name, context.params["id_"]) == ("learner", "a")
     assert context.params["settings"] == ["here.device=cuda", "here.threads=8"]
-    assert "LEARNER" in task["envs"] and '"$LEARNER"' in line
+    (python,) = re.findall(r'requires-python = ">=([0-9.]+)', text_of("pyproject.toml"))
+    assert f"--python {python} " in task["setup"]
     assert task["workdir"] == "." and task["resources"]["use_spot"] is True
     assert 143 in task["resources"]["job_recovery"]["recover_on_exit_codes"]
 
 
 @pytest.mark.parametrize(("code", "expected"), [(0, 0), (3, 3), (None, 143)])
 def test_a_preempted_skypilot_task_does_not_count_as_complete(tmp_path, code, expected):
-    write_stub(tmp_path / "decodiloco" / "bin" / "decodiloco", code)
-    command = ["bash", "-c", yaml.safe_load(text_of(SKYPILOT))["run"]]
     stop = os.killpg if code is None else None  # a shutdown signals every process
-    assert run_wrapper(command, tmp_path, stop, HOME=str(tmp_path), LEARNER="a")[0] == expected
+    assert run_skypilot(tmp_path, code, stop)[0] == expected

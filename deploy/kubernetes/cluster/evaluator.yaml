@@ -7,14 +7,14 @@ spec:
   completionMode: Indexed
   completions: 1
   parallelism: 1
-  backoffLimit: 1000
+  backoffLimitPerIndex: 1000 # the failures of one index do not delay the others
   # A drained or preempted pod does not count as failed; its replacement has the same index and id.
   podFailurePolicy:
     rules:
       - action: Ignore
         onPodConditions:
           - {type: DisruptionTarget, status: "True"}
-      - action: FailJob # usage error: a retry does not help
+      - action: FailIndex # usage error: a retry does not help, and other indices go on
         onExitCodes: {operator: In, values: [2]}
   podReplacementPolicy: Failed
   template:

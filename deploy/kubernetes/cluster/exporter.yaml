@@ -22,7 +22,13 @@ spec:
           readinessProbe:
             httpGet: {path: /metrics, port: metrics}
           image: decodiloco:local
-          args: ["exporter", "/etc/decodiloco/run.toml", "--listen", "0.0.0.0:9464"]
+          args:
+            - exporter
+            - /etc/decodiloco/run.toml
+            - --listen=0.0.0.0:9464
+            - --nats-disk=http://nats-0.nats:8222
+            - --nats-disk=http://nats-1.nats:8222
+            - --nats-disk=http://nats-2.nats:8222
           env:
             - name: OMP_NUM_THREADS
               value: "1"

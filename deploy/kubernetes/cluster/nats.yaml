@@ -47,15 +47,16 @@ spec:
             - {name: client, containerPort: 4222}
             - {name: cluster, containerPort: 6222}
             - {name: monitor, containerPort: 8222}
+          # Healthy needs a quorum: allow 15 minutes for the nodes and disks of the other servers.
           startupProbe:
             httpGet: {path: /healthz, port: monitor}
             periodSeconds: 2
-            failureThreshold: 90
+            failureThreshold: 450
           readinessProbe:
             httpGet: {path: /healthz, port: monitor}
-          # Probe the process, not its streams: restarting all three servers would not help.
+          # Restart a server that has turned JetStream off, but not one that only lacks a quorum.
           livenessProbe:
-            httpGet: {path: "/healthz?js-server-only=true", port: monitor}
+            httpGet: {path: "/healthz?js-enabled-only=true", port: monitor}
             periodSeconds: 10
             failureThreshold: 6
           resources:

@@ -1,4 +1,4 @@
-# Opens the run. If it is already open, reports that and exits.
+# Opens the run. The Job also completes if the run is open already; the other roles wait for it.
 apiVersion: batch/v1
 kind: Job
 metadata:
@@ -7,14 +7,14 @@ spec:
   completionMode: Indexed
   completions: 1
   parallelism: 1
-  backoffLimit: 1000
+  backoffLimitPerIndex: 1000 # the failures of one index do not delay the others
   # A drained or preempted pod does not count as failed; its replacement has the same index and id.
   podFailurePolicy:
     rules:
       - action: Ignore
         onPodConditions:
           - {type: DisruptionTarget, status: "True"}
-      - action: FailJob # usage error: a retry does not help
+      - action: FailIndex # usage error: a retry does not help, and other indices go on
         onExitCodes: {operator: In, values: [2]}
   podReplacementPolicy: Failed
   template:
@@ -27,7 +27,7 @@ spec:
       containers:
         - name: open
           image: decodiloco:local
-          args: ["open", "--config", "/etc/decodiloco/run.toml"]
+          args: ["open", "--config", "/etc/decodiloco/run.toml", "--exist-ok"]
           env:
             - name: OMP_NUM_THREADS
               value: "1"

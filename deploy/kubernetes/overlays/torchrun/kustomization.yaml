@@ -1,0 +1,10 @@
+# The cluster with learners of several GPUs, on one host or on several.
+apiVersion: kustomize.config.k8s.io/v1beta1
+kind: Kustomization
+labels:
+  - pairs: {app.kubernetes.io/part-of: decodiloco}
+resources:
+  - ../../cluster
+  - service.yaml
+patches:
+  - path: learners.yaml

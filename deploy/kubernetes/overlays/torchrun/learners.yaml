@@ -1,0 +1,39 @@
+# One pod per host and one rank per GPU. HOSTS consecutive pods form a learner.
+apiVersion: batch/v1
+kind: Job
+metadata:
+  name: learners
+spec:
+  completions: 8 # learners x HOSTS
+  parallelism: 8
+  template:
+    spec:
+      subdomain: learners
+      containers:
+        - name: learners
+          # torchrun passes SIGTERM on to its ranks and then fails, so the pod is replaced.
+          command:
+            - /bin/sh
+            - -c
+            - |
+              learner=$((JOB_COMPLETION_INDEX / HOSTS))
+              first=$((learner * HOSTS))
+              exec torchrun --nnodes "$HOSTS" --nproc-per-node gpu --max-restarts 3 \
+                --rdzv-backend c10d --rdzv-id "$learner" --rdzv-endpoint "learners-$first.learners:29400" \
+                --rdzv-conf "is_host=$((JOB_COMPLETION_INDEX == first)),read_timeout=900,join_timeout=900" \
+                --local-addr "$POD_IP" -m decodiloco "$@" --id "learner-$learner"
+            - torchrun
+          args: ["learner", "--config", "/etc/decodiloco/run.toml", "--set", "here.device=cuda"]
+          env:
+            - {name: HOSTS, value: "2"}
+            # Without this, restarted ranks connect to dead ones.
+            - {name: TORCH_DISABLE_SHARE_RDZV_TCP_STORE, value: "1"}
+            - name: POD_IP
+              valueFrom: {fieldRef: {fieldPath: status.podIP}}
+          resources:
+            requests: {cpu: 16, memory: 32Gi}
+            limits: {memory: 128Gi, nvidia.com/gpu: 8}
+          volumeMounts:
+            - {name: shared-memory, mountPath: /dev/shm} # NCCL needs more than the default 64 MB
+      volumes:
+        - {name: shared-memory, emptyDir: {medium: Memory}}
