@@ -15,6 +15,7 @@ import tempfile
 from collections.abc import Sequence
 from pathlib import Path
 
+from tests.chaos.soak.plan import BY_NAME
 from tests.chaos.soak.report import lines_of, write_json
 from tests.chaos.soak.settings import PACE_SECONDS
 from tests.chaos.soak.soak import SoakOptions, soak
@@ -25,7 +26,9 @@ def main(argv: Sequence[str] | None = None) -> int:
     parser.add_argument("--minutes", type=float, default=30.0, help="how long to inject faults")
     parser.add_argument("--seed", type=int, help="seed of the fault plan (default: random)")
     parser.add_argument("--dir", type=Path, help="a new output folder (default: temporary)")
-    parser.add_argument("--kind", action="append", help="only these kinds of fault")
+    parser.add_argument(
+        "--kind", action="append", choices=BY_NAME, metavar="KIND", help="only these kinds of fault"
+    )
     args = parser.parse_args(argv)
     seed = secrets.randbelow(2**31) if args.seed is None else args.seed
     folder = args.dir or Path(tempfile.mkdtemp(prefix=f"soak-{seed}-"))

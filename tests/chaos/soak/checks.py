@@ -228,7 +228,8 @@ def none_lost(folder: Path, tape: Sequence[Envelope]) -> list[SoakFigure]:
         ),
         SoakFigure("duplicate messages", str(len(twice)), "0", not twice, "; ".join(twice[:3])),
         SoakFigure(
-            f"acknowledged records lost, of {len(acknowledged)}", str(gone), "0", gone == 0
+            "acknowledged events lost", str(gone), "0", bool(acknowledged) and gone == 0,
+            f"{gone} of {len(acknowledged)} in the syncers' journals",
         ),
         SoakFigure(
             "records that nobody sent",

@@ -8,8 +8,8 @@ from __future__ import annotations
 
 import asyncio
 import os
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
-from contextlib import AsyncExitStack, asynccontextmanager, contextmanager
+from collections.abc import AsyncIterator, Callable
+from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path
 
 import nats
@@ -30,7 +30,7 @@ from tests.contract.proxy import Proxy, let_through, no_fault
 RUN = "soak"
 EVALUATOR = "evaluator"
 PREFIX = "soak"
-ENTER_SECONDS_MAX = 60.0
+WAIT_SECONDS_MAX = 240.0  # the longest fault, and a start of all processes on a busy machine
 
 
 class SoakCluster:
@@ -42,6 +42,10 @@ class SoakCluster:
         self.processes = SoakProcesses(folder / "logs")
         self.lines: dict[str, SlowLine] = {}
         self.failed = True  # until the checks have passed
+        self.refused_starts = 0  # on an old or empty log
+        self.blown_up: list[tuple[str, float]] = []  # a learner, and when
+        self.tasks = asyncio.TaskGroup()
+        self._watching: list[asyncio.Task[None]] = []
         self.connection: Connection
         self.watcher: SoakWatcher
 
@@ -66,21 +70,35 @@ class SoakCluster:
             EVALUATOR, [*arguments, "--set", f"here.nats={self._url_for(EVALUATOR)}"]
         )
 
-    @contextmanager
-    def entering(self, name: str) -> Iterator[Callable[[], Awaitable[None]]]:
-        """Yields a function that waits until this file has grown, so its writer has started."""
+    async def wait_for(self, what: str, condition: Callable[[], bool]) -> None:
+        is_met = await self.watcher.until(condition, WAIT_SECONDS_MAX)
+        assert is_met, f"waited {WAIT_SECONDS_MAX:.0f} s for {what}"
+
+    def growth_of(self, name: str) -> Callable[[], bool]:
+        """A condition: this file has grown since this call."""
         path = self.folder / name
 
         def size() -> int:
             return path.stat().st_size if path.exists() else 0
 
         before = size()
+        return lambda: size() > before
 
-        async def entered() -> None:
-            came = await self.watcher.until(lambda: size() > before, ENTER_SECONDS_MAX)
-            assert came, f"no process started within {ENTER_SECONDS_MAX:.0f} s: {name}"
+    def start_watching(self) -> None:
+        readers = self.watcher.follow(), self.watcher.listen()
+        self._watching = [self.tasks.create_task(reader) for reader in readers]
 
-        yield entered
+    async def stop_watching(self) -> None:
+        for task in self._watching:
+            task.cancel()
+        await asyncio.wait(self._watching)
+
+    @asynccontextmanager
+    async def unwatched(self) -> AsyncIterator[None]:
+        """Suspends the watcher, which would fail on a tape that has lost events."""
+        await self.stop_watching()
+        yield
+        self.start_watching()
 
     def leader(self) -> str:
         """The leading syncer according to the tape."""
@@ -154,14 +172,10 @@ async def soak_cluster(folder: Path) -> AsyncIterator[SoakCluster]:
             for name in LEARNERS:
                 cluster.start_learner(name)
             cluster.start_evaluator()
-            async with asyncio.TaskGroup() as group:
-                watching = [
-                    group.create_task(cluster.watcher.follow()),
-                    group.create_task(cluster.watcher.listen()),
-                ]
+            async with cluster.tasks:
+                cluster.start_watching()
                 yield cluster
-                for task in watching:
-                    task.cancel()
+                await cluster.stop_watching()
     finally:
         await asyncio.to_thread(servers.stop, cluster is None or cluster.failed)
 

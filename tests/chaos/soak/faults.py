@@ -7,12 +7,15 @@ process is restarted.
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
 from random import Random
 
 from decodiloco.errors import ConfigInvalid
 from tests.chaos.soak import network_faults
-from tests.chaos.soak.cluster import ENTER_SECONDS_MAX, PREFIX, SoakCluster
+from tests.chaos.soak.cluster import PREFIX, SoakCluster
+from tests.chaos.soak.log_faults import LogFaults
 from tests.chaos.soak.plan import BY_NAME, PlannedFault
 from tests.chaos.soak.settings import LEARNERS, ROGUE, SYNCERS
 from tests.contract.proxy import Refusal, ReplyFault
@@ -33,7 +36,7 @@ class FaultInjector:
     def __init__(self, cluster: SoakCluster) -> None:
         self._cluster = cluster
         self._processes = cluster.processes
-        self._acts = self._all_acts()
+        self._acts = self._process_acts() | self._server_acts()
         assert sorted(self._acts) == sorted(BY_NAME), "a fault kind has no handler"
 
     def why_not(self, kind: str) -> str:
@@ -41,6 +44,7 @@ class FaultInjector:
         servers = self._cluster.servers
         disks = {
             "nats-server's disk is full": servers.nats_disk,
+            "restart nats-server on a full disk": servers.nats_disk,
             "the store's disk is full": servers.store_disk,
         }
         return disks[kind].why_not if kind in disks else ""
@@ -51,7 +55,7 @@ class FaultInjector:
             raise ConfigInvalid(f"{fault.kind!r} is no kind of fault")
         await self._acts[fault.kind](fault, Random(fault.seed))
 
-    def _all_acts(self) -> dict[str, Act]:
+    def _process_acts(self) -> dict[str, Act]:
         cluster, leader = self._cluster, self._cluster.leader
         return {
             "kill a learner": lambda fault, _: self._kill([fault.target], fault),
@@ -69,12 +73,26 @@ class FaultInjector:
             "slow a learner": self._slow,
             "clone a learner": self._clone,
             "a second syncer of one id": self._second_syncer,
+            "a learner blows up": self._blow_up,
+            "a learner's loss is not a number": self._lose_loss,
+            **dict.fromkeys(POISONS, self._poison),
+        }
+
+    def _server_acts(self) -> dict[str, Act]:
+        cluster, leader, logs = self._cluster, self._cluster.leader, LogFaults(self._cluster)
+        return {
+            "restart on an old log": lambda *_: logs.restart_on("old"),
+            "restart on an empty log": lambda *_: logs.restart_on("empty"),
+            "restart nats-server on a full disk": partial(self._fill_nats, restarts=True),
             "restart nats-server": self._restart_nats,
             "kill nats-server": self._kill_nats,
             "no nats-server": self._kill_nats,
             "nats-server's disk is full": self._fill_nats,
             "the store's disk is full": self._fill_store,
             "kill the store": self._kill_store,
+            "the store answers 403": lambda fault, _: self._store(
+                fault, refusal=network_faults.refusing("403", one_in=1)
+            ),
             "the store answers 500": lambda fault, _: self._store(
                 fault, refusal=network_faults.refusing("500")
             ),
@@ -98,19 +116,12 @@ class FaultInjector:
             "a learner's connection is cut": lambda fault, _: self._cut(fault.target, fault),
             "a learner receives nothing": self._deafen,
             "the leading syncer's connection is cut": lambda fault, _: self._cut(leader(), fault),
-            **dict.fromkeys(POISONS, self._poison),
         }
 
     async def _kill(self, names: Sequence[str], fault: PlannedFault) -> None:
         """Kills processes and delays their restart by the fault's duration."""
-        for name in names:
-            self._processes.hold(name)
-            self._processes.kill(name)
-        try:
+        async with self._processes.down(names):
             await asyncio.sleep(fault.seconds)
-        finally:
-            for name in names:
-                self._processes.release(name)
 
     async def _kill_everything(self, fault: PlannedFault, _: Random) -> None:
         servers = self._cluster.servers
@@ -142,24 +153,52 @@ class FaultInjector:
     async def _clone(self, fault: PlannedFault, _: Random) -> None:
         """Starts a duplicate. The original exits, is restarted, and replaces the duplicate."""
         slot = f"{fault.target}-clone"
-        try:
-            with self._cluster.entering(f"steps/{slot}.jsonl") as entered:
-                self._cluster.start_learner(fault.target, slot)
-                await entered()
-            await asyncio.sleep(fault.seconds)
-        finally:
-            self._processes.kill(slot)
+        start = partial(self._cluster.start_learner, fault.target, slot)
+        await self._run_extra(slot, start, f"steps/{slot}.jsonl", fault)
 
     async def _second_syncer(self, fault: PlannedFault, _: Random) -> None:
         leader = self._cluster.leader()
         slot = f"{leader}-second"
+        start = partial(self._cluster.start_syncer, leader, slot)
+        await self._run_extra(slot, start, f"logs/{slot}.log", fault)
+
+    async def _run_extra(
+        self, slot: str, start: Callable[[], None], output: str, fault: PlannedFault
+    ) -> None:
+        """Runs one more process for the fault's duration, counted from its first output."""
+        has_output = self._cluster.growth_of(output)
+
+        def has_started() -> bool:
+            if self._processes.has_ended(slot) and not has_output():
+                start()  # another fault made its start fail
+            return has_output()
+
+        start()
         try:
-            with self._cluster.entering(f"logs/{slot}.log") as entered:
-                self._cluster.start_syncer(leader, slot)
-                await entered()
+            await self._cluster.wait_for(f"the start of {slot}", has_started)
             await asyncio.sleep(fault.seconds)
         finally:
             self._processes.kill(slot)
+
+    async def _blow_up(self, fault: PlannedFault, _: Random) -> None:
+        self._cluster.blown_up.append((fault.target, time.monotonic()))
+        await self._flag(fault, "blow-up", self._cluster.growth_of(f"steps/{fault.target}.jsonl"))
+
+    async def _lose_loss(self, fault: PlannedFault, _: Random) -> None:
+        """Lasts until an offer without a loss has been merged."""
+        watcher = self._cluster.watcher
+        before = watcher.merged_without_loss
+        await self._flag(fault, "nan-loss", lambda: watcher.merged_without_loss > before)
+
+    async def _flag(self, fault: PlannedFault, name: str, has_effect: Callable[[], bool]) -> None:
+        """Creates a file that the learner looks for at each step."""
+        flag = self._cluster.folder / f"{fault.target}.{name}"
+        flag.touch()
+        try:
+            await self._cluster.wait_for(f"the effect of {flag.name}", has_effect)
+            await asyncio.sleep(fault.seconds)
+        finally:
+            flag.unlink()
 
     async def _restart_nats(self, fault: PlannedFault, _: Random) -> None:
         await asyncio.to_thread(self._cluster.servers.nats.stop)
@@ -170,11 +209,14 @@ class FaultInjector:
         await asyncio.sleep(fault.seconds)
         await asyncio.to_thread(self._cluster.servers.start_nats)
 
-    async def _fill_nats(self, fault: PlannedFault, _: Random) -> None:
+    async def _fill_nats(self, fault: PlannedFault, _: Random, restarts: bool = False) -> None:
         """NATS disables a stream after a failed write, so the server is restarted afterwards."""
         servers = self._cluster.servers
+        if restarts:
+            servers.nats.kill()
         await asyncio.to_thread(servers.nats_disk.fill)
         try:
+            await asyncio.to_thread(servers.start_nats)
             await asyncio.sleep(fault.seconds)
         finally:
             await asyncio.to_thread(servers.nats_disk.empty)
@@ -231,11 +273,10 @@ class FaultInjector:
         self._cluster.proxy.fault = network_faults.tampering(corrupt, DELTAS_MAX)
         try:
             await asyncio.sleep(fault.seconds)
-            await self._cluster.watcher.until(lambda: bool(corrupted), ENTER_SECONDS_MAX)
+            await self._cluster.wait_for("a delta to be stored", lambda: bool(corrupted))
         finally:
             self._cluster.heal_store()
             await asyncio.to_thread(store.close)
-        assert corrupted, f"{fault.kind}: no delta was stored in {ENTER_SECONDS_MAX:.0f} s"
 
     async def _repeat(self, fault: PlannedFault, rng: Random) -> None:
         """Publishes copies of recent or old inbox messages."""
@@ -276,10 +317,5 @@ class FaultInjector:
             line.drops_replies = False
 
     async def _poison(self, fault: PlannedFault, _: Random) -> None:
-        try:
-            with self._cluster.entering(f"steps/{ROGUE}.jsonl") as entered:
-                self._cluster.start_learner(ROGUE, poison=POISONS[fault.kind])
-                await entered()
-            await asyncio.sleep(fault.seconds)
-        finally:
-            self._processes.kill(ROGUE)
+        start = partial(self._cluster.start_learner, ROGUE, poison=POISONS[fault.kind])
+        await self._run_extra(ROGUE, start, f"steps/{ROGUE}.jsonl", fault)

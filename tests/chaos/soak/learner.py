@@ -8,6 +8,7 @@ make up for a stall.
 from __future__ import annotations
 
 import argparse
+import math
 import os
 import signal
 import sys
@@ -20,7 +21,7 @@ from pathlib import Path
 import torch
 
 from decodiloco.backends import Backends, open_backends
-from decodiloco.config import Config, load_config
+from decodiloco.config import Config, TrainingConfig, load_config
 from decodiloco.learner import runtime
 from decodiloco.learner.session import Session, join
 from decodiloco.process.logs import configure_logging
@@ -39,6 +40,7 @@ from tests.chaos.soak.journal import Journal, JournalledInbox
 from tests.chaos.soak.poison import PoisonedInbox
 
 GATE_SECONDS = 0.02
+BLOW_UP_FACTOR = 1000.0
 
 
 def main(argv: Sequence[str] | None = None) -> None:
@@ -71,23 +73,33 @@ def _learn(config: Config, args: argparse.Namespace) -> None:
         batches = open_batches(run.training, run.model.context, corpus, session.slot)
         if session.cursor is not None:
             batches.resume(session.cursor)
-        step = _Step(gpt, optimizer, batches, run.training.clip)
+        step = _Step(gpt, optimizer, batches, run.training, folder / args.slot)
         _train(session, step, steps, args.pace, notice)
 
 
 class _Step:
-    """One step of the built-in trainer at a constant rate."""
+    """One step of the built-in trainer at a constant rate. Files named `flags`.* inject faults."""
 
     def __init__(
-        self, gpt: torch.nn.Module, optimizer: torch.optim.Optimizer, batches: Batches, clip: float
+        self,
+        gpt: torch.nn.Module,
+        optimizer: torch.optim.Optimizer,
+        batches: Batches,
+        training: TrainingConfig,
+        flags: Path,
     ) -> None:
         self.batches = batches
-        self._gpt, self._optimizer, self._clip = gpt, optimizer, clip
+        self._gpt, self._optimizer, self._training, self._flags = gpt, optimizer, training, flags
 
     def make(self) -> tuple[float, int]:
         """Loss in nats per token, and tokens."""
         windows = torch.from_numpy(self.batches.next_batch())
-        loss = train_one_step(self._gpt, self._optimizer, windows, self._clip)
+        factor = BLOW_UP_FACTOR if self._flags.with_suffix(".blow-up").exists() else 1.0
+        for group in self._optimizer.param_groups:
+            group["lr"] = factor * self._training.lr
+        loss = train_one_step(self._gpt, self._optimizer, windows, self._training.clip)
+        if self._flags.with_suffix(".nan-loss").exists():
+            loss = math.nan
         return loss, windows[:, 1:].numel()
 
 

@@ -13,8 +13,9 @@ from tests.contract.proxy import Refusal, ReplyFault
 
 SLOW_SECONDS = 0.3
 REFUSALS = {
-    "500": b"HTTP/1.1 500 Internal Server Error",
-    "503": b"HTTP/1.1 503 Slow Down",
+    "403": (b"HTTP/1.1 403 Forbidden", b"AccessDenied"),
+    "500": (b"HTTP/1.1 500 Internal Server Error", b"InternalError"),
+    "503": (b"HTTP/1.1 503 Slow Down", b"SlowDown"),
 }
 BODY = b"<Error><Code>%s</Code><Message>on purpose</Message></Error>"
 
@@ -41,9 +42,9 @@ class SlowLine(NatsProxy):
 def refusing(status: str, one_in: int = 2) -> Refusal:
     """Refuses one request in `one_in` without forwarding it."""
     numbers = count()
-    code = b"InternalError" if status == "500" else b"SlowDown"
+    status_line, code = REFUSALS[status]
     body = BODY % code
-    head = REFUSALS[status] + b"\r\nConnection: close\r\nContent-Length: %d\r\n\r\n" % len(body)
+    head = status_line + b"\r\nConnection: close\r\nContent-Length: %d\r\n\r\n" % len(body)
 
     def refuse(line: bytes) -> bytes | None:
         return head + body if next(numbers) % one_in == 0 else None

@@ -61,6 +61,12 @@ KINDS = (
     FaultKind("poison: not a number", ("rogue",), (10.0, 14.0)),
     FaultKind("poison: a thousand times the norm", ("rogue",), (10.0, 14.0)),
     FaultKind("poison: another shape", ("rogue",), (10.0, 14.0)),
+    FaultKind("the store answers 403", ("store",), (5.0, 12.0)),
+    FaultKind("restart nats-server on a full disk", ("nats",), (6.0, 12.0)),
+    FaultKind("restart on an old log", (ALL,)),
+    FaultKind("restart on an empty log", (ALL,)),
+    FaultKind("a learner blows up", (ONE_LEARNER,), (1.0, 6.0)),
+    FaultKind("a learner's loss is not a number", (ONE_LEARNER,), (4.0, 8.0)),
 )
 BY_NAME = {kind.name: kind for kind in KINDS}
 

@@ -10,8 +10,8 @@ import os
 import signal
 import sys
 import time
-from collections.abc import Sequence
-from contextlib import suppress
+from collections.abc import AsyncIterator, Sequence
+from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -43,6 +43,8 @@ class ProcessSlot:
     restart: bool = True
     injected: bool = False
     done: bool = False
+    is_busy: bool = False  # its process is starting or running
+    log_start: int = 0  # where the output of its last process begins
     paused_at: float | None = None
     pauses: list[tuple[float, float]] = field(default_factory=list)
     free: asyncio.Event = field(default_factory=asyncio.Event)
@@ -85,6 +87,38 @@ class SoakProcesses:
     def release(self, name: str) -> None:
         """Allows restarts in this slot again."""
         self.slots[name].free.set()
+
+    def has_ended(self, name: str) -> bool:
+        """Whether the slot's process has exited and will not be restarted."""
+        return self._keepers[name].done()
+
+    @asynccontextmanager
+    async def down(self, names: Sequence[str]) -> AsyncIterator[None]:
+        """Kills these processes, and restarts them after the block."""
+        for name in names:
+            self.hold(name)
+        try:
+            while busy := [name for name in names if self.slots[name].is_busy]:
+                for name in busy:
+                    self.kill(name)
+                await asyncio.sleep(0.02)
+            yield
+        finally:
+            for name in names:
+                self.release(name)
+
+    async def run_once(self, name: str, arguments: Sequence[str], seconds: float) -> ProcessExit:
+        """Runs a process for at most `seconds`. The caller judges its exit, which is not listed."""
+        slot = ProcessSlot(name, tuple(arguments))
+        process = await self._spawn(slot)
+        try:
+            with suppress(TimeoutError):
+                await asyncio.wait_for(process.wait(), seconds)
+        finally:
+            if process.returncode is None:
+                process.kill()
+        code = await process.wait()
+        return ProcessExit(name, code, time.monotonic(), False, self._last_error(slot))
 
     def pause(self, name: str) -> None:
         slot = self.slots[name]
@@ -149,18 +183,10 @@ class SoakProcesses:
     async def _keep(self, slot: ProcessSlot) -> None:
         while True:
             await slot.free.wait()
-            slot.injected = False
-            with (self._logs / f"{slot.name}.log").open("ab") as log:
-                slot.process = await asyncio.create_subprocess_exec(
-                    sys.executable,
-                    *slot.arguments,
-                    stdin=asyncio.subprocess.DEVNULL,
-                    stdout=log,
-                    stderr=log,
-                    env={**os.environ, "OMP_NUM_THREADS": "1"},
-                    start_new_session=True,
-                )
+            slot.injected, slot.is_busy = False, True
+            slot.process = await self._spawn(slot)
             code = await slot.process.wait()
+            slot.is_busy = False
             self.resume(slot.name)
             error = self._last_error(slot)
             self.exits.append(ProcessExit(slot.name, code, time.monotonic(), slot.injected, error))
@@ -169,9 +195,22 @@ class SoakProcesses:
                 return
             await asyncio.sleep(RESTART_SECONDS)
 
+    async def _spawn(self, slot: ProcessSlot) -> asyncio.subprocess.Process:
+        with (self._logs / f"{slot.name}.log").open("ab") as log:
+            slot.log_start = log.tell()
+            return await asyncio.create_subprocess_exec(
+                sys.executable,
+                *slot.arguments,
+                stdin=asyncio.subprocess.DEVNULL,
+                stdout=log,
+                stderr=log,
+                env={**os.environ, "OMP_NUM_THREADS": "1"},
+                start_new_session=True,
+            )
+
     def _last_error(self, slot: ProcessSlot) -> str:
         with (self._logs / f"{slot.name}.log").open("rb") as log:
-            log.seek(max(0, log.seek(0, os.SEEK_END) - TAIL_BYTES))
+            log.seek(max(slot.log_start, log.seek(0, os.SEEK_END) - TAIL_BYTES))
             lines = log.read().decode("utf-8", "replace").strip().splitlines()
         own = [line for line in lines if line.startswith(ENDS)]  # libraries may log after it
         return (own or lines or ["no output"])[-1][:400]

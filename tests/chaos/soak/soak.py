@@ -34,14 +34,14 @@ from tests.chaos.soak.report import SoakReport
 from tests.chaos.soak.settings import LEARNERS, PACE_SECONDS, REGION, ROGUE, SYNCERS
 from tests.chaos.soak.stepping import gaps_of, stepping, steps_by_incarnation
 
-BEGIN_SECONDS_MAX = 120.0
+BEGIN_SECONDS_MAX = 240.0
 RECOVERY_SECONDS_MAX = 90.0
 CLOSE_SECONDS_MAX = 120.0
 LEAVE_SECONDS_MAX = 90.0
 CONTROL_SECONDS_MAX = 300.0
 ALLOWED = ("LifeEnded", "start one there, or correct the address")
 """Errors of expected exits: replaced by a newer incarnation, or no server at start-up."""
-ALLOWED_TO_THE_ROGUE = "Quarantined"
+QUARANTINE_SECONDS_MAX = 120.0  # after a blow-up; any other quarantine of a learner is an error
 
 SHARE_MIN = 0.977
 LOSS_SHARE_MAX = 0.02
@@ -103,7 +103,9 @@ async def _inject_and_heal(options: SoakOptions, cluster: SoakCluster, report: S
     report.skipped = nemesis.skipped
     await cluster.heal()
     report.figures += [await _all_step_again(cluster), *await _drain(cluster)]
-    report.figures.append(_unexpected_exits(cluster.processes.exits))
+    report.figures.append(_unexpected_exits(cluster))
+    report.notes["starts refused on an old or empty log"] = cluster.refused_starts
+    report.notes["offers merged whose loss was not a number"] = watcher.merged_without_loss
     _report_steps(cluster, report)
     report.notes["longest time without a merge"] = _longest(watcher.merged_at)
 
@@ -154,20 +156,24 @@ async def _drain(cluster: SoakCluster) -> list[SoakFigure]:
     ]  # fmt: skip
 
 
-def _unexpected_exits(exits: Sequence[ProcessExit]) -> SoakFigure:
+def _unexpected_exits(cluster: SoakCluster) -> SoakFigure:
     """No process may die of a fault in another one, except with an error in `ALLOWED`."""
+    exits = cluster.processes.exits
     odd = [
         f"{each.slot} with code {each.code}: {each.last_error}"
         for each in exits
-        if not each.injected and each.code != 0 and not _is_expected(each)
+        if not each.injected and each.code != 0 and not _is_expected(each, cluster.blown_up)
     ]
     name = f"processes that died unexpectedly, of {len(exits)} exits"
     return SoakFigure(name, str(len(odd)), "0", not odd, "; ".join(odd[:6]))
 
 
-def _is_expected(ended: ProcessExit) -> bool:
-    if ended.slot == ROGUE and ALLOWED_TO_THE_ROGUE in ended.last_error:
-        return True
+def _is_expected(ended: ProcessExit, blown_up: Sequence[tuple[str, float]]) -> bool:
+    if "Quarantined" in ended.last_error:
+        return ended.slot == ROGUE or any(
+            name == ended.slot and 0 < ended.at_seconds - at_seconds < QUARANTINE_SECONDS_MAX
+            for name, at_seconds in blown_up
+        )
     return any(text in ended.last_error for text in ALLOWED)
 
 

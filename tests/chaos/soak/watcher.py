@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import time
 from collections import deque
 from collections.abc import Callable
 from contextlib import aclosing
 
 from streams.envelope import Envelope
-from streams.events import FragmentMerged, RoundOpened, RunClosed, SyncerTookOver
+from streams.events import DeltaOffered, FragmentMerged, RoundOpened, RunClosed, SyncerTookOver
 from streams.inbox import InboxMessage
 from streams.nats_connection import Connection
 from tests.chaos.soak.settings import REGION
@@ -28,16 +29,19 @@ class SoakWatcher:
         self.position = 0
         self.closed: RunClosed | None = None
         self.merged_at: list[float] = []
+        self.merged_without_loss = 0
+        self._without_loss: set[int] = set()  # positions of offers
 
     async def follow(self) -> None:
         """Follows the tape until cancelled."""
-        async with aclosing(self._tape.follow(0)) as records:
+        async with aclosing(self._tape.follow(self.position)) as records:
             async for envelope in records:
                 self._apply(envelope)
 
     async def listen(self) -> None:
         """Collects inbox messages until cancelled."""
-        async with aclosing(self._inbox.follow(0)) as messages:
+        after = self.messages[-1].source.sequence if self.messages else 0
+        async with aclosing(self._inbox.follow(after)) as messages:
             async for message in messages:
                 self.messages.append(message)
 
@@ -57,7 +61,10 @@ class SoakWatcher:
                 self.leader = syncer
             case RoundOpened(tokens=tokens):
                 self.tokens = tokens
-            case FragmentMerged(step=step):
+            case DeltaOffered(loss=loss) if math.isnan(loss):
+                self._without_loss.add(envelope.position)
+            case FragmentMerged(step=step, contributions=offers):
+                self.merged_without_loss += len(self._without_loss.intersection(offers))
                 self.step = step
                 self.merged_at.append(time.monotonic())
             case RunClosed() as closed:
