@@ -28,8 +28,8 @@ x-role: &role
     nats-3: {condition: service_healthy}
     object-store: {condition: service_healthy}
 
-# Services that merge spill large fragments to a file, which must be on a disk.
-x-syncer: &syncer
+# Large merge results and checkpoints spill to a file, which must be on a disk.
+x-spilling: &spilling
   <<: *role
   environment: &scratch {TMPDIR: /var/tmp}
   volumes: &merging ["./run.toml:/etc/decodiloco/run.toml:ro", "scratch:/var/tmp"]
@@ -113,15 +113,15 @@ services:
     command: ["open", "--config", "/etc/decodiloco/run.toml", "--exist-ok"]
 
   syncer-1:
-    <<: *syncer
+    <<: *spilling
     command: ["syncer", "--config", "/etc/decodiloco/run.toml", "--id", "syncer-1"]
   syncer-2:
-    <<: *syncer
+    <<: *spilling
     command: ["syncer", "--config", "/etc/decodiloco/run.toml", "--id", "syncer-2"]
 
   # docker compose --profile mergers up -d: computes the syncer's merges with more threads.
   merger:
-    <<: *syncer
+    <<: *spilling
     profiles: [mergers]
     command:
       - merger
@@ -133,16 +133,16 @@ services:
       - here.threads=${MERGER_THREADS:-2}
 
   learner-a:
-    <<: *role
+    <<: *spilling
     command: ["learner", "--config", "/etc/decodiloco/run.toml", "--id", "a"]
   learner-b:
-    <<: *role
+    <<: *spilling
     command: ["learner", "--config", "/etc/decodiloco/run.toml", "--id", "b"]
   learner-c:
-    <<: *role
+    <<: *spilling
     command: ["learner", "--config", "/etc/decodiloco/run.toml", "--id", "c"]
   learner-d:
-    <<: *role
+    <<: *spilling
     command: ["learner", "--config", "/etc/decodiloco/run.toml", "--id", "d"]
 
   evaluator:

@@ -146,17 +146,17 @@ def test_the_constraints_name_a_release_once():
     assert len(names) == len(set(names))
 
 
-def test_services_that_merge_have_a_scratch_disk():
-    """Large merge results spill to TMPDIR, and /tmp of these containers is in memory."""
-    merge = ("syncer", "merger")
-    merging = [name for name, argv in roles().items() if {*merge, "verify"} & set(argv[:2])]
-    assert len(merging) >= 4
-    for name in merging:
+def test_services_that_spill_have_a_scratch_disk():
+    """Large merge results and checkpoints spill to TMPDIR, and /tmp of these containers is in memory."""
+    spills = ("syncer", "merger", "learner")
+    spilling = [name for name, argv in roles().items() if {*spills, "verify"} & set(argv[:2])]
+    assert len(spilling) >= 8
+    for name in spilling:
         service = services()[name]
         folder = service["environment"]["TMPDIR"]
         assert f"scratch:{folder}" in service["volumes"], name
         assert not any(folder.startswith(each) for each in service["tmpfs"]), name
         assert f"./run.toml:{RUN_TOML}:ro" in service["volumes"], name
-    for role in merge:
+    for role in spills:
         unit = text_of(f"deploy/systemd/decodiloco-{role}@.service")
         assert "PrivateTmp=true" in unit and "Environment=TMPDIR=/var/tmp" in unit

@@ -29,7 +29,7 @@ def tables(name: str) -> dict[str, Any]:
         "quorum": 2,
         "learners_min": len(LEARNERS),
         "snapshot_merges": 40,
-        "retention": {"keep_merges": 0},  # every merge is verified
+        "retention": {"keep_merges": 0, "keep_checkpoints": 2},  # every merge is verified
         "window": {"step_seconds": PACE_SECONDS, "upload_seconds": 0.05},
         "outer": {"momentum": 0.5},
         "times": {
