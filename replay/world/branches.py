@@ -6,10 +6,11 @@ names are keys of `replay simulate --json`.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator, Mapping
 
 from decodiloco.config import RunConfig
-from replay.world.fault_plan import FAULT_KINDS, ONLY_BY_NAME
+from replay.world.fault_plan import FAULT_KINDS
 from streams import events
 
 SEEDS_ENOUGH = 200  # with fewer seeds a branch may be missed by chance
@@ -43,16 +44,21 @@ OBSERVED_BRANCHES = (
     "a process ends of LifeEnded",
     "a process ends of Orphaned",
     "a process ends of Quarantined",
+    "a process ends of TapeBehind",
+    "a process ends of TapeLost",
     "a store is swept",
     "a syncer begins from a snapshot",
     "an append has no answer",
     "an append is refused",
     "an append without an answer was stored",
+    "an offer has no loss",
     "the answer to a call is lost: append",
     "the answer to a call is lost: call",
     "the answer to a call is lost: put",
     "the answer to a call is lost: say",
     "the answer to a call is lost: transfer",
+    "the quorum changes: quarantine",
+    "the quorum changes: recovered",
     "the store answers with an error",
     "two mergers store the same",
 )
@@ -104,6 +110,8 @@ def branches_of(event: events.Event, run: RunConfig) -> Iterator[str]:
     """The branches that an event on the tape shows."""
     match event:
         case events.DeltaOffered():
+            if math.isnan(event.loss):
+                yield "an offer has no loss"
             if event.residuals:
                 yield "a delta holds residuals"
             if any(position < event.incarnation for position in event.residuals):
@@ -116,6 +124,8 @@ def branches_of(event: events.Event, run: RunConfig) -> Iterator[str]:
             yield "a learner refreshes all to close"
         case events.MergeAbandoned():
             yield "a merge is abandoned"
+        case events.QuorumChanged():
+            yield f"the quorum changes: {event.reason}"
         case events.StoreSwept():
             yield "a store is swept"
 
@@ -125,7 +135,7 @@ def required_branches(seeds: int) -> list[str]:
     required: list[str] = []
     if seeds >= SEEDS_ENOUGH:
         required += [*LOGGED_BRANCHES.values(), *OBSERVED_BRANCHES]
-        required += [f"hardship {kind}" for kind in FAULT_KINDS if kind not in ONLY_BY_NAME]
+        required += [f"hardship {kind}" for kind in FAULT_KINDS]
     if seeds >= SEEDS_ENOUGH_FOR_KILLS:
         required += [f"a {role} is killed: {point}" for role in POINTS for point in POINTS[role]]
     return required

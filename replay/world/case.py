@@ -7,6 +7,7 @@ from random import Random
 from typing import Any
 
 from decodiloco.config import CodecsConfig, Config, GatesConfig, HereConfig, RunConfig
+from decodiloco.config.settings import RetentionConfig
 from decodiloco.fragments.trained_tensors import trained_tensors
 from decodiloco.open_run import store_opening
 from decodiloco.store.blobs import BlobStore
@@ -39,6 +40,7 @@ class WorldConfig:
 
     seed: int
     merges: int
+    rules: int
     opening: Opening
     learners: tuple[LearnerConfig, ...]
     syncers: tuple[str, ...]
@@ -61,8 +63,11 @@ class WorldConfig:
 def draw_config(seed: int, store: BlobStore, merges: int) -> WorldConfig:
     """Draws the world of a seed and stores its opening."""
     random = Random(f"case {seed}")
-    keep_merges = Random(f"retention {seed}").choice((None, None, 1, 4, 12))
-    run, learners = _draw_run_and_learners(random, merges, keep_merges)
+    keep = Random(f"retention {seed}").choice
+    retention = RetentionConfig(
+        keep_merges=keep((0, 0, 1, 4, 12)), keep_checkpoints=keep((None, 0, 1, 2))
+    )
+    run, learners = _draw_run_and_learners(random, merges, retention)
     strikes = Random(f"gates {seed}").choice((0, 1, 2, 3))
     coded = Random(f"codecs {seed}").choice((run.codecs, run.codecs, *_QUANTIZED))
     run = run.model_copy(update={"gates": GatesConfig(strikes=strikes), "codecs": coded})
@@ -70,6 +75,7 @@ def draw_config(seed: int, store: BlobStore, merges: int) -> WorldConfig:
     return WorldConfig(
         seed=seed,
         merges=merges,
+        rules=Random(f"rules {seed}").choice((1, 2, 2, 2)),
         opening=store_opening(run, trained_tensors(ToyModel(run.fragments, seed)), store),
         learners=learners,
         syncers=tuple(f"syncer-{number + 1}" for number in range(random.choice((1, 2, 2, 3)))),
@@ -101,10 +107,10 @@ def _seconds_per_quorum(run: RunConfig, learners: tuple[LearnerConfig, ...]) -> 
 
 
 def _draw_run_and_learners(
-    random: Random, merges: int, keep_merges: int | None
+    random: Random, merges: int, retention: RetentionConfig
 ) -> tuple[RunConfig, tuple[LearnerConfig, ...]]:
     """A run that ends when it is asked to, or by itself a while after so many merges."""
-    run = _draw_run(random, keep_merges)
+    run = _draw_run(random, retention)
     learners = _draw_learners(random, run)
     tokens_per_second = sum(learner.tokens / learner.step_seconds for learner in learners)
     tokens = merges * _seconds_per_merge(run, learners) * tokens_per_second
@@ -119,7 +125,7 @@ def _draw_run_and_learners(
     return run.model_copy(update={"end": run.end.model_copy(update=end)}), learners
 
 
-def _draw_run(random: Random, keep_merges: int | None) -> RunConfig:
+def _draw_run(random: Random, retention: RetentionConfig) -> RunConfig:
     fragments = random.choice((1, 2, 3, 4, 6))
     learners_min = random.choice((1, 2, 4))
     settings: dict[str, Any] = {
@@ -152,7 +158,7 @@ def _draw_run(random: Random, keep_merges: int | None) -> RunConfig:
             "fetch_seconds_max": 2.0,
         },
         "training": {"checkpoint_steps": random.choice((8, 30, 100))},
-        "retention": {"keep_merges": keep_merges},
+        "retention": retention,
     }
     return RunConfig.model_validate(settings)
 

@@ -22,10 +22,11 @@ from replay.world.case import RUN
 from replay.world.process import Process
 from replay.world.store import blob_kind
 from streams.envelope import Envelope
-from streams.errors import Failure, ServerUnreachable
+from streams.errors import AskedWrongly, ChainBroken, Failure, ServerUnreachable
 from streams.events import LearnerLost, SyncerTookOver
 
 EXPECTED_EXITS = (ServerUnreachable, errors.StoreUnreachable, errors.Orphaned, errors.LifeEnded)
+LOST_LOG_EXITS = (ChainBroken, errors.TapeBehind, errors.TapeLost)
 
 
 class WorldChecks:
@@ -49,6 +50,8 @@ class WorldChecks:
         self._residuals = invariants.ResidualsMergedOnce()
         self._quiet = invariants.QuietWithoutFaults()
         self._exits = invariants.ExitsAreExpected()
+        self._losses = invariants.LossIsNoVerdict()
+        self._started_early: set[Process] = set()
         self._branches = branches
         self._uploads: dict[tuple[greenlet, str], str] = {}
         self._merges: dict[tuple[int, ...], tuple[tuple[str, str], Process]] = {}
@@ -59,7 +62,7 @@ class WorldChecks:
         return len(self.records)
 
     def counts(self) -> Counter[str]:
-        own = self.messages, self.model, self._residuals, self._quiet, self._exits
+        own = self.messages, self.model, self._residuals, self._quiet, self._exits, self._losses
         return Counter({**self.tape.counts(), **{each.name: each.checked for each in own}})
 
     def on_record(self, envelope: Envelope) -> None:
@@ -69,6 +72,7 @@ class WorldChecks:
             AcknowledgedIsRecorded().require(False, fault, envelope.position)
         self.records.append(envelope)
         self._residuals.check(self.tape.ledger, envelope)
+        self._losses.check(self.tape.ledger, envelope)
         self.tape.check(envelope)
         for branch in branches_of(event, self.tape.state.config):
             self._branches[branch] += 1
@@ -83,8 +87,13 @@ class WorldChecks:
         """Something happened that only a fault can excuse."""
         self._quiet.require(self.had_fault, what, self.position)
 
-    def on_failure(self, name: str, error: Exception) -> None:
+    def on_start(self, process: Process) -> None:
+        if not self.records:
+            self._started_early.add(process)
+
+    def on_failure(self, process: Process, error: Exception) -> None:
         """A process exited with an error. One that is no Failure is a bug, and is raised."""
+        name = process.machine.name
         what = f"{name} exits with {type(error).__name__}: {error}"
         if not isinstance(error, Failure):
             raise error
@@ -92,10 +101,17 @@ class WorldChecks:
             is_syncer = name.startswith("syncer")
             invariant = self.tape.state_digest if is_syncer else FinishedWithFinalModel()
             invariant.require(False, what, self.position)
-        is_expected = self.is_log_lost or isinstance(error, EXPECTED_EXITS)
-        self._exits.require(is_expected, what, self.position)
+        self._exits.require(self._is_expected(process, error), what, self.position)
         if not isinstance(error, errors.Quarantined):
             self.require_fault(what)
+
+    def _is_expected(self, process: Process, error: Failure) -> bool:
+        if isinstance(error, errors.StoreDenied):  # at the start it means wrong credentials
+            return not process.has_started
+        if type(error) is AskedWrongly:  # the run is not open
+            return process in self._started_early or self.is_log_lost
+        is_refusal = self.is_log_lost and isinstance(error, LOST_LOG_EXITS)
+        return is_refusal or isinstance(error, EXPECTED_EXITS)
 
     def on_delete(self, key: str) -> None:
         self.tape.deletions.check_delete(self.records, RUN, key)

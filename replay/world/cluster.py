@@ -78,6 +78,7 @@ class WorldCluster:
         random = Random(f"process {self.config.seed} {len(self._processes)}")
         process = Process(self.scheduler, machine, random, self)
         self._processes.append(process)
+        self.checks.on_start(process)
         self.write_log(machine.name, "starts")
         process.start(partial(self._main, process))
 
@@ -118,7 +119,7 @@ class WorldCluster:
         self.write_log(machine.name, f"exits: {error!r}" if error else "exits")
         if error is not None:
             self.branches[f"a process ends of {type(error).__name__}"] += 1
-            self.checks.on_failure(machine.name, error)
+            self.checks.on_failure(process, error)
         if error is None and process.is_asked_to_stop:
             self.branches["a learner leaves early"] += 1
             self.scheduler.call_later(RETURN_SECONDS, self.ensure_running, machine)
@@ -170,7 +171,8 @@ class WorldCluster:
             while not session.finished and not process.is_asked_to_stop:
                 process.compute(learner.step_seconds)
                 state["step"] = batch = batch + 1
-                session.step(learner.tokens, model.train_step(), cursor=batch)
+                loss = model.train_step() * process.machine.loss_factor
+                session.step(learner.tokens, loss, cursor=batch)
                 if not state["step"]:  # healing resets the optimizer
                     self.branches["a learner refreshes all to heal"] += 1
                 process.reach("stepped")

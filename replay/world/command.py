@@ -17,7 +17,7 @@ import typer
 
 from replay.code_version import code_version
 from replay.progress import progress
-from replay.world.fault_plan import FAULT_KINDS, ONLY_BY_NAME
+from replay.world.fault_plan import FAULT_KINDS
 from streams.errors import AskedWrongly
 from streams.json_text import to_json
 
@@ -127,7 +127,7 @@ def _parse_faults(faults: str | None) -> tuple[str, ...] | None:
 
 def _print_kinds() -> None:
     for name, kind in sorted(FAULT_KINDS.items()):
-        print(f"{name:16} {kind.description}{' (only by name)' if name in ONLY_BY_NAME else ''}")
+        print(f"{name:16} {kind.description}")
 
 
 def _lines(result: Campaign, seconds: float) -> Iterator[str]:

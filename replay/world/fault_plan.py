@@ -80,17 +80,19 @@ FAULT_KINDS = {
     "broken-model": FaultKind("a parameter of a learner becomes NaN", 3),
     "malformed": FaultKind("an inbox receives undecodable or forbidden messages", 4),
     "lying-words": FaultKind("a client with valid credentials sends impossible values", 3),
-    "old-log": FaultKind("NATS restarts with an old copy of the tape", 1, 15, 25),
-    "empty-log": FaultKind("NATS restarts empty, and a script opens the run again", 1, 15, 25),
+    "old-log": FaultKind("NATS restarts with an old copy of the tape", 1, 6, 15),
+    "empty-log": FaultKind("NATS restarts empty, and a script opens the run again", 1, 6, 15),
     "store-denied": FaultKind("the store answers 403 for ten seconds", 1, 10, 10),
-    "nats-disk-full": FaultKind("NATS restarts on a full disk and refuses requests", 1, 10, 20),
-    "early-blow-up": FaultKind("the first learner's parameters blow up as it starts", 1, 20, 20),
+    "nats-disk-full": FaultKind("NATS restarts on a full disk and refuses writes", 1, 10, 20),
+    "early-blow-up": FaultKind("a learner's parameters blow up in the first steps", 1, 20, 20),
+    "nan-loss": FaultKind("a learner with sound parameters reports NaN as its loss", 2, 5, 30),
+    "quorum-poisoned": FaultKind("only a quorum of learners is up, and one offers NaN", 1, 20, 40),
+    "late-open": FaultKind("all processes start before the run is opened", 1, 2, 10),
 }
 
 NEED_MERGERS = ("kill-merger", "pause-merger", "slow-merger", "call-unknown")
 
-ONLY_BY_NAME = ("old-log", "empty-log", "store-denied", "nats-disk-full", "early-blow-up")
-"""Faults that a run is known not to withstand. No seed draws them."""
+AT_THE_START = ("early-blow-up", "late-open")
 
 
 def draw_faults(config: WorldConfig, names: Sequence[str] | None) -> tuple[Fault, ...]:
@@ -104,7 +106,7 @@ def draw_faults(config: WorldConfig, names: Sequence[str] | None) -> tuple[Fault
         if kind in NEED_MERGERS and not config.mergers:
             continue
         random = Random(f"{kind} {config.seed}")
-        is_drawn = config.seed and random.random() < share and kind not in ONLY_BY_NAME
+        is_drawn = config.seed and random.random() < share
         for number in range(random.randint(1, FAULT_KINDS[kind].count_max) if is_drawn else 1):
             fault = _draw_fault(config, kind, number)
             if is_drawn if names is None else (kind in names or fault.name in names):
@@ -116,6 +118,6 @@ def _draw_fault(config: WorldConfig, name: str, number: int) -> Fault:
     kind, random = FAULT_KINDS[name], Random(f"{name} {number} {config.seed}")
     seconds = min(random.uniform(kind.seconds_min, kind.seconds_max), 0.4 * config.fault_seconds)
     at_seconds = random.uniform(3.0, config.fault_seconds - seconds - 1.0)
-    if name == "early-blow-up":
+    if name in AT_THE_START:
         at_seconds = 0.0
     return Fault(name, number, at_seconds, seconds, random.getrandbits(48))

@@ -23,6 +23,7 @@ from replay.world.ports import APPEND, CALL, SEND
 from replay.world.process import Machine, Process, Role
 from replay.world.recording import check_torn_recording
 from replay.world.store import GET, PUT
+from streams.events import FragmentMerged, RoundOpened
 
 T = TypeVar("T")
 
@@ -122,9 +123,12 @@ class ActiveFault:
             "early-blow-up": self._blow_up,
             "malformed": lambda: self._send(bad_data.malformed_messages),
             "lying-words": lambda: self._send(bad_data.false_messages),
-            "old-log": lambda: self._roll_back_log(max(1, cluster.checks.position // 2)),
-            "empty-log": lambda: self._roll_back_log(0),
-            "nats-disk-full": self._fill_disk,
+            "old-log": lambda: self._roll_back_log(is_empty=False),
+            "empty-log": lambda: self._roll_back_log(is_empty=True),
+            "nats-disk-full": lambda: self._set(cluster.server, "is_full", True, False),
+            "nan-loss": lambda: self._set(self._machine("learner"), "loss_factor", np.nan, 1.0),
+            "quorum-poisoned": self._poison_quorum,
+            "late-open": lambda: None,  # `World` delays the opening
         }
 
     def _set(self, target: object, name: str, faulty: object, healthy: object) -> None:
@@ -170,6 +174,10 @@ class ActiveFault:
         for process in processes:
             self._cluster.kill(process, self._seconds + self._random.uniform(0.0, 3.0))
 
+    def _restart_all(self) -> None:
+        for process in self._cluster.running():
+            self._cluster.kill(process, self._random.uniform(0.1, 1.0))
+
     def _pause(self, name: str) -> None:
         for process in self._cluster.running():
             if process.machine.name == name:
@@ -210,20 +218,26 @@ class ActiveFault:
     def _hang(self, service: Service) -> None:
         self._cluster.network.hangs_until[service] = self._cluster.scheduler.now + self._seconds
 
-    def _fill_disk(self) -> None:
-        refusal = "NATS refused a request: insufficient resources (error 10023)"
-        self._set(self._cluster.server, "refusal", refusal, "")
-
-    def _roll_back_log(self, position: int) -> None:
+    def _roll_back_log(self, is_empty: bool) -> None:
         """The server comes up with a shorter tape, and a start script opens the run again.
 
-        When the fault ends, an operator restores the whole tape.
+        The copy lacks at least one merged round, since the store proves no less. When the fault
+        ends, an operator stops all processes and restores the whole tape.
         """
         cluster, tape = self._cluster, self._cluster.server.tape
+        merged = {each.event.round for each in tape.items if type(each.event) is FragmentMerged}
+        ends = [
+            each.position - 1
+            for each in tape.items
+            if type(each.event) is RoundOpened and each.event.round in merged
+        ]
+        if not ends or cluster.checks.is_log_lost:
+            return
+        position = 0 if is_empty else self._random.choice((ends[-1], self._random.choice(ends)))
         self._set(cluster.checks, "is_log_lost", True, False)
         self._set(tape, "items", tape.items[:position], tape.items)
         self._set(tape, "audiences", tape.audiences[:position], tape.audiences)
-        self.undo.callback(tape.wake)
+        self.undo.callback(self._restart_all)
         tape.wake()
         cluster.start(Machine("opener", "opener"))
 
@@ -231,12 +245,19 @@ class ActiveFault:
 
     def _tear_recording(self) -> None:
         checks = self._cluster.checks
+        if not checks.records:
+            return
         fault = check_torn_recording(RUN, checks.records, self._random)
         checks.tape.recordings.require(not fault, fault, checks.position)
 
     def _poison(self) -> None:
         corruption = self._random.choice(bad_data.CORRUPTIONS)
         self._add(self._cluster.poisoned, (self._machine("learner").name, corruption))
+
+    def _poison_quorum(self) -> None:
+        learners = self._cluster.running("learner")
+        self._kill(learners[self._cluster.config.opening.run.quorum :])
+        self._add(self._cluster.poisoned, *((each.machine.name, "nan") for each in learners[:1]))
 
     def _break_model(self) -> None:
         machine = self._machine("learner")
@@ -245,15 +266,24 @@ class ActiveFault:
                 model.values[0] = np.nan
 
     def _blow_up(self) -> None:
-        """Multiplies the parameters of the next learner that joins, and watches the merged ones."""
+        """Multiplies the parameters of a learner after a few steps, and watches the merged ones."""
         cluster, checks = self._cluster, self._cluster.checks
 
+        steps = self._random.choice((0, self._random.randrange(30)))
+
         def blow_up(process: Process, point: str) -> None:
-            if point == "joined":
+            nonlocal steps
+            steps -= point in ("joined", "stepped")
+            if steps < 0:
                 cluster.traps.remove(blow_up)
+                cluster.write_log(process.machine.name, "blows up")
                 cluster.models[process].values *= BLOW_UP_FACTOR
+                for second in range(int(self._seconds) if cluster.config.rules >= 2 else 0):
+                    self._call_later(second, check_merged)
 
         def check_merged() -> None:
+            if cluster.branches["hardship poison-delta"]:  # two bad learners can be a majority
+                return
             for index, merged in enumerate(checks.tape.state.fragments):
                 key = global_key(RUN, index, merged.version, merged.parameters)
                 for name, array in read_tensors(checks.blobs, key, merged.parameters).items():
@@ -262,8 +292,6 @@ class ActiveFault:
                     checks.model.require(largest < PARAMETER_MAX, fault, checks.position)
 
         cluster.traps.append(blow_up)
-        for second in range(int(self._seconds)):
-            self._call_later(second, check_merged)
 
     def _send(self, messages: bad_data.RawMessages) -> None:
         config = self._cluster.config

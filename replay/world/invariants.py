@@ -5,7 +5,7 @@ from __future__ import annotations
 from replay.invariants.invariant import Invariant
 from replay.invariants.ledger import Ledger
 from streams.envelope import Envelope
-from streams.events import DeltaOffered, FragmentMerged
+from streams.events import DeltaOffered, DeltaRefused, FragmentMerged
 
 
 class QuietWithoutFaults(Invariant):
@@ -15,7 +15,7 @@ class QuietWithoutFaults(Invariant):
 
 
 class ExitsAreExpected(Invariant):
-    """A process fails only if it cannot reach the run, is quarantined or is replaced."""
+    """A process fails only if it cannot reach or trust the run, is quarantined or is replaced."""
 
     name = "expected exits"
 
@@ -27,9 +27,21 @@ class MessagesAreRecorded(Invariant):
 
 
 class ModelStaysBounded(Invariant):
-    """One learner whose parameters blow up does not blow up the merged model."""
+    """From rules 2 on, one learner whose parameters blow up does not blow up the merged model."""
 
     name = "model stays bounded"
+
+
+class LossIsNoVerdict(Invariant):
+    """From rules 2 on, no offer is refused for the loss that it reports."""
+
+    name = "loss is no verdict"
+
+    def check(self, ledger: Ledger, envelope: Envelope) -> None:
+        event = envelope.event
+        if isinstance(event, DeltaRefused) and ledger.rules >= 2:
+            fault = f"an offer of {event.learner} is refused: {event.reason}"
+            self.require("loss" not in event.reason, fault, envelope.position)
 
 
 class ResidualsMergedOnce(Invariant):
@@ -66,5 +78,6 @@ WORLD_INVARIANTS = (
     ExitsAreExpected,
     MessagesAreRecorded,
     ModelStaysBounded,
+    LossIsNoVerdict,
     ResidualsMergedOnce,
 )

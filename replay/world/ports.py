@@ -17,7 +17,7 @@ from streams import times
 from streams.calls import CallHandler
 from streams.codec import encode_event
 from streams.envelope import Envelope
-from streams.errors import Failure, ServerUnreachable
+from streams.errors import Failure, ServerUnreachable, Trouble
 from streams.events import LearnerMessage, sender_of
 from streams.heartbeats import QUEUED_HEARTBEATS_MAX, Heartbeat
 from streams.inbox import InboxMessage
@@ -42,7 +42,6 @@ class WorldConnection:
 
     async def request(self, kind: RequestKind, operation: Callable[[], T]) -> T:
         """The result of an operation at the server. Raises ServerUnreachable at its time-out."""
-        self.server.check_accepting()
         answer: asyncio.Future[T | Failure] = self.process.loop.create_future()
         self.network.request(self.process, kind, operation, partial(_resolve, answer))
         result = await answer
@@ -69,7 +68,6 @@ class WorldConnection:
         while not network.is_open(process, "nats", "from"):
             reconnect_seconds = network.random.uniform(0.02, times.RECONNECT_PAUSE_SECONDS_MAX)
             await asyncio.sleep(reconnect_seconds)
-        self.server.check_accepting()
         end = len(stream.items)
         if end < after:
             raise truncated_error("the stream", after, end)
@@ -92,6 +90,10 @@ class _WorldPort:
     async def close(self) -> None:
         """Nothing is held open."""
 
+    def _check_space(self) -> None:
+        if self._server.is_full:
+            raise Trouble("disk full: insufficient resources (error 10023)")
+
 
 class WorldTape(_WorldPort):
     """A `Tape`. It also notes which records were sent and which acknowledged."""
@@ -103,8 +105,8 @@ class WorldTape(_WorldPort):
         self._server.attempted.update(positions)
         branches = self._network.branches
         try:
-            outcome = await self._connection.request(APPEND, partial(self._server.append, batch))
-        except ServerUnreachable as error:
+            outcome = await self._connection.request(APPEND, partial(self._store, batch))
+        except Trouble as error:
             branches["an append has no answer"] += 1
             if batch[0] in self._server.tape.items[batch[0].position - 1 :]:
                 branches["an append without an answer was stored"] += 1
@@ -132,6 +134,10 @@ class WorldTape(_WorldPort):
 
     async def last(self) -> int:
         return await self._connection.request(READ, lambda: len(self._server.tape.items))
+
+    def _store(self, batch: Sequence[Envelope]) -> AppendOutcome:
+        self._check_space()
+        return self._server.append(batch)
 
 
 class WorldInbox(_WorldPort):
@@ -165,6 +171,7 @@ class WorldInbox(_WorldPort):
                 self._process.reach("inbox read")
 
     def _store(self, message: LearnerMessage, payload: bytes) -> int:
+        self._check_space()
         put = partial(self._server.put, self.region, sender_of(message), message.kind, payload)
         network = self._network
         if self._server.duplicates_messages and network.random.random() < FAULT_SHARE:
@@ -178,6 +185,7 @@ class WorldHeartbeats(_WorldPort):
 
     async def send(self, heartbeat: Heartbeat) -> None:
         self._process.check_alive()
+        self._process.has_started = True
         network = self._network
         if network.is_open(self._process, "nats", "to"):
             network.scheduler.call_later(network.delay("nats"), self._server.publish, heartbeat)

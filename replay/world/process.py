@@ -28,6 +28,7 @@ class Machine:
     transfer_seconds: float = 0.0  # to upload or download one blob
     slowness: float = 1.0
     clock_error_seconds: float = 0.0
+    loss_factor: float = 1.0  # of the losses that it reports
 
 
 class ProcessObserver(Protocol):
@@ -50,6 +51,7 @@ class Process:
     ) -> None:
         self.machine = machine
         self.random = random
+        self.has_started = False  # it has sent a heartbeat
         self.is_asked_to_stop = False  # as by SIGTERM
         self.loop = VirtualLoop(scheduler, uptime_seconds=random.uniform(100.0, 10_000.0))
         self.threads = VirtualThreads(self.loop)

@@ -8,7 +8,6 @@ from typing import Generic, TypeVar
 from replay.world.process import Process
 from streams.calls import CallHandler
 from streams.envelope import Envelope, Source
-from streams.errors import Trouble
 from streams.events import learner_of
 from streams.heartbeats import Heartbeat
 from streams.inbox import InboxMessage
@@ -56,7 +55,7 @@ class WorldServer:
         self.attempted: dict[bytes, int] = {}
         self.acknowledged: dict[bytes, int] = {}
         self.duplicates_messages = False
-        self.refusal = ""  # the error with which it answers every request
+        self.is_full = False
         self._on_record = on_record
 
     def append(self, batch: Sequence[Envelope]) -> Appended | AppendRefused:
@@ -80,7 +79,3 @@ class WorldServer:
         for process, deliver in self.listeners.items():
             if heartbeat.role == "syncer" or process.machine.role == "syncer":
                 deliver(heartbeat)
-
-    def check_accepting(self) -> None:
-        if self.refusal:
-            raise Trouble(self.refusal)

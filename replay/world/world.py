@@ -15,7 +15,6 @@ from random import Random
 from decodiloco.merge import kernel_loading
 from decodiloco.store.memory import MemoryStore
 from decodiloco.store.opening import Opening, run_opened_event
-from decodiloco.syncer.state import RULES_VERSION
 from replay.errors import InvariantBroken
 from replay.invariants.state import ReferenceFold
 from replay.world.case import RUN, draw_config
@@ -95,7 +94,7 @@ class World:
             broken=broken,
             events=checks.position,
             merges=checks.tape.state.step,
-            tape_digest=checks.records[-1].digest,
+            tape_digest=checks.records[-1].digest if checks.records else b"",
             branches=self.cluster.branches,
             checked=checks.counts(),
             faults=self.faults,
@@ -103,9 +102,10 @@ class World:
 
     def _play(self) -> None:
         cluster, checks, opening = self.cluster, self.checks, self.config.opening
-        opened = run_opened_event(opening, self.blobs.url, RULES_VERSION)
+        opened = run_opened_event(opening, self.blobs.url, self.config.rules)
         first = make_envelope(1, genesis_digest(RUN), 0, "opener", None, START_TIME_SECONDS, opened)
-        cluster.server.append([first])
+        delay = sum(fault.seconds for fault in self.faults if fault.kind == "late-open")
+        cluster.scheduler.call_later(delay, cluster.server.append, [first])
         random = Random(f"starts {self.config.seed}")
         for machine in cluster.machines:
             seconds = random.uniform(0.0, 3.0 if machine.role == "learner" else 1.0)

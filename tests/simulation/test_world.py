@@ -16,7 +16,7 @@ from replay.tape.source import find_source
 from replay.verify.verification import verify_run
 from replay.world import branches
 from replay.world.campaign import run_campaign, save_record
-from replay.world.fault_plan import FAULT_KINDS, NEED_MERGERS, ONLY_BY_NAME
+from replay.world.fault_plan import FAULT_KINDS, NEED_MERGERS
 from replay.world.world import World
 from tests.support.reference_fold import ReferenceFold
 
@@ -33,10 +33,10 @@ def test_a_run_with_many_faults_keeps_every_invariant_and_ends(seed):
     assert World(seed, None, MERGES, ReferenceFold).play().broken is None
 
 
-def test_the_hard_seeds_draw_every_default_fault():
+def test_the_hard_seeds_draw_every_fault():
     worlds = [World(seed, None, MERGES) for seed in HARD]
     drawn = {fault.kind for world in worlds for fault in world.faults}
-    assert drawn == set(FAULT_KINDS) - set(ONLY_BY_NAME)
+    assert drawn == set(FAULT_KINDS)
     assert {len(world.config.mergers) for world in worlds} == {0, 1, 2}
 
 
@@ -72,18 +72,21 @@ def test_a_fault_is_the_same_whichever_others_are_left_out():
 
 
 @pytest.mark.parametrize(
-    ("fault", "invariant"),
+    ("fault", "branch"),
     [
-        ("old-log", "acknowledged stands"),
-        ("empty-log", "acknowledged stands"),
-        ("store-denied", "expected exits"),
-        ("nats-disk-full", "expected exits"),
-        ("early-blow-up", "model stays bounded"),
+        ("old-log", "a process ends of TapeBehind"),
+        ("empty-log", "a process ends of TapeLost"),
+        ("late-open", "a process ends of AskedWrongly"),
+        ("store-denied", "a learner's transfer is tried again"),
+        ("nats-disk-full", "an append has no answer"),
+        ("early-blow-up", "a learner refreshes all to heal"),
+        ("nan-loss", "an offer has no loss"),
+        ("quorum-poisoned", "the quorum changes: recovered"),
     ],
 )
-def test_a_fault_outside_the_default_mix_shows_its_known_failure(fault, invariant):
-    outcomes = (World(seed, [fault], 10).play() for seed in range(10))
-    assert next(each.broken for each in outcomes if each.broken).invariant == invariant
+def test_a_run_withstands_a_fault_by_the_expected_branch(fault, branch):
+    outcomes = (World(seed, [fault], 10).play() for seed in range(20))
+    assert next(each for each in outcomes if each.broken or each.branches[branch]).broken is None
 
 
 def test_a_run_neither_depends_on_nor_changes_its_process():

@@ -31,7 +31,7 @@ def inbox_unread():
 def no_answer_is_yes():
     """Leader: an append without a reply counts as stored."""
 
-    async def wrong(tape, batch, seconds):
+    async def wrong(tape, batch, *_):
         outcome = await tape.append(batch)
         return Appended(batch[-1].position) if isinstance(outcome, AppendUnknown) else outcome
 
