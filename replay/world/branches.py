@@ -19,14 +19,14 @@ SEEDS_ENOUGH_FOR_KILLS = 2000  # the rarest point is hit once in several hundred
 LOGGED_BRANCHES = {
     "all mergers failed; merging locally": "a leader merges what a merger did not",
     "standing down: another syncer leads now": "a leader stands down",
-    "waits for the store": "a learner's transfer is tried again",
     "merge failed": "a merger fails",
     "a merger does not merge": "a merger is given up",
-    "server unreachable; retrying": "a syncer's job is tried again",
+    "learner waits for the store": "a learner's transfer is tried again",
+    "syncer waits for the store": "a syncer's job is tried again",
     "another syncer was faster": "a takeover is lost to another",
     "a batch was refused": "a deposed leader's batch is refused",
 }
-"""Branches by the line that a process logs when it takes them."""
+"""Branches by the line that a process logs when it takes them, or by its role and that line."""
 
 OBSERVED_BRANCHES = (
     "a delta holds residuals",

@@ -35,6 +35,7 @@ from streams.events import DeltaOffered, LearnerMessage
 
 RESTART_SECONDS = 2.0
 RETURN_SECONDS = 20.0  # until a learner that was asked to stop is started again
+ABOUT_SLOW_LEARNERS = "work is refused"  # a true warning also without a fault
 
 
 class WorldCluster:
@@ -107,11 +108,11 @@ class WorldCluster:
     def on_log(self, process: Process, level: str, event: str, **fields: object) -> None:
         if process.loop.is_dead:
             return
-        name = process.machine.name
+        name, role = process.machine.name, process.machine.role
         self.write_log(name, f"{level}: {event} {fields or ''}")
-        if event in LOGGED_BRANCHES:
-            self.branches[LOGGED_BRANCHES[event]] += 1
-        if level != "info" and process.machine.role != "learner":
+        if branch := LOGGED_BRANCHES.get(event) or LOGGED_BRANCHES.get(f"{role} {event}"):
+            self.branches[branch] += 1
+        if level != "info" and role != "learner" and not event.startswith(ABOUT_SLOW_LEARNERS):
             self.scheduler.call_later(0.0, self.checks.require_fault, f"{name} warns: {event}")
 
     def on_exit(self, process: Process, error: Exception | None) -> None:

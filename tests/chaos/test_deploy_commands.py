@@ -28,6 +28,7 @@ def config(tmp_path):
     tables["run"]["tape_replicas"] = 1
     tables["run"]["model"] = SMALL
     tables["run"]["training"] = {"batch_sequences": 2, "evaluate_tokens": 512}
+    (tmp_path / "store").mkdir()
     path = tmp_path / "run.toml"
     path.write_text(to_toml(tables), encoding="utf-8")
     yield path

@@ -6,5 +6,5 @@ from tests.simulation.bugs.registry import BUGS, planted
 
 __all__ = ["BUGS", "planted"]
 
-for _module in ("rounds", "messages", "records", "merges", "retention", "loops"):
+for _module in ("rounds", "messages", "records", "merges", "retention", "loops", "guards"):
     import_module(f"tests.simulation.bugs.{_module}")

@@ -89,6 +89,23 @@ def test_a_run_withstands_a_fault_by_the_expected_branch(fault, branch):
     assert next(each for each in outcomes if each.broken or each.branches[branch]).broken is None
 
 
+def test_a_standby_that_has_read_less_than_an_old_log_does_not_lead_it():
+    worlds = (World(seed, ["old-log"], 10) for seed in range(50))
+    world = next(
+        each for each in worlds if len(each.config.syncers) == 2 and each.faults[0].at_seconds > 20
+    )
+    cluster = world.cluster
+
+    def pause_standby():
+        for process in cluster.running("syncer"):
+            if process.machine.name != world.checks.tape.state.leader:
+                process.loop.pause()
+                cluster.scheduler.call_later(world.faults[0].at_seconds - 1.9, process.loop.resume)
+
+    cluster.scheduler.call_later(2.0, pause_standby)
+    assert world.play().broken is None
+
+
 def test_a_run_neither_depends_on_nor_changes_its_process():
     first = World(5, None, 10).play()
     torch.rand(1)

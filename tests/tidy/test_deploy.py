@@ -147,7 +147,7 @@ def test_the_constraints_name_a_release_once():
 
 
 def test_services_that_spill_have_a_scratch_disk():
-    """Large merge results and checkpoints spill to TMPDIR, and /tmp of these containers is in memory."""
+    """Merge results and checkpoints spill to TMPDIR, and /tmp of these containers is in memory."""
     spills = ("syncer", "merger", "learner")
     spilling = [name for name, argv in roles().items() if {*spills, "verify"} & set(argv[:2])]
     assert len(spilling) >= 8

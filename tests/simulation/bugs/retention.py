@@ -3,8 +3,8 @@
 from dataclasses import replace
 
 from decodiloco.store.retention import deletable_blobs
-from decodiloco.syncer import horizon, retention_jobs
-from tests.simulation.bugs.registry import around, bug, constant
+from decodiloco.syncer import checkpoint_pruner, horizon, retention_jobs
+from tests.simulation.bugs.registry import after, around, bug, constant
 
 NEEDED, BELOW = "horizon keeps what is needed", "only below the horizon"
 
@@ -65,3 +65,9 @@ def swept_before_the_event():
         return draft
 
     yield around(retention_jobs, "raise_horizon", wrong)
+
+
+@bug(BELOW)
+def one_checkpoint_too_few():
+    """Only a learner's newest checkpoint is kept, where two were asked for."""
+    yield after(checkpoint_pruner, "checkpoints_to_keep", lambda keep: min(keep, 1))

@@ -1,0 +1,86 @@
+"""Bugs in the guards against a lost log, a refusing server and a diverged learner."""
+
+from dataclasses import replace
+
+from decodiloco.archive import evidence, tape_check
+from decodiloco.health.waits import DenialLimit
+from decodiloco.merge import merge_pass
+from decodiloco.merge.norms import WindowNorms
+from decodiloco.syncer import admission, commands, leader_term, penalties
+from streams.errors import Trouble
+from tests.simulation.bugs.registry import after, around, bug, constant
+
+STANDS, EXITS, STRIKES = "acknowledged stands", "expected exits", "quarantined for strikes"
+
+
+@bug(STANDS)
+def merges_are_no_evidence():
+    """Restart: only a snapshot proves that a tape is an old copy."""
+    yield after(tape_check, "find_evidence", lambda found: replace(found, round=0))
+
+
+@bug(STANDS)
+def empty_log_is_new():
+    """Restart: a run without a tape is opened anew over its old blobs."""
+    yield constant(tape_check, "key_after_opening", None)
+
+
+@bug(EXITS)
+def opening_is_evidence():
+    """Restart: the blobs of an unfinished opening count as a lost run."""
+    yield evidence, "KINDS_AFTER_OPENING", ("opening",)
+
+
+@bug(EXITS)
+def denial_is_final():
+    """Store: a running process does not wait for a 403 to pass."""
+    yield around(DenialLimit, "__init__", lambda init, limit, clock, _: init(limit, clock, -1.0))
+
+
+@bug(EXITS)
+def full_disk_is_final():
+    """Leader: it exits when NATS has no space."""
+
+    def fail(why):
+        if "disk full" in why:
+            raise Trouble(why)
+
+    yield around(leader_term, "append_confirmed", lambda append, *args: append(*args[:3], fail))
+
+
+@bug("merged from these bytes")
+def early_deltas_unclipped():
+    """Gates: small windows of the first versions are not clipped."""
+    yield constant(WindowNorms, "early_clips", ())
+
+
+@bug("model stays bounded")
+def first_delta_trusted():
+    """Gates: a delta that is alone is not compared with the size of the parameters."""
+    yield after(merge_pass, "measure_window", lambda window: replace(window, scale=0.0))
+
+
+@bug("loss is no verdict")
+def loss_is_judged():
+    """Gates: an offer whose loss is NaN is refused under rules 2."""
+
+    def wrong(state, *rest):
+        return admission._check_loss(replace(state, rules=1), *rest)
+
+    yield admission, "GATES", (*admission.GATES, wrong)
+
+
+@bug(STRIKES, reference_fold=False)
+def same_work_struck_again():
+    """Strikes: each offer of one bad stretch is another strike."""
+    yield constant(penalties, "_is_new_stretch", True)
+
+
+@bug(STRIKES, reference_fold=False)
+def quorum_follows_the_lost():
+    """Quorum: it also falls for learners that are merely lost."""
+
+    def wrong(wanted, state):
+        return min(wanted(state), len(state.live_learners) or state.quorum)
+
+    yield around(commands, "wanted_quorum", wrong)
