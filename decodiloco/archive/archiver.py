@@ -13,10 +13,12 @@ from decodiloco.archive.segments import encode_archive_segment, find_archive_end
 from decodiloco.commands.run_connection import RunAddress, connect_run
 from decodiloco.config.times import (
     ARCHIVE_COMPLETE_SECONDS,
+    ARCHIVE_DENIED_SECONDS_MAX,
     ARCHIVE_POLL_SECONDS,
     ARCHIVE_STOP_SECONDS_MAX,
 )
-from decodiloco.errors import StoreUnreachable
+from decodiloco.errors import StoreDenied, StoreUnreachable
+from decodiloco.health.waits import DenialLimit, Waits
 from decodiloco.process.logs import get_logger
 from decodiloco.process.signals import handled_signals
 from decodiloco.store.blobs import BlobStore
@@ -120,7 +122,7 @@ async def archive(
     """Archive until the run is closed and idle or `stop` is set; with `once`, to the current end.
 
     The loop retries while NATS or the store is unreachable. Raises Corrupt if the tape or the
-    archive was altered, PermissionDenied and StoreDenied.
+    archive was altered, PermissionDenied, and StoreDenied at the start or if it lasts.
     """
     archiver = await Archiver.open(tape, store)
     if once:
@@ -136,6 +138,7 @@ async def _archive_until_closed(
     clock = asyncio.get_running_loop().time
     since: float | None = None  # when the oldest pending event was first seen
     active_at = clock()
+    waits, denial = Waits("archive"), DenialLimit(clock, ARCHIVE_DENIED_SECONDS_MAX)
     while not stop.is_set():
         try:
             pending = await archiver.count_pending()
@@ -145,8 +148,12 @@ async def _archive_until_closed(
             if pending >= RECORDS_MAX or (since is not None and clock() - since >= age_seconds):
                 await archiver.archive_pending(pending)
                 since = None
-        except (ServerUnreachable, StoreUnreachable) as error:
-            get_logger("archive").warning("archiving failed; retrying", reason=str(error))
+        except (ServerUnreachable, StoreUnreachable, StoreDenied) as error:
+            denial.check(error)
+            waits.begin("tape" if isinstance(error, ServerUnreachable) else "store", str(error))
+        else:
+            denial.reset()
+            waits.end()
         is_idle = since is None and clock() - active_at >= ARCHIVE_COMPLETE_SECONDS
         if archiver.is_run_closed and is_idle:
             return

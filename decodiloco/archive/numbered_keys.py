@@ -18,6 +18,8 @@ _NAME = re.compile(r"([1-9][0-9]{0,14})-[0-9a-f]{16}")
 
 
 class NumberedKey(NamedTuple):
+    """A key and its number; the defaults stand for no key."""
+
     number: int = 0
     key: str = ""
 

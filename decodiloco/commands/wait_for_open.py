@@ -43,11 +43,13 @@ async def wait_until_open(address: RunAddress, role: str, seconds_max: float) ->
     try:
         while True:
             is_due = clock() - logged_at >= OPEN_LOG_SECONDS
-            try:
-                reason = await _why_not_open(connection, address, is_due)
-            except (ServerUnreachable, StoreUnreachable, StoreDenied) as error:
-                reason = str(error)  # NATS cluster and bucket may be starting too
             waited = clock() - began
+            try:
+                reason = await _why_not_open(connection, address, is_due or waited >= seconds_max)
+            except (ServerUnreachable, StoreUnreachable, StoreDenied) as error:
+                if isinstance(error, ServerUnreachable) and logged_at < began:
+                    raise  # it has never answered, and may have no JetStream
+                reason = str(error)  # a server may restart, and the bucket may not exist yet
             if not reason:
                 break
             if waited >= seconds_max:

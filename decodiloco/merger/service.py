@@ -11,7 +11,8 @@ from contextlib import aclosing
 
 from decodiloco.backends import Backends, open_backends
 from decodiloco.config import Config
-from decodiloco.errors import Orphaned
+from decodiloco.errors import Orphaned, StoreDenied, StoreUnreachable
+from decodiloco.health.relay import wait_values
 from decodiloco.merge import kernel_loading
 from decodiloco.merge.compute_slots import CONCURRENT_MERGES_MAX
 from decodiloco.merge.order import AbandonedMerge, MergeOrder
@@ -21,7 +22,7 @@ from decodiloco.merger.jobs import MergeJobs
 from decodiloco.merger.messages import MergeResult
 from decodiloco.syncer.leadership import send_heartbeats
 from streams.errors import Failure
-from streams.heartbeats import Heartbeat
+from streams.heartbeats import Heartbeat, HeartbeatValue
 from streams.subjects import check_name
 
 
@@ -33,6 +34,7 @@ class Merger:
         self._config = config
         self._backends = backends
         self._log = backends.host.logger("merger")
+        self._store_wait: dict[str, HeartbeatValue] = {}  # replaced whole by the merge threads
         self._executor = ThreadedMergeExecutor(
             backends.store,
             CONCURRENT_MERGES_MAX,
@@ -94,11 +96,17 @@ class Merger:
         return Heartbeat(
             "merger",
             self.name,
-            {"working": self._jobs.running_count, "merges": self._executor.merges_done},
+            {
+                "working": self._jobs.running_count,
+                "merges": self._executor.merges_done,
+                **self._store_wait,
+            },
         )
 
     def _log_result(self, order: MergeOrder, outcome: MergeResult | Failure) -> None:
         fields = {"round": order.round, "fragment": order.fragment, "version": order.version}
+        is_store_error = isinstance(outcome, StoreDenied | StoreUnreachable)
+        self._store_wait = wait_values("store", str(outcome)) if is_store_error else {}
         if isinstance(outcome, Failure):
             self._log.warning("merge failed", **fields, error=str(outcome))
         elif isinstance(outcome, AbandonedMerge):

@@ -13,6 +13,7 @@ from decodiloco.store.keys import prefixes_of
 from streams.permissions import Identity
 
 READ = ["s3:GetObject"]
+ABORT = ["s3:AbortMultipartUpload", "s3:ListMultipartUploadParts"]
 WRITE = ["s3:PutObject", "s3:AbortMultipartUpload"]
 DELETE = ["s3:DeleteObject"]
 DELETABLE_KINDS = ("delta", "global", "outer", "report", "checkpoint", "snapshot")
@@ -34,9 +35,12 @@ def policy_of(identity: Identity, bucket: str, folder: str = "") -> dict[str, An
     if writes:
         writable = [f"{root}{prefix}*" for prefix in writes]
         statements.append({"Effect": "Allow", "Action": WRITE, "Resource": writable})
+        uploads = ["s3:ListBucketMultipartUploads"]
+        statements.append({"Effect": "Allow", "Action": uploads, "Resource": [arn]})
     deletes = _deletable_prefixes(identity)
     if deletes:
         deletable = [f"{root}{prefix}*" for prefix in deletes]
+        statements.append({"Effect": "Allow", "Action": ABORT, "Resource": deletable})
         statements.append({"Effect": "Allow", "Action": DELETE, "Resource": deletable})
     return {"Version": "2012-10-17", "Statement": statements}
 

@@ -16,18 +16,18 @@ from decodiloco.backends import Backends, open_backends
 from decodiloco.config import Config
 from decodiloco.config.resolving import resolve_config
 from decodiloco.health.leader import LeaderDiagnosis
-from decodiloco.health.relay import wait_values
+from decodiloco.health.waits import Waits
 from decodiloco.merge import kernel_loading
 from decodiloco.merge.self_test import self_test
 from decodiloco.syncer.batches import EventDraft, TapeWriter, compose_batch
 from decodiloco.syncer.follower import TapeFollower, catch_up
-from decodiloco.syncer.leader_term import LeaderTerm
+from decodiloco.syncer.leader_term import LeaderTerm, append_and_report
 from decodiloco.syncer.leadership import Liveness, TakeoverBackoff, send_heartbeats
 from streams.errors import ServerUnreachable
 from streams.events import SyncerTookOver
 from streams.heartbeats import Heartbeat
 from streams.subjects import check_name
-from streams.tape import Appended, append_confirmed
+from streams.tape import Appended
 
 
 class Syncer:
@@ -46,6 +46,7 @@ class Syncer:
         self._liveness = Liveness(name, times, clock)
         self._diagnosis = LeaderDiagnosis(follower.state, self._liveness, backends.host)
         self._backoff = TakeoverBackoff(times, clock)
+        self._takeover_waits = Waits("syncer", backends.host)
         self._term: LeaderTerm | None = None
         self._self_test = self_test()
 
@@ -161,7 +162,12 @@ class Syncer:
             TapeWriter(self.name, fence),
             self._backends.host.wall_time(),
         )
-        outcome = await append_confirmed(self._backends.tape, batch)
+        outcome = await append_and_report(
+            self._backends.tape,
+            batch,
+            self._takeover_waits,
+            self._config.run.times.takeover_seconds,
+        )
         if not isinstance(outcome, Appended):
             self._log.info("another syncer was faster", fence=fence, why=outcome.why)
             await self._follower.wait_for_position(batch[0].position)
@@ -183,7 +189,7 @@ class Syncer:
                 "position": state.position,
                 "leading": 1 if term else 0,
                 "closed": 0 if state.closed is None else 1,
-                **(wait_values(term.waits_for, term.waits_why) if term and term.waits_for else {}),
+                **(term.waits if term else self._takeover_waits).heartbeat_values(),
             },
         )
         return self._diagnosis.annotate(heartbeat, state)

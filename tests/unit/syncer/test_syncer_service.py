@@ -36,13 +36,13 @@ from tests.support.scripted_run import (
 
 
 class ShakyTape(MemoryTape):
-    """Unreachable for the second and third call of `last`."""
+    """Unreachable for two calls of `last` after the three of a syncer's start."""
 
     calls = 0
 
     async def last(self) -> int:
         self.calls += 1
-        if self.calls in (2, 3):
+        if self.calls in (4, 5):
             raise ServerUnreachable("no NATS server answers")
         return await super().last()
 
@@ -78,7 +78,7 @@ async def test_a_takeover_survives_an_unreachable_server():
     backends = replace(memory_backends("shaky"), tape=tape, inboxes={"home": inbox})
     run = await served(config_of("shaky"), backends, "s")
     assert (await run.state()).fence == 1
-    assert tape.calls >= 4 and inbox.calls == 2
+    assert tape.calls >= 6 and inbox.calls == 2
 
 
 @async_test
