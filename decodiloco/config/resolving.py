@@ -16,6 +16,8 @@ from decodiloco.errors import ConfigDiffers
 RELEASED_VALUES: Mapping[str, Any] = {
     "retention.keep_merges": 0,
     "retention.keep_checkpoints": 0,
+    "training.reader": "bytes",
+    "training.shards": 64,
 }
 """What earlier releases did, for every setting whose default does something else."""
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Annotated
+from typing import Annotated, Literal
 
 from pydantic import Field, model_validator
 
@@ -40,13 +40,25 @@ class TrainingConfig(ConfigTable):
 
     data: str = Field(
         "stdlib",
-        description="Training text: an fsspec glob of text files, or `stdlib` for the source code "
-        "of Python's standard library.",
+        description="Training text: an fsspec glob of text, JSON lines or Parquet files, or "
+        "`stdlib` for the source code of Python's standard library.",
+    )
+    text_field: str = Field(
+        "text", description="Field of JSON lines, or column of Parquet files, that has the text."
+    )
+    reader: Literal["documents", "bytes"] = Field(
+        "documents",
+        description="`documents` decompresses and decodes the files; `bytes` takes them as "
+        "stored, like runs that were opened by a release without this setting.",
     )
     held_out_share: float = Field(
-        0.1, gt=0, lt=0.9, description="Fraction of the files that is held out for evaluation."
+        0.1, gt=0, lt=0.9, description="Fraction of the text that is held out for evaluation."
     )
-    shards: int = Field(64, ge=1, le=4096, description="Number of disjoint shards of the text.")
+    shards: Literal["auto"] | Annotated[int, Field(ge=1, le=4096)] = Field(
+        "auto",
+        description="`auto`: the learners that come share the whole text. A number cuts it into "
+        "disjoint shards, of which each learner reads one.",
+    )
     batch_sequences: int = Field(8, ge=1, le=65536, description="Sequences per inner step.")
     lr: Annotated[Positive, new_runs_at_most(FLOAT32_MAX)] = Field(
         2e-3, description="Peak learning rate of AdamW."

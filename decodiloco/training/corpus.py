@@ -11,19 +11,20 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-import fsspec
 import numpy as np
 from blake3 import blake3
 
 from decodiloco.config import TrainingConfig
+from decodiloco.process.logs import get_logger
+from decodiloco.training.documents import Document, read_documents
+from decodiloco.training.held_out import Split, split_by_file, split_by_passage, split_by_tail
 from decodiloco.training.shards import Tokens
+from decodiloco.training.text_files import TextFile, find_files
 from streams.errors import AskedWrongly, Trouble
 
 STDLIB = "stdlib"
 TEXT_BYTES_MAX = 4 * 2**30  # the text is held in memory, one byte a token
-FILES_MAX = 1_000_000
 SKIPPED_FOLDERS = frozenset({"test", "tests", "site-packages", "dist-packages", "__pycache__"})
-BETWEEN_FILES = b"\0"
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -34,23 +35,28 @@ class Corpus:
     held_out: Tokens
     digest: bytes
 
+    def text_id(self) -> str:
+        """16 hex digits that change with any byte of either part. Hashes the training text."""
+        return blake3(self.digest).update(self.training.data).hexdigest(8)
+
 
 def read_corpus(training: TrainingConfig, context: int) -> Corpus:
     """Reads and splits the text that `training.data` names.
 
-    Files are held out by a hash of their path relative to the glob's fixed prefix. If that leaves
-    either part shorter than a window, the end of each file is held out instead. Raises AskedWrongly
-    if nothing matches or there is too little text, and Trouble if it cannot be read.
+    If the split (see `held_out`) leaves either part shorter than a window, the end of each text is
+    held out instead. Raises AskedWrongly if nothing matches, a file is not text or there is too
+    little or too much of it, and Trouble if it cannot be read.
     """
-    texts = list(_stdlib() if training.data == STDLIB else _matching(training.data))
-    if not texts:
-        raise AskedWrongly(
-            f"training.data {training.data!r} matches no file; "
-            "name text files by a glob such as 'texts/**/*.txt', or use 'stdlib'"
-        )
-    kept, held = _split_by_file(texts, training.held_out_share)
-    if min(len(kept), len(held)) <= context:
-        kept, held = _split_by_tail(texts, training.held_out_share)
+    if training.data == STDLIB:  # by file, so that versions of Python hold out the same modules
+        kept, held = _split_files(list(_stdlib()), training, context)
+    else:
+        is_decoded = training.reader == "documents"
+        files = find_files(training.data, like_shell=is_decoded)
+        _check_size(training, sum(file.stored_bytes for file in files))
+        if is_decoded:
+            kept, held = _split_documents(files, training, context)
+        else:
+            kept, held = _split_files(_stored_texts(files), training, context)
     _check_enough(training, context, len(kept), len(held))
     return Corpus(
         np.frombuffer(kept, dtype=np.uint8),
@@ -59,34 +65,75 @@ def read_corpus(training: TrainingConfig, context: int) -> Corpus:
     )
 
 
-def is_held_out(path: str, share: float) -> bool:
-    """Depends only on the relative path, so adding files never moves one to the other part."""
-    draw = int.from_bytes(blake3(path.encode("utf-8", "surrogateescape")).digest()[:8], "big")
-    return draw < share * 2**64
+def check_data_exists(data: str) -> None:
+    """Raises AskedWrongly if `training.data` matches no file under either reader."""
+    if data != STDLIB:
+        try:
+            find_files(data, like_shell=False)
+        except AskedWrongly:
+            find_files(data)
 
 
-def _split_by_file(texts: Sequence[tuple[str, bytes]], share: float) -> tuple[bytes, bytes]:
-    sides: tuple[list[bytes], list[bytes]] = ([], [])
-    for path, text in texts:
-        sides[is_held_out(path, share)].append(text)
-    return BETWEEN_FILES.join(sides[0]), BETWEEN_FILES.join(sides[1])
+def _split_documents(files: Sequence[TextFile], training: TrainingConfig, context: int) -> Split:
+    split = split_by_passage(_documents(files, training), training.held_out_share, context)
+    if min(map(len, split)) > context:
+        return split
+    texts = [document.text.encode() for document in _documents(files, training)]
+    return split_by_tail(texts, training.held_out_share)
 
 
-def _split_by_tail(texts: Sequence[tuple[str, bytes]], share: float) -> tuple[bytes, bytes]:
-    cuts = [len(text) - int(len(text) * share) for _, text in texts]
-    kept = BETWEEN_FILES.join(text[:cut] for (_, text), cut in zip(texts, cuts, strict=True))
-    held = BETWEEN_FILES.join(text[cut:] for (_, text), cut in zip(texts, cuts, strict=True))
-    return kept, held
+def _split_files(
+    texts: Sequence[tuple[str, bytes]], training: TrainingConfig, context: int
+) -> Split:
+    split = split_by_file(texts, training.held_out_share)
+    if min(map(len, split)) > context:
+        return split
+    return split_by_tail([text for _, text in texts], training.held_out_share)
+
+
+def _documents(files: Sequence[TextFile], training: TrainingConfig) -> Iterator[Document]:
+    total_bytes = 0
+    for document in read_documents(files, training.text_field):
+        total_bytes += len(document.text.encode())
+        _check_size(training, total_bytes)
+        yield document
+
+
+def _stored_texts(files: Sequence[TextFile]) -> list[tuple[str, bytes]]:
+    texts = []
+    for file in files:
+        try:
+            texts.append((file.name, file.filesystem.cat_file(file.path)))
+        except Exception as error:  # each fsspec backend has its own error classes
+            raise Trouble(f"training text {file.path}: {type(error).__name__}: {error}") from None
+    if binary := [name for name, text in texts if b"\0" in text]:
+        get_logger("trainer").warning(
+            "this run has training.reader = bytes and trains on binary or compressed files as "
+            "they are; open a new run to decode them",
+            files=len(binary),
+            first=binary[0],
+        )
+    return texts
+
+
+def _check_size(training: TrainingConfig, total_bytes: int) -> None:
+    if total_bytes > TEXT_BYTES_MAX:
+        raise AskedWrongly(
+            f"training.data {training.data!r} has at least {total_bytes:,} bytes; at most "
+            f"{TEXT_BYTES_MAX:,} are held in memory: narrow the glob"
+        )
 
 
 def _check_enough(training: TrainingConfig, context: int, kept: int, held: int) -> None:
     size = context + 1
-    needed = training.shards * training.batch_sequences * size
+    shards = 1 if training.shards == "auto" else training.shards
+    needed = shards * training.batch_sequences * size
     if kept < needed:
+        each = f" for each of {shards} shards" if shards > 1 else ""
         raise AskedWrongly(
-            f"training.data {training.data!r} has {kept:,} bytes to train on, but one batch for "
-            f"each of {training.shards} shards ({training.batch_sequences} sequences of {size}) "
-            f"takes {needed:,}; add more text, or set training.shards lower"
+            f"training.data {training.data!r} has {kept:,} bytes to train on, but one batch{each} "
+            f"({training.batch_sequences} sequences of {size}) takes {needed:,}; add more text, "
+            f"or set training.{'shards' if each else 'batch_sequences'} lower"
         )
     if held < size:
         raise AskedWrongly(
@@ -113,38 +160,3 @@ def _read_local(path: Path) -> bytes:
         return path.read_bytes()
     except OSError as error:
         raise Trouble(f"training text {path}: {error.strerror or error}") from None
-
-
-def _matching(pattern: str) -> Iterator[tuple[str, bytes]]:
-    """Relative path and bytes of each file that matches an fsspec glob, sorted by path."""
-    try:
-        files, glob = fsspec.core.url_to_fs(pattern)
-        found = files.glob(glob, detail=True)
-    except FileNotFoundError:
-        return
-    except (ValueError, ImportError) as error:
-        raise AskedWrongly(f"training.data {pattern!r}: {error}") from None
-    except Exception as error:  # each fsspec backend has its own error classes
-        raise Trouble(f"training.data {pattern!r}: {type(error).__name__}: {error}") from None
-    sizes = {path: entry["size"] or 0 for path, entry in found.items() if entry["type"] == "file"}
-    total = sum(sizes.values())
-    if total > TEXT_BYTES_MAX or len(sizes) > FILES_MAX:
-        raise AskedWrongly(
-            f"training.data {pattern!r} matches {len(sizes):,} files of {total:,} bytes; at most "
-            f"{FILES_MAX:,} and {TEXT_BYTES_MAX:,} are held in memory"
-        )
-    fixed = _fixed_part(glob)
-    for path in sorted(sizes):
-        try:
-            yield path.removeprefix(fixed).lstrip("/"), files.cat_file(path)
-        except Exception as error:  # as above
-            raise Trouble(f"training text {path}: {type(error).__name__}: {error}") from None
-
-
-def _fixed_part(pattern: str) -> str:
-    """The folders of a glob before its first wildcard: they differ from machine to machine."""
-    parts = pattern.split("/")
-    for index, part in enumerate(parts):
-        if any(wildcard in part for wildcard in "*?["):
-            return "/".join(parts[:index])
-    return "/".join(parts[:-1])

@@ -28,6 +28,7 @@ from decodiloco.training.corpus import Corpus, read_corpus
 from decodiloco.training.evaluation import held_out_loss, load_parameters
 from decodiloco.training.evaluation_schedule import EvaluationSchedule, MergedModel
 from decodiloco.training.gpt import build_gpt
+from decodiloco.training.opened_config import opened_config
 from streams.envelope import Envelope
 from streams.errors import ChainBroken, Trouble
 from streams.events import EvaluationReported, RunOpened
@@ -90,7 +91,18 @@ class Evaluator:
     async def _follow(
         self, records: AsyncGenerator[Envelope, None], schedule: EvaluationSchedule
     ) -> None:
+        texts = {self._corpus.digest}
         async for envelope in records:
+            event = envelope.event
+            if isinstance(event, EvaluationReported) and event.dataset_digest not in texts:
+                texts.add(event.dataset_digest)
+                self._log.warning(
+                    "the run was evaluated on another text; these losses cannot be compared "
+                    "with those, and learners may have trained on this text",
+                    position=envelope.position,
+                    there=event.dataset_digest.hex()[:16],
+                    here=self._corpus.digest.hex()[:16],
+                )
             schedule.fold(envelope)
             self._position = envelope.position
             self._new_record.set()
@@ -191,6 +203,7 @@ def run_evaluator(config: Config, name: str = "evaluator") -> None:
 
 
 async def _run(config: Config, name: str) -> None:
+    config = await opened_config(config, name)
     run = config.run
     corpus = await asyncio.to_thread(read_corpus, run.training, run.model.context)
     backends = await open_backends(config, name)

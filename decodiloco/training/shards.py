@@ -15,6 +15,7 @@ from numpy.typing import NDArray
 from streams.errors import AskedWrongly
 
 Tokens = NDArray[np.uint8]
+Cursor = dict[str, int | str]
 
 
 def shard_windows(tokens: Tokens, context: int, shard: int, shards: int) -> Tokens:
@@ -41,17 +42,56 @@ def window_order(shard: int, number: int, windows: int) -> NDArray[np.int64]:
     return np.argsort(draws, kind="stable")
 
 
+def first_window(slot: int, learners: int, windows: int) -> int:
+    """Where a slot starts in the order of a pass, if all learners share the whole text.
+
+    The first `learners` slots are evenly spaced, and each later one halves a longest gap. Nobody
+    has to move when a learner comes, and with M learners each has more than 1 / 2M of the text
+    before it reaches another one's start.
+    """
+    if slot < learners:
+        return slot * windows // learners
+    gaps = learners << ((slot // learners).bit_length() - 1)
+    return (2 * (slot - gaps) + 1) * windows // (2 * gaps)
+
+
+def check_batch_split(sequences: int, ranks: int) -> None:
+    """Raises AskedWrongly unless each rank gets a sequence of the learner's batch."""
+    if sequences < ranks:
+        raise AskedWrongly(
+            f"{ranks} ranks cannot share a batch of {sequences} sequences; use fewer ranks, or "
+            f"open the run with training.batch_sequences of {ranks} or more"
+        )
+
+
+class TextChanged(AskedWrongly):
+    """The training text is not the one that was trained on before a restart."""
+
+    def __init__(self, before: str, now: str) -> None:
+        super().__init__(
+            f"the training text has changed since the last start ({before[:16]}, now {now}): "
+            "files of training.data differ, or for 'stdlib' the version of Python. Restore the "
+            "text, start a new run, or set here.accept_changed_text = true; then edited files may "
+            "leak held-out text, and `replay retrain` cannot repeat the run"
+        )
+
+
 class Batches:
     """Endless batches of a shard, resumable from a cursor.
 
-    A pass (epoch) yields each window at most once and drops the last incomplete batch.
+    A pass (epoch) yields each window at most once and drops the last incomplete batch. It begins
+    at index `start` of its order and wraps around. A `text_id` becomes part of the cursor.
     """
 
-    def __init__(self, windows: Tokens, shard: int, sequences: int) -> None:
+    def __init__(
+        self, windows: Tokens, shard: int, sequences: int, start: int = 0, text_id: str = ""
+    ) -> None:
         assert len(windows) >= sequences, "read_corpus checks that every shard fills a batch"
         self._windows = windows
         self._shard = shard
         self._sequences = sequences
+        self._start = start
+        self._text_id = text_id
         self._pass = 0
         self._batch = 0
         self._order = window_order(shard, 0, len(windows))
@@ -62,15 +102,20 @@ class Batches:
         return len(self._windows) // self._sequences
 
     @property
-    def cursor(self) -> dict[str, int]:
-        """What the next batch is: pass and batch, both from 0."""
-        return {"pass": self._pass, "batch": self._batch}
+    def cursor(self) -> Cursor:
+        """What the next batch is: pass and batch, both from 0, and of which text."""
+        cursor: Cursor = {"pass": self._pass, "batch": self._batch}
+        return {**cursor, "text": self._text_id} if self._text_id else cursor
 
     def resume(self, cursor: Any) -> None:
-        """Continues at `cursor`. Raises AskedWrongly if it is malformed or out of range."""
+        """Continues at `cursor`. Raises AskedWrongly if it is malformed or out of range.
+
+        Raises TextChanged for a cursor of another text; `skip_pass` goes on from such a cursor.
+        """
         match cursor:
-            case {"pass": int(number), "batch": int(batch), **rest} if not rest:
-                pass
+            case {"pass": int(number), "batch": int(batch), **rest} if set(rest) <= {"text"}:
+                if rest.get("text", self._text_id) != self._text_id:
+                    raise TextChanged(str(rest["text"]), self._text_id)
             case _:
                 raise AskedWrongly(f"{str(cursor)[:80]!r} is not a cursor of the built-in trainer")
         if not (0 <= number <= 2**53 and 0 <= batch < self.batches_per_pass):
@@ -80,10 +125,15 @@ class Batches:
             )
         self._seek(number, batch)
 
+    def skip_pass(self, cursor: Any) -> None:
+        """Continues with the pass after that of `cursor`."""
+        self.resume({"pass": cursor["pass"] + 1, "batch": 0})
+
     def next_batch(self) -> NDArray[np.int64]:
         """Returns the next batch, (sequences, context + 1), and advances the cursor."""
-        first = self._batch * self._sequences
-        batch = self._windows[self._order[first : first + self._sequences]].astype(np.int64)
+        first = self._start + self._batch * self._sequences
+        rows = self._order.take(range(first, first + self._sequences), mode="wrap")
+        batch = self._windows[rows].astype(np.int64)
         if self._batch + 1 < self.batches_per_pass:
             self._batch += 1
         else:

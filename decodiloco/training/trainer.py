@@ -5,6 +5,7 @@ A plain loop around a `Session`, which handles rounds, deltas and adoptions.
 
 from __future__ import annotations
 
+import asyncio
 import random
 import time
 from typing import NoReturn
@@ -20,13 +21,14 @@ from decodiloco.config.times import (
     STOP_NOTICE_MARGIN_SECONDS,
     TRAINER_LOG_SECONDS,
 )
-from decodiloco.errors import ConfigInvalid
 from decodiloco.learner.session import Session, join
 from decodiloco.process.logs import get_logger
 from decodiloco.training.corpus import Corpus, read_corpus
 from decodiloco.training.gpt import Gpt, batch_loss, build_gpt
 from decodiloco.training.learning_rate import learning_rate
-from decodiloco.training.shards import Batches, shard_windows
+from decodiloco.training.opened_config import opened_config
+from decodiloco.training.ranks import usable_device
+from decodiloco.training.shards import Batches, TextChanged, first_window, shard_windows
 from decodiloco.training.stop_notice import StopNotice
 
 BETAS = (0.9, 0.95)
@@ -41,6 +43,7 @@ def run_learner(config: Config, learner_id: str) -> None:
     stop = StopNotice()
     torch.set_num_threads(config.here.threads)
     device = usable_device(config.here.device)
+    config = asyncio.run(opened_config(config, learner_id))
     run = config.run
     corpus = read_corpus(run.training, run.model.context)
     gpt = build_gpt(run.model).to(device)
@@ -60,9 +63,7 @@ def _train(
     stop: StopNotice,
 ) -> None:
     run = config.run
-    batches = open_batches(run.training, run.model.context, corpus, session.slot)
-    if session.cursor is not None:
-        batches.resume(session.cursor)
+    batches = _resume_batches(config, corpus, session)
     device = next(gpt.parameters()).device
     gpt.train()
     logger = get_logger("trainer")
@@ -99,11 +100,35 @@ def _leave(session: Session, stop: StopNotice, run: RunConfig) -> NoReturn:
     stop.exit_process(0)
 
 
-def open_batches(training: TrainingConfig, context: int, corpus: Corpus, slot: int) -> Batches:
-    """The batches of the learner in `slot`. With more learners than shards, shards are shared."""
+def _resume_batches(config: Config, corpus: Corpus, session: Session) -> Batches:
+    run = config.run
+    batches = open_batches(run.training, run.model.context, corpus, session.slot, run.learners_min)
+    try:
+        if session.cursor is not None and not session.finished:
+            batches.resume(session.cursor)
+    except TextChanged:
+        if not config.here.accept_changed_text:
+            raise
+        get_logger("trainer").warning("the training text has changed; starting a new pass")
+        batches.skip_pass(session.cursor)
+    return batches
+
+
+def open_batches(
+    training: TrainingConfig, context: int, corpus: Corpus, slot: int, learners_min: int = 1
+) -> Batches:
+    """The batches of the learner in `slot`: all text from a start of its own, or one fixed shard.
+
+    Under the reader `bytes` the cursor does not name the text: older releases would refuse it.
+    """
+    text_id = corpus.text_id() if training.reader == "documents" else ""
+    if training.shards == "auto":
+        windows = shard_windows(corpus.training, context, 0, 1)
+        start = first_window(slot, learners_min, len(windows))
+        return Batches(windows, 0, training.batch_sequences, start, text_id)
     shard = slot % training.shards
     windows = shard_windows(corpus.training, context, shard, training.shards)
-    return Batches(windows, shard, training.batch_sequences)
+    return Batches(windows, shard, training.batch_sequences, 0, text_id)
 
 
 def build_adamw(gpt: nn.Module, training: TrainingConfig) -> torch.optim.AdamW:
@@ -138,21 +163,3 @@ def train_one_step(
     nn.utils.clip_grad_norm_(gpt.parameters(), clip)
     optimizer.step()
     return float(loss.detach())
-
-
-def usable_device(name: str) -> torch.device:
-    """Tests the device with a small operation. Raises ConfigInvalid if that fails.
-
-    Torch raises RuntimeError for an unknown name or a missing driver, AssertionError for a build
-    without the backend, and NotImplementedError for a missing operation.
-    """
-    try:
-        device = torch.device(name)
-        torch.zeros(1, device=device).add_(1).cpu()
-    except (RuntimeError, AssertionError, NotImplementedError) as error:
-        first_line = str(error).strip().splitlines()[0][:160]
-        raise ConfigInvalid(
-            f"here.device {name!r} cannot be used on this machine ({first_line}); "
-            "use 'cpu', or an available device such as 'cuda'"
-        ) from None
-    return device

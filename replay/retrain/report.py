@@ -7,6 +7,7 @@ from collections.abc import Iterator, Mapping
 
 from replay.retrain.compare import DeltaDistance, RetrainDifference
 from replay.retrain.result import ComparisonCount, IncarnationResult, RetrainResult
+from replay.tape.checkpoints import describe_deleted
 
 SYNTHETIC_VERDICT = "a synthetic tape has no stored deltas: nothing was compared or proved"
 
@@ -81,6 +82,8 @@ def report_lines(result: RetrainResult) -> Iterator[str]:
     if unexplained:
         yield f"{unexplained} of the differing checkpoints follow the last offer of a killed"
         yield "incarnation, whose later adoptions are not on the tape"
+    if result.checkpoints_deleted:
+        yield f"{describe_deleted(result.checkpoints_deleted)}; their recomputed digests differ"
     if result.stored_deltas:
         yield f"used {result.stored_deltas:,} stored deltas of learners that were not retrained"
     if result.replaced_by_stored:

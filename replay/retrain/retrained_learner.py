@@ -23,7 +23,7 @@ from decodiloco.store.tensors import PreparedBlob, encode_raw, read_raw
 from decodiloco.training.corpus import Corpus
 from decodiloco.training.gpt import build_gpt
 from decodiloco.training.learning_rate import learning_rate
-from decodiloco.training.shards import Batches
+from decodiloco.training.shards import Batches, Cursor
 from decodiloco.training.trainer import (
     build_adamw,
     open_batches,
@@ -39,7 +39,6 @@ from streams.events import CheckpointStored, DeltaOffered
 
 _KEY = "checkpoint"
 
-Cursor = dict[str, int]
 TakeVersion = Callable[[int, int], Arrays]
 """Returns the tensors of (fragment, version) and consumes one use of them."""
 
@@ -230,7 +229,9 @@ class RetrainedLearner:
 
 def _batches(incarnation: IncarnationHistory, context: RunContext) -> Batches:
     run, joined = context.opening.run, incarnation.joined
-    batches = open_batches(run.training, run.model.context, context.corpus, joined.slot)
+    batches = open_batches(
+        run.training, run.model.context, context.corpus, joined.slot, run.learners_min
+    )
     if joined.cursor:
         try:
             batches.resume(unpack(joined.cursor, CURSOR_BYTES_MAX))

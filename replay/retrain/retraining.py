@@ -21,19 +21,28 @@ from decodiloco.store.tensors import read_raw
 from decodiloco.training.corpus import Corpus
 from decodiloco.training.evaluation import held_out_loss, load_parameters
 from decodiloco.training.gpt import build_gpt
+from decodiloco.training.shards import Cursor
 from replay.errors import Differs
 from replay.progress import ReportProgress, ignore_progress
 from replay.retrain.comparator import TapeComparator
-from replay.retrain.compare import fingerprint_differences, fingerprint_threads
+from replay.retrain.compare import fingerprint_differences, fingerprint_fields, fingerprint_threads
 from replay.retrain.history import TrainingHistory, read_history
 from replay.retrain.incarnations import IncarnationHistory
 from replay.retrain.merged_model import RetrainedModel
 from replay.retrain.overlay_store import OverlayStore
 from replay.retrain.result import HeldOutLoss, IncarnationResult, RetrainResult
-from replay.retrain.retrained_learner import Cursor, RecomputedDelta, RetrainedLearner, make_context
+from replay.retrain.retrained_learner import (
+    RecomputedCheckpoint,
+    RecomputedDelta,
+    RetrainedLearner,
+    make_context,
+)
+from replay.tape.checkpoints import deleted_checkpoint_error, is_deleted_from
 from replay.tape.horizon import horizon_of
+from streams.codec import unpack
 from streams.envelope import Envelope
-from streams.errors import AskedWrongly
+from streams.errors import AskedWrongly, Unreadable
+from streams.event_parts import CURSOR_BYTES_MAX
 from streams.events import (
     CheckpointStored,
     DeltaOffered,
@@ -58,6 +67,9 @@ class RetrainScope:
     until: int | None = None
     evaluate_merges: int | None = None
 
+    def includes(self, learner: str) -> bool:
+        return not self.learners or learner in self.learners
+
 
 WHOLE_TAPE = RetrainScope()
 
@@ -79,7 +91,8 @@ def retrain_tape(
     tape is inconsistent. Raises BlobMissing or BlobCorrupt if the initial fragments, or the deltas
     of learners outside the scope, cannot be read.
     """
-    is_text_checked = check_text(records, corpus)
+    _check_one_rank(records, scope)
+    is_text_checked = check_text(records, corpus) | _check_cursors(records, corpus, scope)
     history = read_history(records, opening, scope.learners)
     overlay = OverlayStore(store)
     retraining = _Retraining(history, opening, overlay, corpus)
@@ -108,6 +121,42 @@ def check_text(records: Sequence[Envelope], corpus: Corpus) -> bool:
             "pass the run's training text with --data"
         )
     return bool(digests)
+
+
+def _check_cursors(records: Sequence[Envelope], corpus: Corpus, scope: RetrainScope) -> bool:
+    """Whether a cursor confirms this text. Raises AskedWrongly if one names another text."""
+    text_id, is_confirmed = corpus.text_id(), False
+    for record in records[: scope.until]:
+        event = record.event
+        if not isinstance(event, DeltaOffered) or not scope.includes(event.learner):
+            continue
+        try:
+            recorded = str(unpack(event.cursor, CURSOR_BYTES_MAX)["text"])
+        except (Unreadable, TypeError, KeyError):
+            continue  # a cursor of another trainer, or of the reader `bytes`
+        if recorded != text_id:
+            raise AskedWrongly(
+                f"this is not the text of the run: it has digest {text_id}, but at position "
+                f"{record.position} learner {event.learner} trained on {recorded[:16]!r}; pass "
+                "that text with --data, or stop before that position with --until"
+            )
+        is_confirmed = True
+    return is_confirmed
+
+
+def _check_one_rank(records: Sequence[Envelope], scope: RetrainScope) -> None:
+    """Raises AskedWrongly for an incarnation of several ranks within the scope."""
+    for record in records[: scope.until]:
+        event = record.event
+        if isinstance(event, LearnerJoined) and scope.includes(event.learner):
+            ranks = fingerprint_fields(event.fingerprint).get("ranks", "1")
+            if ranks != "1":
+                raise AskedWrongly(
+                    f"learner {event.learner}, which joined at position {record.position}, trained "
+                    f"on {ranks} ranks; one process cannot repeat the order in which they summed "
+                    "gradients. Choose other learners with --learner, or stop earlier with "
+                    "--until; `replay verify` checks every merge"
+                )
 
 
 class _Retraining:
@@ -198,6 +247,8 @@ class _Retraining:
         moments = self._moments.get(position)
         if moments is None:
             stored = self._checkpoints[position]
+            if is_deleted_from(self._store.base, self._opening.run, stored):
+                raise deleted_checkpoint_error(self._opening.run, stored)
             key = key_of_checkpoint(self._opening.run.name, stored)
             moments = read_raw(self._store.base, key, stored.manifest)
         self._history.checkpoint_uses[position] -= 1
@@ -222,13 +273,30 @@ class _Retraining:
                             recomputed.encoded.parts,
                         )
                 continue
-            stored = self._comparator.choose_moments(row, recomputed)
+            stored = self._stored_moments(row, recomputed)
             if stored is not None:
                 learner.load_moments(stored)
             if recomputed.position in self._history.checkpoint_uses:
                 self._moments[recomputed.position] = recomputed.arrays if stored is None else stored
         row.steps += learner.step - before
         row.adoptions = learner.adoptions
+
+    def _stored_moments(
+        self, row: IncarnationResult, recomputed: RecomputedCheckpoint
+    ) -> RawArrays | None:
+        """The stored optimizer state, if it differs from the recomputed one and is readable.
+
+        A deleted checkpoint may differ only in RNG state; the deltas that follow it decide.
+        """
+        event, run = recomputed.stored, self._opening.run
+        is_identical = recomputed.encoded.manifest == event.manifest
+        if is_identical or not is_deleted_from(self._store.base, run, event):
+            return self._comparator.choose_moments(row, recomputed)
+        is_restored = recomputed.position in self._history.checkpoint_uses
+        if is_restored and not recomputed.is_fully_reported:
+            raise deleted_checkpoint_error(run, event)
+        self.result.checkpoints_deleted += 1
+        return None
 
     def _drop_if_finished(self, position: int, incarnation: int) -> None:
         """Frees a learner after its last offer or checkpoint."""

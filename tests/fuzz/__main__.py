@@ -12,6 +12,7 @@ from tests.fuzz.blobs import CheckpointTarget, DeltaTarget, SmallBlobTarget, Ten
 from tests.fuzz.campaign import FORMER_NAMES, FuzzTarget, campaign
 from tests.fuzz.files import AddressTarget, ConfigTarget, KeyTarget, TapeTarget
 from tests.fuzz.messages import HeartbeatTarget, MessageTarget
+from tests.fuzz.texts import TextTarget, TraceTarget
 
 TARGETS: dict[str, tuple[type[FuzzTarget], int]] = {
     "messages": (MessageTarget, 1_000_000),
@@ -24,6 +25,8 @@ TARGETS: dict[str, tuple[type[FuzzTarget], int]] = {
     "keys": (KeyTarget, 10_000),
     "configs": (ConfigTarget, 10_000),
     "addresses": (AddressTarget, 20_000),
+    "texts": (TextTarget, 20_000),
+    "traces": (TraceTarget, 20_000),
 }
 
 

@@ -285,7 +285,27 @@ def test_another_text_is_refused(run):
         retrain(run, tape)
 
 
-def test_a_text_that_is_too_short_is_refused(run):
+def test_another_training_part_is_refused_without_any_evaluation(run):
+    other = replace(CORPUS, training=CORPUS.training + 1)
+
+    assert retrain(run, until=40).is_text_checked
+    with pytest.raises(AskedWrongly, match=r"not the text of the run: .* learner a trained on"):
+        retrain_tape(run.tape, run.opening, run.store, other)
+
+
+def test_an_incarnation_of_several_ranks_is_refused_by_name_and_others_are_retrained(run):
+    first = select_events(run.tape, LearnerJoined)[0]
+    change = with_fields(fingerprint=f"{first.fingerprint}, ranks 4")
+    tape = changed(run.tape, LearnerJoined, change, 0)
+
+    with pytest.raises(AskedWrongly, match=r"learner a, which joined at position \d+, .* 4 ranks"):
+        retrain(run, tape)
+    assert retrain(run, tape, learners=["b"]).ok
+
+
+def test_a_text_that_is_too_short_is_refused_where_cursors_do_not_name_it():
+    training = {"shards": 3, "batch_sequences": 2, "checkpoint_steps": 3, "reader": "bytes"}
+    run = sample_trained_run(training=training)
     short = Corpus(np.zeros(9 * 8, np.uint8), CORPUS.held_out, CORPUS.digest)
 
     with pytest.raises(AskedWrongly, match="is this the text that the run was trained on"):

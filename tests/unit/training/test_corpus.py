@@ -1,4 +1,4 @@
-"""Text as byte tokens: what is read, what is held out, what is refused."""
+"""The reader `bytes` of older runs: what is read, what is held out, what is refused."""
 
 import socket
 from pathlib import Path
@@ -7,7 +7,8 @@ import pytest
 from blake3 import blake3
 
 from decodiloco.config import TrainingConfig
-from decodiloco.training.corpus import is_held_out, read_corpus
+from decodiloco.training.corpus import read_corpus
+from decodiloco.training.held_out import is_held_out
 from decodiloco.training.shards import Batches, shard_windows
 from streams.errors import AskedWrongly, Trouble
 
@@ -23,7 +24,7 @@ def texts(folder: Path, files: int, size: int = 400) -> None:
 
 def training(data: str, **settings: float) -> TrainingConfig:
     return TrainingConfig.model_validate(
-        {"data": data, "shards": 2, "batch_sequences": 2} | settings
+        {"data": data, "shards": 2, "batch_sequences": 2, "reader": "bytes"} | settings
     )
 
 

@@ -39,7 +39,7 @@ class EvaluatedRun:
 
     def __init__(self, folder: Path) -> None:
         text = folder / "text.txt"
-        text.write_bytes(bytes(range(256)) * 20)
+        text.write_bytes(bytes(range(32, 127)) * 54)
         self.config = _config(str(text))
         self.store = MemoryStore("trial")
         self.tape, self.inbox = MemoryTape(RUN), MemoryInbox(RUN)

@@ -10,12 +10,12 @@ from decodiloco.config import ModelConfig, RunConfig, TrainingConfig
 from decodiloco.errors import ConfigInvalid
 from decodiloco.training.corpus import Corpus
 from decodiloco.training.gpt import build_gpt
+from decodiloco.training.ranks import usable_device
 from decodiloco.training.trainer import (
     build_adamw,
     open_batches,
     seed_random_states,
     train_one_step,
-    usable_device,
 )
 
 SMALL = ModelConfig(layers=1, width=16, heads=2, context=8)
