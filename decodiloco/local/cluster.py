@@ -25,6 +25,7 @@ from decodiloco.config.times import (
 from decodiloco.local.availability import Availability
 from decodiloco.local.display import Display
 from decodiloco.local.kills import KillInjector
+from decodiloco.local.log_rotation import rotate_logs
 from decodiloco.local.plan import (
     Kill,
     ProcessSpec,
@@ -41,14 +42,15 @@ from decodiloco.local.plan import (
 from decodiloco.local.progress import RunProgress
 from decodiloco.local.run_folder import (
     delete_config,
+    embedded_port,
     existing_config,
-    needs_embedded_server,
     write_config,
 )
 from decodiloco.local.settings import explicit_settings
 from decodiloco.local.spot_learners import run_spot_learners
 from decodiloco.local.supervisor import Supervisor, stop_leftover_processes
 from decodiloco.store.stored_opening import read_opening
+from streams.address import redacted_address
 from streams.envelope import Envelope
 from streams.errors import StreamMissing, Trouble
 from streams.events import RoundOpened, RunClosing, RunOpened
@@ -64,6 +66,7 @@ class ClusterSize:
     syncers: int
     mergers: int = 0
     spot: Availability | None = None
+    ranks: int = 1  # of each learner
 
 
 class LocalCluster:
@@ -83,9 +86,9 @@ class LocalCluster:
         self._spot = size.spot
         self._syncers = syncer_processes(str(folder), size.syncers)
         self._mergers = merger_processes(str(folder), size.mergers)
-        self._learners = learner_processes(str(folder), size.learners)
+        self._learners = learner_processes(str(folder), size.learners, size.ranks)
         self._spot_learners = spot_processes(
-            str(folder), size.spot.learners_max if size.spot else 0
+            str(folder), size.spot.learners_max if size.spot else 0, size.ranks
         )
 
     async def run(self, kills: Sequence[Kill]) -> RunProgress:
@@ -106,8 +109,16 @@ class LocalCluster:
         """Start an embedded NATS server if one is needed, and write its address to run.toml."""
         server = None
         nats = self._config.here.nats
-        if needs_embedded_server(nats):
-            server = await _start_server(self._folder / "nats", urlsplit(nats).port or None)
+        port = embedded_port(self._folder, nats)
+        if port is None:
+            self._display.note(f"using the server at {redacted_address(nats)}; it keeps the tape")
+        else:
+            if not port and urlsplit(nats).port:
+                self._display.note(
+                    f"{redacted_address(nats)} is in use, but the tape is in this folder: taking a "
+                    f"free port; give other commands {self._folder}/run.toml"
+                )
+            server = await _start_server(self._folder / "nats", port or None)
             here = self._config.here.model_copy(update={"nats": server.url})
             self._config = self._config.model_copy(update={"here": here})
             self._supervisor.register_external("nats-server", server.pid)
@@ -184,6 +195,7 @@ class LocalCluster:
                     group.create_task(self._follow_tape(backends, progress)),
                     group.create_task(self._follow_heartbeats(backends, progress)),
                     group.create_task(self._wait_for_learners(inbox, progress)),
+                    group.create_task(self._rotate_logs()),
                     group.create_task(injector.run(coming)),
                     group.create_task(self._run_spot_learners(progress)),
                 ]
@@ -242,6 +254,17 @@ class LocalCluster:
         if self._spot is not None:
             now = asyncio.get_running_loop().time()
             await run_spot_learners(self._spot, self._spot_learners, start, stop, now)
+
+    async def _rotate_logs(self) -> None:
+        has_warned = False
+        while True:
+            try:
+                await asyncio.to_thread(rotate_logs, self._folder)
+            except OSError as error:
+                if not has_warned:
+                    self._display.note(f"cannot rotate the logs in {self._folder}: {error}")
+                has_warned = True
+            await asyncio.sleep(SUPERVISOR_POLL_SECONDS)
 
     def _apply(self, progress: RunProgress, envelope: Envelope, now: float) -> str | None:
         if isinstance(envelope.event, RoundOpened | RunClosing):

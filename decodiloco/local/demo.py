@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import shutil
 import sys
 import time
@@ -18,7 +17,8 @@ from decodiloco.errors import Disagreement
 from decodiloco.local import settings
 from decodiloco.local.cluster import ClusterSize, LocalCluster
 from decodiloco.local.display import Display
-from decodiloco.local.plan import Kill, learner_ids, merger_ids, plan_kills, syncer_ids
+from decodiloco.local.plan import Kill, check_ranks, learner_ids, merger_ids, plan_kills, syncer_ids
+from decodiloco.local.preflight import prepare_folder
 from decodiloco.local.run_folder import (
     check_same_run,
     existing_config,
@@ -31,6 +31,7 @@ from decodiloco.local.summary import next_commands, summarize, summary_lines
 from decodiloco.process.signals import run_until_stopped
 from streams.address import redacted_address
 from streams.errors import ServerUnreachable
+from streams.json_text import to_json
 
 EXIT_INTERRUPTED = 130
 EMBEDDED_NATS_URL = "nats://127.0.0.1:0"  # port 0: the embedded server chooses one
@@ -60,13 +61,10 @@ def demo(options: DemoOptions, as_json: bool) -> int:
             "--nats to use an embedded server"
         )
     with lock_folder(options.folder):
-        check_same_run(options.folder, config)
         ids = (*learner_ids(options.learners), *syncer_ids(settings.SYNCERS))
         kills = plan_kills(options.kills, options.steps, ids)
-        summary = existing_summary(options.folder)
-        if summary is None:
-            size = ClusterSize(options.learners, settings.SYNCERS)
-            summary = run_cluster(options.folder, config, size, kills, as_json)
+        size = ClusterSize(options.learners, settings.SYNCERS)
+        summary = run_cluster(options.folder, config, size, kills, as_json)
         if summary is None:
             return EXIT_INTERRUPTED
     return print_summary(summary, as_json)
@@ -85,10 +83,10 @@ def up(
     learner_ids(size.learners + (size.spot.learners_max if size.spot else 0))
     syncer_ids(size.syncers)
     merger_ids(size.mergers)
+    check_ranks(size.ranks)
     folder = folder or Path("runs") / config.run.name
     with lock_folder(folder):
-        check_same_run(folder, config)
-        summary = existing_summary(folder) or run_cluster(folder, config, size, (), as_json)
+        summary = run_cluster(folder, config, size, (), as_json)
         if summary is None:
             return EXIT_INTERRUPTED
     return print_summary(summary, as_json)
@@ -120,7 +118,18 @@ def run_cluster(
     folder: Path, config: Config, size: ClusterSize, kills: Sequence[Kill], as_json: bool
 ) -> dict[str, Any] | None:
     """Run a cluster to the end of its run and store the summary. Returns None if interrupted."""
+    if finished := existing_summary(folder):
+        check_same_run(folder, config)
+        return finished
     display = Display(sys.stderr if as_json else sys.stdout, time.monotonic)
+    config = prepare_folder(folder, config, size.ranks, display.note)
+    started = size.learners + (size.spot.learners_max if size.spot else 0)
+    for key, needed in (("learners_min", config.run.learners_min), ("quorum", config.run.quorum)):
+        if needed > started:
+            display.note(
+                f"WARNING: run.{key} is {needed}, but --learners starts {started}; the run waits "
+                "for more to join"
+            )
     cluster = LocalCluster(folder, config, size, display)
 
     def on_stop() -> None:
@@ -149,7 +158,7 @@ def _replay_command() -> str:
 def print_summary(summary: dict[str, Any], as_json: bool) -> int:
     """Print a summary. Raises Disagreement if the learners ended with different models."""
     if as_json:
-        print(json.dumps(summary))
+        print(to_json(summary))
     else:
         print("\n" + "\n".join(summary_lines(summary)))
         print(f"\nThe run is in {summary['dir']}. To inspect it:")

@@ -12,6 +12,7 @@ from streams.events import HardshipInjected
 
 LEARNERS_MAX = 200
 MERGERS_MAX = 16
+RANKS_MAX = 64
 _KILL_PATTERN = re.compile(r"([a-z0-9][a-z0-9-]{0,47})@([0-9]{1,9})")
 
 
@@ -123,16 +124,18 @@ def merger_processes(folder: str, count: int) -> tuple[ProcessSpec, ...]:
     )
 
 
-def learner_processes(folder: str, count: int) -> tuple[ProcessSpec, ...]:
-    return tuple(
-        _command_process("learner", folder, f"learner-{id_}", id_) for id_ in learner_ids(count)
-    )
+def check_ranks(count: int) -> None:
+    if not 1 <= count <= RANKS_MAX:
+        raise ConfigInvalid(f"--ranks {count}: a learner on one machine has 1 to {RANKS_MAX}")
 
 
-def spot_processes(folder: str, count: int) -> tuple[ProcessSpec, ...]:
+def learner_processes(folder: str, count: int, ranks: int = 1) -> tuple[ProcessSpec, ...]:
+    return tuple(_learner_process(folder, id_, ranks) for id_ in learner_ids(count))
+
+
+def spot_processes(folder: str, count: int, ranks: int = 1) -> tuple[ProcessSpec, ...]:
     """Learners spot-1, spot-2 ..."""
-    ids = [f"spot-{number}" for number in range(1, count + 1)]
-    return tuple(_command_process("learner", folder, f"learner-{id_}", id_) for id_ in ids)
+    return tuple(_learner_process(folder, f"spot-{n}", ranks) for n in range(1, count + 1))
 
 
 def evaluator_process(folder: str) -> ProcessSpec:
@@ -157,6 +160,13 @@ def archive_process(folder: str, follow: bool = True) -> ProcessSpec:
 
 def opener_process(folder: str) -> ProcessSpec:
     return ProcessSpec("open", "open", "decodiloco.cli", ("open", "--config", f"{folder}/run.toml"))
+
+
+def _learner_process(folder: str, id_: str, ranks: int) -> ProcessSpec:
+    one = _command_process("learner", folder, f"learner-{id_}", id_)
+    if ranks == 1:
+        return one
+    return ProcessSpec(one.name, id_, "decodiloco.local.launch_ranks", (str(ranks), *one.arguments))
 
 
 def _command_process(command: str, folder: str, name: str, id_: str) -> ProcessSpec:

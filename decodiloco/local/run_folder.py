@@ -13,10 +13,13 @@ from typing import Any
 from urllib.parse import urlsplit
 
 from decodiloco.config import Config, load_config
+from decodiloco.config.resolving import folder_differences
 from decodiloco.config.times import PORT_CHECK_SECONDS
 from decodiloco.errors import ConfigDiffers
-from decodiloco.local.settings import config_differences, to_toml
+from decodiloco.local.settings import to_toml
+from streams.address import redacted_address
 from streams.errors import AskedWrongly, Trouble
+from streams.json_text import to_json
 
 LOOPBACK_HOSTS = ("127.0.0.1", "localhost", "::1")
 
@@ -77,7 +80,7 @@ def check_same_run(folder: Path, requested: Config) -> None:
     existing = existing_config(folder)
     if existing is None:
         return
-    differences = config_differences(existing, requested)
+    differences = folder_differences(existing, requested)
     if differences:
         raise ConfigDiffers(
             f"folder {folder} holds run {existing.run.name} with other settings:\n"
@@ -99,7 +102,7 @@ def delete_config(folder: Path) -> None:
 
 def write_summary(folder: Path, summary: Mapping[str, Any]) -> None:
     """Store a finished run's summary. Parts of it come from heartbeats and are not on the tape."""
-    write_atomically(folder / "summary.json", json.dumps(summary, indent=2) + "\n")
+    write_atomically(folder / "summary.json", to_json(summary, indent=2) + "\n")
 
 
 def existing_summary(folder: Path) -> dict[str, Any] | None:
@@ -119,6 +122,31 @@ def is_reachable(nats_url: str) -> bool:
 def needs_embedded_server(nats_url: str) -> bool:
     """Whether the address is local and no server listens there."""
     return urlsplit(nats_url).hostname in LOOPBACK_HOSTS and not is_reachable(nats_url)
+
+
+def holds_tape(folder: Path) -> bool:
+    """Whether the folder's embedded server has streams."""
+    return any(folder.glob("nats/store/jetstream/*/streams/*/meta.inf"))
+
+
+def embedded_port(folder: Path, nats_url: str) -> int | None:
+    """The port for the folder's embedded server, 0 for any; None to use the server at `nats_url`.
+
+    A folder that holds its tape never uses another server: it takes a free port if its own is in
+    use, and raises AskedWrongly for an address on another machine.
+    """
+    if needs_embedded_server(nats_url):
+        return urlsplit(nats_url).port or 0
+    if not holds_tape(folder):
+        return None
+    if urlsplit(nats_url).hostname not in LOOPBACK_HOSTS:
+        raise AskedWrongly(
+            f"folder {folder} holds the tape of its run, but here.nats is "
+            f"{redacted_address(nats_url)}; use nats://127.0.0.1:0 to continue from the folder. If "
+            f"you have restored the run on that server, move {folder}/nats away"
+        )
+    (folder / "nats" / "port").unlink(missing_ok=True)
+    return 0
 
 
 def _accepts_connections(nats_url: str) -> bool:

@@ -37,6 +37,7 @@ def demo_tables(
             "window": {"gamma": 0.8, "step_seconds": 0.2, "upload_seconds": 0.05},
             "outer": {"momentum": 0.5},
             "times": {"lost_seconds": 5.0},
+            "retention": {"keep_merges": 0},  # so that `replay verify` can check every merge
             "end": {"steps": steps},
             "model": {"layers": 4, "width": 128, "heads": 4, "context": 64},
             "training": training,
@@ -53,18 +54,6 @@ def to_toml(tables: Mapping[str, Any]) -> str:
 def explicit_settings(config: Config) -> dict[str, Any]:
     """The settings that were given explicitly, without defaults."""
     return _without_none(config.model_dump(mode="json", exclude_unset=True))
-
-
-def config_differences(existing: Config, requested: Config) -> list[str]:
-    """One line for each setting that differs. Of `[here]`, only the store is compared."""
-    old = dict(_flat(existing.run.model_dump(mode="json"), "run"))
-    new = dict(_flat(requested.run.model_dump(mode="json"), "run"))
-    old["here.store"], new["here.store"] = existing.here.store, requested.here.store
-    return [
-        f"{key}: {old.get(key)!r} in the folder, {new.get(key)!r} requested"
-        for key in sorted(old.keys() | new.keys())
-        if old.get(key) != new.get(key)
-    ]
 
 
 def _lines(table: Mapping[str, Any], path: tuple[str, ...]) -> Iterator[str]:
@@ -92,14 +81,6 @@ def _escape(char: str) -> str:
     if char in '"\\':
         return "\\" + char
     return char if char.isprintable() else f"\\U{ord(char):08x}"
-
-
-def _flat(table: Mapping[str, Any], path: str) -> Iterator[tuple[str, Any]]:
-    for key, value in table.items():
-        if isinstance(value, Mapping):
-            yield from _flat(value, f"{path}.{key}")
-        else:
-            yield f"{path}.{key}", value
 
 
 def _without_none(table: Mapping[str, Any]) -> dict[str, Any]:

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping
 from typing import Any
 
 from decodiloco.local.progress import RunProgress
+
+LOSS_RISE_MIN = 0.02  # a smaller rise over the best evaluation is not worth a warning
 
 
 def summarize(progress: RunProgress, folder: str) -> dict[str, Any]:
@@ -14,6 +17,7 @@ def summarize(progress: RunProgress, folder: str) -> dict[str, Any]:
     learners = report["learners"]
     outages = [outage for outage in progress.outages if outage.seconds is not None]
     matches = progress.view.finished_digests().values()
+    best = min(progress.view.evaluations, key=lambda each: each.loss, default=None)
     return {
         "dir": folder,
         "tape": f"{folder}/run.tape",
@@ -26,6 +30,8 @@ def summarize(progress: RunProgress, folder: str) -> dict[str, Any]:
         "kills": len(progress.injected_faults),
         "loss_first": report["loss_first"],
         "loss_last": report["loss_last"],
+        "loss_best": best.loss if best else None,
+        "loss_best_step": best.step if best else None,
         "longest_merge_gap_seconds": round(progress.merge_gap_seconds, 3),
         "learner_steps": {learner["learner"]: learner["step"] for learner in learners},
         "lives": {id_: len(each) for id_, each in sorted(progress.view.active_periods.items())},
@@ -47,7 +53,7 @@ def summary_lines(summary: Mapping[str, Any]) -> list[str]:
         f"{summary['learners']} learners trained {summary['tokens']:,} tokens in "
         f"{summary['steps']:,} inner steps ({steps})",
         f"{summary['merges']} merges; {_count(summary['refused'], 'message')} refused",
-        *_loss_lines(summary["loss_first"], summary["loss_last"]),
+        *_loss_lines(summary),
         *_kill_lines(summary),
     ]
     lines.append(f"longest time between merges: {summary['longest_merge_gap_seconds']:.1f} s")
@@ -68,11 +74,25 @@ def next_commands(summary: Mapping[str, Any], replay: str = "replay") -> list[st
     return [f"{command:<{width}}   {does}" for command, does in commands.items()]
 
 
-def _loss_lines(first: float | None, last: float | None) -> list[str]:
-    if first is None or last is None:
+def _loss_lines(summary: Mapping[str, Any]) -> list[str]:
+    first, last = summary["loss_first"], summary["loss_last"]
+    if first is None:
         return ["the merged model was not evaluated"]
-    change = 100.0 * (1.0 - last / first) if first else 0.0
-    return [f"held-out loss of the merged model: {first:.3f} -> {last:.3f} ({change:.0f} % lower)"]
+    if last is None or not math.isfinite(last):
+        last, result = math.inf, "not finite"
+    else:
+        change = 100.0 * abs(1.0 - last / first) if first else 0.0
+        result = f"{last:.3f} ({change:.0f} % {'higher' if last > first else 'lower'})"
+    line = f"held-out loss of the merged model: {first:.3f} -> {result}"
+    best, step = summary.get("loss_best"), summary.get("loss_best_step")  # not in older summaries
+    if best is None or last <= best * (1.0 + LOSS_RISE_MIN):
+        return [line]
+    return [
+        f"held-out loss of the merged model ROSE: {first:.3f} at the start, best {best:.3f} at "
+        f"step {step}, {last:.3f} at the end",
+        "  it overfits or diverges: use more text, fewer steps or a lower training.lr",
+        f"  the best model: replay state {summary['dir']} --step {step} -o best.safetensors",
+    ]
 
 
 def _end_lines(summary: Mapping[str, Any]) -> list[str]:

@@ -8,6 +8,7 @@ import pytest
 
 from decodiloco import cli
 from decodiloco.config import Config, load_config, parse_config
+from decodiloco.config.resolving import folder_differences
 from decodiloco.errors import ConfigDiffers, ConfigInvalid
 from decodiloco.local.demo import DemoOptions, demo_config, run_name
 from decodiloco.local.plan import (
@@ -36,7 +37,6 @@ from decodiloco.local.run_folder import (
 from decodiloco.local.settings import (
     LEARNERS,
     STEPS,
-    config_differences,
     explicit_settings,
     to_toml,
 )
@@ -164,7 +164,7 @@ def test_the_command_has_the_defaults_of_the_settings():
 def test_another_store_is_a_difference():
     tables = {"run": {"name": "x"}, "here": {"store": "file:///one"}}
     other = {"run": {"name": "x"}, "here": {"store": "file:///two"}}
-    assert config_differences(parse_config(tables), parse_config(other)) == [
+    assert folder_differences(parse_config(tables), parse_config(other)) == [
         "here.store: 'file:///one' in the folder, 'file:///two' requested"
     ]
 

@@ -194,3 +194,12 @@ def test_the_screen_fits_a_small_terminal_and_names_every_state():
     assert max(map(len, lines)) <= 80
     for part in ("training", "killed", "syncer-1 leads", "versions  0+ 0", "(fragment 0): none"):
         assert part in text
+
+
+def test_a_loss_that_rose_again_is_not_called_lower():
+    _, progress = run_of_two()
+    for step, loss in enumerate((5.5, 2.5, 3.8)):
+        progress.view.evaluations.append(evaluated(step=step, loss=loss))
+    text = "\n".join(summary_lines(summarize(progress, "runs/demo")))
+    assert "ROSE: 5.500 at the start, best 2.500 at step 1, 3.800 at the end" in text
+    assert "% lower" not in text and "replay state runs/demo --step 1" in text

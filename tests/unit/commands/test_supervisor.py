@@ -12,6 +12,7 @@ import psutil
 import pytest
 
 from decodiloco.local import supervisor as supervisor_module
+from decodiloco.local.log_rotation import rotate_logs
 from decodiloco.local.plan import ProcessSpec
 from decodiloco.local.supervisor import ProcessFailed, Supervisor, stop_leftover_processes
 
@@ -125,3 +126,14 @@ def test_leftover_processes_are_stopped_unless_their_pid_was_reused(tmp_path):
     assert left.wait(LIMIT_SECONDS) is not None
     assert not psutil.pid_exists(left.pid)
     assert stop_leftover_processes(tmp_path) == []
+
+
+def test_a_log_rotates_under_its_writer_and_keeps_two_older_ones(tmp_path):
+    (tmp_path / "logs").mkdir()
+    with (tmp_path / "logs/a.log").open("ab", buffering=0) as log:
+        for line in (b"first", b"second", b"third", b"end"):
+            log.write(line)
+            rotate_logs(tmp_path, bytes_max=4)
+
+    logs = {path.name: path.read_text() for path in tmp_path.glob("logs/*")}
+    assert logs == {"a.log": "end", "a.log.1": "third", "a.log.2": "second"}

@@ -1,0 +1,72 @@
+"""The run that a folder already holds, as its store shows it; replaces one that never trained."""
+
+from __future__ import annotations
+
+from contextlib import closing
+from itertools import count
+from pathlib import Path
+
+from blake3 import blake3
+
+from decodiloco.config import Config, RunConfig
+from decodiloco.local.run_folder import holds_tape
+from decodiloco.local.supervisor import stop_leftover_processes
+from decodiloco.store.blobs import BlobStore
+from decodiloco.store.keys import BLOB_KINDS, prefixes_of
+from decodiloco.store.open_store import open_store
+from decodiloco.store.opening import OPENING_BYTES_MAX, decode_opening
+from streams.errors import AskedWrongly, Trouble
+from streams.manifest import Manifest
+
+
+def stored_settings(config: Config) -> RunConfig | None:
+    """The settings that the run was opened with; None unless the store has exactly one opening."""
+    with _open(config) as store:
+        keys = store.keys(prefixes_of(config.run.name)["opening"])
+        if len(keys) != 1:
+            return None
+        payload = bytes(store.read(keys[0], 0, min(store.size(keys[0]) or 0, OPENING_BYTES_MAX)))
+    manifest = Manifest(bytes=len(payload), digest=blake3(payload).digest(), codec="msgpack")
+    return decode_opening(payload, manifest).run
+
+
+def is_replaceable(folder: Path, config: Config) -> bool:
+    """Whether the run was never opened, or has its tape in this folder and merged nothing.
+
+    A merge is stored before it is recorded, so a store with only version 0 proves it. An empty
+    store under a tape proves nothing: it may not be mounted.
+    """
+    with _open(config) as store:
+        keys = store.keys(prefixes_of(config.run.name)["global"])
+    if holds_tape(folder):
+        return bool(keys) and all(key.rpartition("/")[2].startswith("0-") for key in keys)
+    return not keys and not (folder / "run.tape").exists()
+
+
+def set_aside(folder: Path, config: Config) -> Path:
+    """Move a replaceable run's tape and logs to a new subfolder, and delete its blobs."""
+    if stop_leftover_processes(folder) and not is_replaceable(folder, config):
+        raise AskedWrongly(f"folder {folder}: its run has just merged; choose another with --dir")
+    kept = next(path for n in count(1) if not (path := folder / f"untrained-{n}").exists())
+    if holds_tape(folder):
+        _delete_blobs(config)
+    try:
+        kept.mkdir()
+        for name in ("run.tape", "nats", "logs", "summary.json", "run.toml"):
+            if (folder / name).exists():
+                (folder / name).rename(kept / name)
+    except OSError as error:
+        raise Trouble(f"folder {kept}: {error.strerror}; choose another with --dir") from None
+    return kept
+
+
+def _delete_blobs(config: Config) -> None:
+    """Version 0 goes last, so that the run is still replaceable after an interruption."""
+    with _open(config) as store:
+        for kind in sorted(BLOB_KINDS, key=lambda kind: kind == "global"):
+            for key in store.keys(prefixes_of(config.run.name)[kind]):
+                store.delete(key)
+
+
+def _open(config: Config) -> closing[BlobStore]:
+    return closing(open_store(config.here.store, config.here.store_endpoint))
