@@ -2,34 +2,43 @@
 
 from __future__ import annotations
 
+import asyncio
 import importlib
 import importlib.metadata
+import os
 import platform
 import secrets
 import statistics
 import time
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import closing, suppress
 from pathlib import Path
 
 from blake3 import blake3
 
 import decodiloco
+from decodiloco.archive.tape_check import check_tape
+from decodiloco.backends import open_backends
 from decodiloco.config import Config
 from decodiloco.doctor.region_latency import describe_mirror, measure_round_trips
-from decodiloco.errors import Disagreement
+from decodiloco.errors import BlobMissing, Disagreement, StoreDenied, StoreUnreachable
 from decodiloco.store.codecs import encoded_bytes
+from decodiloco.store.local import LocalStore
 from decodiloco.store.open_store import open_store
+from decodiloco.store.stored_opening import read_opening
 from streams.codec import make_envelope
+from streams.endpoint import Endpoint
 from streams.envelope import Envelope, genesis_digest
 from streams.errors import PermissionDenied, StreamMissing, Trouble
-from streams.events import HardshipInjected, RunClosing
+from streams.events import HardshipInjected, RunClosing, RunOpened
 from streams.link import ApiError, Message, parse_api_reply
 from streams.nats_connection import Connection, connect
 from streams.permissions import MESSAGES_OF, SENDING_ROLES
 from streams.provision import provision
+from streams.sanitize import sanitize
 from streams.subjects import heartbeat_subject, inbox_stream, inbox_subject, tape_stream
 
+NATS_VERSION_MIN = (2, 14)
 APPENDS = 5
 PROBE_BYTES_MAX = 64 * 1024 * 1024
 UNREACHABLE_SEQUENCE = 2**53  # a message that expects this sequence is always rejected
@@ -61,6 +70,8 @@ async def check_server(config: Config) -> CheckOutcome:
     """Check JetStream and the run's streams and permissions, and time an append."""
     connection = await connect(config.here.nats_endpoint, "doctor")
     try:
+        found = (await connection.link.live_link()).client.connected_server_version
+        version = check_version((found.major, found.minor, found.patch), connection.address)
         identity = connection.identity
         if identity is None or identity.role == "operator":
             await connection.link.api_request("INFO")
@@ -83,9 +94,56 @@ async def check_server(config: Config) -> CheckOutcome:
         report += [f"{1000 * seconds:.1f} ms to {region}" for region, seconds in trips.items()]
         if trips:
             times["link_seconds"] = max(trips.values())
-        return "; ".join(report), times
+        return "; ".join([*report, version]), times
     finally:
         await connection.close()
+
+
+def check_version(version: tuple[int, int, int], address: str) -> str:
+    """The server's version as text. Raises Trouble if it is too old."""
+    found, needed = (".".join(map(str, each)) for each in (version, NATS_VERSION_MIN))
+    if version < NATS_VERSION_MIN:
+        raise Trouble(f"{address} runs NATS {found}; upgrade every server to {needed} or later")
+    return f"NATS {found}"
+
+
+def check_store_folder(config: Config) -> None:
+    """Raises StoreUnreachable if a file:// store has no folder; a write would create it."""
+    with closing(open_store(config.here.store, config.here.store_endpoint)) as store:
+        if isinstance(store, LocalStore) and not os.access(store.folder, os.F_OK):
+            raise StoreUnreachable(
+                f"cannot find the folder {store.folder}; mount it or correct here.store; for a new "
+                "store, create the folder"
+            )
+
+
+async def read_run_config(config: Config) -> Config:
+    """The config with the settings of the run, if it is open.
+
+    Raises if the store lacks the run, as an empty mount point does, or is ahead of the tape.
+    """
+    key = Endpoint.from_url(config.here.nats_endpoint).key
+    if key is not None and key.identity.role == "merger":  # may not read the tape
+        return config
+    backends = await open_backends(config, "doctor")
+    try:
+        with suppress(StoreDenied):  # not every role may list
+            await check_tape(backends, may_read_archive=True)
+        first = []
+        with suppress(StreamMissing):
+            first = await backends.tape.read(0, 1)
+        if not first or not isinstance(opened := first[0].event, RunOpened):
+            return config
+        try:
+            opening = await asyncio.to_thread(read_opening, backends.store, opened)
+        except BlobMissing:
+            raise StoreUnreachable(
+                f"{backends.store.url} does not hold run {opened.run}, which was opened with the "
+                f"store {sanitize(opened.store)}; mount it or correct here.store"
+            ) from None
+        return config.model_copy(update={"run": opening.run})
+    finally:
+        await backends.close()
 
 
 def check_store(config: Config) -> CheckOutcome:

@@ -6,7 +6,6 @@ It writes to no existing tape. It creates and deletes a temporary run, and store
 from __future__ import annotations
 
 import asyncio
-import json
 import time
 from collections.abc import Callable
 from dataclasses import dataclass, field
@@ -14,9 +13,17 @@ from typing import Any
 
 from decodiloco.config import Config, RunConfig
 from decodiloco.config.time_constraints import time_warnings
-from decodiloco.doctor.checks import check_server, check_store, describe_installation
+from decodiloco.doctor.checks import (
+    CheckOutcome,
+    check_server,
+    check_store,
+    check_store_folder,
+    describe_installation,
+    read_run_config,
+)
 from decodiloco.doctor.network_needs import NetworkNeeds, network_needs
 from streams.errors import Failure
+from streams.json_text import to_json
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,10 +55,19 @@ class DoctorReport:
 def run_checks(config: Config) -> DoctorReport:
     """Run every check, also after one has failed."""
     report = DoctorReport()
-    _run_check(report, "times", lambda: (_describe_times(config.run), {}))
+
+    def check_run_store() -> CheckOutcome:
+        nonlocal config
+        check_store_folder(config)
+        if "tape_seconds" in report.durations:  # the server answers
+            config = asyncio.run(read_run_config(config))
+        return check_store(config)
+
     _run_check(report, "installation", lambda: ("; ".join(describe_installation()), {}))
     _run_check(report, "server", lambda: asyncio.run(check_server(config)))
-    _run_check(report, "store", lambda: check_store(config))
+    _run_check(report, "store", check_run_store)
+    _run_check(report, "times", lambda: (_describe_times(config.run), {}))
+    report.checks.insert(0, report.checks.pop())  # shown first, but needs the run's settings
     if {"upload_seconds", "download_seconds", "tape_seconds"} <= report.durations.keys():
         # A message crosses the link on its way to the syncer, an event on its way back.
         message_seconds = (
@@ -78,7 +94,7 @@ def _describe_times(run: RunConfig) -> str:
 def print_report(report: DoctorReport, as_json: bool) -> int:
     """Print the report. Returns the exit code of the first failed check, else 0."""
     if as_json:
-        print(json.dumps(_as_json(report)))
+        print(to_json(_as_json(report)))
         return report.exit_code
     for check in report.checks:
         print(f"{'ok    ' if check.ok else 'FAILED'}  {check.name}: {check.message}")
