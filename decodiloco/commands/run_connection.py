@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from decodiloco.config import load_config
+from decodiloco.config import TimesConfig, load_config
 from decodiloco.errors import BlobMissing, StoreDenied, StoreUnreachable
 from decodiloco.store.blobs import BlobStore
 from decodiloco.store.open_store import open_store
@@ -33,6 +33,7 @@ class RunAddress:
 
     `nats` may name key and CA files in its query: `nats://host:port/run?key=FILE&ca=FILE`.
     `recorded_folder` is the run folder, if it has a tape file that can be read without the server.
+    `nats_folder` has the data of the server that `demo` or `up` started.
     """
 
     nats: str = field(repr=False)
@@ -41,6 +42,8 @@ class RunAddress:
     store_endpoint: str | None = None
     region: str | None = None
     recorded_folder: Path | None = None
+    nats_folder: Path | None = None
+    times: TimesConfig | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,36 +78,52 @@ def resolve_run(location: str, store_endpoint: str | None = None) -> RunAddress:
     here = config.here
     endpoint = store_endpoint or here.store_endpoint
     recorded = toml.parent if (toml.parent / "run.tape").exists() else None
+    nats = toml.parent / "nats"
     return RunAddress(
-        here.nats_endpoint, config.run.name, here.store, endpoint, here.region, recorded
+        here.nats_endpoint,
+        config.run.name,
+        here.store,
+        endpoint,
+        here.region,
+        recorded,
+        nats if (nats / "nats-server.conf").exists() else None,
+        config.run.times,
     )
 
 
-@asynccontextmanager
-async def connect_run(address: RunAddress, name: str) -> AsyncIterator[RunConnection]:
-    """Connect to an open run. Raises ServerUnreachable or StreamMissing."""
+async def connect_server(address: RunAddress, name: str) -> Connection:
+    """Connect to the NATS server of a run. Raises ServerUnreachable."""
     from streams.nats_connection import connect
 
     try:
-        connection = await connect(address.nats, name)
+        return await connect(address.nats, name)
     except ServerUnreachable as error:
         if address.recorded_folder is None:
             raise
         raise ServerUnreachable(
             f"{error}; `replay show {address.recorded_folder}` prints the recorded events"
         ) from None
+
+
+async def read_first_event(connection: Connection, run: str) -> RunOpened:
+    """Raises StreamMissing if the run is not open."""
+    first = await connection.tape(run).read(0, 1)
+    if not first or not isinstance(first[0].event, RunOpened):
+        raise StreamMissing(f"run {run} at {connection.address} is not open; run `decodiloco open`")
+    return first[0].event
+
+
+@asynccontextmanager
+async def connect_run(address: RunAddress, name: str) -> AsyncIterator[RunConnection]:
+    """Connect to an open run. Raises ServerUnreachable or StreamMissing."""
+    connection = await connect_server(address, name)
     try:
         tape = connection.tape(address.run)
-        first = await tape.read(0, 1)
-        if not first or not isinstance(first[0].event, RunOpened):
-            raise StreamMissing(
-                f"run {address.run} at {connection.address} is not open; run `decodiloco open`"
-            )
-        opened = first[0].event
+        opened = await read_first_event(connection, address.run)
         location = address.store or opened.store
         store = await asyncio.to_thread(open_store, location, address.store_endpoint)
         try:
-            opening = await _read_opening(store, address, opened)
+            opening = await read_run_opening(store, address, opened)
             region = address.region or opening.run.regions[0]
             inbox = connection.inbox(address.run, region)
             heartbeats = connection.heartbeats(address.run)
@@ -124,7 +143,8 @@ async def read_events(tape: Tape, last: int, after: int = 0) -> AsyncIterator[En
         after = records[-1].position
 
 
-async def _read_opening(store: BlobStore, address: RunAddress, opened: RunOpened) -> Opening:
+async def read_run_opening(store: BlobStore, address: RunAddress, opened: RunOpened) -> Opening:
+    """Read the opening; an error says so if the store's address came from the tape."""
     try:
         return await asyncio.to_thread(read_opening, store, opened)
     except (BlobMissing, StoreDenied, StoreUnreachable) as error:

@@ -33,7 +33,7 @@ class Presence:
 
 
 @dataclass(slots=True)
-class UnmergedRound:
+class RoundProgress:
     """A round between its opening and its merge."""
 
     opened_seconds: float
@@ -64,7 +64,7 @@ class RunActivity:
     pace_seconds: float = 0.0
     round_seconds: float = 0.0
     learners: dict[str, Presence] = field(default_factory=dict)
-    rounds: dict[int, UnmergedRound] = field(default_factory=dict)
+    rounds: dict[int, RoundProgress] = field(default_factory=dict)
     refusals: deque[RecentRefusal] = field(default_factory=lambda: deque(maxlen=REFUSALS_KEPT_MAX))
     growth: GrowthMeter = field(default_factory=GrowthMeter)
     _offered_by: dict[int, str] = field(default_factory=dict)
@@ -79,7 +79,7 @@ class RunActivity:
             case events.DeltaOffered():
                 self._on_offer(event)
             case events.RoundOpened():
-                self.rounds[event.round] = UnmergedRound(self.time_seconds)
+                self.rounds[event.round] = RoundProgress(self.time_seconds)
                 self.pace_seconds = event.pace_seconds
             case events.WindowClosed():
                 self._round(event.round).is_merging = True
@@ -114,8 +114,8 @@ class RunActivity:
         learner.status, learner.seen_seconds = status, self.time_seconds
         return learner
 
-    def _round(self, number: int) -> UnmergedRound:
-        return self.rounds.setdefault(number, UnmergedRound(self.time_seconds))
+    def _round(self, number: int) -> RoundProgress:
+        return self.rounds.setdefault(number, RoundProgress(self.time_seconds))
 
     def _refuse(self, sender: str, reason: str, count: int = 1) -> None:
         refusal = RecentRefusal(self.time_seconds, sanitize(sender), sanitize(reason), count)

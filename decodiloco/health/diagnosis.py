@@ -7,7 +7,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
-from decodiloco.config.times import PROBLEM_RECENT_SECONDS, ROUND_STALLED_SECONDS
+from decodiloco.config.times import DIAGNOSIS_SECONDS, PROBLEM_RECENT_SECONDS, ROUND_STALLED_SECONDS
 from decodiloco.health.activity import Presence, RunActivity
 from decodiloco.health.problems import Problem, format_age, format_some, worst_first
 from decodiloco.health.relay import is_leading, problems_in, wait_in
@@ -31,7 +31,7 @@ class QuorumSizes:
 def quorum_sizes(state: RunState) -> QuorumSizes:
     """The sizes that hold in this state."""
     config = state.config
-    return QuorumSizes(config.quorum, config.quorum, max(config.quorum, config.learners_min))
+    return QuorumSizes(state.quorum, config.quorum, max(config.quorum, config.learners_min))
 
 
 def diagnose(
@@ -136,7 +136,7 @@ def _quorum(
     missing = [
         (name, learner)
         for name, learner in sorted(learners.items())
-        if learner.status in ("left", "quarantined") or f"learner/{name}" not in heartbeats
+        if not _can_answer(learner, f"learner/{name}" in heartbeats, now_seconds)
     ]
     live = len(learners) - len(missing)
     if live >= quorum.current or activity.phase != "open":  # closing needs no quorum
@@ -147,6 +147,15 @@ def _quorum(
     age = "" if since_seconds is None else f" for {format_age(now_seconds - since_seconds)}"
     detail = f"K = {quorum.current}, {live} live; too few{age}; missing: {who}"
     yield Problem("no_quorum", detail, since_seconds)
+
+
+def _can_answer(learner: Presence, is_heard: bool, now_seconds: float) -> bool:
+    """A fresh event counts too: a learner joins before its first heartbeat."""
+    if is_heard:
+        return learner.status in ("live", "lost")
+    if learner.status != "live" or learner.seen_seconds is None:
+        return False
+    return abs(now_seconds - learner.seen_seconds) <= DIAGNOSIS_SECONDS
 
 
 def _absence(learner: Presence, now_seconds: float) -> str:

@@ -24,15 +24,23 @@ class DiskSpace:
 
 @dataclass(slots=True)
 class GrowthMeter:
-    """`blob_bytes` are those that the applied events name, minus those that were deleted."""
+    """`blob_bytes` are those that the applied events name, minus those that were deleted.
+
+    `checkpoints_kept` and `keep_merges` are the run's retention; 0 keeps all.
+    """
 
     blob_bytes: int = 0
+    checkpoints_kept: int = 0
+    keep_merges: int = 0
     _position: int = 0
+    _merges: int = 0
+    _swept_bytes: int = 0
+    _checkpoints: dict[str, list[int]] = field(default_factory=dict)
     _samples: deque[tuple[float, int, int]] = field(default_factory=deque)
 
     def apply(self, envelope: Envelope) -> None:
         """Count the next event."""
-        self.blob_bytes += _added_bytes(envelope.event)
+        self.blob_bytes += self._count(envelope.event)
         self._position, now = envelope.position, envelope.time_seconds
         if isinstance(envelope.event, events.RoundOpened):  # the wait for learners is no growth
             if not self._samples or now - self._samples[-1][0] >= RATE_WINDOW_SECONDS:
@@ -47,22 +55,38 @@ class GrowthMeter:
         for seconds, blob_bytes, position in self._samples:
             if RATE_WINDOW_SECONDS <= now_seconds - seconds <= GROWTH_WINDOW_SECONDS:
                 days = (now_seconds - seconds) / DAY
-                added_bytes = max(0, self.blob_bytes - blob_bytes)
-                return added_bytes / days, (self._position - position) / days
+                bytes_per_day = min((self.blob_bytes - blob_bytes) / days, self._bytes_to_plateau())
+                return max(0.0, bytes_per_day), (self._position - position) / days
         return 0.0, 0.0
 
+    def _bytes_to_plateau(self) -> float:
+        """With retention the store holds up to about twice `keep_merges` merges."""
+        if not (self.keep_merges and self._merges):
+            return float("inf")
+        merge_bytes = (self.blob_bytes + self._swept_bytes) / self._merges
+        plateau_bytes = 2 * self.keep_merges * merge_bytes
+        is_failing = self.blob_bytes > 2 * plateau_bytes  # blobs are not being deleted
+        return float("inf") if is_failing else plateau_bytes - self.blob_bytes
 
-def _added_bytes(event: events.Event) -> int:
-    match event:
-        case events.CheckpointStored():
-            return event.manifest.bytes + sum(part.bytes for part in event.parts)
-        case events.DeltaOffered() | events.SnapshotStored():
-            return event.manifest.bytes
-        case events.FragmentMerged():
-            return event.parameters.bytes + event.momentum.bytes + event.report.bytes
-        case events.RunOpened():
-            return event.opening.bytes
-        case events.StoreSwept():
-            return -event.bytes
-        case _:
-            return 0
+    def _count(self, event: events.Event) -> int:
+        """The bytes that an event adds to the store."""
+        match event:
+            case events.DeltaOffered() | events.SnapshotStored():
+                return event.manifest.bytes
+            case events.FragmentMerged():
+                self._merges += 1
+                return event.parameters.bytes + event.momentum.bytes + event.report.bytes
+            case events.CheckpointStored():
+                size_bytes = sum(each.bytes for each in (event.manifest, *event.parts))
+                if not self.checkpoints_kept:
+                    return size_bytes
+                kept = self._checkpoints.setdefault(event.learner, [])
+                kept.append(size_bytes)
+                return size_bytes - (kept.pop(0) if len(kept) > self.checkpoints_kept else 0)
+            case events.RunOpened():
+                return event.opening.bytes
+            case events.StoreSwept():
+                self._swept_bytes += event.bytes
+                return -event.bytes
+            case _:
+                return 0

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from decodiloco.config.times import DIAGNOSIS_SECONDS
-from decodiloco.health.activity import Presence, RunActivity, UnmergedRound
+from decodiloco.health.activity import Presence, RoundProgress, RunActivity
 from decodiloco.health.diagnosis import diagnose, quorum_sizes
 from decodiloco.health.problem_log import ProblemLog
 from decodiloco.health.relay import is_leading, problem_values
@@ -48,5 +48,5 @@ def _activity_at(state: RunState, now_seconds: float) -> RunActivity:
         activity.learners[name] = Presence(learner.status, why=learner.marked_for)
     for number, round_ in state.rounds.items():
         answered = {offer.learner for offer in offers_for_round(state, round_)}
-        activity.rounds[number] = UnmergedRound(now_seconds, not round_.is_open, answered)
+        activity.rounds[number] = RoundProgress(now_seconds, not round_.is_open, answered)
     return activity

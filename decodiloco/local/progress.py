@@ -8,6 +8,8 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 
 from decodiloco.config.times import faded_seconds
+from decodiloco.health.diagnosis import diagnose, quorum_sizes
+from decodiloco.health.problems import Problem
 from decodiloco.status.describe import describe
 from decodiloco.status.report import StatusReport, status_report
 from decodiloco.status.run_view import empty_view
@@ -53,6 +55,8 @@ class RunProgress:
         self.merge_gap_seconds = 0.0
         self._silent_seconds = faded_seconds(opening.run.times)
         self._heartbeats: dict[str, tuple[float, Heartbeat]] = {}
+        self._syncer_heartbeats: dict[str, tuple[float, Heartbeat]] = {}
+        self._applied_seconds = 0.0
         self._killed: set[str] = set()
         self._last_merge_seconds: float | None = None
 
@@ -63,6 +67,7 @@ class RunProgress:
     def apply(self, envelope: Envelope, now_seconds: float) -> str | None:
         """Apply the next event of the tape; its text, if it is worth a line in the progress log."""
         self.view.apply(envelope)
+        self._applied_seconds = now_seconds
         description = describe(envelope.event)
         text = None if description.level == "detail" else str(description)
         match envelope.event:
@@ -95,7 +100,9 @@ class RunProgress:
         return text
 
     def apply_heartbeat(self, heartbeat: Heartbeat, now_seconds: float) -> None:
-        """Take in a learner's heartbeat; those of other roles add nothing to the tape."""
+        """Take in the heartbeat of a learner or a syncer."""
+        if heartbeat.role == "syncer":
+            self._syncer_heartbeats[heartbeat.sender] = now_seconds, heartbeat
         learner = heartbeat.sender
         if heartbeat.role != "learner" or learner not in self.state.learners:
             return
@@ -143,6 +150,7 @@ class RunProgress:
                 learner["tokens_per_second"] = 0.0
             elif id_ in self.live_learners and (silent_seconds or 0.0) > self._silent_seconds:
                 learner["state"] = "silent"
+        report["problems"] = [each.as_plain() for each in self._problems(now_seconds)]
         report["leader"] = self.leader
         report["tokens"] = sum(learner["tokens"] for learner in report["learners"])
         report["tokens_per_second"] = sum(each["tokens_per_second"] for each in report["learners"])
@@ -156,6 +164,15 @@ class RunProgress:
             if learner["state"] == "waiting"
         ]
         return f" ({', '.join(waiting)})" if waiting else ""
+
+    def _problems(self, now_seconds: float) -> list[Problem]:
+        heard = {
+            f"{each.role}/{each.sender}": each
+            for seconds, each in (*self._heartbeats.values(), *self._syncer_heartbeats.values())
+            if now_seconds - seconds <= self.state.config.times.lost_seconds
+        }
+        tape_seconds = self.view.time_seconds + now_seconds - self._applied_seconds
+        return diagnose(self.view.activity, quorum_sizes(self.state), heard, tape_seconds)
 
     def _learner_state(self, learner: str, reported: str) -> str:
         if self.state.learners[learner].status == "left":

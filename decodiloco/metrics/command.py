@@ -6,7 +6,8 @@ from typing import Annotated
 
 import typer
 
-from decodiloco.commands.options import RunArgument, StoreEndpoint
+from decodiloco.commands.options import RunArgument, StoreEndpoint, WaitForOpen
+from decodiloco.config.times import OPEN_WAIT_SECONDS
 
 
 def exporter(
@@ -15,14 +16,28 @@ def exporter(
         str, typer.Option(help="HOST:PORT to serve /metrics on; port 0 chooses one.")
     ] = "127.0.0.1:9464",
     store_endpoint: StoreEndpoint = None,
+    nats_disks: Annotated[
+        list[str] | None,
+        typer.Option(
+            "--nats-disk",
+            metavar="WHERE",
+            help="Watch a NATS server's disk: its data folder, or http://HOST:8222; repeatable.",
+        ),
+    ] = None,
+    wait_seconds: WaitForOpen = OPEN_WAIT_SECONDS,
 ) -> None:
     """Serve a run's metrics to Prometheus until stopped."""
 
     from decodiloco.commands.run_connection import resolve_run
+    from decodiloco.commands.wait_for_open import wait_for_open
     from decodiloco.metrics.exporter import serve_metrics
     from decodiloco.process.logs import configure_logging
     from decodiloco.process.signals import run_until_stopped
+    from decodiloco.status.disks import check_nats_disk
 
+    for where in nats_disks or ():
+        check_nats_disk(where)
     address = resolve_run(run, store_endpoint)
     configure_logging(run=address.run, role="exporter")
-    run_until_stopped(serve_metrics(address, listen))
+    wait_for_open(address, "exporter", wait_seconds)
+    run_until_stopped(serve_metrics(address, listen, nats_disks or ()))

@@ -6,8 +6,7 @@ of the exporter resets nothing.
 
 from __future__ import annotations
 
-import re
-
+from decodiloco.health.diagnosis import reason_class
 from decodiloco.metrics.families import FAMILY_BY_NAME
 from decodiloco.metrics.tally import Tally
 from decodiloco.status.run_view import RunView, empty_view
@@ -30,7 +29,6 @@ from streams.events import (
 )
 
 REASONS_MAX = 64  # label values of one metric: learners choose some reasons; the rest is "other"
-_REASON_WORDS = re.compile(r"[a-zA-Z]+(?: [a-zA-Z]+){0,4}")
 
 
 class RunCounters:
@@ -136,9 +134,3 @@ class RunCounters:
             return "other"
         known.add(label)
         return label
-
-
-def reason_class(reason: str) -> str:
-    """The first words of a reason, up to a number or a name."""
-    words = _REASON_WORDS.match(reason.replace("_", " ").replace("-", " "))
-    return words.group(0).lower() if words else "other"

@@ -5,8 +5,9 @@ from __future__ import annotations
 import asyncio
 import platform
 import time
-from collections.abc import Iterator, Mapping
-from contextlib import aclosing, contextmanager
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import aclosing, closing, contextmanager
+from functools import lru_cache
 from importlib.metadata import version
 
 from prometheus_client import start_http_server
@@ -19,13 +20,19 @@ from prometheus_client.core import (
 from prometheus_client.registry import Collector, CollectorRegistry
 
 from decodiloco.commands.run_connection import RunAddress, RunConnection, connect_run
-from decodiloco.config.times import METRICS_REFRESH_SECONDS, METRICS_SIZES_REFRESH_SECONDS
+from decodiloco.config.times import (
+    DISK_PROBE_SECONDS,
+    METRICS_REFRESH_SECONDS,
+    METRICS_SIZES_REFRESH_SECONDS,
+)
+from decodiloco.health.growth import DiskSpace
 from decodiloco.metrics.counters import RunCounters
 from decodiloco.metrics.families import FAMILIES, PREFIX, Family
 from decodiloco.metrics.tally import Histogram, Values
 from decodiloco.metrics.values import Observations, metric_values
 from decodiloco.process.logs import get_logger
-from decodiloco.status.watch import HeartbeatMonitor
+from decodiloco.status.disks import DiskProbe
+from decodiloco.status.monitor import HeartbeatMonitor
 from streams.errors import AskedWrongly, ServerUnreachable, Trouble
 from streams.link import ApiError
 from streams.stream_sizes import StreamSize, read_stream_sizes
@@ -67,7 +74,7 @@ class MetricsPage(Collector):
         return metric
 
 
-async def serve_metrics(address: RunAddress, listen: str) -> None:
+async def serve_metrics(address: RunAddress, listen: str, nats_disks: Sequence[str] = ()) -> None:
     """Serve the metrics of a run on `listen` (HOST:PORT) until cancelled.
 
     Raises AskedWrongly if the address cannot be used, and any error that ends the tape.
@@ -83,12 +90,14 @@ async def serve_metrics(address: RunAddress, listen: str) -> None:
             while counters.state.position < last:
                 counters.apply(await anext(envelopes))
             page = MetricsPage(address.run)
-            with _http_server(page, host, port) as url:
+            probe = DiskProbe(address, connection.store.url, nats_disks)
+            with closing(probe), _http_server(page, host, port) as url:
                 get_logger("exporter").info("serving metrics", at=url, position=last)
                 async with asyncio.TaskGroup() as group:
-                    group.create_task(monitor.listen(connection), name="heartbeats")
+                    group.create_task(monitor.listen(connection.heartbeats), name="heartbeats")
                     group.create_task(
-                        _refresh_page(connection, counters, monitor, page), name="metrics page"
+                        _refresh_page(connection, counters, monitor, page, probe),
+                        name="metrics page",
                     )
                     async for envelope in envelopes:
                         counters.apply(envelope)
@@ -121,19 +130,27 @@ def _http_server(page: MetricsPage, host: str, port: int) -> Iterator[str]:
 
 
 async def _refresh_page(
-    connection: RunConnection, counters: RunCounters, monitor: HeartbeatMonitor, page: MetricsPage
+    connection: RunConnection,
+    counters: RunCounters,
+    monitor: HeartbeatMonitor,
+    page: MetricsPage,
+    probe: DiskProbe,
 ) -> None:
     sizes: tuple[StreamSize, ...] = ()
+    disks: list[DiskSpace] = []
     measured_seconds = float("-inf")
     while True:
         if time.monotonic() - measured_seconds >= METRICS_SIZES_REFRESH_SECONDS:
-            sizes = await _stream_sizes(connection)
+            sizes, disks = await asyncio.gather(
+                _stream_sizes(connection), probe.measure(DISK_PROBE_SECONDS, _log_missing_disk)
+            )
             measured_seconds = time.monotonic()
         observed = Observations(
             now_seconds=time.time(),
             connected=connection.connection.is_healthy(),
             heartbeats=monitor.recent(),
             streams=sizes,
+            disks=disks,
             build=(version("decodiloco"), platform.python_version()),
         )
         page.update(metric_values(counters, observed), counters.tally.histograms)
@@ -148,6 +165,11 @@ async def _stream_sizes(connection: RunConnection) -> tuple[StreamSize, ...]:
     except (ApiError, ServerUnreachable) as error:
         get_logger("exporter").warning("cannot read the sizes of streams", error=str(error))
         return ()
+
+
+@lru_cache(64)  # once for each disk and reason
+def _log_missing_disk(disk: str, why: str) -> None:
+    get_logger("exporter").warning("cannot measure a disk", disk=disk, error=why)
 
 
 def _log_missing_size(stream: str, error: Trouble) -> None:

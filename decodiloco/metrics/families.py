@@ -75,6 +75,7 @@ FAMILIES: tuple[Family, ...] = (
     _counter("checkpoints_stored", "Checkpoints stored by the learner.", "learner"),
     _counter("hardships_injected", "Faults injected on purpose.", "hardship"),
     # Current state
+    _gauge("problem", "1 while tape, heartbeats or disks show a problem of this kind.", "kind"),
     _gauge("learners", "Learners by state: live, left, lost or quarantined.", "state"),
     _gauge("learners_needed", "Learners that must join before the first round opens."),
     _gauge("quorum_size", "K, the number of learners that a merge needs."),
@@ -98,7 +99,7 @@ FAMILIES: tuple[Family, ...] = (
     # Learning
     _gauge("loss", "The learner's last training loss, in nats per token.", "learner"),
     _gauge("evaluation_loss", "Held-out loss of the merged model, in nats per token."),
-    _gauge("evaluation_loss_best", "The lowest held-out loss so far."),
+    _gauge("evaluation_loss_best", "The lowest held-out loss so far, on the newest text."),
     _gauge("outer_gradient_norm", "Norm of the fragment's last outer gradient.", "fragment"),
     # Tape and streams
     _gauge("connected", "1 while the exporter is connected to NATS."),
@@ -115,6 +116,9 @@ FAMILIES: tuple[Family, ...] = (
     _gauge("stream_messages", "Messages in the stream.", "stream"),
     _gauge("stream_bytes_max", "The size limit of the stream or its account.", "stream"),
     _gauge("stream_replicas_behind", "Replicas that are offline or out of date.", "stream"),
+    _gauge("disk_used_bytes", "Used space on a disk of the store or the log.", "holds", "disk"),
+    _gauge("disk_free_bytes", "Free space on that disk, or below its limit.", "holds", "disk"),
+    _gauge("store_bytes", "Bytes of the blobs that the tape names and that are not deleted."),
     # Durations
     _duration("inner_step", "An inner step, as reported with offers.", SHORT_SECONDS),
     _duration("upload", "The upload of a delta, as reported with offers.", LONG_SECONDS),

@@ -5,9 +5,12 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
+from decodiloco.health.growth import DiskSpace
+from decodiloco.health.problems import KINDS
 from decodiloco.metrics.counters import RunCounters
 from decodiloco.metrics.tally import Labels, Values
 from decodiloco.status.report import StatusReport, status_report
+from decodiloco.status.usage import ProbeResults
 from decodiloco.syncer.quorum import decide_window
 from decodiloco.syncer.state import Learner
 from streams.heartbeats import Heartbeat
@@ -28,16 +31,22 @@ class Observations:
     heartbeats: Mapping[str, Heartbeat]
     streams: Sequence[StreamSize]
     build: tuple[str, str]
+    disks: Sequence[DiskSpace] = ()
 
 
 def metric_values(counters: RunCounters, observed: Observations) -> Values:
     """Every counter and gauge that has a value, by name and labels without `run`."""
-    report = status_report(counters.view, observed.heartbeats, observed.now_seconds)
+    probes = ProbeResults((), observed.streams, observed.disks)
+    report = status_report(counters.view, observed.heartbeats, observed.now_seconds, probes)
     values: Values = {name: dict(counts) for name, counts in counters.tally.counts.items()}
     values["build_info"] = {observed.build: 1.0}
     for name, value in _run_values(counters, report, observed).items():
         if value is not None:
             values[name] = {(): float(value)}
+    kinds = [problem["kind"] for problem in report["problems"]]
+    values["problem"] = {(kind,): float(kind in kinds) for kind in KINDS}
+    values["disk_used_bytes"] = {(d.holds, d.where): d.used_bytes for d in observed.disks}
+    values["disk_free_bytes"] = {(d.holds, d.where): d.free_bytes for d in observed.disks}
     values.update(_fragment_values(counters))
     values.update(_learner_values(counters, report, observed))
     values.update(_syncer_values(counters, observed))
@@ -51,7 +60,7 @@ def _run_values(
 ) -> dict[str, int | float | bool | None]:
     """Values without labels; None for those that have no value yet."""
     state, opened = counters.state, counters.view.opened_seconds
-    losses = [evaluation.loss for evaluation in counters.view.evaluations]
+    losses = [evaluation.loss for evaluation in counters.view.comparable_evaluations()]
     return {
         "closed": state.closed is not None,
         "connected": observed.connected,
@@ -66,13 +75,14 @@ def _run_values(
             (opened[number] for number in state.rounds if number in opened), default=None
         ),
         "participation_ratio": counters.participation,
-        "quorum_size": state.config.quorum,
+        "quorum_size": report["quorum"],
         "rounds_below_quorum": sum(
             round_.is_open and not decide_window(state, round_).quorum_at
             for round_ in state.rounds.values()
         ),
         "rounds_open": len(state.rounds),
         "step": state.step,
+        "store_bytes": report["disk"]["store_bytes"],
         "tape_fence": state.fence,
         "tape_last_fact_timestamp_seconds": counters.view.time_seconds,
         "tape_position": state.position,

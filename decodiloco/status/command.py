@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from math import isnan
 from typing import Annotated
 
 import typer
@@ -18,19 +19,31 @@ def status(
     watch: Annotated[bool, typer.Option("--watch", help="Refresh every second.")] = False,
     as_json: AsJson = False,
     store_endpoint: StoreEndpoint = None,
+    wait_seconds: Annotated[
+        float | None,
+        typer.Option(
+            "--wait",
+            metavar="SECONDS",
+            min=0.1,
+            max=600,
+            help="Wait longer for a slow store before reporting only what NATS knows.",
+        ),
+    ] = None,
 ) -> None:
-    """Show the learners, fragments, open rounds, tokens, loss and goodput of a live run."""
+    """Show a live run's problems and what to do, then its learners, rounds, loss and disk use."""
     import asyncio
-    import json
 
     from decodiloco.commands.run_connection import resolve_run
+    from decodiloco.config.times import STATUS_STORE_SECONDS
     from decodiloco.process.signals import run_until_stopped
-    from decodiloco.status.report import format_report
-    from decodiloco.status.watch import read_status, watch_status
+    from decodiloco.status.watch import print_status, watch_status
 
+    if wait_seconds is None:
+        wait_seconds = STATUS_STORE_SECONDS
+    elif isnan(wait_seconds):
+        raise typer.BadParameter("nan is not a number of seconds", param_hint="--wait")
     address = resolve_run(run, store_endpoint)
     if watch:
-        run_until_stopped(watch_status(address, as_json))
-        return
-    report = asyncio.run(read_status(address))
-    typer.echo(json.dumps(report) if as_json else "\n".join(format_report(report)))
+        run_until_stopped(watch_status(address, as_json, wait_seconds))
+    else:
+        asyncio.run(print_status(address, as_json, wait_seconds))

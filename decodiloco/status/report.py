@@ -3,25 +3,41 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from dataclasses import replace
 from itertools import pairwise
 from statistics import median
 from typing import Any
 
+from decodiloco.health.activity import Presence, RunActivity
+from decodiloco.health.diagnosis import (
+    QuorumSizes,
+    diagnose,
+    quorum_sizes,
+    recent_refusals,
+    repeated_replacements,
+)
 from decodiloco.status.run_view import RECENT_ROUNDS, RunView
-from decodiloco.status.run_view import empty_view as empty_view
+from decodiloco.status.usage import ProbeResults, disk_problems, disk_report
 from decodiloco.syncer.quorum import decide_window
 from decodiloco.syncer.rounds import offers_for_round
 from decodiloco.syncer.state import Learner, Round, RunState
-from streams.heartbeats import Heartbeat
+from streams.heartbeats import COUNT_MAX, Heartbeat
 
 StatusReport = dict[str, Any]
 
-VERSIONS_SHOWN_MAX = 32
-SLOW_PACE_RATIO = 1.25  # rounds this much slower than their pace are reported
+NO_PROBES = ProbeResults()
+NEEDS_STATE = (
+    *("end_steps", "tokens", "versions", "keep_merges", "horizon", "round_seconds", "quorum"),
+    *("quorum_configured", "learners_needed", "share_merged", "goodput"),
+    *("loss_first", "loss_last", "loss_step", "dataset_digest"),
+)
 
 
 def status_report(
-    view: RunView, heartbeats: Mapping[str, Heartbeat], now_seconds: float
+    view: RunView,
+    heartbeats: Mapping[str, Heartbeat],
+    now_seconds: float,
+    probes: ProbeResults = NO_PROBES,
 ) -> StatusReport:
     """The status as plain values, with the keys that `--json` prints.
 
@@ -29,47 +45,97 @@ def status_report(
     """
     state = view.state
     learners = [
-        _learner_report(view, state.learners[id_], heartbeats.get(f"learner/{id_}"))
+        _learner_report(view, state.learners[id_], heartbeats.get(f"learner/{id_}"), now_seconds)
         for id_ in sorted(state.learners)
     ]
-    losses = view.evaluations
+    losses = view.comparable_evaluations()
     merged, settled = _merged_and_settled(state)
+    quorum = quorum_sizes(state)
     share = merged / settled if settled else None
     return {
         "run": state.run,
-        "phase": "closed" if state.closed else "closing" if state.closing else "open",
-        "position": state.position,
-        "step": state.step,
+        "complete": True,
+        **_activity_report(view.activity, quorum, heartbeats, now_seconds, probes),
         "end_steps": state.config.end.steps,
         "tokens": state.tokens,
         "tokens_per_second": sum(learner["tokens_per_second"] for learner in learners),
-        "leader": state.leader or None,
-        "fence": state.fence,
-        "leader_waits": _leader_waits_for(state, heartbeats),
-        "syncers_heard": sorted(b.sender for b in heartbeats.values() if b.role == "syncer"),
-        "mergers": _merger_reports(heartbeats),
         "versions": list(state.versions),
         "keep_merges": state.keep_merges or None,
         "horizon": state.retention.horizon.position if state.retention.horizon else 0,
-        "pace_seconds": view.pace_seconds or None,
         "round_seconds": _round_seconds(view),
         "rounds": [
             _round_report(view, state.rounds[number], now_seconds)
             for number in sorted(state.rounds)
         ],
         "learners": learners,
-        "learners_needed": max(state.config.quorum, state.config.learners_min),
+        "learners_needed": quorum.to_start,
+        "quorum": quorum.current,
+        "quorum_configured": quorum.configured,
         "share_merged": share,
         "goodput": _goodput(view, share, now_seconds),
         "loss_first": losses[0].loss if losses else None,
         "loss_last": losses[-1].loss if losses else None,
         "loss_step": losses[-1].step if losses else None,
+        "dataset_digest": losses[-1].dataset_digest.hex() if losses else None,
     }
 
 
-def _leader_waits_for(state: RunState, heartbeats: Mapping[str, Heartbeat]) -> str:
-    heartbeat = heartbeats.get(f"syncer/{state.leader}")
-    return heartbeat.text("waiting") if heartbeat else ""
+def partial_report(
+    run: str,
+    activity: RunActivity,
+    heartbeats: Mapping[str, Heartbeat],
+    now_seconds: float,
+    probes: ProbeResults,
+) -> StatusReport:
+    """The same keys from the end of a tape; what needs the store or the whole tape is None."""
+    heard = {
+        each.sender: Presence("live") for each in heartbeats.values() if each.role == "learner"
+    }
+    learners = [
+        _presence_report(id_, presence, heartbeats.get(f"learner/{id_}"), now_seconds)
+        for id_, presence in sorted({**heard, **activity.learners}.items())
+    ]
+    report = _activity_report(activity, None, heartbeats, now_seconds, probes)
+    if not activity.position:
+        report.update(phase=None, position=None, fence=None)
+    return {
+        "run": run,
+        "complete": False,
+        **report,
+        **dict.fromkeys(NEEDS_STATE),
+        "tokens_per_second": sum(learner["tokens_per_second"] for learner in learners),
+        "rounds": [],
+        "learners": learners,
+    }
+
+
+def _activity_report(
+    activity: RunActivity,
+    quorum: QuorumSizes | None,
+    heartbeats: Mapping[str, Heartbeat],
+    now_seconds: float,
+    probes: ProbeResults,
+) -> StatusReport:
+    disk = disk_report(activity, probes, now_seconds)
+    if quorum is None:  # the run's retention is unknown too
+        disk.update(store_bytes=None, store_bytes_per_day=None)
+    observed = [*probes.problems, *disk_problems(disk)]
+    problems = diagnose(activity, quorum, heartbeats, now_seconds, observed)
+    leader = heartbeats.get(f"syncer/{activity.leader}")
+    return {
+        "problems": [problem.as_plain() for problem in problems],
+        "phase": activity.phase,
+        "position": activity.position,
+        "step": activity.step,
+        "leader": activity.leader or None,
+        "fence": activity.fence,
+        "leader_waits": leader.text("waiting") if leader else "",
+        "syncers_heard": sorted(b.sender for b in heartbeats.values() if b.role == "syncer"),
+        "mergers": _merger_reports(heartbeats),
+        "pace_seconds": activity.pace_seconds or None,
+        "refusals": recent_refusals(activity, now_seconds),
+        "disk": disk,
+    }
 
 
 def _merger_reports(heartbeats: Mapping[str, Heartbeat]) -> list[StatusReport]:
@@ -81,151 +147,59 @@ def _merger_reports(heartbeats: Mapping[str, Heartbeat]) -> list[StatusReport]:
     ]
 
 
-def format_report(report: StatusReport) -> list[str]:
-    """The report as plain text, at most 80 columns wide."""
-    is_open = report["phase"] == "open"
-    of = f" of {report['end_steps']}" if report["end_steps"] and is_open else ""
-    return [
-        f"run        {report['run']}: {report['phase']} at step {report['step']}{of}, "
-        f"position {report['position']}",
-        f"syncer     {_syncer_text(report)}",
-        *_merger_lines(report),
-        f"tokens     {report['tokens']:,}, {report['tokens_per_second']:,.0f} a second; "
-        f"merged {_format_percent(report['share_merged'])}; "
-        f"goodput {_format_percent(report['goodput'])}",
-        f"loss       {_loss_text(report)}",
-        f"versions   {_versions_text(report['versions'])}",
-        *_retention_lines(report),
-        *(_slow_pace_lines(report) if is_open else []),
-        "",
-        *_learner_lines(report),
-        *([""] if report["rounds"] else []),
-        *(_round_line(round_) for round_ in report["rounds"]),
-    ]
-
-
-def _syncer_text(report: StatusReport) -> str:
-    leader, heard = report["leader"], report["syncers_heard"]
-    if report["phase"] == "closed":
-        return f"run closed by {leader} (fence {report['fence']})"
-    others = ", ".join(syncer for syncer in heard if syncer != leader)
-    if leader in heard:
-        waits = f", waits for the {report['leader_waits']}" if report["leader_waits"] else ""
-        return f"{leader} leads (fence {report['fence']}){waits}; standby: {others or 'none'}"
-    lost = f"leader {leader} (fence {report['fence']}) is SILENT" if leader else "no leader"
-    if others:
-        return f"{lost}; {others} will take over"
-    return f"{lost}; start a syncer with `decodiloco syncer`"
-
-
-def _merger_lines(report: StatusReport) -> list[str]:
-    lines = [
-        f"{item['merger']}: {item['merges']:,} merges done, {item['working']} in progress"
-        for item in report["mergers"]
-    ]
-    return [f"{'' if number else 'mergers':<11}{line}" for number, line in enumerate(lines)]
-
-
-def _versions_text(versions: list[int]) -> str:
-    if len(versions) > VERSIONS_SHOWN_MAX:
-        return f"{min(versions)} to {max(versions)} in {len(versions)} fragments"
-    return " ".join(str(version) for version in versions)
-
-
-def _retention_lines(report: StatusReport) -> list[str]:
-    if not (report["horizon"] or report["keep_merges"]):
-        return []
-    horizon = report["horizon"]
-    exact = f"complete from position {horizon} on" if horizon else "complete"
-    keeps = f"at least {report['keep_merges']} merges" if report["keep_merges"] else "everything"
-    return [f"blobs      {exact}; retention keeps {keeps}"]
-
-
-def _slow_pace_lines(report: StatusReport) -> list[str]:
-    """Shown when rounds open more slowly than their pace because older ones are still open."""
-    pace, each = report["pace_seconds"], report["round_seconds"]
-    if pace is None or each is None or each <= SLOW_PACE_RATIO * pace:
-        return []
-    return [
-        f"pace       a round every {each:.2f} s instead of {pace:.2f} s: see below who is missing;",
-        "           `decodiloco doctor` measures the network",
-    ]
-
-
-def _learner_lines(report: StatusReport) -> list[str]:
-    learners, needed = report["learners"], report["learners_needed"]
-    lines = []
-    if learners:
-        width = max(8, *(len(learner["learner"]) for learner in learners))
-        lines.append(
-            f"{'learner':<{width}}  {'state':<13}{'step':>8}{'tokens/s':>10}{'lag':>5}{'loss':>8}"
-            "  last answer"
-        )
-        lines.extend(_learner_line(learner, width) for learner in learners)
-        lines.extend(
-            f"{learner['learner']} is quarantined: {learner['quarantined_for']}; fix the cause, "
-            "then restart it"
-            for learner in learners
-            if learner["quarantined_for"]
-        )
-    if len(learners) < needed:
-        lines.append(f"waiting for learners: {len(learners)} of {needed} have joined")
-    return lines
-
-
-def _learner_line(learner: StatusReport, width: int) -> str:
-    state = f"waits: {learner['waiting']}" if learner["waiting"] else learner["state"]
-    loss = "-" if learner["loss"] is None else f"{learner['loss']:.3f}"
-    answer = "none"
-    if learner["last_round"] is not None:
-        answer = f"round {learner['last_round']}, fragment {learner['last_fragment']}"
-    return (
-        f"{learner['learner']:<{width}}  {state:<13}{learner['step']:>8}"
-        f"{learner['tokens_per_second']:>10,.0f}{learner['lag_versions']:>5}{loss:>8}  {answer}"
-    )
-
-
-def _round_line(round_: StatusReport) -> str:
-    missing = ", ".join(round_["missed"])
-    age = f" for {round_['seconds']:.0f} s" if round_["seconds"] >= 1 else ""
-    answers = f"missing{age}: {missing}" if missing else "all answered"
-    return (
-        f"round {round_['round']}: fragment {round_['fragment']}, version {round_['version']}, "
-        f"{round_['phase']}; {answers}"
-    )
-
-
-def _learner_report(view: RunView, learner: Learner, heartbeat: Heartbeat | None) -> StatusReport:
-    step = max(learner.learner_step, heartbeat.count("learner_step") if heartbeat else 0)
-    step_seconds = (
-        (heartbeat.seconds("step_seconds") if heartbeat else 0.0) or learner.step_seconds or 0.0
-    )
-    tokens = max(learner.tokens_trained, heartbeat.count("tokens_trained") if heartbeat else 0)
-    live = learner.status == "live"
-    rate = tokens / step / step_seconds if live and step and step_seconds else 0.0
+def _presence_report(
+    id_: str, learner: Presence, heartbeat: Heartbeat | None, now_seconds: float
+) -> StatusReport:
+    """What is known of a learner without the syncer's state."""
     waiting = heartbeat.text("waiting") if heartbeat else ""
-    loss = heartbeat.number("loss") if heartbeat else None
+    return {
+        "learner": id_,
+        "state": _learner_state(learner, heartbeat, waiting),
+        "incarnation": heartbeat.count("incarnation") if heartbeat else None,
+        "step": heartbeat.count("learner_step") if heartbeat else None,
+        "tokens": heartbeat.count("tokens_trained") if heartbeat else None,
+        "tokens_per_second": _rate(heartbeat) if heartbeat and learner.status == "live" else 0.0,
+        "loss": heartbeat.number("loss") if heartbeat else None,
+        **dict.fromkeys(("lag_versions", "last_round", "last_fragment")),
+        "waiting": waiting or None,
+        "quarantined_for": learner.why if learner.status == "quarantined" else None,
+        "replaced": len(repeated_replacements(learner, now_seconds)),
+    }
+
+
+def _rate(heartbeat: Heartbeat) -> float:
+    """Tokens a second as the learner measures them; older releases report only a step time."""
+    rate = heartbeat.number("tokens_per_second")
+    if rate is None:
+        seconds = heartbeat.count("learner_step") * heartbeat.seconds("step_seconds")
+        rate = heartbeat.count("tokens_trained") / seconds if seconds else 0.0
+    return rate if 0 <= rate <= COUNT_MAX else 0.0
+
+
+def _learner_report(
+    view: RunView, learner: Learner, heartbeat: Heartbeat | None, now_seconds: float
+) -> StatusReport:
+    presence = replace(view.activity.learners[learner.id], status=learner.status)
+    heard = _presence_report(learner.id, presence, heartbeat, now_seconds)
+    step, loss = max(learner.learner_step, heard["step"] or 0), heard["loss"]
     answered = view.last_answers.get(learner.id)
     newest = view.state.versions
     return {
-        "learner": learner.id,
-        "state": _learner_state(learner, heartbeat, waiting),
+        **heard,
         "incarnation": learner.incarnation,
         "step": step,
-        "tokens": tokens,
-        "tokens_per_second": rate,
+        "tokens": max(learner.tokens_trained, heard["tokens"] or 0),
         "lag_versions": max(
             (a - b for a, b in zip(newest, learner.adopted, strict=True)), default=0
         ),
         "loss": (learner.loss if loss is None else loss) if step else None,
         "last_round": answered[0] if answered else None,
         "last_fragment": answered[1] if answered else None,
-        "waiting": waiting or None,
         "quarantined_for": learner.marked_for if learner.status == "quarantined" else None,
     }
 
 
-def _learner_state(learner: Learner, heartbeat: Heartbeat | None, waiting: str) -> str:
+def _learner_state(learner: Presence, heartbeat: Heartbeat | None, waiting: str) -> str:
     if learner.status != "live":
         return learner.status
     if heartbeat is None:
@@ -283,14 +257,3 @@ def _goodput(view: RunView, share: float | None, now_seconds: float) -> float | 
     if share is None or allocated <= 0:
         return None
     return min(1.0, useful / allocated) * share
-
-
-def _format_percent(share: float | None) -> str:
-    return "-" if share is None else f"{100 * share:.0f} %"
-
-
-def _loss_text(report: StatusReport) -> str:
-    if report["loss_last"] is None:
-        return "not evaluated yet"
-    first, last, step = report["loss_first"], report["loss_last"], report["loss_step"]
-    return f"{first:.3f} -> {last:.3f} at step {step} (held-out)"

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
+from decodiloco.health.activity import RunActivity
 from decodiloco.store.opening import Opening
 from decodiloco.syncer.machine import fold, initial_state
 from decodiloco.syncer.state import RunState
@@ -43,7 +44,7 @@ class RunView:
 
     state: RunState
     time_seconds: float = 0.0
-    pace_seconds: float = 0.0
+    activity: RunActivity = field(default_factory=RunActivity)
     opened_seconds: dict[int, float] = field(default_factory=dict)
     last_answers: dict[str, tuple[int, int]] = field(default_factory=dict)
     active_periods: dict[str, list[ActivePeriod]] = field(default_factory=dict)
@@ -53,12 +54,13 @@ class RunView:
     def apply(self, envelope: Envelope) -> None:
         """Apply the next event of the tape."""
         self.state = fold(self.state, envelope)
+        self.activity.apply(envelope)
+        self.activity.growth.keep_merges = self.state.keep_merges
         self.time_seconds = envelope.time_seconds
         match envelope.event:
-            case RoundOpened(round=number, pace_seconds=pace_seconds):
+            case RoundOpened(round=number):
                 self.opened_seconds[number] = envelope.time_seconds
                 self._drop_old_rounds()
-                self.pace_seconds = pace_seconds
             case DeltaOffered(learner=learner, round=number, fragment=fragment):
                 self.last_answers[learner] = (number, fragment)
             case EvaluationReported() as evaluation:
@@ -74,6 +76,11 @@ class RunView:
                     self._end_active_period(learner)
             case _:
                 pass
+
+    def comparable_evaluations(self) -> list[EvaluationReported]:
+        """The evaluations on the same held-out text as the newest one."""
+        every = self.evaluations
+        return [each for each in every if each.dataset_digest == every[-1].dataset_digest]
 
     def finished_digests(self) -> dict[str, bool]:
         """For each learner that finished: whether its model is the one the run closed with."""
@@ -98,4 +105,7 @@ class RunView:
 
 def empty_view(opening: Opening) -> RunView:
     """The view of a run before its first event."""
-    return RunView(initial_state(opening))
+    view = RunView(initial_state(opening), activity=RunActivity(step=0))
+    view.activity.growth.blob_bytes = sum(manifest.bytes for manifest in opening.fragments)
+    view.activity.growth.checkpoints_kept = opening.run.retention.checkpoints_kept
+    return view

@@ -1,78 +1,45 @@
-"""`decodiloco status`: read a run's tape, listen for heartbeats, and show the report."""
+"""`decodiloco status`: show the report once, or every second."""
 
 from __future__ import annotations
 
 import asyncio
-import json
-import time
-from collections.abc import AsyncIterator
-from contextlib import aclosing, asynccontextmanager, nullcontext
-from dataclasses import dataclass
+from contextlib import nullcontext
 
-from decodiloco.commands.run_connection import RunAddress, RunConnection, connect_run, read_events
-from decodiloco.config import TimesConfig
-from decodiloco.config.times import STATUS_REFRESH_SECONDS, listen_seconds, silent_seconds
-from decodiloco.status.report import StatusReport, format_report, status_report
-from decodiloco.status.run_view import RunView, empty_view
-from streams.heartbeats import Heartbeat
-
-
-class HeartbeatMonitor:
-    """The newest heartbeat of each process that still sends them."""
-
-    def __init__(self, times: TimesConfig) -> None:
-        self._silent_seconds = silent_seconds(times)
-        self._heartbeats: dict[str, tuple[float, Heartbeat]] = {}
-
-    async def listen(self, connection: RunConnection) -> None:
-        """Listen until cancelled."""
-        async with aclosing(connection.heartbeats.listen()) as heartbeats:
-            async for each in heartbeats:
-                self._heartbeats[f"{each.role}/{each.sender}"] = (time.monotonic(), each)
-
-    def recent(self) -> dict[str, Heartbeat]:
-        """The heartbeats that are recent enough, by `role/id`."""
-        now = time.monotonic()
-        return {
-            key: heartbeat
-            for key, (heard_seconds, heartbeat) in sorted(self._heartbeats.items())
-            if now - heard_seconds <= self._silent_seconds
-        }
-
-
-@dataclass(frozen=True, slots=True)
-class _StatusReader:
-    connection: RunConnection
-    view: RunView
-    monitor: HeartbeatMonitor
-
-    async def read(self) -> StatusReport:
-        tape = self.connection.tape
-        async for envelope in read_events(tape, await tape.last(), self.view.state.position):
-            self.view.apply(envelope)
-        return status_report(self.view, self.monitor.recent(), time.time())
-
-
-@asynccontextmanager
-async def _connect(address: RunAddress) -> AsyncIterator[_StatusReader]:
-    async with connect_run(address, "status") as connection:
-        times = connection.opening.run.times
-        monitor = HeartbeatMonitor(times)
-        listening = asyncio.create_task(monitor.listen(connection))
-        try:
-            await asyncio.sleep(listen_seconds(times))
-            yield _StatusReader(connection, empty_view(connection.opening), monitor)
-        finally:
-            listening.cancel()
+from decodiloco.commands.run_connection import RunAddress
+from decodiloco.config.times import STATUS_REFRESH_SECONDS
+from decodiloco.status.reader import open_reader
+from decodiloco.status.report import StatusReport
+from decodiloco.status.text import format_report, problem_lines
+from streams.json_text import to_json
 
 
 async def read_status(address: RunAddress) -> StatusReport:
     """The status of a run now."""
-    async with _connect(address) as reader:
+    async with open_reader(address) as reader:
         return await reader.read()
 
 
-async def watch_status(address: RunAddress, as_json: bool) -> None:
+async def print_status(address: RunAddress, as_json: bool, wait_seconds: float) -> None:
+    """Print the status, then raise the failure that left it incomplete, if any."""
+    shown: list[str] = []
+
+    def print_problems(report: StatusReport) -> None:
+        for line in problem_lines([p for p in report["problems"] if p["kind"] not in shown]):
+            print(line, flush=True)
+        shown.extend(problem["kind"] for problem in report["problems"])
+
+    async with open_reader(address, wait_seconds) as reader:
+        report = await reader.read(None if as_json else print_problems)
+        if as_json:
+            print(to_json(report), flush=True)
+        else:
+            print_problems(report)
+            print("\n".join(format_report(report)), flush=True)
+        if reader.failure is not None:
+            raise reader.failure
+
+
+async def watch_status(address: RunAddress, as_json: bool, wait_seconds: float) -> None:
     """Show the status every second until the run is closed and its learners have left.
 
     `as_json` prints one object a line.
@@ -83,16 +50,17 @@ async def watch_status(address: RunAddress, as_json: bool) -> None:
 
     console = Console()
     is_screen = console.is_terminal and not console.is_dumb_terminal and not as_json
-    async with _connect(address) as reader:
+    async with open_reader(address, wait_seconds) as reader:
         with Live(console=console, auto_refresh=False) if is_screen else nullcontext() as live:
             while True:
                 report = await reader.read()
-                text = json.dumps(report) if as_json else "\n".join(format_report(report))
+                lines = [*problem_lines(report["problems"]), *format_report(report)]
+                text = to_json(report) if as_json else "\n".join(lines)
                 if live is None:
                     print(text, flush=True)
                 else:
                     live.update(Text(text), refresh=True)
-                state = reader.view.state
-                if state.closed is not None and not state.live_learners:
+                states = {learner["state"] for learner in report["learners"]}
+                if report["phase"] == "closed" and states <= {"left", "lost", "quarantined"}:
                     return
                 await asyncio.sleep(STATUS_REFRESH_SECONDS)

@@ -55,6 +55,40 @@ groups:
         annotations:
           summary: "Run {{ $labels.run }}: {{ $labels.stream }} is {{ $value | humanizePercentage }} full"
           runbook: docs/how-to/alerts.md#streamnearlyfull
+      - alert: DiskNearlyFull
+        expr: >-
+          decodiloco_disk_used_bytes
+          / (decodiloco_disk_used_bytes + decodiloco_disk_free_bytes) > 0.85
+        for: 1m
+        labels: {severity: page}
+        annotations:
+          summary: "Run {{ $labels.run }}: {{ $labels.disk }} is {{ $value | humanizePercentage }} full"
+          runbook: docs/how-to/alerts.md#disknearlyfull
+      - alert: NatsDiskUnwatched
+        expr: >-
+          count by (run) (decodiloco_stream_bytes unless decodiloco_stream_bytes_max)
+          unless on (run) decodiloco_disk_free_bytes{holds="log"}
+        for: 10m
+        labels: {severity: ticket}
+        annotations:
+          summary: "Run {{ $labels.run }}: no alert will fire before the NATS disk is full"
+          runbook: docs/how-to/alerts.md#natsdiskunwatched
+      - alert: StoreFailing
+        expr: >-
+          decodiloco_problem{kind=~"store_.*"} == 1
+        for: 2m
+        labels: {severity: page}
+        annotations:
+          summary: "Run {{ $labels.run }}: {{ $labels.kind }}"
+          runbook: docs/how-to/alerts.md#storefailing
+      - alert: DuplicateLearnerId
+        expr: >-
+          decodiloco_problem{kind="duplicate_id"} == 1
+        for: 1m
+        labels: {severity: ticket}
+        annotations:
+          summary: "Run {{ $labels.run }}: two processes use one learner id"
+          runbook: docs/how-to/alerts.md#duplicatelearnerid
       - alert: OffersRefused
         expr: >-
           sum by (run) (rate(decodiloco_offers_refused_total[5m]))

@@ -56,7 +56,7 @@ async def test_a_manual_run_is_opened_taken_over_closed_and_verified(cluster):
     assert cluster.log("open") == "run tiny is open; learners may join\n"
     status = decodiloco("status", config)
     assert status.returncode == 0
-    assert "no leader; start" in status.stdout
+    assert "no syncer leads" in status.stdout and "start one with" in status.stdout
     assert "waiting for learners: 0 of 2 have joined" in status.stdout
 
     cluster.start("learner", "a")

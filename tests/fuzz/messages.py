@@ -8,8 +8,10 @@ from dataclasses import dataclass, replace
 from functools import cache
 
 from decodiloco.fragments.schedule import fragment_of_round
+from decodiloco.health.relay import problems_in
 from decodiloco.local.progress import RunProgress
-from decodiloco.status.report import format_report, status_report
+from decodiloco.status.report import status_report
+from decodiloco.status.text import format_report
 from decodiloco.syncer.admission import Admitted, Ignored, InvalidMessage, admit
 from decodiloco.syncer.batches import TapeWriter, compose_batch
 from decodiloco.syncer.commands import pending_commands
@@ -132,6 +134,8 @@ class HeartbeatTarget:
     def read(self, mutator: Mutator) -> str:
         driver = self._driver
         values = {"learner_step": 4, "tokens_trained": 400, "step_seconds": 0.5, "loss": 3.25,
+                  "waiting_kind": "store_full", "waiting_why": "", "problem.refusals.": "",
+                  "tokens_per_second": 9.0,
                   "waiting": "", "fence": 1, "leading": 1, "position": 9}  # fmt: skip
         role = mutator.rng.choice((*HEARTBEAT_ROLES, "learner", "syncer", "stranger"))
         sender = "a" if mutator.rng.random() < 0.9 else mutator.rng.choice(TEXTS)
@@ -139,6 +143,7 @@ class HeartbeatTarget:
         heartbeat = decode_heartbeat(role, sender, payload)
         if heartbeat is None:
             return "dropped"
+        assert all(problem.text.isprintable() for problem in problems_in(heartbeat))
         liveness = Liveness("syncer-1", driver.opening.run.times, lambda: 1.0)
         liveness.add(heartbeat)
         liveness.leader_silent_seconds(driver.state)

@@ -44,6 +44,10 @@ HEALTHY = {
     'decodiloco_evaluation_loss{run="r"}': "3.5x60",
     'decodiloco_evaluation_loss_best{run="r"}': "3.4x60",
     'decodiloco_connected{run="r"}': "1x60",
+    'decodiloco_stream_bytes{run="r",stream="IN_r_home"}': "800x60",  # it has no limit
+    'decodiloco_disk_used_bytes{run="r",holds="log",disk="/data"}': "800x60",
+    'decodiloco_disk_free_bytes{run="r",holds="log",disk="/data"}': "200x60",
+    'decodiloco_problem{run="r",kind="store_full"}': "0x60",
     'up{job="decodiloco",instance="exporter:9464"}': "1x60",
 }
 """One hour of a healthy run, one sample per minute."""
@@ -74,6 +78,10 @@ TRIGGERS = {
     "ReplicaBehind": {'decodiloco_stream_replicas_behind{run="r",stream="TAPE_r"}': "0x20 1x40"},
     "LossNotANumber": {'decodiloco_loss{run="r",learner="a"}': "3.5x20" + " NaN" * 40},
     "EvaluationWorse": {'decodiloco_evaluation_loss{run="r"}': "3.5x5 4x55"},
+    "DiskNearlyFull": {'decodiloco_disk_free_bytes{run="r",holds="log",disk="/data"}': "200-3x60"},
+    "NatsDiskUnwatched": {'decodiloco_disk_free_bytes{run="r",holds="log",disk="/data"}': "200x9"},
+    "StoreFailing": {'decodiloco_problem{run="r",kind="store_full"}': "0x20 1x40"},
+    "DuplicateLearnerId": {'decodiloco_problem{run="r",kind="duplicate_id"}': "0x20 1x40"},
     "ExporterBlind": {'decodiloco_connected{run="r"}': "1x20 0x40"},
     "ExporterGone": {'up{job="decodiloco",instance="exporter:9464"}': "1x20 0x40"},
 }

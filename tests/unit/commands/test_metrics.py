@@ -7,7 +7,8 @@ from prometheus_client import generate_latest
 from prometheus_client.parser import text_string_to_metric_families
 from prometheus_client.registry import CollectorRegistry
 
-from decodiloco.metrics.counters import REASONS_MAX, RunCounters, reason_class
+from decodiloco.health.diagnosis import reason_class
+from decodiloco.metrics.counters import REASONS_MAX, RunCounters
 from decodiloco.metrics.exporter import MetricsPage, parse_listen_address
 from decodiloco.metrics.families import FAMILIES, FAMILY_BY_NAME
 from decodiloco.metrics.tally import Histogram, Values

@@ -4,8 +4,9 @@ from dataclasses import replace
 
 import pytest
 
-from decodiloco.status.report import StatusReport, format_report, status_report
+from decodiloco.status.report import StatusReport, status_report
 from decodiloco.status.run_view import RunView, empty_view
+from decodiloco.status.text import format_report
 from streams.events import RoundOpened
 from streams.heartbeats import Heartbeat
 from tests.support.builders import evaluated
@@ -121,3 +122,18 @@ def test_shares_loss_and_lag_are_those_of_the_run_so_far():
     assert (report["loss_first"], report["loss_last"], report["loss_step"]) == (5.5, 3.25, 1)
     assert [learner["lag_versions"] for learner in report["learners"]] == [1, 1]
     assert report["versions"] == list(driver.state.versions)
+
+
+def test_losses_on_different_texts_are_not_compared():
+    driver = two_learners_one_answer()
+    for said, (loss, text) in enumerate([(9.0, b"a"), (4.0, b"b"), (3.0, b"b")], 1):
+        driver.write(evaluated(loss=loss, said=said, dataset_digest=32 * text))
+    report = report_of(driver)
+    assert (report["loss_first"], report["loss_last"]) == (4.0, 3.0)
+
+
+def test_the_rate_is_what_the_learners_that_are_heard_measure():
+    heartbeat = Heartbeat("learner", "a", {"tokens_per_second": 7.0, "loss": float("nan")})
+    report = report_of(two_learners_one_answer(), heartbeat)
+    assert report["tokens_per_second"] == 7.0
+    assert "nan" not in "".join(format_report(report))

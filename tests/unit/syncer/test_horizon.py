@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from decodiloco.status.report import format_report, status_report
+from decodiloco.status.report import status_report
 from decodiloco.status.run_view import empty_view
+from decodiloco.status.text import format_report
 from decodiloco.syncer.commands import Command, RaiseHorizon, SweepStore
 from decodiloco.syncer.draft_events import from_horizon, from_sweep
 from decodiloco.syncer.horizon import horizon_position

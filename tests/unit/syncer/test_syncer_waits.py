@@ -7,8 +7,9 @@ from collections.abc import Sequence
 from contextlib import aclosing
 
 from decodiloco.backends import Backends
-from decodiloco.status.report import format_report, status_report
+from decodiloco.status.report import status_report
 from decodiloco.status.run_view import empty_view
+from decodiloco.status.text import format_report
 from decodiloco.store.memory import memory_store
 from decodiloco.syncer.service import run_syncer
 from streams.envelope import Envelope

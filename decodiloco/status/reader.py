@@ -1,0 +1,209 @@
+"""Gathers what `status` reports: tape, heartbeats, stream sizes, store and disks, all at once.
+
+The full report needs the opening, which is in the store. If the store fails, the report is made
+from the end of the tape and the heartbeats.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import AsyncIterator, Callable
+from contextlib import AsyncExitStack, aclosing, asynccontextmanager, suppress
+from typing import cast
+
+from decodiloco.archive.tape_check import check_tape
+from decodiloco.backends import Backends
+from decodiloco.commands.run_connection import (
+    RunAddress,
+    connect_server,
+    read_events,
+    read_first_event,
+    read_run_opening,
+)
+from decodiloco.config import TimesConfig
+from decodiloco.config.times import STATUS_CHECK_SECONDS, STATUS_STORE_SECONDS, listen_seconds
+from decodiloco.errors import (
+    BlobCorrupt,
+    BlobMissing,
+    StoreDenied,
+    StoreUnreachable,
+    TapeBehind,
+    TapeLost,
+)
+from decodiloco.health.activity import RunActivity
+from decodiloco.health.problems import Problem, kind_of_wait
+from decodiloco.status.disks import DiskProbe
+from decodiloco.status.monitor import HeartbeatMonitor
+from decodiloco.status.report import StatusReport, partial_report, status_report
+from decodiloco.status.run_view import RunView, empty_view
+from decodiloco.status.timed_store import TimedStore
+from decodiloco.status.usage import ProbeResults
+from decodiloco.store.blobs import BlobStore
+from decodiloco.store.open_store import open_store
+from streams.envelope import Envelope
+from streams.errors import Failure, StreamMissing, Trouble
+from streams.events import RunOpened
+from streams.nats_connection import Connection
+from streams.sanitize import sanitize
+from streams.stream_sizes import StreamSize, read_stream_sizes
+
+TAIL_EVENTS = 1000
+LONG_TAPE_EVENTS = 5000
+_STORE_FAILURES = (StoreUnreachable, StoreDenied, BlobMissing, BlobCorrupt)
+
+
+class StatusReader:
+    """Reads the status again and again. `failure` is why the last report was incomplete."""
+
+    def __init__(
+        self,
+        address: RunAddress,
+        connection: Connection,
+        store: TimedStore,
+        monitor: HeartbeatMonitor,
+    ) -> None:
+        self.failure: Failure | None = None
+        self._monitor = monitor
+        self.disks = DiskProbe(address, store.url)
+        self._address = address
+        self._connection = connection
+        self._tape = connection.tape(address.run)
+        self._store = store
+        self._wait_seconds = store.wait_seconds
+        self._view: RunView | None = None
+        self._checked_seconds = float("-inf")
+
+    async def read(self, preview: Callable[[StatusReport], None] | None = None) -> StatusReport:
+        """The status now. `preview` gets an incomplete report before a long tape is read."""
+        _, disks = await asyncio.gather(
+            self._check_store(),
+            self.disks.measure(self._wait_seconds, lambda *_: None),
+        )
+        streams = await self._stream_sizes()
+        probes = ProbeResults([_problem_of(self.failure)] if self.failure else [], streams, disks)
+        if isinstance(self.failure, TapeLost | TapeBehind):
+            self._view = None
+            return partial_report(self._address.run, RunActivity(), {}, time.time(), probes)
+        view = self._view
+        if view is None:
+            return await self._read_tail(probes)
+        if preview and await self._tape.last() - view.state.position > LONG_TAPE_EVENTS:
+            preview(await self._read_tail(probes))
+        await self._read_to_end(view.state.position, view.apply)
+        await self._listen(view.activity)
+        await self._read_to_end(view.state.position, view.apply)
+        return status_report(view, self._monitor.recent(), time.time(), probes)
+
+    async def _read_tail(self, probes: ProbeResults) -> StatusReport:
+        tail = RunActivity()
+        await self._read_to_end(max(0, await self._tape.last() - TAIL_EVENTS), tail.apply)
+        await self._listen(tail)
+        return partial_report(self._address.run, tail, self._monitor.recent(), time.time(), probes)
+
+    async def _read_to_end(self, after: int, apply: Callable[[Envelope], None]) -> None:
+        last, identity = await self._tape.last(), self._connection.identity
+        # A consumer is faster, but that of a learner's key belongs to the running learner.
+        if last - after < TAIL_EVENTS // 10 or (identity and identity.has_own_account):
+            async for envelope in read_events(self._tape, last, after):
+                apply(envelope)
+            return
+        async with aclosing(self._tape.follow(after)) as envelopes:
+            for _ in range(after, last):
+                try:
+                    async with asyncio.timeout(STATUS_CHECK_SECONDS):
+                        apply(await anext(envelopes))
+                except TimeoutError:
+                    raise Trouble(
+                        f"{self._connection.address} stopped sending the tape; check the server"
+                    ) from None
+
+    async def _listen(self, activity: RunActivity) -> None:
+        """Listens for one heartbeat of everybody, and longer before it calls anybody silent."""
+        monitor = self._monitor
+        live = (name for name, each in activity.learners.items() if each.status == "live")
+        expected = {f"syncer/{activity.leader}", *(f"learner/{name}" for name in live)}
+        seconds_max = listen_seconds(monitor.times)
+        while (seconds := monitor.listened_seconds()) < seconds_max:
+            if seconds >= 0.6 * seconds_max and expected <= monitor.recent().keys():
+                return
+            await asyncio.sleep(0.02)
+
+    async def _check_store(self) -> None:
+        """Reads the opening and compares the tape with the store. Sets `failure`."""
+        if time.monotonic() - self._checked_seconds < STATUS_CHECK_SECONDS:
+            return
+        self._store.wait_seconds = self._wait_seconds
+        try:
+            opened = await self._first_event()
+            opening = await read_run_opening(cast(BlobStore, self._store), self._address, opened)
+            self._monitor.times = opening.run.times
+            self._store.wait_seconds = max(self._wait_seconds, STATUS_CHECK_SECONDS)
+            with suppress(StoreDenied):  # a viewer need not have the right to list
+                await self._check_tape()
+            self._view, self.failure = self._view or empty_view(opening), None
+        except (*_STORE_FAILURES, TapeBehind, TapeLost) as failure:
+            self.failure = failure
+        self._checked_seconds = time.monotonic()
+
+    async def _first_event(self) -> RunOpened:
+        """Raises TapeLost instead of StreamMissing if the store has the run."""
+        try:
+            return await read_first_event(self._connection, self._address.run)
+        except StreamMissing:
+            with suppress(*_STORE_FAILURES):
+                await self._check_tape()
+            raise
+
+    async def _check_tape(self) -> None:
+        heartbeats = self._connection.heartbeats(self._address.run)
+        store = cast(BlobStore, self._store)
+        backends = Backends(self._tape, {}, heartbeats, store, connections=(self._connection,))
+        await check_tape(backends, may_read_archive=True)
+
+    async def _stream_sizes(self) -> tuple[StreamSize, ...]:
+        """Empty if our key may not ask for them, or a region does not answer in time."""
+        identity, address = self._connection.identity, self._address
+        if identity is None or identity.role in ("operator", "viewer"):
+            regions = self._view.state.config.regions if self._view else ()
+            with suppress(Trouble, TimeoutError):
+                async with asyncio.timeout(self._wait_seconds):
+                    link = self._connection.link
+                    return await read_stream_sizes(link, address.run, regions, lambda *_: None)
+        return ()
+
+
+@asynccontextmanager
+async def open_reader(
+    address: RunAddress, wait_seconds: float = STATUS_STORE_SECONDS
+) -> AsyncIterator[StatusReader]:
+    """Connects to a run. Raises ServerUnreachable, PermissionDenied or StreamMissing."""
+    async with AsyncExitStack() as stack:
+        connection = await connect_server(address, "status")
+        stack.push_async_callback(connection.close)
+        monitor = HeartbeatMonitor(address.times or TimesConfig())
+        listening = asyncio.create_task(monitor.listen(connection.heartbeats(address.run)))
+        stack.callback(listening.cancel)
+        url = address.store or (await read_first_event(connection, address.run)).store
+        # Retries end before the wait does, so that a dead store is reported with its error.
+        opened = await asyncio.to_thread(open_store, url, address.store_endpoint, wait_seconds / 3)
+        store = TimedStore(opened, wait_seconds)
+        stack.callback(store.close)
+        reader = StatusReader(address, connection, store, monitor)
+        stack.callback(reader.disks.close)
+        yield reader
+
+
+def _problem_of(failure: Failure) -> Problem:
+    match failure:
+        case TapeLost():
+            kind = "log_lost"
+        case TapeBehind():
+            kind = "log_old"
+        case StoreDenied():
+            kind = "store_denied"
+        case BlobMissing() | BlobCorrupt():
+            kind = "store_damaged"
+        case _:
+            kind = kind_of_wait("store", str(failure))
+    return Problem(kind, sanitize(str(failure)))

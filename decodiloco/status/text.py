@@ -1,0 +1,177 @@
+"""The report of `status` as plain text. Pure."""
+
+from __future__ import annotations
+
+from math import isfinite
+
+from decodiloco.health.problems import format_size
+from decodiloco.status.report import StatusReport
+
+VERSIONS_SHOWN_MAX = 32
+SLOW_PACE_RATIO = 1.25  # rounds this much slower than their pace are reported
+
+
+def problem_lines(problems: list[StatusReport]) -> list[str]:
+    """Two lines for each problem: what is wrong, and what to do."""
+    return [
+        line
+        for each in problems
+        for line in (
+            f"{each['severity'].upper():<11}{each['text']}",
+            f"  to do    {each['advice']}",
+        )
+    ]
+
+
+def format_report(report: StatusReport) -> list[str]:
+    """The lines that follow the problems."""
+    if not report["complete"]:
+        return _partial_lines(report)
+    is_open = report["phase"] == "open"
+    of = f" of {report['end_steps']}" if report["end_steps"] and is_open else ""
+    return [
+        f"run        {report['run']}: {report['phase']} at step {report['step']}{of}, "
+        f"position {report['position']}",
+        f"syncer     {_syncer_text(report)}",
+        *_merger_lines(report),
+        f"tokens     {report['tokens']:,}, {report['tokens_per_second']:,.0f} a second; "
+        f"merged {_format_percent(report['share_merged'])}; "
+        f"goodput {_format_percent(report['goodput'])}",
+        f"loss       {_loss_text(report)}",
+        f"versions   {_versions_text(report['versions'])}",
+        *_retention_lines(report),
+        *_disk_lines(report["disk"]),
+        *(_slow_pace_lines(report) if is_open else []),
+        "",
+        *_learner_lines(report),
+        *([""] if report["rounds"] else []),
+        *(_round_line(round_) for round_ in report["rounds"]),
+    ]
+
+
+def _partial_lines(report: StatusReport) -> list[str]:
+    if report["position"] is None:
+        return [f"run        {report['run']}: its state is unknown until its log is restored"]
+    step = "" if report["step"] is None else f"step {report['step']}, "
+    return [
+        f"run        {report['run']}: {report['phase']} at {step}position {report['position']} "
+        "(from NATS alone)",
+        f"syncer     {_syncer_text(report)}",
+        *_merger_lines(report),
+        f"tokens     {report['tokens_per_second']:,.0f} a second",
+        *_disk_lines(report["disk"]),
+        "",
+        *_learner_lines(report),
+    ]
+
+
+def _disk_lines(disk: StatusReport) -> list[str]:
+    lines = []
+    for name in ("store", "log"):
+        size, per_day = disk[f"{name}_bytes"], disk[f"{name}_bytes_per_day"]
+        free = [each["free_bytes"] for each in disk["disks"] if each["holds"] == name]
+        parts = [
+            *([] if size is None else [format_size(size)]),
+            *([] if per_day is None else [f"grows by {format_size(per_day)} a day"]),
+            *([f"{format_size(min(free))} free"] if free else []),
+        ]
+        if parts:
+            lines.append(f"{name:<11}{'; '.join(parts)}")
+    return lines
+
+
+def _syncer_text(report: StatusReport) -> str:
+    leader, heard = report["leader"], report["syncers_heard"]
+    if report["phase"] == "closed":
+        return f"run closed by {leader} (fence {report['fence']})"
+    others = ", ".join(syncer for syncer in heard if syncer != leader)
+    if leader in heard:
+        waits = f", waits for the {report['leader_waits']}" if report["leader_waits"] else ""
+        return f"{leader} leads (fence {report['fence']}){waits}; standby: {others or 'none'}"
+    lost = f"leader {leader} (fence {report['fence']}) is SILENT" if leader else "no leader"
+    if others:
+        return f"{lost}; {others} will take over"
+    return lost
+
+
+def _merger_lines(report: StatusReport) -> list[str]:
+    lines = [
+        f"{item['merger']}: {item['merges']:,} merges done, {item['working']} in progress"
+        for item in report["mergers"]
+    ]
+    return [f"{'' if number else 'mergers':<11}{line}" for number, line in enumerate(lines)]
+
+
+def _versions_text(versions: list[int]) -> str:
+    if len(versions) > VERSIONS_SHOWN_MAX:
+        return f"{min(versions)} to {max(versions)} in {len(versions)} fragments"
+    return " ".join(str(version) for version in versions)
+
+
+def _retention_lines(report: StatusReport) -> list[str]:
+    if not (report["horizon"] or report["keep_merges"]):
+        return []
+    horizon = report["horizon"]
+    exact = f"complete from position {horizon} on" if horizon else "complete"
+    keeps = f"at least {report['keep_merges']} merges" if report["keep_merges"] else "everything"
+    return [f"blobs      {exact}; retention keeps {keeps}"]
+
+
+def _slow_pace_lines(report: StatusReport) -> list[str]:
+    """Shown when rounds open more slowly than their pace because older ones are still open."""
+    pace, each = report["pace_seconds"], report["round_seconds"]
+    if pace is None or each is None or each <= SLOW_PACE_RATIO * pace:
+        return []
+    return [
+        f"pace       a round every {each:.2f} s instead of {pace:.2f} s: see below who is missing;",
+        "           `decodiloco doctor` measures the network",
+    ]
+
+
+def _learner_lines(report: StatusReport) -> list[str]:
+    learners = report["learners"]
+    if not learners:
+        return []
+    width = max(8, *(len(learner["learner"]) for learner in learners))
+    return [
+        f"{'learner':<{width}}  {'state':<13}{'step':>8}{'tokens/s':>10}{'lag':>5}{'loss':>8}"
+        "  last answer",
+        *(_learner_line(learner, width) for learner in learners),
+    ]
+
+
+def _learner_line(learner: StatusReport, width: int) -> str:
+    state = f"waits: {learner['waiting']}" if learner["waiting"] else learner["state"]
+    if learner["replaced"] and state in ("training", "silent"):
+        state = "duplicate id"
+    has_loss = learner["loss"] is not None and isfinite(learner["loss"])
+    loss = f"{learner['loss']:.3f}" if has_loss else "-"
+    step, lag = ("-" if learner[key] is None else learner[key] for key in ("step", "lag_versions"))
+    answer = "-" if lag == "-" else "none"
+    if learner["last_round"] is not None:
+        answer = f"round {learner['last_round']}, fragment {learner['last_fragment']}"
+    return (
+        f"{learner['learner']:<{width}}  {state:<13}{step:>8}"
+        f"{learner['tokens_per_second']:>10,.0f}{lag:>5}{loss:>8}  {answer}"
+    )
+
+
+def _round_line(round_: StatusReport) -> str:
+    missing = ", ".join(round_["missed"])
+    age = f" for {round_['seconds']:.0f} s" if round_["seconds"] >= 1 else ""
+    answers = f"missing{age}: {missing}" if missing else "all answered"
+    return (
+        f"round {round_['round']}: fragment {round_['fragment']}, version {round_['version']}, "
+        f"{round_['phase']}; {answers}"
+    )
+
+
+def _format_percent(share: float | None) -> str:
+    return "-" if share is None else f"{100 * share:.0f} %"
+
+
+def _loss_text(report: StatusReport) -> str:
+    if report["loss_last"] is None:
+        return "not evaluated yet"
+    first, last, step = report["loss_first"], report["loss_last"], report["loss_step"]
+    return f"{first:.3f} -> {last:.3f} at step {step} (held-out)"
