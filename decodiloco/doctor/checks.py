@@ -36,9 +36,9 @@ from streams.nats_connection import Connection, connect
 from streams.permissions import MESSAGES_OF, SENDING_ROLES
 from streams.provision import provision
 from streams.sanitize import sanitize
+from streams.server_version import VERSION_NEEDED, is_older
 from streams.subjects import heartbeat_subject, inbox_stream, inbox_subject, tape_stream
 
-NATS_VERSION_MIN = (2, 14)
 APPENDS = 5
 PROBE_BYTES_MAX = 64 * 1024 * 1024
 UNREACHABLE_SEQUENCE = 2**53  # a message that expects this sequence is always rejected
@@ -70,8 +70,8 @@ async def check_server(config: Config) -> CheckOutcome:
     """Check JetStream and the run's streams and permissions, and time an append."""
     connection = await connect(config.here.nats_endpoint, "doctor")
     try:
-        found = (await connection.link.live_link()).client.connected_server_version
-        version = check_version((found.major, found.minor, found.patch), connection.address)
+        found = (await connection.link.live_link()).client.server_version
+        version = check_version(found, connection.address)
         identity = connection.identity
         if identity is None or identity.role == "operator":
             await connection.link.api_request("INFO")
@@ -99,10 +99,10 @@ async def check_server(config: Config) -> CheckOutcome:
         await connection.close()
 
 
-def check_version(version: tuple[int, int, int], address: str) -> str:
+def check_version(found: str, address: str) -> str:
     """The server's version as text. Raises Trouble if it is too old."""
-    found, needed = (".".join(map(str, each)) for each in (version, NATS_VERSION_MIN))
-    if version < NATS_VERSION_MIN:
+    if is_older(found, VERSION_NEEDED):
+        needed = ".".join(map(str, VERSION_NEEDED))
         raise Trouble(f"{address} runs NATS {found}; upgrade every server to {needed} or later")
     return f"NATS {found}"
 

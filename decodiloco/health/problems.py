@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from typing import Any, Literal
 
 NAMES_SHOWN_MAX = 4
+_FULL = re.compile(r"(disk|is) (\w+ )?full\b|no space|free some space")
 
 
 @dataclass(frozen=True, slots=True)
@@ -132,7 +134,7 @@ def worst_first(problems: Iterable[Problem]) -> list[Problem]:
 def kind_of_wait(what: str, why: str) -> str:
     """The kind of problem behind a wait with this error text; empty if the wait proves none."""
     why = why.lower()
-    is_full = any(words in why for words in ("disk full", "is full", "no space", "free some space"))
+    is_full = _FULL.search(why) is not None
     if what != "store":
         return "log_full" if is_full else ""
     if is_full:

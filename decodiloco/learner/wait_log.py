@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from decodiloco.health.problem_log import ProblemLog
-from decodiloco.health.problems import Problem
+from decodiloco.health.problems import Problem, kind_of_wait
 from decodiloco.health.relay import is_leading, problems_in, wait_values
 from decodiloco.health.token_rate import TokenRate
 from decodiloco.process.host import REAL_HOST, Host
@@ -18,18 +18,22 @@ class WaitLog:
         self._log = host.logger("learner").bind(run=run, learner=learner)
         self._since_seconds: dict[str, float] = {}
         self._reasons: dict[str, str] = {}
+        self._kinds: dict[str, set[str]] = {}
         self._problems = ProblemLog(self._log)
         self._rate = TokenRate()
 
     def begin(self, what: str, why: str) -> None:
-        """Logs the start of a wait, unless it has already started."""
+        """Logs the start of a wait, and each further kind of cause once."""
+        kinds, kind = self._kinds.setdefault(what, set()), kind_of_wait(what, why)
+        self._since_seconds.setdefault(what, self._clock())
         self._reasons[what] = why
-        if what not in self._since_seconds:
-            self._since_seconds[what] = self._clock()
+        if kind not in kinds:
+            kinds.add(kind)
             self._log.warning(f"waits for the {what}", reason=why)
 
     def end(self, what: str) -> None:
         """Logs the end of a wait, if there was one."""
+        self._kinds.pop(what, None)
         since_seconds = self._since_seconds.pop(what, None)
         if since_seconds is not None:
             seconds = round(self._clock() - since_seconds, 1)
