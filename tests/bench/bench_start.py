@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import os
 import signal
+import socket
 import subprocess
 import sys
 import tempfile
@@ -16,6 +17,7 @@ import time
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import cache
 from pathlib import Path
 from statistics import median
 
@@ -41,7 +43,7 @@ COMMANDS: Mapping[str, tuple[str, ...]] = {
     "replay --help": ("replay.cli", "--help"),
     "replay show": ("replay.cli", "show", TAPE),
     "replay diff": ("replay.cli", "diff", TAPE, TAPE),
-    "decodiloco status": ("decodiloco.cli", "status", "nats://127.0.0.1:9/nowhere"),
+    "decodiloco status": ("decodiloco.cli", "status", "nats://{closed}/nowhere"),
 }
 IMPORTED = {  # what a role loads before it can do anything
     "syncer": "decodiloco.syncer.service",
@@ -65,8 +67,8 @@ def figures(quick: bool) -> Iterator[Figure]:
         yield from _commands(["decodiloco --help", "replay show"], repeats=3)
         return
     yield from _commands([*COMMANDS, *IMPORTED], repeats=4)
-    with tempfile.TemporaryDirectory() as cache:
-        fresh = demo_parts({"NUMBA_CACHE_DIR": cache})
+    with tempfile.TemporaryDirectory() as folder:
+        fresh = demo_parts({"NUMBA_CACHE_DIR": folder})
     for name, parts in (("", demo_parts({})), (", empty compiler cache", fresh)):
         detail = ", ".join(f"{part} {seconds:.1f}" for part, seconds in parts.items())
         yield Figure(f"start: demo to its first merge{name}", parts["merge"], "s", None, detail)
@@ -90,9 +92,22 @@ def _commands(names: Sequence[str], repeats: int) -> Iterator[Figure]:
         )  # fmt: skip
 
 
+@cache
+def _closed_socket() -> socket.socket:
+    """Refuses connections. It stays bound, so that no other process can take its port."""
+    reserved = socket.socket()
+    reserved.bind(("127.0.0.1", 0))
+    return reserved
+
+
+def _command(name: str) -> list[str]:
+    closed = f"127.0.0.1:{_closed_socket().getsockname()[1]}"
+    return [argument.replace("{closed}", closed) for argument in COMMANDS[name]]
+
+
 def _program(name: str) -> tuple[str, ...]:
     if name in COMMANDS:
-        return "-m", *COMMANDS[name]
+        return "-m", *_command(name)
     return ("-c", f"import {IMPORTED[name]}") if name in IMPORTED else IDLE
 
 
@@ -113,7 +128,7 @@ def _modules(name: str) -> int:
     if name in IMPORTED:
         program = f"import {IMPORTED[name]}\n{count}"
     else:
-        module, *arguments = COMMANDS[name]
+        module, *arguments = _command(name)
         program = (
             f"import sys, {module}\nsys.argv = {[name, *arguments]}\n"
             f"try:\n    {module}.main()\nexcept SystemExit:\n    pass\n{count}"
