@@ -11,6 +11,7 @@ import heapq
 import mmap
 import os
 import secrets
+import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -31,6 +32,7 @@ MAPPED_BYTES_MIN = 4 * 1024 * 1024
 """Shorter ranges are copied: each mapping keeps a file descriptor open while it is in use."""
 
 WRITE_BYTES_MAX = 64 * 1024 * 1024
+TEMPORARY_PREFIX = ".tmp-"
 
 _FULL = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
 _DENIED = (errno.EACCES, errno.EPERM, errno.EROFS)
@@ -95,6 +97,19 @@ class LocalStore:
     def close(self) -> None:
         """There are no connections to close."""
 
+    def abort_uploads(self, prefix: str, idle_seconds: float) -> int:
+        """See `StagingStore`."""
+        count, before = 0, time.time() - idle_seconds
+        with self._translate_errors(f"cannot delete temporary files in {prefix}"):
+            for folder, _, names in os.walk(self.folder / checked_prefix(prefix)):
+                for name in (name for name in names if name.startswith(TEMPORARY_PREFIX)):
+                    path = Path(folder, name)
+                    with suppress(FileNotFoundError):  # finished meanwhile
+                        if not idle_seconds or path.stat().st_mtime <= before:
+                            path.unlink()
+                            count += 1
+        return count
+
     def _path(self, key: str) -> Path:
         return self.folder / checked_key(key)
 
@@ -146,7 +161,7 @@ def _file_size(path: Path) -> int | None:
 
 def _write(path: Path, body: JoinedParts) -> int:
     """Write and link a blob. Returns the size at `path`, where another writer may have won."""
-    temporary = path.parent / f".tmp-{secrets.token_hex(8)}"
+    temporary = path.parent / f"{TEMPORARY_PREFIX}{secrets.token_hex(8)}"
     descriptor = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o644)
     try:
         try:

@@ -7,8 +7,12 @@ classification walks the chain of causes.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterator
+import re
+import time
+from collections.abc import Iterator, Mapping
+from email.utils import parsedate_to_datetime
 from enum import Enum
+from typing import Any
 
 from aiohttp import ClientError as HttpError
 from botocore.exceptions import (
@@ -25,15 +29,24 @@ from botocore.exceptions import (
 from botocore.exceptions import ConnectionError as NoConnection
 from botocore.parsers import ResponseParserError
 
+from decodiloco.config.times import S3_CLOCK_SKEW_SECONDS
 from decodiloco.errors import BlobCorrupt, BlobMissing, StoreDenied, StoreUnreachable
 from streams.errors import Failure
+
+
+class AlreadyExists(StoreUnreachable):
+    """A conditional put found an existing object."""
+
+
+class RequestRefused(StoreUnreachable):
+    """The server does not accept or implement a request."""
 
 
 class ErrorKind(Enum):
     """What to do about a failed request."""
 
     ALREADY_EXISTS = "already exists"
-    UNSUPPORTED = "unsupported"
+    FULL = "full"
     MISSING = "missing"
     BUCKET_MISSING = "bucket missing"
     RANGE_BEYOND_END = "range beyond end"
@@ -44,13 +57,14 @@ class ErrorKind(Enum):
 
 _CODES = {
     "PreconditionFailed": ErrorKind.ALREADY_EXISTS,
-    "NotImplemented": ErrorKind.UNSUPPORTED,
+    "NotImplemented": ErrorKind.REFUSED,
     "NoSuchKey": ErrorKind.MISSING,
     "NoSuchUpload": ErrorKind.MISSING,
     "NoSuchBucket": ErrorKind.BUCKET_MISSING,
     "InvalidRange": ErrorKind.RANGE_BEYOND_END,
     "ExpiredToken": ErrorKind.DENIED,
     "InvalidToken": ErrorKind.DENIED,
+    "TokenRefreshRequired": ErrorKind.DENIED,
     "RequestTimeout": ErrorKind.RETRY,
     "XAmzContentSHA256Mismatch": ErrorKind.RETRY,
     "BadDigest": ErrorKind.RETRY,
@@ -65,7 +79,19 @@ _STATUSES = {
     412: ErrorKind.ALREADY_EXISTS,
     416: ErrorKind.RANGE_BEYOND_END,
     429: ErrorKind.RETRY,
-    501: ErrorKind.UNSUPPORTED,
+    501: ErrorKind.REFUSED,
+    507: ErrorKind.FULL,
+}
+_KEYS = "AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY"
+_CLOCKS = "the clocks of this machine and the store differ{}; synchronize them (NTP)"
+_EXPIRED = "the session token has expired; renew it in the credentials file, or use a role"
+_DENIAL_CAUSES = {
+    "RequestTimeTooSkewed": _CLOCKS.format(""),
+    "ExpiredToken": _EXPIRED,
+    "InvalidToken": _EXPIRED,
+    "TokenRefreshRequired": _EXPIRED,
+    "InvalidAccessKeyId": f"the key is wrong, revoked or not active yet; check {_KEYS}",
+    "SignatureDoesNotMatch": f"a wrong secret; check {_KEYS}, then AWS_DEFAULT_REGION",
 }
 _CREDENTIAL_ERRORS = (
     NoCredentialsError,
@@ -88,7 +114,7 @@ def classify_error(error: BaseException) -> ErrorKind:
     for cause in _causes(error):
         if isinstance(cause, ClientError):
             return _classify_response(cause)
-        if isinstance(cause, _CREDENTIAL_ERRORS):
+        if isinstance(cause, _CREDENTIAL_ERRORS) or "credentials are still expired" in str(cause):
             return ErrorKind.DENIED
         if isinstance(cause, ParamValidationError | NoRegionError):
             return ErrorKind.REFUSED
@@ -112,17 +138,58 @@ def to_store_error(error: BaseException, kind: ErrorKind, where: str) -> Failure
                 f"{where}: there is no such bucket. Make it, or correct the store's address"
             )
         case ErrorKind.DENIED:
-            return StoreDenied(
-                f"{where}: access is denied. Check AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and "
-                f"the rights on this prefix (without s3:ListBucket, AWS also answers so for a "
-                f"blob that is missing). {detail}"
+            cause = _denial_cause(_response_of(error))
+            return StoreDenied(f"{where}: access is denied ({detail}). Likeliest cause: {cause}")
+        case ErrorKind.FULL:
+            return StoreUnreachable(
+                f"{where}: the store is full ({detail}); free some space or raise the quota"
             )
+        case ErrorKind.ALREADY_EXISTS:
+            return AlreadyExists(f"{where}: a precondition failed. {detail}")
         case ErrorKind.RETRY:
             return StoreUnreachable(
                 f"{where}: no answer in time. Check the endpoint and the network. {detail}"
             )
         case _:
-            return StoreUnreachable(f"{where}: the request is refused. {detail}")
+            is_region = re.search(r"region|authorization header", detail.lower())
+            hint = "; set AWS_DEFAULT_REGION to the store's region" if is_region else ""
+            return RequestRefused(f"{where}: the request is refused. {detail}{hint}")
+
+
+def server_time(response: Mapping[str, Any]) -> float | None:
+    """The Unix time in a response's Date header, if it has a valid one."""
+    try:
+        return parsedate_to_datetime(
+            str(response["ResponseMetadata"]["HTTPHeaders"]["date"])
+        ).timestamp()
+    except (KeyError, ValueError, OverflowError):
+        return None
+
+
+def _denial_cause(response: Mapping[str, Any]) -> str:
+    """The likeliest cause of a denial and what to do, short enough for a heartbeat."""
+    if not response:
+        return f"no valid credentials were found; set {_KEYS}"
+    error = response.get("Error", {})
+    code, message = error.get("Code", ""), str(error.get("Message", "")).lower()
+    skew_seconds = abs((server_time(response) or time.time()) - time.time())
+    if skew_seconds > S3_CLOCK_SKEW_SECONDS and code != "InvalidAccessKeyId":
+        return _CLOCKS.format(f" by {skew_seconds:.0f} s")
+    if code in _DENIAL_CAUSES:
+        return _DENIAL_CAUSES[code]
+    if re.search(r"virtual.host|path.style|third level domain", message):
+        return "the store needs virtual-host addressing; use the endpoint https://{bucket}.host"
+    if "invalid signature" in message or "no such key" in message:  # Garage has one code for all
+        return f"a wrong key or secret; check {_KEYS}"
+    return (
+        "the key lacks a right on this prefix, or s3:ListBucket; check its policy, "
+        "then AWS_SECRET_ACCESS_KEY"
+    )
+
+
+def _response_of(error: BaseException) -> Mapping[str, Any]:
+    """The server's response; empty if no request was sent."""
+    return next((each.response for each in _causes(error) if isinstance(each, ClientError)), {})
 
 
 def _causes(error: BaseException) -> Iterator[BaseException]:
@@ -138,6 +205,9 @@ def _causes(error: BaseException) -> Iterator[BaseException]:
 def _classify_response(error: ClientError) -> ErrorKind:
     code = error.response.get("Error", {}).get("Code", "")
     status = error.response.get("ResponseMetadata", {}).get("HTTPStatusCode", 0)
+    text = f"{code} {error.response.get('Error', {}).get('Message', '')}".lower()
+    if status in (400, 403) and re.search(r"quota ?(exceeded|is reached)", text):
+        return ErrorKind.FULL
     known = _CODES.get(code) or _STATUSES.get(status)
     if known is not None:
         return known

@@ -26,6 +26,14 @@ def let_through(head: bytes) -> bytes | None:
     return None
 
 
+def error_reply(head: bytes, status: int, code: str, text: str = "no", headers: str = "") -> bytes:
+    """An S3 error in reply to a request line."""
+    body = f"<Error><Code>{code}</Code><Message>{text}</Message></Error>"
+    headers += f"Connection: close\r\nContent-Length: {len(body)}\r\n"
+    reply = f"HTTP/1.1 {status} Error\r\n{headers}\r\n"
+    return (reply if head.startswith(b"HEAD") else reply + body).encode()
+
+
 class Proxy:
     """Forwards connections to `endpoint`, and closes them if that server is down.
 

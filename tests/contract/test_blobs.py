@@ -264,3 +264,12 @@ def test_a_put_of_the_same_size_does_not_overwrite_a_file(tmp_path):
     store.put("run/once", [b"other"])
 
     assert bytes(store.read("run/once", 0, 5)) == b"first"
+
+
+def test_keys_after_a_name_are_sorted_as_text_and_limited(store):
+    for key in ("r/a/10-x", "r/a/2-x", "r/a/3/x", "r/a/9-x", "r/ab/5"):
+        store.put(key, [b"x"])
+
+    assert store.keys_after("r/a/", "", 2) == ["r/a/10-x", "r/a/2-x"]
+    assert store.keys_after("r/a/", "2", 9) == ["r/a/2-x", "r/a/3/x", "r/a/9-x"]
+    assert store.keys_after("r/a/", "9-x", 9) == store.keys_after("r/none/", "", 9) == []

@@ -28,13 +28,17 @@ class ProcessCluster:
     """Opens a run and owns its processes and NATS servers. A context manager."""
 
     def __init__(
-        self, folder: Path, server: NatsServer | NatsCluster | None = None, **settings: Any
+        self,
+        folder: Path,
+        server: NatsServer | NatsCluster | None = None,
+        here: dict[str, str] | None = None,
+        **settings: Any,
     ):
         self.folder = folder
         self.config_path = str(folder / "run.toml")
         self.server = server or NatsServer.start(folder / "nats")
         self.processes: dict[str, subprocess.Popen[bytes]] = {}
-        here = {"store": f"file://{folder}/store", "nats": self.server.url}
+        here = {"store": f"file://{folder}/store", "nats": self.server.url, **(here or {})}
         try:
             self.config: Config = write_config(folder, {"run": tiny(**settings), "here": here})
             self.launch("open", "decodiloco.cli", "open", "--config", self.config_path)
@@ -96,8 +100,9 @@ class ProcessCluster:
         place = f"{self.server.url}/{self.config.run.name}"
         recorded = self.replay("record", place, "-o", str(tape))
         assert recorded.returncode == 0, recorded.stderr
-        store = f"file://{self.folder}/store"
-        proof = self.replay("verify", str(tape), "--store", store, "--json")
+        here = self.config.here
+        endpoint = ("--store-endpoint", here.store_endpoint) if here.store_endpoint else ()
+        proof = self.replay("verify", str(tape), "--store", here.store, *endpoint, "--json")
         assert proof.returncode == 0, proof.stdout + proof.stderr
         return json.loads(proof.stdout.splitlines()[-1])
 

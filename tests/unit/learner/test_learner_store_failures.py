@@ -10,7 +10,7 @@ from structlog.testing import capture_logs
 from decodiloco.errors import LifeEnded, StoreDenied, StoreUnreachable
 from decodiloco.learner import transfers
 from streams.errors import PermissionDenied, ServerUnreachable
-from streams.events import DeltaOffered, FragmentMerged, LearnerLeft
+from streams.events import DeltaOffered, FragmentMerged, LearnerJoined, LearnerLeft
 from tests.support.learner_cluster import ORPHAN_SOON, MemoryCluster
 
 
@@ -107,3 +107,22 @@ def test_a_replaced_incarnation_starts_no_more_uploads(cluster):
     late = [key for key in set(store._blobs) - before if "/a/" in key and f"/{old}/" in key]
     assert len(late) <= transfers.UPLOADS_AT_ONCE
     assert [left.incarnation for left in cluster.events_of(LearnerLeft)] == [new]
+
+
+@pytest.mark.parametrize(("denies_all", "source"), [(True, "own"), (False, "zero")])
+def test_a_denied_checkpoint_is_skipped_only_if_the_model_is_readable(
+    cluster, monkeypatch, denies_all, source
+):
+    monkeypatch.setattr(transfers, "RETRY_SECONDS_MIN", 0.001)
+    loop, store, denied = cluster.join(), cluster.learner_store, []
+    loop.train(3)
+    assert loop.session.leave()
+
+    def deny(key):
+        if ("/checkpoint/" in key or (denied and denies_all)) and len(denied) < 10:
+            denied.append(key)
+            raise StoreDenied("403")
+
+    store.hook = store.size = deny
+    assert cluster.join().session.leave()
+    assert cluster.events_of(LearnerJoined)[-1].moments.source == source

@@ -147,3 +147,15 @@ for url in ("memory://x", {tmp_path.as_uri()!r}):
 sys.exit(any(name in sys.modules for name in ("s3fs", "botocore", "aiohttp", "torch", "nats")))
 """
     assert subprocess.run([sys.executable, "-c", lines], check=False).returncode == 0
+
+
+def test_only_idle_temporary_files_are_deleted(tmp_path):
+    store, folder = LocalStore(tmp_path), tmp_path / "run/delta/a"
+    store.put("run/delta/a/blob", [b"x"])
+    for name in (".tmp-old", ".tmp-new"):
+        (folder / name).touch()
+    for name in (".tmp-old", "blob"):
+        os.utime(folder / name, (0, 0))
+
+    assert store.abort_uploads("run/delta/", 900.0) == 1
+    assert sorted(path.name for path in folder.iterdir()) == [".tmp-new", "blob"]

@@ -44,3 +44,19 @@ def test_a_reply_must_be_a_json_object():
     assert parse_api_reply(INFO, reply(state={"last_seq": 3})) == {"state": {"last_seq": 3}}
     with pytest.raises(Trouble, match="no JSON"):
         parse_api_reply(INFO, Msg(_client=Client(), data=b"[]"))
+
+
+@pytest.mark.parametrize(
+    ("code", "description", "is_full"),
+    [
+        (10023, "insufficient resources", True),
+        (10002, "resource limits exceeded for account", True),
+        (10049, "error creating store for stream", True),
+        (10077, "maximum bytes exceeded", True),
+        (10077, "write 1.blk: no space left on device", True),
+        (10077, "write 1.blk: input/output error", False),
+    ],
+)
+def test_a_lack_of_space_is_called_so(code, description, is_full):
+    error = ApiError("TAPE_demo", code, description)
+    assert (error.is_full, " full" in str(error)) == (is_full, is_full)

@@ -75,3 +75,11 @@ def test_another_writers_record_at_the_position_refuses_the_append(losses):
 def test_an_unconfirmed_append_times_out_and_names_the_position():
     with pytest.raises(Trouble, match="run trial: an append at position 1 is still unconfirmed"):
         asyncio.run(append_confirmed(UnreachableTape(RUN), TAPE, patience_seconds=0.1))
+
+
+def test_a_server_that_only_answers_reads_is_suspected_of_a_full_disk():
+    tape, reasons = LossyTape(["batch"] * 3), []
+
+    assert asyncio.run(append_confirmed(tape, TAPE, on_retry=reasons.append)) == Appended(4)
+
+    assert ["disk full" in reason for reason in reasons] == [False, False, True]
