@@ -5,14 +5,18 @@ from __future__ import annotations
 import asyncio
 from pathlib import Path
 
+import torch
 from torch import nn
 
 from decodiloco.archive.tape_check import check_tape, compare_with_store, last_position
 from decodiloco.backends import Backends
 from decodiloco.config import Config, RunConfig
+from decodiloco.fragments.part import is_dtensor
 from decodiloco.fragments.trained_tensors import TrainedTensors, trained_tensors
-from decodiloco.learner.host_copies import copy_to_host
 from decodiloco.learner.joining import as_config, read_opening
+from decodiloco.learner.ranks.gathered_model import open_on_root
+from decodiloco.learner.ranks.rendezvous import find_group
+from decodiloco.learner.ranks.wire import Wire
 from decodiloco.process.host import REAL_HOST, Host
 from decodiloco.store.blobs import BlobStore
 from decodiloco.store.keys import global_key, opening_key
@@ -34,6 +38,7 @@ def open_run(
     places: Backends | None = None,
     *,
     exist_ok: bool = False,
+    group: torch.distributed.ProcessGroup | None = None,
 ) -> None:
     """Open the run that the config describes, with this model's parameters as version 0.
 
@@ -42,16 +47,27 @@ def open_run(
     an old copy; ConfigInvalid when the model has too few tensors for `run.fragments`; ModelUnfit
     for a model that cannot be trained here. A refused call creates no stream.
     If `places` is given, its connections replace the config's addresses and are left open.
+
+    For a sharded model, call it on every rank, or on those of `group`: rank 0 gathers the model.
     """
     config = as_config(config)
     trained = trained_tensors(model)
     if "fragments" in config.run.model_fields_set:  # otherwise an open run's number applies
         trained.layout(config.run)  # reject an unsuitable model without a server
-    try:
-        asyncio.run(_open(config, trained, places))
-    except StreamExists:
-        if not exist_ok:
-            raise
+
+    def open_with(whole: TrainedTensors) -> None:
+        try:
+            asyncio.run(_open(config, whole, places))
+        except StreamExists:
+            if not exist_ok:
+                raise
+
+    is_sharded = any(map(is_dtensor, trained.tensors.values()))
+    label = f"the opener of run {config.run.name}"
+    if is_sharded and (ranks := find_group("open_run", label, model, group, REAL_HOST)):
+        open_on_root(Wire(ranks, REAL_HOST), trained, open_with)
+    else:
+        open_with(trained)
 
 
 async def _open(config: Config, trained: TrainedTensors, places: Backends | None) -> None:
@@ -123,7 +139,7 @@ def store_opening(run: RunConfig, trained: TrainedTensors, store: BlobStore) -> 
     manifests: list[Manifest] = []
     for fragment in range(layout.fragments):
         names = [tensor.name for tensor in layout.tensors_of(fragment)]
-        encoded = encode_tensors(copy_to_host(trained.tensors, names), run.codecs.fragment)
+        encoded = encode_tensors({name: trained.read(name) for name in names}, run.codecs.fragment)
         store.put(global_key(run.name, fragment, 0, encoded.manifest), encoded.parts)
         manifests.append(encoded.manifest)
     opening = Opening(run, layout, tuple(manifests))

@@ -9,6 +9,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, TypeGuard
 
+import numpy as np
+import numpy.typing as npt
 import torch
 
 if TYPE_CHECKING:
@@ -53,6 +55,11 @@ def is_dtensor(tensor: torch.Tensor) -> TypeGuard[DTensor]:
 def local_tensor(tensor: torch.Tensor) -> torch.Tensor:
     """This rank's memory of a tensor, to read and write in place."""
     return tensor._local_tensor.detach() if is_dtensor(tensor) else tensor.detach()
+
+
+def read_local(tensor: torch.Tensor) -> npt.NDArray[np.float32]:
+    """This rank's part of a tensor, as a new float32 array."""
+    return local_tensor(tensor).to("cpu", torch.float32, copy=True).contiguous().numpy()
 
 
 def part_of(tensor: torch.Tensor) -> Part:

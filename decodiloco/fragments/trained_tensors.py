@@ -3,49 +3,60 @@
 from __future__ import annotations
 
 import itertools
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from typing import cast
 
+import numpy as np
+import numpy.typing as npt
 import torch
 from torch import nn
 
 from decodiloco.config import RunConfig
 from decodiloco.errors import ModelUnfit
 from decodiloco.fragments.layout import Dtype, Layout
+from decodiloco.fragments.part import is_dtensor, read_local
 from decodiloco.fragments.partition import TensorSpec, partition
+from decodiloco.fragments.wrappers import check_wrappers, reshard, unwrapped_parameters
 
 _DTYPES: dict[torch.dtype, Dtype] = {
     torch.float32: "float32",
     torch.bfloat16: "bfloat16",
     torch.float16: "float16",
 }
-_SHARDED = ("DTensor", "FlatParameter", "ShardedTensor", "UninitializedParameter")
+_SHARDED = ("FlatParameter", "ShardedTensor", "UninitializedParameter")
 _NAME_LENGTH_MAX = 300
 
 
 @dataclass(frozen=True, slots=True)
 class TrainedTensors:
-    """The trained tensors of a module: their specs, and the live parameters by name."""
+    """The trained tensors of a module: their specs, and by name the parameters and their values."""
 
     specs: tuple[TensorSpec, ...]
     tensors: dict[str, nn.Parameter]
+    read: Callable[[str], npt.NDArray[np.float32]]
 
     def layout(self, run: RunConfig) -> Layout:
         """The layout that these tensors have in a run."""
         return partition(self.specs, run)
 
 
-def trained_tensors(model: nn.Module) -> TrainedTensors:
+def trained_tensors(model: nn.Module, unwrap: bool = True) -> TrainedTensors:
     """The trainable parameters of a module, with shared memory counted once.
 
     Tied weights get the first of their sorted names; the others become aliases. Buffers and frozen
     parameters are excluded and stay local to each learner. Raises ModelUnfit with the name of an
     unsupported tensor and the reason.
+
+    Without `unwrap`, names keep the prefixes of DDP and activation checkpointing, as they do in
+    runs that older releases opened.
     """
+    check_wrappers(model)
+    reshard(model)
+    named = unwrapped_parameters(model) if unwrap else model.named_parameters("", True, False)
     names: dict[int, list[str]] = {}
     parameters: dict[int, nn.Parameter] = {}
-    for name, parameter in model.named_parameters(remove_duplicate=False):
+    for name, parameter in named:
         if parameter.requires_grad:
             name = name.replace("_orig_mod.", "")  # torch.compile's wrapper
             names.setdefault(id(parameter), []).append(name)
@@ -71,7 +82,8 @@ def trained_tensors(model: nn.Module) -> TrainedTensors:
             )
         )
         tensors[known_as[0]] = parameter
-    return TrainedTensors(tuple(sorted(specs, key=lambda spec: spec.name)), tensors)
+    specs.sort(key=lambda spec: spec.name)
+    return TrainedTensors(tuple(specs), tensors, lambda name: read_local(tensors[name]))
 
 
 def _embeddings(model: nn.Module) -> frozenset[int]:
@@ -87,7 +99,8 @@ def _by_memory(parameters: dict[int, nn.Parameter], names: dict[int, list[str]])
     """Groups parameters that are the same memory. Raises ModelUnfit for a partial overlap."""
     groups: dict[int, list[int]] = {}
     for identity, parameter in parameters.items():
-        groups.setdefault(parameter.untyped_storage().data_ptr(), []).append(identity)
+        memory = identity if is_dtensor(parameter) else parameter.untyped_storage().data_ptr()
+        groups.setdefault(memory, []).append(identity)
     tied: list[list[int]] = []
     for group in groups.values():
         same: dict[tuple[object, ...], list[int]] = {}
@@ -116,8 +129,10 @@ def _check(name: str, parameter: nn.Parameter) -> None:
     kinds = {kind.__name__ for kind in type(parameter).__mro__}
     kinds |= {kind.__name__ for kind in type(parameter.data).__mro__}
     why = None
-    if any(kind in kinds for kind in _SHARDED) or hasattr(parameter, "ds_id"):
-        why = "is sharded or uninitialized; a learner trains whole, plain tensors"
+    if any(kind in kinds for kind in _SHARDED):
+        why = "is sharded or uninitialized; a learner trains plain tensors and DTensors"
+    elif is_dtensor(parameter) and any(each.is_partial() for each in parameter.placements):
+        why = "has the placement Partial; supported are Shard and Replicate"
     elif len(name) > _NAME_LENGTH_MAX:
         why = f"has a name of more than {_NAME_LENGTH_MAX} characters"
     elif parameter.is_meta:
@@ -150,6 +165,12 @@ def layout_difference(ours: Layout, theirs: Layout) -> str | None:
         return None
     mine = {tensor.name: tensor for tensor in ours.tensors}
     other = {tensor.name: tensor for tensor in theirs.tensors}
+    for tensor in theirs.tensors:
+        if untied := sorted(mine.keys() & set(tensor.aliases)):
+            return (
+                f"the run ties {untied[0]} to {tensor.name}, this model does not "
+                "(FSDP2 unties weights that are in different `fully_shard` groups)"
+            )
     for name in sorted(mine.keys() | other.keys()):
         if name not in mine:
             return f"the run has {name}, this model does not"

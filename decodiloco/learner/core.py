@@ -2,7 +2,7 @@
 
 The session drives it with a training thread and a network thread. A test can drive it directly:
 
-    core = LearnerCore(opening, "a", parameters, optimizer)
+    core = LearnerCore("a", LearnerTensors(opening, model))
     for envelope in tape: core.fold(envelope)
     core.load(store, nonce)                     # newest fragments into the model
     send(core.join_message("home", "", ZERO))   # until LearnerJoined is folded
@@ -22,14 +22,10 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from threading import Lock
 
-import torch
-
 from decodiloco.fragments.schedule import pace_steps, rounds_ahead
 from decodiloco.learner import local_events as local
 from decodiloco.learner import machine, residuals
-from decodiloco.learner.adopt import zero_moments
-from decodiloco.learner.anchors import Anchors
-from decodiloco.learner.checkpoint import RawArrays, capture
+from decodiloco.learner.checkpoint import RawArrays
 from decodiloco.learner.commands import background_commands, boundary_commands, copies_in_use
 from decodiloco.learner.error_feedback import (
     CodedResidual,
@@ -37,7 +33,7 @@ from decodiloco.learner.error_feedback import (
     residuals_from_arrays,
     residuals_to_arrays,
 )
-from decodiloco.learner.host_copies import Arrays, HostBuffers, HostCopy, copy_to_host
+from decodiloco.learner.host_copies import Arrays, HostCopy
 from decodiloco.learner.jobs import CheckpointJob, FetchJob, Job, OfferJob, Result, StoredDelta
 from decodiloco.learner.outbox import join_message, next_message
 from decodiloco.learner.state import (
@@ -54,42 +50,27 @@ from decodiloco.learner.state import (
     RunClock,
     StoreCheckpoint,
 )
+from decodiloco.learner.tensors import Handle, LearnerTensors
 from decodiloco.merge.model_digest import model_digest
 from decodiloco.store.blobs import BlobStore
-from decodiloco.store.opening import Opening
 from streams.envelope import Envelope
 from streams.event_parts import Moments
 from streams.events import LearnerJoined, LearnerMessage
-from streams.manifest import Manifest
+
+RESIDUALS_BESIDE_PARTS_MAX = 1400  # more do not fit into one message with the parts of 128 ranks
 
 
 class LearnerCore:
-    """One incarnation of a learner: its state, and the tensors that it trains.
+    """One incarnation of a learner: its state, and the tensors that it trains."""
 
-    `parameters` are the live tensors by their names in the layout.
-    """
-
-    def __init__(
-        self,
-        opening: Opening,
-        learner: str,
-        parameters: Mapping[str, torch.Tensor],
-        optimizer: torch.optim.Optimizer,
-    ) -> None:
-        self.state: LearnerState = machine.begin(opening, learner)
-        self.run = opening.run
-        self.layout = opening.layout
-        self._parameters = parameters
-        self.optimizer = optimizer
+    def __init__(self, learner: str, tensors: LearnerTensors) -> None:
+        self.state: LearnerState = machine.begin(tensors.opening, learner)
+        self.run = tensors.opening.run
+        self.layout = tensors.opening.layout
+        self.tensors = tensors
         self._lock = Lock()
-        self._names = [
-            tuple(tensor.name for tensor in opening.layout.tensors_of(fragment))
-            for fragment in range(opening.layout.fragments)
-        ]
-        self._buffers = HostBuffers()
-        self._anchors = Anchors(opening.run.adoption, self._buffers)
-        self._copies: dict[int, HostCopy] = {}
-        self._fetched: dict[int, tuple[FetchVersion, Arrays]] = {}
+        self._copies: dict[int, Handle[HostCopy]] = {}
+        self._fetched: dict[int, tuple[FetchVersion, Handle[Arrays]]] = {}
         self._captured: list[CheckpointJob] = []
         self._residuals = ResidualStore()
 
@@ -135,7 +116,7 @@ class LearnerCore:
         """For each fragment, a job that downloads its newest version."""
         return [
             FetchJob(
-                self.run.name,
+                self.tensors,
                 FetchVersion(index, fragment.newest, fragment.manifest, fragment.clock),
             )
             for index, fragment in enumerate(self.state.fragments)
@@ -146,10 +127,12 @@ class LearnerCore:
         jobs = self.newest_fetch_jobs()
         self.write_fetched(jobs, [job.run_on(store) for job in jobs], nonce)
 
-    def write_fetched(self, jobs: list[FetchJob], results: list[Arrays], nonce: bytes) -> None:
+    def write_fetched(
+        self, jobs: list[FetchJob], results: list[Handle[Arrays]], nonce: bytes
+    ) -> None:
         """Writes one version of each fragment into the model: the first anchors."""
         for job, arrays in zip(jobs, results, strict=True):
-            self._anchors.load(self._parameters, job.command.fragment, arrays)
+            self.tensors.adopt(job.command.fragment, arrays, None, overwrite=True)
         versions = tuple(job.command.version for job in jobs)
         self.fold(local.ModelLoaded(versions, nonce, _newest_clock(job.command for job in jobs)))
 
@@ -223,14 +206,8 @@ class LearnerCore:
 
     def digest(self) -> bytes:
         """The digest of the live tensors, to compare with that of `RunClosed`."""
-        return model_digest(
-            self.layout,
-            (
-                (name, array)
-                for names in self._names
-                for name, array in copy_to_host(self._parameters, names).items()
-            ),
-        )
+        names = (tensor.name for tensor in self.layout.tensors)
+        return model_digest(self.layout, ((name, self.tensors.read(name)) for name in names))
 
     # Jobs, beside the training thread.
 
@@ -243,7 +220,7 @@ class LearnerCore:
                 started: local.LocalEvent
                 if isinstance(command, FetchVersion):
                     started = local.FetchStarted(command.fragment, command.version)
-                    jobs.append(FetchJob(self.run.name, command))
+                    jobs.append(FetchJob(self.tensors, command))
                 else:
                     started = local.OfferStarted(command.round, command.copy)
                     jobs.append(self._offer_job(command))
@@ -268,7 +245,7 @@ class LearnerCore:
     def complete_job(self, job: Job, result: Result, seconds: float) -> None:
         """Reports a job's result, and the seconds from its start until the result was durable."""
         if isinstance(job, FetchJob):
-            assert isinstance(result, dict)
+            assert isinstance(result, Handle)
             command = job.command
             with self._lock:
                 self._fetched[command.fragment] = command, result
@@ -281,8 +258,12 @@ class LearnerCore:
                 local.OfferStored(job.command.round, job.command.copy, result.manifest, seconds)
             )
         else:
-            assert isinstance(result, Manifest)
-            self.fold(local.CheckpointSaved(job.learner_step, job.step, result, job.residuals))
+            assert isinstance(result, tuple)
+            self.fold(
+                local.CheckpointSaved(
+                    job.learner_step, job.step, result[0], job.residuals, result[1:]
+                )
+            )
 
     def fail_job(self, job: Job) -> None:
         """Reports that a job was given up."""
@@ -301,30 +282,22 @@ class LearnerCore:
 
     def _copy(self, fragments: tuple[int, ...]) -> None:
         step = self.state.learner_step
-        copies = {
-            fragment: self._anchors.copy(self._parameters, fragment, self._names[fragment], step)
-            for fragment in fragments
-        }
+        copies = {fragment: self.tensors.copy(fragment, step) for fragment in fragments}
         with self._lock:
             self._copies = copies
             self.state = machine.fold(self.state, local.FragmentsCopied(fragments))
         if self.run.adoption.carry:
-            for fragment, steps in enumerate(copies_in_use(self.state)):
-                self._anchors.retain_copies(fragment, steps)
+            self.tensors.retain_copies(copies_in_use(self.state))
 
     def _adopt(self, command: AdoptVersions) -> None:
         with self._lock:
             state = self.state
             fetched = [self._fetched[fragment] for fragment, _ in command.versions]
         for fetch, arrays in fetched:
-            index = fetch.fragment
-            if command.refresh:
-                self._anchors.load(self._parameters, index, arrays)
-            else:
-                merged_step = state.fragments[index].merged_step_since_anchor(fetch.version)
-                self._anchors.adopt(self._parameters, index, arrays, merged_step)
+            merged_step = state.fragments[fetch.fragment].merged_step_since_anchor(fetch.version)
+            self.tensors.adopt(fetch.fragment, arrays, merged_step, bool(command.refresh))
         if command.refresh == "heal":
-            zero_moments(self.optimizer)
+            self.tensors.reset_optimizers()
         adopted = [fetch for fetch, _ in fetched]
         versions = tuple((fetch.fragment, fetch.version) for fetch in adopted)
         with self._lock:
@@ -337,20 +310,22 @@ class LearnerCore:
             )
 
     def _capture_checkpoint(self) -> None:
-        arrays = capture(self.optimizer, self._parameters, self._buffers)
+        captured = self.tensors.capture()
         with self._lock:
             state = self.state
             held = residuals.to_store(state)
+            if self.tensors.ranks > 1:
+                held = held[-RESIDUALS_BESIDE_PARTS_MAX:]
             positions = tuple(residual.position for residual in held)
             coded = dict(zip(positions, self._residuals.get(held), strict=True))
-            arrays |= residuals_to_arrays(coded)
             self._captured.append(
                 CheckpointJob(
-                    run=self.run.name,
+                    tensors=self.tensors,
                     learner=state.learner,
                     learner_step=state.learner_step,
                     step=state.step,
-                    arrays=arrays,
+                    captured=captured,
+                    extra=residuals_to_arrays(coded),
                     residuals=positions,
                 )
             )
@@ -361,10 +336,9 @@ class LearnerCore:
         if self.run.codecs.feeds_back:
             held = self._residuals.get(residuals.at_positions(self.state, copy.residuals))
         return OfferJob(
-            run=self.run.name,
+            tensors=self.tensors,
             learner=self.state.learner,
             incarnation=self.state.incarnation,
-            codec=self.run.codecs.delta,
             command=command,
             copy=self._copies[copy.fragment],
             residuals=held,

@@ -1,20 +1,21 @@
 """A learner's uploads and downloads, as jobs that any thread may run.
 
-A job is self-contained and touches no state. `LearnerCore` creates jobs and takes their results.
+A job does not touch the state machine. `LearnerCore` creates jobs and takes their results.
 """
 
 from __future__ import annotations
 
 from dataclasses import dataclass
+from typing import Any
 
 from decodiloco.learner.checkpoint import RawArrays
-from decodiloco.learner.delta import encode_delta
 from decodiloco.learner.error_feedback import CodedResidual
 from decodiloco.learner.host_copies import Arrays, HostCopy
+from decodiloco.learner.inner_state import CapturedState, LoadedState
 from decodiloco.learner.state import CheckpointRecord, FetchVersion, OfferDelta
+from decodiloco.learner.tensors import Handle, LearnerTensors
 from decodiloco.store.blobs import BlobStore
 from decodiloco.store.keys import checkpoint_key, delta_key, global_key
-from decodiloco.store.tensors import encode_raw, read_raw, read_tensors
 from streams.manifest import Manifest
 
 
@@ -30,12 +31,11 @@ class StoredDelta:
 class OfferJob:
     """Compute a delta, add `residuals` (None without error feedback), and store it."""
 
-    run: str
+    tensors: LearnerTensors
     learner: str
     incarnation: int
-    codec: str
     command: OfferDelta
-    copy: HostCopy
+    copy: Handle[HostCopy]
     residuals: tuple[CodedResidual, ...] | None = None
 
     @property
@@ -45,9 +45,11 @@ class OfferJob:
 
     def run_on(self, store: BlobStore) -> StoredDelta:
         """The stored delta."""
-        encoded, residual = encode_delta(self.copy, self.codec, self.residuals)
+        encoded, residual = self.tensors.encode_delta(
+            self.command.copy.fragment, self.copy, self.residuals
+        )
         key = delta_key(
-            self.run,
+            self.tensors.opening.run.name,
             self.learner,
             self.incarnation,
             self.command.copy.fragment,
@@ -62,7 +64,7 @@ class OfferJob:
 class FetchJob:
     """Fetch a merged version of a fragment."""
 
-    run: str
+    tensors: LearnerTensors
     command: FetchVersion
 
     @property
@@ -70,25 +72,28 @@ class FetchJob:
         """The job as named in logs and errors."""
         return f"fetching version {self.command.version} of fragment {self.command.fragment}"
 
-    def run_on(self, store: BlobStore) -> Arrays:
+    def run_on(self, store: BlobStore) -> Handle[Arrays]:
         """The version's tensors, checked against their digests."""
         command = self.command
-        key = global_key(self.run, command.fragment, command.version, command.manifest)
-        return read_tensors(store, key, command.manifest)
+        key = global_key(
+            self.tensors.opening.run.name, command.fragment, command.version, command.manifest
+        )
+        return self.tensors.fetch(store, key, command.manifest)
 
 
 @dataclass(frozen=True, slots=True)
 class CheckpointJob:
     """Store the inner state that was captured at a boundary.
 
-    The residuals of these positions are among its arrays.
+    The residuals of these positions are in `extra`.
     """
 
-    run: str
+    tensors: LearnerTensors
     learner: str
     learner_step: int
     step: int
-    arrays: RawArrays
+    captured: Handle[CapturedState]
+    extra: RawArrays
     residuals: tuple[int, ...] = ()
 
     @property
@@ -96,20 +101,20 @@ class CheckpointJob:
         """The job as named in logs and errors."""
         return f"storing the checkpoint of step {self.learner_step}"
 
-    def run_on(self, store: BlobStore) -> Manifest:
-        """The manifest of the stored checkpoint."""
-        encoded = encode_raw(self.arrays)
-        key = checkpoint_key(self.run, self.learner, self.learner_step, encoded.manifest)
-        store.put(key, encoded.parts)
-        return encoded.manifest
+    def run_on(self, store: BlobStore) -> tuple[Manifest, ...]:
+        """The manifest of each rank's blob."""
+        return self.tensors.store_checkpoint(
+            store, self.captured, self.learner, self.learner_step, self.extra
+        )
 
 
 @dataclass(frozen=True, slots=True)
 class FetchCheckpointJob:
     """Fetch a checkpoint that the tape names, to take moments from."""
 
-    run: str
+    tensors: LearnerTensors
     checkpoint: CheckpointRecord
+    is_own: bool
 
     @property
     def description(self) -> str:
@@ -117,12 +122,15 @@ class FetchCheckpointJob:
         stored = self.checkpoint
         return f"fetching the checkpoint of {stored.learner} at {stored.learner_step}"
 
-    def run_on(self, store: BlobStore) -> RawArrays:
-        """The checkpoint's arrays, checked against their digest."""
-        stored = self.checkpoint
-        key = checkpoint_key(self.run, stored.learner, stored.learner_step, stored.manifest)
-        return read_raw(store, key, stored.manifest)
+    def run_on(self, store: BlobStore) -> Handle[LoadedState]:
+        """The checkpoint, checked against its digests and the optimizers."""
+        run, stored = self.tensors.opening.run.name, self.checkpoint
+        blobs = [
+            (checkpoint_key(run, stored.learner, stored.learner_step, manifest), manifest)
+            for manifest in (stored.manifest, *stored.parts)
+        ]
+        return self.tensors.read_checkpoint(store, blobs, self.is_own)
 
 
 Job = OfferJob | FetchJob | CheckpointJob
-Result = StoredDelta | Manifest | Arrays
+Result = StoredDelta | tuple[Manifest, ...] | Handle[Any]

@@ -1,4 +1,4 @@
-"""The steps of joining a run: check config and model, then restore the optimizer's state."""
+"""The steps of joining a run: check the config, then restore the optimizer's state."""
 
 from __future__ import annotations
 
@@ -7,28 +7,29 @@ from collections.abc import Callable
 from pathlib import Path
 
 import torch
-from torch import nn
 
 from decodiloco.backends import Backends
 from decodiloco.config import Config, RunConfig, load_config
-from decodiloco.config.validation_messages import first_difference
+from decodiloco.config.resolving import first_difference
 from decodiloco.errors import (
     BlobCorrupt,
     BlobMissing,
     ConfigDiffers,
-    LayoutDiffers,
     StoreDenied,
 )
-from decodiloco.fragments.trained_tensors import TrainedTensors, layout_difference, trained_tensors
-from decodiloco.learner import checkpoint
-from decodiloco.learner.checkpoint import RawArrays
+from decodiloco.learner.core import LearnerCore
+from decodiloco.learner.inner_state import LoadedState
+from decodiloco.learner.jobs import FetchCheckpointJob
 from decodiloco.learner.state import CheckpointRecord, LearnerState
+from decodiloco.learner.tensors import Handle
 from decodiloco.store import stored_opening
 from decodiloco.store.blobs import BlobStore
 from decodiloco.store.opening import Opening
 from streams.errors import AskedWrongly, Corrupt
 from streams.event_parts import Moments, PassedOver
 from streams.events import RunOpened
+
+RunJob = Callable[[FetchCheckpointJob], Handle[LoadedState]]
 
 FINGERPRINT_LENGTH_MAX = 400
 PASSED_OVER_MAX = 8  # unusable checkpoints to try before starting with fresh optimizer state
@@ -70,15 +71,6 @@ def read_opening(store: BlobStore, run: RunConfig, opened: RunOpened | None) -> 
     return opening
 
 
-def check_model(model: nn.Module, opening: Opening) -> TrainedTensors:
-    """The model's trained tensors. Raises LayoutDiffers when they are not those of the run."""
-    trained = trained_tensors(model)
-    difference = layout_difference(trained.layout(opening.run), opening.layout)
-    if difference is not None:
-        raise LayoutDiffers(f"run {opening.run.name} was opened with another model: {difference}")
-    return trained
-
-
 def checkpoint_candidates(state: LearnerState) -> list[tuple[CheckpointRecord, Moments]]:
     """Checkpoints to restore moments from, best first.
 
@@ -97,45 +89,39 @@ def checkpoint_candidates(state: LearnerState) -> list[tuple[CheckpointRecord, M
     return found
 
 
-def load_moments(
-    state: LearnerState,
-    optimizer: torch.optim.Optimizer,
-    model: TrainedTensors,
-    read: Callable[[CheckpointRecord], RawArrays],
-) -> Moments:
+def load_moments(core: LearnerCore, run_job: RunJob) -> Moments:
     """Restores the best usable checkpoint and returns its description for `LearnerJoined`.
 
     Skips checkpoints that are missing, corrupt, denied or of another optimizer or model. After
     `PASSED_OVER_MAX` of them the optimizer starts with fresh state.
     """
     passed: list[PassedOver] = []
-    for stored, found in checkpoint_candidates(state)[:PASSED_OVER_MAX]:
-        why = _try_restore(stored, read, optimizer, model, own=found.source == "own")
+    for stored, found in checkpoint_candidates(core.state)[:PASSED_OVER_MAX]:
+        why = _try_restore(
+            core, FetchCheckpointJob(core.tensors, stored, found.source == "own"), run_job
+        )
         if not why:
             return found.model_copy(update={"passed_over": tuple(passed)})
         passed.append(
             PassedOver(learner=stored.learner, learner_step=stored.learner_step, reason=why[:200])
         )
+    core.restore_residuals({})
     return Moments(source="zero", age_steps=0, passed_over=tuple(passed))
 
 
-def _try_restore(
-    stored: CheckpointRecord,
-    read: Callable[[CheckpointRecord], RawArrays],
-    optimizer: torch.optim.Optimizer,
-    model: TrainedTensors,
-    own: bool,
-) -> str:
+def _try_restore(core: LearnerCore, job: FetchCheckpointJob, run_job: RunJob) -> str:
     """Returns "" on success. Otherwise returns the reason and leaves the optimizer unchanged."""
     try:
-        if checkpoint.restore(optimizer, model.tensors, read(stored), own):
-            return ""
-        return "moments of another kind of optimizer"
+        loaded = run_job(job)
+        found = core.read_residuals(job.checkpoint, loaded.value.extra) if job.is_own else {}
+        core.tensors.restore(loaded)
     except (BlobMissing, BlobCorrupt, StoreDenied) as error:
         return str(error)
+    core.restore_residuals(found)
+    return ""
 
 
-def fingerprint(device: torch.device) -> str:
+def fingerprint(device: torch.device, ranks: int = 1) -> str:
     """Describes the environment in which training is bit-reproducible, in comma-separated fields.
 
     Includes the processor model because libraries choose kernels and block sizes by it.
@@ -150,6 +136,7 @@ def fingerprint(device: torch.device) -> str:
         f"processor {_processor()}",
         f"device {_device(device)}",
         f"rules {LEARNER_RULES}",
+        *([f"ranks {ranks}"] if ranks > 1 else []),
     )
     return ", ".join(part.replace(",", "")[:80] for part in parts)[:FINGERPRINT_LENGTH_MAX]
 

@@ -21,7 +21,9 @@ class LeaveResult:
     checkpoint_status: str
 
 
-def leave_run(runtime: LearnerRuntime, reason: LeaveReason, seconds: float) -> LeaveResult:
+def leave_run(
+    runtime: LearnerRuntime, reason: LeaveReason, seconds: float, checkpoint: bool = True
+) -> LeaveResult:
     """Takes at most `seconds`, even if store or network hang. Call it between two steps."""
     core = runtime.core
     deadline_seconds = runtime.host.monotonic() + seconds
@@ -29,7 +31,10 @@ def leave_run(runtime: LearnerRuntime, reason: LeaveReason, seconds: float) -> L
     def is_over() -> bool:
         return core.state.left or bool(core.state.ended_by)
 
-    core.checkpoint()
+    if checkpoint:
+        core.checkpoint()
+    else:
+        core.give_up_checkpoint()
     core.request_leave(reason)
     runtime.notify()
     is_stored = False
@@ -43,7 +48,7 @@ def leave_run(runtime: LearnerRuntime, reason: LeaveReason, seconds: float) -> L
         remaining_seconds = deadline_seconds - runtime.host.monotonic()
         runtime.wait(is_over, min(LEAVE_RECORDED_SECONDS_MAX, remaining_seconds))
     is_delivered = core.state.left or runtime.is_leave_delivered
-    return LeaveResult(is_delivered, _checkpoint_status(core.state, is_stored))
+    return LeaveResult(is_delivered, _checkpoint_status(core.state, is_stored and checkpoint))
 
 
 def _checkpoint_status(state: LearnerState, is_stored: bool) -> str:

@@ -12,9 +12,7 @@ from concurrent.futures import CancelledError, Future
 from contextlib import suppress
 from typing import Any, TypeVar, cast
 
-import torch
-from torch import nn
-
+from decodiloco.archive.tape_check import check_tape
 from decodiloco.backends import Backends, open_backends
 from decodiloco.config import Config
 from decodiloco.config.times import (
@@ -23,14 +21,12 @@ from decodiloco.config.times import (
     TRANSFER_WAIT_LOG_SECONDS,
 )
 from decodiloco.errors import ConfigInvalid, Orphaned, StoreUnreachable
-from decodiloco.fragments.trained_tensors import TrainedTensors
 from decodiloco.learner import joining
-from decodiloco.learner.checkpoint import RawArrays
 from decodiloco.learner.core import LearnerCore
-from decodiloco.learner.error_feedback import CodedResidual
 from decodiloco.learner.host_copies import Arrays
+from decodiloco.learner.inner_state import LoadedState
 from decodiloco.learner.jobs import FetchCheckpointJob, FetchJob
-from decodiloco.learner.state import CheckpointRecord
+from decodiloco.learner.tensors import Handle, LearnerTensors
 from decodiloco.learner.transport import Transport
 from decodiloco.learner.wait_log import WaitLog
 from decodiloco.process.host import REAL_HOST
@@ -58,13 +54,15 @@ class LearnerRuntime:
         self._network = self.host.loop_thread(f"decodiloco-{learner}")
         self._given_backends = backends
         self._own_backends: Backends | None = None
+        self._waiting: Future[Any] = Future()
 
-    def start(self, model: nn.Module, optimizer: torch.optim.Optimizer) -> None:
+    def start(self, open_tensors: Callable[[Opening], LearnerTensors]) -> None:
         """Checks config and model against the run, loads the run into the model, and joins."""
         backends = self._given_backends
         if backends is None:
             connecting = open_backends(self._config, f"learner-{self._learner}")
             backends = self._own_backends = self._await_startup("backends", self._start(connecting))
+        self._await_startup("store", self._start(check_tape(backends)))
         opened = self._await_startup("tape", self._start(joining.read_run_opened(backends)))
         executor = self.host.daemon_executor(1, "decodiloco-opening")
         try:
@@ -74,7 +72,7 @@ class LearnerRuntime:
             opening = self._await_startup("store", reading)
         finally:
             executor.shutdown()
-        self._join(opening, backends, model, optimizer)
+        self._join(open_tensors(opening), backends)
 
     def notify(self) -> None:
         """Wakes the network thread after the training thread has changed the state."""
@@ -141,40 +139,34 @@ class LearnerRuntime:
         self._waits.end(what)
         return future.result()
 
-    def _join(
-        self,
-        opening: Opening,
-        backends: Backends,
-        model: nn.Module,
-        optimizer: torch.optim.Optimizer,
-    ) -> None:
+    def _join(self, tensors: LearnerTensors, backends: Backends) -> None:
         region = self._config.here.region
         if region not in backends.inboxes:
-            raise ConfigInvalid(f"run {opening.run.name} has no region {region!r}")
-        trained = joining.check_model(model, opening)
-        self.core = LearnerCore(opening, self._learner, trained.tensors, optimizer)
+            raise ConfigInvalid(f"run {self._config.run.name} has no region {region!r}")
+        self.core = LearnerCore(self._learner, tensors)
         self._transport = Transport(self.core, backends, region, self._waits)
         self._running = self._start(self._transport.run())
+        self._running.add_done_callback(lambda _: self._waiting.cancel())
         self._run(self._transport.catch_up())
         was_closed = self.core.state.closed is not None
         self._load()
-        moments = self._restore_moments(optimizer, trained)
+        moments = self._restore_moments()
         if not self.core.state.closed:
-            device = next(iter(trained.tensors.values())).device
-            fingerprint = self.host.fingerprint or joining.fingerprint(device)
+            device = next(iter(tensors.parameters.values())).device
+            fingerprint = self.host.fingerprint or joining.fingerprint(device, tensors.ranks)
             self._run(self._transport.join(fingerprint, moments))
         if not self.core.state.incarnation and not was_closed:
             self._load()  # the run was closed while this learner loaded or joined
 
     def _load(self) -> None:
         """Loads the newest versions; again if retention deletes one before it is downloaded."""
-        loaded: dict[int, tuple[FetchJob, Arrays]] = {}
+        loaded: dict[int, tuple[FetchJob, Handle[Arrays]]] = {}
         for _ in range(LOAD_TRIES_MAX):
             newest = self.core.newest_fetch_jobs()
             jobs = [job for job in newest if job.command.fragment not in loaded]
             for job, arrays in zip(jobs, self._run(self._transport.fetch(jobs)), strict=True):
                 if arrays is not None:
-                    loaded[job.command.fragment] = job, cast(Arrays, arrays)
+                    loaded[job.command.fragment] = job, cast(Handle[Arrays], arrays)
             if len(loaded) == len(newest):
                 done, results = zip(*(loaded[index] for index in sorted(loaded)), strict=True)
                 self.core.write_fetched(list(done), list(results), self.host.random_bytes(16))
@@ -186,20 +178,11 @@ class LearnerRuntime:
             "`decodiloco doctor`, and keep more merges if retention is on"
         )
 
-    def _restore_moments(
-        self, optimizer: torch.optim.Optimizer, trained: TrainedTensors
-    ) -> Moments:
-        found: dict[int, CodedResidual] = {}
+    def _restore_moments(self) -> Moments:
+        def run_job(job: FetchCheckpointJob) -> Handle[LoadedState]:
+            return cast(Handle[LoadedState], self._run(self._transport.fetch([job]))[0])
 
-        def read(stored: CheckpointRecord) -> RawArrays:
-            job = FetchCheckpointJob(self.core.run.name, stored)
-            arrays = cast(RawArrays, self._run(self._transport.fetch([job]))[0])
-            if stored.learner == self._learner:
-                found.update(self.core.read_residuals(stored, arrays))
-            return arrays
-
-        moments = joining.load_moments(self.core.state, optimizer, trained, read)
-        self.core.restore_residuals(found if moments.source == "own" else {})
+        moments = joining.load_moments(self.core, run_job)
         for skipped in moments.passed_over:
             self._waits.info(
                 "passed over a checkpoint",
@@ -215,12 +198,16 @@ class LearnerRuntime:
     def _run(self, coroutine: Coroutine[Any, Any, T], seconds: float | None = None) -> T:
         """Runs a coroutine on the network thread; raises the transport's error if that fails."""
         waiting = self._start(coroutine)
-        self._running.add_done_callback(lambda _: waiting.cancel())
+        self._waiting = waiting
+        if self._running.done():
+            waiting.cancel()
         try:
             return self._result(waiting, seconds)
         except CancelledError:
             _raise_failure(self._running)
             raise
+        finally:
+            self._waiting = Future()  # its result may be a whole model
 
     def _start(self, coroutine: Coroutine[Any, Any, T]) -> Future[T]:
         return asyncio.run_coroutine_threadsafe(coroutine, self._network.loop)

@@ -13,10 +13,11 @@ runs in the background, and the next `step` raises its errors.
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from dataclasses import dataclass
 from pathlib import Path
 from types import TracebackType
-from typing import Any
+from typing import Any, get_args
 
 import torch
 from torch import nn
@@ -24,11 +25,17 @@ from torch import nn
 from decodiloco.backends import Backends
 from decodiloco.config import Config
 from decodiloco.config.times import LEAVE_SECONDS_MAX
-from decodiloco.errors import Disagreement, LifeEnded, Orphaned, Quarantined
 from decodiloco.learner.joining import as_config
-from decodiloco.learner.leaving import leave_run
+from decodiloco.learner.loss_reader import LossReader
+from decodiloco.learner.membership import Member, Membership, StepReport
+from decodiloco.learner.ranks.members import join_as_rank
+from decodiloco.learner.ranks.rendezvous import find_group
+from decodiloco.learner.ranks.wire import Wire
 from decodiloco.learner.runtime import LearnerRuntime
 from decodiloco.learner.state import LeaveReason
+from decodiloco.learner.tensors import LearnerTensors
+from decodiloco.learner.user_model import Masters, OnAdopt, UserModel, as_optimizers
+from decodiloco.process.host import REAL_HOST
 from streams.codec import pack, unpack
 from streams.errors import AskedWrongly
 from streams.event_parts import CURSOR_BYTES_MAX
@@ -55,8 +62,12 @@ def join(
     config: Path | str | Config,
     learner: str,
     model: nn.Module,
-    optimizer: torch.optim.Optimizer,
+    optimizer: torch.optim.Optimizer | Iterable[torch.optim.Optimizer],
     places: Backends | None = None,
+    *,
+    group: torch.distributed.ProcessGroup | None = None,
+    masters: Masters | None = None,
+    on_adopt: OnAdopt | None = None,
 ) -> Session:
     """Joins a run as `learner` and overwrites the model with the run's newest parameters.
 
@@ -64,53 +75,55 @@ def join(
     learner within the last H run steps, else it starts fresh. A later join with the same id ends
     this session. If the run is closed, the model gets its final parameters and `finished` is true.
 
+    Under `torch.distributed`, call it on every rank with the same id: all ranks, or those of
+    `group`, are one learner. `masters` maps parameters to the optimizer's own copies of them.
+    `on_adopt` is called with a fragment's parameters, by name, whenever the run has written them.
+
     Raises AskedWrongly if the run is not open, ConfigDiffers or LayoutDiffers if config or model do
     not match the run, ModelUnfit for an unsupported model, and Orphaned if no syncer admits the
     learner within `orphan_seconds_max`.
 
     `places` are open backends to use instead of the config's addresses; they are left open.
     """
-    runtime = LearnerRuntime(as_config(config), check_name(learner, "learner"), places)
-    try:
-        runtime.start(model, optimizer)
-        return Session(runtime)
-    except BaseException:
-        runtime.close()
-        raise
+    config, learner = as_config(config), check_name(learner, "learner")
+    trained = UserModel(model, as_optimizers(optimizer), masters or {}, on_adopt)
+    host = REAL_HOST if places is None else places.host
+    ranks = find_group("join", f"learner {learner} of run {config.run.name}", model, group, host)
+    if ranks is not None:
+        return Session(join_as_rank(config, learner, trained, Wire(ranks, host), places))
+    runtime = LearnerRuntime(config, learner, places)
+    return Session(Membership(runtime, lambda opening: LearnerTensors(opening, trained)))
 
 
 class Session:
     """A learner's membership in a run: the context manager that `join` returns.
 
-    Call all methods on the training thread, between two optimizer steps.
+    Call all methods on the training thread, between two optimizer steps, and on every rank.
     """
 
-    def __init__(self, runtime: LearnerRuntime) -> None:
-        self._runtime = runtime
-        self._core = runtime.core
-        self._stepped_seconds = self._runtime.host.monotonic()
-        self._ended = False
-        self._finished = False
-        self._has_left = False
-        if not runtime.core.state.incarnation:
-            self._check_digest(runtime.core.digest())
-            self._end(finished=True)
+    def __init__(self, member: Member) -> None:
+        self._member = member
+        self._losses = LossReader()
 
     @property
     def finished(self) -> bool:
         """Whether the run is closed and the model holds its final parameters, as recorded."""
-        return self._finished
+        return self._member.view.is_finished
+
+    @property
+    def leave_reason(self) -> LeaveReason | None:
+        """What any rank has passed to `step` as `leave`. Once it is set, all should `leave`."""
+        return self._member.view.leave_reason
 
     @property
     def incarnation(self) -> int:
         """The position of this session's `LearnerJoined`; 0 if the run was already closed."""
-        return self._core.state.incarnation
+        return self._member.view.incarnation
 
     @property
     def slot(self) -> int:
         """How many distinct learners joined before this one first did: picks the data shard."""
-        joined = self._core.state.joined
-        return joined.slot if joined is not None else 0
+        return self._member.view.slot
 
     @property
     def cursor(self) -> Any:
@@ -118,7 +131,7 @@ class Session:
 
         Lists come back as tuples.
         """
-        packed = self._core.state.cursor
+        packed = self._member.view.cursor
         return unpack(packed, CURSOR_BYTES_MAX) if packed else None
 
     @property
@@ -126,12 +139,17 @@ class Session:
         """The run's progress as of the newest merge in this model.
 
         `step` and `tokens` change only on joining and on adoption, so a schedule based on them can
-        be recomputed from the tape. `closing` changes as soon as the event arrives.
+        be recomputed from the tape. `closing` changes at the latest in the next `step`.
         """
-        state = self._core.state
-        return SessionClock(state.clock.step, state.clock.tokens, state.closing)
+        return SessionClock(*self._member.view.clock)
 
-    def step(self, tokens: int, loss: float | torch.Tensor, cursor: Any = None) -> None:
+    def step(
+        self,
+        tokens: int,
+        loss: float | torch.Tensor,
+        cursor: Any = None,
+        leave: LeaveReason | None = None,
+    ) -> None:
         """Reports one optimizer step on `tokens` tokens, without waiting for the network.
 
         Call it after `optimizer.step()`, never between forward and backward: it writes merged
@@ -139,29 +157,23 @@ class Session:
         value up to 1 KiB that says where to resume in the data. At the end of the run it waits
         until `LearnerLeft` is on the tape, and `finished` becomes true.
 
-        These errors end the session: LifeEnded if a newer incarnation of this id has joined,
+        Each rank passes its own tokens and loss; the cursor is that of rank 0. A rank that got a
+        stop signal passes `leave`, which sets `leave_reason` on all ranks at this step.
+
+        These errors end the session: ModelUnfit if parameters were replaced, RankFailed,
+        LifeEnded if a newer incarnation of this id has joined,
         Orphaned if the run was silent for `orphan_seconds_max` (a checkpoint is stored first, if
         possible), Disagreement if the final model differs from the run's, StoreDenied or
         PermissionDenied for a missing permission, and any other background failure.
         """
-        if self._ended:
+        if self._member.view.has_ended:
             raise AskedWrongly("this session has ended; stop when `session.finished`, or rejoin")
         packed = _pack_cursor(cursor)
         if tokens < 0:
             raise AskedWrongly(f"session.step: tokens must be >= 0, got {tokens}")
-        self._check()
-        now_seconds = self._runtime.host.monotonic()
-        self._core.step(
-            tokens=int(tokens),
-            loss=float(loss.detach() if isinstance(loss, torch.Tensor) else loss),
-            cursor=packed,
-            step_seconds=now_seconds - self._stepped_seconds,
-            since_seconds=max(0.0, now_seconds - self._runtime.round_opened_seconds),
-        )
-        self._stepped_seconds = now_seconds
-        self._runtime.notify()
-        if self._core.state.final:
-            self._finish()
+        if leave is not None:
+            _check_reason(leave)
+        self._member.step(StepReport(int(tokens), self._losses.read(loss), packed, leave))
 
     def leave(
         self, reason: LeaveReason = "asked", within_seconds: float = LEAVE_SECONDS_MAX
@@ -172,21 +184,14 @@ class Session:
         most `within_seconds`, even if store or network hang. Do not call it from a signal handler:
         set a flag there, and call this between two steps.
         """
-        if not self._ended:
-            try:
-                if self._core.state.is_active:
-                    result = leave_run(self._runtime, reason, within_seconds)
-                    self._has_left = result.is_delivered
-                    self._runtime.log_info(
-                        "leaves", is_kept=result.is_delivered, checkpoint=result.checkpoint_status
-                    )
-            finally:
-                self._end()
-        return self._has_left
+        _check_reason(reason)
+        if not self._member.view.has_ended:
+            self._member.leave(reason, within_seconds)
+        return self._member.view.has_left
 
     def close(self) -> None:
         """Leaves, if the session has not ended yet."""
-        self.leave("asked")
+        self.leave(self.leave_reason or "asked")
 
     def __enter__(self) -> Session:
         return self
@@ -197,79 +202,14 @@ class Session:
         error: BaseException | None,
         trace: TracebackType | None,
     ) -> None:
-        is_failure = kind is not None and issubclass(kind, Exception)
-        self.leave("failed" if is_failure else "asked")
+        if isinstance(error, Exception) and not self._member.view.has_ended:
+            self._member.fail(error)
+        self.close()
 
-    def _check(self) -> None:
-        self._check_incarnation()
-        try:
-            self._runtime.raise_failure()
-        except BaseException:
-            self._end()
-            raise
-        why = self._runtime.orphaned_reason
-        if why:
-            try:
-                result = leave_run(self._runtime, "failed", LEAVE_SECONDS_MAX)
-            finally:
-                self._end()
-            raise Orphaned(f"{why} ({result.checkpoint_status})")
 
-    def _check_incarnation(self) -> None:
-        state = self._core.state
-        if state.quarantined_for:
-            self._end()
-            raise Quarantined(
-                f"run {self._core.run.name}: learner {state.learner} is quarantined since "
-                f"position {state.ended_by}, for {state.quarantined_for}; `replay show --learner "
-                f"{state.learner}` names each delta that was left out. Fix the machine or its "
-                "data, then restart it: a new incarnation has no penalty points"
-            )
-        if state.ended_by:
-            self._end()
-            raise LifeEnded(
-                f"run {self._core.run.name}: a newer incarnation of learner {state.learner} "
-                f"joined at position {state.ended_by}; this one has ended"
-            )
-
-    def _finish(self) -> None:
-        """Reports the digest of the final model and waits until the tape has it."""
-        digest = self._core.digest()
-        self._core.request_leave("finished", digest)
-        self._runtime.notify()
-        timeout_seconds = self._core.run.times.orphan_seconds_max
-        try:
-            self._runtime.wait(
-                lambda: self._core.state.left or bool(self._core.state.ended_by), timeout_seconds
-            )
-        except BaseException:
-            self._end()
-            raise
-        self._check_incarnation()
-        has_left = self._has_left = self._core.state.left
-        self._end(finished=has_left)
-        self._check_digest(digest)
-        if not has_left:
-            raise Orphaned(
-                f"run {self._core.run.name}: the model is final, but no syncer admitted the last "
-                f"message of learner {self._core.state.learner} for {timeout_seconds:.0f} s"
-            )
-
-    def _check_digest(self, digest: bytes) -> None:
-        closed = self._core.state.closed
-        assert closed is not None
-        if digest != closed.digest:
-            self._finished = False
-            raise Disagreement(
-                f"run {self._core.run.name}: learner {self._core.state.learner} holds a model of "
-                f"digest {digest.hex()[:16]} at the end, the run says {closed.digest.hex()[:16]}; "
-                "see `replay verify`"
-            )
-
-    def _end(self, finished: bool = False) -> None:
-        self._ended = True
-        self._finished = finished
-        self._runtime.close()
+def _check_reason(reason: str) -> None:
+    if reason not in get_args(LeaveReason):
+        raise AskedWrongly(f"leave as 'asked', 'preempted' or 'failed', not as {reason!r}")
 
 
 def _pack_cursor(cursor: Any) -> bytes:

@@ -19,6 +19,7 @@ from decodiloco.config import RunConfig
 from decodiloco.learner.core import LearnerCore
 from decodiloco.learner.host_copies import Arrays, HostCopy
 from decodiloco.learner.jobs import OfferJob
+from decodiloco.learner.tensors import Handle
 from decodiloco.syncer import draft_events
 from decodiloco.syncer.commands import DeclareLost
 from decodiloco.training.corpus import Corpus, read_corpus
@@ -67,7 +68,7 @@ class PoisonedRun(TrainedRun):
                 if self.way and core.state.learner == BAD and isinstance(job, OfferJob):
                     label = f"{self.run.model.seed} {job.command.round}"
                     seed = zlib.crc32(label.encode())
-                    made = replace(job, copy=poisoned(self.way, job.copy, seed))
+                    made = replace(job, copy=Handle(poisoned(self.way, job.copy.value, seed)))
                 core.complete_job(job, made.run_on(self.store), 0.0)
 
     def merge(self) -> None:

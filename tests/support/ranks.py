@@ -6,6 +6,7 @@ import tempfile
 import threading
 import traceback
 from contextlib import contextmanager
+from multiprocessing.connection import wait
 
 import torch
 import torch.distributed as dist
@@ -35,6 +36,11 @@ class Ranks:
         error, value = self._pipes[rank].recv()
         assert not error, f"rank {rank} failed:\n{error}"
         return value
+
+    def first_result(self, *ranks):
+        ready = wait([self._pipes[rank] for rank in ranks], SECONDS_MAX)
+        assert ready, f"none of the ranks {ranks} returned"
+        return self.result(self._pipes.index(ready[0]))
 
     def results(self):
         return [self.result(rank) for rank in range(len(self.processes))]

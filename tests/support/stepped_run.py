@@ -16,6 +16,8 @@ from decodiloco.config import RunConfig
 from decodiloco.fragments.trained_tensors import trained_tensors
 from decodiloco.learner.core import LearnerCore
 from decodiloco.learner.host_copies import copy_to_host
+from decodiloco.learner.tensors import LearnerTensors
+from decodiloco.learner.user_model import UserModel
 from decodiloco.merge.merge_and_store import merge_and_store
 from decodiloco.merge.model_digest import model_digest
 from decodiloco.merge.self_test import self_test
@@ -78,6 +80,12 @@ def plain_run(**settings: object) -> RunConfig:
             **settings,
         }
     )
+
+
+class SteppedCore(LearnerCore):
+    @property
+    def optimizer(self):
+        return self.tensors.model.optimizers[0]
 
 
 class SteppedRun:
@@ -153,9 +161,12 @@ class SteppedRun:
         received = InboxMessage(source, sender_of(message), message.kind, encode_event(message))
         return self.draft(draft_events.from_message(received, self._complain))
 
+    def open_tensors(self, model: UserModel) -> LearnerTensors:
+        return LearnerTensors(self.opening, model)
+
     def load(self, learner: str, model: nn.Module, optimizer: torch.optim.Optimizer) -> LearnerCore:
         """A new incarnation that has read the tape and loaded the model, but not joined."""
-        core = LearnerCore(self.opening, learner, trained_tensors(model).tensors, optimizer)
+        core = SteppedCore(learner, self.open_tensors(UserModel(model, (optimizer,))))
         for envelope in self.tape:
             self.deliver(core, envelope)
         core.load(self.store, next(self._nonces).to_bytes(16, "big"))

@@ -8,13 +8,8 @@ import numpy as np
 import torch
 
 from decodiloco.config import RunConfig
-from decodiloco.fragments.trained_tensors import trained_tensors
 from decodiloco.learner import joining
-from decodiloco.learner.checkpoint import RawArrays
 from decodiloco.learner.core import LearnerCore
-from decodiloco.learner.error_feedback import CodedResidual
-from decodiloco.learner.jobs import FetchCheckpointJob
-from decodiloco.learner.state import CheckpointRecord
 from decodiloco.store.memory import MemoryStore
 from decodiloco.training.corpus import Corpus
 from decodiloco.training.gpt import Gpt, build_gpt
@@ -45,6 +40,7 @@ def small_run(**settings: object) -> RunConfig:
             "model": {"layers": 1, "width": 16, "heads": 2, "context": CONTEXT},
             "training": {"shards": 3, "batch_sequences": 2, "checkpoint_steps": 3},
             "end": {"steps": 40},
+            "retention": {"keep_checkpoints": 0},
             **settings,
         }
     )
@@ -82,20 +78,9 @@ class TrainedRun(SteppedRun):
         """Starts or restarts a learner, restoring its moments as a session does."""
         self.kill(learner)
         gpt = build_gpt(self.run.model)
-        ours = trained_tensors(gpt)
         optimizer = build_adamw(gpt, self.run.training)
         core = self.load(learner, gpt, optimizer)
-
-        found: dict[int, CodedResidual] = {}
-
-        def read(stored: CheckpointRecord) -> RawArrays:
-            arrays = FetchCheckpointJob(self.run.name, stored).run_on(self.store)
-            if stored.learner == learner:
-                found.update(core.read_residuals(stored, arrays))
-            return arrays
-
-        moments = joining.load_moments(core.state, optimizer, ours, read)
-        core.restore_residuals(found if moments.source == "own" else {})
+        moments = joining.load_moments(core, lambda job: job.run_on(self.store))
         assert not moments.passed_over
         self.cores.append(core)
         fingerprint = joining.fingerprint(torch.device("cpu"))

@@ -83,11 +83,11 @@ def test_a_tensor_that_cannot_be_trained_is_refused_by_name(tensor, why):
 
 
 def test_a_sharded_tensor_is_refused_by_name():
-    class DTensor(nn.Parameter):
+    class ShardedTensor(nn.Parameter):
         pass
 
     model = SingleParameter(torch.zeros(2))
-    model.odd = DTensor(torch.zeros(2))
+    model.odd = ShardedTensor(torch.zeros(2))
     with pytest.raises(ModelUnfit, match="odd is sharded"):
         trained_tensors(model)
 

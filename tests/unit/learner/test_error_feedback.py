@@ -71,7 +71,9 @@ def run_steps(steps: int, codec: str = "int4") -> tuple[SteppedRun, LearnerCore]
 def restored(run: SteppedRun, core: LearnerCore) -> dict[int, CodedResidual]:
     """The residuals that a restarted learner finds in its own checkpoint."""
     stored = core.state.checkpoints["a"]
-    return core.read_residuals(stored, FetchCheckpointJob("trial", stored).run_on(run.store))
+    return core.read_residuals(
+        stored, FetchCheckpointJob(core.tensors, stored, True).run_on(run.store).value.extra
+    )
 
 
 @pytest.mark.parametrize("codec", CODECS)
@@ -80,7 +82,7 @@ def test_a_killed_learner_finds_the_residuals_of_its_checkpoint(codec):
     messages = run.events_of(CheckpointStored)
     assert messages[-1].residuals, "the checkpoint lists its residuals"
 
-    restarted = run.load("a", small_model(), core.optimizer)
+    restarted = run.load("a", core.tensors.model.module, core.optimizer)
     found = restored(run, restarted)
     still = {entry.position: entry for entry in core.state.residuals if entry.position in found}
     assert found and {entry.position for entry in restarted.state.residuals} >= still.keys()
@@ -92,9 +94,9 @@ def test_a_killed_learner_finds_the_residuals_of_its_checkpoint(codec):
 
 def test_a_checkpoint_with_a_missing_or_invalid_residual_is_corrupt():
     run, core = run_steps(8)
-    restarted = run.load("a", small_model(), core.optimizer)
+    restarted = run.load("a", core.tensors.model.module, core.optimizer)
     stored = restarted.state.checkpoints["a"]
-    arrays = FetchCheckpointJob("trial", stored).run_on(run.store)
+    arrays = FetchCheckpointJob(core.tensors, stored, True).run_on(run.store).value.extra
     names = sorted(name for name in arrays if name.startswith("residual/"))
     wanted = [entry for entry in restarted.state.residuals if entry.position in stored.residuals]
     assert names and wanted

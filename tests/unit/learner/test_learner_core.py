@@ -8,12 +8,9 @@ import torch
 from torch import nn
 
 from decodiloco.fragments.trained_tensors import trained_tensors
-from decodiloco.learner.checkpoint import capture, restore
 from decodiloco.learner.core import LearnerCore
-from decodiloco.learner.delta import compute_delta
 from decodiloco.learner.jobs import CheckpointJob, OfferJob
-from decodiloco.store.keys import key_of_checkpoint
-from decodiloco.store.tensors import read_raw
+from decodiloco.learner.joining import load_moments
 from decodiloco.syncer.commands import OpenRound
 from streams.event_parts import LeftOut
 from streams.events import (
@@ -153,8 +150,7 @@ def test_a_learner_whose_values_are_not_finite_overwrites_all_and_zeroes_its_mom
     core.step(tokens=8, loss=float("nan"))
     assert core.state.refresh == ""
     assert core.digest() == run.digest()
-    moments = [s["momentum_buffer"] for s in core.optimizer.state.values()]
-    assert moments and not any(bool(moment.any()) for moment in moments)
+    assert not any(core.optimizer.state.values())
     train(model, core, 5)
     run.exchange()
     assert len(run.events_of(DeltaOffered)) == 1 and core.state.refresh == ""
@@ -216,7 +212,7 @@ def test_a_bf16_model_has_a_delta_of_zero_where_nothing_was_trained(carry):
     run.open_round()
     core.step(tokens=8, loss=1.0)
     job = next(job for job in core.take_jobs() if isinstance(job, OfferJob))
-    assert all(not delta.any() for delta in compute_delta(job.copy).values())
+    assert all(not job.copy.value.difference(name).any() for name in job.copy.value.live)
 
 
 @pytest.mark.parametrize("adoption", [{"alpha": 0.5}, {"carry": True}])
@@ -281,7 +277,9 @@ def test_learner_left_is_sent_after_the_queued_messages_and_last():
 
 
 def test_a_checkpoint_is_stored_and_restores_moments_and_random_states():
-    run, core, model = single_learner(training={"checkpoint_steps": 2})
+    run, core, model = single_learner(
+        training={"checkpoint_steps": 2}, retention={"keep_checkpoints": 0}
+    )
     train(model, core, 0)
     train(model, core, 1)
     jobs = [job for job in core.take_jobs() if isinstance(job, CheckpointJob)]
@@ -292,25 +290,20 @@ def test_a_checkpoint_is_stored_and_restores_moments_and_random_states():
     assert isinstance(stored, CheckpointStored) and stored.learner_step == 2
     twin = small_model(seed=8)
     optimizer = torch.optim.SGD(twin.parameters(), lr=0.1, momentum=0.9)
-    arrays = read_raw(run.store, key_of_checkpoint("trial", stored), stored.manifest)
-    assert restore(optimizer, trained_tensors(twin).tensors, arrays, is_own=True)
+    assert (
+        load_moments(run.load("a", twin, optimizer), lambda job: job.run_on(run.store)).source
+        == "own"
+    )
     assert torch.equal(torch.rand(3), expected)
     for ours, theirs in zip(model.parameters(), twin.parameters(), strict=True):
         here = core.optimizer.state[ours]["momentum_buffer"]
         assert torch.equal(here, optimizer.state[theirs]["momentum_buffer"])
 
 
-def test_moments_of_another_kind_of_optimizer_are_not_taken():
-    _run, core, model = single_learner()
-    train(model, core, 0)
-    other = torch.optim.AdamW(model.parameters())
-    tensors = trained_tensors(model).tensors
-    assert not restore(other, tensors, capture(core.optimizer, tensors), is_own=False)
-    assert not other.state
-
-
 def test_only_the_newest_checkpoint_is_queued():
-    run, core, model = single_learner(training={"checkpoint_steps": 1})
+    run, core, model = single_learner(
+        training={"checkpoint_steps": 1}, retention={"keep_checkpoints": 0}
+    )
     for step in range(4):
         train(model, core, step)
         core.run_jobs(run.store)

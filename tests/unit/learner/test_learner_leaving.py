@@ -63,7 +63,7 @@ def test_without_a_syncer_only_the_first_queued_message_delays_leaving(short_wai
         loop = cluster.join()
     for fragment in range(4):
         cluster.append(round_opened(fragment + 1, fragment))
-    loop.train_until(lambda: len(loop.session._core.state.drafts) >= 3)
+    loop.train_until(lambda: len(loop.session._member._core.state.drafts) >= 3)
     assert loop.session.leave("preempted", within_seconds=3.0)
     with cluster.syncer():
         cluster.wait_for(LearnerLeft)

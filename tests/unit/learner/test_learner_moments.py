@@ -8,15 +8,19 @@ from structlog.testing import capture_logs
 
 from decodiloco.errors import BlobMissing, StoreDenied
 from decodiloco.fragments.trained_tensors import trained_tensors
-from decodiloco.learner.checkpoint import RawArrays, capture
+from decodiloco.learner.checkpoint import RawArrays
+from decodiloco.learner.inner_state import InnerState
 from decodiloco.learner.joining import PASSED_OVER_MAX, load_moments
 from decodiloco.learner.machine import begin
 from decodiloco.learner.state import CheckpointRecord, LearnerState
+from decodiloco.store.keys import key_of_checkpoint
+from decodiloco.store.tensors import encode_raw
 from streams.event_parts import Moments, PassedOver
 from streams.events import LearnerJoined
 from tests.support.builders import manifest
+from tests.support.checkpoints import captured_arrays
 from tests.support.learner_cluster import NO_CHECKPOINTS, MemoryCluster
-from tests.support.stepped_run import small_model, train_plainly
+from tests.support.stepped_run import SteppedRun, plain_run, small_model, train_plainly
 from tests.support.syncer_driver import opening_of
 
 
@@ -34,7 +38,7 @@ def moments_of(kind: type[torch.optim.Optimizer] = torch.optim.AdamW) -> RawArra
     model = small_model()
     optimizer = kind(model.parameters(), lr=0.01)  # type: ignore[call-arg]
     train_plainly(model, optimizer, 0)
-    return capture(optimizer, trained_tensors(model).tensors)
+    return captured_arrays(InnerState([optimizer], trained_tensors(model).tensors))
 
 
 def take(
@@ -42,14 +46,20 @@ def take(
 ) -> tuple[Moments, torch.optim.Optimizer]:
     model = small_model()
     optimizer = torch.optim.AdamW(model.parameters(), lr=0.01)
+    run = SteppedRun(plain_run(), model)
+    core = run.load("a", model, optimizer)
+    core.state = found
 
-    def read(stored: CheckpointRecord) -> RawArrays:
-        blob = blobs[stored.learner]
+    def run_job(job):
+        blob = blobs[job.checkpoint.learner]
         if isinstance(blob, Exception):
             raise blob
-        return blob
+        encoded = encode_raw(blob)
+        stored = replace(job.checkpoint, manifest=encoded.manifest)
+        run.store.put(key_of_checkpoint("trial", stored), encoded.parts)
+        return replace(job, checkpoint=stored).run_on(run.store)
 
-    return load_moments(found, optimizer, trained_tensors(model), read), optimizer
+    return load_moments(core, run_job), optimizer
 
 
 def test_the_own_checkpoint_comes_first_then_the_newest_within_h_steps():

@@ -1,0 +1,193 @@
+"""A learner's membership in a run, from its join to its last message. `Session` wraps it."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import NamedTuple, Protocol
+
+from decodiloco.config.times import LEAVE_SECONDS_MAX
+from decodiloco.errors import Disagreement, LifeEnded, ModelUnfit, Orphaned, Quarantined
+from decodiloco.learner.leaving import leave_run
+from decodiloco.learner.runtime import LearnerRuntime
+from decodiloco.learner.state import LeaveReason
+from decodiloco.learner.tensors import LearnerTensors
+from decodiloco.store.opening import Opening
+
+
+class StepReport(NamedTuple):
+    """The arguments of `Session.step`."""
+
+    tokens: int
+    loss: float
+    cursor: bytes
+    leave: LeaveReason | None
+
+
+class SessionView(NamedTuple):
+    """What a `Session` shows of itself. All ranks of a learner see the same."""
+
+    incarnation: int
+    slot: int
+    cursor: bytes
+    clock: tuple[int, int, bool]
+    leave_reason: LeaveReason | None
+    is_finished: bool
+    has_ended: bool
+    has_left: bool
+
+
+class Member(Protocol):
+    """A learner of one process, or one rank of a learner."""
+
+    @property
+    def view(self) -> SessionView: ...
+
+    def step(self, report: StepReport) -> None: ...
+
+    def leave(self, reason: LeaveReason, seconds: float) -> None: ...
+
+    def fail(self, error: BaseException) -> None:
+        """Leaves because the training loop has raised an error."""
+
+
+class Membership:
+    """The `Member` that talks to the run. Its constructor joins."""
+
+    def __init__(
+        self, runtime: LearnerRuntime, open_tensors: Callable[[Opening], LearnerTensors]
+    ) -> None:
+        self._runtime = runtime
+        self._leave_reason: LeaveReason | None = None
+        self._ended = self._finished = self._has_left = False
+        try:
+            runtime.start(open_tensors)
+            self._core = runtime.core
+            if not self._core.state.incarnation:
+                self._check_digest(self._core.digest())
+                self._end(finished=True)
+        except BaseException:
+            runtime.close()
+            raise
+        self._stepped_seconds = runtime.host.monotonic()
+
+    @property
+    def view(self) -> SessionView:
+        state = self._core.state
+        return SessionView(
+            incarnation=state.incarnation,
+            slot=state.joined.slot if state.joined is not None else 0,
+            cursor=state.cursor,
+            clock=(state.clock.step, state.clock.tokens, state.closing),
+            leave_reason=self._leave_reason,
+            is_finished=self._finished,
+            has_ended=self._ended,
+            has_left=self._has_left,
+        )
+
+    def step(self, report: StepReport) -> None:
+        """See `Session.step`."""
+        self._check()
+        self._leave_reason = self._leave_reason or report.leave
+        now_seconds = self._runtime.host.monotonic()
+        self._core.step(
+            tokens=report.tokens,
+            loss=report.loss,
+            cursor=report.cursor,
+            step_seconds=now_seconds - self._stepped_seconds,
+            since_seconds=max(0.0, now_seconds - self._runtime.round_opened_seconds),
+        )
+        self._stepped_seconds = now_seconds
+        self._runtime.notify()
+        if self._core.state.final:
+            self._finish()
+
+    def leave(self, reason: LeaveReason, seconds: float, checkpoint: bool = True) -> None:
+        """See `Session.leave`."""
+        try:
+            if self._core.state.is_active and not self._ended:
+                result = leave_run(self._runtime, reason, seconds, checkpoint)
+                self._has_left = result.is_delivered
+                self._runtime.log_info(
+                    "leaves", is_kept=result.is_delivered, checkpoint=result.checkpoint_status
+                )
+        finally:
+            self._end(self._finished)
+
+    def fail(self, error: BaseException) -> None:
+        self.leave("failed", LEAVE_SECONDS_MAX)
+
+    def _check(self) -> None:
+        self._check_incarnation()
+        try:
+            self._runtime.raise_failure()
+        except BaseException:
+            self._end()
+            raise
+        why = self._runtime.orphaned_reason
+        if why:
+            try:
+                result = leave_run(self._runtime, "failed", LEAVE_SECONDS_MAX)
+            finally:
+                self._end()
+            raise Orphaned(f"{why} ({result.checkpoint_status})")
+        try:
+            self._core.tensors.check()
+        except ModelUnfit:
+            self.leave("failed", LEAVE_SECONDS_MAX, checkpoint=False)
+            raise
+
+    def _check_incarnation(self) -> None:
+        state = self._core.state
+        if state.quarantined_for:
+            self._end()
+            raise Quarantined(
+                f"run {self._core.run.name}: learner {state.learner} is quarantined since "
+                f"position {state.ended_by}, for {state.quarantined_for}; `replay show --learner "
+                f"{state.learner}` names each delta that was left out. Fix the machine or its "
+                "data, then restart it: a new incarnation has no penalty points"
+            )
+        if state.ended_by:
+            self._end()
+            raise LifeEnded(
+                f"run {self._core.run.name}: a newer incarnation of learner {state.learner} "
+                f"joined at position {state.ended_by}; this one has ended"
+            )
+
+    def _finish(self) -> None:
+        """Reports the digest of the final model and waits until the tape has it."""
+        digest = self._core.digest()
+        self._core.request_leave("finished", digest)
+        self._runtime.notify()
+        timeout_seconds = self._core.run.times.orphan_seconds_max
+        try:
+            self._runtime.wait(
+                lambda: self._core.state.left or bool(self._core.state.ended_by), timeout_seconds
+            )
+        except BaseException:
+            self._end()
+            raise
+        self._check_incarnation()
+        has_left = self._has_left = self._core.state.left
+        self._end(finished=has_left)
+        self._check_digest(digest)
+        if not has_left:
+            raise Orphaned(
+                f"run {self._core.run.name}: the model is final, but no syncer admitted the last "
+                f"message of learner {self._core.state.learner} for {timeout_seconds:.0f} s"
+            )
+
+    def _check_digest(self, digest: bytes) -> None:
+        closed = self._core.state.closed
+        assert closed is not None
+        if digest != closed.digest:
+            self._finished = False
+            raise Disagreement(
+                f"run {self._core.run.name}: learner {self._core.state.learner} holds a model of "
+                f"digest {digest.hex()[:16]} at the end, the run says {closed.digest.hex()[:16]}; "
+                "see `replay verify`"
+            )
+
+    def _end(self, finished: bool = False) -> None:
+        self._ended = True
+        self._finished = finished
+        self._runtime.close()

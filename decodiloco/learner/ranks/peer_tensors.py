@@ -1,0 +1,124 @@
+"""The tensors of a rank other than 0, which carries out the requests of `root_tensors`."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from concurrent.futures import Future
+from functools import partial
+from typing import Any
+
+import numpy as np
+
+from decodiloco.fragments.part import Part
+from decodiloco.learner.masters import sample_of
+from decodiloco.learner.ranks.failures import encode_error
+from decodiloco.learner.ranks.sharding import PeerSharding
+from decodiloco.learner.ranks.wire import Channel, Wire
+from decodiloco.learner.tensors import Handle, LearnerTensors
+from decodiloco.learner.user_model import UserModel
+from decodiloco.store.blobs import BlobStore
+from decodiloco.store.opening import decode_opening
+from streams.errors import Failure
+from streams.manifest import Manifest
+
+
+class PeerTensors:
+    """Uses the store for its own part of checkpoints only; everything else comes from rank 0."""
+
+    def __init__(self, model: UserModel, wire: Wire, store: BlobStore) -> None:
+        [(payload, manifest)] = wire.receive(Channel.STEP, [0])
+        opening = decode_opening(payload, Manifest.model_validate(manifest))
+        self.local = LearnerTensors(opening, model, wire.group.rank, 1 + len(wire.peers))
+        self._wire = wire
+        self._store = store
+        self._sharding = PeerSharding(wire, self.local.parameters)
+        self._handles: dict[int, Future[Handle[Any]]] = {}
+        wire.start_thread(partial(self._serve, Channel.FRAGMENTS))
+        wire.start_thread(partial(self._serve, Channel.CHECKPOINTS))
+
+    def follow(self) -> Any:
+        """Does on the training thread what rank 0 does on its own, until rank 0 resumes it."""
+        local = self.local
+        while True:
+            match self._wire.receive(Channel.STEP, [0])[0]:
+                case "resume", released, result:
+                    for number in released:
+                        self._handles.pop(number, None)
+                    return result
+                case "copy", number, fragment, learner_step:
+                    if self._needs_anchor(fragment):
+                        self._future(number).set_result(local.copy(fragment, learner_step))
+                case "retain_copies", learner_steps:
+                    local.retain_copies(learner_steps)
+                case "adopt", number, fragment, merged_step, overwrite:
+                    version = self._handles.pop(number).result()
+                    local.adopt(fragment, version, merged_step, overwrite)
+                    if not self._needs_anchor(fragment):
+                        local.drop_anchor(fragment)
+                case ("reset_optimizers",):
+                    local.reset_optimizers()
+                case "capture", number:
+                    self._future(number).set_result(local.capture())
+                case "restore", number:
+                    self._reply(Channel.STEP, local.restore, self._await(number))
+                case "read", name:
+                    self._sharding.send(Channel.STEP, local.read(name))
+                case "sample", name:
+                    self._reply(Channel.STEP, sample_of(local.parameters[name]).numpy().tobytes)
+                case request:
+                    raise AssertionError(f"unknown request {request}")
+
+    def _serve(self, channel: Channel) -> None:
+        """Runs beside training until the wire closes."""
+        while True:
+            match self._wire.receive(channel, [0])[0]:
+                case "gather", number, name:
+                    self._sharding.send(channel, self._await(number).value.difference(name))
+                case "scatter", number, name, start, shape:
+                    self._receive_slab(number, name, Part(start, shape))
+                case ("acknowledge",):
+                    self._reply(channel, lambda: None)
+                case "store_checkpoint", *arguments:
+                    self._reply(channel, self._store_checkpoint, *arguments)
+                case "read_checkpoint", *arguments:
+                    self._reply(channel, self._read_checkpoint, *arguments)
+                case request:
+                    raise AssertionError(f"unknown request {request}")
+
+    def _needs_anchor(self, fragment: int) -> bool:
+        """A replica computes no delta, so it needs anchor and copies only to carry its steps."""
+        is_sender = not self._sharding.sent.isdisjoint(self.local.names[fragment])
+        return is_sender or self.local.opening.run.adoption.carry
+
+    def _receive_slab(self, number: int, name: str, slab: Part) -> None:
+        if not self._future(number).done():
+            self._future(number).set_result(Handle({}))
+        arrays = self._await(number).value
+        if name not in arrays:
+            arrays[name] = np.empty(self._sharding.parts[name].shape, np.float32)
+        self._sharding.receive(name, slab, arrays[name])
+
+    def _store_checkpoint(self, number: int, learner: str, learner_step: int) -> dict[str, Any]:
+        captured = self._await(number)
+        [manifest] = self.local.store_checkpoint(self._store, captured, learner, learner_step, {})
+        return manifest.model_dump()
+
+    def _read_checkpoint(self, number: int, plain: list[tuple[str, Any]], is_own: bool) -> None:
+        blobs = [(key, Manifest.model_validate(manifest)) for key, manifest in plain]
+        self._future(number).set_result(self.local.read_checkpoint(self._store, blobs, is_own))
+
+    def _reply(self, channel: Channel, function: Callable[..., Any], *arguments: Any) -> None:
+        """Rank 0 raises a failure as its own, and so retries it or passes the checkpoint over."""
+        group, error, result = self._wire.group, None, None
+        try:
+            result = function(*arguments)
+        except Failure as failure:
+            error = encode_error(failure, group.describe([group.rank]))
+        self._wire.send(channel, [0], error, result)
+
+    def _future(self, number: int) -> Future[Handle[Any]]:
+        return self._handles.setdefault(number, Future())
+
+    def _await(self, number: int) -> Handle[Any]:
+        """Rank 0 may ask for a copy that this rank's training thread is still making."""
+        return self._future(number).result(self.local.opening.run.times.orphan_seconds_max)

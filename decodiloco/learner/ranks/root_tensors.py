@@ -1,0 +1,189 @@
+"""The tensors of all ranks, as rank 0 sees them: those of one process.
+
+Each method sends the peers a request, which `peer_tensors` carries out, and does the same here.
+"""
+
+from __future__ import annotations
+
+import itertools
+import weakref
+from collections import deque
+from collections.abc import Collection, Iterator, Sequence
+from contextlib import contextmanager
+from threading import Lock
+from typing import Any, TypeVar
+
+import numpy as np
+
+from decodiloco.errors import BlobCorrupt, ModelUnfit
+from decodiloco.learner.checkpoint import RawArrays
+from decodiloco.learner.delta import encode_differences
+from decodiloco.learner.error_feedback import CodedResidual
+from decodiloco.learner.host_copies import Arrays, HostCopy
+from decodiloco.learner.inner_state import CapturedState, LoadedState
+from decodiloco.learner.masters import sample_of
+from decodiloco.learner.ranks.failures import decode_error
+from decodiloco.learner.ranks.sharding import RootSharding, read_slabs
+from decodiloco.learner.ranks.wire import Channel, Wire
+from decodiloco.learner.tensors import Handle, LearnerTensors
+from decodiloco.learner.user_model import UserModel
+from decodiloco.store.blobs import BlobStore
+from decodiloco.store.opening import Opening, encode_opening
+from decodiloco.store.tensors import Floats, PreparedBlob, open_tensors
+from streams.errors import Failure
+from streams.manifest import Manifest
+
+T = TypeVar("T")
+
+REPLICA_CHECKS = (1, 16)  # at these copies; each waits for the device once
+
+
+class RootTensors(LearnerTensors):
+    """Constructed together with each `PeerTensors`."""
+
+    def __init__(self, opening: Opening, model: UserModel, wire: Wire) -> None:
+        super().__init__(opening, model, 0, 1 + len(wire.peers))
+        self._wire = wire
+        payload, manifest = encode_opening(opening)
+        self._request(payload, manifest.model_dump())
+        self._sharding = RootSharding(wire, self.parameters)
+        self._numbers = itertools.count(1)
+        self._copies = itertools.count(1)
+        self._released: deque[int] = deque()
+        self._fragments_lock, self._checkpoints_lock = Lock(), Lock()
+
+    def resume_peers(self, result: Any = None) -> None:
+        """Makes `PeerTensors.follow` return this result."""
+        released = [self._released.popleft() for _ in range(len(self._released))]
+        self._request("resume", released, result)
+
+    def copy(self, fragment: int, learner_step: int) -> Handle[HostCopy]:
+        if next(self._copies) in REPLICA_CHECKS:
+            self._check_replicas()
+        number = next(self._numbers)
+        self._request("copy", number, fragment, learner_step)
+        return self._handle(super().copy(fragment, learner_step).value, number)
+
+    def retain_copies(self, learner_steps: Sequence[Collection[int]]) -> None:
+        self._request("retain_copies", [sorted(steps) for steps in learner_steps])
+        super().retain_copies(learner_steps)
+
+    def adopt(
+        self, fragment: int, version: Handle[Arrays], merged_step: int | None, overwrite: bool
+    ) -> None:
+        self._request("adopt", version.number, fragment, merged_step, overwrite)
+        super().adopt(fragment, version, merged_step, overwrite)
+
+    def reset_optimizers(self) -> None:
+        self._request("reset_optimizers")
+        super().reset_optimizers()
+
+    def capture(self) -> Handle[CapturedState]:
+        number = next(self._numbers)
+        self._request("capture", number)
+        return self._handle(super().capture().value, number)
+
+    def restore(self, loaded: Handle[LoadedState]) -> None:
+        try:
+            with self._on_all_ranks(Channel.STEP, "restore", loaded.number):
+                super().restore(loaded)
+        except BlobCorrupt:
+            self.reset_optimizers()  # some ranks may have taken it
+            raise
+
+    def read(self, name: str) -> Floats:
+        self._wire.send(Channel.STEP, self._sharding.senders(name), "read", name)
+        return self._sharding.gather(Channel.STEP, name, super().read(name))
+
+    def encode_delta(
+        self, fragment: int, copy: Handle[HostCopy], residuals: Sequence[CodedResidual] | None
+    ) -> tuple[PreparedBlob, CodedResidual | None]:
+        sharding = self._sharding
+
+        def gather(name: str) -> Floats:
+            self._wire.send(Channel.FRAGMENTS, sharding.senders(name), "gather", copy.number, name)
+            return sharding.gather(Channel.FRAGMENTS, name, copy.value.difference(name))
+
+        shapes = {name: sharding.shapes[name] for name in self.names[fragment]}
+        with self._fragments_lock:
+            return encode_differences(shapes, gather, self.opening.run.codecs.delta, residuals)
+
+    def fetch(self, store: BlobStore, key: str, manifest: Manifest) -> Handle[Arrays]:
+        """A version counts as fetched when every rank has acknowledged its part."""
+        blob, wire, sharding = open_tensors(store, key, manifest), self._wire, self._sharding
+        version: Handle[Arrays] = self._handle({}, next(self._numbers))
+        for name in blob.names:
+            if blob.shape(name) != sharding.shapes.get(name):
+                raise BlobCorrupt(f"blob {key}: the model has no {name} of {blob.shape(name)}")
+            own = version.value[name] = np.empty(sharding.parts[0][name].shape, np.float32)
+            for slab, values in read_slabs(blob, name):
+                request = "scatter", version.number, name, slab.start, slab.shape
+                with self._fragments_lock:
+                    wire.send(Channel.FRAGMENTS, wire.peers, *request)
+                    sharding.scatter(name, slab, values, own)
+        with self._fragments_lock, self._on_all_ranks(Channel.FRAGMENTS, "acknowledge"):
+            return version
+
+    def store_checkpoint(
+        self,
+        store: BlobStore,
+        captured: Handle[CapturedState],
+        learner: str,
+        learner_step: int,
+        extra: RawArrays,
+    ) -> tuple[Manifest, ...]:
+        request = "store_checkpoint", captured.number, learner, learner_step
+        with self._checkpoints_lock, self._on_all_ranks(Channel.CHECKPOINTS, *request) as replies:
+            own = super().store_checkpoint(store, captured, learner, learner_step, extra)
+        return *own, *map(Manifest.model_validate, replies)
+
+    def read_checkpoint(
+        self, store: BlobStore, blobs: Sequence[tuple[str, Manifest]], is_own: bool
+    ) -> Handle[LoadedState]:
+        number = next(self._numbers)
+        plain = [(key, manifest.model_dump()) for key, manifest in blobs]
+        request = "read_checkpoint", number, plain, is_own
+        try:
+            with self._checkpoints_lock, self._on_all_ranks(Channel.CHECKPOINTS, *request):
+                loaded = super().read_checkpoint(store, blobs, is_own)
+        except Failure:
+            self._released.append(number)
+            raise
+        return self._handle(loaded.value, number)
+
+    def _request(self, *request: Any) -> None:
+        self._wire.send(Channel.STEP, self._wire.peers, *request)
+
+    @contextmanager
+    def _on_all_ranks(self, channel: Channel, *request: Any) -> Iterator[list[Any]]:
+        """The peers work during the block. After it, the list has their results, or one raises."""
+        results: list[Any] = []
+        self._wire.send(channel, self._wire.peers, *request)
+        try:
+            yield results
+        finally:
+            replies = self._wire.receive(channel, self._wire.peers)
+        for error, result in replies:
+            if error is not None:
+                raise decode_error(error)
+            results.append(result)
+
+    def _handle(self, value: T, number: int) -> Handle[T]:
+        handle = Handle(value, number)
+        weakref.finalize(handle, self._released.append, number)
+        return handle
+
+    def _check_replicas(self) -> None:
+        """Replicas that train apart would lose their work, since only the first one is read."""
+        name = max(self.parameters, key=lambda name: self.parameters[name].numel())
+        with self._on_all_ranks(Channel.STEP, "sample", name) as samples:
+            samples.append(sample_of(self.parameters[name]).numpy().tobytes())
+        parts = [parts[name] for parts in self._sharding.parts]
+        for rank, part in enumerate(parts):
+            first = parts.index(part)
+            if samples[rank] != samples[first]:
+                raise ModelUnfit(
+                    f"{self._wire.group.describe([first, rank])} hold different values of {name}, "
+                    "so their gradients are not synchronized; train through DDP or FSDP2, or give "
+                    "each process a learner id of its own"
+                )

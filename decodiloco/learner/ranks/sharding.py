@@ -1,0 +1,130 @@
+"""Which rank holds which part of each tensor, and how parts are gathered and scattered."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator, Mapping
+
+import torch
+
+from decodiloco.errors import ModelUnfit
+from decodiloco.fragments.part import Part, is_tiling, local_tensor, part_of
+from decodiloco.learner.ranks.wire import Channel, Wire
+from decodiloco.store.tensors import Floats, TensorBlob
+
+SLAB_ELEMENTS = 2**21  # rank 0 holds about so much of a version that is not its own part
+
+
+class RootSharding:
+    """The parts of all ranks, on rank 0. Constructed together with each `PeerSharding`.
+
+    Raises ModelUnfit unless the distinct parts of every tensor cover it exactly once.
+    """
+
+    def __init__(self, wire: Wire, parameters: Mapping[str, torch.Tensor]) -> None:
+        self._wire = wire
+        self.shapes = {name: tuple(parameter.shape) for name, parameter in parameters.items()}
+        self.parts = [_own_parts(parameters)]
+        for rank, table in enumerate(wire.receive(Channel.STEP, wire.peers), 1):
+            self.parts.append({name: Part(start, shape) for name, start, shape in table})
+            if different := self.parts[rank].keys() ^ parameters.keys():
+                raise ModelUnfit(
+                    f"only one of {wire.group.describe([0, rank])} has {min(different)}; every "
+                    "rank needs the same parameters, so pipeline stages are not supported"
+                )
+        self._sources = {name: self._find_sources(name) for name in parameters}
+        for rank in wire.peers:
+            wire.send(Channel.STEP, [rank], *(n for n in parameters if rank in self._sources[n]))
+
+    def senders(self, name: str) -> list[int]:
+        """The peers that must send their part of a tensor. Of replicas only the first does."""
+        return [rank for rank in self._sources[name] if rank]
+
+    def gather(self, channel: Channel, name: str, own: Floats) -> Floats:
+        """A whole tensor, from rank 0's part and the parts that `senders` send."""
+        if not self.senders(name):
+            return own
+        whole = torch.empty(self.shapes[name], dtype=torch.float32, device="cpu")
+        whole[self.parts[0][name].slices] = torch.from_numpy(own)
+        del own
+        for rank in self.senders(name):
+            _receive_into(self._wire, channel, rank, whole[self.parts[rank][name].slices])
+        return whole.numpy()
+
+    def scatter(self, name: str, slab: Part, values: Floats, own: Floats) -> None:
+        """Writes some rows of a tensor into rank 0's part, and sends the peers their share."""
+        pieces = {}
+        for rank, parts in enumerate(self.parts):
+            if (shared := slab.overlap(parts[name])) is None:
+                continue
+            piece = torch.from_numpy(values)[shared.within(slab).slices]
+            if rank:
+                pieces[rank] = piece.contiguous()
+            else:
+                own[shared.within(parts[name]).slices] = piece.numpy()
+        self._wire.send_tensors(Channel.FRAGMENTS, pieces)
+
+    def _find_sources(self, name: str) -> list[int]:
+        first: dict[Part, int] = {}
+        for rank, parts in enumerate(self.parts):
+            if parts[name].elements:
+                first.setdefault(parts[name], rank)
+        if not is_tiling(list(first), self.shapes[name]):
+            raise ModelUnfit(
+                f"the ranks' parts of {name} overlap or leave a gap; shard the model in the same "
+                "way on every rank"
+            )
+        return list(first.values())
+
+
+class PeerSharding:
+    """The parts of a rank other than 0. It sends those in `sent`; lower ranks have the others."""
+
+    def __init__(self, wire: Wire, parameters: Mapping[str, torch.Tensor]) -> None:
+        self._wire = wire
+        self.parts = _own_parts(parameters)
+        table = [(name, part.start, part.shape) for name, part in self.parts.items()]
+        wire.send(Channel.STEP, [0], *table)
+        self.sent: frozenset[str] = frozenset(wire.receive(Channel.STEP, [0])[0])
+
+    def send(self, channel: Channel, own: Floats) -> None:
+        """The other side of `RootSharding.gather`."""
+        self._wire.send_tensors(channel, {0: torch.from_numpy(own).contiguous()})
+
+    def receive(self, name: str, slab: Part, own: Floats) -> None:
+        """The other side of `RootSharding.scatter`."""
+        if (shared := slab.overlap(self.parts[name])) is not None:
+            target = torch.from_numpy(own)[shared.within(self.parts[name]).slices]
+            _receive_into(self._wire, Channel.FRAGMENTS, 0, target)
+
+
+def read_slabs(blob: TensorBlob, name: str) -> Iterator[tuple[Part, Floats]]:
+    """A stored tensor, a few whole rows at a time."""
+    shape = blob.shape(name)
+    if not shape:
+        yield Part((), ()), blob.read(name)
+        return
+    row_elements = math.prod(shape[1:])
+    rows = max(1, SLAB_ELEMENTS // row_elements)
+    for index, flat in enumerate(blob.iter_elements(name, rows * row_elements)):
+        values = flat.reshape(-1, *shape[1:]).copy()  # torch needs writable memory
+        yield Part((index * rows,) + (0,) * (len(shape) - 1), values.shape), values
+
+
+def _own_parts(parameters: Mapping[str, torch.Tensor]) -> dict[str, Part]:
+    parts = {name: part_of(parameter) for name, parameter in parameters.items()}
+    for name, part in parts.items():
+        shape = tuple(local_tensor(parameters[name]).shape)
+        if shape != part.shape:
+            raise ModelUnfit(
+                f"parameter {name} has a local shape of {shape}, but its placements say "
+                f"{part.shape}; use sizes that the mesh divides"
+            )
+    return parts
+
+
+def _receive_into(wire: Wire, channel: Channel, rank: int, target: torch.Tensor) -> None:
+    buffer = target if target.is_contiguous() else target.new_empty(target.shape)
+    wire.receive_tensors(channel, {rank: buffer})
+    if buffer is not target:
+        target.copy_(buffer)

@@ -1,0 +1,242 @@
+"""Messages and tensors between the ranks of a learner, over gloo groups that nobody else uses.
+
+The first rank that fails writes the cause into the group's store and then closes its connections.
+That wakes every rank that waits for it, and all raise the same cause. A connection that closes
+without a cause belongs to a rank that died.
+"""
+
+from __future__ import annotations
+
+import atexit
+import threading
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass
+from datetime import timedelta
+from enum import IntEnum
+from typing import Any
+
+import torch
+import torch.distributed as dist
+
+from decodiloco.config.times import (
+    RANK_WAIT_LOG_SECONDS,
+    RANK_WATCH_SECONDS,
+    RANKS_JOIN_SECONDS_MAX,
+)
+from decodiloco.errors import RankFailed
+from decodiloco.learner.ranks import failures
+from decodiloco.learner.ranks.rendezvous import RankGroup, prefixed
+from decodiloco.process.host import Host
+from streams.codec import pack, unpack
+from streams.errors import Failure
+
+FRAME_BYTES = 2048  # gloo needs the size in advance; the rest of a longer message follows
+LENGTH_BYTES = 4
+MESSAGE_BYTES_MAX = 128 * 1024 * 1024
+_NEVER = timedelta(days=3650)  # a time-out of gloo closes all connections before a cause is stored
+_PROBE_TAG = 99
+
+
+class Channel(IntEnum):
+    """Each is used by one thread of a rank at a time. `STEP` has connections of its own."""
+
+    STEP = 0
+    FRAGMENTS = 1
+    CHECKPOINTS = 2
+
+
+@dataclass(slots=True)
+class _Wait:
+    rank: int
+    since_seconds: float
+    is_logged: bool = False
+
+
+class Wire:
+    """The connections of one rank. After a failure, every transfer raises RankFailed."""
+
+    def __init__(self, group: RankGroup, host: Host) -> None:
+        self.group = group
+        self.peers = range(1, len(group.global_ranks))
+        self._host = host
+        self.log = host.logger("learner").bind(rank=group.global_ranks[group.rank])
+        self._steps, self._bulk = (_connect(group, name) for name in ("steps", "bulk"))
+        self._lock = threading.RLock()
+        self._closed = threading.Event()
+        self._cause: failures.EncodedError | None = None
+        self._call, self._seconds_max = "", 0.0
+        self._wait: _Wait | None = None
+        self._threads: list[threading.Thread] = []
+        self.start_thread(self._watch)
+        atexit.register(self.close)
+
+    def send(self, channel: Channel, ranks: Iterable[int], *message: Any) -> None:
+        """Sends msgpack values, and returns when all of these ranks have taken them."""
+        payload, ranks = pack(message), list(ranks)
+        framed = len(payload).to_bytes(LENGTH_BYTES, "little") + payload
+        for chunk in (framed[:FRAME_BYTES].ljust(FRAME_BYTES), framed[FRAME_BYTES:]):
+            if chunk:
+                tensor = torch.frombuffer(bytearray(chunk), dtype=torch.uint8)
+                self.send_tensors(channel, dict.fromkeys(ranks, tensor))
+
+    def receive(self, channel: Channel, ranks: Iterable[int]) -> list[Any]:
+        """The next message of each of these ranks."""
+        messages = []
+        for rank, frame in self._receive_bytes(channel, ranks, FRAME_BYTES).items():
+            end = LENGTH_BYTES + int.from_bytes(frame[:LENGTH_BYTES], "little")
+            rest = bytearray()
+            if end > FRAME_BYTES:
+                rest = self._receive_bytes(channel, [rank], end - FRAME_BYTES)[rank]
+            messages.append(unpack(bytes(frame[LENGTH_BYTES:end] + rest), MESSAGE_BYTES_MAX))
+        return messages
+
+    def send_tensors(self, channel: Channel, tensors: dict[int, torch.Tensor]) -> None:
+        """Sends one contiguous host tensor to each rank."""
+        self._transfer(channel, "send", tensors)
+
+    def receive_tensors(self, channel: Channel, tensors: dict[int, torch.Tensor]) -> None:
+        """Fills one contiguous host tensor from each rank."""
+        self._transfer(channel, "recv", tensors)
+
+    @contextmanager
+    def collective(self, call: str, seconds_max: float) -> Iterator[None]:
+        """A function that all ranks call together: limits each wait, and shares any error."""
+        self._call, self._seconds_max = call, seconds_max
+        try:
+            yield
+        except BaseException as error:
+            cause = self.fail(error)
+            self.close()
+            if isinstance(error, RankFailed):
+                raise cause from None
+            raise
+
+    def fail(self, error: BaseException) -> Failure:
+        """Ends the learner on all ranks. Returns the first cause, which may be another rank's."""
+        group = self.group
+        with self._lock:
+            if self._cause is None:
+                self._cause = failures.encode_error(error, group.describe([group.rank]))
+                if dead := self._unreachable_ranks():
+                    what = f"{group.label} lost {group.describe(dead)}"
+                    self._cause = RankFailed.__name__, f"{what}: {failures.restart_advice()}"
+                with suppress(RuntimeError):  # the store may have died with its rank
+                    first = group.store.compare_set("cause", "", "\n".join(self._cause))
+                    name, _, message = first.decode().partition("\n")
+                    self._cause = name, message
+            self._disconnect()
+            return failures.decode_error(self._cause)
+
+    def start_thread(self, function: Callable[[], None]) -> None:
+        """Runs a function beside training until the wire closes. Its error ends the learner."""
+
+        def run() -> None:
+            try:
+                function()
+            except Exception as error:
+                self.fail(error)
+
+        self._threads.append(threading.Thread(target=run, name="decodiloco-ranks", daemon=True))
+        self._threads[-1].start()
+
+    def finish(self) -> None:
+        """Closes together with all ranks, so that none loses its last message or sees a failure."""
+        self._expect_close()
+        with suppress(RankFailed):
+            if self.group.rank:
+                self.send(Channel.STEP, [0])
+            self.receive(Channel.STEP, [0] if self.group.rank else self.peers)
+        self.close()
+
+    def close(self) -> None:
+        """Idempotent. A thread that is still inside gloo when Python exits aborts the process."""
+        self._expect_close()
+        self._disconnect()
+        atexit.unregister(self.close)
+        for thread in self._threads:
+            thread.join(RANK_WATCH_SECONDS)
+
+    def _expect_close(self) -> None:
+        with self._lock:
+            self._cause = self._cause or (RankFailed.__name__, f"{self.group.label} has ended")
+
+    def _receive_bytes(
+        self, channel: Channel, ranks: Iterable[int], size: int
+    ) -> dict[int, bytearray]:
+        buffers = {rank: bytearray(size) for rank in ranks}
+        views = {rank: torch.frombuffer(each, dtype=torch.uint8) for rank, each in buffers.items()}
+        self.receive_tensors(channel, views)
+        return buffers
+
+    def _transfer(self, channel: Channel, verb: str, tensors: dict[int, torch.Tensor]) -> None:
+        is_step = channel is Channel.STEP
+        start = getattr(self._steps if is_step else self._bulk, verb)
+        works = {}
+        try:
+            for rank, tensor in tensors.items():
+                works[rank] = start([tensor], rank, channel)
+            for rank, work in works.items():
+                if is_step:
+                    self._wait = _Wait(rank, self._host.monotonic())
+                work.wait(_NEVER)
+        except RuntimeError as error:
+            raise RankFailed(str(self.fail(error))) from None
+        finally:
+            if is_step:
+                self._wait = None
+
+    def _watch(self) -> None:
+        """Logs a long wait of the training thread, and ends it at its limit."""
+        while not self._closed.wait(RANK_WATCH_SECONDS):
+            if (wait := self._wait) is None:
+                continue
+            seconds = self._host.monotonic() - wait.since_seconds
+            text = (
+                f"{self.group.label} has waited {seconds:.0f} s in `{self._call}` for "
+                f"{self.group.describe([wait.rank])}; check its log, and that every rank calls "
+                f"`{self._call}` equally often"
+            )
+            if seconds > self._seconds_max:
+                self.fail(RankFailed(text))
+            elif seconds > RANK_WAIT_LOG_SECONDS and not wait.is_logged:
+                wait.is_logged = True
+                self.log.warning(text, seconds_max=self._seconds_max)
+
+    def _unreachable_ranks(self) -> list[int]:
+        return [
+            rank
+            for rank in self._others()
+            if not all(_probe(backend, rank) for backend in (self._steps, self._bulk))
+        ]
+
+    def _disconnect(self) -> None:
+        """Gloo has no abort, but a wait that times out closes all connections of its group."""
+        self._closed.set()
+        for backend in (self._steps, self._bulk):
+            for rank in self._others():
+                if work := _probe(backend, rank):
+                    with suppress(RuntimeError):
+                        work.wait(timedelta(milliseconds=1))
+
+    def _others(self) -> list[int]:
+        return [rank for rank in (0, *self.peers) if rank != self.group.rank]
+
+
+def _connect(group: RankGroup, name: str) -> Any:
+    store, limit = prefixed(name, group.store), timedelta(seconds=RANKS_JOIN_SECONDS_MAX)
+    try:
+        return dist.ProcessGroupGloo(store, group.rank, len(group.global_ranks), limit)
+    except RuntimeError as error:
+        raise RankFailed(
+            f"the ranks of {group.label} cannot connect over gloo ({error}); check that all are "
+            "running, and set GLOO_SOCKET_IFNAME to the network interface between their hosts"
+        ) from None
+
+
+def _probe(backend: Any, rank: int) -> Any:
+    """Starts a receive that nobody answers; None if the connection is closed."""
+    try:
+        return backend.recv([torch.empty(1)], rank, _PROBE_TAG)
+    except RuntimeError:
+        return None
