@@ -1,0 +1,70 @@
+"""A run on a real NATS server and a folder, with a syncer process."""
+
+import time
+from itertools import count
+
+import pytest
+
+import decodiloco
+import replay
+from decodiloco.local.run_folder import write_config
+from streams.nats_server import NatsServer
+from tests.ranks.models import Uneven
+from tests.support.forked import ForkedProcess
+
+_NUMBERS = count()
+
+
+class LiveRun:
+    def __init__(self, folder, url):
+        self.folder, self.path, self.syncers = folder, str(folder / "run.toml"), []
+        self._here = {"nats": url, "store": f"file://{folder}/store"}
+
+    def configure(self, **settings):
+        run = {
+            "name": f"ranks{next(_NUMBERS)}",
+            "fragments": 3,
+            "inner_steps": 12,
+            "window": {"step_seconds": 0.01, "upload_seconds": 0.02},
+            "outer": {"momentum": 0.5},
+            "merge": {"staleness_versions_max": 8},
+            "gates": {"strikes": 0},
+            "times": {"heartbeat_seconds": 0.2, "takeover_seconds": 1.5},
+        }
+        self.config = write_config(self.folder, {"run": run | settings, "here": self._here})
+        return self.config
+
+    def start(self, **settings):
+        decodiloco.open_run(self.configure(**settings), Uneven())
+        self.start_syncer()
+        return self.config
+
+    def start_syncer(self):
+        arguments = ("syncer", "--config", self.path, "--id", f"s{len(self.syncers)}")
+        self.syncers.append(ForkedProcess("decodiloco.cli", *arguments, stdout=self.folder / "log"))
+
+    def events_of(self, kind, **fields):
+        tape = replay.open_tape(self.path)
+        events = [record.event for record in tape if isinstance(record.event, kind)]
+        return [e for e in events if all(getattr(e, key) == fields[key] for key in fields)]
+
+    def wait_for_more(self, kind, number=1, **fields):
+        deadline, wanted = time.monotonic() + 120, len(self.events_of(kind, **fields)) + number
+        while len(self.events_of(kind, **fields)) < wanted:
+            assert time.monotonic() < deadline, f"no {kind.__name__} with {fields}"
+
+
+@pytest.fixture(scope="package")
+def server(tmp_path_factory):
+    server = NatsServer.start(tmp_path_factory.mktemp("nats"))
+    yield server
+    server.stop()
+
+
+@pytest.fixture
+def run(tmp_path, server):
+    run = LiveRun(tmp_path, server.url)
+    yield run
+    for syncer in run.syncers:
+        syncer.kill()
+        syncer.wait()
