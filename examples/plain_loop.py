@@ -11,7 +11,6 @@ import torch
 from torch import nn
 
 import decodiloco
-from streams.errors import StreamExists
 
 config, learner = sys.argv[1:3]
 torch.manual_seed(0)
@@ -21,11 +20,7 @@ head.weight = embedding.weight  # tied: one tensor of the run
 model = nn.ModuleList([embedding, hidden, head])
 optimizer = torch.optim.AdamW(model.parameters(), lr=1e-3)
 
-try:
-    decodiloco.open_run(config, model)
-except StreamExists:
-    print("the run is open already")
-
+decodiloco.open_run(config, model, exist_ok=True)
 with decodiloco.join(config, learner=learner, model=model, optimizer=optimizer) as session:
     generator = torch.Generator().manual_seed(session.slot)
     while not session.finished:
@@ -35,5 +30,5 @@ with decodiloco.join(config, learner=learner, model=model, optimizer=optimizer) 
         optimizer.zero_grad()
         loss.backward()
         optimizer.step()
-        session.step(tokens=text.numel(), loss=loss.detach(), cursor=session.clock.step)
+        session.step(tokens=text.numel(), loss=loss, cursor=session.clock.step)
     print(f"learner {learner} finished: loss {float(loss.detach()):.3f}, {session.clock}")

@@ -1,0 +1,49 @@
+"""One learner under FSDP2, with tensor parallelism between pairs of ranks.
+
+Start a NATS server and a syncer (docs/how-to/own-model.md), then each learner:
+torchrun --standalone --nproc-per-node 4 examples/fsdp_tp.py run.toml a
+"""
+
+import os
+import sys
+
+import torch
+import torch.distributed as dist
+from torch import nn
+from torch.distributed.device_mesh import init_device_mesh
+from torch.distributed.fsdp import fully_shard
+from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, parallelize_module
+
+import decodiloco
+
+config, learner = sys.argv[1:3]
+device = "cuda" if torch.cuda.is_available() else "cpu"
+if device == "cuda":
+    torch.cuda.set_device(int(os.environ["LOCAL_RANK"]))
+dist.init_process_group("nccl" if device == "cuda" else "gloo")
+
+torch.manual_seed(0)
+block = nn.Sequential(nn.Linear(32, 128), nn.GELU(), nn.Linear(128, 32))
+model = nn.Sequential(nn.Embedding(64, 32), block, nn.Linear(32, 64)).to(device)
+mesh = init_device_mesh(device, (dist.get_world_size() // 2, 2), mesh_dim_names=("dp", "tp"))
+dp_rank, tp_rank = mesh.get_coordinate()
+parallelize_module(block, mesh["tp"], {"0": ColwiseParallel(), "2": RowwiseParallel()})
+fully_shard(block, mesh=mesh["dp"])
+fully_shard(model, mesh=mesh["dp"])
+optimizer = torch.optim.AdamW(model.parameters(), lr=1e-3, foreach=False)  # tensors of two meshes
+
+decodiloco.open_run(config, model, exist_ok=True)
+with decodiloco.join(config, learner=learner, model=model, optimizer=optimizer) as session:
+    step = session.cursor or 0
+    while not session.finished:
+        generator = torch.Generator().manual_seed(hash((session.slot, dp_rank, step)))
+        text = torch.randint(0, 64, (16,), generator=generator).to(device)
+        loss = nn.functional.cross_entropy(model(text), (text + 1) % 64)
+        optimizer.zero_grad()
+        loss.backward()
+        optimizer.step()
+        step += 1
+        # The ranks of a pair see the same batch, so only one counts its tokens.
+        session.step(tokens=0 if tp_rank else text.numel(), loss=loss, cursor=step)
+print(f"learner {learner}, rank {dist.get_rank()} finished: {session.clock}")
+dist.destroy_process_group()
