@@ -31,8 +31,8 @@ class Ranks:
             self.processes.append(process)
             self._pipes.append(ours)
 
-    def result(self, rank):
-        assert self._pipes[rank].poll(SECONDS_MAX), f"rank {rank} did not return"
+    def result(self, rank, seconds=SECONDS_MAX):
+        assert self._pipes[rank].poll(seconds), f"rank {rank} did not return"
         error, value = self._pipes[rank].recv()
         assert not error, f"rank {rank} failed:\n{error}"
         return value
