@@ -32,6 +32,8 @@ def status(
 ) -> None:
     """Show a live run's problems and what to do, then its learners, rounds, loss and disk use."""
     import asyncio
+    import atexit
+    import gc
 
     from decodiloco.commands.run_connection import resolve_run
     from decodiloco.config.times import STATUS_STORE_SECONDS
@@ -42,6 +44,7 @@ def status(
         wait_seconds = STATUS_STORE_SECONDS
     elif isnan(wait_seconds):
         raise typer.BadParameter("nan is not a number of seconds", param_hint="--wait")
+    atexit.register(gc.freeze)  # the collections at exit would take 0.2 s
     address = resolve_run(run, store_endpoint)
     if watch:
         run_until_stopped(watch_status(address, as_json, wait_seconds))

@@ -40,7 +40,6 @@ from decodiloco.status.run_view import RunView, empty_view
 from decodiloco.status.timed_store import TimedStore
 from decodiloco.status.usage import ProbeResults
 from decodiloco.store.blobs import BlobStore
-from decodiloco.store.open_store import open_store
 from streams.envelope import Envelope
 from streams.errors import Failure, StreamMissing, Trouble
 from streams.events import RunOpened
@@ -119,13 +118,14 @@ class StatusReader:
                     ) from None
 
     async def _listen(self, activity: RunActivity) -> None:
-        """Listens for one heartbeat of everybody, and longer before it calls anybody silent."""
+        """Listens for one heartbeat of everybody, or two if one is missing and the store works."""
         monitor = self._monitor
         live = (name for name, each in activity.learners.items() if each.status == "live")
         expected = {f"syncer/{activity.leader}", *(f"learner/{name}" for name in live)}
         seconds_max = listen_seconds(monitor.times)
         while (seconds := monitor.listened_seconds()) < seconds_max:
-            if seconds >= 0.6 * seconds_max and expected <= monitor.recent().keys():
+            is_enough = self.failure is not None or expected <= monitor.recent().keys()
+            if is_enough and seconds >= 0.65 * seconds_max:
                 return
             await asyncio.sleep(0.02)
 
@@ -185,9 +185,7 @@ async def open_reader(
         listening = asyncio.create_task(monitor.listen(connection.heartbeats(address.run)))
         stack.callback(listening.cancel)
         url = address.store or (await read_first_event(connection, address.run)).store
-        # Retries end before the wait does, so that a dead store is reported with its error.
-        opened = await asyncio.to_thread(open_store, url, address.store_endpoint, wait_seconds / 3)
-        store = TimedStore(opened, wait_seconds)
+        store = TimedStore(url, address.store_endpoint, wait_seconds)
         stack.callback(store.close)
         reader = StatusReader(address, connection, store, monitor)
         stack.callback(reader.disks.close)
@@ -206,4 +204,4 @@ def _problem_of(failure: Failure) -> Problem:
             kind = "store_damaged"
         case _:
             kind = kind_of_wait("store", str(failure))
-    return Problem(kind, sanitize(str(failure)))
+    return Problem(kind, sanitize(str(failure)).rpartition("the tape is an old copy. ")[2])

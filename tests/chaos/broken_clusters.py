@@ -24,18 +24,24 @@ from streams.codec import make_envelope
 from streams.nats_connection import connect
 from streams.nats_server import NatsServer
 from streams.tape import BATCH_MAX, Appended, append_confirmed
-from tests.chaos.cluster import ForkedCluster, run_python, watch
+from tests.chaos.cluster import ForkedCluster, run_python
 from tests.support.builders import offered
 from tests.support.forked import decodiloco
-from tests.support.process_cluster import tiny, until
+from tests.support.process_cluster import tiny
 
 TIMES = {"heartbeat_seconds": 0.5, "takeover_seconds": 2.0, "lost_seconds": 3.0}
 
 
 async def merges(cluster, count):
     """Waits until the run has so many merges."""
-    async with watch(cluster.config) as follower:
-        await until(lambda: follower.state.step >= count, f"{count} merges")
+    connection = await connect(cluster.server.url, "merges")
+    try:
+        async with asyncio.timeout(120), aclosing(connection.tape("tiny").follow(0)) as records:
+            async for record in records:
+                if record.event.kind == "fragment_merged" and record.event.step >= count:
+                    return
+    finally:
+        await connection.close()
 
 
 async def logged(cluster, text, *names):
@@ -153,9 +159,10 @@ async def print_table(events):
         with tempfile.TemporaryDirectory() as folder:
             async with aclosing(broken(Path(folder))) as cases:
                 async for name, cluster in cases:
-                    began = time.monotonic()
+                    began, cpu = time.monotonic(), sum(os.times()[2:4])
                     done = run_python("-m", "decodiloco.cli", "status", cluster.config_path)
-                    print(f"{name}: {time.monotonic() - began:.2f} s, exit {done.returncode}")
+                    seconds, cpu = time.monotonic() - began, sum(os.times()[2:4]) - cpu
+                    print(f"{name}: {seconds:.2f} s ({cpu:.2f} s of CPU), exit {done.returncode}")
                     for line in (done.stdout + done.stderr).splitlines()[:3]:
                         print(f"    {line}", flush=True)
 

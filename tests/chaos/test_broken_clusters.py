@@ -17,7 +17,7 @@ pytestmark = pytest.mark.long
 STORES = {
     "wrong credentials": (3, "the store denies access: .*s3://", "check the credentials"),
     "hanging store": (3, "the store does not answer: ", "check the store"),
-    "dead store": (3, "the store does not answer: ", "check the store"),
+    "dead store": (3, "the store does not answer: .*(refuses|waits?) ", "check the store"),
 }
 PROCESSES = {
     "nobody joins": (0, "waiting for learners: 0 of 2 have joined", "`decodiloco learner`"),
