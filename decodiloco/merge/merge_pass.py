@@ -117,7 +117,7 @@ class MergePass:
         self._unit_scales = direction.unit_scales(norms)
         is_small = len(self._deltas) < COHORT_SIZE_MIN
         self._is_momentum_compared = (
-            is_small and len(self._deltas) > 1 and previous.momentum is not None
+            order.rules == 1 and len(self._deltas) == 2 and previous.momentum is not None
         )
         self._is_direction_compared = (
             order.settings.direction is not None

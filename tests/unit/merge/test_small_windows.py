@@ -63,3 +63,7 @@ def test_a_linear_warm_up_from_zero_passes_with_500_inner_steps():
         assert window.early_clips(2.0) == (1.0,) and norm < 100 * window.references()[0]
         history, _ = window.next_history(2.0)
     assert WindowNorms(2, (1.0, 250.5), (1, 500), (), 0.0).references()[1] > 250.5
+
+
+def test_the_momentum_takes_no_side_between_two_opposed_deltas():
+    assert [len(last_merge(rules, (1,), (1, -1)).left_out) for rules in (1, 2)] == [1, 0]
