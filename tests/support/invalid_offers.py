@@ -107,8 +107,6 @@ REFUSED: dict[str, dict[str, Any]] = {
     f"counters: tokens {2**62}": {"tokens": 2**62},
     "counters: inner_steps ": {"learner_step": 2**63 - 1},
     "counters: ": {"tokens_trained": 2**53},
-    "not finite: loss nan": {"loss": float("nan")},
-    "not finite: loss -inf": {"loss": float("-inf")},
     "counters: 1e+300 seconds": {"step_seconds": 1e300},
     "size 1:": {"manifest": Manifest(bytes=1, digest=b"\1" * 32, codec="bf16")},
     "codec fp32": {"manifest": Manifest(bytes=40_000, digest=b"\1" * 32, codec="fp32")},

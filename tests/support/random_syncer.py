@@ -27,7 +27,7 @@ from decodiloco.syncer.commands import (
 )
 from decodiloco.syncer.machine import fold, initial_state
 from decodiloco.syncer.snapshot import decode_state, encode_state, state_digest
-from decodiloco.syncer.state import RunState
+from decodiloco.syncer.state import KNOWN_RULES, RunState
 from streams.codec import encode_event
 from streams.envelope import Envelope, Source
 from streams.event_parts import LeftOut
@@ -58,7 +58,10 @@ class RandomSyncer:
         self.jobs: dict[str, tuple[RunState, Command]] = {}
         self.unreadable: list[str] = []
         self.loses_share = random.choice((0.001, 0.01, 0.1))  # of batches that lose learners
-        first = opened(layout_digest=opening.layout.digest, config_digest=opening.run.digest)
+        rules = random.choice(KNOWN_RULES)
+        first = opened(
+            layout_digest=opening.layout.digest, config_digest=opening.run.digest, rules=rules
+        )
         self.write([EventDraft(lambda _: first)], fence=0)
         self.take_over()
 
@@ -96,7 +99,10 @@ class RandomSyncer:
             assert again == self.state and state_digest(again) == state_digest(self.state)
             self.state = again
         self.jobs.clear()
-        self.write([EventDraft(lambda _: took_over(f"syncer-{fence}", fence))], fence=fence)
+        self.write(
+            [EventDraft(lambda state: took_over(f"syncer-{fence}", fence, rules=state.rules))],
+            fence=fence,
+        )
         for region in self.read:
             inbox_id, sequence = self.state.inboxes.get(region, ("", 0))
             self.read[region] = sequence if inbox_id == self._inbox_id(region) else 0

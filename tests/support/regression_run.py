@@ -12,7 +12,7 @@ from decodiloco.syncer.commands import ChangeQuorum, DeclareLost
 from decodiloco.syncer.draft_events import from_timed_command
 from decodiloco.syncer.state import RULES_VERSION
 from streams.event_parts import Moments
-from streams.events import FragmentMerged, MergeAbandoned
+from streams.events import Event, FragmentMerged, MergeAbandoned, SyncerTookOver
 from tests.support.stepped_run import NOW, SteppedRun
 
 WIDTH, RATE = 24, 1e-2
@@ -46,6 +46,11 @@ class RegressionRun(SteppedRun):
         self.reported_loss: float | None = None
         for name in periods:
             self.start(name)
+
+    def write(self, event: Event) -> None:
+        """Names the writer in a takeover, as the invariants require."""
+        is_takeover = isinstance(event, SyncerTookOver)
+        super().write(event.model_copy(update={"syncer": "s"}) if is_takeover else event)
 
     def start(self, name: str) -> None:
         """Joins a new incarnation, with a fresh optimizer."""

@@ -136,8 +136,14 @@ def test_a_refused_offer_is_repeated_from_a_newer_copy_with_its_adoptions():
     assert again.adopted == message.adopted
 
 
-def test_a_learner_whose_values_are_not_finite_overwrites_all_and_zeroes_its_moments():
-    run, core, model = single_learner()
+class RunOfRules1(SteppedRun):
+    rules = 1
+
+
+def test_under_rules_1_a_loss_that_is_not_finite_overwrites_all_and_zeroes_the_moments():
+    model = small_model()
+    run = RunOfRules1(plain_run(), model)
+    core = run.join("a", model)
     train(model, core, 0)
     run.open_round()
     with torch.no_grad():
@@ -180,7 +186,7 @@ def test_an_offer_left_out_of_an_abandoned_merge_is_repeated():
     offer_first_round(run, core, model)
     run.close_windows()
     position = core.state.sent[0].position
-    run.write(MergeAbandoned(round=1, left_out=(LeftOut(position=position, reason="lost"),)))
+    run.write(MergeAbandoned(round=1, left_out=(LeftOut(position=position, reason="missing"),)))
     train(model, core, 1)
     run.exchange()
     assert [o[:1] + o[3:] for o in offers(run)] == [(1, 1, 1), (1, 2, 2)]

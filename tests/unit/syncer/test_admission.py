@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import math
-
 import pytest
 
 from decodiloco.syncer.admission import Admitted, Ignored, InvalidMessage, admit
@@ -50,8 +48,6 @@ REFUSED = {
     "codec fp32": {"manifest": manifest("x", 400, "fp32")},
     "size 128": {"manifest": manifest("x", 128, "bf16")},
     "size 99999999": {"manifest": manifest("x", 99_999_999, "bf16")},
-    "not finite: loss nan": {"loss": math.nan},
-    "not finite: loss inf": {"loss": math.inf},
     "adopted: no fragment 7": {"adopted": (adopted(fragment=7),)},
     "adopted: no version 1": {"adopted": (adopted(fragment=1, version=1),)},
     "held: no fragment 7": {"held": (adopted(fragment=7),)},
@@ -106,7 +102,7 @@ def test_a_valid_offer_is_recorded_unchanged_and_only_once(driver):
 
 
 def test_a_refusal_is_no_answer_and_the_learner_may_offer_again(driver):
-    driver.send(driver.offer("a", 1, loss=math.nan))
+    driver.send(driver.offer("a", 1, base_version=9))
     assert driver.state.waiting_offers(0) == ()
     again = driver.offer("a", 1)
     assert driver.send(again) == Admitted(again)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 from dataclasses import replace
 from functools import reduce
 from itertools import accumulate
@@ -144,7 +143,7 @@ def test_a_refused_offer_revives_a_lost_learner_but_not_one_that_left():
     incarnation = driver.state.learners["a"].incarnation
     number = driver.open_round()
     driver.lose("a")
-    driver.answer("a", number, loss=math.nan)
+    driver.answer("a", number, base_version=9)
     assert isinstance(driver.tape[-1].event, DeltaRefused)
     assert [learner.id for learner in driver.state.live_learners] == ["a"]
     assert driver.state.liveness_changed == driver.state.position
@@ -261,7 +260,7 @@ def varied_history() -> SyncerDriver:
     driver.merge(driver.collect("ab"))
     number = driver.open_round()
     driver.answer("a", number)
-    driver.send(driver.offer("b", number, loss=float("nan")))
+    driver.send(driver.offer("b", number, base_version=9))
     assert isinstance(driver.tape[-1].event, DeltaRefused)
     driver.write(round_opened(3, 2, 1))
     driver.answer("c", 3)
