@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any
 
 import torch
 
@@ -55,14 +54,6 @@ def round_to_live_dtype(parameters: Mapping[str, torch.Tensor], arrays: Arrays) 
     return rounded
 
 
-def zero_moments(optimizer: torch.optim.Optimizer) -> None:
-    """Zeroes every tensor and number in the inner optimizer's state."""
-    with torch.no_grad():
-        for state in optimizer.state.values():
-            for key, value in list(state.items()):
-                state[key] = _zeroed(value)
-
-
 def _on_device(array: Floats, live: torch.Tensor) -> torch.Tensor:
     """Blocks: torch does not track the use of pinned memory that it gets back from numpy."""
     return torch.from_numpy(array).to(live.device)
@@ -71,11 +62,3 @@ def _on_device(array: Floats, live: torch.Tensor) -> torch.Tensor:
 def _check_shape(name: str, new: torch.Tensor, live: torch.Tensor) -> None:
     if new.shape != live.shape:
         raise BlobCorrupt(f"{name}: a merged tensor of {new.shape} for {live.shape}")
-
-
-def _zeroed(value: Any) -> Any:
-    if isinstance(value, torch.Tensor):
-        return value.zero_()
-    if isinstance(value, (int, float)) and not isinstance(value, bool):
-        return type(value)(0)
-    return value

@@ -13,8 +13,8 @@ from torch.optim import LBFGS, Adagrad, Adam, AdamW, Optimizer, RMSprop
 
 from decodiloco.errors import ModelUnfit
 from decodiloco.fragments.part import is_dtensor, local_tensor
+from decodiloco.learner.checkpoint import SCALARS
 from decodiloco.learner.checkpoint_counters import Group, GroupCounters
-from decodiloco.learner.checkpoint_format import SCALARS
 
 FreshState = dict[Any, dict[str, Callable[[], Any]]]
 """For each parameter, functions that make the state which the optimizer's constructor gave it."""

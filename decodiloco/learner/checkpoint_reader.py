@@ -12,7 +12,7 @@ from typing import Any
 import torch
 
 from decodiloco.fragments.part import Part, is_tiling, local_tensor, part_of
-from decodiloco.learner.checkpoint_format import (
+from decodiloco.learner.checkpoint import (
     DTYPES,
     PART_PREFIX,
     SCALARS,
@@ -139,7 +139,8 @@ def _copy_rows(
         stop = start + len(rows) * row_bytes
         stored = torch.from_numpy(blob.read_bytes(name, start, stop)).view(dtype)
         values = stored.view(-1, *shape[1:])[(slice(None), *wanted.slices[1:])]
-        if not bool(torch.isfinite(values).all()):
+        # The extremes show any NaN or infinity, without the temporaries of `torch.isfinite`.
+        if not all(math.isfinite(extreme) for extreme in torch.aminmax(values)):
             raise ValueError(f"{name} is not finite")
         rows.copy_(values)
         start = stop

@@ -13,7 +13,7 @@ import numpy.typing as npt
 
 from decodiloco.errors import StoreUnreachable
 from decodiloco.store.blobs import LazyPart, LazyParts
-from decodiloco.store.byte_buffer import Bytes, FileBuffer
+from decodiloco.store.byte_buffer import MAPPED_BYTES_MIN, Bytes, FileBuffer
 from decodiloco.store.header import CHUNK_BYTES, ITEM_BYTES
 from decodiloco.store.tensors import RAW, PreparedBlob, build_header, chunk_digests, raw_dtype
 
@@ -84,7 +84,9 @@ def _in_memory(name: str, array: npt.NDArray[Any]) -> _Spooled:
 
 def _load(file: FileBuffer, start: int, stop: int) -> memoryview:
     """Copies short ranges: each mapping keeps a file descriptor open."""
-    return file.view(start, stop) if stop - start == CHUNK_BYTES else file.read(start, stop).data
+    return (
+        file.view(start, stop) if stop - start >= MAPPED_BYTES_MIN else file.read(start, stop).data
+    )
 
 
 def _held(payload: bytes | memoryview) -> LazyPart:

@@ -11,8 +11,14 @@ import torch
 
 from decodiloco.errors import ModelUnfit
 from decodiloco.fragments.part import is_dtensor, is_first_replica, local_tensor, part_of
-from decodiloco.learner.checkpoint import MOMENT_PREFIX
-from decodiloco.learner.checkpoint_format import DTYPES, NESTING_MAX, SCALARS, Notes, part_name
+from decodiloco.learner.checkpoint import (
+    DTYPES,
+    MOMENT_PREFIX,
+    NESTING_MAX,
+    SCALARS,
+    Notes,
+    part_name,
+)
 from decodiloco.learner.checkpoint_optimizers import InnerOptimizer
 
 

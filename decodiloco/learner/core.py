@@ -282,12 +282,16 @@ class LearnerCore:
 
     def _copy(self, fragments: tuple[int, ...]) -> None:
         step = self.state.learner_step
-        copies = {fragment: self.tensors.copy(fragment, step) for fragment in fragments}
-        with self._lock:
-            self._copies = copies
-            self.state = machine.fold(self.state, local.FragmentsCopied(fragments))
+        if self._copies and fragments:
+            self._set_copies({})  # frees the last boundary's copies before allocating new ones
+        self._set_copies({fragment: self.tensors.copy(fragment, step) for fragment in fragments})
         if self.run.adoption.carry:
             self.tensors.retain_copies(copies_in_use(self.state))
+
+    def _set_copies(self, copies: dict[int, Handle[HostCopy]]) -> None:
+        with self._lock:
+            self._copies = copies
+            self.state = machine.fold(self.state, local.FragmentsCopied(tuple(copies)))
 
     def _adopt(self, command: AdoptVersions) -> None:
         with self._lock:

@@ -8,17 +8,13 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 import numpy as np
 
 from decodiloco.learner.error_feedback import CodedResidual
-from decodiloco.learner.host_copies import Arrays, HostCopy
+from decodiloco.learner.host_copies import HostCopy
 from decodiloco.merge.exact import TILE_ELEMENTS, SquareSum
+from decodiloco.store.byte_buffer import allocate_bytes
 from decodiloco.store.codecs import decode, encoded_bytes, encoded_view
 from decodiloco.store.tensors import Floats, PreparedBlob, blob_of_encoded
 
 Shapes = Mapping[str, tuple[int, ...]]
-
-
-def compute_delta(copy: HostCopy) -> Arrays:
-    """The whole delta in float32."""
-    return {name: copy.difference(name) for name in copy.live}
 
 
 def encode_delta(
@@ -39,13 +35,14 @@ def encode_delta(
 
 def encode_differences(
     shapes: Shapes,
-    difference: Callable[[str], Floats],
+    difference: Callable[[str], Floats | Iterator[Floats]],
     codec: str,
     residuals: Sequence[CodedResidual] | None = None,
 ) -> tuple[PreparedBlob, CodedResidual | None]:
     """Like `encode_delta`, for a delta that is gathered from several ranks.
 
     Calls `difference` once for each name, in sorted order, and drops each result before the next.
+    A result is the whole tensor, or an iterator over consecutive slabs of it.
     """
     return _encode(shapes, lambda name: _tiles(difference(name)), codec, residuals)
 
@@ -76,8 +73,8 @@ def _encode_tensor(
     x = delta + residuals, added in their order, in float32. The second coding loses about a
     fifteenth of the residual with int4, and less with the other codecs.
     """
-    payload = np.empty(encoded_bytes(elements, codec), np.uint8).data
-    lost = np.empty(0 if residuals is None else payload.nbytes, np.uint8).data
+    payload = allocate_bytes(encoded_bytes(elements, codec)).data
+    lost = allocate_bytes(0 if residuals is None else payload.nbytes).data
     squares, done = SquareSum(), 0
     for tile in tiles:
         span = slice(encoded_bytes(done, codec), encoded_bytes(done + tile.size, codec))
@@ -94,8 +91,15 @@ def _encode_tensor(
     return payload, squares.total(), bytes(lost)
 
 
-def _tiles(array: Floats) -> Iterator[Floats]:
-    """A tile holds whole blocks of every codec and of the sum of squares."""
-    flat = array.reshape(-1)
-    for start in range(0, flat.size, TILE_ELEMENTS):
-        yield flat[start : start + TILE_ELEMENTS]
+def _tiles(slabs: Floats | Iterator[Floats]) -> Iterator[Floats]:
+    """Every tile but the last holds whole blocks of all codecs and of the sum of squares."""
+    rest: Floats = np.empty(0, np.float32)
+    for slab in slabs if isinstance(slabs, Iterator) else (slabs,):
+        flat = slab.reshape(-1)
+        while flat.size >= (missing := TILE_ELEMENTS - rest.size):
+            yield np.concatenate([rest, flat[:missing]]) if rest.size else flat[:missing]
+            rest, flat = rest[:0], flat[missing:]
+        rest = np.concatenate([rest, flat])
+        del slab, flat  # before the next slab is allocated
+    if rest.size:
+        yield rest

@@ -10,6 +10,8 @@ import numpy as np
 import numpy.typing as npt
 import torch
 
+from decodiloco.store.byte_buffer import allocate_floats
+
 Arrays = dict[str, npt.NDArray[np.float32]]
 
 
@@ -37,15 +39,18 @@ class HostCopy:
         if self.copied_event is not None:
             self.copied_event.synchronize()
 
-    def difference(self, name: str) -> npt.NDArray[np.float32]:
-        """delta = anchor - live of one tensor, as a new float32 array (paper section D.2).
+    def difference(self, name: str, part: tuple[slice, ...] = ()) -> npt.NDArray[np.float32]:
+        """delta = anchor - live of a tensor or a part of it, as a new array (paper section D.2).
 
         The anchor is the live tensor's value after the last adoption, so that a fragment
         without training has a delta of exactly zero, whatever the tensor's dtype.
         """
         self.wait()
         with np.errstate(all="ignore"):  # the merge detects and records non-finite values
-            return np.asarray(self.base[name] - self.live[name])
+            base, live = self.base[name][part], self.live[name][part]
+            result = allocate_floats(live.shape)
+            np.subtract(base, live, out=result)
+        return result
 
 
 class HostBuffers:

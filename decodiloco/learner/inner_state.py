@@ -15,13 +15,14 @@ import torch
 from torch.optim import Optimizer
 
 from decodiloco.errors import BlobCorrupt, ModelUnfit
-from decodiloco.learner.checkpoint import MOMENT_PREFIX, RawArrays
-from decodiloco.learner.checkpoint_format import (
+from decodiloco.learner.checkpoint import (
+    MOMENT_PREFIX,
     NOTES,
     NOTES_BYTES_MAX,
     NOTES_DEPTH_MAX,
     PART_PREFIX,
     Notes,
+    RawArrays,
     from_schema_1,
     to_schema_1,
 )

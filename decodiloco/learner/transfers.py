@@ -71,6 +71,7 @@ class Transfers:
         while True:
             for job in self._core.take_jobs():
                 group.create_task(self._run_job(job))
+                del job  # its tensors must be freed when it ends, not when the next one starts
             await self._changes.wait(self._core.has_jobs)
 
     async def _run_job(self, job: Job) -> None:

@@ -7,6 +7,7 @@ name, so the kernel frees it when the process closes it or dies.
 from __future__ import annotations
 
 import errno
+import math
 import mmap
 import os
 import tempfile
@@ -25,6 +26,8 @@ MEMORY_BYTES_MAX = 128 * 1024 * 1024
 
 POOL_BYTES_MAX = 2 * MEMORY_BYTES_MAX
 """Memory kept for reuse between merges: enough for one merge."""
+
+MAPPED_BYTES_MIN = 1024 * 1024
 
 Bytes = npt.NDArray[np.uint8]
 
@@ -160,6 +163,26 @@ class FileBuffer:
                 f"cannot buffer {self._nbytes / 1e6:.0f} MB in {_temporary_folder()}: "
                 f"{error.strerror or error}; free some space there, or set TMPDIR to another folder"
             ) from error
+
+
+def allocate_bytes(nbytes: int) -> Bytes:
+    """An array whose memory goes back to the operating system when it is freed.
+
+    malloc keeps freed blocks of up to 32 MiB for the thread that allocated them, so each thread of
+    a pool would keep the most that it ever held.
+    """
+    if nbytes >= MAPPED_BYTES_MIN:
+        with suppress(OSError):  # too many mappings, or no memory, which numpy reports
+            mapping = mmap.mmap(-1, nbytes, flags=mmap.MAP_PRIVATE)
+            with suppress(AttributeError, OSError):  # fewer page faults, where Linux offers it
+                mapping.madvise(mmap.MADV_HUGEPAGE)
+            return np.frombuffer(mapping, np.uint8)
+    return np.empty(nbytes, np.uint8)
+
+
+def allocate_floats(shape: tuple[int, ...]) -> npt.NDArray[np.float32]:
+    """Like `allocate_bytes`, as float32."""
+    return allocate_bytes(4 * math.prod(shape)).view(np.float32).reshape(shape)
 
 
 def allocate_buffer(nbytes: int) -> ByteBuffer:

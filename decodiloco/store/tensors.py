@@ -19,6 +19,7 @@ from blake3 import blake3
 
 from decodiloco.errors import BlobCorrupt
 from decodiloco.merge.exact import square_sum
+from decodiloco.store.byte_buffer import allocate_bytes
 from decodiloco.store.codecs import LOSSLESS, QUANTIZERS, decode, encoded_bytes, encoded_view
 from decodiloco.store.header import (
     CHUNK_BYTES,
@@ -237,7 +238,7 @@ class TensorBlob:
         origin, done = self._entry(name).start + start, 0
         if start < stop:  # a blob that is shorter than its header claims fails before allocation
             self._read_cached_chunk(origin // CHUNK_BYTES)
-        result = np.empty(stop - start, np.uint8)
+        result = allocate_bytes(stop - start)
         while done < result.size:
             index, offset = divmod(origin + done, CHUNK_BYTES)
             size = min(CHUNK_BYTES - offset, result.size - done)

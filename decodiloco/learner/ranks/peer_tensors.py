@@ -7,8 +7,6 @@ from concurrent.futures import Future
 from functools import partial
 from typing import Any
 
-import numpy as np
-
 from decodiloco.fragments.part import Part
 from decodiloco.learner.masters import sample_of
 from decodiloco.learner.ranks.failures import encode_error
@@ -17,6 +15,7 @@ from decodiloco.learner.ranks.wire import Channel, Wire
 from decodiloco.learner.tensors import Handle, LearnerTensors
 from decodiloco.learner.user_model import UserModel
 from decodiloco.store.blobs import BlobStore
+from decodiloco.store.byte_buffer import allocate_floats
 from decodiloco.store.opening import decode_opening
 from streams.errors import Failure
 from streams.manifest import Manifest
@@ -42,10 +41,10 @@ class PeerTensors:
         while True:
             match self._wire.receive(Channel.STEP, [0])[0]:
                 case "resume", released, result:
-                    for number in released:
-                        self._handles.pop(number, None)
+                    self._release(released)
                     return result
-                case "copy", number, fragment, learner_step:
+                case "copy", released, number, fragment, learner_step:
+                    self._release(released)
                     if self._needs_anchor(fragment):
                         self._future(number).set_result(local.copy(fragment, learner_step))
                 case "retain_copies", learner_steps:
@@ -72,8 +71,8 @@ class PeerTensors:
         """Runs beside training until the wire closes."""
         while True:
             match self._wire.receive(channel, [0])[0]:
-                case "gather", number, name:
-                    self._sharding.send(channel, self._await(number).value.difference(name))
+                case "gather", number, name, start, shape:
+                    self._sharding.send_slab(name, Part(start, shape), self._await(number).value)
                 case "scatter", number, name, start, shape:
                     self._receive_slab(number, name, Part(start, shape))
                 case ("acknowledge",):
@@ -95,7 +94,7 @@ class PeerTensors:
             self._future(number).set_result(Handle({}))
         arrays = self._await(number).value
         if name not in arrays:
-            arrays[name] = np.empty(self._sharding.parts[name].shape, np.float32)
+            arrays[name] = allocate_floats(self._sharding.parts[name].shape)
         self._sharding.receive(name, slab, arrays[name])
 
     def _store_checkpoint(self, number: int, learner: str, learner_step: int) -> dict[str, Any]:
@@ -115,6 +114,10 @@ class PeerTensors:
         except Failure as failure:
             error = encode_error(failure, group.describe([group.rank]))
         self._wire.send(channel, [0], error, result)
+
+    def _release(self, numbers: list[int]) -> None:
+        for number in numbers:
+            self._handles.pop(number, None)
 
     def _future(self, number: int) -> Future[Handle[Any]]:
         return self._handles.setdefault(number, Future())

@@ -13,8 +13,6 @@ from contextlib import contextmanager
 from threading import Lock
 from typing import Any, TypeVar
 
-import numpy as np
-
 from decodiloco.errors import BlobCorrupt, ModelUnfit
 from decodiloco.learner.checkpoint import RawArrays
 from decodiloco.learner.delta import encode_differences
@@ -23,11 +21,12 @@ from decodiloco.learner.host_copies import Arrays, HostCopy
 from decodiloco.learner.inner_state import CapturedState, LoadedState
 from decodiloco.learner.masters import sample_of
 from decodiloco.learner.ranks.failures import decode_error
-from decodiloco.learner.ranks.sharding import RootSharding, read_slabs
+from decodiloco.learner.ranks.sharding import RootSharding, read_slabs, slabs_of
 from decodiloco.learner.ranks.wire import Channel, Wire
 from decodiloco.learner.tensors import Handle, LearnerTensors
 from decodiloco.learner.user_model import UserModel
 from decodiloco.store.blobs import BlobStore
+from decodiloco.store.byte_buffer import allocate_floats
 from decodiloco.store.opening import Opening, encode_opening
 from decodiloco.store.tensors import Floats, PreparedBlob, open_tensors
 from streams.errors import Failure
@@ -54,14 +53,13 @@ class RootTensors(LearnerTensors):
 
     def resume_peers(self, result: Any = None) -> None:
         """Makes `PeerTensors.follow` return this result."""
-        released = [self._released.popleft() for _ in range(len(self._released))]
-        self._request("resume", released, result)
+        self._request("resume", self._take_released(), result)
 
     def copy(self, fragment: int, learner_step: int) -> Handle[HostCopy]:
         if next(self._copies) in REPLICA_CHECKS:
             self._check_replicas()
         number = next(self._numbers)
-        self._request("copy", number, fragment, learner_step)
+        self._request("copy", self._take_released(), number, fragment, learner_step)
         return self._handle(super().copy(fragment, learner_step).value, number)
 
     def retain_copies(self, learner_steps: Sequence[Collection[int]]) -> None:
@@ -100,9 +98,9 @@ class RootTensors(LearnerTensors):
     ) -> tuple[PreparedBlob, CodedResidual | None]:
         sharding = self._sharding
 
-        def gather(name: str) -> Floats:
-            self._wire.send(Channel.FRAGMENTS, sharding.senders(name), "gather", copy.number, name)
-            return sharding.gather(Channel.FRAGMENTS, name, copy.value.difference(name))
+        def gather(name: str) -> Iterator[Floats]:
+            for slab in slabs_of(sharding.shapes[name]):
+                yield sharding.gather_slab(name, slab, copy.number, copy.value)
 
         shapes = {name: sharding.shapes[name] for name in self.names[fragment]}
         with self._fragments_lock:
@@ -115,7 +113,7 @@ class RootTensors(LearnerTensors):
         for name in blob.names:
             if blob.shape(name) != sharding.shapes.get(name):
                 raise BlobCorrupt(f"blob {key}: the model has no {name} of {blob.shape(name)}")
-            own = version.value[name] = np.empty(sharding.parts[0][name].shape, np.float32)
+            own = version.value[name] = allocate_floats(sharding.parts[0][name].shape)
             for slab, values in read_slabs(blob, name):
                 request = "scatter", version.number, name, slab.start, slab.shape
                 with self._fragments_lock:
@@ -172,6 +170,9 @@ class RootTensors(LearnerTensors):
         handle = Handle(value, number)
         weakref.finalize(handle, self._released.append, number)
         return handle
+
+    def _take_released(self) -> list[int]:
+        return [self._released.popleft() for _ in range(len(self._released))]
 
     def _check_replicas(self) -> None:
         """Replicas that train apart would lose their work, since only the first one is read."""

@@ -5,14 +5,18 @@ from __future__ import annotations
 import math
 from collections.abc import Iterator, Mapping
 
+import numpy as np
 import torch
 
-from decodiloco.errors import ModelUnfit
+from decodiloco.errors import BlobCorrupt, ModelUnfit
 from decodiloco.fragments.part import Part, is_tiling, local_tensor, part_of
+from decodiloco.learner.host_copies import HostCopy
 from decodiloco.learner.ranks.wire import Channel, Wire
+from decodiloco.store.byte_buffer import allocate_floats
+from decodiloco.store.codecs import LOSSLESS, encoded_bytes
 from decodiloco.store.tensors import Floats, TensorBlob
 
-SLAB_ELEMENTS = 2**21  # rank 0 holds about so much of a version that is not its own part
+SLAB_ELEMENTS = 2**20  # rank 0 holds about so much of a tensor that is not its own part
 
 
 class RootSharding:
@@ -50,6 +54,26 @@ class RootSharding:
         for rank in self.senders(name):
             _receive_into(self._wire, channel, rank, whole[self.parts[rank][name].slices])
         return whole.numpy()
+
+    def gather_slab(self, name: str, slab: Part, number: int, copy: HostCopy) -> Floats:
+        """Some rows of the delta of a copy, which the peers know by its number."""
+        shares = {
+            rank: shared
+            for rank in self._sources[name]
+            if (shared := slab.overlap(self.parts[rank][name])) is not None
+        }
+        request = "gather", number, name, slab.start, slab.shape
+        self._wire.send(Channel.FRAGMENTS, [rank for rank in shares if rank], *request)
+        if shares.get(0) == slab:
+            return copy.difference(name, slab.within(self.parts[0][name]).slices)
+        values = allocate_floats(slab.shape)
+        for rank, shared in shares.items():
+            index = shared.within(slab).slices
+            if rank:
+                _receive_into(self._wire, Channel.FRAGMENTS, rank, torch.from_numpy(values)[index])
+            else:
+                values[index] = copy.difference(name, shared.within(self.parts[0][name]).slices)
+        return values
 
     def scatter(self, name: str, slab: Part, values: Floats, own: Floats) -> None:
         """Writes some rows of a tensor into rank 0's part, and sends the peers their share."""
@@ -91,6 +115,12 @@ class PeerSharding:
         """The other side of `RootSharding.gather`."""
         self._wire.send_tensors(channel, {0: torch.from_numpy(own).contiguous()})
 
+    def send_slab(self, name: str, slab: Part, copy: HostCopy) -> None:
+        """The other side of `RootSharding.gather_slab`."""
+        shared = slab.overlap(self.parts[name])
+        assert shared is not None, "only ranks that hold some of a slab are asked"
+        self.send(Channel.FRAGMENTS, copy.difference(name, shared.within(self.parts[name]).slices))
+
     def receive(self, name: str, slab: Part, own: Floats) -> None:
         """The other side of `RootSharding.scatter`."""
         if (shared := slab.overlap(self.parts[name])) is not None:
@@ -98,17 +128,25 @@ class PeerSharding:
             _receive_into(self._wire, Channel.FRAGMENTS, 0, target)
 
 
-def read_slabs(blob: TensorBlob, name: str) -> Iterator[tuple[Part, Floats]]:
-    """A stored tensor, a few whole rows at a time."""
-    shape = blob.shape(name)
+def slabs_of(shape: tuple[int, ...]) -> list[Part]:
+    """Consecutive parts of a tensor, each of a few whole rows."""
     if not shape:
-        yield Part((), ()), blob.read(name)
-        return
-    row_elements = math.prod(shape[1:])
-    rows = max(1, SLAB_ELEMENTS // row_elements)
-    for index, flat in enumerate(blob.iter_elements(name, rows * row_elements)):
-        values = flat.reshape(-1, *shape[1:]).copy()  # torch needs writable memory
-        yield Part((index * rows,) + (0,) * (len(shape) - 1), values.shape), values
+        return [Part((), ())]
+    rows, zeros = max(1, SLAB_ELEMENTS // math.prod(shape[1:])), (0,) * (len(shape) - 1)
+    return [
+        Part((first, *zeros), (min(rows, shape[0] - first), *shape[1:]))
+        for first in range(0, shape[0], rows)
+    ]
+
+
+def read_slabs(blob: TensorBlob, name: str) -> Iterator[tuple[Part, Floats]]:
+    """A tensor of a merged version, one slab at a time."""
+    if blob.codec != LOSSLESS:
+        raise BlobCorrupt(f"blob {blob.key}: a merged version in {blob.codec}")
+    stop = 0
+    for slab in slabs_of(blob.shape(name)):
+        start, stop = stop, stop + encoded_bytes(slab.elements, LOSSLESS)
+        yield slab, blob.read_bytes(name, start, stop).view(np.float32).reshape(slab.shape)
 
 
 def _own_parts(parameters: Mapping[str, torch.Tensor]) -> dict[str, Part]:

@@ -35,7 +35,11 @@ def test_blob_and_residual_are_those_of_whole_tensors(codec, count):
     expected = encode_tensors(whole, codec, squares=True)
     lost = {name: encode(array - coded(array, codec), codec) for name, array in whole.items()}
 
+    def slabs(name):
+        return iter(np.array_split(copy.difference(name).reshape(-1), 5))
+
     for blob, residual in (
+        encode_differences(SHAPES, slabs, codec, residuals),
         encode_delta(copy, codec, residuals),
         encode_differences(SHAPES, copy.difference, codec, residuals),
     ):
@@ -63,8 +67,8 @@ def test_encoding_allocates_the_blob_and_a_few_tiles():
     arrays = {"a": np.zeros(24 * TILE_ELEMENTS, np.float32)}
     tracemalloc.start()
     try:
-        blob, _ = encode_delta(HostCopy(arrays, arrays), "bf16")
+        encode_delta(HostCopy(arrays, arrays), "bf16")
         _, peak_bytes = tracemalloc.get_traced_memory()
     finally:
         tracemalloc.stop()
-    assert peak_bytes < blob.manifest.bytes + 10 * 4 * TILE_ELEMENTS
+    assert peak_bytes < 10 * 4 * TILE_ELEMENTS  # the blob itself is mapped, and not traced
