@@ -168,13 +168,13 @@ class WorldCluster:
             self.models[process] = model
             process.reach("joined")
             batch = session.cursor or 0
-            state = optimizer.state[next(model.parameters())]
+            first = next(model.parameters())
             while not session.finished and not process.is_asked_to_stop:
                 process.compute(learner.step_seconds)
-                state["step"] = batch = batch + 1
+                optimizer.state[first]["step"] = batch = batch + 1
                 loss = model.train_step() * process.machine.loss_factor
                 session.step(learner.tokens, loss, cursor=batch)
-                if not state["step"]:  # healing resets the optimizer
+                if not optimizer.state.get(first):  # healing resets the optimizer
                     self.branches["a learner refreshes all to heal"] += 1
                 process.reach("stepped")
             session.leave("preempted")

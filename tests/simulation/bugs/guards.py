@@ -6,7 +6,7 @@ from decodiloco.archive import evidence, tape_check
 from decodiloco.health.waits import DenialLimit
 from decodiloco.merge import merge_pass
 from decodiloco.merge.norms import WindowNorms
-from decodiloco.syncer import admission, commands, leader_term, penalties
+from decodiloco.syncer import commands, leader_term, offer_gates, penalties
 from streams.errors import Trouble
 from tests.simulation.bugs.registry import after, around, bug, constant
 
@@ -65,9 +65,9 @@ def loss_is_judged():
     """Gates: an offer whose loss is NaN is refused under rules 2."""
 
     def wrong(state, *rest):
-        return admission._check_loss(replace(state, rules=1), *rest)
+        return offer_gates._check_loss(replace(state, rules=1), *rest)
 
-    yield admission, "GATES", (*admission.GATES, wrong)
+    yield offer_gates, "GATES", (*offer_gates.GATES, wrong)
 
 
 @bug(STRIKES, reference_fold=False)

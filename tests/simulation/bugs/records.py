@@ -125,7 +125,7 @@ def final_model_trained_on():
     """A learner changes the final model after loading it."""
 
     def wrong(digest, core):
-        next(iter(core._parameters.values())).detach().add_(1.0)
+        next(iter(core.tensors.parameters.values())).detach().add_(1.0)
         return digest(core)
 
     yield around(LearnerCore, "digest", wrong)
