@@ -57,6 +57,8 @@ def disk_problems(report: dict[str, Any]) -> Iterator[Problem]:
         if free < FULL_FREE_BYTES:
             yield Problem(f"{disk['holds']}_full", detail)
         elif free < per_day:
-            yield Problem("disk_filling", f"{detail}; full in {format_age(DAY * free / per_day)}")
+            yield Problem(
+                "disk_filling", f"{detail}; full within {format_age(DAY * free / per_day)}"
+            )
         elif free < FILLING_FREE_SHARE * total:
             yield Problem("disk_filling", detail)

@@ -153,7 +153,7 @@ def test_growth_is_that_of_the_last_hour():
     probes = ProbeResults(disks=[DiskSpace("store", "/d", *each) for each in sizes])
     assert [each.text for each in disk_problems(disk_report(activity, probes, now))] == [
         "the store is full: /d has 0 kB free of 1.0 GB",
-        "a disk is filling up: /d has 720 kB free of 1.0 GB; full in 12 h",
+        "a disk is filling up: /d has 720 kB free of 1.0 GB; full within 12 h",
         "a disk is filling up: /d has 10.0 MB free of 1.0 GB",
     ]
 
