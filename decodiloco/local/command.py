@@ -62,6 +62,9 @@ def up(
     ] = None,
     settings: Settings = None,
     as_json: AsJson = False,
+    ranks: Annotated[
+        int, typer.Option(help="Processes of each learner, under DDP or FSDP2 (here.parallel).")
+    ] = 1,
 ) -> None:
     """Run a whole cluster for your own config on this machine, to the end of its run.
 
@@ -72,5 +75,5 @@ def up(
     from decodiloco.local.cluster import ClusterSize
     from decodiloco.local.spot_trace import read_trace
 
-    size = ClusterSize(learners, syncers, mergers, read_trace(spot) if spot else None)
+    size = ClusterSize(learners, syncers, mergers, read_trace(spot) if spot else None, ranks)
     raise typer.Exit(local_demo.up(config, settings or (), folder, size, as_json))

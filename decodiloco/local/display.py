@@ -45,6 +45,8 @@ def progress_line(report: StatusReport) -> str:
         parts.insert(2, f"loss {_loss_text(report)}")
     if not report["leader"]:
         parts.append(_leader_text(report))
+    if problem := _problem_text(report):
+        parts.append(problem)
     return " | ".join(parts)
 
 
@@ -70,7 +72,7 @@ def render_screen(report: StatusReport, events: Sequence[str]) -> Group:
         Text(f"{_step_text(report)}{_progress_bar(report)}{_tokens_text(report)}", style="bold"),
         Text(f"loss      {_loss_text(report)}"),
         Text(f"syncer    {_leader_text(report)}", style="bold red" if is_alarm else ""),
-        Text(""),
+        Text(_problem_text(report), style="bold red", no_wrap=True, overflow="ellipsis"),
         _learner_table(report) if report["learners"] else Text("no learner has joined yet"),
         Text(""),
         Text(f"versions  {versions_text(report)}"),
@@ -139,6 +141,12 @@ class Display:
     def _print(self, line: str) -> None:
         with suppress(OSError):
             self._console.print(line, soft_wrap=True, markup=False)
+
+
+def _problem_text(report: StatusReport) -> str:
+    """The first problem that the rest of the display does not show, or an empty string."""
+    shown = ("no_leader", "too_few_joined")
+    return next((each["text"] for each in report["problems"] if each["kind"] not in shown), "")
 
 
 def _learner_table(report: StatusReport) -> Table:

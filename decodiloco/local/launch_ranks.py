@@ -97,7 +97,8 @@ def _wait_for(ranks: Sequence[BaseProcess]) -> int:
     deadline = time.monotonic() + (SIGKILL_SECONDS if first.exitcode else SIGTERM_SECONDS)
     for rank in ranks:
         rank.join(max(0.0, deadline - time.monotonic()))
-    for rank in (first, *ranks):
+    killed = [rank for rank in ranks if rank.exitcode == -signal.SIGKILL]  # a cause, not an effect
+    for rank in (*killed, first, *ranks):
         code = rank.exitcode
         if code is None or code < 0:
             how = f"was ended by {signal.Signals(-code).name}" if code else "did not end in time"

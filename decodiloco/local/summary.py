@@ -17,7 +17,7 @@ def summarize(progress: RunProgress, folder: str) -> dict[str, Any]:
     learners = report["learners"]
     outages = [outage for outage in progress.outages if outage.seconds is not None]
     matches = progress.view.finished_digests().values()
-    best = min(progress.view.evaluations, key=lambda each: each.loss, default=None)
+    best = min(progress.view.comparable_evaluations(), key=lambda each: each.loss, default=None)
     return {
         "dir": folder,
         "tape": f"{folder}/run.tape",

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 import typer
 
@@ -15,9 +15,6 @@ from decodiloco.commands.options import (
 from decodiloco.commands.prepare import prepare_process
 from decodiloco.config.times import OPEN_WAIT_SECONDS
 
-if TYPE_CHECKING:
-    from decodiloco.config import Config
-
 
 def learner(
     config: ConfigFile,
@@ -25,12 +22,14 @@ def learner(
     settings: Settings = None,
     wait_seconds: WaitForOpen = OPEN_WAIT_SECONDS,
 ) -> None:
-    """Train with the built-in trainer until the run is closed. SIGTERM stops it gracefully."""
+    """Train with the built-in trainer until the run is closed. SIGTERM stops it gracefully.
+
+    Under `torchrun -m decodiloco learner`, all ranks together are one learner.
+    """
     loaded, process_id = prepare_process(config, settings, "learner", id_)
-    _wait_for_run(loaded, "learner", wait_seconds)
     from decodiloco.training.trainer import run_learner
 
-    run_learner(loaded, process_id)
+    run_learner(loaded, process_id, wait_seconds)
 
 
 def evaluator(
@@ -41,16 +40,6 @@ def evaluator(
 ) -> None:
     """Report the merged model's loss on held-out text until the run is closed."""
     loaded, process_id = prepare_process(config, settings, "evaluator", id_)
-    _wait_for_run(loaded, "evaluator", wait_seconds)
     from decodiloco.training.evaluator import run_evaluator
 
-    run_evaluator(loaded, process_id)
-
-
-def _wait_for_run(config: Config, role: str, seconds_max: float) -> None:
-    """Refuses a wrong glob at once. The text is read later, as the opening prescribes."""
-    from decodiloco.commands.wait_for_open import wait_for_open
-    from decodiloco.training.corpus import check_data_exists
-
-    check_data_exists(config.run.training.data)
-    wait_for_open(config, role, seconds_max)
+    run_evaluator(loaded, process_id, wait_seconds)

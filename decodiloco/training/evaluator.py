@@ -17,8 +17,13 @@ import torch
 
 from decodiloco.backends import Backends, open_backends
 from decodiloco.config import Config
-from decodiloco.config.times import EVALUATION_RECORDED_SECONDS_MAX, EVALUATOR_RETRY_SECONDS
-from decodiloco.errors import BlobMissing
+from decodiloco.config.times import (
+    EVALUATION_RECORDED_SECONDS_MAX,
+    EVALUATOR_RETRY_SECONDS,
+    OPEN_WAIT_SECONDS,
+)
+from decodiloco.errors import BlobMissing, StoreDenied, StoreUnreachable
+from decodiloco.health.waits import Waits
 from decodiloco.learner.joining import read_opening
 from decodiloco.process.logs import get_logger
 from decodiloco.process.signals import first_error, run_until_stopped
@@ -52,6 +57,7 @@ class Evaluator:
         self._caught_up_at = 0
         self._new_record = asyncio.Event()
         self._gpt = build_gpt(config.run.model)
+        self._waits = Waits("evaluator")
         self._log = get_logger("evaluator").bind(run=config.run.name)
 
     async def run(self) -> None:
@@ -109,7 +115,11 @@ class Evaluator:
 
     async def _send_heartbeats(self) -> None:
         while True:
-            heartbeat = Heartbeat("evaluator", self._name, {"position": self._position})
+            heartbeat = Heartbeat(
+                "evaluator",
+                self._name,
+                {"position": self._position, **self._waits.heartbeat_values()},
+            )
             await self._backends.heartbeats.send(heartbeat)
             await asyncio.sleep(self._config.run.times.heartbeat_seconds)
 
@@ -165,12 +175,16 @@ class Evaluator:
         deadline = asyncio.get_running_loop().time() + timeout_seconds
         while True:
             try:
-                return await attempt()
+                result = await attempt()
             except Trouble as trouble:
                 if asyncio.get_running_loop().time() > deadline:
                     raise
-                self._log.warning("trying again", reason=str(trouble))
+                is_store = isinstance(trouble, StoreDenied | StoreUnreachable)
+                self._waits.begin("store" if is_store else "inbox", str(trouble))
                 await asyncio.sleep(EVALUATOR_RETRY_SECONDS)
+            else:
+                self._waits.end()
+                return result
 
     def _loss(self, model: MergedModel) -> float:
         run = self._config.run
@@ -196,14 +210,16 @@ class Evaluator:
             ) from None
 
 
-def run_evaluator(config: Config, name: str = "evaluator") -> None:
+def run_evaluator(
+    config: Config, name: str = "evaluator", wait_seconds: float = OPEN_WAIT_SECONDS
+) -> None:
     """Runs an evaluator of the built-in model until the run's end, SIGTERM or SIGINT."""
     torch.set_num_threads(1)
-    run_until_stopped(_run(config, name))
+    run_until_stopped(_run(config, name, wait_seconds))
 
 
-async def _run(config: Config, name: str) -> None:
-    config = await opened_config(config, name)
+async def _run(config: Config, name: str, wait_seconds: float) -> None:
+    config = await opened_config(config, "evaluator", wait_seconds)
     run = config.run
     corpus = await asyncio.to_thread(read_corpus, run.training, run.model.context)
     backends = await open_backends(config, name)

@@ -3,16 +3,30 @@
 from __future__ import annotations
 
 import asyncio
+import math
 
 from decodiloco.backends import open_backends
+from decodiloco.commands.run_connection import RunAddress
+from decodiloco.commands.wait_for_open import wait_until_open
 from decodiloco.config import Config
 from decodiloco.config.resolving import resolve_config
 from decodiloco.learner.joining import read_opening, read_run_opened
+from decodiloco.training.corpus import check_data_exists
+from streams.errors import AskedWrongly
 
 
-async def opened_config(config: Config, name: str) -> Config:
-    """Raises AskedWrongly if the run is not open, and ConfigDiffers if it has other settings."""
-    backends = await open_backends(config, name)
+async def opened_config(config: Config, role: str, wait_seconds: float) -> Config:
+    """Refuses a wrong glob at once, then waits until the run is open.
+
+    Raises StreamMissing after `wait_seconds`, and ConfigDiffers if the run has other settings.
+    """
+    if math.isnan(wait_seconds):
+        raise AskedWrongly("--wait-for-open must be a number of seconds, got nan")
+    await asyncio.to_thread(check_data_exists, config.run.training.data)
+    here = config.here
+    address = RunAddress(here.nats_endpoint, config.run.name, here.store, here.store_endpoint)
+    await wait_until_open(address, role, wait_seconds)
+    backends = await open_backends(config, role)
     try:
         opened = await read_run_opened(backends)
         opening = await asyncio.to_thread(read_opening, backends.store, config.run, opened)

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
-from typing import Any, Literal
+from typing import Any, Literal, TypeVar
 
 import torch
 import torch.distributed as dist
@@ -14,7 +14,9 @@ from torch import Tensor, nn
 
 from decodiloco.errors import ConfigInvalid, RankFailed
 from decodiloco.training.gpt import Gpt
-from streams.errors import AskedWrongly
+from streams.errors import AskedWrongly, Failure
+
+Value = TypeVar("Value")
 
 # Gloo raises a plain RuntimeError for a lost peer.
 _LOST_PEER = re.compile(r"gloo/transport|by peer|Timed out waiting")
@@ -54,6 +56,24 @@ class Ranks:
         for module in (*gpt.blocks, gpt):
             fsdp.fully_shard(module, mesh=mesh)  # moves one block at a time to the device
         return gpt
+
+    def from_first(self, compute: Callable[[], Value]) -> Value:
+        """Calls `compute` on rank 0. All ranks return its result, or raise its Failure."""
+        if self.count == 1:
+            return compute()
+        outcome: list[Any] = [None, 0]
+        if self.rank == 0:
+            try:
+                outcome = [compute(), 0]
+            except Failure as error:
+                outcome = [str(error), error.exit_code]
+        dist.broadcast_object_list(outcome, src=0)
+        if outcome[1]:
+            failure = Failure(outcome[0])
+            failure.exit_code = outcome[1]
+            raise failure
+        value: Value = outcome[0]
+        return value
 
     def check_same(self, what: str, value: str) -> None:
         """Raises AskedWrongly on all ranks unless they have the same value."""

@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import random
 import time
+from functools import partial
 from typing import NoReturn
 
 import numpy as np
@@ -16,25 +17,34 @@ from blake3 import blake3
 from torch import nn
 
 from decodiloco.config import Config, RunConfig, TrainingConfig
+from decodiloco.config.resolving import resolve_config
 from decodiloco.config.times import (
     LEAVE_SECONDS_MAX,
+    OPEN_WAIT_SECONDS,
     STOP_NOTICE_MARGIN_SECONDS,
     TRAINER_LOG_SECONDS,
 )
 from decodiloco.learner.session import Session, join
+from decodiloco.learner.state import LeaveReason
 from decodiloco.process.logs import get_logger
 from decodiloco.training.corpus import Corpus, read_corpus
-from decodiloco.training.gpt import Gpt, batch_loss, build_gpt
+from decodiloco.training.gpt import batch_loss, build_gpt
 from decodiloco.training.learning_rate import learning_rate
 from decodiloco.training.opened_config import opened_config
-from decodiloco.training.ranks import usable_device
-from decodiloco.training.shards import Batches, TextChanged, first_window, shard_windows
+from decodiloco.training.ranks import Ranks, process_group
+from decodiloco.training.shards import (
+    Batches,
+    TextChanged,
+    check_batch_split,
+    first_window,
+    shard_windows,
+)
 from decodiloco.training.stop_notice import StopNotice
 
 BETAS = (0.9, 0.95)
 
 
-def run_learner(config: Config, learner_id: str) -> None:
+def run_learner(config: Config, learner_id: str, wait_seconds: float = OPEN_WAIT_SECONDS) -> None:
     """Trains as `learner_id` until the run is finished or a stop signal arrives.
 
     Raises ConfigInvalid if `here.device` is unusable, AskedWrongly if there is too little text, and
@@ -42,61 +52,66 @@ def run_learner(config: Config, learner_id: str) -> None:
     """
     stop = StopNotice()
     torch.set_num_threads(config.here.threads)
-    device = usable_device(config.here.device)
-    config = asyncio.run(opened_config(config, learner_id))
-    run = config.run
-    corpus = read_corpus(run.training, run.model.context)
-    gpt = build_gpt(run.model).to(device)
-    optimizer = build_adamw(gpt, run.training)
-    seed_random_states(run, learner_id)
-    with join(config, learner=learner_id, model=gpt, optimizer=optimizer) as session:
-        stop.is_graceful = True
-        _train(config, session, gpt, optimizer, corpus, stop)
+    with process_group(config.here.device, learner_id) as ranks:
+        # Only one rank may read the tape: with keys, a learner has a single consumer for that.
+        read_config = partial(opened_config, config, "learner", wait_seconds)
+        run = ranks.from_first(lambda: asyncio.run(read_config()).run)
+        config = resolve_config(config, run)
+        check_batch_split(run.training.batch_sequences, ranks.count)
+        corpus = read_corpus(run.training, run.model.context)
+        ranks.check_same("the digest of the training text", corpus.text_id())
+        ranks.check_same("here.parallel", config.here.parallel)
+        gpt = ranks.distribute(build_gpt(run.model), config.here.parallel)
+        optimizer = build_adamw(gpt, run.training)
+        seed_random_states(run, learner_id)
+        with join(config, learner=learner_id, model=gpt, optimizer=optimizer) as session:
+            stop.is_graceful = True
+            batches = _resume_batches(config, corpus, session)
+            _train(run, session, gpt, optimizer, batches, ranks, stop)
+        if ranks.count > 1:
+            stop.exit_process(0)  # a process group's threads can abort the interpreter's shutdown
 
 
 def _train(
-    config: Config,
+    run: RunConfig,
     session: Session,
-    gpt: Gpt,
+    gpt: nn.Module,
     optimizer: torch.optim.Optimizer,
-    corpus: Corpus,
+    batches: Batches,
+    ranks: Ranks,
     stop: StopNotice,
 ) -> None:
-    run = config.run
-    batches = _resume_batches(config, corpus, session)
-    device = next(gpt.parameters()).device
     gpt.train()
     logger = get_logger("trainer")
     log_at_seconds = time.monotonic()
     while not session.finished:
+        if session.leave_reason is not None:
+            _leave(session, session.leave_reason, stop, run)
         clock = session.clock  # read once per step, so that the tape reproduces the rate
         rate = learning_rate(run, clock.step, clock.tokens)
         for group in optimizer.param_groups:
             group["lr"] = rate
-        windows = torch.from_numpy(batches.next_batch()).to(device)
-        loss = train_one_step(gpt, optimizer, windows, run.training.clip)
+        windows, weight = ranks.share_of(torch.from_numpy(batches.next_batch()))
+        loss = train_on_share(gpt, optimizer, windows, run.training.clip, weight)
         tokens = windows[:, 1:].numel()
-        session.step(tokens=tokens, loss=loss, cursor=batches.cursor)
-        if time.monotonic() >= log_at_seconds:
-            logger.info("training", run_step=clock.step, loss=round(loss, 4))
+        session.step(tokens=tokens, loss=loss, cursor=batches.cursor, leave=stop.reason)
+        if ranks.rank == 0 and time.monotonic() >= log_at_seconds:
+            logger.info("training", run_step=clock.step, loss=round(float(loss), 4))
             log_at_seconds = time.monotonic() + TRAINER_LOG_SECONDS
-        if stop.reason is not None:
-            _leave(session, stop, run)
     logger.info("finished: this model is the run's last", run_step=session.clock.step)
 
 
-def _leave(session: Session, stop: StopNotice, run: RunConfig) -> NoReturn:
+def _leave(session: Session, reason: LeaveReason, stop: StopNotice, run: RunConfig) -> NoReturn:
     """Leaves the run within the rest of the notice period, and exits."""
-    assert stop.reason is not None
     seconds = max(1.0, min(LEAVE_SECONDS_MAX, stop.remaining_seconds - STOP_NOTICE_MARGIN_SECONDS))
-    if not session.leave(stop.reason, seconds):
+    if not session.leave(reason, seconds):
         stop.exit_process(
             3,
-            f"run {run.name}: this learner stopped ({stop.reason}), but could not deliver "
+            f"run {run.name}: this learner stopped ({reason}), but could not deliver "
             f"LearnerLeft; it counts as lost after {run.times.lost_seconds:.0f} s; "
             "the same command joins again",
         )
-    get_logger("trainer").info("left the run; the same command joins again", reason=stop.reason)
+    get_logger("trainer").info("left the run; the same command joins again", reason=reason)
     stop.exit_process(0)
 
 
@@ -157,9 +172,20 @@ def train_one_step(
     gpt: nn.Module, optimizer: torch.optim.Optimizer, windows: torch.Tensor, clip: float
 ) -> float:
     """One step on windows (sequences, context + 1); the loss before it, in nats per token."""
+    return float(train_on_share(gpt, optimizer, windows, clip, 1.0))
+
+
+def train_on_share(
+    gpt: nn.Module,
+    optimizer: torch.optim.Optimizer,
+    windows: torch.Tensor,
+    clip: float,
+    weight: float,
+) -> torch.Tensor:
+    """One step of a rank, whose gradient counts `weight` times. The loss stays on the device."""
     loss = batch_loss(gpt, windows)
     optimizer.zero_grad(set_to_none=True)
-    torch.autograd.backward(loss)  # what loss.backward() calls, with types
+    torch.autograd.backward(loss * weight)  # what loss.backward() calls, with types
     nn.utils.clip_grad_norm_(gpt.parameters(), clip)
     optimizer.step()
-    return float(loss.detach())
+    return loss.detach()

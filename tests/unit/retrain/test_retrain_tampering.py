@@ -51,7 +51,7 @@ def test_a_merge_of_what_was_never_offered_is_a_difference(run):
 @pytest.fixture(scope="module")
 def killed() -> TrainedRun:
     """A learner adopts, stores a checkpoint, is killed before its next offer, and comes back."""
-    run = TrainedRun(small_run())
+    run = TrainedRun(small_run(retention={"keep_checkpoints": 0}))  # stored without a merge too
     run.begin("a")
     run.begin("b")
     run.go(4)
