@@ -106,7 +106,10 @@ class Merger:
     def _log_result(self, order: MergeOrder, outcome: MergeResult | Failure) -> None:
         fields = {"round": order.round, "fragment": order.fragment, "version": order.version}
         is_store_error = isinstance(outcome, StoreDenied | StoreUnreachable)
-        self._store_wait = wait_values("store", str(outcome)) if is_store_error else {}
+        known_kind = self._store_wait.get("waiting_kind")
+        wait = self._store_wait = wait_values("store", str(outcome)) if is_store_error else {}
+        if wait and wait["waiting_kind"] == known_kind:
+            return  # logged already; the leader retries until the store is back
         if isinstance(outcome, Failure):
             self._log.warning("merge failed", **fields, error=str(outcome))
         elif isinstance(outcome, AbandonedMerge):

@@ -13,7 +13,8 @@ from decodiloco.store.keys import prefixes_of
 from streams.permissions import Identity
 
 READ = ["s3:GetObject"]
-ABORT = ["s3:AbortMultipartUpload", "s3:ListMultipartUploadParts"]
+LIST_UPLOADS = ["s3:List*"]  # SeaweedFS rejects AWS's names for listing uploads and their parts
+ABORT = ["s3:AbortMultipartUpload", *LIST_UPLOADS]
 WRITE = ["s3:PutObject", "s3:AbortMultipartUpload"]
 DELETE = ["s3:DeleteObject"]
 DELETABLE_KINDS = ("delta", "global", "outer", "report", "checkpoint", "snapshot")
@@ -35,8 +36,7 @@ def policy_of(identity: Identity, bucket: str, folder: str = "") -> dict[str, An
     if writes:
         writable = [f"{root}{prefix}*" for prefix in writes]
         statements.append({"Effect": "Allow", "Action": WRITE, "Resource": writable})
-        uploads = ["s3:ListBucketMultipartUploads"]
-        statements.append({"Effect": "Allow", "Action": uploads, "Resource": [arn]})
+        statements.append({"Effect": "Allow", "Action": LIST_UPLOADS, "Resource": [arn]})
     deletes = _deletable_prefixes(identity)
     if deletes:
         deletable = [f"{root}{prefix}*" for prefix in deletes]

@@ -70,14 +70,6 @@ class LeaderTerm:
         self._logged_reasons: dict[str, str] = {}
         self._next_silence_check = self._started_at
 
-    @property
-    def waits_for(self) -> str:
-        return self.waits.longest[0]
-
-    @property
-    def waits_why(self) -> str:
-        return self.waits.longest[1]
-
     async def run(self, is_over: Callable[[], bool]) -> None:
         """Leads until a higher fence is on the tape, or the run is over."""
         calls, host, times = self._backends.calls, self._backends.host, self._config.run.times

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable
+from contextlib import closing
 from dataclasses import dataclass
 from typing import Any
 
@@ -16,6 +17,7 @@ from decodiloco.errors import StoreDenied
 from decodiloco.local.s3_server import S3Server
 from decodiloco.store.open_store import open_store
 from decodiloco.store.policies import policy_of
+from decodiloco.store.s3 import Credentials, S3Store
 from streams.permissions import Identity, Role
 
 FOLDER = "some/folder"
@@ -178,3 +180,13 @@ def test_the_store_names_the_denied_blob(bucket, monkeypatch):
         assert secret not in str(caught.value)
     finally:
         store.close()
+
+
+@pytest.mark.parametrize("role", ["learner", "syncer"])
+def test_a_learner_and_the_syncer_may_abort_its_uploads(bucket, role):
+    server, prefix = bucket.server, f"r1/delta/a/{role}/"
+    assert bucket.error_of("learner", "create_multipart_upload", f"{prefix}x") is None
+    credentials = Credentials(*bucket.keys[role])
+    with closing(S3Store(f"{server.url}/{FOLDER}", server.endpoint, credentials)) as store:
+        assert store.abort_uploads(prefix, 900.0) == 0
+        assert store.abort_uploads(prefix, 0.0) == 1

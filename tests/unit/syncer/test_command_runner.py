@@ -4,11 +4,13 @@ from __future__ import annotations
 
 from contextlib import asynccontextmanager
 from dataclasses import replace
+from itertools import count
 
 import pytest
 
-from decodiloco.errors import BlobMissing
+from decodiloco.errors import BlobMissing, StoreDenied
 from decodiloco.merge import kernel_loading
+from decodiloco.process.host import Host
 from decodiloco.store.memory import MemoryStore
 from decodiloco.syncer.command_runner import CommandRunner
 from decodiloco.syncer.commands import CloseRun, RaiseHorizon, StoreSnapshot
@@ -86,3 +88,17 @@ async def test_a_failed_retention_job_stops_neither_the_runner_nor_other_jobs():
             runner.reconcile(replace(state, retention=missing), (RaiseHorizon(1), CLOSE))
             assert await finished() == CLOSE.key
             runner.forget(CLOSE.key)
+
+
+class ReadOnlyStore(MemoryStore):
+    def put(self, key, parts):
+        raise StoreDenied("read only")
+
+
+@async_test
+async def test_a_lasting_denial_is_raised_so_that_a_standby_can_lead():
+    host = Host(monotonic=count(step=1000.0).__next__)
+    async with running("denied", store=ReadOnlyStore("denied"), host=host) as (runner, state, done):
+        runner.reconcile(state, (SNAPSHOT,))
+        with pytest.raises(StoreDenied, match=r"read only .gave up after"):
+            await done()
