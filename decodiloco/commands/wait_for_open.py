@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import math
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
 
 from decodiloco.archive.tape_check import check_tape, last_position
 from decodiloco.backends import Backends
@@ -18,6 +20,9 @@ from decodiloco.store.open_store import open_store
 from streams.errors import AskedWrongly, ServerUnreachable, StreamMissing
 from streams.nats_connection import Connection, connect
 from streams.tape import read_existing
+
+CHECKED_ROLES = ("evaluator", "archive")
+"""These refuse an old tape here. Syncer and learner check it themselves; the exporter shows it."""
 
 
 def wait_for_open(run: Config | RunAddress, role: str, seconds_max: float) -> None:
@@ -59,6 +64,9 @@ async def wait_until_open(address: RunAddress, role: str, seconds_max: float) ->
                 left = round(seconds_max - waited, 0)
                 log.info("waiting for the run to be opened", seconds_left=left, reason=reason)
             await asyncio.sleep(OPEN_POLL_SECONDS)
+        if role in CHECKED_ROLES and address.store is not None:
+            async with _backends_of(connection, address) as backends:
+                await check_tape(backends)
     finally:
         await connection.close()
     if logged_at >= began:
@@ -77,17 +85,25 @@ async def _why_not_open(connection: Connection, address: RunAddress, asks_store:
             return str(error)
         return ""
     if address.store is not None and (asks_store or not may_read_tape):
-        store = await asyncio.to_thread(open_store, address.store, address.store_endpoint)
-        try:
+        async with _backends_of(connection, address) as backends:
+            openings = prefixes_of(run)["opening"]
             if may_read_tape:
-                heartbeats = connection.heartbeats(run)
-                await check_tape(Backends(tape, {}, heartbeats, store, connections=(connection,)))
-            elif await asyncio.to_thread(store.keys_after, prefixes_of(run)["opening"], "", 1):
+                await check_tape(backends)
+            elif await asyncio.to_thread(backends.store.keys_after, openings, "", 1):
                 return ""
-        finally:
-            await asyncio.to_thread(store.close)
     reason = (
         f"run {run} is not open at {connection.address}: open it with `decodiloco open`, or "
         "correct the run's name"
     )
     return reason if address.store else f"{reason}; if it was open, see `decodiloco restore`"
+
+
+@asynccontextmanager
+async def _backends_of(connection: Connection, address: RunAddress) -> AsyncIterator[Backends]:
+    assert address.store is not None
+    store = await asyncio.to_thread(open_store, address.store, address.store_endpoint)
+    try:
+        tape, heartbeats = connection.tape(address.run), connection.heartbeats(address.run)
+        yield Backends(tape, {}, heartbeats, store, connections=(connection,))
+    finally:
+        await asyncio.to_thread(store.close)

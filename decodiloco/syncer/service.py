@@ -12,6 +12,7 @@ import platform
 import numpy as np
 
 from decodiloco.archive.tape_check import check_tape
+from decodiloco.archive.tape_watch import TapeWatch
 from decodiloco.backends import Backends, open_backends
 from decodiloco.config import Config
 from decodiloco.config.resolving import resolve_config
@@ -45,6 +46,7 @@ class Syncer:
         clock = asyncio.get_running_loop().time
         self._liveness = Liveness(name, times, clock)
         self._diagnosis = LeaderDiagnosis(follower.state, self._liveness, backends.host)
+        self._tape_watch = TapeWatch(backends, times, self._liveness.listened_seconds)
         self._backoff = TakeoverBackoff(times, clock)
         self._takeover_waits = Waits("syncer", backends.host)
         self._term: LeaderTerm | None = None
@@ -59,6 +61,7 @@ class Syncer:
                     self._follower.follow(self._diagnosis.activity.apply), name="follow the tape"
                 ),
                 group.create_task(self._liveness.listen(self._backends.heartbeats), name="listen"),
+                group.create_task(self._tape_watch.run(), name="check the tape"),
                 group.create_task(
                     send_heartbeats(
                         self._backends.heartbeats, self._heartbeat, times.heartbeat_seconds
@@ -130,7 +133,7 @@ class Syncer:
     def _may_take_over(self) -> bool:
         """Whether the leader has sent no heartbeat and written no event for long enough."""
         state = self._follower.state
-        if state.position == 0:
+        if state.position == 0 or self._tape_watch.delays_takeover():
             return False
         if state.closed is not None and not state.live_learners:
             waiting = self._liveness.has_heard("evaluator", self._config.run.times.takeover_seconds)

@@ -44,9 +44,10 @@ async def test_an_old_copy_is_refused_until_the_operator_recovers(tmp_path, opti
         await run.restart_server()
 
         run.start_all(learners="a")
+        run.start("evaluator", "e")
         run.launch("open", "decodiloco.cli", "open", *config, "--exist-ok")
-        await run.expect_exit("one", "a", "open", code=1)
-        for name in ("one", "a", "open"):
+        await run.expect_exit("one", "a", "e", "open", code=1)
+        for name in ("one", "a", "e", "open"):
             assert f"is an old copy. It ends at position {old} " in run.log(name)
         succeed("restore", *config, option)
         await train(run, 1)
