@@ -23,7 +23,9 @@ class TimesConfig(ConfigTable):
         10.0, description="A learner that is silent for this long is declared lost."
     )
     orphan_seconds_max: Positive = Field(
-        600.0, description="A learner that hears nothing of the run for this long stops."
+        600.0,
+        description="A learner that hears nothing of the run for this long stops. So does a "
+        "process that the store denies access for this long.",
     )
     fetch_seconds_max: Positive = Field(
         30.0, description="A delta that cannot be fetched for this long is left out of its merge."

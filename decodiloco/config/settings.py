@@ -283,7 +283,8 @@ class HereConfig(ConfigTable):
     )
     store_endpoint: str | None = Field(
         None,
-        description="Endpoint of an S3 server other than AWS; credentials come from botocore.",
+        description="Endpoint of an S3 server other than AWS; `https://{bucket}.host` selects "
+        "virtual-host addressing. Credentials come from botocore.",
     )
     region: Name = Field("home", description="Region whose inbox this machine sends to.")
     id: Name | None = Field(None, description="Id of this learner or syncer (`--id`).")

@@ -14,7 +14,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import aclosing, suppress
 from dataclasses import dataclass
 
-from decodiloco.errors import StoreUnreachable
+from decodiloco.errors import StoreDenied, StoreUnreachable
 from decodiloco.merge.self_test import self_test
 from replay.errors import BlobGone
 from replay.follow.lag import Lag
@@ -156,11 +156,11 @@ class LiveVerifier:
         return future
 
     def _run_check(self, check: BlobCheck) -> tuple[int, int]:
-        """Returns the merges and bytes checked. Retries while the store is unreachable."""
+        """Returns the merges and bytes checked. Retries while the store is unavailable."""
         while True:
             try:
                 size_bytes = check.run()
-            except StoreUnreachable as error:
+            except (StoreUnreachable, StoreDenied) as error:
                 if not self._is_store_down:
                     self._is_store_down = True
                     self._output.note(f"waiting for the store: {error}")

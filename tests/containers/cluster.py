@@ -41,6 +41,9 @@ context = 32
 batch_sequences = 32
 checkpoint_steps = 96
 evaluate_tokens = 4096
+
+[run.retention]
+keep_merges = 0
 """
 RETRY_SECONDS_MAX = 90.0
 
