@@ -10,13 +10,17 @@ from tests.chaos.cluster import (
     run_python,
 )
 
+SEED = 2440  # begins with five faults, among them 403s, a full NATS disk and a NaN loss
+
 
 @pytest.mark.long
 @pytest.mark.timeout(600)
 def test_a_cluster_loses_nothing_under_random_faults(tmp_path, full_size):
     folder = tmp_path / "soak"
     minutes = 2 if full_size else 0.9
-    done = run_python("-m", "tests.chaos.soak", "--minutes", minutes, "--seed", 3, "--dir", folder)
+    done = run_python(
+        "-m", "tests.chaos.soak", "--minutes", minutes, "--seed", SEED, "--dir", folder
+    )
 
     output = done.stdout + done.stderr
     report = json.loads((folder / "soak.json").read_text(encoding="utf-8"))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
+from contextlib import closing
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -155,16 +156,14 @@ def _excused(
 
 def invariants_hold(source: TapeSource, folder: Path) -> tuple[SoakFigure, Mapping[str, int]]:
     """Checks every invariant on the tape, the blobs and the syncers' journals."""
-    invariants: InvariantChecker | None = None
+    tape = list(source.envelopes())
+    opened = opening_event(tape[0], source)
     try:
-        for envelope in source.envelopes():
-            if invariants is None:
-                opened = opening_event(envelope, source)
-                store = source.open_store(opened)
-                invariants = InvariantChecker(read_opening(store, opened), store)
-            invariants.check(envelope)
-        assert invariants is not None, "a soak's tape is not empty"
-        invariants.finish(*appends_of(folder))
+        with closing(source.open_store(opened)) as store:
+            invariants = InvariantChecker(read_opening(store, opened), store)
+            for envelope in tape:
+                invariants.check(envelope)
+            invariants.finish(*appends_of(folder))
     except InvariantBroken as broken:
         return SoakFigure("invariants", "one broke", "all hold", False, str(broken)), {}
     counts = {name: count for name, count in sorted(invariants.counts().items()) if count}
