@@ -9,7 +9,6 @@ from typing import Any, cast
 from pydantic import BaseModel, ValidationError
 
 from decodiloco.config.key_paths import nearest_paths
-from decodiloco.config.resolving import first_difference as first_difference
 from streams.sanitize import sanitize
 from streams.subjects import NAME_RULE
 

@@ -49,6 +49,7 @@ SHELLS = {
     "decodiloco/merge/kernels.py",
     "decodiloco/merge/merge_pass.py",
     "decodiloco/merge/compute_slots.py",
+    "decodiloco/syncer/checkpoint_pruner.py",
     "decodiloco/syncer/command_runner.py",
     "decodiloco/syncer/follower.py",
     "decodiloco/syncer/leadership.py",
