@@ -23,7 +23,7 @@ def spans(tmp_path, text, encoding="utf-8"):
         "0,\t1\n60.000,\t2",
         "  0   1\n 60   2",
         "Nächte, 2026\n\n,learners,seconds,zone\n0,1,0,east\n1,2,60,\n",
-        "#seconds,learners\n# N/A, so far\n#TODO\n0,1\n#30,4\n#####\n60,2",
+        "#seconds,learners\n# N/A, so far\n#NOTE\n0,1\n#30,4\n#####\n60,2",
         "1700000000,1\n1700000060,2",
     ],
 )
