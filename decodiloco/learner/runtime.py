@@ -15,6 +15,7 @@ from typing import Any, TypeVar, cast
 from decodiloco.archive.tape_check import check_tape
 from decodiloco.backends import Backends, open_backends
 from decodiloco.config import Config
+from decodiloco.config.resolving import resolve_config
 from decodiloco.config.times import (
     CONNECTIONS_CLOSE_SECONDS,
     NETWORK_CALL_MARGIN_SECONDS,
@@ -72,6 +73,7 @@ class LearnerRuntime:
             opening = self._await_startup("store", reading)
         finally:
             executor.shutdown()
+        self._config = resolve_config(self._config, opening.run)
         self._join(open_tensors(opening), backends)
 
     def notify(self) -> None:
