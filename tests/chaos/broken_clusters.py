@@ -111,7 +111,7 @@ class S3Cluster(ForkedCluster):
 async def broken_stores(folder, events=0):
     """Breaks the S3 server of a run that trains; or, with `events`, of a long run that stopped."""
     with ExitStack() as stack:
-        s3 = S3Server.start(folder / "s3")
+        s3 = await asyncio.to_thread(S3Server.start, folder / "s3")
         stack.callback(s3.stop)
         server = NatsServer.start(folder / "nats")
         stack.callback(server.stop)
