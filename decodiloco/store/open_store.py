@@ -5,7 +5,6 @@ from __future__ import annotations
 from pathlib import Path
 from urllib.parse import unquote
 
-from decodiloco.config.times import S3_TOTAL_SECONDS_MAX
 from decodiloco.errors import ConfigInvalid
 from decodiloco.store.blobs import BlobStore, hide_credentials
 
@@ -40,8 +39,6 @@ def open_store(
         return LocalStore(Path(unquote(rest)))
     from decodiloco.store.s3 import S3Store
 
-    return S3Store(
-        url,
-        endpoint,
-        limit_seconds=S3_TOTAL_SECONDS_MAX if limit_seconds is None else limit_seconds,
-    )
+    if limit_seconds is None:
+        return S3Store(url, endpoint)
+    return S3Store(url, endpoint, limit_seconds=limit_seconds)
