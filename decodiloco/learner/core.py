@@ -221,6 +221,7 @@ class LearnerCore:
                 if isinstance(command, FetchVersion):
                     started = local.FetchStarted(command.fragment, command.version)
                     jobs.append(FetchJob(self.tensors, command))
+                    self._drop_spent_copy(command.fragment)
                 else:
                     started = local.OfferStarted(command.round, command.copy)
                     jobs.append(self._offer_job(command))
@@ -292,6 +293,12 @@ class LearnerCore:
         with self._lock:
             self._copies = copies
             self.state = machine.fold(self.state, local.FragmentsCopied(tuple(copies)))
+
+    def _drop_spent_copy(self, index: int) -> None:
+        """Frees a copy that cannot be offered again. The closing pass copies the whole model."""
+        fragment, copy = self.state.fragments[index], self.state.fragments[index].copy
+        if self.state.closed or copy is None or copy.base.version < fragment.merged_version:
+            self._copies.pop(index, None)
 
     def _adopt(self, command: AdoptVersions) -> None:
         with self._lock:

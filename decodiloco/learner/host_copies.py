@@ -14,6 +14,9 @@ from decodiloco.store.byte_buffer import allocate_floats
 
 Arrays = dict[str, npt.NDArray[np.float32]]
 
+MAPPED_ELEMENTS_MIN = 2**19
+"""One huge page. Smaller copies reuse malloc's memory, which saves a page fault every 4 KiB."""
+
 
 class CopyEvent(Protocol):
     """An accelerator's event that marks the end of a copy."""
@@ -100,4 +103,6 @@ def copy_to_host(parameters: Mapping[str, torch.Tensor], names: Iterable[str]) -
 
 
 def _float32_copy(tensor: torch.Tensor, device: torch.device) -> torch.Tensor:
+    if device.type == "cpu" and tensor.numel() >= MAPPED_ELEMENTS_MIN:
+        return torch.from_numpy(allocate_floats(tensor.shape)).copy_(tensor.detach())
     return torch.empty(tensor.shape, dtype=torch.float32, device=device).copy_(tensor.detach())

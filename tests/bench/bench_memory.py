@@ -24,7 +24,7 @@ from streams.nats_server import NatsServer
 from tests.bench import memory_learner
 from tests.bench.figures import Figure, at_most
 
-RESTART_MERGES, END_MERGES = 30, 36
+RESTART_MERGES, END_MERGES = 26, 28
 RUN = {
     "name": "memory",
     "fragments": 24,

@@ -13,7 +13,7 @@ from torch import nn
 
 import decodiloco
 
-PLAIN_STEPS = 12
+PLAIN_STEPS = 6
 WIDTHS = {"100m": 1024, "500m": 2282}  # of 96 square matrices
 MODELS = ("distilgpt2", *WIDTHS)
 

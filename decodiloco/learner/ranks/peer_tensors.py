@@ -73,6 +73,8 @@ class PeerTensors:
             match self._wire.receive(channel, [0])[0]:
                 case "gather", number, name, start, shape:
                     self._sharding.send_slab(name, Part(start, shape), self._await(number).value)
+                case "release", numbers:
+                    self._release(numbers)
                 case "scatter", number, name, start, shape:
                     self._receive_slab(number, name, Part(start, shape))
                 case ("acknowledge",):

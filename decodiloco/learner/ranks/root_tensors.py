@@ -49,18 +49,22 @@ class RootTensors(LearnerTensors):
         self._numbers = itertools.count(1)
         self._copies = itertools.count(1)
         self._released: deque[int] = deque()
+        # Also sent before a version, so that peers need not wait for a boundary to free them.
+        self._released_copies: deque[int] = deque(maxlen=opening.layout.fragments)
         self._fragments_lock, self._checkpoints_lock = Lock(), Lock()
 
     def resume_peers(self, result: Any = None) -> None:
         """Makes `PeerTensors.follow` return this result."""
-        self._request("resume", self._take_released(), result)
+        self._request("resume", _drain(self._released), result)
 
     def copy(self, fragment: int, learner_step: int) -> Handle[HostCopy]:
         if next(self._copies) in REPLICA_CHECKS:
             self._check_replicas()
         number = next(self._numbers)
-        self._request("copy", self._take_released(), number, fragment, learner_step)
-        return self._handle(super().copy(fragment, learner_step).value, number)
+        self._request("copy", _drain(self._released), number, fragment, learner_step)
+        copy = self._handle(super().copy(fragment, learner_step).value, number)
+        weakref.finalize(copy, self._released_copies.append, number)
+        return copy
 
     def retain_copies(self, learner_steps: Sequence[Collection[int]]) -> None:
         self._request("retain_copies", [sorted(steps) for steps in learner_steps])
@@ -110,6 +114,8 @@ class RootTensors(LearnerTensors):
         """A version counts as fetched when every rank has acknowledged its part."""
         blob, wire, sharding = open_tensors(store, key, manifest), self._wire, self._sharding
         version: Handle[Arrays] = self._handle({}, next(self._numbers))
+        with self._fragments_lock:
+            wire.send(Channel.FRAGMENTS, wire.peers, "release", _drain(self._released_copies))
         for name in blob.names:
             if blob.shape(name) != sharding.shapes.get(name):
                 raise BlobCorrupt(f"blob {key}: the model has no {name} of {blob.shape(name)}")
@@ -171,9 +177,6 @@ class RootTensors(LearnerTensors):
         weakref.finalize(handle, self._released.append, number)
         return handle
 
-    def _take_released(self) -> list[int]:
-        return [self._released.popleft() for _ in range(len(self._released))]
-
     def _check_replicas(self) -> None:
         """Replicas that train apart would lose their work, since only the first one is read."""
         name = max(self.parameters, key=lambda name: self.parameters[name].numel())
@@ -188,3 +191,7 @@ class RootTensors(LearnerTensors):
                     "so their gradients are not synchronized; train through DDP or FSDP2, or give "
                     "each process a learner id of its own"
                 )
+
+
+def _drain(numbers: deque[int]) -> list[int]:
+    return [numbers.popleft() for _ in range(len(numbers))]

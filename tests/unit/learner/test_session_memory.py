@@ -4,6 +4,7 @@ import gc
 import weakref
 
 from tests.support.learner_cluster import MemoryCluster
+from tests.support.stepped_run import SteppedRun, plain_run, small_model, train
 
 
 def test_the_versions_of_the_join_are_freed_when_newer_ones_are_adopted():
@@ -23,3 +24,19 @@ def test_the_versions_of_the_join_are_freed_when_newer_ones_are_adopted():
                 loop.train_until(lambda: all(array() is None for array in first))
     finally:
         gc.enable()
+
+
+def test_a_merged_copy_is_freed_before_the_next_boundary():
+    model = small_model()
+    run = SteppedRun(plain_run(), model)
+    core = run.join("a", model)
+    run.open_round()
+    train(model, core, 0)
+    copy = weakref.ref(core._copies[0])
+    run.exchange()
+    assert copy() is not None
+
+    run.merge()
+    run.exchange()
+
+    assert copy() is None
