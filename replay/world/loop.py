@@ -22,7 +22,7 @@ TICK_SECONDS = 1e-6  # each callback takes some time, so that a wait for a round
 BUSY_CALLBACKS_MAX = 50_000
 
 
-class Handle:
+class ScheduledCall:
     """A callback that is ready or waits for its time; `loop` is None for those of the world."""
 
     __slots__ = ("args", "callback", "loop")
@@ -43,15 +43,15 @@ class WorldScheduler:
 
     def __init__(self) -> None:
         self.now = 0.0
-        self.ready: deque[Handle] = deque()
-        self._timers: list[tuple[float, int, Handle]] = []
+        self.ready: deque[ScheduledCall] = deque()
+        self._timers: list[tuple[float, int, ScheduledCall]] = []
         self._order = count()
 
     def call_later(self, seconds: float, callback: Callable[..., object], *args: Any) -> None:
         """Schedules a callback that belongs to no process: a server's, or a fault's."""
-        self.add_timer(self.now + seconds, Handle(None, callback, args))
+        self.add_timer(self.now + seconds, ScheduledCall(None, callback, args))
 
-    def add_timer(self, when: float, handle: Handle) -> Handle:
+    def add_timer(self, when: float, handle: ScheduledCall) -> ScheduledCall:
         heappush(self._timers, (when, next(self._order), handle))
         return handle
 
@@ -98,7 +98,7 @@ class VirtualLoop(asyncio.BaseEventLoop):
     def __init__(self, scheduler: WorldScheduler, uptime_seconds: float = 0.0) -> None:
         super().__init__()
         self.set_debug(False)
-        self.held: list[Handle] | None = None  # what came due while the process is paused
+        self.held: list[ScheduledCall] | None = None  # what came due while the process is paused
         self.is_dead = False
         self._scheduler = scheduler
         self._uptime_seconds = uptime_seconds
@@ -112,7 +112,7 @@ class VirtualLoop(asyncio.BaseEventLoop):
         return self._scheduler.now + self._uptime_seconds
 
     def call_soon(self, callback: Callable[[*Ts], object], *args: *Ts, context: Any = None) -> Any:
-        handle = Handle(self, callback, args)
+        handle = ScheduledCall(self, callback, args)
         self._scheduler.ready.append(handle)
         return handle
 
@@ -121,12 +121,16 @@ class VirtualLoop(asyncio.BaseEventLoop):
     def call_at(
         self, when: float, callback: Callable[[*Ts], object], *args: *Ts, context: Any = None
     ) -> Any:
-        return self._scheduler.add_timer(when - self._uptime_seconds, Handle(self, callback, args))
+        return self._scheduler.add_timer(
+            when - self._uptime_seconds, ScheduledCall(self, callback, args)
+        )
 
     def call_later(
         self, delay: float, callback: Callable[[*Ts], object], *args: *Ts, context: Any = None
     ) -> Any:
-        return self._scheduler.add_timer(self._scheduler.now + delay, Handle(self, callback, args))
+        return self._scheduler.add_timer(
+            self._scheduler.now + delay, ScheduledCall(self, callback, args)
+        )
 
     def create_task(self, coro: Any, **options: Any) -> asyncio.Task[Any]:
         task = _OrderedTask(coro, self, next(self._task_numbers))
