@@ -7,9 +7,10 @@ direction that all are compared with. Over the whole fragment, for n deltas Δ_m
     own_m  = mean of cos_mj over the others j                = (u_m <Δ_m, S> - 1) / (n - 1)
     rest_m = mean of cos_ij over pairs i, j of the others, from <S, S> in the same way
 
-This takes only S and one dot product per delta, so it is part of the pass that merges. Under rules 1
-the outer momentum is a third vector for two deltas. Rules 2 do not judge two: sound learners with
-different data can oppose each other, and the momentum sides with whoever was merged last.
+This takes only S and one dot product per delta, so it is part of the pass that merges.
+
+Under rules 1 the outer momentum is a third vector for two deltas. Rules 2 do not judge two:
+sound learners with different data can oppose each other, and the momentum sides with the last one.
 
 No threshold on a single merge separates random deltas from honest slow learners; `find_doubted`
 names them, and the syncer counts them over several merges (docs/explanation/gates.md).

@@ -7,10 +7,12 @@ reads the tape and prints the result.
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 
 import torch
 
+from decodiloco.errors import BlobCorrupt
 from decodiloco.learner.checkpoint import RawArrays
 from decodiloco.learner.joining import fingerprint
 from decodiloco.merge.model_digest import model_digest
@@ -275,7 +277,9 @@ class _Retraining:
                 continue
             stored = self._stored_moments(row, recomputed)
             if stored is not None:
-                learner.load_moments(stored)
+                # The moments of a diverged learner are not finite. The difference is reported.
+                with suppress(BlobCorrupt):
+                    learner.load_moments(stored)
             if recomputed.position in self._history.checkpoint_uses:
                 self._moments[recomputed.position] = recomputed.arrays if stored is None else stored
         row.steps += learner.step - before

@@ -332,21 +332,30 @@ def test_a_synthetic_tape_is_trained_and_nothing_is_compared(run):
     assert result_as_json(result, 1.0)["verdict"] == verdict(result)
 
 
-def test_a_reset_after_non_finite_parameters_is_reproduced():
+class RunOfRules1(TrainedRun):
+    rules = 1
+
+
+@pytest.mark.parametrize(
+    ("kind", "factor"), [(RunOfRules1, math.nan), (TrainedRun, math.nan), (TrainedRun, 1e5)]
+)
+def test_a_reset_after_corrupted_parameters_is_reproduced(kind, factor):
     """The tape does not record the corruption, but it does record the reset."""
-    run = TrainedRun(small_run())
+    run = kind(small_run())
     run.begin("a")
     run.begin("b")
     run.go(5)
     with torch.no_grad():
-        next(run.learners["b"].gpt.parameters()).fill_(math.nan)
+        for parameter in run.learners["b"].gpt.parameters():
+            parameter.mul_(factor)
     run.go(6)
 
     result = retrain(run)
 
     assert run.learners["b"].core.state.healed_step > 0
-    assert select_events(run.tape, DeltaRefused)
-    assert result.ok and result.deltas.identical == result.deltas.compared > 15
+    left_out = sum(len(getattr(each.event, "left_out", ())) for each in run.tape)
+    assert result.ok == bool(select_events(run.tape, DeltaRefused)) == (run.rules == 1)
+    assert result.deltas.identical == result.deltas.compared - left_out > 15
 
 
 def test_a_fingerprint_names_what_the_bits_depend_on():
