@@ -1,36 +1,58 @@
-"""Writes the golden tapes: `python -m tests.golden.make_tapes [live] [world]`.
+"""Writes the golden tapes: `python -m tests.golden.make_tapes [live-2] [world-2] [verdicts-2]`.
 
 `live` runs real processes on a real nats-server with a model of 3,000 parameters: a learner is
 killed and restarted, and the leading syncer is killed. `world` is a simulated run with many faults.
 Each has a tape, a zip file of its blobs, and expected numbers in `tapes.json`. They prove that old
-tapes still replay, so regenerate them only for a new version of the rules or formats.
+tapes still replay, so a new version of the rules gets new ones: those without a suffix have rules 1
+and cannot be made again. `verdicts` has the verdicts that rules 2 added.
 """
 
 from __future__ import annotations
 
 import asyncio
 import json
+import math
 import shutil
 import signal
 import sys
 import tempfile
 import zipfile
 from collections.abc import Callable, Sequence
+from functools import partial
 from pathlib import Path
 from random import Random
 from typing import Any
 
+from blake3 import blake3
+
 from decodiloco.commands.close import close_run
 from decodiloco.commands.run_connection import resolve_run
+from decodiloco.merger.messages import encode_order
+from decodiloco.store.keys import snapshot_key
+from decodiloco.store.open_store import open_store
+from decodiloco.store.small_blobs import put_small
+from decodiloco.syncer.draft_events import from_close, from_snapshot
+from decodiloco.syncer.merge_inputs import merge_order
+from decodiloco.syncer.snapshot import encode_state
+from decodiloco.syncer.state import RULES_VERSION
 from replay.progress import ignore_progress
-from replay.state.rebuild import state_at
+from replay.state.checked_fold import fold_checked
+from replay.state.rebuild import opening_event, read_opening, state_at
 from replay.tape.source import TapeSource, find_source
 from replay.verify.verification import verify_run
 from replay.world.campaign import save_record
 from replay.world.world import World
 from streams.envelope import Envelope
-from streams.events import FragmentMerged, LearnerJoined, SyncerTookOver
+from streams.events import (
+    FragmentMerged,
+    LearnerJoined,
+    QuorumChanged,
+    SyncerTookOver,
+    WindowClosed,
+)
+from tests.support.builders import closing
 from tests.support.process_cluster import ProcessCluster, until
+from tests.support.regression_run import RegressionRun
 
 FOLDER = Path(__file__).with_name("tapes")
 NUMBERS = FOLDER / "tapes.json"
@@ -63,6 +85,7 @@ def make_live(folder: Path) -> None:
         "fragments": 3,
         "inner_steps": 600,
         "learners_min": 2,
+        "retention": {"keep_merges": 0},
         "model": {"layers": 1, "width": 8, "heads": 2, "context": 16},
         "training": {"data": str(folder / TEXT), "batch_sequences": 2, "checkpoint_steps": 1500},
     }
@@ -97,9 +120,25 @@ async def _run_scenario(cluster: ProcessCluster) -> None:
 def make_world(folder: Path) -> None:
     """Simulates a run with many faults."""
     world = World(SEED, merges=MERGES)
+    assert world.config.rules == RULES_VERSION, "choose another seed"
     outcome = world.play()
     assert outcome.broken is None, outcome.broken
     save_record(world, folder)
+
+
+def make_verdicts(folder: Path) -> None:
+    """One of two learners is clipped, left out, quarantined and restarted; no loss is finite."""
+    store = open_store((folder / "store").as_uri())
+    run = RegressionRun({"a": 1, "b": 1}, store=store, quorum=2)
+    run.reported_loss = math.nan
+    run.play(36, lambda name, step: 1.0 if name == "b" else 10.0 if step < 9 else 1e4)
+    key_of = partial(snapshot_key, run.state.run, run.state.position)
+    run.draft(from_snapshot(run.state.position, put_small(store, key_of, encode_state(run.state))))
+    run.start("a")
+    run.play(12).admit(closing())
+    run.draft(from_close(run.state.versions, run.digest()))
+    assert [each.quorum for each in run.events_of(QuorumChanged)] == [1, 2]
+    run.save_tape(folder / "run.tape")
 
 
 def keep_golden(name: str, folder: Path) -> None:
@@ -141,7 +180,18 @@ def numbers_of(source: TapeSource) -> dict[str, Any]:
         "last_digest": records[-1].digest.hex(),
         "model_digest": model,
         "states": states,
+        "snapshots_and_requests": _digest_of_shared_bytes(source, records),
     }
+
+
+def _digest_of_shared_bytes(source: TapeSource, records: Sequence[Envelope]) -> str:
+    """Of every state's snapshot and every merge request, which other builds must read."""
+    hasher, opened = blake3(), opening_event(records[0], source)
+    for folded in fold_checked(records, read_opening(source.open_store(opened), opened)):
+        hasher.update(encode_state(folded.after))
+        if isinstance(event := folded.envelope.event, WindowClosed):
+            hasher.update(encode_order(merge_order(folded.after, event.round)))
+    return hasher.hexdigest()
 
 
 def _recorded(cluster: ProcessCluster, kind: type) -> list[Envelope]:
@@ -150,14 +200,17 @@ def _recorded(cluster: ProcessCluster, kind: type) -> list[Envelope]:
 
 
 async def _until_recorded(cluster: ProcessCluster, kind: type, count: int) -> None:
-    await until(lambda: len(_recorded(cluster, kind)) >= count, f"{count} {kind.__name__}")
+    await until(lambda: len(_recorded(cluster, kind)) >= count, f"{count} {kind.__name__}", 240)
 
 
 async def _until_merges_more(cluster: ProcessCluster, more: int) -> None:
     await _until_recorded(cluster, FragmentMerged, len(_recorded(cluster, FragmentMerged)) + more)
 
 
-MAKERS: dict[str, Callable[[Path], None]] = {LIVE: make_live, WORLD: make_world}
+MAKERS: dict[str, Callable[[Path], None]] = {
+    f"{name}-{RULES_VERSION}": make
+    for name, make in ((LIVE, make_live), (WORLD, make_world), ("verdicts", make_verdicts))
+}
 
 
 def main(names: Sequence[str]) -> None:

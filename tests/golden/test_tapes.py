@@ -1,4 +1,4 @@
-"""Golden tapes: a live and a simulated run, kept in git, that every release must replay.
+"""Golden tapes: live and simulated runs, kept in git, that every release must replay.
 
 A failure means that old tapes changed their meaning. That needs a new version of the rules or of a
 format, and a reader for the old one. `python -m tests.golden.make_tapes` writes the tapes.
@@ -25,9 +25,9 @@ from replay.state.rebuild import opening_event, read_opening, rebuild_state, sta
 from replay.tape.source import find_source
 from replay.verify.verification import verify_run
 from streams.events import LearnerJoined, RunClosed, SnapshotStored, SyncerTookOver
-from tests.golden.make_tapes import FOLDER, LIVE, NUMBERS, WORLD, numbers_of
+from tests.golden.make_tapes import FOLDER, LIVE, MAKERS, NUMBERS, WORLD, numbers_of
 
-NAMES = (LIVE, WORLD)
+NAMES = (LIVE, WORLD, *MAKERS)
 BYTES_MAX = 600_000
 
 
@@ -87,6 +87,7 @@ def test_a_fold_from_a_stored_snapshot_equals_a_full_fold(golden):
 
 
 @pytest.mark.long
+@pytest.mark.parametrize("golden", [LIVE, WORLD, "world-2"], indirect=True)
 def test_a_process_with_another_hash_order_gives_the_same_results(golden):
     tape, numbers = golden
     position, digest = max(numbers["states"].items(), key=lambda item: int(item[0]))
@@ -114,6 +115,11 @@ def test_the_live_tape_holds_a_killed_learner_that_came_back_and_a_takeover():
     assert again.learner == "a" and again.learner_step > 0
     assert [event.fence for event in events if isinstance(event, SyncerTookOver)] == [1, 2]
     assert any(isinstance(event, RunClosed) for event in events)
+
+
+def test_the_tapes_cover_both_rules():
+    first = [next(iter(find_source(FOLDER / f"{name}.tape").envelopes())) for name in NAMES]
+    assert [each.event.rules for each in first] == [1, 1, 2, 2, 2]
 
 
 def test_a_golden_tape_stays_small():
