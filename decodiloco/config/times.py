@@ -100,6 +100,7 @@ RANKS_JOIN_SECONDS_MAX = Timeout(
     45.0, "the other ranks of a learner to call `join`", "`join` fails"
 )
 RANK_POLL_SECONDS = Timeout(0.05, "the other ranks in `join`, between looks", "another look")
+RANK_CLOSE_SECONDS = Timeout(0.001, "a message that no rank sends", "gloo closes its connections")
 RANK_WAIT_LOG_SECONDS = Timeout(30.0, "another rank", "the log names that rank")
 RANK_WATCH_SECONDS = Timeout(0.5, "another rank", "the wait is compared with its limit")
 RANK_LOAD_SECONDS_MAX = Timeout(21600.0, "rank 0 to open or join the run", "the other ranks fail")
@@ -156,6 +157,9 @@ METRICS_SIZES_REFRESH_SECONDS = Timeout(5.0, "the next query of stream sizes", "
 STATUS_REFRESH_SECONDS = Timeout(1.0, "the next update of `status --watch`", "a new screen")
 STATUS_STORE_SECONDS = Timeout(
     0.6, "the store or a disk to answer `status`; see --wait", "it reports what NATS knows"
+)
+STATUS_SLOW_STORE_SECONDS = Timeout(
+    5.0, "a store that may be only slow, and under `status --watch`", "the report stays incomplete"
 )
 STATUS_CHECK_SECONDS = Timeout(
     10.0,

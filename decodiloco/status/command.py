@@ -26,7 +26,7 @@ def status(
             metavar="SECONDS",
             min=0.1,
             max=600,
-            help="Wait longer for a slow store before reporting only what NATS knows.",
+            help="How long to wait for the store before reporting only what NATS knows.",
         ),
     ] = None,
 ) -> None:
@@ -36,17 +36,15 @@ def status(
     import gc
 
     from decodiloco.commands.run_connection import resolve_run
-    from decodiloco.config.times import STATUS_STORE_SECONDS
+    from decodiloco.config.times import STATUS_SLOW_STORE_SECONDS
     from decodiloco.process.signals import run_until_stopped
     from decodiloco.status.watch import print_status, watch_status
 
-    if wait_seconds is None:
-        wait_seconds = STATUS_STORE_SECONDS
-    elif isnan(wait_seconds):
+    if wait_seconds is not None and isnan(wait_seconds):
         raise typer.BadParameter("nan is not a number of seconds", param_hint="--wait")
     atexit.register(gc.freeze)  # the collections at exit would take 0.2 s
     address = resolve_run(run, store_endpoint)
     if watch:
-        run_until_stopped(watch_status(address, as_json, wait_seconds))
+        run_until_stopped(watch_status(address, as_json, wait_seconds or STATUS_SLOW_STORE_SECONDS))
     else:
         asyncio.run(print_status(address, as_json, wait_seconds))

@@ -6,21 +6,52 @@ import asyncio
 from contextlib import nullcontext
 
 from decodiloco.commands.run_connection import RunAddress
-from decodiloco.config.times import STATUS_REFRESH_SECONDS
+from decodiloco.config.times import (
+    STATUS_REFRESH_SECONDS,
+    STATUS_SLOW_STORE_SECONDS,
+    STATUS_STORE_SECONDS,
+)
+from decodiloco.errors import StoreUnreachable
 from decodiloco.status.reader import open_reader
 from decodiloco.status.report import StatusReport
 from decodiloco.status.text import format_report, problem_lines
+from streams.errors import Failure
 from streams.json_text import to_json
 
 
 async def read_status(address: RunAddress) -> StatusReport:
     """The status of a run now."""
-    async with open_reader(address) as reader:
+    async with open_reader(address, STATUS_SLOW_STORE_SECONDS) as reader:
         return await reader.read()
 
 
-async def print_status(address: RunAddress, as_json: bool, wait_seconds: float) -> None:
-    """Print the status, then raise the failure that left it incomplete, if any."""
+async def print_status(address: RunAddress, as_json: bool, wait_seconds: float | None) -> None:
+    """Print the status, then raise the failure that left it incomplete, if any.
+
+    Without `wait_seconds`, a store that no process of the run waits for gets a second, longer try.
+    """
+    report, failure = await _read_and_print(address, as_json, wait_seconds or STATUS_STORE_SECONDS)
+    if wait_seconds is None and _may_be_slow(report, failure):
+        async with open_reader(address, STATUS_SLOW_STORE_SECONDS) as reader:
+            report, failure = await reader.read(), reader.failure
+        if failure is None and not as_json:
+            lines = *problem_lines(report["problems"]), *format_report(report)
+            print("\nThe store is only slow. The complete status:", *lines, sep="\n", flush=True)
+    if as_json:
+        print(to_json(report), flush=True)
+    if failure is not None:
+        raise failure
+
+
+def _may_be_slow(report: StatusReport, failure: Failure | None) -> bool:
+    waits = report["leader_waits"], *(learner["waiting"] or "" for learner in report["learners"])
+    return isinstance(failure, StoreUnreachable) and not any("store" in wait for wait in waits)
+
+
+async def _read_and_print(
+    address: RunAddress, as_json: bool, wait_seconds: float
+) -> tuple[StatusReport, Failure | None]:
+    """Unless `as_json`, prints each part as soon as it is known."""
     shown: list[str] = []
 
     def print_problems(report: StatusReport) -> None:
@@ -30,13 +61,10 @@ async def print_status(address: RunAddress, as_json: bool, wait_seconds: float) 
 
     async with open_reader(address, wait_seconds) as reader:
         report = await reader.read(None if as_json else print_problems)
-        if as_json:
-            print(to_json(report), flush=True)
-        else:
+        if not as_json:
             print_problems(report)
             print("\n".join(format_report(report)), flush=True)
-        if reader.failure is not None:
-            raise reader.failure
+        return report, reader.failure
 
 
 async def watch_status(address: RunAddress, as_json: bool, wait_seconds: float) -> None:

@@ -15,6 +15,7 @@ import tempfile
 import time
 from contextlib import ExitStack, aclosing
 from pathlib import Path
+from subprocess import PIPE, STDOUT, Popen
 
 import pytest
 
@@ -24,7 +25,7 @@ from streams.codec import make_envelope
 from streams.nats_connection import connect
 from streams.nats_server import NatsServer
 from streams.tape import BATCH_MAX, Appended, append_confirmed
-from tests.chaos.cluster import ForkedCluster, run_python
+from tests.chaos.cluster import ForkedCluster
 from tests.support.builders import offered
 from tests.support.forked import decodiloco
 from tests.support.process_cluster import tiny
@@ -108,18 +109,24 @@ class S3Cluster(ForkedCluster):
         assert done.returncode == 0, done.stderr
 
 
+async def start_s3_cluster(stack, folder):
+    s3 = await asyncio.to_thread(S3Server.start, folder / "s3")
+    stack.callback(s3.stop)
+    server = NatsServer.start(folder / "nats")
+    stack.callback(server.stop)
+    patch = stack.enter_context(pytest.MonkeyPatch.context())
+    for name, value in {**s3.environment(), "AWS_EC2_METADATA_DISABLED": "true"}.items():
+        patch.setenv(name, value)
+    cluster = S3Cluster(folder, server, s3)
+    stack.callback(lambda: cluster.kill(*cluster.processes))
+    return cluster, s3
+
+
 async def broken_stores(folder, events=0):
     """Breaks the S3 server of a run that trains; or, with `events`, of a long run that stopped."""
     with ExitStack() as stack:
-        s3 = await asyncio.to_thread(S3Server.start, folder / "s3")
-        stack.callback(s3.stop)
-        server = NatsServer.start(folder / "nats")
-        stack.callback(server.stop)
+        cluster, s3 = await start_s3_cluster(stack, folder)
         patch = stack.enter_context(pytest.MonkeyPatch.context())
-        for name, value in {**s3.environment(), "AWS_EC2_METADATA_DISABLED": "true"}.items():
-            patch.setenv(name, value)
-        cluster = S3Cluster(folder, server, s3)
-        stack.callback(lambda: cluster.kill(*cluster.processes))
         if events:
             await lengthen(cluster, events)
         else:
@@ -159,12 +166,17 @@ async def print_table(events):
         with tempfile.TemporaryDirectory() as folder:
             async with aclosing(broken(Path(folder))) as cases:
                 async for name, cluster in cases:
-                    began, cpu = time.monotonic(), sum(os.times()[2:4])
-                    done = run_python("-m", "decodiloco.cli", "status", cluster.config_path)
-                    seconds, cpu = time.monotonic() - began, sum(os.times()[2:4]) - cpu
-                    print(f"{name}: {seconds:.2f} s ({cpu:.2f} s of CPU), exit {done.returncode}")
-                    for line in (done.stdout + done.stderr).splitlines()[:3]:
-                        print(f"    {line}", flush=True)
+                    print_row(name, cluster.config_path)
+
+
+def print_row(name, path):
+    began, command = time.monotonic(), (sys.executable, "-m", "decodiloco.cli", "status", path)
+    with Popen(command, stdout=PIPE, stderr=STDOUT, text=True) as status:
+        lines = [f"    {status.stdout.readline()}" for _ in range(3)]
+        shown = time.monotonic() - began
+        status.communicate(timeout=60)
+    print(f"{name}: {shown:.2f} s; exit {status.returncode} after {time.monotonic() - began:.2f} s")
+    print(*lines, sep="", end="", flush=True)
 
 
 if __name__ == "__main__":
