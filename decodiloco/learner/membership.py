@@ -89,6 +89,7 @@ class Membership:
         self._check()
         self._leave_reason = self._leave_reason or report.leave
         now_seconds = self._runtime.host.monotonic()
+        healed_step = self._core.state.healed_step
         self._core.step(
             tokens=report.tokens,
             loss=report.loss,
@@ -96,6 +97,11 @@ class Membership:
             step_seconds=now_seconds - self._stepped_seconds,
             since_seconds=max(0.0, now_seconds - self._runtime.round_opened_seconds),
         )
+        if self._core.state.healed_step != healed_step:
+            self._runtime.log_warning(
+                "parameters were overwritten with the run's and the optimizer was reset, because a "
+                "delta was unfit; `replay show --learner` has the reason"
+            )
         self._stepped_seconds = now_seconds
         self._runtime.notify()
         if self._core.state.final:

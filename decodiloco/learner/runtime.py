@@ -102,6 +102,10 @@ class LearnerRuntime:
         """Logs a line with the names of the run and the learner."""
         self._waits.info(event, **fields)
 
+    def log_warning(self, event: str) -> None:
+        """Like `log_info`."""
+        self.host.logger("learner").warning(event, run=self.core.run.name, learner=self._learner)
+
     def raise_failure(self) -> None:
         """Raises the error that stopped the transport, if it has stopped."""
         if self._running.done():

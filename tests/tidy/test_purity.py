@@ -36,6 +36,8 @@ ALLOWED = {
 # In these packages every file is pure unless SHELLS lists it.
 PURE_PACKAGES = ("decodiloco/fragments/", "decodiloco/merge/", "decodiloco/syncer/")
 SHELLS = {
+    "decodiloco/fragments/part.py",
+    "decodiloco/fragments/wrappers.py",
     "decodiloco/fragments/trained_tensors.py",
     "decodiloco/merge/tensor_compiled.py",
     "decodiloco/merge/read_ahead.py",

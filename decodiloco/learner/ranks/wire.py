@@ -20,6 +20,7 @@ import torch
 import torch.distributed as dist
 
 from decodiloco.config.times import (
+    RANK_CLOSE_SECONDS,
     RANK_WAIT_LOG_SECONDS,
     RANK_WATCH_SECONDS,
     RANKS_JOIN_SECONDS_MAX,
@@ -217,7 +218,7 @@ class Wire:
             for rank in self._others():
                 if work := _probe(backend, rank):
                     with suppress(RuntimeError):
-                        work.wait(timedelta(milliseconds=1))
+                        work.wait(timedelta(seconds=RANK_CLOSE_SECONDS))
 
     def _others(self) -> list[int]:
         return [rank for rank in (0, *self.peers) if rank != self.group.rank]
