@@ -38,7 +38,7 @@ $(VENV)/.local: pyproject.toml constraints.txt $(VENV)/.torch
 	@touch $@
 
 $(INSTALLED): pyproject.toml constraints.txt $(VENV)/.torch
-	$(PIP) install -c constraints.txt -e '.[local,dev]'
+	$(PIP) install -c constraints.txt -e '.[local,hf,dev]'
 	@touch $(VENV)/.local $@
 
 demo: $(VENV)/.local
