@@ -70,8 +70,13 @@ def open_run(
         open_with(trained)
 
 
-async def _open(config: Config, trained: TrainedTensors, places: Backends | None) -> None:
-    if places is not None:
+def check_not_open(config: Config) -> None:
+    """Raises what `open_run` raises for a run that exists or has existed; needs no model."""
+    asyncio.run(_open(config, None, None))
+
+
+async def _open(config: Config, trained: TrainedTensors | None, places: Backends | None) -> None:
+    if places is not None and trained is not None:
         await append_opening(config, trained, places.tape, places.store, places.host)
         return
     from streams.nats_connection import connect  # the NATS client loads only where it is used
@@ -88,6 +93,8 @@ async def _open(config: Config, trained: TrainedTensors, places: Backends | None
             # Recreates an inbox or a mirror that was deleted.
             await provision(connection, run.name, opened.regions, opened.tape_replicas)
             raise _exists_error(config)
+        if trained is None:
+            return
         opening = await asyncio.to_thread(store_opening, run, trained, store)
         await provision(connection, run.name, run.regions, run.tape_replicas)
         await _append_first_event(config, opening, tape, store, REAL_HOST)

@@ -239,6 +239,15 @@ class RunConfig(ConfigTable):
     model: ModelConfig = Field(default_factory=ModelConfig)
     training: TrainingConfig = Field(default_factory=TrainingConfig)
 
+    @model_validator(mode="after")
+    def _check_tokenizer(self) -> RunConfig:
+        training = self.training
+        if training.tokenizer and not self.model.source:
+            raise ValueError("training.tokenizer needs model.from; the byte decoder has none")
+        if self.model.source and (training.shards, training.reader) != ("auto", "documents"):
+            raise ValueError("with model.from, leave out training.shards and training.reader")
+        return self
+
     @property
     def digest(self) -> bytes:
         """blake3 of the canonical msgpack of all settings that this build knows."""

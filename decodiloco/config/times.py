@@ -187,6 +187,9 @@ DISK_PROBE_SECONDS = Timeout(
 
 SUPERVISOR_POLL_SECONDS = Timeout(0.25, "a change of the supervised processes", "another look")
 TAPE_IDLE_SECONDS_MAX = Timeout(180.0, "any event on the tape of an open run", "the command fails")
+SLOW_TAPE_IDLE_SECONDS_MAX = Timeout(
+    1800.0, "any event of a run with model.from or training.compile", "the command fails"
+)
 LEARNERS_LEAVE_SECONDS_MAX = Timeout(
     90.0, "the next LearnerLeft after RunClosed", "the command fails"
 )

@@ -15,18 +15,55 @@ from decodiloco.config.table import (
     new_runs_at_most,
 )
 
+_FITTED = " With `model.from`, the default is chosen at opening."
+
 
 class ModelConfig(ConfigTable):
-    """The built-in decoder, for runs without a model of their own."""
+    """The model of the built-in trainer: one from Hugging Face, or a small decoder over bytes."""
 
+    # A keyword cannot be declared like the other fields, and an alias would give it two names.
+    locals()["__annotations__"]["from"] = "str | None"
+    locals()["from"] = Field(
+        None,
+        min_length=1,
+        description="A causal language model: its name on the Hugging Face hub (`name@revision` "
+        "selects a revision), or a folder. Default: the byte decoder.",
+    )
+    weights: Literal["pretrained", "fresh"] = Field(
+        "pretrained", description="With `from`: start from its weights, or draw them from `seed`."
+    )
+    files: str | None = Field(
+        None,
+        min_length=64,
+        max_length=64,
+        description="Set by `decodiloco open`: the digest of the stored config, tokenizer and "
+        "held-out tokens of a model with `from`.",
+    )
     layers: int = Field(4, ge=1, le=128, description="Transformer blocks.")
     width: int = Field(128, ge=8, le=16384, description="Width of the residual stream.")
     heads: int = Field(4, ge=1, le=256, description="Attention heads; must divide the width.")
-    context: int = Field(128, ge=8, le=65536, description="Tokens per sequence.")
+    context: int = Field(128, ge=8, le=65536, description="Tokens per sequence." + _FITTED)
     tied: bool = Field(True, description="Whether the output layer shares the embedding's weights.")
     seed: Annotated[int, new_runs_at_most(2**64 - 1)] = Field(
         0, ge=0, description="Seed of the initial parameters, drawn at opening."
     )
+
+    @property
+    def source(self) -> str | None:
+        """The setting `from`."""
+        source: str | None = getattr(self, "from")
+        return source
+
+    @model_validator(mode="after")
+    def _check_source(self) -> ModelConfig:
+        given = self.model_fields_set  # an opening has all keys
+        unused = [key for key in ("layers", "width", "heads", "tied") if key in given]
+        if self.source and unused and "files" not in given:
+            raise ValueError(
+                f"`from` determines the architecture; leave out {', '.join(unused)}, which only "
+                "the byte decoder has"
+            )
+        return self
 
     @model_validator(mode="after")
     def _check_heads(self) -> ModelConfig:
@@ -46,22 +83,42 @@ class TrainingConfig(ConfigTable):
     text_field: str = Field(
         "text", description="Field of JSON lines, or column of Parquet files, that has the text."
     )
+    tokenizer: str | None = Field(
+        None, min_length=1, description="Hub name or folder of the tokenizer; default `model.from`."
+    )
     reader: Literal["documents", "bytes"] = Field(
         "documents",
         description="`documents` decompresses and decodes the files; `bytes` takes them as "
         "stored, like runs that were opened by a release without this setting.",
     )
     held_out_share: float = Field(
-        0.1, gt=0, lt=0.9, description="Fraction of the text that is held out for evaluation."
+        0.1,
+        gt=0,
+        lt=0.9,
+        description="Fraction of the text that is held out for evaluation." + _FITTED,
     )
     shards: Literal["auto"] | Annotated[int, Field(ge=1, le=4096)] = Field(
         "auto",
         description="`auto`: the learners that come share the whole text. A number cuts it into "
         "disjoint shards, of which each learner reads one.",
     )
-    batch_sequences: int = Field(8, ge=1, le=65536, description="Sequences per inner step.")
+    batch_sequences: int = Field(
+        8, ge=1, le=65536, description="Sequences per inner step." + _FITTED
+    )
+    micro_batch_sequences: WholePositive | None = Field(
+        None,
+        description="Gradient accumulation: a rank processes its share of a batch in parts of at "
+        "most this many sequences. Default: all at once.",
+    )
+    precision: Literal["fp32", "bf16"] = Field(
+        "fp32", description="`bf16` uses autocast; weights and optimizer state stay in float32."
+    )
+    activation_checkpointing: bool = Field(
+        False, description="Recompute each block's activations in the backward pass."
+    )
+    compile: bool = Field(False, description="Compile each block with `torch.compile`.")
     lr: Annotated[Positive, new_runs_at_most(FLOAT32_MAX)] = Field(
-        2e-3, description="Peak learning rate of AdamW."
+        2e-3, description="Peak learning rate of AdamW." + _FITTED
     )
     weight_decay: Annotated[float, new_runs_at_most(FLOAT32_MAX)] = Field(
         0.1, ge=0, description="Weight decay of AdamW (matrices only)."
@@ -69,9 +126,11 @@ class TrainingConfig(ConfigTable):
     warmup_share: Share = Field(0.1, description="Fraction of the run with warm-up.")
     clip: Positive = Field(1.0, description="Maximum gradient norm; larger ones are clipped.")
     checkpoint_steps: WholePositive | None = Field(
-        None, description="Inner steps between two checkpoints of a learner; default H."
+        None, description="Inner steps between two checkpoints of a learner; default H." + _FITTED
     )
     evaluate_merges: WholePositive | None = Field(
         None, description="Merges between two evaluations; default P."
     )
-    evaluate_tokens: WholePositive = Field(32768, description="Held-out tokens per evaluation.")
+    evaluate_tokens: WholePositive = Field(
+        32768, description="Held-out tokens per evaluation." + _FITTED
+    )

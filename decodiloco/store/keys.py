@@ -26,6 +26,8 @@ def _digest_prefix(manifest: Manifest) -> str:
 
 BLOB_KINDS = (
     "opening",
+    "model",
+    "tokens",
     "delta",
     "global",
     "outer",

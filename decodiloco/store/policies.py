@@ -84,9 +84,11 @@ def _readable_and_writable(identity: Identity) -> tuple[tuple[str, ...], tuple[s
         case "learner":
             own = (f"{prefixes['delta']}{identity.id}/", f"{prefixes['checkpoint']}{identity.id}/")
             # A joining learner may take its optimizer state from another learner's checkpoint.
-            return (prefixes["opening"], prefixes["global"], prefixes["checkpoint"], own[0]), own
+            # It may not write tokens: one stolen key could choose what all learners train on.
+            shared = ("opening", "model", "tokens", "global", "checkpoint")
+            return (*(prefixes[kind] for kind in shared), own[0]), own
         case "evaluator":
-            return (prefixes["opening"], prefixes["global"]), ()
+            return (prefixes["opening"], prefixes["model"], prefixes["global"]), ()
         case "viewer":
             return (prefixes["run"],), ()
         case "merger":

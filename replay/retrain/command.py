@@ -91,6 +91,7 @@ def retrain_source(
     from decodiloco.training.corpus import read_corpus
     from replay.errors import NotReached
     from replay.retrain.retraining import retrain_tape
+    from replay.retrain.supported import check_reproducible
     from replay.state.checked_fold import fold_checked
     from replay.state.rebuild import opening_event, read_opening
     from replay.tape.horizon import horizon_of
@@ -116,6 +117,7 @@ def retrain_source(
         for _ in fold_checked(records, opening):
             pass  # reject an invalid tape before training
         run = opening.run
+        check_reproducible(run)
         training = run.training if data is None else run.training.model_copy(update={"data": data})
         try:
             corpus = read_corpus(training, run.model.context)

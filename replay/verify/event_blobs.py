@@ -17,6 +17,7 @@ from decodiloco.store.keys import (
     key_of_offer,
     snapshot_key,
 )
+from decodiloco.store.model_files import ModelFiles
 from decodiloco.store.opening import Opening
 from decodiloco.store.tensors import read_tensors
 from decodiloco.syncer.commands import merge_order
@@ -112,6 +113,8 @@ def blob_checks(
     match event:
         case RunOpened():
             yield BlobCheck(position, lambda: event.opening.bytes)  # already read and checked
+            if (settings := context.opening.run).model.files:
+                yield BlobCheck(position, lambda: ModelFiles(store, settings).verify())
             for fragment, manifest in enumerate(context.opening.fragments):
                 key = global_key(before.run, fragment, 0, manifest)
                 tensors = before.layout.tensors_of(fragment)

@@ -188,6 +188,8 @@ def test_store_policies_follow_the_prefixes_of_the_keys(tmp_path):
     assert may("learner-a", "PutObject") == own
     assert f"{root}/checkpoint/*" in may("learner-a", "GetObject")
     assert f"{root}/delta/*" not in may("learner-a", "GetObject")
+    assert {f"{root}/model/*", f"{root}/tokens/*"} < set(may("learner-a", "GetObject"))
+    assert f"{root}/model/*" in may("evaluator", "GetObject")
     assert may("viewer", "GetObject") == [f"{root}/*"]
     assert may("viewer", "PutObject") == may("evaluator", "PutObject") == []
     assert f"{root}/delta/*" not in may("syncer-s1", "PutObject")
