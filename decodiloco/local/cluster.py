@@ -19,6 +19,7 @@ from decodiloco.config.times import (
     LEARNER_EXIT_SECONDS_MAX,
     LEARNERS_JOIN_SECONDS_MAX,
     LEARNERS_LEAVE_SECONDS_MAX,
+    SLOW_TAPE_IDLE_SECONDS_MAX,
     SUPERVISOR_POLL_SECONDS,
     TAPE_IDLE_SECONDS_MAX,
 )
@@ -150,6 +151,8 @@ class LocalCluster:
         """Open the run unless it is open. A new folder does not keep the config of a failed run."""
         try:
             if not await _is_open(backends):
+                if source := self._config.run.model.source:
+                    self._display.note(f"loading {source}; see {self._folder}/logs/open.log")
                 await self._supervisor.run_once(opener_process(str(self._folder)))
         except Trouble:
             if self._is_new_folder:
@@ -296,6 +299,8 @@ class LocalCluster:
             self._display.tick(progress)
             is_closed = progress.state.closed is not None
             limit_seconds = LEARNERS_LEAVE_SECONDS_MAX if is_closed else TAPE_IDLE_SECONDS_MAX
+            if self._config.run.model.source or self._config.run.training.compile:
+                limit_seconds = SLOW_TAPE_IDLE_SECONDS_MAX
             if loop.time() - self._last_event_seconds > limit_seconds:
                 waiting = progress.waiting_text(loop.time())
                 raise Trouble(

@@ -5,12 +5,17 @@ from __future__ import annotations
 from collections.abc import Callable
 from pathlib import Path
 
+from blake3 import blake3
+
 from decodiloco.config import Config
 from decodiloco.config.resolving import continued_config, resolve_config
 from decodiloco.local.earlier_run import is_replaceable, set_aside, stored_settings
 from decodiloco.local.run_folder import check_same_run, existing_config, write_atomically
 from decodiloco.training.corpus import read_corpus
+from decodiloco.training.hf.packages import check_installed
 from decodiloco.training.shards import TextChanged, check_batch_split
+from decodiloco.training.tokens.plan import find_text
+from streams.codec import pack
 from streams.errors import AskedWrongly
 
 TEXT_ID_FILE = "text.digest"
@@ -67,8 +72,15 @@ def _check_training(config: Config, ranks: int) -> str:
     """
     run = config.run
     check_batch_split(run.training.batch_sequences, ranks)
-    text_id = read_corpus(run.training, run.model.context).text_id()
-    if run.fragments > run.model.layers * (1 if run.partition == "layer" else TENSORS_PER_LAYER):
+    if run.model.source:  # the opener checks the model and samples the text
+        check_installed()
+        sizes = {name: file.stored_bytes for name, file in find_text(run.training.data).items()}
+        text_id = blake3(pack(sizes)).hexdigest(8)
+    else:
+        text_id = read_corpus(run.training, run.model.context).text_id()
+    if not run.model.source and run.fragments > run.model.layers * (
+        1 if run.partition == "layer" else TENSORS_PER_LAYER
+    ):
         from decodiloco.fragments.trained_tensors import trained_tensors
         from decodiloco.training.gpt import build_gpt
 

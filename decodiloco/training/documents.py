@@ -15,6 +15,7 @@ import lzma
 import re
 import zlib
 from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import IO, Any
 
@@ -25,6 +26,7 @@ from streams.sanitize import sanitize
 PIECE_CHARACTERS = 2**20
 RECORD_CHARACTERS_MAX = 2**26
 HEAD_BYTES = 512
+WORD_BYTES_MAX = 4096
 PARQUET_BATCH_ROWS = 256
 BYTE_ORDER_MARKS = {  # UTF-32 first: its mark begins with that of UTF-16
     "utf-32": (codecs.BOM_UTF32_LE, codecs.BOM_UTF32_BE),
@@ -38,6 +40,7 @@ OTHER_FORMATS = {
     rb"version https://git-lfs": "a Git LFS pointer; fetch the file with `git lfs pull`",
 }
 _JSON_NAME = re.compile(r"\.(jsonl?|ndjson)(\.(gz|bz2|xz|zstd?))?$", re.IGNORECASE)
+_PACKED_NAME = re.compile(r"\.(gz|bz2|xz|zstd?|parquet)$", re.IGNORECASE)
 _CONTROL_BYTES = bytes([*range(1, 7), *range(14, 27), *range(28, 32)])  # not those of terminals
 
 
@@ -66,19 +69,78 @@ def read_documents(files: Iterable[TextFile], field: str = "text") -> Iterator[D
     AskedWrongly for a file that is damaged or not text, and Trouble for one that cannot be read.
     """
     for file in files:
-        where = f"training text {sanitize(file.path)}"
+        with _opened(file) as stream:
+            yield from _documents(stream, file.name, field)
+
+
+def can_seek(file: TextFile) -> bool:
+    """Whether a file is uncompressed UTF-8, so that `read_span` can begin anywhere in it."""
+    if _PACKED_NAME.search(file.name):
+        return False
+    with _opened(file, block_size=WORD_BYTES_MAX) as stream:
+        head = stream.read(WORD_BYTES_MAX)
+        if head.startswith(b"PAR1\x15"):
+            return False
+        _check_format(head)
         try:
-            with file.filesystem.open(file.path, "rb") as stream:
-                yield from _documents(stream, file.name, field)
+            codecs.getincrementaldecoder("utf-8")().decode(head)
+        except UnicodeDecodeError:
+            return False
+        return b"\0" not in head and (b"\n" in head or b"\r" not in head)
+
+
+def read_span(file: TextFile, start: int, stop: int, field: str) -> Iterator[Document]:
+    """The documents between two byte offsets, each moved forward to the start of a line.
+
+    Adjacent spans give all text once. Lines and records are counted from the span's start.
+    """
+    is_json = bool(_JSON_NAME.search(file.name))
+    with _opened(file, block_size=stop - start + 2 * WORD_BYTES_MAX) as raw:
+        first = _boundary(raw, start, is_json, stop - start + 1) if start else 0
+        if is_json and first >= stop:
+            return
+        last = _boundary(raw, stop, is_json, 4 * RECORD_CHARACTERS_MAX + 1)
+        raw.seek(first)
+        span = io.BytesIO(raw.read(max(0, last - first)))
+        encoding = "utf-8" if start else "utf-8-sig"
+        text = io.TextIOWrapper(span, encoding, "surrogateescape", newline="")
+        try:
+            yield from _json_lines(text, file.name, field) if is_json else _pieces(text, file.name)
         except _NotText as error:
-            raise AskedWrongly(f"{where}: {error}, or leave it out of training.data") from None
-        except Exception as error:  # each fsspec backend and each codec has its own error classes
-            reason = sanitize(str(error))
-            if _is_damage(error):
-                raise AskedWrongly(
-                    f"{where}: damaged or cut short ({reason}); get the file again"
-                ) from None
-            raise Trouble(f"{where}: {type(error).__name__}: {reason}") from None
+            raise _NotText(f"counting from byte {first}, {error}" if first else error) from None
+
+
+def _boundary(stream: IO[bytes], offset: int, is_json: bool, bytes_max: int) -> int:
+    """The first start of a line from `offset` on; in a long plain line, of a word or character."""
+    position = offset - 1
+    stream.seek(position)
+    while position < offset + bytes_max and (ahead := stream.read(WORD_BYTES_MAX)):
+        if b"\n" in ahead:
+            return position + ahead.index(b"\n") + 1
+        if not is_json:
+            found = re.search(rb" ", ahead[1:]) or re.search(rb"[^\x80-\xbf]|\Z", ahead[1:])
+            assert found is not None
+            return offset + found.start()
+        position += len(ahead)
+    return position
+
+
+@contextmanager
+def _opened(file: TextFile, **options: int) -> Iterator[IO[bytes]]:
+    """Opens a file, and names it in the errors of reading and decoding."""
+    where = f"training text {sanitize(file.path)}"
+    try:
+        with file.filesystem.open(file.path, "rb", **options) as stream:
+            yield stream
+    except _NotText as error:
+        raise AskedWrongly(f"{where}: {error}, or leave it out of training.data") from None
+    except Exception as error:  # each fsspec backend and each codec has its own error classes
+        reason = sanitize(str(error))
+        if _is_damage(error):
+            raise AskedWrongly(
+                f"{where}: damaged or cut short ({reason}); get the file again"
+            ) from None
+        raise Trouble(f"{where}: {type(error).__name__}: {reason}") from None
 
 
 def _is_damage(error: Exception) -> bool:
@@ -93,14 +155,18 @@ def _documents(stored: IO[bytes], name: str, field: str) -> Iterator[Document]:
     if head.startswith(b"PAR1\x15"):
         return _parquet_rows(stored, name, field)
     head, stream = _peek(_decompress(stream, head))
-    for signature, reason in OTHER_FORMATS.items():
-        if re.match(signature, head):
-            raise _NotText(reason)
+    _check_format(head)
     if name.lower().endswith(".parquet"):
         raise _NotText("not a Parquet file despite its name; get the file again")
     marked = (encoding for encoding, marks in BYTE_ORDER_MARKS.items() if head.startswith(marks))
     text = io.TextIOWrapper(stream, next(marked, "utf-8-sig"), "surrogateescape", newline="")
     return _json_lines(text, name, field) if _JSON_NAME.search(name) else _pieces(text, name)
+
+
+def _check_format(head: bytes) -> None:
+    for signature, reason in OTHER_FORMATS.items():
+        if re.match(signature, head):
+            raise _NotText(reason)
 
 
 def _decompress(stream: IO[bytes], head: bytes) -> Any:

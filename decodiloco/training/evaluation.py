@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from typing import Any
 
 import numpy as np
 import torch
@@ -24,25 +25,34 @@ def held_out_loss(gpt: Gpt, corpus: Corpus, tokens: int, sequences: int = SEQUEN
     token's loss is float32, their sum float64, so `sequences` (read at once) moves the result
     by no more than a float32 rounding.
     """
-    windows = _windows(corpus, gpt.context, tokens)
-    device = next(gpt.parameters()).device
+    return mean_loss(gpt, even_windows(corpus.held_out, gpt.context, tokens), sequences)
+
+
+def mean_loss(model: nn.Module, windows: NDArray[Any], sequences: int) -> float:
+    """Mean cross-entropy over windows (rows of context + 1 tokens), `sequences` at a time."""
+    device = next(model.parameters()).device
     total = 0.0
-    was_training = gpt.training
-    gpt.eval()
+    was_training = model.training
+    model.eval()
     with torch.no_grad():
         for first in range(0, len(windows), sequences):
             batch = torch.from_numpy(windows[first : first + sequences].astype(np.int64))
             batch = batch.to(device)
-            logits = gpt(batch[:, :-1]).float().flatten(0, 1)
+            logits = logits_of(model(batch[:, :-1]))
             losses = functional.cross_entropy(logits, batch[:, 1:].flatten(), reduction="none")
             total += float(losses.double().sum())
-    gpt.train(was_training)
-    return total / (len(windows) * gpt.context)
+    model.train(was_training)
+    return total / windows[:, 1:].size
 
 
-def _windows(corpus: Corpus, context: int, tokens: int) -> NDArray[np.uint8]:
+def logits_of(output: Any) -> torch.Tensor:
+    """Float32 logits (tokens, vocabulary) from the byte decoder or a Hugging Face model."""
+    logits: torch.Tensor = output if isinstance(output, torch.Tensor) else output.logits
+    return logits.float().flatten(0, 1)
+
+
+def even_windows(held_out: NDArray[Any], context: int, tokens: int) -> NDArray[Any]:
     """Rows of context + 1 tokens at even distances; no token is predicted twice."""
-    held_out = corpus.held_out
     available = (len(held_out) - 1) // context
     assert available >= 1, "read_corpus checks that there is one window"
     count = min(max(1, tokens // context), available)
@@ -55,7 +65,7 @@ def load_parameters(module: nn.Module, parameters: Mapping[str, np.ndarray]) -> 
     """Writes arrays into the module's parameters of the same names, cast to their dtype.
 
     A tied parameter may be named by any of its names. Raises LayoutDiffers when a name is
-    unknown, a shape differs, or a parameter is left without a value.
+    unknown, a shape differs, or a trained parameter is left without a value.
     """
     named = dict(module.named_parameters(remove_duplicate=False))
     unknown = sorted(set(parameters) - set(named))
@@ -71,6 +81,10 @@ def load_parameters(module: nn.Module, parameters: Mapping[str, np.ndarray]) -> 
                 )
             parameter.copy_(torch.tensor(array))
             written.add(id(parameter))
-    missing = sorted(name for name, parameter in named.items() if id(parameter) not in written)
+    missing = sorted(
+        name
+        for name, parameter in named.items()
+        if parameter.requires_grad and id(parameter) not in written
+    )
     if missing:
         raise LayoutDiffers(f"no value is given for the model's parameter {missing[0]!r}")

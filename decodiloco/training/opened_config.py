@@ -12,6 +12,7 @@ from decodiloco.config import Config
 from decodiloco.config.resolving import resolve_config
 from decodiloco.learner.joining import read_opening, read_run_opened
 from decodiloco.training.corpus import check_data_exists
+from decodiloco.training.hf.packages import check_installed
 from streams.errors import AskedWrongly
 
 
@@ -22,7 +23,10 @@ async def opened_config(config: Config, role: str, wait_seconds: float) -> Confi
     """
     if math.isnan(wait_seconds):
         raise AskedWrongly("--wait-for-open must be a number of seconds, got nan")
-    await asyncio.to_thread(check_data_exists, config.run.training.data)
+    if config.run.model.source:  # cached tokens may make the text unnecessary
+        check_installed()
+    else:
+        await asyncio.to_thread(check_data_exists, config.run.training.data)
     here = config.here
     address = RunAddress(here.nats_endpoint, config.run.name, here.store, here.store_endpoint)
     await wait_until_open(address, role, wait_seconds)

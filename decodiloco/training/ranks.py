@@ -41,21 +41,24 @@ class Ranks:
         rows = rows.to(self.device, non_blocking=self.device.type == "cuda")
         return rows, len(rows) * self.count / len(batch)
 
-    def distribute(self, gpt: Gpt, parallel: Literal["ddp", "fsdp"]) -> nn.Module:
+    def distribute(self, model: nn.Module, parallel: Literal["ddp", "fsdp"]) -> nn.Module:
         """The model to train, on this rank's device."""
         if self.count == 1:
-            return gpt.to(self.device)
+            return model.to(self.device)
         if parallel == "ddp":
-            return nn.parallel.DistributedDataParallel(gpt.to(self.device))
+            may_skip = not isinstance(model, Gpt)  # such as an expert that gets no token
+            return nn.parallel.DistributedDataParallel(
+                model.to(self.device), find_unused_parameters=may_skip
+            )
         from torch.distributed import fsdp
         from torch.distributed.device_mesh import init_device_mesh
 
         if not hasattr(fsdp, "fully_shard"):
             raise ConfigInvalid("here.parallel 'fsdp' needs torch 2.6; upgrade it, or use 'ddp'")
         mesh = init_device_mesh(self.device.type, (self.count,))
-        for module in (*gpt.blocks, gpt):
+        for module in (*blocks_of(model), model):
             fsdp.fully_shard(module, mesh=mesh)  # moves one block at a time to the device
-        return gpt
+        return model
 
     def from_first(self, compute: Callable[[], Value]) -> Value:
         """Calls `compute` on rank 0. All ranks return its result, or raise its Failure."""
@@ -84,6 +87,13 @@ class Ranks:
                     f"{what} is {values[0]} on rank 0 and {other} on rank {rank}; "
                     "give all ranks of a learner the same"
                 )
+
+
+def blocks_of(model: nn.Module) -> list[nn.Module]:
+    """A model's transformer blocks: the members of its module list with the most parameters."""
+    lists = [module for module in model.modules() if isinstance(module, nn.ModuleList)]
+    lists.sort(key=lambda each: -sum(parameter.numel() for parameter in each.parameters()))
+    return list(lists[0]) if lists else []
 
 
 @contextmanager

@@ -9,7 +9,7 @@ from pathlib import Path
 
 from decodiloco.errors import ConfigInvalid
 from decodiloco.local.spot_trace import read_trace
-from decodiloco.training.documents import read_documents
+from decodiloco.training.documents import can_seek, read_documents, read_span
 from decodiloco.training.text_files import find_files
 from streams.errors import AskedWrongly
 from tests.fuzz.mutation import Mutator, as_json
@@ -33,7 +33,11 @@ class TextTarget:
             payload = change(payload)
         path = Path(self._folder.name, choice(("a.txt", "a.jsonl")))
         path.write_bytes(payload)
-        assert all(each.text.encode() for each in read_documents(find_files(str(path))))
+        (file,) = find_files(str(path))
+        if can_seek(file):
+            start = mutator.rng.randrange(len(payload) + 1)
+            assert all(each.text.encode() for each in read_span(file, start, start + 9, "text"))
+        assert all(each.text.encode() for each in read_documents([file]))
         return path.suffix
 
 

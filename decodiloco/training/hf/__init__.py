@@ -1,0 +1,1 @@
+"""Hugging Face models in the built-in trainer. Needs the extra `hf`."""

@@ -1,0 +1,1 @@
+"""Training text for a model with a tokenizer: tokenized on demand, cached in the store."""
