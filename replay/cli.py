@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from replay.diff.command import diff
+from replay.export.command import LikeOption, export
 from replay.follow.command import follow
 from replay.goodput.command import goodput
 from replay.options import (
@@ -29,7 +30,7 @@ from replay.options import (
 from replay.progress import progress
 from replay.retrain.command import retrain
 from replay.world.command import simulate
-from streams.errors import Corrupt, Failure
+from streams.errors import AskedWrongly, Corrupt, Failure
 from streams.sanitize import sanitize_lines
 
 if TYPE_CHECKING:
@@ -149,6 +150,7 @@ def state(
     output: Annotated[
         Path | None, typer.Option("-o", "--output", help="Write the model (safetensors).")
     ] = None,
+    like: LikeOption = None,
     from_start: Annotated[
         bool,
         typer.Option(
@@ -165,10 +167,13 @@ def state(
     Replays the tape from the newest snapshot before that moment, and checks the result against the
     state digest of the next merge.
     """
+    from replay.export.choice import save_state
     from replay.state.moment import parse_moment
     from replay.state.rebuild import rebuild_state, state_as_json
     from replay.tape.source import find_source
 
+    if like is not None and output is None:
+        raise AskedWrongly("--like describes the model file; name that file with -o")
     source = find_source(place, store, store_endpoint)
     print_note(source.note)
     moment = parse_moment(position, step, fragment, version)
@@ -176,7 +181,7 @@ def state(
         rebuilt = rebuild_state(source, moment, report_progress, print_note, from_start)
     try:
         if output is not None:
-            rebuilt.save(output)
+            save_state(rebuilt, output, like, print_note)
         fields = state_as_json(rebuilt)
     finally:
         rebuilt.close()
@@ -275,6 +280,15 @@ def _check_invariants(source: TapeSource, with_bytes: bool) -> tuple[bool, dict[
     if broken is not None:
         print(f"BROKEN: {broken}")
     return broken is None, {each.name: each.checked for each in invariants.all if each.checked}
+
+
+app.command(
+    short_help="Write the model as a Hugging Face folder.",
+    epilog=_examples(
+        "replay export runs/demo -o model",
+        "replay export run.toml -o model --step 400 --like distilbert/distilgpt2 --dtype bfloat16",
+    ),
+)(export)
 
 
 app.command(

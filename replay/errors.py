@@ -9,6 +9,7 @@ Failure
 │   └── InvariantBroken        a run violates an invariant
 ├── AskedWrongly            2
 │   ├── PlaceUnknown           the argument is not a run, a server address or a tape file
+│   ├── NotExportable          a run does not fit a transformers model, or none is named
 │   └── NotReached             a position, step or version is not on the tape
 └── Trouble                 3
     ├── PlaceSilent            no source of a known run can be read
@@ -62,6 +63,10 @@ class InvariantBroken(Corrupt):
 
 class PlaceUnknown(AskedWrongly):
     """The argument is not a run, a server address or a tape file."""
+
+
+class NotExportable(AskedWrongly):
+    """A run does not fit a transformers model, or none is named."""
 
 
 class NotReached(AskedWrongly):

@@ -2,35 +2,33 @@
 
 from __future__ import annotations
 
-import json
-import secrets
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, contextmanager
 from dataclasses import dataclass
-from functools import partial
+from functools import lru_cache, partial
 from itertools import chain
 from pathlib import Path
 
 import numpy as np
 import numpy.typing as npt
-from safetensors import SafetensorError
-from safetensors.numpy import save_file
 
 from decodiloco.errors import BlobCorrupt, BlobMissing
 from decodiloco.merge.model_digest import model_digest
 from decodiloco.store.blobs import BlobStore
 from decodiloco.store.keys import global_key, opening_key, outer_key
+from decodiloco.store.model_files import ModelFiles
 from decodiloco.store.opening import Opening, decode_named_opening
 from decodiloco.store.tensors import TensorBlob, open_tensors
 from decodiloco.syncer.machine import initial_state
 from decodiloco.syncer.snapshot import state_digest
 from decodiloco.syncer.state import RunState
-from replay.errors import Differs, NotReached, Unwritable
+from replay.errors import Differs, NotReached
 from replay.progress import Notify, ReportProgress, ignore_note, ignore_progress
-from replay.state.blob_checks import check_layout, read_small_blob
+from replay.state.blob_checks import CHUNK_ELEMENTS, check_layout, read_small_blob
 from replay.state.checked_fold import next_state
 from replay.state.moment import Moment, parse_moment
 from replay.state.nearest_snapshot import SnapshotFold, find_nearest_snapshot
+from replay.state.weights_file import LazyTensor, save_weights
 from replay.tape.horizon import NO_HORIZON, BlobHorizon
 from replay.tape.source import TapeSource, find_source
 from streams.envelope import Envelope
@@ -120,6 +118,20 @@ class StateAt:
         """State digest v1 in hex: what a merge recorded next would carry as `state_digest`."""
         return state_digest(self._state).hex()
 
+    @property
+    def opening(self) -> Opening:
+        """The run's settings and layout."""
+        return self._state.opening
+
+    @property
+    def origin(self) -> dict[str, object]:
+        """Run, position and step, as in the metadata of a model file."""
+        return {"run": self.run, "position": self.position, "step": self.step}
+
+    def model_files(self) -> ModelFiles:
+        """The config, tokenizer and untrained tensors that are stored with the run."""
+        return ModelFiles(self._store, self.opening.run)
+
     def model_digest(self) -> str:
         """The digest of the model in hex, as RunClosed and leaving learners carry it."""
         return model_digest(self._state.layout, self._tensors(self._parameters_of)).hex()
@@ -135,28 +147,35 @@ class StateAt:
         """The outer optimizer's momentum by tensor name: float32, shaped, zeros at version 0."""
         return dict(self._tensors(self._momentum_of))
 
+    def lazy_parameters(self) -> list[LazyTensor]:
+        """The trained tensors in stored order, read on demand; a tied one under each name."""
+        layout = self._state.layout
+
+        @lru_cache(maxsize=1)  # an open blob holds a chunk in memory
+        def blob_of(fragment: int) -> TensorBlob:
+            return self._open_blob(fragment, *self._parameters_of(fragment))
+
+        def pieces(fragment: int, name: str) -> Iterator[Array]:
+            blob = blob_of(fragment)
+            with self._explain_missing():  # a live run may delete the blob meanwhile
+                yield from blob.iter_elements(name, CHUNK_ELEMENTS)
+
+        return [
+            LazyTensor(name, tensor.shape, partial(pieces, fragment, tensor.name))
+            for fragment in range(layout.fragments)
+            for tensor in layout.tensors_of(fragment)
+            for name in (tensor.name, *tensor.aliases)
+        ]
+
     def save(self, path: Path) -> None:
-        """Writes the parameters to a safetensors file, atomically."""
-        metadata = {"run": self.run, "position": self.position, "step": self.step}
-        try:
-            if path.exists() and not path.is_file():  # a rename would replace a device
-                raise Unwritable(f"model file {path}: not a regular file; name another one with -o")
-            temporary = path.with_name(f".{path.name}-{secrets.token_hex(4)}")
-            try:
-                save_file(
-                    self.parameters(), temporary, metadata={"decodiloco": json.dumps(metadata)}
-                )
-                temporary.replace(path)
-            finally:
-                temporary.unlink(missing_ok=True)
-        except (OSError, SafetensorError) as error:
-            raise Unwritable(f"model file {path}: {error}") from None
+        """Writes the parameters to a safetensors file, atomically; a tied one under each name."""
+        save_weights(path, self.lazy_parameters(), self.origin)
 
     def close(self) -> None:
         """Closes the store."""
         self._store.close()
 
-    def _parameters_of(self, fragment: int) -> tuple[str, Manifest] | None:
+    def _parameters_of(self, fragment: int) -> tuple[str, Manifest]:
         manifest = self._state.parameters[fragment]
         return global_key(self.run, fragment, self.versions[fragment], manifest), manifest
 
@@ -172,18 +191,23 @@ class StateAt:
         layout = self._state.layout
         for fragment in range(layout.fragments):
             named = blob_of(fragment)
-            blob = None if named is None else self._open_blob(*named)
-            if blob is not None:
-                check_layout(blob, layout.tensors_of(fragment))
+            blob = None if named is None else self._open_blob(fragment, *named)
             for tensor in layout.tensors_of(fragment):
                 if blob is None:
                     yield tensor.name, np.zeros(tensor.shape, np.float32)
                 else:
                     yield tensor.name, blob.read(tensor.name)
 
-    def _open_blob(self, key: str, manifest: Manifest) -> TensorBlob:
+    def _open_blob(self, fragment: int, key: str, manifest: Manifest) -> TensorBlob:
+        with self._explain_missing():
+            blob = open_tensors(self._store, key, manifest)
+        check_layout(blob, self._state.layout.tensors_of(fragment))
+        return blob
+
+    @contextmanager
+    def _explain_missing(self) -> Iterator[None]:
         try:
-            return open_tensors(self._store, key, manifest)
+            yield
         except BlobMissing:
             horizon = self._horizon()
             if horizon.is_complete_at(self.position) or self.position == horizon.position:

@@ -202,3 +202,15 @@ def test_horizons_rise_one_after_the_other(tape):
     raised = [each.event.position for each in records if isinstance(each.event, HorizonRaised)]
     assert raised == sorted(set(raised)) and len(raised) >= 4
     assert sum(isinstance(each.event, RetentionAsked) for each in tape) == 1
+
+
+def test_a_step_is_exported_unless_its_blobs_were_deleted(swept, tape, tmp_path):
+    at, folder = horizon_of(tape).position, tmp_path / "model"
+
+    beyond = replay("export", swept, "--step", 1, "-o", folder)
+
+    assert (beyond.returncode, folder.exists()) == (3, False)
+    assert f"Ask for position {at} or later" in beyond.stderr
+    assert (
+        json_output(replay("export", swept, "--at", at, "-o", folder, "--json"))["position"] == at
+    )

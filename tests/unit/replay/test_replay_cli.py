@@ -98,7 +98,8 @@ def test_a_state_is_printed_as_json_and_written_to_a_file(replay, tape, tmp_path
         (("show", "TAPE", "--learner", "zoe"), 2, "known: a, b, c"),
         (("verify", "TAPE", "--store", "ftp://x"), 2, "ftp://x"),
         (("verify", "TAPE", "--store", "file:///nowhere"), 1, "not in file:///nowhere"),
-        (("state", "TAPE", "-o", "/nowhere/m.safetensors"), 3, "/nowhere/m.safetensors"),
+        (("state", "TAPE", "-o", f"{__file__}/m.safetensors"), 3, f"{__file__}/m.safetensors"),
+        (("state", "TAPE", "--like", "/nowhere"), 2, "name that file with -o"),
     ],
 )
 def test_each_mistake_has_its_exit_code_and_one_line(

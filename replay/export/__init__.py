@@ -1,0 +1,1 @@
+"""`replay export`: the merged model of a run as a Hugging Face folder."""

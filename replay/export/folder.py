@@ -1,0 +1,101 @@
+"""Writes a Hugging Face folder. It has a config.json only when it is complete."""
+
+from __future__ import annotations
+
+import fcntl
+import os
+import shutil
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager, suppress
+from itertools import count
+from pathlib import Path
+
+from replay.errors import Unwritable
+from replay.export.model import CONFIG, ExportedModel, encode_json
+from replay.progress import ReportProgress
+from replay.state.weights_file import LazyTensor, write_weights
+from streams.errors import AskedWrongly
+
+STAGING = ".unfinished-export"
+WEIGHTS = "model.safetensors"
+WEIGHTS_INDEX = "model.safetensors.index.json"
+
+
+@contextmanager
+def staged_folder(folder: Path) -> Iterator[Path]:
+    """Yields an empty folder whose files move into `folder` on success, and vanish on failure.
+
+    It lies inside `folder`, which may be a mount point. The files of a killed export are deleted.
+    """
+    staging = folder / STAGING
+    try:
+        with ExitStack() as stack:
+            is_new = not folder.exists()
+            folder.mkdir(parents=True, exist_ok=True)
+            descriptor = os.open(folder, os.O_RDONLY)
+            stack.callback(os.close, descriptor)
+            fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            if others := {path.name for path in folder.iterdir()} - {STAGING, "lost+found"}:
+                raise AskedWrongly(
+                    f"folder {folder} is not empty (it has {min(others)}); delete it, or name "
+                    "another one with -o"
+                )
+            if is_new:
+                stack.callback(_remove_if_empty, folder)
+            shutil.rmtree(staging, ignore_errors=True)
+            staging.mkdir()
+            stack.callback(shutil.rmtree, staging, ignore_errors=True)
+            yield staging
+            for path in sorted(staging.iterdir(), key=lambda path: path.name == CONFIG):
+                path.rename(folder / path.name)
+    except BlockingIOError:
+        raise Unwritable(f"folder {folder}: another export is writing it") from None
+    except OSError as error:
+        raise Unwritable(f"folder {folder}: {error}; name another one with -o") from None
+
+
+def write_model(
+    folder: Path,
+    model: ExportedModel,
+    origin: Mapping[str, object],
+    shard_bytes_max: int,
+    report_progress: ReportProgress,
+) -> list[str]:
+    """Writes all files and returns their names. Raises OSError."""
+    shards = _split(model.tensors, shard_bytes_max)
+    files = {**model.files, CONFIG: encode_json(model.config)}
+    if len(shards) > 1:
+        index = {
+            "metadata": {"total_size": sum(tensor.size_bytes for tensor in model.tensors)},
+            "weight_map": {each.name: name for name, shard in shards.items() for each in shard},
+        }
+        files[WEIGHTS_INDEX] = encode_json(index)
+    for name, payload in files.items():
+        (folder / name).write_bytes(payload)
+    done, total = count(1), len(model.tensors)
+    for name, shard in shards.items():
+        write_weights(folder / name, shard, origin, lambda: report_progress(next(done), total))
+    return sorted([*files, *shards])
+
+
+def _split(tensors: Sequence[LazyTensor], shard_bytes_max: int) -> dict[str, list[LazyTensor]]:
+    """The tensors by file name. A tensor above the limit gets a file of its own."""
+    shards: list[list[LazyTensor]] = []
+    free_bytes = -1
+    for tensor in tensors:
+        if tensor.size_bytes > free_bytes:
+            shards.append([])
+            free_bytes = shard_bytes_max
+        shards[-1].append(tensor)
+        free_bytes -= tensor.size_bytes
+    if len(shards) == 1:
+        return {WEIGHTS: shards[0]}
+    return {
+        f"model-{number:05}-of-{len(shards):05}.safetensors": shard
+        for number, shard in enumerate(shards, 1)
+    }
+
+
+def _remove_if_empty(folder: Path) -> None:
+    with suppress(OSError):
+        folder.rmdir()
