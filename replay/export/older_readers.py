@@ -28,6 +28,13 @@ def portable_config(config: Mapping[str, Any], note: Notify) -> dict[str, Any]:
     return fields
 
 
+def renamed_settings(config: Mapping[str, Any], model_config: Any) -> dict[str, Any]:
+    """Settings that transformers 5 saves under another name than it declares: `num_experts`."""
+    declared = getattr(model_config, "__dataclass_fields__", ())
+    renamed = model_config.attribute_map.items()
+    return {old: config[new] for old, new in renamed if old in declared and new in config}
+
+
 def portable_tokenizer_config(config: Mapping[str, Any]) -> dict[str, Any]:
     """Uses the names that both versions know."""
     fields = dict(config)

@@ -153,7 +153,8 @@ class StateAt:
 
         @lru_cache(maxsize=1)  # an open blob holds a chunk in memory
         def blob_of(fragment: int) -> TensorBlob:
-            return self._open_blob(fragment, *self._parameters_of(fragment))
+            blob = self._open_blob(fragment, *self._parameters_of(fragment))
+            return blob.with_chunk_source(blob.read_chunk)  # its cached chunk is freed with it
 
         def pieces(fragment: int, name: str) -> Iterator[Array]:
             blob = blob_of(fragment)

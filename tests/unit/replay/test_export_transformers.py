@@ -73,6 +73,7 @@ def test_a_language_model_is_written_as_by_save_pretrained(export, like, out, ki
     export(model, "--max-shard-size", "10KB")
 
     check_same_as_save_pretrained(out, model)
+    assert MODELS[kind].items() <= json.loads((out / "config.json").read_text()).items()
     tokenizer = AutoTokenizer.from_pretrained(out)
     assert (tokenizer.encode("w7 w5"), tokenizer.all_special_ids) == ([7, 5], [0, 31])
     assert json.loads((out / "generation_config.json").read_text())["eos_token_id"] == 0
