@@ -119,7 +119,7 @@ class DeltaOffered(EventBase):
         return self.__dict__ == other.__dict__
 
     def __hash__(self) -> int:
-        return hash((self.learner, self.incarnation, self.said))
+        return self.incarnation << 24 ^ self.said
 
 
 class DeltaRefused(EventBase):

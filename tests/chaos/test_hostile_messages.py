@@ -48,7 +48,8 @@ NOISE, MUTATIONS, FLOOD = 1000, 300, 5000
 
 @pytest.mark.long
 async def test_bad_messages_are_refused_left_out_or_counted_and_training_continues(tmp_path):
-    gates = {"strikes": 0, "norm_extreme": "none"}  # or it would soon be quarantined
+    # Or it would soon be quarantined, and its valid deltas left out for their random direction.
+    gates = {"strikes": 0, "norm_extreme": "none", "direction": "none"}
     async with watched_cluster(tmp_path, gates=gates) as (cluster, follower):
         cluster.start_all(["one", "two"], learners=())
         hostile = HostileLearner(follower, "mallory")
