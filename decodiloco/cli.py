@@ -32,6 +32,7 @@ from decodiloco.local.command import demo, up
 from decodiloco.metrics.command import exporter
 from decodiloco.status.command import status
 from decodiloco.training.command import evaluator, learner
+from decodiloco.training.tokens.command import tokenize
 from streams.json_text import to_json
 
 app = typer.Typer(
@@ -78,7 +79,7 @@ app.command(
 
 @app.command(
     "open",
-    short_help="Open a run with the built-in model.",
+    short_help="Open a run with the model of its config.",
     epilog=examples(
         "decodiloco open --config run.toml", "decodiloco open --config run.toml --set name=second"
     ),
@@ -90,12 +91,17 @@ def open_(
         bool, typer.Option("--exist-ok", help="Succeed if the run is open with the same config.")
     ] = False,
 ) -> None:
-    """Open a run: store the built-in model as version 0 and write the first event. Run it once."""
+    """Open a run: store the config's model as version 0 and write the first event. Run it once."""
     loaded, _ = prepare_process(config, settings, "open", "opener")
     from decodiloco.open_run import open_run
     from decodiloco.training.gpt import build_gpt
 
-    open_run(loaded, build_gpt(loaded.run.model), exist_ok=exist_ok)
+    if loaded.run.model.source:
+        from decodiloco.training.hf.opening import open_hf_run
+
+        open_hf_run(loaded, exist_ok)
+    else:
+        open_run(loaded, build_gpt(loaded.run.model), exist_ok=exist_ok)
     typer.echo(f"run {loaded.run.name} is open; learners may join")
 
 
@@ -160,6 +166,13 @@ app.command(
         "decodiloco evaluator --config runs/demo/run.toml --set here.region=home",
     ),
 )(evaluator)
+app.command(
+    short_help="Tokenize a run's text ahead of its learners.",
+    epilog=examples(
+        "decodiloco tokenize --config run.toml",
+        "decodiloco tokenize --config run.toml --set name=second",
+    ),
+)(tokenize)
 
 
 @app.command(

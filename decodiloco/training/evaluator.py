@@ -29,11 +29,10 @@ from decodiloco.process.logs import get_logger
 from decodiloco.process.signals import first_error, run_until_stopped
 from decodiloco.store.keys import global_key
 from decodiloco.store.tensors import read_tensors
-from decodiloco.training.corpus import Corpus, read_corpus
-from decodiloco.training.evaluation import held_out_loss, load_parameters
+from decodiloco.training.evaluation import load_parameters, mean_loss
 from decodiloco.training.evaluation_schedule import EvaluationSchedule, MergedModel
-from decodiloco.training.gpt import build_gpt
 from decodiloco.training.opened_config import opened_config
+from decodiloco.training.run_model import EvaluationTask, evaluation_task
 from streams.envelope import Envelope
 from streams.errors import ChainBroken, Trouble
 from streams.events import EvaluationReported, RunOpened
@@ -46,17 +45,16 @@ Result = TypeVar("Result")
 class Evaluator:
     """One incarnation of an evaluator."""
 
-    def __init__(self, config: Config, backends: Backends, name: str, corpus: Corpus) -> None:
+    def __init__(self, config: Config, backends: Backends, name: str, task: EvaluationTask) -> None:
         self._config = config
         self._backends = backends
         self._name = check_name(name, "evaluator")
-        self._corpus = corpus
+        self._task = task
         self._incarnation = 1 + secrets.randbelow(2**53 - 1)
         self._message_number = 0
         self._position = 0
         self._caught_up_at = 0
         self._new_record = asyncio.Event()
-        self._gpt = build_gpt(config.run.model)
         self._waits = Waits("evaluator")
         self._log = get_logger("evaluator").bind(run=config.run.name)
 
@@ -92,12 +90,12 @@ class Evaluator:
         opening = await asyncio.to_thread(read_opening, self._backends.store, run, opened)
         self._position = envelope.position
         model = MergedModel(0, (0,) * run.fragments, 0, opening.fragments)
-        return EvaluationSchedule(run.evaluate_every_merges, self._corpus.digest, model, model)
+        return EvaluationSchedule(run.evaluate_every_merges, self._task.digest, model, model)
 
     async def _follow(
         self, records: AsyncGenerator[Envelope, None], schedule: EvaluationSchedule
     ) -> None:
-        texts = {self._corpus.digest}
+        texts = {self._task.digest}
         async for envelope in records:
             event = envelope.event
             if isinstance(event, EvaluationReported) and event.dataset_digest not in texts:
@@ -107,7 +105,7 @@ class Evaluator:
                     "with those, and learners may have trained on this text",
                     position=envelope.position,
                     there=event.dataset_digest.hex()[:16],
-                    here=self._corpus.digest.hex()[:16],
+                    here=self._task.digest.hex()[:16],
                 )
             schedule.fold(envelope)
             self._position = envelope.position
@@ -155,7 +153,7 @@ class Evaluator:
             versions=model.versions,
             tokens=model.tokens,
             loss=loss,
-            dataset_digest=self._corpus.digest,
+            dataset_digest=self._task.digest,
         )
         inbox = self._backends.inboxes[self._config.here.region]
         await self._retry(lambda: inbox.send(message))
@@ -192,8 +190,8 @@ class Evaluator:
         for fragment, manifest in enumerate(model.parameters):
             key = global_key(run.name, fragment, model.versions[fragment], manifest)
             arrays.update(read_tensors(self._backends.store, key, manifest))
-        load_parameters(self._gpt, arrays)
-        return held_out_loss(self._gpt, self._corpus, run.training.evaluate_tokens)
+        load_parameters(self._task.model, arrays)
+        return mean_loss(self._task.model, self._task.windows, self._task.sequences)
 
     async def _wait_recorded(self, schedule: EvaluationSchedule) -> None:
         """Waits for a syncer to put the last evaluation on the tape."""
@@ -213,17 +211,16 @@ class Evaluator:
 def run_evaluator(
     config: Config, name: str = "evaluator", wait_seconds: float = OPEN_WAIT_SECONDS
 ) -> None:
-    """Runs an evaluator of the built-in model until the run's end, SIGTERM or SIGINT."""
+    """Runs an evaluator of the built-in trainer until the run's end, SIGTERM or SIGINT."""
     torch.set_num_threads(1)
     run_until_stopped(_run(config, name, wait_seconds))
 
 
 async def _run(config: Config, name: str, wait_seconds: float) -> None:
     config = await opened_config(config, "evaluator", wait_seconds)
-    run = config.run
-    corpus = await asyncio.to_thread(read_corpus, run.training, run.model.context)
+    task = await asyncio.to_thread(evaluation_task, config)
     backends = await open_backends(config, name)
     try:
-        await Evaluator(config, backends, name, corpus).run()
+        await Evaluator(config, backends, name, task).run()
     finally:
         await backends.close()

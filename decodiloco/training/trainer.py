@@ -1,4 +1,4 @@
-"""The built-in trainer: one learner that trains the built-in decoder on its shard of the text.
+"""The built-in trainer: a learner that trains the model of `[run.model]` on its share of the text.
 
 A plain loop around a `Session`, which handles rounds, deltas and adoptions.
 """
@@ -8,6 +8,8 @@ from __future__ import annotations
 import asyncio
 import random
 import time
+from collections.abc import Callable
+from contextlib import ExitStack, closing
 from functools import partial
 from typing import NoReturn
 
@@ -27,11 +29,12 @@ from decodiloco.config.times import (
 from decodiloco.learner.session import Session, join
 from decodiloco.learner.state import LeaveReason
 from decodiloco.process.logs import get_logger
+from decodiloco.store.open_store import open_store
 from decodiloco.training.corpus import Corpus, read_corpus
-from decodiloco.training.gpt import batch_loss, build_gpt
 from decodiloco.training.learning_rate import learning_rate
 from decodiloco.training.opened_config import opened_config
 from decodiloco.training.ranks import Ranks, process_group
+from decodiloco.training.run_model import build_model
 from decodiloco.training.shards import (
     Batches,
     TextChanged,
@@ -39,7 +42,10 @@ from decodiloco.training.shards import (
     first_window,
     shard_windows,
 )
+from decodiloco.training.step import apply_options, train_on_batch
 from decodiloco.training.stop_notice import StopNotice
+from decodiloco.training.tokens.batches import TokenBatches
+from decodiloco.training.tokens.blocks import TokenBlocks
 
 BETAS = (0.9, 0.95)
 
@@ -52,22 +58,22 @@ def run_learner(config: Config, learner_id: str, wait_seconds: float = OPEN_WAIT
     """
     stop = StopNotice()
     torch.set_num_threads(config.here.threads)
-    with process_group(config.here.device, learner_id) as ranks:
+    with process_group(config.here.device, learner_id) as ranks, ExitStack() as stack:
         # Only one rank may read the tape: with keys, a learner has a single consumer for that.
         read_config = partial(opened_config, config, "learner", wait_seconds)
         run = ranks.from_first(lambda: asyncio.run(read_config()).run)
         config = resolve_config(config, run)
         check_batch_split(run.training.batch_sequences, ranks.count)
-        corpus = read_corpus(run.training, run.model.context)
-        ranks.check_same("the digest of the training text", corpus.text_id())
+        resume_batches = _open_text(config, ranks, stack)
         ranks.check_same("here.parallel", config.here.parallel)
-        gpt = ranks.distribute(build_gpt(run.model), config.here.parallel)
-        optimizer = build_adamw(gpt, run.training)
-        seed_random_states(run, learner_id)
-        with join(config, learner=learner_id, model=gpt, optimizer=optimizer) as session:
+        model = apply_options(build_model(config, ranks), run.training)
+        model = ranks.distribute(model, config.here.parallel)
+        optimizer = build_adamw(model, run.training)
+        seed_random_states(run, f"{learner_id}/{ranks.rank}" if ranks.rank else learner_id)
+        with join(config, learner=learner_id, model=model, optimizer=optimizer) as session:
             stop.is_graceful = True
-            batches = _resume_batches(config, corpus, session)
-            _train(run, session, gpt, optimizer, batches, ranks, stop)
+            batches = resume_batches(session)
+            _train(run, session, model, optimizer, batches, ranks, stop)
         if ranks.count > 1:
             stop.exit_process(0)  # a process group's threads can abort the interpreter's shutdown
 
@@ -75,13 +81,13 @@ def run_learner(config: Config, learner_id: str, wait_seconds: float = OPEN_WAIT
 def _train(
     run: RunConfig,
     session: Session,
-    gpt: nn.Module,
+    model: nn.Module,
     optimizer: torch.optim.Optimizer,
-    batches: Batches,
+    batches: Batches | TokenBatches,
     ranks: Ranks,
     stop: StopNotice,
 ) -> None:
-    gpt.train()
+    model.train()
     logger = get_logger("trainer")
     log_at_seconds = time.monotonic()
     while not session.finished:
@@ -91,9 +97,8 @@ def _train(
         rate = learning_rate(run, clock.step, clock.tokens)
         for group in optimizer.param_groups:
             group["lr"] = rate
-        windows, weight = ranks.share_of(torch.from_numpy(batches.next_batch()))
-        loss = train_on_share(gpt, optimizer, windows, run.training.clip, weight)
-        tokens = windows[:, 1:].numel()
+        batch = torch.from_numpy(batches.next_batch())
+        loss, tokens = train_on_batch(model, optimizer, batch, run.training, ranks)
         session.step(tokens=tokens, loss=loss, cursor=batches.cursor, leave=stop.reason)
         if ranks.rank == 0 and time.monotonic() >= log_at_seconds:
             logger.info("training", run_step=clock.step, loss=round(float(loss), 4))
@@ -113,6 +118,28 @@ def _leave(session: Session, reason: LeaveReason, stop: StopNotice, run: RunConf
         )
     get_logger("trainer").info("left the run; the same command joins again", reason=reason)
     stop.exit_process(0)
+
+
+def _open_text(
+    config: Config, ranks: Ranks, stack: ExitStack
+) -> Callable[[Session], Batches | TokenBatches]:
+    """Checks the text before the learner joins. The result continues at a session's cursor."""
+    run = config.run
+    if not run.model.source:
+        corpus = read_corpus(run.training, run.model.context)
+        ranks.check_same("the digest of the training text", corpus.text_id())
+        return partial(_resume_batches, config, corpus)
+    blocks = None
+
+    def open_blocks() -> None:
+        nonlocal blocks
+        store = open_store(config.here.store, config.here.store_endpoint)
+        blocks = TokenBlocks(config, stack.enter_context(closing(store)))
+
+    ranks.from_first(open_blocks)
+    return lambda session: stack.enter_context(
+        closing(TokenBatches(run, blocks, ranks, session.slot, session.cursor))
+    )
 
 
 def _resume_batches(config: Config, corpus: Corpus, session: Session) -> Batches:
@@ -146,10 +173,10 @@ def open_batches(
     return Batches(windows, shard, training.batch_sequences, 0, text_id)
 
 
-def build_adamw(gpt: nn.Module, training: TrainingConfig) -> torch.optim.AdamW:
+def build_adamw(model: nn.Module, training: TrainingConfig) -> torch.optim.AdamW:
     """AdamW that decays matrices and embeddings, and leaves the gains of norms alone."""
-    matrices = [parameter for parameter in gpt.parameters() if parameter.ndim >= 2]
-    gains = [parameter for parameter in gpt.parameters() if parameter.ndim < 2]
+    matrices = [parameter for parameter in model.parameters() if parameter.ndim >= 2]
+    gains = [parameter for parameter in model.parameters() if parameter.ndim < 2]
     groups = [
         {"params": matrices, "weight_decay": training.weight_decay},
         {"params": gains, "weight_decay": 0.0},
@@ -160,7 +187,7 @@ def build_adamw(gpt: nn.Module, training: TrainingConfig) -> torch.optim.AdamW:
 def seed_random_states(run: RunConfig, learner: str) -> None:
     """Sets the random states of Python, numpy and torch by the run's seed and the learner's id.
 
-    The trainer draws nothing, but checkpoints contain these states and must be reproducible.
+    Dropout draws from them, and checkpoints contain them and must be reproducible.
     """
     drawn = blake3(b"decodiloco draws 1 %d " % run.model.seed + learner.encode()).digest()
     random.seed(drawn)
@@ -169,23 +196,8 @@ def seed_random_states(run: RunConfig, learner: str) -> None:
 
 
 def train_one_step(
-    gpt: nn.Module, optimizer: torch.optim.Optimizer, windows: torch.Tensor, clip: float
+    model: nn.Module, optimizer: torch.optim.Optimizer, windows: torch.Tensor, clip: float
 ) -> float:
     """One step on windows (sequences, context + 1); the loss before it, in nats per token."""
-    return float(train_on_share(gpt, optimizer, windows, clip, 1.0))
-
-
-def train_on_share(
-    gpt: nn.Module,
-    optimizer: torch.optim.Optimizer,
-    windows: torch.Tensor,
-    clip: float,
-    weight: float,
-) -> torch.Tensor:
-    """One step of a rank, whose gradient counts `weight` times. The loss stays on the device."""
-    loss = batch_loss(gpt, windows)
-    optimizer.zero_grad(set_to_none=True)
-    torch.autograd.backward(loss * weight)  # what loss.backward() calls, with types
-    nn.utils.clip_grad_norm_(gpt.parameters(), clip)
-    optimizer.step()
-    return loss.detach()
+    training, ranks = TrainingConfig(clip=clip), Ranks(windows.device)
+    return float(train_on_batch(model, optimizer, windows, training, ranks)[0])
