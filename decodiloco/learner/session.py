@@ -33,6 +33,7 @@ from decodiloco.learner.ranks.rendezvous import find_group
 from decodiloco.learner.ranks.wire import Wire
 from decodiloco.learner.runtime import LearnerRuntime
 from decodiloco.learner.state import LeaveReason
+from decodiloco.learner.step_hook import MicroBatches, StepHook
 from decodiloco.learner.tensors import LearnerTensors
 from decodiloco.learner.user_model import Masters, OnAdopt, UserModel, as_optimizers
 from decodiloco.process.host import REAL_HOST
@@ -104,6 +105,7 @@ class Session:
     def __init__(self, member: Member) -> None:
         self._member = member
         self._losses = LossReader()
+        self._hook: StepHook | None = None
 
     @property
     def finished(self) -> bool:
@@ -166,14 +168,39 @@ class Session:
         possible), Disagreement if the final model differs from the run's, StoreDenied or
         PermissionDenied for a missing permission, and any other background failure.
         """
-        if self._member.view.has_ended:
-            raise AskedWrongly("this session has ended; stop when `session.finished`, or rejoin")
-        packed = _pack_cursor(cursor)
-        if tokens < 0:
-            raise AskedWrongly(f"session.step: tokens must be >= 0, got {tokens}")
-        if leave is not None:
-            _check_reason(leave)
+        self._check_report("step", tokens, leave)
+        if self._hook is not None:
+            raise AskedWrongly("session.step: the attached optimizer calls it; use session.record")
+        packed = _pack_cursor("step", cursor)
         self._member.step(StepReport(int(tokens), self._losses.read(loss), packed, leave))
+
+    def attach(self, optimizer: torch.optim.Optimizer | Iterable[torch.optim.Optimizer]) -> None:
+        """Makes `optimizer.step()` do the work of `step`, and raise its errors. See `record`.
+
+        Several optimizers count as one step when all have stepped. The micro-batches of a step
+        that a gradient scaler skips count towards the next. The hooks end with the session.
+        """
+        if self._hook is not None:
+            raise AskedWrongly("session.attach: call it once, with a list of all optimizers")
+        if not self._member.view.has_ended:
+            self._hook = StepHook(optimizer, self._report_step)
+
+    def record(
+        self,
+        tokens: int,
+        loss: float | torch.Tensor,
+        cursor: Any = None,
+        leave: LeaveReason | None = None,
+    ) -> None:
+        """Adds a micro-batch to the next step of the attached optimizer. Changes no parameter.
+
+        `loss` is the mean over these tokens, not divided for gradient accumulation. The step gets
+        the sum of the tokens, their mean loss, and the last cursor.
+        """
+        self._check_report("record", tokens, leave)
+        if self._hook is None:
+            raise AskedWrongly("session.record: call session.attach(optimizer) first")
+        self._hook.record(int(tokens), loss, _pack_cursor("record", cursor), leave)
 
     def leave(
         self, reason: LeaveReason = "asked", within_seconds: float = LEAVE_SECONDS_MAX
@@ -185,6 +212,7 @@ class Session:
         set a flag there, and call this between two steps.
         """
         _check_reason(reason)
+        self._detach()
         if not self._member.view.has_ended:
             self._member.leave(reason, within_seconds)
         return self._member.view.has_left
@@ -206,21 +234,42 @@ class Session:
             self._member.fail(error)
         self.close()
 
+    def _check_report(self, call: str, tokens: int, leave: LeaveReason | None) -> None:
+        if self._member.view.has_ended:
+            raise AskedWrongly("this session has ended; stop when `session.finished`, or rejoin")
+        if tokens < 0:
+            raise AskedWrongly(f"session.{call}: tokens must be >= 0, got {tokens}")
+        if leave is not None:
+            _check_reason(leave)
+
+    def _report_step(self, done: MicroBatches) -> None:
+        loss = self._losses.read(done.loss)
+        try:
+            self._member.step(StepReport(done.tokens, loss, done.cursor, done.leave))
+        finally:
+            if self._member.view.has_ended:
+                self._detach()
+
+    def _detach(self) -> None:
+        if self._hook is not None:
+            self._hook.remove()
+            self._hook = None
+
 
 def _check_reason(reason: str) -> None:
     if reason not in get_args(LeaveReason):
         raise AskedWrongly(f"leave as 'asked', 'preempted' or 'failed', not as {reason!r}")
 
 
-def _pack_cursor(cursor: Any) -> bytes:
+def _pack_cursor(call: str, cursor: Any) -> bytes:
     if cursor is None:
         return b""
     try:
         packed = pack(cursor)
     except (TypeError, ValueError, OverflowError) as error:
-        raise AskedWrongly(f"session.step: cursor is not a msgpack value: {error}") from None
+        raise AskedWrongly(f"session.{call}: cursor is not a msgpack value: {error}") from None
     if len(packed) > CURSOR_BYTES_MAX:
         raise AskedWrongly(
-            f"session.step: cursor must be at most {CURSOR_BYTES_MAX} bytes, got {len(packed)}"
+            f"session.{call}: cursor must be at most {CURSOR_BYTES_MAX} bytes, got {len(packed)}"
         )
     return packed

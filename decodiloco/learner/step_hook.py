@@ -1,0 +1,113 @@
+"""Turns micro-batches and optimizer steps into calls of `Session.step`."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from typing import Any
+
+import torch
+from torch.optim import Optimizer
+
+from decodiloco.fragments.part import local_tensor
+from decodiloco.learner.state import LeaveReason
+from streams.errors import AskedWrongly
+
+INCOMPLETE_STEPS_MAX = 100  # in a row; a gradient scaler skips about 16 to find its scale
+_POST_HOOKS = "_optimizer_step_post_hooks"
+
+Loss = float | torch.Tensor
+
+
+class MicroBatches:
+    """The micro-batches of one optimizer step. Their losses are added on the device."""
+
+    def __init__(self) -> None:
+        self.count = self.tokens = 0
+        self.cursor = b""
+        self.leave: LeaveReason | None = None
+        self._nats: Loss = 0.0
+
+    def add(self, tokens: int, loss: Loss) -> None:
+        """`loss` is the mean over these tokens."""
+        if isinstance(loss, torch.Tensor):
+            loss = local_tensor(loss).detach().float()
+        self.count += 1
+        if tokens:  # the mean over no tokens is NaN
+            self.tokens += tokens
+            self._nats = self._nats + loss * tokens
+
+    @property
+    def loss(self) -> Loss:
+        return self._nats / self.tokens if self.tokens else float("nan")
+
+
+class StepHook:
+    """Calls `report` when every optimizer has stepped since the last micro-batch."""
+
+    def __init__(
+        self, given: Optimizer | Iterable[Optimizer], report: Callable[[MicroBatches], None]
+    ) -> None:
+        is_list = isinstance(given, Iterable) and not isinstance(given, Optimizer)
+        several: Any = given if is_list else [given]
+        optimizers = {_with_hooks(each) for each in several}
+        if not optimizers:
+            raise AskedWrongly("session.attach: pass at least one optimizer")
+        self._report = report
+        self._pending = MicroBatches()
+        self._stepped: set[Optimizer] = set()
+        self._depth = self._incomplete_steps = 0
+        before, after = map(torch.compiler.disable, (self._before_step, self._after_step))
+        self._pre_hooks = [each.register_step_pre_hook(before) for each in optimizers]
+        self._post_hooks = {each: each.register_step_post_hook(after) for each in optimizers}
+
+    def record(self, tokens: int, loss: Loss, cursor: bytes, leave: LeaveReason | None) -> None:
+        """See `Session.record`."""
+        self._incomplete_steps += bool(self._stepped)
+        if self._incomplete_steps >= INCOMPLETE_STEPS_MAX:
+            raise AskedWrongly(
+                f"session.attach: {INCOMPLETE_STEPS_MAX} times in a row, only some of the "
+                "optimizers stepped; if they take turns, attach only the one that steps last"
+            )
+        self._stepped.clear()
+        self._depth = 0  # a step that raised has not called its post hook
+        self._pending.add(tokens, loss)
+        self._pending.leave = self._pending.leave or leave
+        self._pending.cursor = cursor or self._pending.cursor
+
+    def remove(self) -> None:
+        for handle in (*self._pre_hooks, *self._post_hooks.values()):
+            handle.remove()
+
+    def _before_step(self, optimizer: Optimizer, *_: object) -> None:
+        self._depth += 1  # `super().step()` calls the hooks again
+        # Other hooks may still change the parameters, and only the last may remove hooks.
+        optimizer._optimizer_step_post_hooks.move_to_end(self._post_hooks[optimizer].id)
+
+    def _after_step(self, optimizer: Optimizer, *_: object) -> None:
+        self._depth = max(0, self._depth - 1)
+        if not self._pending.count:
+            # torch.distributed.checkpoint creates an optimizer's state by a step at rate 0.
+            if all(group.get("lr") == 0 for group in optimizer.param_groups):
+                return
+            raise AskedWrongly(
+                f"session.attach: {type(optimizer).__name__} stepped without a batch; call "
+                "session.record(tokens, loss) for each micro-batch, before optimizer.step()"
+            )
+        self._stepped.add(optimizer)
+        if not self._depth and len(self._stepped) == len(self._post_hooks):
+            done, self._pending = self._pending, MicroBatches()
+            self._stepped.clear()
+            self._incomplete_steps = 0
+            self._report(done)
+
+
+def _with_hooks(optimizer: Any) -> Optimizer:
+    """The optimizer itself, or the one behind a proxy such as Accelerate's or Lightning's."""
+    for each in (optimizer, getattr(optimizer, "optimizer", None)):
+        shares_state = getattr(each, "state", None) is getattr(optimizer, "state", None)
+        if isinstance(each, Optimizer) and shares_state and _POST_HOOKS in vars(each):
+            return each
+    raise AskedWrongly(
+        f"session.attach: {type(optimizer).__name__} has no step hooks; pass a torch optimizer, "
+        "or call session.step after each of its steps"
+    )
