@@ -1,8 +1,8 @@
 """A custom model with a tied weight and a bf16 layer, trained in a plain loop.
 
 Start a NATS server, then the first learner, which opens the run; then a syncer:
-python examples/plain_loop.py run.toml a        (b, c, ... from other terminals)
-decodiloco syncer --config run.toml --id s
+python examples/plain_loop.py examples/plain_loop.toml a        (b, c, ... from other terminals)
+decodiloco syncer --config examples/plain_loop.toml --id s
 """
 
 import sys

@@ -1,0 +1,1 @@
+"""Adapters for the trainers and data loaders of other libraries. Each imports only its own."""

@@ -1,0 +1,5 @@
+"""The live run of tests/ranks."""
+
+from tests.ranks.conftest import run, server
+
+__all__ = ["run", "server"]
