@@ -58,6 +58,7 @@ def train(rank: int, ranks: int, name: str, folder: Path, merges: int | None) ->
             while not session.finished and session.clock.step < merges:
                 peaks.append(_peak_bytes())
                 session.step(tokens=32, loss=_step(name, model, optimizer))
+            session.leave(within_seconds=300)  # time for a checkpoint of several GB
     result = {"peaks": [*peaks, _peak_bytes()], "is_restored": is_restored}
     (folder / f"rank-{rank}.json").write_text(json.dumps(result))
     if ranks > 1:
