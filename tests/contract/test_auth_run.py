@@ -108,7 +108,7 @@ def test_a_secured_run_leaks_no_secret_and_has_no_needless_permission(tmp_path, 
             merging = threads["m1"].start(run_merger(secured.config_of("merger-m1"), "m1"))
             syncing = threads["s1"].start(run_syncer(secured.config_of("syncer-s1"), "s1"))
             evaluating = threads["evaluator"].start(
-                run_evaluator(secured.config_of("evaluator"), "evaluator")
+                run_evaluator(secured.config_of("evaluator"), "evaluator", wait_seconds=60)
             )
             watching = threads["viewer"].start(watch(secured))
             sessions = [join_run(secured, "a"), join_run(secured, "b")]
@@ -157,9 +157,6 @@ def test_a_secured_run_leaks_no_secret_and_has_no_needless_permission(tmp_path, 
                 )
             ),
             "evaluator_evaluator: api.auth.STREAM.INFO.IN_auth_home",
-            # Used only by the exporter.
-            "viewer_viewer: api.auth.STREAM.INFO.IN_auth_home",
-            "viewer_viewer: api.auth.INFO",
         }
 
 
