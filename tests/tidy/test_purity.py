@@ -47,6 +47,7 @@ SHELLS = {
     "decodiloco/merge/retrying_store.py",
     "decodiloco/merge/fragment.py",
     "decodiloco/merge/jit.py",
+    "decodiloco/merge/norms.py",
     "decodiloco/merge/kernel_loading.py",
     "decodiloco/merge/kernels.py",
     "decodiloco/merge/merge_pass.py",

@@ -22,6 +22,7 @@ from decodiloco.training.corpus import read_corpus
 from decodiloco.training.evaluation import held_out_loss, load_parameters
 from decodiloco.training.evaluator import Evaluator
 from decodiloco.training.gpt import build_gpt
+from decodiloco.training.run_model import byte_task
 from streams.chain import Chain
 from streams.codec import decode_message, make_envelope
 from streams.envelope import Envelope
@@ -50,7 +51,12 @@ class EvaluatedRun:
         self._chain = Chain(RUN)
 
     def evaluator(self, config: Config | None = None) -> Evaluator:
-        return Evaluator(config or self.config, self.backends, "evaluator", self.corpus)
+        return Evaluator(
+            config or self.config,
+            self.backends,
+            "evaluator",
+            byte_task(self.config.run, self.corpus),
+        )
 
     def arrays(self, fragment: int, add: float) -> Arrays:
         """The first parameters of a fragment, moved a little."""
