@@ -15,6 +15,7 @@ from typing import Annotated, Any
 import typer
 
 from decodiloco.archive.command import archive, restore
+from decodiloco.commands.init import init
 from decodiloco.commands.options import (
     AsJson,
     ConfigFile,
@@ -26,6 +27,7 @@ from decodiloco.commands.options import (
     examples,
 )
 from decodiloco.commands.prepare import prepare_process
+from decodiloco.commands.show_config import show_config
 from decodiloco.config.times import OPEN_WAIT_SECONDS
 from decodiloco.doctor.command import doctor
 from decodiloco.local.command import demo, up
@@ -65,13 +67,28 @@ def _global_options(
 app.command(
     short_help="Train a small model locally, with injected faults.",
     epilog=examples(
-        "decodiloco demo", "decodiloco demo --kill learner@20 --kill syncer@45 --dir runs/mine"
+        "decodiloco demo",
+        "decodiloco demo --kill learner@20 --kill syncer@45 --dir runs/mine",
+        "decodiloco demo --model distilbert/distilgpt2 --set inner_steps=6 --dir runs/gpt2",
     ),
 )(demo)
 app.command(
+    short_help="Write a run.toml to start from.",
+    epilog=examples("decodiloco init", "decodiloco init my-project"),
+)(init)
+app.command(
+    "config",
+    short_help="Print all settings, with defaults and origins.",
+    epilog=examples(
+        "decodiloco config --set outer.lr=0.4",
+        "decodiloco config --config runs/demo/run.toml --json",
+        "decodiloco config --schema",
+    ),
+)(show_config)
+app.command(
     short_help="Run a whole cluster for your config on this machine.",
     epilog=examples(
-        "decodiloco up --config run.toml --learners 2 --syncers 1 --set end.steps=50",
+        "decodiloco up --learners 2 --syncers 1 --set end.steps=50",
         "decodiloco up --config run.toml --learners 2 --mergers 1 --spot nights.csv",
     ),
 )(up)

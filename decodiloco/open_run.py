@@ -11,6 +11,8 @@ from torch import nn
 from decodiloco.archive.tape_check import check_tape, compare_with_store, last_position
 from decodiloco.backends import Backends
 from decodiloco.config import Config, RunConfig
+from decodiloco.config.auto_outer import with_chosen_outer
+from decodiloco.fragments.fitting import with_fitted_fragments
 from decodiloco.fragments.part import is_dtensor
 from decodiloco.fragments.trained_tensors import TrainedTensors, trained_tensors
 from decodiloco.learner.joining import as_config, read_opening
@@ -52,7 +54,7 @@ def open_run(
     """
     config = as_config(config)
     trained = trained_tensors(model)
-    if "fragments" in config.run.model_fields_set:  # otherwise an open run's number applies
+    if "fragments" in config.run.model_fields_set:  # otherwise it is fitted to the model
         trained.layout(config.run)  # reject an unsuitable model without a server
 
     def open_with(whole: TrainedTensors) -> None:
@@ -141,7 +143,11 @@ def _exists_error(config: Config) -> StreamExists:
 
 
 def store_opening(run: RunConfig, trained: TrainedTensors, store: BlobStore) -> Opening:
-    """Store version 0 of every fragment, then the opening that refers to them."""
+    """Store version 0 of every fragment, then the opening that refers to them.
+
+    The opening's settings have a number for every "auto" of `run.outer`, and fragments that fit.
+    """
+    run = with_chosen_outer(with_fitted_fragments(run, trained.specs))
     layout = trained.layout(run)
     manifests: list[Manifest] = []
     for fragment in range(layout.fragments):

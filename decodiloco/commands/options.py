@@ -7,12 +7,25 @@ from typing import Annotated
 
 import typer
 
+from streams.errors import AskedWrongly
+
 
 def examples(*lines: str) -> str:
     """A help epilog whose lines are not rewrapped."""
     return "\b\nExamples:\n" + "\n".join(f"  {line}" for line in lines)
 
 
+def find_config(given: Path | None) -> Path:
+    """The file that --config names, or run.toml in the current folder."""
+    if given is None and not Path("run.toml").exists():
+        raise AskedWrongly("no run.toml here; write one with `decodiloco init`, or give --config")
+    return given or Path("run.toml")
+
+
+LocalConfigFile = Annotated[
+    Path | None, typer.Option("--config", help="The run's TOML file; default run.toml.")
+]
+RunFolder = Annotated[Path | None, typer.Option("--dir", help="The run folder; default runs/NAME.")]
 ConfigFile = Annotated[Path, typer.Option("--config", help="The run's TOML file.")]
 Settings = Annotated[
     list[str] | None,

@@ -28,6 +28,14 @@ def load_config(path: Path | str, settings: Sequence[str] = ()) -> Config:
     An override without `here.` belongs to `[run]`. Raises ConfigInvalid, naming each invalid key
     and the nearest known one.
     """
+    tables = read_tables(path)
+    for setting in settings:
+        apply_override(tables, setting)
+    return parse_config(tables, str(path))
+
+
+def read_tables(path: Path | str) -> dict[str, Any]:
+    """The tables of a TOML file, not validated. Raises ConfigInvalid if it cannot be read."""
     try:
         with Path(path).open("rb") as file:
             payload = file.read(CONFIG_BYTES_MAX + 1)
@@ -43,13 +51,10 @@ def load_config(path: Path | str, settings: Sequence[str] = ()) -> Config:
             "save it as UTF-8"
         ) from None
     try:
-        tables = tomllib.loads(text)
+        return tomllib.loads(text)
     except (ValueError, RecursionError) as error:  # TOMLDecodeError, or an overlong number
         problem = sanitize(str(error)) + _character_hint(text, str(error))
         raise ConfigInvalid(f"config {path}: not TOML: {problem}") from None
-    for setting in settings:
-        apply_override(tables, setting)
-    return parse_config(tables, str(path))
 
 
 def parse_config(tables: dict[str, Any], origin: str = "config") -> Config:

@@ -21,6 +21,9 @@ RELEASED_VALUES: Mapping[str, Any] = {
 }
 """What earlier releases did, for every setting whose default does something else."""
 
+OUTER_KEYS = ("outer.lr", "outer.momentum")
+"""The settings whose "auto" becomes a number at opening; after that it counts as left out."""
+
 
 def resolve_config(config: Config, opened: RunConfig) -> Config:
     """The config with the `[run]` of the opening. Raises ConfigDiffers if they contradict."""
@@ -67,9 +70,9 @@ def folder_differences(existing: Config, requested: Config) -> list[str]:
 
 def continued_config(existing: Config, requested: Config) -> Config:
     """The requested config, completed with the `[run]` keys of a run folder's run.toml."""
-    given = _flat(existing.run.model_dump(mode="json", exclude_unset=True))
+    given = flatten(existing.run.model_dump(mode="json", exclude_unset=True))
     inherited = _nested({key: given[key] for key in given if key not in RELEASED_VALUES})
-    tables = _overlay(inherited, requested.run.model_dump(mode="json", exclude_unset=True))
+    tables = _overlay(inherited, _nested(_given(requested.run)))
     return requested.model_copy(update={"run": RunConfig.model_validate(tables, context=STORED)})
 
 
@@ -78,17 +81,23 @@ def _differences(ours: RunConfig, theirs: RunConfig) -> list[tuple[str, Any, Any
 
     The regions always count: a process connects to their inboxes before it reads the opening.
     """
-    here = _flat(ours.model_dump(mode="json", exclude_unset=True))
+    here = _given(ours)
     here["regions"] = list(ours.regions)
-    there = _flat(theirs.model_dump(mode="json"))
+    there = flatten(theirs.model_dump(mode="json"))
     return [(key, here[key], there[key]) for key in sorted(here) if here[key] != there[key]]
 
 
-def _flat(table: Mapping[str, Any], prefix: str = "") -> dict[str, Any]:
+def _given(run: RunConfig) -> dict[str, Any]:
+    given = flatten(run.model_dump(mode="json", exclude_unset=True))
+    return {key: value for key, value in given.items() if key not in OUTER_KEYS or value != "auto"}
+
+
+def flatten(table: Mapping[str, Any], prefix: str = "") -> dict[str, Any]:
+    """The values of nested tables by their dotted keys."""
     flat: dict[str, Any] = {}
     for key, value in table.items():
         if isinstance(value, dict):
-            flat.update(_flat(value, f"{prefix}{key}."))
+            flat.update(flatten(value, f"{prefix}{key}."))
         else:
             flat[prefix + key] = value
     return flat

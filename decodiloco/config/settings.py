@@ -98,16 +98,25 @@ class GatesConfig(ConfigTable):
 class OuterConfig(ConfigTable):
     """The outer optimizer: SGD with Nesterov momentum (paper section 2)."""
 
-    lr: Annotated[Positive, new_runs_at_most(FLOAT32_MAX)] = Field(
-        0.7, description="Outer learning rate."
+    lr: Annotated[Positive, new_runs_at_most(FLOAT32_MAX)] | Literal["auto"] = Field(
+        0.7, description="Outer learning rate; `auto` chooses it at opening, like the momentum."
     )
-    momentum: float = Field(
+    momentum: Annotated[float, Field(ge=0, lt=1)] | Literal["auto"] = Field(
         0.9,
-        ge=0,
-        lt=1,
-        description="Outer momentum. Use 0.5 if a fragment gets fewer than about 100 versions, or "
-        "if H < 24.",
+        description="Outer momentum; 0.9 harms short runs. `auto` chooses it at opening, from the "
+        "run's end, P, H and `learners_min`.",
     )
+
+    @property
+    def has_auto(self) -> bool:
+        """Whether a value is still to be chosen; never in an opening."""
+        return "auto" in (self.lr, self.momentum)
+
+    @property
+    def lr_and_momentum(self) -> tuple[float, float]:
+        """The two numbers of an opened run."""
+        assert self.lr != "auto" and self.momentum != "auto"
+        return self.lr, self.momentum
 
 
 class AdoptionConfig(ConfigTable):
@@ -206,7 +215,11 @@ class RunConfig(ConfigTable):
         1, description="Replicas of the tape; more than 1 requires a cluster of as many servers."
     )
     fragments: int = Field(
-        24, ge=1, le=1024, description="P: number of fragments that the parameters are split into."
+        24,
+        ge=1,
+        le=1024,
+        description="P: number of fragments that the parameters are split into. If it is left "
+        "out, a model that is too small for 24 gets as many as it allows.",
     )
     inner_steps: int = Field(
         24, ge=1, le=100_000, description="H: inner steps between two versions of a fragment."

@@ -15,6 +15,17 @@ from decodiloco.config.table import (
     new_runs_at_most,
 )
 
+FITTED_KEYS = (
+    "model.context",
+    "training.batch_sequences",
+    "training.lr",
+    "training.held_out_share",
+    "training.evaluate_tokens",
+    "training.checkpoint_steps",
+    "retention.keep_merges",
+)
+"""The settings whose defaults depend on the model of `model.from`."""
+
 _FITTED = " With `model.from`, the default is chosen at opening."
 
 

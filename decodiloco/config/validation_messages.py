@@ -13,6 +13,7 @@ from streams.sanitize import sanitize
 from streams.subjects import NAME_RULE
 
 _SECRET = re.compile(r"//[^\s/'\"]*@")  # a name and password in an address
+_UP_HINT = " (`decodiloco up` needs none, and writes runs/NAME/run.toml for the other commands)"
 _NOT_A_TABLE = ("model_type", "model_attributes_type", "dict_type")
 
 
@@ -35,7 +36,8 @@ def _message(fault: Any, root: type[BaseModel]) -> str:
     if kind == "extra_forbidden":
         return _unknown_setting_message(fault["loc"], root, isinstance(fault["input"], dict))
     if kind == "missing":
-        return _missing_setting_message(fault["loc"], root)
+        hint = _UP_HINT if fault["loc"] in (("here",), ("here", "store")) else ""
+        return _missing_setting_message(fault["loc"], root) + hint
     if kind in _NOT_A_TABLE:
         return f"expected a table of settings, got {given}"
     if kind == "string_pattern_mismatch":  # only names have a pattern

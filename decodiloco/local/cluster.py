@@ -160,7 +160,14 @@ class LocalCluster:
             raise
         (first,) = await backends.tape.read(0, 1)
         assert isinstance(first.event, RunOpened)
-        return RunProgress(await asyncio.to_thread(read_opening, backends.store, first.event))
+        opening = await asyncio.to_thread(read_opening, backends.store, first.event)
+        run, asked = opening.run, self._config.run
+        if (run.outer, run.fragments) != (asked.outer, asked.fragments):
+            self._display.note(
+                f"the run has {run.fragments} fragments, outer lr {run.outer.lr} and momentum "
+                f"{run.outer.momentum}"
+            )
+        return RunProgress(opening)
 
     async def _catch_up(self, backends: Backends, progress: RunProgress) -> None:
         """Apply the events of earlier starts."""

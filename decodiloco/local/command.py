@@ -7,7 +7,14 @@ from typing import Annotated
 
 import typer
 
-from decodiloco.commands.options import AsJson, ConfigFile, Settings, StoreEndpoint
+from decodiloco.commands.options import (
+    AsJson,
+    LocalConfigFile,
+    RunFolder,
+    Settings,
+    StoreEndpoint,
+    find_config,
+)
 
 
 def demo(
@@ -31,6 +38,11 @@ def demo(
         typer.Option(help="Text to train on, a glob; default Python's standard library."),
     ] = None,
     as_json: AsJson = False,
+    model: Annotated[
+        str | None,
+        typer.Option(help="A Hugging Face model, by name or folder; default a small byte decoder."),
+    ] = None,
+    settings: Settings = None,
 ) -> None:
     """Train a small model on this machine, kill some of its processes, and print a summary.
 
@@ -38,14 +50,15 @@ def demo(
     """
     from decodiloco.local import demo as local_demo
 
+    overrides = [*([] if model is None else [f"model.from={model}"]), *(settings or ())]
     options = local_demo.DemoOptions(
-        folder, learners, steps, tuple(kill or ()), data, store, store_endpoint, nats
+        folder, learners, steps, tuple(kill or ()), data, store, store_endpoint, nats, overrides
     )
     raise typer.Exit(local_demo.demo(options, as_json))
 
 
 def up(
-    config: ConfigFile,
+    config: LocalConfigFile = None,
     learners: Annotated[int, typer.Option(help="Number of learners.")] = 3,
     syncers: Annotated[int, typer.Option(help="Number of syncers: a leader and standbys.")] = 2,
     mergers: Annotated[
@@ -57,9 +70,7 @@ def up(
             metavar="TRACE", help="A trace file with the number of extra learners over time."
         ),
     ] = None,
-    folder: Annotated[
-        Path | None, typer.Option("--dir", help="The run folder; default runs/NAME.")
-    ] = None,
+    folder: RunFolder = None,
     settings: Settings = None,
     as_json: AsJson = False,
     ranks: Annotated[
@@ -67,6 +78,8 @@ def up(
     ] = 1,
 ) -> None:
     """Run a whole cluster for your own config on this machine, to the end of its run.
+
+    Without here.store, the store and the NATS server are in the run folder.
 
     --spot adds learners spot-1, spot-2 ... that start and get SIGTERM as the trace says. The trace
     begins with each start of this command, and repeats.
@@ -76,4 +89,4 @@ def up(
     from decodiloco.local.spot_trace import read_trace
 
     size = ClusterSize(learners, syncers, mergers, read_trace(spot) if spot else None, ranks)
-    raise typer.Exit(local_demo.up(config, settings or (), folder, size, as_json))
+    raise typer.Exit(local_demo.up(find_config(config), settings or (), folder, size, as_json))

@@ -12,11 +12,21 @@ from pathlib import Path
 from typing import Any
 
 from decodiloco.backends import check_backends
-from decodiloco.config import Config, load_config, parse_config
+from decodiloco.config import Config, parse_config
+from decodiloco.config.auto_outer import expected_versions, is_long
+from decodiloco.config.loading import read_tables
+from decodiloco.config.overrides import apply_override
+from decodiloco.config.resolving import flatten
 from decodiloco.errors import Disagreement
 from decodiloco.local import settings
 from decodiloco.local.cluster import ClusterSize, LocalCluster
 from decodiloco.local.display import Display
+from decodiloco.local.local_config import (
+    EMBEDDED_NATS_URL,
+    folder_store,
+    local_config,
+    with_learners,
+)
 from decodiloco.local.plan import Kill, check_ranks, learner_ids, merger_ids, plan_kills, syncer_ids
 from decodiloco.local.preflight import prepare_folder
 from decodiloco.local.run_folder import (
@@ -34,7 +44,6 @@ from streams.errors import ServerUnreachable
 from streams.json_text import to_json
 
 EXIT_INTERRUPTED = 130
-EMBEDDED_NATS_URL = "nats://127.0.0.1:0"  # port 0: the embedded server chooses one
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,6 +58,7 @@ class DemoOptions:
     store: str | None = None
     store_endpoint: str | None = None
     nats: str | None = None
+    overrides: Sequence[str] = ()
 
 
 def demo(options: DemoOptions, as_json: bool) -> int:
@@ -62,7 +72,7 @@ def demo(options: DemoOptions, as_json: bool) -> int:
         )
     with lock_folder(options.folder):
         ids = (*learner_ids(options.learners), *syncer_ids(settings.SYNCERS))
-        kills = plan_kills(options.kills, options.steps, ids)
+        kills = plan_kills(options.kills, config.run.end.steps or options.steps, ids)
         size = ClusterSize(options.learners, settings.SYNCERS)
         summary = run_cluster(options.folder, config, size, kills, as_json)
         if summary is None:
@@ -78,13 +88,12 @@ def up(
     as_json: bool,
 ) -> int:
     """Run a cluster for a user's config to its end. Returns an exit code."""
-    config = load_config(config_path, overrides)
+    config, folder = local_config(read_tables(config_path), str(config_path), overrides, folder)
     check_backends(config)
     learner_ids(size.learners + (size.spot.learners_max if size.spot else 0))
     syncer_ids(size.syncers)
     merger_ids(size.mergers)
     check_ranks(size.ranks)
-    folder = folder or Path("runs") / config.run.name
     with lock_folder(folder):
         summary = run_cluster(folder, config, size, (), as_json)
         if summary is None:
@@ -96,12 +105,19 @@ def demo_config(options: DemoOptions) -> Config:
     """The config for these options."""
     here = {
         "nats": options.nats or EMBEDDED_NATS_URL,
-        "store": options.store or (options.folder.resolve() / "store").as_uri(),
+        "store": options.store or folder_store(options.folder),
     }
     if options.store_endpoint is not None:
         here["store_endpoint"] = options.store_endpoint
     name = run_name(options.folder)
     tables = settings.demo_tables(name, options.learners, options.steps, options.data, here)
+    overridden: dict[str, Any] = {}
+    for override in options.overrides:
+        apply_override(overridden, override)
+    if "run.model.from" in flatten(overridden):
+        tables = settings.without_decoder_settings(tables)
+    for override in options.overrides:
+        apply_override(tables, override)
     return parse_config(tables, "demo")
 
 
@@ -123,6 +139,11 @@ def run_cluster(
         return finished
     display = Display(sys.stderr if as_json else sys.stdout, time.monotonic)
     config = prepare_folder(folder, config, size.ranks, display.note)
+    if existing_config(folder) is None:
+        config = with_learners(config, size.learners)
+        is_short = expected_versions(config.run) is not None and not is_long(config.run)
+        if is_short and "momentum" not in config.run.outer.model_fields_set:
+            display.note('the default run.outer.momentum, 0.9, suits long runs; consider "auto"')
     started = size.learners + (size.spot.learners_max if size.spot else 0)
     for key, needed in (("learners_min", config.run.learners_min), ("quorum", config.run.quorum)):
         if needed > started:

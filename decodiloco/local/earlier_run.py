@@ -19,9 +19,9 @@ from streams.errors import AskedWrongly, Trouble
 from streams.manifest import Manifest
 
 
-def stored_settings(config: Config) -> RunConfig | None:
+def stored_settings(config: Config, limit_seconds: float | None = None) -> RunConfig | None:
     """The settings that the run was opened with; None unless the store has exactly one opening."""
-    with _open(config) as store:
+    with _open(config, limit_seconds) as store:
         keys = store.keys(prefixes_of(config.run.name)["opening"])
         if len(keys) != 1:
             return None
@@ -68,5 +68,5 @@ def _delete_blobs(config: Config) -> None:
                 store.delete(key)
 
 
-def _open(config: Config) -> closing[BlobStore]:
-    return closing(open_store(config.here.store, config.here.store_endpoint))
+def _open(config: Config, limit_seconds: float | None = None) -> closing[BlobStore]:
+    return closing(open_store(config.here.store, config.here.store_endpoint, limit_seconds))

@@ -54,9 +54,9 @@ def _check_continuation(
     folder: Path, existing: Config, requested: Config, ranks: int
 ) -> tuple[Config, str]:
     """The config that continues the folder's run, and the id of its text."""
-    check_same_run(folder, requested)
-    config = continued_config(existing, requested)
     opened = stored_settings(existing)
+    check_same_run(folder, requested, opened)
+    config = continued_config(existing, requested)
     text_id = _check_training(resolve_config(config, opened) if opened else config, ranks)
     path = folder / TEXT_ID_FILE
     before = path.read_text("utf-8", "replace").strip() if path.exists() else text_id
@@ -78,9 +78,8 @@ def _check_training(config: Config, ranks: int) -> str:
         text_id = blake3(pack(sizes)).hexdigest(8)
     else:
         text_id = read_corpus(run.training, run.model.context).text_id()
-    if not run.model.source and run.fragments > run.model.layers * (
-        1 if run.partition == "layer" else TENSORS_PER_LAYER
-    ):
+    surely_fit = run.model.layers * (1 if run.partition == "layer" else TENSORS_PER_LAYER)
+    if not run.model.source and "fragments" in run.model_fields_set and run.fragments > surely_fit:
         from decodiloco.fragments.trained_tensors import trained_tensors
         from decodiloco.training.gpt import build_gpt
 

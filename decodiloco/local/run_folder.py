@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import urlsplit
 
-from decodiloco.config import Config, load_config
+from decodiloco.config import Config, RunConfig, load_config
 from decodiloco.config.resolving import folder_differences
 from decodiloco.config.times import PORT_CHECK_SECONDS
 from decodiloco.errors import ConfigDiffers
@@ -75,11 +75,16 @@ def existing_config(folder: Path) -> Config | None:
     return load_config(path) if path.exists() else None
 
 
-def check_same_run(folder: Path, requested: Config) -> None:
-    """Raise ConfigDiffers, listing the differences, if the folder holds another run."""
+def check_same_run(folder: Path, requested: Config, opened: RunConfig | None = None) -> None:
+    """Raise ConfigDiffers, listing the differences, if the folder holds another run.
+
+    `opened` has the values that were chosen at opening, which run.toml lacks.
+    """
     existing = existing_config(folder)
     if existing is None:
         return
+    if opened is not None:
+        existing = existing.model_copy(update={"run": opened})
     differences = folder_differences(existing, requested)
     if differences:
         raise ConfigDiffers(

@@ -46,6 +46,15 @@ def demo_tables(
     }
 
 
+def without_decoder_settings(tables: Mapping[str, Any]) -> dict[str, Any]:
+    """A demo's tables for a model with `from`, whose size decides these settings at opening."""
+    dropped = ("model", "window", "times", "retention")
+    run = {key: value for key, value in tables["run"].items() if key not in dropped}
+    kept = ("data", "evaluate_merges")
+    run["training"] = {key: value for key, value in run["training"].items() if key in kept}
+    return {**tables, "run": run}
+
+
 def to_toml(tables: Mapping[str, Any]) -> str:
     """TOML text of nested tables of numbers, strings, booleans and lists."""
     return TOML_HEADER + "\n".join(_lines(tables, ())) + "\n"

@@ -91,6 +91,8 @@ def decode_opening(payload: bytes, manifest: Manifest) -> Opening:
         )
     except (Unreadable, ValidationError, ValueError, TypeError) as error:
         raise BlobCorrupt(f"the opening cannot be read: {describe_first_error(error)}") from None
+    if opening.run.outer.has_auto:
+        raise BlobCorrupt("the opening cannot be read: run.outer has `auto` in place of a number")
     counts = opening.run.fragments, opening.layout.fragments, len(opening.fragments)
     if len(set(counts)) > 1:
         raise BlobCorrupt(

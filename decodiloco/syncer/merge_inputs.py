@@ -45,9 +45,10 @@ def merge_order(
 
 def merge_settings(run: RunConfig) -> MergeSettings:
     """The settings of the run that affect a merge."""
+    lr, momentum = run.outer.lr_and_momentum
     return MergeSettings(
-        lr=run.outer.lr,
-        mu=run.outer.momentum,
+        lr=lr,
+        mu=momentum,
         norm_clip=None if run.merge.norm_clip == "none" else run.merge.norm_clip,
         direction=None if run.gates.direction == "none" else run.gates.direction,
         norm_extreme=None if run.gates.norm_extreme == "none" else run.gates.norm_extreme,

@@ -117,10 +117,10 @@ class MergeMatchesDeltas(Invariant):
             gradient = self._outer_gradient(
                 ledger, tensor, shares, [delta[name] for delta in deltas], early_clips
             )
-            outer = ledger.opening.run.outer
-            velocity = outer.momentum * before[1][name].astype(np.float64) + gradient
-            step = gradient + outer.momentum * velocity
-            expected = [before[0][name].astype(np.float64) - outer.lr * step, velocity]
+            lr, mu = ledger.opening.run.outer.lr_and_momentum
+            velocity = mu * before[1][name].astype(np.float64) + gradient
+            step = gradient + mu * velocity
+            expected = [before[0][name].astype(np.float64) - lr * step, velocity]
             for array, other, what in zip(merged, expected, ("values", "momentum"), strict=True):
                 fault = f"{name}: {what} differ from the recomputed merge"
                 self.require(_is_close(array, other), fault, position)

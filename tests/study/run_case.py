@@ -29,12 +29,12 @@ def run_case(case: StudyCase, seed: int, study: Study) -> Result:
     torch.set_num_threads(1)
     started = time.process_time()
     run = run_of(case, seed, study)
-    train = _run_data_parallel if case.is_data_parallel else _run_under_tape
+    train = _run_data_parallel if case.is_data_parallel else run_under_tape
     result = train(case, run, seed, study)
     return replace(result, cpu_seconds=round(time.process_time() - started, 1))
 
 
-def _run_under_tape(case: StudyCase, run: RunConfig, seed: int, study: Study) -> Result:
+def run_under_tape(case: StudyCase, run: RunConfig, seed: int, study: Study) -> Result:
     cluster = trial_of(case, study).cluster
     store = MemoryStore("study")
     opening = store_opening(run, trained_tensors(build_gpt(run.model)), store)

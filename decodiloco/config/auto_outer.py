@@ -1,0 +1,63 @@
+"""Chooses `outer.lr` and `outer.momentum` where a config says "auto".
+
+The table is provisional: it rests on short runs of small models (docs/explanation/study.md).
+Changing it affects only new runs, because an opening stores numbers.
+"""
+
+from __future__ import annotations
+
+from decodiloco.config.settings import OuterConfig, RunConfig
+
+LONG_VERSIONS_MIN = 100
+LONG_INNER_STEPS_MIN = 24  # successive deltas of a smaller H are too alike for a high momentum
+MANY_LEARNERS_MIN = 16  # radial averaging does not shorten the step as learners are added
+
+LR_AND_MOMENTUM = {
+    ("short", "few"): (0.7, 0.5),
+    ("short", "many"): (0.35, 0.5),
+    ("long", "few"): (0.7, 0.9),  # the values of DiLoCo; long runs were not measured
+    ("long", "many"): (0.35, 0.9),
+}
+HIGH_MOMENTUM_MIN = 0.8
+HIGH_MOMENTUM_LR_MAX = 0.4  # for a short run whose config gives such a momentum
+
+
+def with_chosen_outer(run: RunConfig) -> RunConfig:
+    """The settings with numbers in place of "auto". `run.fragments` must fit the model already."""
+    if not run.outer.has_auto:
+        return run
+    is_many = run.merge.rule == "radial" and _learners(run) >= MANY_LEARNERS_MIN
+    length = "long" if is_long(run) else "short"
+    lr, momentum = LR_AND_MOMENTUM[length, "many" if is_many else "few"]
+    if run.outer.momentum != "auto":
+        momentum = run.outer.momentum
+    if run.outer.lr != "auto":
+        lr = run.outer.lr
+    elif length == "short" and momentum >= HIGH_MOMENTUM_MIN:
+        lr = min(lr, HIGH_MOMENTUM_LR_MAX)
+    return run.model_copy(update={"outer": OuterConfig(lr=lr, momentum=momentum)})
+
+
+def is_long(run: RunConfig) -> bool:
+    """Whether the run is known to suit a high momentum."""
+    versions = expected_versions(run) or 0
+    return versions >= LONG_VERSIONS_MIN and run.inner_steps >= LONG_INNER_STEPS_MIN
+
+
+def expected_versions(run: RunConfig) -> float | None:
+    """Versions that a fragment gets until the nearer end; None if the config does not tell.
+
+    The default batch says nothing about a user's own loop, so `end.tokens` needs a given one.
+    """
+    versions = []
+    if run.end.steps is not None:
+        versions.append(run.end.steps / run.fragments)
+    given = run.training.model_fields_set | run.model.model_fields_set
+    if run.end.tokens is not None and {"batch_sequences", "context"} <= given:
+        step_tokens = _learners(run) * run.training.batch_sequences * run.model.context
+        versions.append(run.end.tokens / (step_tokens * run.inner_steps))
+    return min(versions, default=None)
+
+
+def _learners(run: RunConfig) -> int:
+    return max(run.learners_min, run.quorum)

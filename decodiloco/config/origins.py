@@ -1,0 +1,89 @@
+"""Every setting of a config with its value, its default and its origin, without credentials."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any, Literal
+
+from decodiloco.config.overrides import apply_override
+from decodiloco.config.resolving import OUTER_KEYS, flatten
+from decodiloco.config.settings import Config, HereConfig, RunConfig
+from decodiloco.config.training import FITTED_KEYS
+from streams.address import strip_credentials
+
+Origin = Literal["file", "--set", "default", "auto", "opening"]
+
+
+@dataclass(frozen=True, slots=True)
+class Setting:
+    """One setting. `conflict` is True if the run was opened with another value, `opened`."""
+
+    key: str
+    value: Any
+    default: Any
+    origin: Origin
+    opened: Any
+    conflict: bool
+
+
+def list_settings(
+    config: Config, file: Mapping[str, Any], overrides: Sequence[str], opened: RunConfig | None
+) -> list[Setting]:
+    """The settings of `config`, which was made from the tables `file` and the `overrides`."""
+    overridden: dict[str, Any] = {}
+    for override in overrides:
+        apply_override(overridden, override)
+    given = flatten(config.model_dump(mode="json", exclude_unset=True))
+    origins: dict[str, Origin] = dict.fromkeys(given, "auto")  # the addresses that `up` chooses
+    origins.update({key: "file" for key in flatten(file) if key in given})
+    origins.update({key: "--set" for key in flatten(overridden) if key in given})
+    stored = flatten(opened.model_dump(mode="json"), "run.") if opened else {}
+    defaults, fitted = _defaults(), _fitted_keys(config.run)
+    settings = []
+    for key, value in flatten(config.model_dump(mode="json")).items():
+        origin, name = origins.get(key, "default"), key.removeprefix("run.")
+        if name in OUTER_KEYS and value == "auto":
+            value, origin = stored.get(key, value), "auto"
+        elif origin == "default" and key in stored and name != "regions":
+            value, origin = stored[key], "opening"
+        elif origin == "default" and name in fitted:
+            value, origin = "auto", "auto"
+        shown, there = _redacted(key, value), _redacted(key, stored.get(key))
+        conflict = stored.get(key, value) != value
+        settings.append(Setting(key, shown, defaults[key], origin, there, conflict))
+    return settings
+
+
+def redacted_text(text: str) -> str:
+    """A message without the credentials of the addresses in it."""
+    return re.sub(r"\w+://\S+", lambda found: _redacted("", found[0]), text)
+
+
+def _defaults() -> dict[str, Any]:
+    plain = Config(run=RunConfig(name="any"), here=HereConfig(store="any"))
+    return {**flatten(plain.model_dump(mode="json")), "run.name": None, "here.store": None}
+
+
+def _fitted_keys(run: RunConfig) -> tuple[str, ...]:
+    return ("fragments", *FITTED_KEYS) if run.model.source else ("fragments",)
+
+
+def _redacted(key: str, value: Any) -> Any:
+    """Addresses lose user, password and query; a query may hold a signature or a token."""
+    is_address = key in ("here.nats", "here.store", "here.store_endpoint")
+    if not isinstance(value, str) or value.startswith("file:///"):
+        return value
+    if not is_address and "://" not in value:
+        return value
+    servers = re.split(r",(?=\w+://)", value)
+    return ",".join(_redacted_address(server) for server in servers)
+
+
+def _redacted_address(address: str) -> str:
+    query = re.search(r"\?[\w.-]+=", address)
+    if query and "@" in address[query.start() :]:  # either one may be part of a secret
+        return "(hidden)"
+    bare = strip_credentials(address[: query.start()] if query else address).rpartition("@")[2]
+    return f"{bare}?..." if query else bare

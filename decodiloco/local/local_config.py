@@ -1,0 +1,48 @@
+"""What `up` adds to a config: its folder, a store and a server in it, the number of learners."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from copy import deepcopy
+from pathlib import Path
+from typing import Any
+
+from decodiloco.config import Config, parse_config
+from decodiloco.config.overrides import apply_override
+
+EMBEDDED_NATS_URL = "nats://127.0.0.1:0"  # port 0: the embedded server chooses one
+
+
+def local_config(
+    file: dict[str, Any], origin: str, overrides: Sequence[str], folder: Path | None
+) -> tuple[Config, Path]:
+    """The config in a file's tables, and the run folder, by default runs/NAME.
+
+    Without `here.store`, the store is in the folder, and so is the server unless one is named.
+    """
+    tables = deepcopy(file)
+    for override in overrides:
+        apply_override(tables, override)
+    here = tables.setdefault("here", {})
+    is_local = isinstance(here, dict) and "store" not in here
+    if is_local:
+        here.setdefault("nats", EMBEDDED_NATS_URL)
+        here["store"] = ""  # it depends on the name, which is not validated yet
+    name = parse_config(tables, origin).run.name
+    folder = folder or Path("runs") / name
+    if is_local:
+        here["store"] = folder_store(folder)
+    return parse_config(tables, origin), folder
+
+
+def folder_store(folder: Path) -> str:
+    """The address of the store in a run folder."""
+    return (folder.resolve() / "store").as_uri()
+
+
+def with_learners(config: Config, learners: int) -> Config:
+    """For a new run: "auto" reads the number of learners from `learners_min`, so set that."""
+    run = config.run
+    if not run.outer.has_auto or "learners_min" in run.model_fields_set:
+        return config
+    return config.model_copy(update={"run": run.model_copy(update={"learners_min": learners})})
