@@ -28,11 +28,16 @@ def portable_config(config: Mapping[str, Any], note: Notify) -> dict[str, Any]:
     return fields
 
 
-def renamed_settings(config: Mapping[str, Any], model_config: Any) -> dict[str, Any]:
-    """Settings that transformers 5 saves under another name than it declares: `num_experts`."""
-    declared = getattr(model_config, "__dataclass_fields__", ())
-    renamed = model_config.attribute_map.items()
-    return {old: config[new] for old, new in renamed if old in declared and new in config}
+def with_declared_names(config: Mapping[str, Any], parsed: Any) -> dict[str, Any]:
+    """Adds settings that transformers 5 saves under another name, such as `num_experts`."""
+    fields = dict(config)
+    for old, new in parsed.attribute_map.items():
+        if new in config and old in getattr(parsed, "__dataclass_fields__", ()):
+            fields.setdefault(old, config[new])
+    for key in parsed.sub_configs:
+        if config.get(key) and (part := getattr(parsed, key, None)):
+            fields[key] = with_declared_names(config[key], part)
+    return fields
 
 
 def portable_tokenizer_config(config: Mapping[str, Any]) -> dict[str, Any]:

@@ -13,7 +13,11 @@ from replay.export.model import (
     ExportedModel,
     encode_json,
 )
-from replay.export.older_readers import portable_config, portable_tokenizer_config, renamed_settings
+from replay.export.older_readers import (
+    portable_config,
+    portable_tokenizer_config,
+    with_declared_names,
+)
 from replay.export.template import Template, named_template, stored_template
 from replay.progress import Notify
 from replay.state.rebuild import StateAt
@@ -27,7 +31,7 @@ def transformers_model(state: StateAt, like: str | None, note: Notify) -> Export
     tensors = matcher.match()
     _note_copied(matcher.copied, template, note)
     config = portable_config(template.read_json(CONFIG), note)
-    config = renamed_settings(config, architecture.model.config) | config
+    config = with_declared_names(config, architecture.model.config)
     config["architectures"] = [architecture.name]
     fixed_dtype = frozenset(
         name

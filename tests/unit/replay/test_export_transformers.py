@@ -11,6 +11,7 @@ from decodiloco.config import ModelConfig
 from decodiloco.store.model_files import FOLDER, FROZEN, store_model_files
 from decodiloco.store.open_store import open_store
 from decodiloco.training.gpt import build_gpt
+from replay.export.older_readers import with_declared_names
 from tests.support.exported_runs import SIZES, TOKENS, opened_tape, perturb, saved_language_model
 
 pytestmark = pytest.mark.long
@@ -89,6 +90,26 @@ def test_a_wrapped_model_gets_its_frozen_parameters(export, like, out, frozen):
 
     assert f"copied from {like}" in notes
     check_same_as_save_pretrained(out, model)
+
+
+def test_a_run_with_the_parameter_names_of_transformers_4_is_exported(export, like, out, tmp_path):
+    model = perturb(saved_language_model(like, "mixtral"))
+    model.save_pretrained(tmp_path / "trained")
+    older = nn.Module()
+    for name, tensor in weights_in(tmp_path / "trained").items():
+        older._parameters[name] = nn.Parameter(tensor.clone())
+
+    export(older)
+
+    check_same_as_save_pretrained(out, model)
+
+
+def test_renamed_settings_are_restored_in_nested_configs():
+    from transformers import Qwen3VLMoeConfig
+
+    config = Qwen3VLMoeConfig(text_config={"num_experts": 6})
+
+    assert with_declared_names(config.to_dict(), config)["text_config"]["num_experts"] == 6
 
 
 def test_a_stored_model_needs_no_option(replay, tmp_path, like, out):
