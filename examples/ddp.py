@@ -1,7 +1,7 @@
 """One learner of several ranks under DistributedDataParallel.
 
 Start a NATS server and a syncer (docs/how-to/own-model.md), then each learner:
-torchrun --standalone --nproc-per-node 2 examples/ddp.py run.toml a
+torchrun --standalone --nproc-per-node 2 examples/ddp.py examples/ranks.toml a
 """
 
 import os

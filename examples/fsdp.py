@@ -1,7 +1,7 @@
 """One learner whose model and optimizer state are sharded by FSDP2.
 
 Start a NATS server and a syncer (docs/how-to/own-model.md), then each learner:
-torchrun --standalone --nproc-per-node 2 examples/fsdp.py run.toml a
+torchrun --standalone --nproc-per-node 2 examples/fsdp.py examples/ranks.toml a
 """
 
 import os

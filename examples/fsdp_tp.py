@@ -1,7 +1,7 @@
 """One learner under FSDP2, with tensor parallelism between pairs of ranks.
 
 Start a NATS server and a syncer (docs/how-to/own-model.md), then each learner:
-torchrun --standalone --nproc-per-node 4 examples/fsdp_tp.py run.toml a
+torchrun --standalone --nproc-per-node 4 examples/fsdp_tp.py examples/ranks.toml a
 """
 
 import os
