@@ -13,7 +13,6 @@ from tests.simulation.planted_bugs import BUGS, planted
 
 # The state machine asserts these before an event is written; unit tests break them directly.
 ASSERTED_EARLIER = {"versions by one", "facts follow", "bounded state", "refusals tell why"}
-BROKEN_BY_A_FAULT = {"model stays bounded"}  # see test_world.py
 
 
 @pytest.mark.long
@@ -28,7 +27,7 @@ def test_the_seed_of_each_bug_is_recorded():
 
 def test_every_invariant_can_be_broken():
     names = {invariant.name for invariant in (*invariant_classes(), *WORLD_INVARIANTS)}
-    assert names - {bug.invariant for bug in BUGS.values()} == ASSERTED_EARLIER | BROKEN_BY_A_FAULT
+    assert names - {bug.invariant for bug in BUGS.values()} == ASSERTED_EARLIER
 
 
 def test_a_planted_bug_is_removed_afterwards():
@@ -44,11 +43,11 @@ def test_a_failing_seed_is_shrunk_and_saved(shrunk, faults, tmp_path, monkeypatc
     monkeypatch.setattr(campaign, "SHRUNK_MAX", shrunk)
     with planted(BUGS["empty message crashes"]):
         result = campaign.run_campaign(
-            range(1), ("malformed", "churn"), tmp_path, 1, ignore_progress, 5
+            range(21, 22), ("malformed", "churn"), tmp_path, 1, ignore_progress, 5
         )
 
     (failed,) = result.failed
-    assert failed.command == f"replay simulate --seed 0 --merges 5 --faults {faults}"
+    assert failed.command == f"replay simulate --seed 21 --merges 5 --faults {faults}"
     folder = Path(failed.folder)
     assert sorted(path.name for path in folder.iterdir()) == ["run.tape", "store", "world.log"]
     assert "ValueError: an empty message" in (folder / "world.log").read_text()

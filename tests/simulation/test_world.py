@@ -21,7 +21,7 @@ from replay.world.world import World
 from tests.support.reference_fold import ReferenceFold
 
 MERGES = 40
-HARD = (1, 3, 15, 39)  # seeds that together draw every kind of fault
+HARD = (21, 30, 51, 52)  # seeds that together draw every kind of fault
 
 
 def simulate(*arguments):
@@ -38,6 +38,7 @@ def test_the_hard_seeds_draw_every_fault():
     drawn = {fault.kind for world in worlds for fault in world.faults}
     assert drawn == set(FAULT_KINDS)
     assert {len(world.config.mergers) for world in worlds} == {0, 1, 2}
+    assert {world.config.rules for world in worlds} == {1, 2}
 
 
 @pytest.mark.long
@@ -71,6 +72,7 @@ def test_a_fault_is_the_same_whichever_others_are_left_out():
     assert chosen and set(chosen) < set(World(5, None, MERGES).faults)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("fault", "branch"),
     [
@@ -85,15 +87,13 @@ def test_a_fault_is_the_same_whichever_others_are_left_out():
     ],
 )
 def test_a_run_withstands_a_fault_by_the_expected_branch(fault, branch):
-    outcomes = (World(seed, [fault], 10).play() for seed in range(20))
+    outcomes = (World(seed, [fault], 10).play() for seed in range(20, 40))
     assert next(each for each in outcomes if each.broken or each.branches[branch]).broken is None
 
 
 def test_a_standby_that_has_read_less_than_an_old_log_does_not_lead_it():
-    worlds = (World(seed, ["old-log"], 10) for seed in range(50))
-    world = next(
-        each for each in worlds if len(each.config.syncers) == 2 and each.faults[0].at_seconds > 20
-    )
+    world = World(0, ["old-log"], 10)
+    assert len(world.config.syncers) == 2
     cluster = world.cluster
 
     def pause_standby():
@@ -103,7 +103,8 @@ def test_a_standby_that_has_read_less_than_an_old_log_does_not_lead_it():
                 cluster.scheduler.call_later(world.faults[0].at_seconds - 1.9, process.loop.resume)
 
     cluster.scheduler.call_later(2.0, pause_standby)
-    assert world.play().broken is None
+    outcome = world.play()
+    assert outcome.broken is None and outcome.branches["a process ends of TapeBehind"]
 
 
 def test_a_run_neither_depends_on_nor_changes_its_process():

@@ -212,7 +212,7 @@ async def _check(cluster: SoakCluster, report: SoakReport) -> None:
     report.figures += [held, verified, adds_up]
     ended = await asyncio.to_thread(rebuild_state, source, END)
     loss = await asyncio.to_thread(loss_of, cluster.config, ended)
-    ended.close()
+    await asyncio.to_thread(ended.close)
     closed = cluster.watcher.closed
     tokens = 0 if closed is None else closed.tokens
     control = await asyncio.to_thread(
