@@ -27,7 +27,7 @@ from streams.events import FragmentMerged, RoundOpened
 
 T = TypeVar("T")
 
-BLOW_UP_FACTOR = 1e4
+BLOW_UP_FACTORS = (1e4, 1.5)  # a delta to be left out, and one to be clipped
 PARAMETER_MAX = 100.0  # healthy parameters are about standard normal
 
 
@@ -277,7 +277,7 @@ class ActiveFault:
             if steps < 0:
                 cluster.traps.remove(blow_up)
                 cluster.write_log(process.machine.name, "blows up")
-                cluster.models[process].values *= BLOW_UP_FACTOR
+                cluster.models[process].values *= self._random.choice(BLOW_UP_FACTORS)
                 for second in range(int(self._seconds) if cluster.config.rules >= 2 else 0):
                     self._call_later(second, check_merged)
 

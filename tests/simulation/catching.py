@@ -22,7 +22,7 @@ def catching_seed(name, likely=1):
     for seed in sorted(range(1, SEEDS_MAX + 1), key=lambda seed: seed != likely):
         with planted(bug):
             outcome = World(
-                seed, None, MERGES, ReferenceFold if bug.reference_fold else None
+                seed, bug.faults, MERGES, ReferenceFold if bug.reference_fold else None
             ).play()
         if outcome.broken and outcome.broken.invariant == bug.invariant:
             return seed

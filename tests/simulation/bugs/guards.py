@@ -1,12 +1,13 @@
 """Bugs in the guards against a lost log, a refusing server and a diverged learner."""
 
+import asyncio
 from dataclasses import replace
 
 from decodiloco.archive import evidence, tape_check
 from decodiloco.health.waits import DenialLimit
 from decodiloco.merge import merge_pass
 from decodiloco.merge.norms import WindowNorms
-from decodiloco.syncer import commands, leader_term, offer_gates, penalties
+from decodiloco.syncer import commands, leader_term, offer_gates, penalties, service
 from streams.errors import Trouble
 from tests.simulation.bugs.registry import after, around, bug, constant
 
@@ -14,6 +15,12 @@ STANDS, EXITS, STRIKES = "acknowledged stands", "expected exits", "quarantined f
 
 
 @bug(STANDS)
+def syncer_trusts_the_log():
+    """Restart: a syncer starts without comparing the tape with the store."""
+    yield service, "check_tape", lambda *_, **__: asyncio.sleep(0)
+
+
+@bug(EXITS)
 def merges_are_no_evidence():
     """Restart: only a snapshot proves that a tape is an old copy."""
     yield after(tape_check, "find_evidence", lambda found: replace(found, round=0))
@@ -48,15 +55,15 @@ def full_disk_is_final():
     yield around(leader_term, "append_confirmed", lambda append, *args: append(*args[:3], fail))
 
 
-@bug("merged from these bytes")
+@bug("merged from these bytes", faults=("early-blow-up",))
 def early_deltas_unclipped():
-    """Gates: small windows of the first versions are not clipped."""
+    """Gates: small windows of the first versions are not clipped (run with `early-blow-up`)."""
     yield constant(WindowNorms, "early_clips", ())
 
 
-@bug("model stays bounded")
+@bug("model stays bounded", faults=("early-blow-up",))
 def first_delta_trusted():
-    """Gates: a delta that is alone is not compared with the size of the parameters."""
+    """Gates: a single delta is not compared with the parameters (run with `early-blow-up`)."""
     yield after(merge_pass, "measure_window", lambda window: replace(window, scale=0.0))
 
 

@@ -15,20 +15,22 @@ class Bug:
     invariant: str
     patches: Callable
     reference_fold: bool
+    faults: tuple[str, ...] | None
 
 
 BUGS: dict[str, Bug] = {}
 
 
-def bug(invariant, reference_fold=True):
+def bug(invariant, reference_fold=True, faults=None):
     """Registers a function as a bug that `invariant` must catch; its docstring describes it.
 
     The reference fold notices many bugs first; switch it off to test another invariant.
+    `faults` replace those that a seed draws, for a bug that only a rare one reveals.
     """
 
     def register(patches):
         name = patches.__name__.replace("_", " ")
-        BUGS[name] = Bug(patches.__doc__, invariant, patches, reference_fold)
+        BUGS[name] = Bug(patches.__doc__, invariant, patches, reference_fold, faults)
 
     return register
 
