@@ -32,6 +32,8 @@ LikeOption = Annotated[
 
 
 class WeightDtype(StrEnum):
+    """The choices of `--dtype`."""
+
     float32 = "float32"
     bfloat16 = "bfloat16"
     float16 = "float16"
