@@ -57,6 +57,7 @@ def evaluation_task(config: Config) -> EvaluationTask:
 
 
 def byte_task(run: RunConfig, corpus: Corpus) -> EvaluationTask:
+    """The task for the byte decoder."""
     windows = even_windows(corpus.held_out, run.model.context, run.training.evaluate_tokens)
     return EvaluationTask(build_gpt(run.model), windows, SEQUENCES, corpus.digest)
 

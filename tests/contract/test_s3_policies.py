@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from typing import Any
 
 import botocore.session
+import fsspec
 import pytest
 from botocore.config import Config as ClientConfig
 from botocore.exceptions import ClientError
@@ -18,7 +19,11 @@ from decodiloco.local.s3_server import S3Server
 from decodiloco.store.open_store import open_store
 from decodiloco.store.policies import policy_of
 from decodiloco.store.s3 import Credentials, S3Store
+from decodiloco.training.tokens.blocks import TokenBlocks
+from decodiloco.training.tokens.fill_cache import fill_cache
 from streams.permissions import Identity, Role
+from tests.support.tiny_hf import json_lines, numbered_texts
+from tests.unit.training.test_tokens import opened_on
 
 FOLDER = "some/folder"
 IDENTITIES: tuple[tuple[Role, str], ...] = (
@@ -190,3 +195,23 @@ def test_a_learner_and_the_syncer_may_abort_its_uploads(bucket, role):
     with closing(S3Store(f"{server.url}/{FOLDER}", server.endpoint, credentials)) as store:
         assert store.abort_uploads(prefix, 900.0) == 0
         assert store.abort_uploads(prefix, 0.0) == 1
+
+
+@pytest.mark.long
+def test_a_learner_reads_text_from_s3_although_it_may_not_cache_tokens(bucket, monkeypatch):
+    server = bucket.server
+    root = {"endpoint_url": server.endpoint, "key": server.key, "secret": server.secret}
+    monkeypatch.setitem(fsspec.config.conf, "s3", root)
+    text = json_lines(numbered_texts(300, padding=1000))
+    fsspec.filesystem("s3", **root).pipe(f"{server.bucket}/text/a.jsonl", text)
+    here = {"store": f"{server.url}/{FOLDER}", "store_endpoint": server.endpoint}
+    config, operator = opened_on(f"s3://{server.bucket}/text", here, "r1")
+    learner = S3Store(here["store"], server.endpoint, Credentials(*bucket.keys["learner"]))
+
+    with closing(operator), closing(learner):
+        tokens = TokenBlocks(config, learner).read(0, 0)
+        assert operator.keys("r1/tokens/") == []
+        assert fill_cache(config)["tokens"] == len(tokens) > 2000
+        cached = TokenBlocks(config, learner, must_store=True)
+        assert (cached.read(0, 0) == tokens).all() and cached.read(0, 1) is None
+        assert cached.tokenized == 0

@@ -19,6 +19,7 @@ def check_installed() -> None:
 
 
 def import_hf(package: str) -> Any:
+    """Imports a package on first use: transformers takes seconds."""
     check_installed()
     return import_module(package)
 
@@ -35,5 +36,6 @@ def refusing(what: str, advice: str) -> Iterator[None]:
 
 
 def summary_of(error: Exception) -> str:
+    """An error's class and first line."""
     first_line = str(error).strip().partition("\n")[0]
     return f"{type(error).__name__}: {sanitize(first_line[:240])}"

@@ -98,13 +98,13 @@ class TokenBatches:
         assert self._blocks is not None
         size, shards = self._run.model.context + 1, self._blocks.shards
         for shard in range(first, first + 2 * shards):  # includes one whole pass
-            epoch, index = divmod(shard, shards)
-            if self._order[0] != epoch:
-                self._order = epoch, window_order(0, epoch, shards)
+            passes, index = divmod(shard, shards)
+            if self._order[0] != passes:
+                self._order = passes, window_order(0, passes, shards)
             while (tokens := self._blocks.read(int(self._order[1][index]), number)) is not None:
                 count, rest = divmod(len(tokens), size)
                 if count:  # the rest is dropped from the end and the start in turn
-                    windows = tokens[epoch % 2 * rest :][: count * size].reshape(count, size)
+                    windows = tokens[passes % 2 * rest :][: count * size].reshape(count, size)
                     return _Block(shard, number, windows[window_order(shard, number, count)])
                 number += 1
             number = 0

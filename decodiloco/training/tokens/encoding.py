@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable, Iterator
 from itertools import groupby, islice
+from typing import Any
 
 import numpy as np
 from blake3 import blake3
@@ -20,7 +21,7 @@ PASSAGES_JOINED_MAX = 256  # the tokenizer needs about 100 bytes for each charac
 TEXTS_AT_ONCE = 256
 _PASSAGE = re.compile(r".{1,2048}\Z|.{1024,2048}\n|.{1024,2048}(?= )|.{1,2048}", re.DOTALL)
 
-TokenIds = NDArray[np.uint16] | NDArray[np.uint32]
+TokenIds = NDArray[np.unsignedinteger[Any]]
 
 
 class TextEncoder:

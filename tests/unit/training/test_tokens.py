@@ -31,13 +31,17 @@ def write(folder, name, payload):
 
 
 def opened(folder):
-    training = {"data": str(folder / "text"), "batch_sequences": 1}
-    run = {"name": "r", "learners_min": 3, "model": {"from": "m", "context": 8}}
-    here = {"store": f"file://{folder}/store"}
+    return opened_on(str(folder / "text"), {"store": f"file://{folder}/store"}, "r")
+
+
+def opened_on(data, here, name):
+    training = {"data": data, "batch_sequences": 1}
+    run = {"name": name, "learners_min": 3, "model": {"from": "m", "context": 8}}
     config = parse_config({"run": {**run, "training": training}, "here": here})
-    store, tokenizer = open_store(config.here.store), number_tokenizer().to_str().encode()
-    files = text_files_to_store(config.run, find_text(training["data"]), tokenizer, END)
-    run = with_values(config.run, {"model.files": store_model_files(store, "r", files)})
+    store = open_store(config.here.store, config.here.store_endpoint)
+    tokenizer = number_tokenizer().to_str().encode()
+    files = text_files_to_store(config.run, find_text(data), tokenizer, END)
+    run = with_values(config.run, {"model.files": store_model_files(store, name, files)})
     return config.model_copy(update={"run": run}), store
 
 
