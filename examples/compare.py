@@ -16,7 +16,7 @@ import torch
 import decodiloco
 from streams.nats_server import NatsServer
 
-BATCH, LEARNING_RATE, STEPS_PER_ROW = 16, 2e-3, 200
+BATCH, LEARNING_RATE, STEPS_PER_ROW = 16, 2e-3, 100
 
 
 def compare(path, build_model, draw_batch):

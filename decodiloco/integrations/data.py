@@ -51,7 +51,7 @@ class ResumableBatches:
                 "function from the slot to that learner's loader"
             )
         self._at = self._read_cursor(cursor)
-        self._batches = self._generate()
+        self._batches: Iterator[Any] | None = None
 
     @property
     def cursor(self) -> tuple[Any, ...]:
@@ -67,25 +67,27 @@ class ResumableBatches:
         return self
 
     def __next__(self) -> Any:
-        return next(self._batches)
-
-    def _generate(self) -> Iterator[Any]:
         while True:
-            self._passes.shuffle(self._first_pass + self._at.passes)
-            skipped = self._at.batches
-            if self._use_state and self._at.state:
-                self.loader.load_state_dict(_decode_state(self._at.state))
-                skipped = 0
-            for batch in self._passes.read(skipped):
+            if self._batches is None:
+                self._batches = self._open_pass()
+            for batch in self._batches:
                 state = _encode_state(self.loader.state_dict()) if self._use_state else b""
                 self._at = self._at._replace(batches=self._at.batches + 1, state=state)
-                yield batch
+                return batch
             if not self._at.batches:
                 raise AskedWrongly(
                     f"pass {self.passes + 1} over the data has no batch; use a loader that is not "
                     "empty and can be iterated repeatedly"
                 )
             self._at = self._at._replace(passes=self.passes + 1, batches=0, state=b"")
+            self._batches = None
+
+    def _open_pass(self) -> Iterator[Any]:
+        self._passes.shuffle(self._first_pass + self.passes)
+        if self._use_state and self._at.state:
+            self.loader.load_state_dict(_decode_state(self._at.state))
+            return self._passes.read(skipped=0)
+        return self._passes.read(skipped=self._at.batches)
 
     def _check_loader(self) -> None:
         loader, passes = self.loader, self._passes
