@@ -131,7 +131,7 @@ def test_a_demo_of_another_model_leaves_its_sizes_to_the_opening():
 @pytest.mark.long
 def test_up_runs_the_file_of_init():
     small = "--set=model={layers=1,width=16,context=16}", "--set=end.steps=9"
-    result = decodiloco("up", "--learners=2", "--syncers=1", "--json", *small)
+    result = decodiloco("up", "--learners=2", "--syncers=1", "--json", *small, timeout=300)
     assert result.returncode == 0, result.stderr
     assert json.loads(result.stdout)["digests_equal"]
     assert "9 fragments, outer lr 0.7 and momentum 0.5" in result.stderr
