@@ -13,6 +13,7 @@ from tests.simulation.planted_bugs import BUGS, planted
 
 # The state machine asserts these before an event is written; unit tests break them directly.
 ASSERTED_EARLIER = {"versions by one", "facts follow", "bounded state", "refusals tell why"}
+BROKEN_BY_RULES_1 = {"model stays bounded"}  # see test_world.py
 
 
 @pytest.mark.long
@@ -27,7 +28,7 @@ def test_the_seed_of_each_bug_is_recorded():
 
 def test_every_invariant_can_be_broken():
     names = {invariant.name for invariant in (*invariant_classes(), *WORLD_INVARIANTS)}
-    assert names - {bug.invariant for bug in BUGS.values()} == ASSERTED_EARLIER
+    assert names - {bug.invariant for bug in BUGS.values()} == ASSERTED_EARLIER | BROKEN_BY_RULES_1
 
 
 def test_a_planted_bug_is_removed_afterwards():

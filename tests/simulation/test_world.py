@@ -5,6 +5,7 @@ import os
 import subprocess
 import sys
 import threading
+from dataclasses import replace
 
 import pytest
 import torch
@@ -89,6 +90,17 @@ def test_a_fault_is_the_same_whichever_others_are_left_out():
 def test_a_run_withstands_a_fault_by_the_expected_branch(fault, branch):
     outcomes = (World(seed, [fault], 10).play() for seed in range(20, 40))
     assert next(each for each in outcomes if each.broken or each.branches[branch]).broken is None
+
+
+@pytest.mark.long
+def test_rules_1_do_not_keep_the_model_bounded_in_an_early_blow_up():
+    def play(seed):
+        world = World(seed, ["early-blow-up"], 5)
+        world.config = replace(world.config, rules=1)  # the run is opened under rules 1
+        world.cluster.config = replace(world.config, rules=2)  # and checked like one of rules 2
+        return world.play().broken
+
+    assert next(filter(None, map(play, range(2, 30)))).invariant == "model stays bounded"
 
 
 def test_a_standby_that_has_read_less_than_an_old_log_does_not_lead_it():

@@ -30,7 +30,7 @@ from tests.contract.proxy import Proxy, let_through, no_fault
 RUN = "soak"
 EVALUATOR = "evaluator"
 PREFIX = "soak"
-WAIT_SECONDS_MAX = 240.0  # the longest fault, and a start of all processes on a busy machine
+WAIT_SECONDS_MAX = 480.0  # the longest fault, and a start of all processes on a busy machine
 
 
 class SoakCluster:

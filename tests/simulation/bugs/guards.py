@@ -61,7 +61,7 @@ def early_deltas_unclipped():
     yield constant(WindowNorms, "early_clips", ())
 
 
-@bug("model stays bounded", faults=("early-blow-up",))
+@bug("merged from these bytes", faults=("early-blow-up",))
 def first_delta_trusted():
     """Gates: a single delta is not compared with the parameters (run with `early-blow-up`)."""
     yield after(merge_pass, "measure_window", lambda window: replace(window, scale=0.0))
@@ -77,7 +77,7 @@ def loss_is_judged():
     yield offer_gates, "GATES", (*offer_gates.GATES, wrong)
 
 
-@bug(STRIKES, reference_fold=False)
+@bug("state as told", reference_fold=False)
 def same_work_struck_again():
     """Strikes: each offer of one bad stretch is another strike."""
     yield constant(penalties, "_is_new_stretch", True)
