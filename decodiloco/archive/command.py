@@ -60,7 +60,7 @@ def restore(
         bool,
         typer.Option(
             "--replace",
-            help="Delete an old or damaged tape first, unless it is longer than the archive.",
+            help="Delete an old or damaged tape first, unless it has unarchived events.",
         ),
     ] = False,
     give_up: Annotated[

@@ -17,6 +17,7 @@ from typing import Literal
 from decodiloco.archive.give_up import give_up_run
 from decodiloco.archive.recovery_note import write_note
 from decodiloco.archive.segments import read_archive
+from decodiloco.archive.tape_check import last_position
 from decodiloco.commands.keys import operator_endpoint, roster_learners
 from decodiloco.config import Config, RunConfig
 from decodiloco.config.resolving import resolve_config
@@ -28,7 +29,7 @@ from decodiloco.store.opening import decode_opening
 from decodiloco.store.small_blobs import read_small
 from streams.chain import Chain
 from streams.envelope import Envelope
-from streams.errors import SegmentCorrupt, Trouble
+from streams.errors import Corrupt, SegmentCorrupt, StreamExists, Trouble
 from streams.events import (
     DeltaOffered,
     FragmentMerged,
@@ -40,6 +41,7 @@ from streams.events import (
     RunOpened,
 )
 from streams.permissions import Identity
+from streams.subjects import tape_stream
 from streams.tape import BATCH_MAX, Appended, Tape, append_confirmed
 
 
@@ -166,6 +168,7 @@ async def restore(
         try:
             position = summary.chain.position
             if replace:
+                await _check_same_history(connection.tape(run.name), store)
                 await restore.delete_tape(connection, run.name, position)
             restored = await restore.begin_restore(connection, run.name, summary.replicas)
             await append_missing(connection.tape(run.name), store, restored, summary.chain)
@@ -224,6 +227,25 @@ async def append_missing(tape: Tape, store: BlobStore, restored: int, chain: Cha
         raise Disagreement(
             f"run {tape.run}: the stream has {restored} events, the archive {chain.position}; "
             "delete the stream and restore again"
+        )
+
+
+async def _check_same_history(tape: Tape, store: BlobStore) -> None:
+    """Raises StreamExists if the archive has another record in place of the tape's last one."""
+    last = await last_position(tape)
+    try:
+        existing = await tape.read(last - 1, 1) if last else []
+    except Corrupt:  # a damaged tape is there to be replaced
+        return
+    if not existing:
+        return
+    records = islice(read_archive(store, tape.run), last - 1, last)
+    archived = await asyncio.to_thread(_next_batch, records)
+    if archived and archived[0].digest != existing[0].digest:
+        raise StreamExists(
+            f"run {tape.run}: the tape and the archive in {store.url} differ at position {last}, "
+            "so the tape is not replaced: it may be another run of that name. Check here.nats and "
+            f"here.store, or give the tape up with `nats stream rm {tape_stream(tape.run)}`"
         )
 
 

@@ -5,7 +5,9 @@ import asyncio
 import pytest
 
 from decodiloco import open_run
+from decodiloco.archive.archiver import run_archive
 from decodiloco.archive.give_up import give_up_run
+from decodiloco.archive.restore import restore
 from decodiloco.archive.tape_check import check_tape
 from decodiloco.backends import Backends
 from decodiloco.commands.run_connection import RunAddress
@@ -72,6 +74,25 @@ async def test_a_damaged_tape_is_not_waited_for(nats_server, run, tmp_path):
 
     with pytest.raises(ChainBroken, match="lost acknowledged records"):
         await wait_until_open(RunAddress(nats_server.url, run), "syncer", 20)
+
+
+async def test_only_an_archived_or_damaged_tape_is_replaced(nats_server, run, tmp_path):
+    url = nats_server.url
+    config = config_at(url, run, tmp_path / "first")
+    await open_(config)
+    await run_archive(RunAddress(url, run, config.here.store), 0, True)
+    await restore(config, url, [], replace=True)
+    async with connected(url, "test") as connection:
+        await connection.link.api_request(f"STREAM.DELETE.TAPE_{run}")
+        await create_stream(connection, {**tape_settings(run), "deny_purge": False})
+        other = SampleRun(open_store(f"file://{tmp_path}/second"), name=run).tape[:1]
+        await connection.tape(run).append(other)
+
+        with pytest.raises(StreamExists, match="another run of that name"):
+            await restore(config, url, [], replace=True)
+
+        await connection.link.api_request(f"STREAM.PURGE.TAPE_{run}")
+    await restore(config, url, [], replace=True)
 
 
 async def test_open_can_be_repeated_after_a_crash_and_with_exist_ok(nats_server, run, tmp_path):
