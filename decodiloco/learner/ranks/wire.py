@@ -3,6 +3,9 @@
 The first rank that fails writes the cause into the group's store and then closes its connections.
 That wakes every rank that waits for it, and all raise the same cause. A connection that closes
 without a cause belongs to a rank that died.
+
+A forked child, such as a DataLoader's worker, keeps a closed connection open. So a rank that waits
+also looks for a cause in the store.
 """
 
 from __future__ import annotations
@@ -147,7 +150,10 @@ class Wire:
         with suppress(RankFailed):
             if self.group.rank:
                 self.send(Channel.STEP, [0])
-            self.receive(Channel.STEP, [0] if self.group.rank else self.peers)
+                self.receive(Channel.STEP, [0])
+            else:
+                self.receive(Channel.STEP, self.peers)
+                self.send(Channel.STEP, self.peers)
         self.close()
 
     def close(self) -> None:
@@ -188,7 +194,7 @@ class Wire:
                 self._wait = None
 
     def _watch(self) -> None:
-        """Logs a long wait of the training thread, and ends it at its limit."""
+        """Logs a long wait of the training thread, and ends it at its limit or a failure."""
         while not self._closed.wait(RANK_WATCH_SECONDS):
             if (wait := self._wait) is None:
                 continue
@@ -198,11 +204,16 @@ class Wire:
                 f"{self.group.describe([wait.rank])}; check its log, and that every rank calls "
                 f"`{self._call}` equally often"
             )
-            if seconds > self._seconds_max:
+            if seconds > self._seconds_max or (seconds > RANK_WATCH_SECONDS and self._has_cause()):
                 self.fail(RankFailed(text))
             elif seconds > RANK_WAIT_LOG_SECONDS and not wait.is_logged:
                 wait.is_logged = True
                 self.log.warning(text, seconds_max=self._seconds_max)
+
+    def _has_cause(self) -> bool:
+        with suppress(RuntimeError):  # the store may have died with its rank
+            return bool(self.group.store.check(["cause"]))
+        return False
 
     def _unreachable_ranks(self) -> list[int]:
         return [
@@ -238,6 +249,6 @@ def _connect(group: RankGroup, name: str) -> Any:
 def _probe(backend: Any, rank: int) -> Any:
     """Starts a receive that nobody answers; None if the connection is closed."""
     try:
-        return backend.recv([torch.empty(1)], rank, _PROBE_TAG)
+        return backend.recv([torch.empty(1, device="cpu")], rank, _PROBE_TAG)
     except RuntimeError:
         return None
