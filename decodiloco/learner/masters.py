@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 from dataclasses import dataclass
 
 import torch
@@ -48,6 +49,27 @@ def optimizer_keys(
         name: master if id(master) in held else parameters[name]
         for name, master in optimized_tensors(model, parameters).items()
     }
+
+
+@contextmanager
+def keeping_masters(model: UserModel) -> Iterator[None]:
+    """Puts masters that live in `optimizer.state` back after the block has replaced that state.
+
+    They hold the run's newest version, and adoptions write into them; a checkpoint's are old.
+    """
+    masters = {id(master) for master in model.masters.values()}
+    entries = [
+        (optimizer, held, key, value)
+        for optimizer in model.optimizers
+        for held, fields in optimizer.state.items()
+        if isinstance(fields, dict)
+        for key, value in fields.items()
+        if id(value) in masters
+    ]
+    yield
+    for optimizer, held, key, master in entries:
+        if fields := optimizer.state.get(held):  # an empty entry asks for initialization
+            fields[key] = master
 
 
 @dataclass(slots=True)

@@ -19,7 +19,12 @@ from decodiloco.learner.delta import encode_delta
 from decodiloco.learner.error_feedback import CodedResidual
 from decodiloco.learner.host_copies import Arrays, HostCopy
 from decodiloco.learner.inner_state import CapturedState, InnerState, LoadedState
-from decodiloco.learner.masters import HiddenMasterWatch, optimized_tensors, optimizer_keys
+from decodiloco.learner.masters import (
+    HiddenMasterWatch,
+    keeping_masters,
+    optimized_tensors,
+    optimizer_keys,
+)
 from decodiloco.learner.user_model import ParameterGuard, UserModel
 from decodiloco.store.blobs import BlobStore
 from decodiloco.store.keys import checkpoint_key
@@ -87,9 +92,7 @@ class LearnerTensors:
         for name in names:
             if self._optimized[name] is not self.parameters[name]:
                 local_tensor(self.parameters[name]).copy_(live[name])
-        if self.model.on_adopt is not None:
-            with torch.no_grad():
-                self.model.on_adopt({name: self.parameters[name] for name in names})
+        self._call_on_adopt(names)
         self._watch.after_adoption()
 
     def drop_anchor(self, fragment: int) -> None:
@@ -98,7 +101,8 @@ class LearnerTensors:
 
     def reset_optimizers(self) -> None:
         """Gives the optimizers fresh state."""
-        self._inner_state.reset()
+        with keeping_masters(self.model):
+            self._inner_state.reset()
 
     def capture(self) -> Handle[CapturedState]:
         """Copies the optimizers' state and the random states."""
@@ -106,7 +110,10 @@ class LearnerTensors:
 
     def restore(self, loaded: Handle[LoadedState]) -> None:
         """Installs a checkpoint. Raises BlobCorrupt if the optimizers refuse it."""
-        self._inner_state.restore(loaded.value)
+        with keeping_masters(self.model):
+            self._inner_state.restore(loaded.value)
+        for names in self.names:  # the checkpoint may have brought old copies of the parameters
+            self._call_on_adopt(names)
 
     def read(self, name: str) -> Floats:
         """A copy of one parameter."""
@@ -141,6 +148,11 @@ class LearnerTensors:
     ) -> Handle[LoadedState]:
         """Downloads and checks a checkpoint. Raises BlobCorrupt if it cannot be used."""
         return Handle(self._inner_state.read(store, blobs, is_own))
+
+    def _call_on_adopt(self, names: tuple[str, ...]) -> None:
+        if self.model.on_adopt is not None:
+            with torch.no_grad():
+                self.model.on_adopt({name: self.parameters[name] for name in names})
 
     def _live(self, fragment: int) -> dict[str, torch.Tensor]:
         return {name: local_tensor(self._optimized[name]) for name in self.names[fragment]}

@@ -77,6 +77,51 @@ def test_masters_adopt_too(way):
     assert train_across_an_adoption(model, optimizer, **{way: given}) < 0.1
 
 
+class MastersInState(torch.optim.Optimizer):
+    def __init__(self, parameters):
+        super().__init__(parameters, {})
+        for parameter in self.param_groups[0]["params"]:
+            self.state[parameter]["master"] = parameter.detach().float().clone()
+
+    @torch.no_grad()
+    def step(self):
+        for parameter, fields in self.state.items():
+            parameter.copy_(fields["master"])
+
+
+@pytest.mark.parametrize("way", ["masters", "on_adopt"])
+@pytest.mark.parametrize("event", ["restore", "heal"])
+def test_masters_in_the_state_follow_the_run_after_that_state_is_replaced(way, event):
+    def update(parameters):
+        for parameter in parameters.values():
+            optimizer.state[parameter]["master"].copy_(parameter)
+
+    def adopt(value):
+        version = {name: torch.full(p.shape, value).numpy() for name, p in model.named_parameters()}
+        tensors.adopt(0, Handle(version), None, overwrite=True)
+
+    def values_after_a_step():
+        optimizer.step()
+        return set(nn.utils.parameters_to_vector(model.parameters()).tolist())
+
+    model, store = small_model(dtype=torch.bfloat16), MemoryStore("checkpoints")
+    optimizer = MastersInState(model.parameters())
+    masters = {parameter: fields["master"] for parameter, fields in optimizer.state.items()}
+    user = UserModel(model, (optimizer,), **{way: masters if way == "masters" else update})
+    tensors = LearnerTensors(opening_of(model), user)
+    manifest = tensors.capture().value.store(store, lambda _: f"run/{way}-{event}", {})
+    adopt(5.0)
+
+    if event == "restore":
+        tensors.restore(tensors.read_checkpoint(store, [(f"run/{way}-{event}", manifest)], True))
+    else:
+        tensors.reset_optimizers()
+
+    assert values_after_a_step() == {5.0}
+    adopt(7.0)
+    assert values_after_a_step() == {7.0}
+
+
 def test_a_copy_that_only_follows_the_parameter_is_no_master():
     class Averaging(torch.optim.ASGD):
         """Its `ax` equals the parameter after each step."""
