@@ -47,6 +47,11 @@ srun --cpus-per-task="$cpus" --kill-on-bad-exit=0 --wait=60 "${launcher[@]}" lea
 wait $! || code=$?
 wait # the first wait also ends with a signal
 
+# torchrun exits with 1 whatever went wrong. doctor exits with 3 while NATS or the store fail.
+if [[ -z $stopping && ${launcher[0]} == torchrun ]] && ((code == 1 && SECONDS < 600)); then
+  decodiloco doctor --config "$run" || code=$?
+fi
+
 # 0: the run is closed. 2: usage error. 1: damaged data, or any failure under torchrun; if that
 # happens within ten minutes of the start, it would happen again.
 if [[ -n $stopping ]] || ((code > 2 || (code == 1 && SECONDS >= 600))); then

@@ -39,9 +39,10 @@ def write_script(path, text):
     path.chmod(0o755)
 
 
-def write_torchrun(folder):
+def write_torchrun(folder, exit_code=0):
     """A torchrun that prints its arguments, if the variable that restarts need is set."""
-    write_script(folder / "torchrun", '[ "$TORCH_DISABLE_SHARE_RDZV_TCP_STORE" = 1 ] && echo "$@"')
+    is_set = '[ "$TORCH_DISABLE_SHARE_RDZV_TCP_STORE" = 1 ]'
+    write_script(folder / "torchrun", f'{is_set} && echo "$@" && exit {exit_code}')
 
 
 def write_stub(path, exit_code):

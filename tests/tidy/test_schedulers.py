@@ -32,11 +32,11 @@ def parsed(line: str) -> Any:
     return parse_command("decodiloco", *plain)
 
 
-def run_sbatch(stubs, code=0, stop=None, **variables):
+def run_sbatch(stubs, code=0, stop=None, torchrun_code=0, **variables):
     """The lines that task 3 of array 70 prints: the command's arguments, and a requeue."""
     write_stub(stubs / "decodiloco", code)
     write_stub(stubs / "scontrol", 0)
-    write_torchrun(stubs)
+    write_torchrun(stubs, torchrun_code)
     write_script(stubs / "srun", '[ "$1" = --cpus-per-task=8 ] && shift 3 && exec "$@"')
     forward = f'[ "$*" = "--signal=TERM 70_3" ] && kill "$(cat {stubs}/decodiloco.pid)"'
     write_script(stubs / "scancel", forward)
@@ -75,6 +75,13 @@ def test_slurm_runs_several_gpus_or_nodes_under_torchrun(tmp_path, nodes, gpus, 
 def test_slurm_requeues_after_a_failure_that_may_pass(tmp_path, code, seconds, requeues):
     lines = run_sbatch(tmp_path, code, SECONDS=str(seconds))
     assert lines[1:] == (["requeue 70_3"] if requeues else [])
+
+
+@pytest.mark.parametrize("doctor_code", [0, 1, 3])
+def test_slurm_requeues_ranks_that_started_during_an_outage(tmp_path, doctor_code):
+    _, doctor, *rest = run_sbatch(tmp_path, doctor_code, torchrun_code=1, SLURM_GPUS_ON_NODE="2")
+    assert parse_command("decodiloco", *doctor.split()).info_name == "doctor"
+    assert rest == (["requeue 70_3"] if doctor_code == 3 else [])
 
 
 def test_slurm_requeues_at_the_time_limit_but_not_after_scancel(tmp_path):
