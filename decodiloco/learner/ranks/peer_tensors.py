@@ -92,9 +92,10 @@ class PeerTensors:
         return is_sender or self.local.opening.run.adoption.carry
 
     def _receive_slab(self, number: int, name: str, slab: Part) -> None:
-        if not self._future(number).done():
-            self._future(number).set_result(Handle({}))
-        arrays = self._await(number).value
+        future = self._future(number)  # once: the training thread may release it meanwhile
+        if not future.done():
+            future.set_result(Handle({}))
+        arrays = future.result().value
         if name not in arrays:
             arrays[name] = allocate_floats(self._sharding.parts[name].shape)
         self._sharding.receive(name, slab, arrays[name])
