@@ -81,7 +81,7 @@ class StepHook:
     def _before_step(self, optimizer: Optimizer, *_: object) -> None:
         self._depth += 1  # `super().step()` calls the hooks again
         # Other hooks may still change the parameters, and only the last may remove hooks.
-        optimizer._optimizer_step_post_hooks.move_to_end(self._post_hooks[optimizer].id)
+        getattr(optimizer, _POST_HOOKS).move_to_end(self._post_hooks[optimizer].id)
 
     def _after_step(self, optimizer: Optimizer, *_: object) -> None:
         self._depth = max(0, self._depth - 1)
