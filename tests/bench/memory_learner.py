@@ -5,6 +5,8 @@ from __future__ import annotations
 import json
 import os
 import re
+import threading
+from functools import partial
 from pathlib import Path
 
 import torch
@@ -36,7 +38,7 @@ def open_run(_: int, name: str, folder: Path) -> None:
     (folder / "model_bytes").write_text(str(sum(held.nbytes for held in model.parameters())))
 
 
-def train(rank: int, ranks: int, name: str, folder: Path, merges: int | None) -> None:
+def train(rank: int, ranks: int, name: str, folder: Path, merges: int | None, quick: bool) -> None:
     """Trains until the run has so many merges or is finished; without a session if None."""
     torch.set_num_threads(1)
     if ranks > 1:
@@ -45,19 +47,20 @@ def train(rank: int, ranks: int, name: str, folder: Path, merges: int | None) ->
             "gloo", f"file://{folder}/group-{merges}", rank=rank, world_size=ranks
         )
     model = build_model(name) if ranks == 1 else _sharded_model(name)
-    optimizer = torch.optim.AdamW(model.parameters(), lr=1e-5)
+    optimizer = torch.optim.AdamW(model.parameters(), lr=1e-5, fused=quick)
+    step = partial(_step_without_forward if quick else partial(_step, name), model, optimizer)
     Path("/proc/self/clear_refs").write_text("5")  # forgets the peak of loading the model
     is_restored, peaks = False, []
     if merges is None:
-        for _ in range(PLAIN_STEPS):
-            _step(name, model, optimizer)
+        for _ in range(2 if quick else PLAIN_STEPS):
+            step()
             peaks.append(_peak_bytes())
     else:
         with decodiloco.join(folder / "run.toml", "a", model, optimizer) as session:
             is_restored = bool(optimizer.state)
             while not session.finished and session.clock.step < merges:
                 peaks.append(_peak_bytes())
-                session.step(tokens=32, loss=_step(name, model, optimizer))
+                session.step(tokens=32, loss=step())
             session.leave(within_seconds=300)  # time for a checkpoint of several GB
     result = {"peaks": [*peaks, _peak_bytes()], "is_restored": is_restored}
     (folder / f"rank-{rank}.json").write_text(json.dumps(result))
@@ -76,7 +79,7 @@ def _sharded_model(name: str) -> nn.Module:
     fully_shard(model)
     if name in WIDTHS:
         for held in model.to_empty(device="cpu").parameters():
-            held.detach().to_local().normal_(std=0.02)
+            held.detach().to_local().uniform_(-0.02, 0.02)
     return model
 
 
@@ -91,6 +94,16 @@ def _step(name: str, model: nn.Module, optimizer: torch.optim.Optimizer) -> torc
     loss.backward()
     optimizer.step()
     return loss.detach()
+
+
+def _step_without_forward(model: nn.Module, optimizer: torch.optim.Optimizer) -> float:
+    """Has no temporaries whose memory a session could reuse. Waits as if for an accelerator."""
+    for held in model.parameters():
+        if held.grad is None:
+            held.grad = torch.ones_like(held)
+    optimizer.step()
+    threading.Event().wait(2.0)
+    return 1.0
 
 
 def _peak_bytes() -> int:
