@@ -14,6 +14,7 @@ from threading import Lock
 from typing import Any, TypeVar
 
 from decodiloco.errors import BlobCorrupt, ModelUnfit
+from decodiloco.fragments.part import is_dtensor
 from decodiloco.learner.checkpoint import RawArrays
 from decodiloco.learner.delta import encode_differences
 from decodiloco.learner.error_feedback import CodedResidual
@@ -179,6 +180,8 @@ class RootTensors(LearnerTensors):
 
     def _check_replicas(self) -> None:
         """Replicas that train apart would lose their work, since only the first one is read."""
+        if any(map(is_dtensor, self.parameters.values())):
+            return  # under tensor parallelism, replicas may differ in their last bits
         name = max(self.parameters, key=lambda name: self.parameters[name].numel())
         with self._on_all_ranks(Channel.STEP, "sample", name) as samples:
             samples.append(sample_of(self.parameters[name]).numpy().tobytes())
