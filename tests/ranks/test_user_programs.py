@@ -22,7 +22,7 @@ LIMIT_SECONDS = 30.0
 
 
 @contextmanager
-def forked_worker():
+def forked_child():
     """Inherits the rank's sockets, as a DataLoader's worker does, until all ranks are done."""
     reader, writer = os.pipe()
     if not (pid := os.fork()):
@@ -37,7 +37,7 @@ def forked_worker():
 
 def seconds_to_end(config, failing_rank):
     session = decodiloco.join(config, "a", *model_and_optimizer("ddp"))
-    with forked_worker():
+    with forked_child():
         began = time.monotonic()
         if failing_rank is None:
             assert session.leave(within_seconds=LIMIT_SECONDS)
@@ -48,7 +48,7 @@ def seconds_to_end(config, failing_rank):
 
 
 @pytest.mark.parametrize("failing_rank", [None, 1])
-def test_forked_workers_do_not_keep_ranks_waiting(run, failing_rank):
+def test_forked_childs_do_not_keep_ranks_waiting(run, failing_rank):
     times = {"heartbeat_seconds": 0.2, "takeover_seconds": 1.5, "lost_seconds": 10.0}
     config = run.start(times=times | {"orphan_seconds_max": LIMIT_SECONDS})
 
