@@ -58,10 +58,13 @@ def key_after_opening(store: BlobStore, run: str) -> str | None:
     return None
 
 
-def find_evidence(store: BlobStore, run: str, end: TapeEnd, may_read: bool) -> Evidence:
+def find_evidence(
+    store: BlobStore, run: str, end: TapeEnd, may_read: bool, searches: bool = True
+) -> Evidence:
     """What the store proves beyond `end`, apart from what a recovery has given up.
 
     Every role may list keys. With `may_read`, the newest segment and recovery note are read too.
+    Without `searches`, any later round will do: a search would chase the end of a live run.
     """
     prefixes, note = prefixes_of(run), newest_note(store, run)
     position, round_ = end.position, end.round or 0
@@ -73,7 +76,7 @@ def find_evidence(store: BlobStore, run: str, end: TapeEnd, may_read: bool) -> E
     snapshot = highest_key(store, prefixes["snapshot"], position, given_up).number
     merged = 0
     if end.round is not None:
-        merged = highest_key(store, prefixes["report"], round_, given_up).number
+        merged = highest_key(store, prefixes["report"], round_, given_up, searches).number
     archived = _archive_end(store, run, end.position, may_read)
     resumed = note.position if note.position > end.position else 0
     return Evidence(max(snapshot, archived, resumed), merged, archived)

@@ -31,12 +31,13 @@ def number_of(key: str, prefix: str) -> int:
 
 
 def highest_key(
-    store: BlobStore, prefix: str, floor: int, ignored: Container[str] = ()
+    store: BlobStore, prefix: str, floor: int, ignored: Container[str] = (), searches: bool = True
 ) -> NumberedKey:
     """The key with the highest number above `floor`; number 0 if there is none.
 
     Lists at most two pages if there is none. Otherwise it doubles and bisects, and returns the
-    highest key seen after SEARCH_STEPS_MAX steps of at most four pages.
+    highest key seen after SEARCH_STEPS_MAX steps of at most four pages. Without `searches` it
+    returns the highest key of the first two pages.
     """
 
     def above(number: int) -> NumberedKey:
@@ -46,7 +47,7 @@ def highest_key(
         return max((each for each in found if each.number > number), default=NumberedKey())
 
     best, ceiling = above(floor), 0
-    for _ in range(SEARCH_STEPS_MAX):
+    for _ in range(SEARCH_STEPS_MAX if searches else 0):
         if not best.key or not (higher := above(best.number)).key:
             break
         guess = (higher.number + ceiling) // 2 if ceiling > higher.number else 2 * higher.number

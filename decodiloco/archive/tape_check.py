@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterable
+from functools import partial
 
 from decodiloco.archive.evidence import Evidence, TapeEnd, find_evidence, key_after_opening
 from decodiloco.backends import Backends, Closable
@@ -44,9 +45,10 @@ async def compare_with_store(tape: Tape, store: BlobStore, may_read_archive: boo
             raise await asyncio.to_thread(_lost_error, store, tape.run, key, may_read_archive)
     await read_existing(tape, 0, 1)
     end = await read_end(tape)
-    evidence = await asyncio.to_thread(find_evidence, store, tape.run, end, may_read_archive)
+    find = partial(find_evidence, store, tape.run, end, may_read_archive)
+    evidence = await asyncio.to_thread(find, searches=False)
     if evidence.is_beyond(end) and (behind := await _end_behind(tape, evidence)):
-        raise _behind_error(store, tape.run, behind, evidence)
+        raise _behind_error(store, tape.run, behind, await asyncio.to_thread(find))
 
 
 async def last_position(tape: Tape) -> int:

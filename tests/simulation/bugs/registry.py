@@ -43,7 +43,7 @@ def around(owner, name, wrong):
 
 def after(owner, name, change):
     """A patch that returns `change(result)` instead."""
-    return around(owner, name, lambda original, *args: change(original(*args)))
+    return around(owner, name, lambda original, *args, **kwargs: change(original(*args, **kwargs)))
 
 
 def constant(owner, name, result):
