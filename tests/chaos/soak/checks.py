@@ -7,6 +7,7 @@ from contextlib import closing
 from dataclasses import dataclass
 from pathlib import Path
 
+from decodiloco.store.keys import key_of_offer
 from replay.errors import InvariantBroken
 from replay.invariants.checker import InvariantChecker
 from replay.progress import ignore_progress
@@ -152,6 +153,20 @@ def _excused(
     newer_than = seen if kind == "learner_joined" else incarnation
     assert isinstance(newer_than, int)
     return any(position > newer_than and earlier < sequence for position, earlier in joins)
+
+
+def put_back_unread(
+    source: TapeSource, tape: Sequence[Envelope], damaged: Mapping[str, bytes]
+) -> None:
+    """Repairs deltas that we damaged and no merge judged: `verify` would rightly report them."""
+    events = {each.position: each.event for each in tape}
+    judged = [each.position for event in events.values() for each in getattr(event, "left_out", ())]
+    judged += [at for event in events.values() for at in getattr(event, "contributions", ())]
+    opened = opening_event(tape[0], source)
+    with closing(source.open_store(opened)) as store:
+        for key in damaged.keys() - {key_of_offer(opened.run, events[at]) for at in judged}:
+            store.delete(key)
+            store.put(key, [damaged[key]])
 
 
 def invariants_hold(source: TapeSource, folder: Path) -> tuple[SoakFigure, Mapping[str, int]]:

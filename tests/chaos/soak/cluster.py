@@ -44,6 +44,7 @@ class SoakCluster:
         self.failed = True  # until the checks have passed
         self.refused_starts = 0  # on an old or empty log
         self.blown_up: list[tuple[str, float]] = []  # a learner, and when
+        self.damaged_deltas: dict[str, bytes] = {}
         self.tasks = asyncio.TaskGroup()
         self._watching: list[asyncio.Task[None]] = []
         self.connection: Connection

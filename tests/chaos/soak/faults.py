@@ -264,6 +264,7 @@ class FaultInjector:
         def corrupt(path: str) -> None:
             key = path.removeprefix(f"/{store.bucket}/{PREFIX}/")
             held = bytearray(store.read(key, 0, store.size(key) or 0))
+            self._cluster.damaged_deltas.setdefault(key, bytes(held))
             store.delete(key)
             if fault.kind == "deltas are altered":
                 held[-1 - rng.randrange(64)] ^= 1 << rng.randrange(8)

@@ -204,6 +204,7 @@ async def _check(cluster: SoakCluster, report: SoakReport) -> None:
     store = cluster.servers.store
     source = find_source(path, f"{store.url}/soak", store.endpoint)
     tape = list(source.envelopes())
+    await asyncio.to_thread(checks.put_back_unread, source, tape, cluster.damaged_deltas)
     report.figures += checks.none_lost(cluster.folder, tape)
     report.figures.append(checks.faults_recorded(tape, report.faults.total()))
     report.figures.append(checks.same_final_model(tape, LEARNERS))
