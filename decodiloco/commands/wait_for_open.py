@@ -13,6 +13,7 @@ from decodiloco.commands.run_connection import RunAddress
 from decodiloco.config import Config
 from decodiloco.config.times import OPEN_LOG_SECONDS, OPEN_POLL_SECONDS
 from decodiloco.errors import StoreDenied, StoreUnreachable
+from decodiloco.health.denied_start import retry_denied
 from decodiloco.process.logs import get_logger
 from decodiloco.process.signals import run_until_stopped
 from decodiloco.store.keys import prefixes_of
@@ -66,7 +67,7 @@ async def wait_until_open(address: RunAddress, role: str, seconds_max: float) ->
             await asyncio.sleep(OPEN_POLL_SECONDS)
         if role in CHECKED_ROLES and address.store is not None:
             async with _backends_of(connection, address) as backends:
-                await check_tape(backends)
+                await retry_denied(lambda: check_tape(backends), log)
     finally:
         await connection.close()
     if logged_at >= began:

@@ -142,6 +142,8 @@ EVALUATION_RECORDED_SECONDS_MAX = Timeout(
 ARCHIVE_AGE_SECONDS = Timeout(
     10.0, "more events for a segment", "the archive stores a shorter segment"
 )
+START_DENIED_SECONDS_MAX = Timeout(30.0, "a store that denies access at the start", "exit code 3")
+START_DENIED_RETRY_SECONDS = Timeout(1.0, "that store, between requests", "another request")
 ARCHIVE_DENIED_SECONDS_MAX = Timeout(600.0, "a store that denies access", "the archive fails")
 ARCHIVE_POLL_SECONDS = Timeout(1.0, "new events to archive", "another look")
 ARCHIVE_COMPLETE_SECONDS = Timeout(

@@ -22,6 +22,7 @@ from decodiloco.config.times import (
     TRANSFER_WAIT_LOG_SECONDS,
 )
 from decodiloco.errors import ConfigInvalid, Orphaned, StoreUnreachable
+from decodiloco.health.denied_start import retry_denied
 from decodiloco.learner import joining
 from decodiloco.learner.core import LearnerCore
 from decodiloco.learner.host_copies import Arrays
@@ -63,7 +64,8 @@ class LearnerRuntime:
         if backends is None:
             connecting = open_backends(self._config, f"learner-{self._learner}")
             backends = self._own_backends = self._await_startup("backends", self._start(connecting))
-        self._await_startup("store", self._start(check_tape(backends)))
+        checking = retry_denied(lambda: check_tape(backends), self.host.logger("learner"))
+        self._await_startup("store", self._start(checking))
         opened = self._await_startup("tape", self._start(joining.read_run_opened(backends)))
         executor = self.host.daemon_executor(1, "decodiloco-opening")
         try:

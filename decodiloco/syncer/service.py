@@ -16,6 +16,7 @@ from decodiloco.archive.tape_watch import TapeWatch
 from decodiloco.backends import Backends, open_backends
 from decodiloco.config import Config
 from decodiloco.config.resolving import resolve_config
+from decodiloco.health.denied_start import retry_denied
 from decodiloco.health.leader import LeaderDiagnosis
 from decodiloco.health.waits import Waits
 from decodiloco.merge import kernel_loading
@@ -208,8 +209,9 @@ async def run_syncer(config: Config, name: str, backends: Backends | None = None
     owns_backends = backends is None
     backends = backends or await open_backends(config, f"syncer-{name}")
     try:
-        await check_tape(backends, may_read_archive=True)
-        state = await catch_up(backends)
+        log = backends.host.logger("syncer")
+        await retry_denied(lambda: check_tape(backends, may_read_archive=True), log)
+        state = await retry_denied(lambda: catch_up(backends), log)
         config = resolve_config(config, state.config)
         await Syncer(config, name, backends, TapeFollower(backends, state)).run()
     except ExceptionGroup as group:  # a task group wraps the error of its failed task

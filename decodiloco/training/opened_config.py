@@ -10,7 +10,9 @@ from decodiloco.commands.run_connection import RunAddress
 from decodiloco.commands.wait_for_open import wait_until_open
 from decodiloco.config import Config
 from decodiloco.config.resolving import resolve_config
+from decodiloco.health.denied_start import retry_denied
 from decodiloco.learner.joining import read_opening, read_run_opened
+from decodiloco.process.logs import get_logger
 from decodiloco.training.corpus import check_data_exists
 from decodiloco.training.hf.packages import check_installed
 from streams.errors import AskedWrongly
@@ -33,7 +35,10 @@ async def opened_config(config: Config, role: str, wait_seconds: float) -> Confi
     backends = await open_backends(config, role)
     try:
         opened = await read_run_opened(backends)
-        opening = await asyncio.to_thread(read_opening, backends.store, config.run, opened)
+        opening = await retry_denied(
+            lambda: asyncio.to_thread(read_opening, backends.store, config.run, opened),
+            get_logger(role),
+        )
     finally:
         await backends.close()
     return resolve_config(config, opening.run)

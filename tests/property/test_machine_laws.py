@@ -25,6 +25,7 @@ from tests.support.syncer_driver import with_open_round
 SEEDS = range(7)  # each selects other settings
 IN_THE_DIGEST = {
     "run", "position", "fence", "step", "fragments", "rounds", "offers", "learners", "inboxes",
+    "rules", "lowered_quorum",
 }  # fmt: skip
 
 

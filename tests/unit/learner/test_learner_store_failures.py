@@ -8,6 +8,7 @@ import pytest
 from structlog.testing import capture_logs
 
 from decodiloco.errors import LifeEnded, StoreDenied, StoreUnreachable
+from decodiloco.health import denied_start
 from decodiloco.learner import transfers
 from streams.errors import PermissionDenied, ServerUnreachable
 from streams.events import DeltaOffered, FragmentMerged, LearnerJoined, LearnerLeft
@@ -126,3 +127,21 @@ def test_a_denied_checkpoint_is_skipped_only_if_the_model_is_readable(
     store.hook = store.size = deny
     assert cluster.join().session.leave()
     assert cluster.events_of(LearnerJoined)[-1].moments.source == source
+
+
+def test_a_denial_at_the_start_is_waited_for_within_a_limit(cluster, monkeypatch):
+    monkeypatch.setattr(denied_start, "START_DENIED_RETRY_SECONDS", 0.001)
+    keys_after, denials = cluster.learner_store.keys_after, [StoreDenied("403")] * 3
+
+    def deny(*arguments):
+        if denials:
+            raise denials.pop()
+        return keys_after(*arguments)
+
+    cluster.learner_store.keys_after = deny
+    assert cluster.join().session.leave() and not denials
+
+    monkeypatch.setattr(denied_start, "START_DENIED_SECONDS_MAX", 0)
+    denials += [StoreDenied("403")] * 3
+    with pytest.raises(StoreDenied, match="gave up"):
+        cluster.join()
