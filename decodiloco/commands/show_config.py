@@ -17,6 +17,8 @@ if TYPE_CHECKING:
     from decodiloco.config import Config, RunConfig
     from decodiloco.config.origins import Setting
 
+_DECODER_KEYS = ("model.layers", "model.width", "model.heads", "model.tied")
+
 
 def show_config(
     config: LocalConfigFile = None,
@@ -50,7 +52,8 @@ def show_config(
         report = {"run": loaded.run.name, "opened": opened is not None, "note": note}
         typer.echo(to_json({**report, "settings": [asdict(setting) for setting in listed]}))
     else:
-        typer.echo("\n".join([*_lines(listed), "", f"run {loaded.run.name}: {note}"]))
+        lines = _lines(listed, has_source=bool(loaded.run.model.source))
+        typer.echo("\n".join([*lines, "", f"run {loaded.run.name}: {note}"]))
 
 
 def _find_opening(config: Config) -> tuple[RunConfig | None, str]:
@@ -64,15 +67,22 @@ def _find_opening(config: Config) -> tuple[RunConfig | None, str]:
         reason = sanitize_lines(redacted_text(str(failure)))
         return None, f"its opening, if any, was not read: {reason}"
     if opened is None:
-        return None, 'the store has no opening, or several; "auto" is chosen at opening'
+        return None, '"auto" is chosen at opening; these are the settings for a new run'
     return opened, "its opening was read from the store"
 
 
-def _lines(settings: Sequence[Setting]) -> Iterator[str]:
+def _lines(settings: Sequence[Setting], has_source: bool) -> Iterator[str]:
+    from decodiloco.config.training import FITTED_KEYS
+
     width = max(len(setting.key) for setting in settings)
     yield f"{'setting':{width}}  {'origin':7}  {'default':23}  value"
     for each in settings:
-        line = f"{each.key:{width}}  {each.origin:7}  {_text(each.default):23}  {_text(each.value)}"
+        name, default, value = each.key.removeprefix("run."), _text(each.default), _text(each.value)
+        if has_source and name in FITTED_KEYS:
+            default = "fits the model"
+        elif has_source and name in _DECODER_KEYS:
+            default, value = "-", "unused with model.from"
+        line = f"{each.key:{width}}  {each.origin:7}  {default:23}  {value}"
         yield f"{line}  CONFLICT: the run has {_text(each.opened)}" if each.conflict else line
 
 

@@ -77,7 +77,7 @@ def demo(options: DemoOptions, as_json: bool) -> int:
         summary = run_cluster(options.folder, config, size, kills, as_json)
         if summary is None:
             return EXIT_INTERRUPTED
-    return print_summary(summary, as_json)
+    return print_summary(summary, as_json, with_export=bool(config.run.model.source))
 
 
 def up(
@@ -98,7 +98,7 @@ def up(
         summary = run_cluster(folder, config, size, (), as_json)
         if summary is None:
             return EXIT_INTERRUPTED
-    return print_summary(summary, as_json)
+    return print_summary(summary, as_json, with_export=bool(config.run.model.source))
 
 
 def demo_config(options: DemoOptions) -> Config:
@@ -176,14 +176,15 @@ def _replay_command() -> str:
     return str(path.relative_to(Path.cwd()) if path.is_relative_to(Path.cwd()) else path)
 
 
-def print_summary(summary: dict[str, Any], as_json: bool) -> int:
+def print_summary(summary: dict[str, Any], as_json: bool, *, with_export: bool = False) -> int:
     """Print a summary. Raises Disagreement if the learners ended with different models."""
     if as_json:
         print(to_json(summary))
     else:
         print("\n" + "\n".join(summary_lines(summary)))
         print(f"\nThe run is in {summary['dir']}. To inspect it:")
-        print("\n".join(f"  {command}" for command in next_commands(summary, _replay_command())))
+        commands = next_commands(summary, _replay_command(), with_export=with_export)
+        print("\n".join(f"  {command}" for command in commands))
     if summary["digests_equal"] is False:
         raise Disagreement(f"run {summary['run']}: the learners ended with different models")
     return 0

@@ -191,6 +191,8 @@ def _tokens_text(report: StatusReport) -> str:
 def _loss_text(report: StatusReport) -> str:
     if report["loss_last"] is None:
         return "not evaluated yet"
+    if report["loss_first"] == report["loss_last"]:
+        return f"{report['loss_last']:.3f}"
     return f"{report['loss_first']:.3f} -> {report['loss_last']:.3f}"
 
 

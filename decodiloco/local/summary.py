@@ -55,13 +55,16 @@ def summary_lines(summary: Mapping[str, Any]) -> list[str]:
         f"{summary['merges']} merges; {_count(summary['refused'], 'message')} refused",
         *_loss_lines(summary),
         *_kill_lines(summary),
+        *_rejoin_lines(summary),
     ]
     lines.append(f"longest time between merges: {summary['longest_merge_gap_seconds']:.1f} s")
     lines.extend(_end_lines(summary))
     return lines
 
 
-def next_commands(summary: Mapping[str, Any], replay: str = "replay") -> list[str]:
+def next_commands(
+    summary: Mapping[str, Any], replay: str = "replay", *, with_export: bool = False
+) -> list[str]:
     """Commands that inspect the run; `replay` is the command's name or path on this machine."""
     folder = summary["dir"]
     middle = max(1, summary["merges"] // 2)
@@ -70,6 +73,8 @@ def next_commands(summary: Mapping[str, Any], replay: str = "replay") -> list[st
         f"{replay} show {folder}": "print the recorded events",
         f"{replay} state {folder} --step {middle} -o m.safetensors": "write the model at this step",
     }
+    if with_export:
+        commands[f"{replay} export {folder} -o model"] = "write a Hugging Face folder"
     width = max(map(len, commands))
     return [f"{command:<{width}}   {does}" for command, does in commands.items()]
 
@@ -108,7 +113,7 @@ def _end_lines(summary: Mapping[str, Any]) -> list[str]:
 
 def _kill_lines(summary: Mapping[str, Any]) -> list[str]:
     if not summary["kills"]:
-        return ["no process was killed"]
+        return []  # kills from outside are not on the tape
     kills = ", ".join(f"{kill['target']} at step {kill['step']}" for kill in summary["struck"])
     lines = [f"killed with kill -9: {kills}"]
     if summary["takeover_seconds"] is not None:
@@ -120,6 +125,12 @@ def _kill_lines(summary: Mapping[str, Any]) -> list[str]:
         made = f"{steps}{verdict}" if steps else "no heartbeats"
         lines.append(f"learner steps while {outage['syncer']} was down: {made}")
     return lines
+
+
+def _rejoin_lines(summary: Mapping[str, Any]) -> list[str]:
+    joins = summary.get("lives", {})
+    rejoined = [f"{id_} ({_count(n - 1, 'time')})" for id_, n in joins.items() if n > 1]
+    return [f"learners that rejoined: {', '.join(rejoined)}"] if rejoined else []
 
 
 def _count(number: int, noun: str) -> str:

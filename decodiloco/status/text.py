@@ -174,4 +174,5 @@ def _loss_text(report: StatusReport) -> str:
     if report["loss_last"] is None:
         return "not evaluated yet"
     first, last, step = report["loss_first"], report["loss_last"], report["loss_step"]
-    return f"{first:.3f} -> {last:.3f} at step {step} (held-out)"
+    before = "" if first == last else f"{first:.3f} -> "
+    return f"{before}{last:.3f} at step {step} (held-out)"

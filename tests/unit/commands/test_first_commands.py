@@ -107,6 +107,13 @@ def test_config_shows_the_values_of_the_opening_and_conflicts_with_it():
     ]
 
 
+def test_config_shows_no_figures_of_the_byte_decoder_for_another_model():
+    output = output_of("config", "--set=model.from=a/b")
+    assert re.search(r"model\.layers +default +- +unused with model\.from", output)
+    assert re.search(r'training\.lr +auto +fits the model +"auto"', output)
+    assert "unused" not in output_of("config")
+
+
 def test_config_prints_no_credentials():
     addresses = (
         "--set=here.nats=nats://a:secret@one:1,nats://secret@two:2,nats://a:secret?x=1@three",

@@ -203,3 +203,22 @@ def test_a_loss_that_rose_again_is_not_called_lower():
     text = "\n".join(summary_lines(summarize(progress, "runs/demo")))
     assert "ROSE: 5.500 at the start, best 2.500 at step 1, 3.800 at the end" in text
     assert "% lower" not in text and "replay state runs/demo --step 1" in text
+
+
+def test_the_summary_names_who_rejoined_and_does_not_deny_a_kill():
+    driver, progress = run_of_two()
+    driver.join("b")
+    advance(progress, driver)
+    lines = summary_lines(summarize(progress, "runs/demo"))
+    assert "learners that rejoined: b (1 time)" in lines and "killed" not in "".join(lines)
+
+
+def test_the_next_commands_can_include_the_export():
+    summary = summarize(run_of_two()[1], "runs/demo")
+    assert "replay export runs/demo -o model" in next_commands(summary, with_export=True)[-1]
+
+
+def test_one_evaluation_is_shown_as_one_number():
+    _, progress = run_of_two()
+    progress.view.evaluations.append(evaluated(step=0, loss=5.0))
+    assert "| loss 5.000 |" in progress_line(progress.report(0.0))
