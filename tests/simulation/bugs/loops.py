@@ -5,6 +5,7 @@ from dataclasses import replace
 
 from decodiloco.learner import transport
 from decodiloco.learner.core import LearnerCore
+from decodiloco.learner.jobs import FetchJob
 from decodiloco.merge.compute_slots import ComputeSlots
 from decodiloco.merger.service import Merger
 from decodiloco.syncer import leader_term
@@ -94,7 +95,7 @@ def follower_never_idle():
     yield constant(TapeFollower, "idle_seconds", 0.0)
 
 
-@bug("goes on")
+@bug("goes on", faults=("say-unknown",))
 def message_sent_once():
     """Transport: a message that was lost is not sent again."""
     yield transport, "RESEND_SECONDS", 1e6
@@ -106,12 +107,12 @@ def no_learner_heartbeats():
     yield after(transport, "Heartbeat", lambda sent: replace(sent, sender="nobody"))
 
 
-@bug("goes on")
+@bug("goes on", faults=("store-hang",))
 def job_result_dropped():
     """Transport: a download that took more than two seconds is never reported."""
 
     def wrong(complete, core, job, result, seconds):
-        if seconds < 2.0 or not isinstance(result, dict):
+        if seconds < 2.0 or not isinstance(job, FetchJob):
             complete(core, job, result, seconds)
 
     yield around(LearnerCore, "complete_job", wrong)
