@@ -272,6 +272,9 @@ LEARNER_MESSAGES: tuple[type[EventBase], ...] = get_args(LearnerMessage)
 LEARNER_EVENTS: tuple[type[EventBase], ...] = get_args(LearnerEvent)
 EVENT_BY_KIND: dict[str, type[EventBase]] = {event.kind: event for event in EVENTS}
 
+for _event in (EventBase, *EVENTS):
+    _event.__module__ = __name__  # their public name, wherever they are defined
+
 
 def learner_of(event: Event) -> str | None:
     """The learner that an event concerns; None for events that the whole run needs."""

@@ -53,6 +53,10 @@ def test_events_are_frozen(event):
         setattr(event, next(iter(type(event).model_fields)), 0)
 
 
+def test_every_event_names_the_public_module():
+    assert {event.__module__ for event in EVENTS} == {"streams.events"}
+
+
 def test_only_learner_events_belong_to_a_learner():
     for event in (joined("b"), left("b"), lost("b"), offered("b"), refused("b")):
         assert learner_of(event) == "b"
