@@ -93,14 +93,16 @@ def test_a_run_withstands_a_fault_by_the_expected_branch(fault, branch):
 
 
 @pytest.mark.long
-def test_rules_1_do_not_keep_the_model_bounded_in_an_early_blow_up():
-    def play(seed):
+def test_only_rules_2_keep_the_model_bounded_in_an_early_blow_up():
+    def play(seed, rules):
         world = World(seed, ["early-blow-up"], 5)
-        world.config = replace(world.config, rules=1)  # the run is opened under rules 1
+        world.config = replace(world.config, rules=rules)  # the run is opened under these rules
         world.cluster.config = replace(world.config, rules=2)  # and checked like one of rules 2
         return world.play().broken
 
-    assert next(filter(None, map(play, range(2, 30)))).invariant == "model stays bounded"
+    seed = next(seed for seed in range(44, 150) if play(seed, 1))
+    assert play(seed, 1).invariant == "model stays bounded"
+    assert play(seed, 2) is None
 
 
 def test_a_standby_that_has_read_less_than_an_old_log_does_not_lead_it():

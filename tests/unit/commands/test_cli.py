@@ -79,6 +79,7 @@ def test_debug_lets_the_exception_through(error_of):
 
 @pytest.mark.long
 def test_doctor_continues_after_a_failed_check(url):
+    Path("store").mkdir()
     result = CliRunner().invoke(cli.app, ["doctor", "--config", "run.toml"])
     lines = result.stdout.splitlines()
     assert [line.split()[0] for line in lines[:4]] == ["ok", "ok", "FAILED", "ok"]
