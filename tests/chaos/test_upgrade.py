@@ -6,8 +6,10 @@ so that processes of both builds can take each other's places.
 
 from __future__ import annotations
 
+import asyncio
 import math
 import zipfile
+from contextlib import asynccontextmanager
 
 import pytest
 
@@ -15,8 +17,10 @@ from decodiloco.local.run_folder import write_config
 from decodiloco.store.keys import blobs_named_by
 from decodiloco.store.open_store import open_store
 from decodiloco.store.stored_opening import read_opening
+from decodiloco.syncer.leadership import send_heartbeats
 from replay.tape.source import find_source
 from streams.events import FragmentMerged, SyncerTookOver
+from streams.heartbeats import Heartbeat
 from streams.nats_connection import connect
 from streams.provision import provision
 from streams.tape import append_confirmed
@@ -49,6 +53,21 @@ async def switch_to_old_run(cluster):
         await connection.close()
 
 
+@asynccontextmanager
+async def live_learner(follower):
+    """Sends heartbeats: no round opens once all learners are lost."""
+    learner = HostileLearner(follower, "c")
+
+    def heartbeat():
+        return Heartbeat("learner", "c", {"incarnation": learner.incarnation})
+
+    sending = asyncio.create_task(send_heartbeats(follower.backends.heartbeats, heartbeat, 0.2))
+    try:
+        yield learner
+    finally:
+        sending.cancel()
+
+
 async def expect_verdicts_of_rules_1(learner):
     """Rules 2 would admit the first offer and leave out the second."""
     await until(lambda: bool(learner.follower.state.rounds), "a round is open")
@@ -61,8 +80,7 @@ async def expect_verdicts_of_rules_1(learner):
 async def test_a_run_of_rules_1_keeps_them_while_syncers_and_mergers_are_replaced(tmp_path):
     with ForkedCluster(tmp_path) as cluster:
         await switch_to_old_run(cluster)
-        async with watch(cluster.config) as follower:
-            learner = HostileLearner(follower, "c")
+        async with watch(cluster.config) as follower, live_learner(follower) as learner:
             for role, new, old in (
                 ("syncer", "s1", None),
                 ("merger", "m1", None),
