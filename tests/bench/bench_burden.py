@@ -36,7 +36,7 @@ WARM_STEPS = 6
 MODEL = {"layers": 24, "width": 296, "heads": 8, "context": 32}
 SEQUENCES = 4
 TARGET_RANKS_MAX = 2  # more ranks than cores measure the scheduler
-FULL_SECONDS, QUICK_SECONDS = 150.0, 12.0
+FULL_SECONDS, QUICK_SECONDS = 70.0, 12.0
 
 
 @dataclass(frozen=True, slots=True)

@@ -64,7 +64,7 @@ def combine(runs: Sequence[Json]) -> Json:
     figures = [figure for figure in whole["figures"] if suite_of(figure) not in again]
     for run in others:
         figures += [figure for figure in run["figures"] if again[suite_of(figure)] is run]
-    return {**whole, "figures": figures, "again": sorted(again)}
+    return {**whole, "figures": figures, "again": sorted({*again, *whole.get("again", ())})}
 
 
 def suite_of(figure: Json) -> str:
