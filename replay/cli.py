@@ -29,6 +29,8 @@ from replay.options import (
 )
 from replay.progress import progress
 from replay.retrain.command import retrain
+from replay.table.command import table
+from replay.trace.command import trace
 from replay.world.command import simulate
 from streams.errors import AskedWrongly, Corrupt, Failure
 from streams.sanitize import sanitize_lines
@@ -289,6 +291,23 @@ app.command(
         "replay export run.toml -o model --step 400 --like distilbert/distilgpt2 --dtype bfloat16",
     ),
 )(export)
+
+
+app.command(
+    short_help="Write merges, offers or learners as CSV or Parquet.",
+    epilog=_examples(
+        "replay table runs/demo -o merges.csv",
+        "replay table runs/demo --what offers --norms -o offers.parquet",
+    ),
+)(table)
+
+
+app.command(
+    epilog=_examples(
+        "replay trace runs/demo -o trace.json",
+        "replay trace demo.tape --from 100 --to 400 -o trace.json.gz",
+    ),
+)(trace)
 
 
 app.command(

@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import math
 import os
-import secrets
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -14,7 +13,7 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
-from replay.errors import Unwritable
+from replay.output_file import output_file
 
 Piece = npt.NDArray[Any]
 
@@ -71,18 +70,8 @@ def write_weights(
 
 def save_weights(path: Path, tensors: Sequence[LazyTensor], origin: Mapping[str, object]) -> None:
     """Creates or replaces a file atomically, and creates its folder. Raises Unwritable."""
-    try:
-        if path.exists() and not path.is_file():  # a rename would replace a device
-            raise Unwritable(f"model file {path}: not a regular file; name another one with -o")
-        path.parent.mkdir(parents=True, exist_ok=True)
-        temporary = path.with_name(f".{path.name}-{secrets.token_hex(4)}")
-        try:
-            write_weights(temporary, tensors, origin)
-            temporary.replace(path)
-        finally:
-            temporary.unlink(missing_ok=True)
-    except OSError as error:
-        raise Unwritable(f"model file {path}: {error}") from None
+    with output_file(path, "model file") as temporary:
+        write_weights(temporary, tensors, origin)
 
 
 def _header(tensors: Sequence[LazyTensor], origin: Mapping[str, object]) -> bytes:

@@ -13,11 +13,11 @@ from stat import S_ISDIR, S_ISREG
 from typing import TYPE_CHECKING, Literal
 from urllib.parse import unquote
 
+from decodiloco.archive.reader import ArchiveReader
 from decodiloco.archive.segments import list_segments
 from decodiloco.store.blobs import BlobStore
 from decodiloco.store.open_store import open_store
 from replay.errors import PlaceSilent, PlaceUnknown
-from replay.tape.archive_reader import ArchiveReader
 from replay.tape.file import MAGIC, read_header, read_tape_file
 from replay.tape.file_reader import TapeFileReader
 from replay.tape.reader import TapeReader

@@ -1,0 +1,1 @@
+"""`replay table`: merges, offers, learners or evaluations as CSV or Parquet."""

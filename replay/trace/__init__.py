@@ -1,0 +1,1 @@
+"""`replay trace`: a run as a timeline for Perfetto."""
