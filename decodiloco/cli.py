@@ -33,6 +33,7 @@ from decodiloco.doctor.command import doctor
 from decodiloco.local.command import demo, up
 from decodiloco.metrics.command import exporter
 from decodiloco.status.command import status
+from decodiloco.track.command import track
 from decodiloco.training.command import evaluator, learner
 from decodiloco.training.tokens.command import tokenize
 from streams.json_text import to_json
@@ -242,6 +243,13 @@ app.command(
         "decodiloco exporter nats://127.0.0.1:4222/demo --listen 0.0.0.0:9464",
     )
 )(exporter)
+app.command(
+    short_help="Send metrics to TensorBoard, W&B, MLflow or Trackio.",
+    epilog=examples(
+        "decodiloco track runs/demo --to tensorboard",
+        "decodiloco track nats://127.0.0.1:4222/demo --to wandb --project pretraining",
+    ),
+)(track)
 app.command(
     short_help="Copy the tape to the object store.",
     epilog=examples("decodiloco archive runs/demo", "decodiloco archive runs/demo --once"),

@@ -32,8 +32,6 @@ def wait_for_open(run: Config | RunAddress, role: str, seconds_max: float) -> No
     Raises StreamMissing after `seconds_max`. A tape that is lost (TapeLost) or damaged (Corrupt) is
     not waited for, nor is a server that cannot be reached at the start.
     """
-    if math.isnan(seconds_max):
-        raise AskedWrongly("--wait-for-open must be a number of seconds, got nan")
     if isinstance(run, Config):
         here = run.here
         run = RunAddress(here.nats_endpoint, run.run.name, here.store, here.store_endpoint)
@@ -43,6 +41,8 @@ def wait_for_open(run: Config | RunAddress, role: str, seconds_max: float) -> No
 
 async def wait_until_open(address: RunAddress, role: str, seconds_max: float) -> None:
     """`wait_for_open` as a coroutine."""
+    if math.isnan(seconds_max):
+        raise AskedWrongly("--wait-for-open must be a number of seconds, got nan")
     log, clock = get_logger(role), asyncio.get_running_loop().time
     connection = await connect(address.nats, role)
     began, logged_at = clock(), -math.inf

@@ -154,6 +154,10 @@ ARCHIVE_STOP_SECONDS_MAX = Timeout(
     "the last segment to be stored after a stop signal",
     "the archive fails: some events are not archived",
 )
+TRACK_POLL_SECONDS = Timeout(1.0, "more events for a tracker", "`track` reads the tape again")
+TRACK_LOG_SECONDS = Timeout(10.0, "the next progress line of `track`", "it is logged")
+TRACK_EVALUATION_SECONDS = Timeout(600.0, "the evaluation of a closed run", "`track` exits")
+TRACKER_FINISH_SECONDS = Timeout(300.0, "W&B to upload its last rows", "`track` exits with 3")
 METRICS_REFRESH_SECONDS = Timeout(1.0, "the next update of the metrics", "a new page")
 METRICS_SIZES_REFRESH_SECONDS = Timeout(5.0, "the next query of stream sizes", "a new page")
 STATUS_REFRESH_SECONDS = Timeout(1.0, "the next update of `status --watch`", "a new screen")

@@ -1,0 +1,1 @@
+"""`decodiloco track`: sends the metrics of a run to an experiment tracker."""
