@@ -16,9 +16,14 @@ import pytest
 from blake3 import blake3
 
 from decodiloco.commands.keys import KeyRequest, make_keys
-from decodiloco.config import CONFIG_BYTES_MAX, load_config, parse_config
+from decodiloco.config import CONFIG_BYTES_MAX, TrainingConfig, load_config, parse_config
 from decodiloco.config.times import INVALID_MESSAGES_SECONDS
 from decodiloco.errors import BlobMissing
+from decodiloco.integrations.data import STATE_BYTES_MAX
+from decodiloco.learner.checkpoint import NESTING_MAX, NOTES_BYTES_MAX
+from decodiloco.learner.ranks import rendezvous
+from decodiloco.learner.ranks.wire import MESSAGE_BYTES_MAX
+from decodiloco.local import plan
 from decodiloco.store.blobs import KEY_BYTES_MAX, checked_key
 from decodiloco.store.header import (
     DIMENSIONS_MAX,
@@ -36,6 +41,8 @@ from decodiloco.store.tensors import open_tensors
 from decodiloco.syncer import offer_gates
 from decodiloco.syncer.admission import LEARNERS_MAX, SENDERS_MAX, Admitted, InvalidMessage
 from decodiloco.syncer.invalid_messages import SUBJECTS_MAX
+from decodiloco.training import corpus, documents
+from decodiloco.training.text_files import FILES_MAX, find_files
 from replay.errors import TapeCorrupt
 from replay.tape.file import HEADER_BYTES_MAX as TAPE_HEADER_BYTES_MAX
 from replay.tape.file import MAGIC, VERSION, TapeFileScan, encode_header
@@ -146,6 +153,18 @@ def _tensors(count: int) -> None:
     parse_header(header_of(*((f"{n:06}", (0,)) for n in range(count))), KEY)
 
 
+def _ranks(count: int) -> None:
+    group = rendezvous.RankGroup(0, tuple(range(count)), None, "learner a")
+    rendezvous._check_arrivals(group, dict.fromkeys(range(count), (group.label, rendezvous.DDP)))
+
+
+def _json_line(length: int) -> None:
+    line = '{"text": "x"}'.ljust(length - 1) + "\n"
+    with tempfile.TemporaryDirectory() as folder:
+        Path(folder, "text.jsonl").write_text(line)
+        list(documents.read_documents(find_files(f"{folder}/*")))
+
+
 def _small(size: int) -> None:
     try:
         read_small(MemoryStore("limits"), KEY, Manifest(bytes=size, digest=bytes(32), codec="raw"))
@@ -249,7 +268,31 @@ LIMITS: tuple[Limit, ...] = (
           _key_file),
     Limit("a run.toml", CONFIG_BYTES_MAX, "bytes", "CONFIG_BYTES_MAX", "larger than",
           _config_file),
+    Limit("ranks of a learner", rendezvous.RANKS_MAX, "", "rendezvous.RANKS_MAX",
+          "several learners", _ranks),
+    Limit("training text of the built-in model", corpus.TEXT_BYTES_MAX, "bytes", "TEXT_BYTES_MAX",
+          "narrow the glob", lambda size: corpus._check_size(TrainingConfig(), size)),
+    Limit("a line of a JSONL file", documents.RECORD_CHARACTERS_MAX, "characters",
+          "RECORD_CHARACTERS_MAX", "split it", _json_line),
+    Limit("learners of `demo` and `up`", plan.LEARNERS_MAX, "", "plan.LEARNERS_MAX",
+          "one machine", plan.learner_ids),
+    Limit("mergers of `demo` and `up`", plan.MERGERS_MAX, "", "MERGERS_MAX", "one machine",
+          plan.merger_ids),
+    Limit("`--ranks` on one machine", plan.RANKS_MAX, "", "plan.RANKS_MAX", "one machine",
+          plan.check_ranks),
 )  # fmt: skip
+
+OTHER_LIMITS = f"""
+## Other limits of a learner
+
+| what | at most | above it |
+|---|---|---|
+| files that `training.data` matches | {FILES_MAX:,} | refused |
+| a data loader's state with `use_state`, compressed | {STATE_BYTES_MAX:,} bytes | refused |
+| a message between ranks, without tensors | {MESSAGE_BYTES_MAX:,} bytes | the learner fails |
+| nested lists and dicts in an optimizer's state | {NESTING_MAX} levels | it is not checkpointed |
+| a checkpoint without its tensors | {NOTES_BYTES_MAX:,} bytes | it is not restored |
+"""
 
 
 def _sized(size: int, most: int) -> None:
@@ -259,7 +302,7 @@ def _sized(size: int, most: int) -> None:
 def limits_page() -> str:
     """The body of docs/reference/limits.md."""
     lines = [
-        "Input above a limit is refused with a typed error. Tests check both sides of each limit.",
+        "Input above these limits is refused with a typed error. Tests check both sides of each.",
         "Limits on single fields are listed in [Events](events.md) and",
         "[Config](config.md), waits in [Times](times.md).\n",
         "| what | at most | constant |",
@@ -276,4 +319,4 @@ def limits_page() -> str:
         f"for up to {SUBJECTS_MAX:,} subjects; further subjects share one count.",
         "Control characters in untrusted text are escaped before it is printed.",
     ]
-    return "\n".join(lines) + "\n"
+    return "\n".join(lines) + "\n" + OTHER_LIMITS

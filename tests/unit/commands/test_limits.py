@@ -5,7 +5,7 @@ import pytest
 from streams.errors import Failure
 from tests.support.limits import LIMITS
 
-MARKERS = {"tensors in a blob": pytest.mark.long}
+MARKERS = dict.fromkeys(["tensors in a blob", "a line of a JSONL file"], pytest.mark.long)
 CASES = [pytest.param(limit, id=limit.what, marks=MARKERS.get(limit.what, ())) for limit in LIMITS]
 
 
