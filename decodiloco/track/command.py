@@ -15,6 +15,8 @@ from streams.json_text import to_json
 
 
 class TrackerName(StrEnum):
+    """The choices of `--to`; each is the name of a package."""
+
     TENSORBOARD = "tensorboard"
     WANDB = "wandb"
     MLFLOW = "mlflow"

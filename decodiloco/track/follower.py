@@ -24,6 +24,8 @@ from streams.errors import Trouble
 
 @dataclass(frozen=True, slots=True)
 class TrackOptions:
+    """The options of the command."""
+
     tracker: str
     folder: Path
     project: str

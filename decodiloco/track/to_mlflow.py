@@ -16,6 +16,8 @@ TAG = "decodiloco_run"
 
 
 class MlflowTracker:
+    """A `Tracker` whose receipt is MLflow's id of the run."""
+
     def __init__(self, run: TrackedRun, cursor: TrackCursor) -> None:
         self._client = MlflowClient()
         self._id = self._find_or_create(run)

@@ -18,6 +18,8 @@ from decodiloco.track.tracker import TrackedRun
 
 
 class TensorBoardTracker:
+    """A `Tracker` whose receipt is the size of the event file."""
+
     def __init__(self, run: TrackedRun, cursor: TrackCursor) -> None:
         self.where = str(run.folder)
         path = run.folder / f"events.out.tfevents.{run.opened_seconds:.0f}.decodiloco"

@@ -16,6 +16,8 @@ from decodiloco.track.tracker import TrackedRun
 
 
 class TrackioTracker:
+    """A `Tracker` whose receipt is the path of the database."""
+
     def __init__(self, run: TrackedRun, cursor: TrackCursor) -> None:
         self._run = run
         self.where = str(SQLiteStorage.get_project_db_path(run.project).resolve())

@@ -22,6 +22,8 @@ X_AXIS = "syncer_step"
 
 
 class WandbTracker:
+    """A `Tracker` without receipts."""
+
     def __init__(self, run: TrackedRun, cursor: TrackCursor) -> None:
         mode = wandb.setup().settings.mode
         if mode not in ("online", "offline"):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from importlib import import_module
@@ -11,6 +12,7 @@ from typing import TypeVar
 
 from decodiloco.track.cursor import TrackCursor
 from decodiloco.track.tracker import TrackedRun, Tracker
+from streams.address import strip_credentials
 from streams.errors import AskedWrongly, Failure, Trouble
 from streams.sanitize import sanitize
 
@@ -47,8 +49,9 @@ class TrackerThread:
         except Failure:
             raise
         except Exception as error:
+            text = re.sub(r"\w+://\S+", lambda url: strip_credentials(url[0]), str(error))
             raise Trouble(
-                f"{self.name} failed ({type(error).__name__}: {sanitize(str(error)[:500])}); "
+                f"{self.name} failed ({type(error).__name__}: {sanitize(text[:500])}); "
                 "when that is fixed, the same command continues"
             ) from error
 

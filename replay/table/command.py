@@ -21,6 +21,8 @@ from streams.errors import AskedWrongly
 
 
 class TableName(StrEnum):
+    """The choices of `--what`."""
+
     MERGES = "merges"
     OFFERS = "offers"
     LEARNERS = "learners"

@@ -19,6 +19,8 @@ NormsOf = Callable[[FragmentMerged], Mapping[int, "ContributionNorm"]]
 
 
 class MergeRow(NamedTuple):
+    """A merge. The waits are summed over its attempts."""
+
     step: int
     position: int
     time: float
@@ -40,6 +42,8 @@ class MergeRow(NamedTuple):
 
 
 class OfferRow(NamedTuple):
+    """An offer. The tape has no loss, times or size of a refused one."""
+
     position: int
     time: float
     learner: str
@@ -64,6 +68,8 @@ class OfferRow(NamedTuple):
 
 
 class IncarnationRow(NamedTuple):
+    """An incarnation. Steps and tokens count from its join to its last message."""
+
     learner: str
     incarnation: int
     region: str
@@ -84,6 +90,8 @@ class IncarnationRow(NamedTuple):
 
 
 class EvaluationRow(NamedTuple):
+    """A held-out loss. Only losses of one `dataset_digest` are comparable."""
+
     step: int
     position: int
     time: float

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gzip
+import re
 from itertools import islice
 from pathlib import Path
 
@@ -13,6 +14,9 @@ from replay.trace.timeline import trace_entries
 from streams.json_text import to_json
 
 ENTRIES_PER_LINE = 256
+# Some viewers paste the file into a <script> element, which no text may end. Nothing else is
+# escaped without need, since Perfetto shows some escapes literally.
+SCRIPT_END = re.compile(r"<(?=/script|!--)", re.IGNORECASE)
 
 
 def write_trace(tape: SinglePass, path: Path, first: int, last: int | None) -> int:
@@ -20,15 +24,14 @@ def write_trace(tape: SinglePass, path: Path, first: int, last: int | None) -> i
     entries, count = trace_entries(islice(tape, last), first), 0
     with (
         output_file(path, "trace") as temporary,
-        gzip.open(temporary, "wt", 3) if path.suffix == ".gz" else temporary.open("w") as file,
+        gzip.open(temporary, "wb", 3) if path.suffix == ".gz" else temporary.open("wb") as file,
     ):
-        file.write('{"traceEvents":[\n')
+        file.write(b'{"traceEvents":[\n')
         while line := list(islice(entries, ENTRIES_PER_LINE)):
-            text = to_json(line, separators=(",", ":"))[1:-1]
-            # Some viewers paste the file into a <script> element, which no text may end.
-            file.write((",\n" if count else "") + text.replace("<", r"\u003c"))
+            text = to_json(line, separators=(",", ":"), ensure_ascii=False)[1:-1]
+            file.write((b",\n" if count else b"") + SCRIPT_END.sub(r"\\u003c", text).encode())
             count += len(line)
-        file.write("\n]}\n")
+        file.write(b"\n]}\n")
         if first > max(1, tape.position):
             raise NotReached(
                 f"--from {first}: the tape of run {tape.source.run} ends at {tape.position}"
