@@ -40,6 +40,8 @@ def with_chosen_outer(run: RunConfig) -> RunConfig:
 
 def is_long(run: RunConfig) -> bool:
     """Whether the run is known to suit a high momentum."""
+    if run.training.optimizer == "muon":
+        return False
     versions = expected_versions(run) or 0
     return versions >= LONG_VERSIONS_MIN and run.inner_steps >= LONG_INNER_STEPS_MIN
 

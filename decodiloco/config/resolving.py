@@ -76,6 +76,12 @@ def continued_config(existing: Config, requested: Config) -> Config:
     return requested.model_copy(update={"run": RunConfig.model_validate(tables, context=STORED)})
 
 
+def with_defaults(run: RunConfig, values: Mapping[str, Any]) -> RunConfig:
+    """The settings with these values, by dotted key, for those that the config leaves out."""
+    given = run.model_dump(mode="json", exclude_unset=True)
+    return RunConfig.model_validate(_overlay(_nested(values), given))
+
+
 def _differences(ours: RunConfig, theirs: RunConfig) -> list[tuple[str, Any, Any]]:
     """Key and both values of each setting that we give and that differs.
 

@@ -26,6 +26,7 @@ FITTED_KEYS = (
 )
 """The settings whose defaults depend on the model of `model.from`."""
 
+_Beta = Annotated[float, Field(ge=0, lt=1)]
 _FITTED = " With `model.from`, the default is chosen at opening."
 
 
@@ -84,8 +85,13 @@ class ModelConfig(ConfigTable):
 
 
 class TrainingConfig(ConfigTable):
-    """The built-in trainer: data, and AdamW with warm-up and cosine decay on the run's clock."""
+    """The built-in trainer: data, optimizer, and a learning rate that follows the run's clock."""
 
+    recipe: Literal["auto", "none"] = Field(
+        "none",
+        description="`auto`: for the byte decoder, settings that are left out get the values that "
+        "did best in the study, in place of their defaults.",
+    )
     data: str = Field(
         "stdlib",
         description="Training text: an fsspec glob of text, JSON lines or Parquet files, or "
@@ -128,11 +134,22 @@ class TrainingConfig(ConfigTable):
         False, description="Recompute each block's activations in the backward pass."
     )
     compile: bool = Field(False, description="Compile each block with `torch.compile`.")
+    optimizer: Literal["adamw", "muon"] = Field(
+        "adamw", description="`muon` uses Muon for the matrices of the blocks, AdamW for the rest."
+    )
+    betas: tuple[_Beta, _Beta] = Field(
+        (0.9, 0.95), description="Decay rates of AdamW's moments; the first is Muon's momentum too."
+    )
+    schedule: Literal["cosine", "linear"] = Field(
+        "cosine",
+        description="Decay of the learning rate after the warm-up: `cosine` to 10 % of the peak, "
+        "or `linear` to 1 %.",
+    )
     lr: Annotated[Positive, new_runs_at_most(FLOAT32_MAX)] = Field(
-        2e-3, description="Peak learning rate of AdamW." + _FITTED
+        2e-3, description="Peak learning rate." + _FITTED
     )
     weight_decay: Annotated[float, new_runs_at_most(FLOAT32_MAX)] = Field(
-        0.1, ge=0, description="Weight decay of AdamW (matrices only)."
+        0.1, ge=0, description="Weight decay (matrices only)."
     )
     warmup_share: Share = Field(0.1, description="Fraction of the run with warm-up.")
     clip: Positive = Field(1.0, description="Maximum gradient norm; larger ones are clipped.")

@@ -11,6 +11,7 @@ import math
 from decodiloco.config import EndConfig, RunConfig
 
 RATE_FLOOR = 0.1  # share of the peak at both ends: the clock stays at 0 until the first merge
+LINEAR_FLOOR = 0.01  # not zero: the gates compare the norms of the last deltas
 ENDLESS_WARMUP_VERSIONS = 4
 
 
@@ -27,10 +28,10 @@ def progress(end: EndConfig, step: int, tokens: int) -> float | None:
     return min(1.0, max(shares)) if shares else None
 
 
-def rate_share(done: float, warmup_share: float) -> float:
+def rate_share(done: float, warmup_share: float, schedule: str = "cosine") -> float:
     """Share of the peak rate when `done` (0 to 1) of the run is done.
 
-    Linear from 0.1 to 1 over `warmup_share`, then a half cosine down to 0.1.
+    Linear from 0.1 to 1 over `warmup_share`, then a half cosine down to 0.1 or a line to 0.01.
     """
     assert 0 <= done <= 1
     if done < warmup_share:
@@ -38,11 +39,13 @@ def rate_share(done: float, warmup_share: float) -> float:
     if warmup_share == 1:
         return 1.0
     past = (done - warmup_share) / (1 - warmup_share)
+    if schedule == "linear":
+        return 1 - (1 - LINEAR_FLOOR) * past
     return RATE_FLOOR + (1 - RATE_FLOOR) * 0.5 * (1 + math.cos(math.pi * past))
 
 
 def learning_rate(run: RunConfig, step: int, tokens: int) -> float:
-    """AdamW's learning rate at this step (merges) and these tokens of the run.
+    """The learning rate at this step (merges) and these tokens of the run.
 
     A run without an end warms up over the first 4 versions of its fragments and then keeps its
     peak.
@@ -50,6 +53,6 @@ def learning_rate(run: RunConfig, step: int, tokens: int) -> float:
     peak = run.training.lr
     done = progress(run.end, step, tokens)
     if done is not None:
-        return peak * rate_share(done, run.training.warmup_share)
+        return peak * rate_share(done, run.training.warmup_share, run.training.schedule)
     warmed = min(1.0, step / (ENDLESS_WARMUP_VERSIONS * run.fragments))
     return peak * (RATE_FLOOR + (1 - RATE_FLOOR) * warmed)

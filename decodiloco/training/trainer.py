@@ -33,6 +33,7 @@ from decodiloco.store.open_store import open_store
 from decodiloco.training.corpus import Corpus, read_corpus
 from decodiloco.training.learning_rate import learning_rate
 from decodiloco.training.opened_config import opened_config
+from decodiloco.training.optimizer import build_optimizer
 from decodiloco.training.ranks import Ranks, process_group
 from decodiloco.training.run_model import build_model
 from decodiloco.training.shards import (
@@ -46,8 +47,6 @@ from decodiloco.training.step import apply_options, train_on_batch
 from decodiloco.training.stop_notice import StopNotice
 from decodiloco.training.tokens.batches import TokenBatches
 from decodiloco.training.tokens.blocks import TokenBlocks
-
-BETAS = (0.9, 0.95)
 
 
 def run_learner(config: Config, learner_id: str, wait_seconds: float = OPEN_WAIT_SECONDS) -> None:
@@ -68,7 +67,7 @@ def run_learner(config: Config, learner_id: str, wait_seconds: float = OPEN_WAIT
         ranks.check_same("here.parallel", config.here.parallel)
         model = apply_options(build_model(config, ranks), run.training)
         model = ranks.distribute(model, config.here.parallel)
-        optimizer = build_adamw(model, run.training)
+        optimizer = build_optimizer(model, run.training)
         seed_random_states(run, f"{learner_id}/{ranks.rank}" if ranks.rank else learner_id)
         with join(config, learner=learner_id, model=model, optimizer=optimizer) as session:
             stop.is_graceful = True
@@ -171,17 +170,6 @@ def open_batches(
     shard = slot % training.shards
     windows = shard_windows(corpus.training, context, shard, training.shards)
     return Batches(windows, shard, training.batch_sequences, 0, text_id)
-
-
-def build_adamw(model: nn.Module, training: TrainingConfig) -> torch.optim.AdamW:
-    """AdamW that decays matrices and embeddings, and leaves the gains of norms alone."""
-    matrices = [parameter for parameter in model.parameters() if parameter.ndim >= 2]
-    gains = [parameter for parameter in model.parameters() if parameter.ndim < 2]
-    groups = [
-        {"params": matrices, "weight_decay": training.weight_decay},
-        {"params": gains, "weight_decay": 0.0},
-    ]
-    return torch.optim.AdamW(groups, lr=training.lr, betas=BETAS)
 
 
 def seed_random_states(run: RunConfig, learner: str) -> None:

@@ -23,9 +23,9 @@ from decodiloco.store.tensors import PreparedBlob, encode_raw, read_raw
 from decodiloco.training.corpus import Corpus
 from decodiloco.training.gpt import build_gpt
 from decodiloco.training.learning_rate import learning_rate
+from decodiloco.training.optimizer import build_optimizer
 from decodiloco.training.shards import Batches, Cursor
 from decodiloco.training.trainer import (
-    build_adamw,
     open_batches,
     seed_random_states,
     train_one_step,
@@ -118,7 +118,7 @@ class RetrainedLearner:
         self._context = context
         self._gpt = build_gpt(run.model)
         self._gpt.train()
-        self._optimizer = build_adamw(self._gpt, run.training)
+        self._optimizer = build_optimizer(self._gpt, run.training)
         self._parameters = trained_tensors(self._gpt).tensors
         self._inner = InnerState([self._optimizer], self._parameters)
         self._anchors = Anchors(run.adoption)

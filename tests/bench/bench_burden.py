@@ -25,7 +25,8 @@ import decodiloco
 from decodiloco.config import Config
 from decodiloco.learner.session import Session
 from decodiloco.training.gpt import Gpt, build_gpt
-from decodiloco.training.trainer import build_adamw, train_one_step
+from decodiloco.training.optimizer import build_optimizer
+from decodiloco.training.trainer import train_one_step
 from tests.bench.figures import Figure, at_most
 from tests.support.process_cluster import ProcessCluster
 from tests.support.ranks import started_ranks
@@ -97,7 +98,7 @@ def _train(config: Config, seconds: float) -> tuple[list[list[StepTimes]], int]:
     if dist.get_world_size() > 1:
         for module in (*gpt.blocks, gpt):
             fully_shard(module)
-    optimizer = build_adamw(gpt, config.run.training)
+    optimizer = build_optimizer(gpt, config.run.training)
     with decodiloco.join(config, "a", gpt, optimizer) as session:
         return _measure(session, gpt, optimizer, seconds), session.clock.step
 

@@ -11,7 +11,8 @@ from decodiloco.training.corpus import Corpus
 from decodiloco.training.evaluation import held_out_loss
 from decodiloco.training.gpt import build_gpt
 from decodiloco.training.learning_rate import learning_rate
-from decodiloco.training.trainer import build_adamw, open_batches, train_one_step
+from decodiloco.training.optimizer import build_optimizer
+from decodiloco.training.trainer import open_batches, train_one_step
 
 
 def train_data_parallel(
@@ -19,7 +20,7 @@ def train_data_parallel(
 ) -> list[tuple[int, float]]:
     """Trains one step per batch size in `sequences`. Returns (tokens, held-out loss) pairs."""
     gpt = build_gpt(run.model)
-    optimizer = build_adamw(gpt, run.training)
+    optimizer = build_optimizer(gpt, run.training)
     batches = open_batches(run.training, run.model.context, corpus, 0)
     gpt.train()
     every = max(1, len(sequences) // evaluations)

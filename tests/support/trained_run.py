@@ -14,9 +14,9 @@ from decodiloco.store.memory import MemoryStore
 from decodiloco.training.corpus import Corpus
 from decodiloco.training.gpt import Gpt, build_gpt
 from decodiloco.training.learning_rate import learning_rate
+from decodiloco.training.optimizer import build_optimizer
 from decodiloco.training.shards import Batches
 from decodiloco.training.trainer import (
-    build_adamw,
     open_batches,
     seed_random_states,
     train_one_step,
@@ -78,7 +78,7 @@ class TrainedRun(SteppedRun):
         """Starts or restarts a learner, restoring its moments as a session does."""
         self.kill(learner)
         gpt = build_gpt(self.run.model)
-        optimizer = build_adamw(gpt, self.run.training)
+        optimizer = build_optimizer(gpt, self.run.training)
         core = self.load(learner, gpt, optimizer)
         moments = joining.load_moments(core, lambda job: job.run_on(self.store))
         assert not moments.passed_over

@@ -27,9 +27,9 @@ from decodiloco.learner.session import Session, join
 from decodiloco.process.logs import configure_logging
 from decodiloco.training.corpus import read_corpus
 from decodiloco.training.gpt import build_gpt
+from decodiloco.training.optimizer import build_optimizer
 from decodiloco.training.shards import Batches
 from decodiloco.training.trainer import (
-    build_adamw,
     open_batches,
     seed_random_states,
     train_one_step,
@@ -60,7 +60,7 @@ def _learn(config: Config, args: argparse.Namespace) -> None:
     torch.set_num_threads(1)
     corpus = read_corpus(run.training, run.model.context)
     gpt = build_gpt(run.model)
-    optimizer = build_adamw(gpt, run.training)
+    optimizer = build_optimizer(gpt, run.training)
     seed_random_states(run, args.id)
     folder = Path(args.config).parent
     _journal_messages(Journal(folder / "journals" / f"inbox-{args.slot}.jsonl"), args.poison)

@@ -10,9 +10,9 @@ from decodiloco.config import ModelConfig, RunConfig, TrainingConfig
 from decodiloco.errors import ConfigInvalid
 from decodiloco.training.corpus import Corpus
 from decodiloco.training.gpt import build_gpt
+from decodiloco.training.optimizer import build_optimizer
 from decodiloco.training.ranks import usable_device
 from decodiloco.training.trainer import (
-    build_adamw,
     open_batches,
     seed_random_states,
     train_one_step,
@@ -41,7 +41,7 @@ def test_more_learners_than_shards_share_them():
 
 def test_only_matrices_are_decayed():
     gpt = build_gpt(SMALL)
-    decayed, plain = build_adamw(gpt, SETTINGS).param_groups
+    decayed, plain = build_optimizer(gpt, SETTINGS).param_groups
 
     assert {parameter.ndim for parameter in decayed["params"]} == {2}
     assert {parameter.ndim for parameter in plain["params"]} == {1}
@@ -52,7 +52,7 @@ def test_only_matrices_are_decayed():
 def test_the_same_steps_from_the_same_start_give_the_same_parameters():
     def trained() -> list[torch.Tensor]:
         gpt = build_gpt(SMALL)
-        optimizer, batches = build_adamw(gpt, SETTINGS), open_batches(SETTINGS, 8, CORPUS, 0)
+        optimizer, batches = build_optimizer(gpt, SETTINGS), open_batches(SETTINGS, 8, CORPUS, 0)
         for _ in range(5):
             train_one_step(gpt, optimizer, torch.from_numpy(batches.next_batch()), clip=1.0)
         return [parameter.detach() for parameter in gpt.parameters()]

@@ -1,0 +1,57 @@
+"""`training.recipe = "auto"`: the byte decoder's best settings in docs/explanation/study.md.
+
+Changing them affects only new runs, because an opening stores every value.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping
+from typing import Any
+
+from decodiloco.config.auto_outer import expected_versions
+from decodiloco.config.resolving import with_defaults
+from decodiloco.config.settings import RunConfig
+
+MERGING: Mapping[str, Any] = {
+    "inner_steps": 12,
+    "merge.embedding_rule": "radial",
+    "outer.lr": "auto",
+    "outer.momentum": "auto",
+}
+MUON: Mapping[str, Any] = {
+    "training.optimizer": "muon",
+    "training.betas": (0.8, 0.99),
+    "training.schedule": "linear",
+    "training.warmup_share": 0.02,
+}
+FRAGMENTS = 6
+
+TUNED_LR, TUNED_STEPS, TUNED_WIDTH = 0.032, 500, 64
+ENDLESS_STEPS = 32_000  # a run without an end never lowers its rate, so it gets a low one
+
+
+def with_recipe(run: RunConfig) -> RunConfig:
+    """The settings with the recipe's values for those that the config leaves out."""
+    if run.training.recipe == "none" or run.model.source:
+        return run
+    values = {
+        **MERGING,
+        "adoption.carry": not run.adoption.alpha,
+        # Stated, so that `end.tokens` tells the length of the run.
+        "training.batch_sequences": run.training.batch_sequences,
+        "model.context": run.model.context,
+    }
+    if run.partition == "balanced":  # the other partitions may allow fewer
+        values["fragments"] = FRAGMENTS
+    run = with_defaults(run, values)
+    tuned = with_defaults(run, {**MUON, "training.lr": _muon_lr(run)})
+    return tuned if tuned.training.optimizer == "muon" else run
+
+
+def _muon_lr(run: RunConfig) -> float:
+    """The peak rate falls with the square roots of a learner's steps and of the model's width."""
+    versions = expected_versions(run)
+    steps = ENDLESS_STEPS if versions is None else max(TUNED_STEPS, versions * run.inner_steps)
+    width = max(TUNED_WIDTH, run.model.width)
+    return float(f"{TUNED_LR * math.sqrt(TUNED_STEPS / steps * TUNED_WIDTH / width):.2g}")
