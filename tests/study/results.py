@@ -40,16 +40,16 @@ class Result:
     seed: int
     loss: float
     losses: tuple[tuple[float, float], ...]
-    merges: int
-    versions: float
     tokens: int
     elapsed_steps: float
-    goodput: float
-    per_merge: float
-    steps_between: float
-    merged: float
-    lives: int
-    cpu_seconds: float
+    merges: int = 0
+    versions: float = 0.0
+    goodput: float = 100.0
+    per_merge: float = 0.0
+    steps_between: float = 0.0
+    merged: float = 100.0
+    lives: int = 1
+    cpu_seconds: float = 0.0
 
 
 RESULT = TypeAdapter(Result)

@@ -5,13 +5,14 @@ from __future__ import annotations
 import time
 from dataclasses import replace
 
+import numpy as np
 import torch
 
 from decodiloco.config import RunConfig
 from decodiloco.fragments.trained_tensors import trained_tensors
 from decodiloco.open_run import store_opening
 from decodiloco.store.memory import MemoryStore
-from decodiloco.training.corpus import read_corpus
+from decodiloco.training.corpus import Corpus, read_corpus
 from decodiloco.training.gpt import build_gpt
 from replay.retrain.retraining import RetrainScope, retrain_tape
 from replay.synthetic.records import synthetic_records
@@ -19,28 +20,47 @@ from tests.study import baseline
 from tests.study.cases import StudyCase
 from tests.study.clusters import study_scenario
 from tests.study.data_parallel import data_parallel_steps
+from tests.study.quality_cases import QualityCase
+from tests.study.reference import LOOPS, train_in_lock_step
 from tests.study.results import Result
 from tests.study.settings import Study, evaluate_merges, run_of, trial_of
 from tests.study.tape_summary import summarize_tape
 
+SEED_OFFSET_BYTES = 1_000_003
 
-def run_case(case: StudyCase, seed: int, study: Study) -> Result:
+
+def run_case(case: StudyCase | QualityCase, seed: int, study: Study) -> Result:
     """Deterministic on a given machine, except for `cpu_seconds`."""
     torch.set_num_threads(1)
     started = time.process_time()
-    run = run_of(case, seed, study)
-    train = _run_data_parallel if case.is_data_parallel else run_under_tape
-    result = train(case, run, seed, study)
+    if isinstance(case, QualityCase):
+        result = _run_quality_case(case, seed, study)
+    else:
+        run = run_of(case, seed, study)
+        train = _run_data_parallel if case.is_data_parallel else _run_under_tape
+        result = train(case, run, read_corpus(run.training, run.model.context), seed, study)
     return replace(result, cpu_seconds=round(time.process_time() - started, 1))
 
 
-def run_under_tape(case: StudyCase, run: RunConfig, seed: int, study: Study) -> Result:
+def _run_quality_case(case: QualityCase, seed: int, study: Study) -> Result:
+    """A seed rotates the text, so that it has other windows in another order."""
+    run, study = case.run_config(seed, study), case.settings(study)
+    corpus = read_corpus(run.training, run.model.context)
+    corpus = replace(corpus, training=np.roll(corpus.training, seed * SEED_OFFSET_BYTES))
+    if case.method == "decoupled":
+        return replace(_run_under_tape(case.cluster, run, corpus, seed, study), case=case.name)
+    loss = train_in_lock_step(run, corpus, study.steps, LOOPS[case.method])
+    return Result(case.name, seed, loss, ((1.0, loss),), study.tokens_of(case.cluster), study.steps)
+
+
+def _run_under_tape(
+    case: StudyCase, run: RunConfig, corpus: Corpus, seed: int, study: Study
+) -> Result:
     cluster = trial_of(case, study).cluster
     store = MemoryStore("study")
     opening = store_opening(run, trained_tensors(build_gpt(run.model)), store)
     records = synthetic_records(opening, cluster, seed)
     summary = summarize_tape(records, opening, cluster.step_seconds)
-    corpus = read_corpus(run.training, run.model.context)
     scope = RetrainScope(evaluate_merges=evaluate_merges(case, study))
     retrained = retrain_tape(records, opening, store, corpus, scope)
     return Result(
@@ -57,16 +77,16 @@ def run_under_tape(case: StudyCase, run: RunConfig, seed: int, study: Study) -> 
         steps_between=summary.steps_between,
         merged=100 * summary.merged_share,
         lives=summary.incarnations,
-        cpu_seconds=0.0,
     )
 
 
-def _run_data_parallel(case: StudyCase, run: RunConfig, seed: int, study: Study) -> Result:
+def _run_data_parallel(
+    case: StudyCase, run: RunConfig, corpus: Corpus, seed: int, study: Study
+) -> Result:
     batch, steps = study.sequences, study.steps_of(case)
     job = data_parallel_steps(
         study_scenario(1, case.chips), batch, batch * steps, seed, failing=case.chips > 0
     )
-    corpus = read_corpus(run.training, run.model.context)
     losses = baseline.train_data_parallel(run, corpus, job.sequences, study.evaluations)
     elapsed_steps = job.seconds / study_scenario(1, case.chips).step_seconds(0)
     return Result(
@@ -74,14 +94,7 @@ def _run_data_parallel(case: StudyCase, run: RunConfig, seed: int, study: Study)
         seed=seed,
         loss=losses[-1][1],
         losses=tuple((tokens / study.tokens_of(case), loss) for tokens, loss in losses),
-        merges=0,
-        versions=0.0,
         tokens=losses[-1][0],
         elapsed_steps=elapsed_steps,
         goodput=100 * steps / elapsed_steps,
-        per_merge=0.0,
-        steps_between=0.0,
-        merged=100.0,
-        lives=1,
-        cpu_seconds=0.0,
     )

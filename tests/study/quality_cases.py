@@ -1,0 +1,89 @@
+"""The cases that compare learners with data parallelism.
+
+Each is the run.toml of `decodiloco init` with a model, a length and some `--set` overrides, so the
+study measures what "auto" gives to users.
+"""
+
+from __future__ import annotations
+
+import tomllib
+from dataclasses import dataclass, replace
+from functools import cached_property
+from importlib.resources import files
+from typing import Literal
+
+from decodiloco.config import RunConfig
+from decodiloco.config.auto_outer import with_chosen_outer
+from decodiloco.config.overrides import apply_override
+from decodiloco.config.recipe import with_recipe
+from tests.study.cases import StudyCase
+from tests.study.settings import Study, run_of
+
+Method = Literal["decoupled", "parallel", "synchronous", "tail", "rising", "averaged"]
+
+FIRST_RUN = files("decodiloco.commands").joinpath("first_run.toml").read_text("utf-8")
+DEFAULT_MODEL = {"width": 128, "layers": 4, "heads": 4, "context": 128}
+
+
+@dataclass(frozen=True)
+class QualityCase:
+    """One configuration. All methods but `decoupled` are loops of `reference`.
+
+    `lr_factor` multiplies the inner rate. `is_full_size` takes the model and the batch of
+    `decodiloco init` in place of the study's.
+    """
+
+    method: Method = "decoupled"
+    learners: int = 4
+    steps: int = 500
+    chips: int = 0
+    overrides: str = ""
+    lr_factor: float = 1.0
+    is_full_size: bool = False
+
+    @cached_property
+    def name(self) -> str:
+        """The key in results.jsonl. It has the chosen values, so new choices are trained anew."""
+        run = self.run_config(0, Study())
+        training, merge = run.training, run.merge
+        inner = (
+            f"{self.method} M={self.learners} steps={self.steps} width={run.model.width} "
+            f"{training.optimizer} lr={training.lr:g} betas={training.betas[0]}/{training.betas[1]}"
+            f" {training.schedule} warmup={training.warmup_share} decay={training.weight_decay}"
+        )
+        if self.method == "parallel":
+            return inner
+        return (
+            f"{inner} H={run.inner_steps} P={run.fragments} {merge.rule}/{merge.embedding_rule} "
+            f"outer={run.outer.lr}/{run.outer.momentum} carry={run.adoption.carry} "
+            f"chips={self.chips}"
+        )
+
+    @property
+    def cluster(self) -> StudyCase:
+        """The ablation with the same simulated cluster."""
+        return StudyCase(learners=self.learners, chips=self.chips)
+
+    def settings(self, study: Study) -> Study:
+        """The study's settings at this length, which `--steps` scales."""
+        changes = {"steps": round(self.steps * study.steps / Study().steps), "evaluations": 1}
+        if self.is_full_size:
+            changes |= {**DEFAULT_MODEL, "sequences": 8 * self.learners}
+        return study.model_copy(update=changes)
+
+    def run_config(self, seed: int, study: Study) -> RunConfig:
+        """The settings as an opening would store them."""
+        sized = run_of(self.cluster, seed, self.settings(study))
+        tables = tomllib.loads(FIRST_RUN)
+        tables["run"] |= sized.model_dump(include={"learners_min", "window", "end", "model"})
+        tables["run"]["training"] |= sized.training.model_dump(
+            include={"batch_sequences", "evaluate_tokens"}
+        )
+        for override in self.overrides.split():
+            apply_override(tables, override)
+        run = with_chosen_outer(with_recipe(RunConfig.model_validate(tables["run"])))
+        training = run.training.model_copy(update={"lr": run.training.lr * self.lr_factor})
+        return run.model_copy(update={"training": training})
+
+    def at(self, steps: int) -> QualityCase:
+        return replace(self, steps=steps)
