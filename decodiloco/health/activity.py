@@ -7,8 +7,10 @@ is enough when the store is gone. Its memory does not grow with the tape. Times 
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import Iterable
 from dataclasses import dataclass, field
 
+from decodiloco.config.times import PROBLEM_RECENT_SECONDS
 from decodiloco.health.growth import GrowthMeter
 from streams import events
 from streams.envelope import Envelope
@@ -108,6 +110,14 @@ class RunActivity:
                 self.phase, self.step = "closed", event.step
             case _:
                 pass
+
+    def compact(self, pending_offers: Iterable[int]) -> None:
+        """Drop all other offers, and the refusals that are too old to be a problem."""
+        known = self._offered_by
+        self._offered_by = {each: known[each] for each in pending_offers if each in known}
+        since_seconds = self.time_seconds - PROBLEM_RECENT_SECONDS
+        recent = (each for each in self.refusals if each.seconds >= since_seconds)
+        self.refusals = deque(recent, REFUSALS_KEPT_MAX)
 
     def _see(self, name: str, status: str) -> Presence:
         learner = self.learners.setdefault(name, Presence(status))

@@ -10,6 +10,7 @@ from streams import events
 from streams.envelope import Envelope
 
 DAY = 86400  # seconds
+BLOB_BYTES_MAX = 2**62  # a sum of false sizes must still fit into msgpack
 
 
 @dataclass(frozen=True, slots=True)
@@ -26,12 +27,14 @@ class DiskSpace:
 class GrowthMeter:
     """`blob_bytes` are those that the applied events name, minus those that were deleted.
 
-    `checkpoints_kept` and `keep_merges` are the run's retention; 0 keeps all.
+    `checkpoints_kept` and `keep_merges` are the run's retention; 0 keeps all. `end_merges` is
+    the number of merges in the whole run; 0 if it is unknown.
     """
 
     blob_bytes: int = 0
     checkpoints_kept: int = 0
     keep_merges: int = 0
+    end_merges: int = 0
     _position: int = 0
     _merges: int = 0
     _swept_bytes: int = 0
@@ -40,7 +43,7 @@ class GrowthMeter:
 
     def apply(self, envelope: Envelope) -> None:
         """Count the next event."""
-        self.blob_bytes += self._count(envelope.event)
+        self.blob_bytes = min(BLOB_BYTES_MAX, self.blob_bytes + self._count(envelope.event))
         self._position, now = envelope.position, envelope.time_seconds
         if isinstance(envelope.event, events.RoundOpened):  # the wait for learners is no growth
             if not self._samples or now - self._samples[-1][0] >= RATE_WINDOW_SECONDS:
@@ -55,9 +58,19 @@ class GrowthMeter:
         for seconds, blob_bytes, position in self._samples:
             if RATE_WINDOW_SECONDS <= now_seconds - seconds <= GROWTH_WINDOW_SECONDS:
                 days = (now_seconds - seconds) / DAY
-                bytes_per_day = min((self.blob_bytes - blob_bytes) / days, self._bytes_to_plateau())
+                bytes_per_day = min(
+                    (self.blob_bytes - blob_bytes) / days,
+                    self._bytes_to_plateau(),
+                    self._bytes_to_end(),
+                )
                 return max(0.0, bytes_per_day), (self._position - position) / days
         return 0.0, 0.0
+
+    def _bytes_to_end(self) -> float:
+        """A run that ends within the day stores only its remaining merges."""
+        if not (self.end_merges and self._merges):
+            return float("inf")
+        return (self.blob_bytes + self._swept_bytes) * (self.end_merges / self._merges - 1)
 
     def _bytes_to_plateau(self) -> float:
         """With retention the store holds up to about twice `keep_merges` merges."""

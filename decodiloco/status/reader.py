@@ -63,10 +63,10 @@ class StatusReader:
         monitor: HeartbeatMonitor,
     ) -> None:
         self.failure: Failure | None = None
-        self._monitor = monitor
+        self.monitor = monitor
         self.disks = DiskProbe(address, store.url)
         self._address = address
-        self._connection = connection
+        self.connection = connection
         self._tape = connection.tape(address.run)
         self._store = store
         self._wait_seconds = store.wait_seconds
@@ -75,12 +75,7 @@ class StatusReader:
 
     async def read(self, preview: Callable[[StatusReport], None] | None = None) -> StatusReport:
         """The status now. `preview` gets an incomplete report before a long tape is read."""
-        _, disks = await asyncio.gather(
-            self._check_store(),
-            self.disks.measure(self._wait_seconds, lambda *_: None),
-        )
-        streams = await self._stream_sizes()
-        probes = ProbeResults([_problem_of(self.failure)] if self.failure else [], streams, disks)
+        probes = await self.probe()
         if isinstance(self.failure, TapeLost | TapeBehind):
             self._view = None
             return partial_report(self._address.run, RunActivity(), {}, time.time(), probes)
@@ -92,16 +87,29 @@ class StatusReader:
         await self._read_to_end(view.state.position, view.apply)
         await self._listen(view.activity)
         await self._read_to_end(view.state.position, view.apply)
-        return status_report(view, self._monitor.recent(), time.time(), probes)
+        return status_report(view, self.monitor.recent(), time.time(), probes)
+
+    async def probe(self) -> ProbeResults:
+        """Checks the store, and measures streams and disks. Sets `failure`."""
+        _, disks = await asyncio.gather(
+            self._check_store(),
+            self.disks.measure(self._wait_seconds, lambda *_: None),
+        )
+        streams = await self._stream_sizes()
+        return ProbeResults([_problem_of(self.failure)] if self.failure else [], streams, disks)
 
     async def _read_tail(self, probes: ProbeResults) -> StatusReport:
         tail = RunActivity()
         await self._read_to_end(max(0, await self._tape.last() - TAIL_EVENTS), tail.apply)
         await self._listen(tail)
-        return partial_report(self._address.run, tail, self._monitor.recent(), time.time(), probes)
+        return partial_report(self._address.run, tail, self.monitor.recent(), time.time(), probes)
 
     async def _read_to_end(self, after: int, apply: Callable[[Envelope], None]) -> None:
-        last, identity = await self._tape.last(), self._connection.identity
+        await self.read_range(after, await self._tape.last(), apply)
+
+    async def read_range(self, after: int, last: int, apply: Callable[[Envelope], None]) -> None:
+        """Applies the records at positions `after + 1` to `last`, which must exist."""
+        identity = self.connection.identity
         # A consumer is faster, but that of a learner's key belongs to the running learner.
         if last - after < TAIL_EVENTS // 10 or (identity and identity.has_own_account):
             async for envelope in read_events(self._tape, last, after):
@@ -114,12 +122,12 @@ class StatusReader:
                         apply(await anext(envelopes))
                 except TimeoutError:
                     raise Trouble(
-                        f"{self._connection.address} stopped sending the tape; check the server"
+                        f"{self.connection.address} stopped sending the tape; check the server"
                     ) from None
 
     async def _listen(self, activity: RunActivity) -> None:
         """Listens for one heartbeat of everybody, or two if one is missing and the store works."""
-        monitor = self._monitor
+        monitor = self.monitor
         live = (name for name, each in activity.learners.items() if each.status == "live")
         expected = {f"syncer/{activity.leader}", *(f"learner/{name}" for name in live)}
         seconds_max = listen_seconds(monitor.times)
@@ -137,7 +145,7 @@ class StatusReader:
         try:
             opened = await self._first_event()
             opening = await read_run_opening(cast(BlobStore, self._store), self._address, opened)
-            self._monitor.times = opening.run.times
+            self.monitor.times = opening.run.times
             self._store.wait_seconds = max(self._wait_seconds, STATUS_CHECK_SECONDS)
             with suppress(StoreDenied):  # a viewer need not have the right to list
                 await self._check_tape()
@@ -149,26 +157,26 @@ class StatusReader:
     async def _first_event(self) -> RunOpened:
         """Raises TapeLost instead of StreamMissing if the store has the run."""
         try:
-            return await read_first_event(self._connection, self._address.run)
+            return await read_first_event(self.connection, self._address.run)
         except StreamMissing:
             with suppress(*_STORE_FAILURES):
                 await self._check_tape()
             raise
 
     async def _check_tape(self) -> None:
-        heartbeats = self._connection.heartbeats(self._address.run)
+        heartbeats = self.connection.heartbeats(self._address.run)
         store = cast(BlobStore, self._store)
-        backends = Backends(self._tape, {}, heartbeats, store, connections=(self._connection,))
+        backends = Backends(self._tape, {}, heartbeats, store, connections=(self.connection,))
         await check_tape(backends, may_read_archive=True)
 
     async def _stream_sizes(self) -> tuple[StreamSize, ...]:
         """Empty if our key may not ask for them, or a region does not answer in time."""
-        identity, address = self._connection.identity, self._address
+        identity, address = self.connection.identity, self._address
         if identity is None or identity.role in ("operator", "viewer"):
             regions = self._view.state.config.regions if self._view else ()
             with suppress(Trouble, TimeoutError):
                 async with asyncio.timeout(self._wait_seconds):
-                    link = self._connection.link
+                    link = self.connection.link
                     return await read_stream_sizes(link, address.run, regions, lambda *_: None)
         return ()
 

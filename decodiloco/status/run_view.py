@@ -1,10 +1,11 @@
-"""The one reducer from events to what a person sees: `status`, the metrics and the demo use it.
+"""The one reducer from events to what a person sees: in `status`, metrics, demo and page.
 
 Pure. The times of records appear in ages and shares that people read; no decision uses them.
 """
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass, field
 
 from decodiloco.health.activity import RunActivity
@@ -51,9 +52,11 @@ class RunView:
     departures: dict[str, LearnerLeft] = field(default_factory=dict)
     evaluations: list[EvaluationReported] = field(default_factory=list)
 
-    def apply(self, envelope: Envelope) -> None:
+    def apply(
+        self, envelope: Envelope, next_state: Callable[[RunState, Envelope], RunState] = fold
+    ) -> None:
         """Apply the next event of the tape."""
-        self.state = fold(self.state, envelope)
+        self.state = next_state(self.state, envelope)
         self.activity.apply(envelope)
         self.activity.growth.keep_merges = self.state.keep_merges
         self.time_seconds = envelope.time_seconds
@@ -76,6 +79,21 @@ class RunView:
                     self._end_active_period(learner)
             case _:
                 pass
+
+    def compact(self) -> None:
+        """Drop what no later status report needs, so that the size does not grow with the tape.
+
+        Of the evaluations, the first on each text and the newest remain. A learner's ended periods
+        become one of the same total length.
+        """
+        first = {each.dataset_digest: each for each in reversed(self.evaluations[:-1])}
+        self.evaluations = [*first.values(), *self.evaluations[-1:]]
+        for periods in self.active_periods.values():
+            if len(ended := periods[:-1]) > 1:
+                seconds = sum((each.ended_seconds or 0.0) - each.began_seconds for each in ended)
+                steps = sum(max(0, each.ended_step - each.began_step) for each in ended)
+                periods[:-1] = [ActivePeriod(0.0, 0, seconds, steps)]
+        self.activity.compact(self.state.offers)
 
     def comparable_evaluations(self) -> list[EvaluationReported]:
         """The evaluations on the same held-out text as the newest one."""
@@ -108,4 +126,6 @@ def empty_view(opening: Opening) -> RunView:
     view = RunView(initial_state(opening), activity=RunActivity(step=0))
     view.activity.growth.blob_bytes = sum(manifest.bytes for manifest in opening.fragments)
     view.activity.growth.checkpoints_kept = opening.run.retention.checkpoints_kept
+    if steps := opening.run.end.steps:  # closing adds a round of each fragment
+        view.activity.growth.end_merges = steps + len(opening.fragments)
     return view

@@ -166,6 +166,8 @@ def test_retention_bounds_size_and_growth_unless_it_fails():
     assert growth.per_day(23)[0] == size
     growth.keep_merges = growth.checkpoints_kept = 2
     assert growth.per_day(23) == unbounded
+    growth.end_merges = 1
+    assert growth.per_day(23)[0] == 0
     for _ in range(5):
         growth.apply(b.sealed(b.checkpointed()))
     assert growth.blob_bytes == size + 2 * b.checkpointed().manifest.bytes
