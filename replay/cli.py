@@ -28,9 +28,11 @@ from replay.options import (
     print_note,
 )
 from replay.progress import progress
+from replay.report.command import report
 from replay.retrain.command import retrain
 from replay.table.command import table
 from replay.trace.command import trace
+from replay.watch.command import watch
 from replay.world.command import simulate
 from streams.errors import AskedWrongly, Corrupt, Failure
 from streams.sanitize import sanitize_lines
@@ -282,6 +284,20 @@ def _check_invariants(source: TapeSource, with_bytes: bool) -> tuple[bool, dict[
     if broken is not None:
         print(f"BROKEN: {broken}")
     return broken is None, {each.name: each.checked for each in invariants.all if each.checked}
+
+
+app.command(
+    short_help="Serve a page that shows a run, live and back in time.",
+    epilog=_examples("replay watch runs/demo", "replay watch demo.tape --at 400 --port 8000"),
+)(watch)
+
+
+app.command(
+    short_help="Write that page as one HTML file.",
+    epilog=_examples(
+        "replay report runs/demo -o run.html", "replay report demo.tape -o run.html --at 400"
+    ),
+)(report)
 
 
 app.command(

@@ -11,6 +11,7 @@ import sys
 from tests.fuzz.blobs import CheckpointTarget, DeltaTarget, SmallBlobTarget, TensorTarget
 from tests.fuzz.campaign import FORMER_NAMES, FuzzTarget, campaign
 from tests.fuzz.files import AddressTarget, ConfigTarget, KeyTarget, TapeTarget
+from tests.fuzz.indexes import IndexTarget
 from tests.fuzz.messages import HeartbeatTarget, MessageTarget
 from tests.fuzz.texts import TextTarget, TraceTarget
 
@@ -22,6 +23,7 @@ TARGETS: dict[str, tuple[type[FuzzTarget], int]] = {
     "small": (SmallBlobTarget, 30_000),
     "checkpoints": (CheckpointTarget, 10_000),
     "tapes": (TapeTarget, 20_000),
+    "indexes": (IndexTarget, 10_000),
     "keys": (KeyTarget, 10_000),
     "configs": (ConfigTarget, 10_000),
     "addresses": (AddressTarget, 20_000),

@@ -1,0 +1,190 @@
+// The text of the page: everything that describes one moment of the run.
+import { PHASES } from "./charts.js";
+import { byId, fill, html, icon, legend, markColour, setText, table } from "./dom.js";
+import {
+  bytes,
+  compact,
+  elapsed,
+  percent,
+  precise,
+  real,
+  seconds,
+  sentence,
+  whole,
+} from "./format.js";
+
+const EVENTS_SHOWN_MAX = 30;
+const AT_WORK = ["training", "waiting"];
+
+const paragraph = (...children) => html("p", {}, ...children);
+const flagged = (text, isAlarm) => html("span", { class: isAlarm ? "red" : "" }, text);
+const isMissing = ({ state, why }) =>
+  state === "left" ? why === "failed" : !AT_WORK.includes(state);
+
+const figure = (id, name, value, detail) =>
+  html(
+    "div",
+    {},
+    html("dt", {}, name),
+    html("dd", {}, html("b", { id }, value), html("small", {}, detail)),
+  );
+
+export function showFigures(moment, timeline) {
+  const from = moment.loss_first === null ? "not evaluated" : `from ${precise(moment.loss_first)}`;
+  fill(byId("figures"), [
+    figure("step", "Step", whole(moment.step), stepDetail(moment)),
+    figure("loss", "Held-out loss", precise(moment.loss_last), from),
+    figure("tokens", "Tokens", whole(moment.tokens), rateDetail(moment, timeline)),
+    figure("goodput", "Goodput", percent(moment.goodput), "of learner time"),
+    figure("merged", "Work merged", percent(moment.share_merged), "of settled tokens"),
+    figure("store", "Store", bytes(moment.disk.store_bytes), diskDetail(moment.disk)),
+  ]);
+}
+
+function stepDetail({ step, end_steps: end, versions }) {
+  if (end && step <= end) return `of ${whole(end)}`;
+  const range = new Set([Math.min(...versions), Math.max(...versions)]);
+  return `version ${[...range].map(whole).join(" to ")}`;
+}
+
+/** The rate that heartbeats report, or else the one on the tape. */
+function rateDetail({ position, phase, tokens_per_second: heard }, { columns }) {
+  const column = columns.position.findLastIndex((each) => each <= position);
+  const rate = heard ?? columns.tokens_per_second[column];
+  return rate == null || phase === "closed" ? "trained" : `${compact(rate)} a second`;
+}
+
+function diskDetail({ disks, store_bytes_per_day: growth }) {
+  const disk = disks.find((each) => each.holds === "store");
+  if (disk) return `${bytes(disk.free_bytes)} free`;
+  return growth ? `+${bytes(growth)} in 24 h` : "of blobs";
+}
+
+function verdictOf(phase, problems, missing, isStale) {
+  if (isStale && phase !== "closed") return ["warning", "No contact with the run"];
+  if (problems.length) return [problems[0].severity, sentence(problems[0].text.split(":")[0])];
+  if (missing.length > 2) return ["warning", `Training without ${missing.length} learners`];
+  if (missing.length) return ["warning", `Training without ${missing.join(" and ")}`];
+  return ["", { open: "Healthy", closing: "Closing", closed: "Finished" }[phase]];
+}
+
+/** `isStale`: this is the newest moment known, but the run may have gone on without our seeing it. */
+export function showHealth({ problems, learners, leader, phase, quorum }, isStale) {
+  const missing = phase === "closed" ? [] : learners.filter(isMissing);
+  const live = learners.filter((each) => AT_WORK.includes(each.state)).length;
+  const names = missing.map((each) => each.learner);
+  const [level, verdict] = verdictOf(phase, problems, names, isStale);
+  byId("health").className = level;
+  setText("verdict", verdict);
+  const leads =
+    phase !== "closed" && !isStale && problems.every((each) => each.kind !== "no_leader");
+  const who = leader ? `${leader} ${leads ? "leads" : "led last"}` : "No leader";
+  fill(byId("diagnosis"), [
+    paragraph(`${who} · ${live} of ${learners.length} learners live · quorum ${quorum}`),
+    ...missing
+      .slice(0, problems.length ? 0 : 3)
+      .map((each) => paragraph(`${each.learner}: ${each.state} (${each.why})`)),
+    ...problems.map((each) =>
+      paragraph(
+        html("b", {}, `${sentence(each.text).replace(`${verdict}: `, "")}.`),
+        `${sentence(each.advice)}.`
+          .split("`")
+          .map((part, at) => (at % 2 ? html("code", {}, part) : part)),
+      ),
+    ),
+  ]);
+}
+
+export function showLearners({ learners }) {
+  const rows = learners
+    .toSorted((a, b) => isMissing(b) - isMissing(a))
+    .flatMap((each) => [
+      [
+        each.learner,
+        flagged(each.why === "finished" ? each.why : each.state, isMissing(each)),
+        whole(each.incarnation),
+        whole(each.step),
+        precise(each.loss),
+        whole(each.lag_versions),
+      ],
+      each.why !== "finished" && each.why,
+    ]);
+  const headings = ["id", "state", "incarnation", "step", "loss", "lag"];
+  fill(byId("learners"), [
+    rows.length ? table("Learners", headings, rows) : paragraph("None has joined yet."),
+  ]);
+}
+
+export function showEvents({ position }, { marks }, axis) {
+  const known = marks
+    .filter((mark) => mark.position <= position)
+    .slice(-EVENTS_SHOWN_MAX)
+    .reverse();
+  fill(
+    byId("events"),
+    known.map((mark) =>
+      html(
+        "li",
+        {},
+        html(
+          "button",
+          { value: mark.position },
+          html("time", {}, elapsed(axis.elapsed(mark.position))),
+          icon(mark.kind, markColour(mark)),
+          mark.text +
+            (mark.more && mark.last <= position ? ` (and ${whole(mark.more)} similar)` : ""),
+        ),
+      ),
+    ),
+  );
+}
+
+export function showNoRound(why) {
+  fill(byId("round"), [html("h2", {}, "Last merge"), paragraph(why)]);
+}
+
+export function showRound(round) {
+  const bars = PHASES.map(([, colour], phase) => {
+    const bar = html("i", { class: colour });
+    bar.style.flexGrow = 1e6 * round.seconds[phase];
+    return bar;
+  });
+  const rows = round.offers.flatMap((each) => [
+    [
+      each.learner,
+      flagged(each.fate.replace("_", " "), ["left_out", "refused"].includes(each.fate)),
+      compact(each.tokens),
+      percent(each.weight),
+      real(each.norm),
+    ],
+    [
+      each.reason,
+      each.doubted && "agrees with the others no more than by chance",
+      each.clipped && `clipped tensors: ${each.clipped}`,
+    ]
+      .filter(Boolean)
+      .join("; "),
+  ]);
+  const abandoned =
+    round.closed_for.length > 1 ? ` Abandoned attempts: ${round.closed_for.length - 1}.` : "";
+  fill(byId("round"), [
+    html("h2", {}, `Last merge: round ${whole(round.round)}`),
+    paragraph(
+      `Fragment ${round.fragment}, version ${whole(round.version)} · outer gradient ${real(round.norm)}`,
+    ),
+    html("div", { class: "phases" }, bars),
+    html(
+      "div",
+      { class: "legend" },
+      legend(
+        PHASES.map(([name, colour], phase) => [`${seconds(round.seconds[phase])} ${name}`, colour]),
+      ),
+    ),
+    html(
+      "div",
+      { class: "scroll", tabindex: 0 },
+      table("Deltas", ["learner", "delta", "tokens", "weight", "norm"], rows),
+    ),
+    paragraph(`Window closed: ${round.closed_for.at(-1)}.${abandoned} ${round.note}`),
+  ]);
+}

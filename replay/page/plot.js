@@ -1,0 +1,162 @@
+// A figure: a drawing of the whole run, a veil over what comes after the chosen position, and the
+// same data as a table. Moving in time only moves the veil.
+import { nearest } from "./axis.js";
+import { byId, fill, html, legend, path, svg, table } from "./dom.js";
+import { whole } from "./format.js";
+
+const TIP_LINES_MAX = 9;
+
+export const box = (left, right, top, height) =>
+  `M${left} ${top}H${Math.max(right, left + 0.6)}v${height}H${left}z`;
+export const polyline = (points) => (points.length ? `M${points.join("L")}h0` : "");
+
+export class Plot {
+  /** `chart` is one of CHARTS; `go` takes the position that was clicked. */
+  constructor(chart, go) {
+    this.chart = chart;
+    this.legend = html("div", { class: "legend" });
+    this.image = svg("svg", {
+      role: "img",
+      "aria-label": `${chart.title}; the table has the values`,
+    });
+    this.veil = html("div");
+    this.area = html(
+      "div",
+      { class: "plot" },
+      this.image,
+      html("div", { class: "future" }, this.veil),
+    );
+    this.values = html("div", { class: "scroll", tabindex: 0, hidden: "" });
+    const toggle = html(
+      "button",
+      { "aria-expanded": false, "aria-label": `Table: ${chart.title}` },
+      "Table",
+    );
+    this.element = html(
+      "figure",
+      { id: chart.id, class: chart.size ?? "" },
+      html("figcaption", {}, html("h2", {}, chart.title), this.legend, toggle),
+      this.area,
+      this.values,
+    );
+    toggle.onclick = () => {
+      toggle.ariaExpanded = !this.values.toggleAttribute("hidden");
+      this.show(this.position);
+    };
+    this.area.onclick = (event) => go(this.pointedAt(event).position);
+    this.area.onpointermove = (event) => showTip(event, this.pointedAt(event).text);
+    this.area.onpointerleave = (event) => showTip(event, "");
+  }
+
+  draw(timeline, axis) {
+    Object.assign(this, { timeline, axis, width: this.area.clientWidth, marks: [] });
+    this.xs = timeline.columns.position.map((position) => this.x(position));
+    this.series = this.chart.series(timeline);
+    this.image.replaceChildren();
+    fill(this.legend, legend(this.chart.draw(this, timeline)));
+    this.area.style.height = `${this.height}px`;
+  }
+
+  show(position) {
+    this.position = position;
+    this.veil.hidden = position >= this.timeline.position;
+    this.veil.style.transform = `translateX(${Math.round(this.x(position))}px)`;
+    if (this.values.hidden) return;
+    const { columns } = this.timeline;
+    const rows = columns.position
+      .filter((each) => each <= position)
+      .map((_, at) => [
+        whole(columns.step[at]),
+        ...this.series.map(([, values, format]) => format(values[at])),
+      ]);
+    fill(this.values, [
+      ...(this.chart.tables?.(this.timeline, position) ?? []),
+      table(this.chart.title, ["step", ...this.series.map(([name]) => name)], rows),
+    ]);
+  }
+
+  /** The mark under the pointer, or else the nearest column. */
+  pointedAt(event) {
+    const frame = this.area.getBoundingClientRect();
+    const x = Math.floor(event.clientX) - frame.left,
+      y = Math.floor(event.clientY) - frame.top; // a click has whole pixels, a move fractions
+    const distance = (mark) => Math.hypot(mark.x - x, mark.y - y);
+    const mark = nearest(this.marks, distance);
+    if (mark && distance(mark) < 7) return mark;
+    const at =
+      this.chart.columnAt?.(this, x, y) ??
+      nearest([...this.xs.keys()], (each) => this.xs[each] - this.barWidth / 2 - x);
+    if (at === undefined) return { position: this.axis.position(x / this.width), text: "" };
+    const { columns, merges_each: count } = this.timeline,
+      step = columns.step[at];
+    const lines = this.series
+      .filter(([, values]) => values[at] != null)
+      .map(([name, values, format]) => `${name}: ${format(values[at])}`);
+    if (lines.length > TIP_LINES_MAX)
+      lines.splice(TIP_LINES_MAX - 1, Infinity, "more in the table");
+    const title = count > 1 ? `Steps ${whole(step - count + 1)} to ${whole(step)}` : `Step ${step}`;
+    return { position: columns.slowest[at], text: [title, ...lines].join("\n") };
+  }
+
+  x(position) {
+    return this.width * this.axis.share(position);
+  }
+
+  add(style, parts) {
+    this.image.append(path(style, parts));
+  }
+
+  points(values, y) {
+    return values.flatMap((value, at) => (value == null ? [] : [[this.xs[at], y(value)]]));
+  }
+
+  get barWidth() {
+    return Math.min(8, (0.62 * (this.xs.at(-1) - this.xs[0] || 9)) / this.xs.length);
+  }
+
+  /** One merge is a tick. A column of several reaches back to the column before it. */
+  bar(at, top, height) {
+    const isWide = at > 0 && this.timeline.merges_each > 1;
+    const left = isWide ? this.xs[at - 1] : this.xs[at] - this.barWidth;
+    return height > 0 ? box(left, this.xs[at], top, height) : "";
+  }
+
+  text(text, x, y, style = "", anchor = "end") {
+    this.image.append(svg("text", { x, y, class: style, "text-anchor": anchor }, text));
+  }
+
+  /** Draws grid lines for these values, and returns the function from a value to its y. */
+  scale(height, values, format, mayBeLog = false) {
+    const known = values.filter(Number.isFinite);
+    let low = Math.min(...known),
+      high = Math.max(...known);
+    this.height = height;
+    if (!known.length || (!low && !high)) {
+      this.text("no data yet", this.width / 2, height / 2, "", "middle");
+      return () => height;
+    }
+    const isLog = mayBeLog && low > 0 && high > 20 * low;
+    const warp = isLog ? Math.log10 : (value) => value / 2; // a difference of halves cannot overflow
+    const margin = (warp(high) - warp(low) || Math.abs(warp(high))) / 25;
+    [low, high] = [low && warp(low) - margin, warp(high) + margin];
+    const y = (value) => height * ((high - warp(value)) / (high - low));
+    const least = Math.max(isLog ? 1 : 0, ((high - low) / height) * (isLog ? 26 : 52));
+    const step = [1, 2, 5, 10]
+      .map((each) => each * 10 ** Math.floor(Math.log10(least)))
+      .find((each) => each >= least);
+    for (let count = 0; count < 9; count++) {
+      const tick = step * (count + Math.ceil((isLog ? low : 2 * low) / step));
+      const value = isLog ? 10 ** tick : tick;
+      if (!(y(value) >= 0)) break;
+      this.add("grid", [`M0 ${y(value)}H${this.width}`]);
+      this.text(format(value), -10, y(value));
+    }
+    return y;
+  }
+}
+
+function showTip(event, text) {
+  const tip = Object.assign(byId("tip"), { textContent: text, hidden: !text });
+  tip.style.left = `${Math.min(event.clientX + 14, innerWidth - tip.offsetWidth - 20)}px`;
+  tip.style.top = `${Math.min(event.clientY + 14, innerHeight - tip.offsetHeight - 8)}px`;
+}

@@ -1,0 +1,1 @@
+"""`replay report`: the page with its data, in one file."""

@@ -1,0 +1,1 @@
+"""`replay watch`: follows a tape and serves the page."""
