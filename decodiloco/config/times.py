@@ -209,6 +209,7 @@ RESTARTS_RESET_SECONDS = Timeout(
     60.0, "a restarted process that keeps running", "its restart count is reset"
 )
 SIGTERM_SECONDS = Timeout(30.0, "a process to exit after SIGTERM", "it gets SIGKILL")
+PAGE_EXIT_SECONDS = Timeout(6.0, "the page to exit after SIGTERM", "it gets SIGKILL")
 SIGKILL_SECONDS = Timeout(5.0, "a process to exit after SIGKILL", "it is abandoned")
 S3_SERVER_SECONDS_MAX = Timeout(
     30.0, "the embedded S3 server to be ready", "the command fails and prints the log"

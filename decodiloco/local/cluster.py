@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Sequence
-from contextlib import aclosing, asynccontextmanager, suppress
+from contextlib import AsyncExitStack, aclosing, asynccontextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from urllib.parse import urlsplit
@@ -27,6 +27,7 @@ from decodiloco.local.availability import Availability
 from decodiloco.local.display import Display
 from decodiloco.local.kills import KillInjector
 from decodiloco.local.log_rotation import rotate_logs
+from decodiloco.local.page import running_page
 from decodiloco.local.plan import (
     Kill,
     ProcessSpec,
@@ -35,6 +36,7 @@ from decodiloco.local.plan import (
     learner_processes,
     merger_processes,
     opener_process,
+    page_process,
     pending_kills,
     recorder_process,
     spot_processes,
@@ -68,6 +70,8 @@ class ClusterSize:
     mergers: int = 0
     spot: Availability | None = None
     ranks: int = 1  # of each learner
+    page: bool = True
+    page_port: int | None = None
 
 
 class LocalCluster:
@@ -79,12 +83,14 @@ class LocalCluster:
         self._config = config
         self._display = display
         self._supervisor = Supervisor(folder, display.note)
+        self._after_stop = AsyncExitStack()  # the page sees the others stop, and delays none
         self._last_event_seconds = 0.0
         self._evaluator_heard = asyncio.Event()
         self._learners_joined = asyncio.Event()
         self._round_opened = asyncio.Event()
         self._is_new_folder = existing_config(folder) is None
         self._spot = size.spot
+        self._page = page_process(str(folder), size.page_port) if size.page else None
         self._syncers = syncer_processes(str(folder), size.syncers)
         self._mergers = merger_processes(str(folder), size.mergers)
         self._learners = learner_processes(str(folder), size.learners, size.ranks)
@@ -97,7 +103,7 @@ class LocalCluster:
         for name in await asyncio.to_thread(stop_leftover_processes, self._folder):
             self._display.note(f"stopped {name}, left over from an earlier start")
         try:
-            async with self._server():
+            async with self._server(), self._after_stop:
                 try:
                     return await self._run_processes(kills)
                 finally:
@@ -138,6 +144,9 @@ class LocalCluster:
             progress = self.progress = await self._open(backends)
             await self._catch_up(backends, progress)
             if not progress.is_finished():
+                if self._page is not None:
+                    page = running_page(self._page, self._supervisor, self._display)
+                    await self._after_stop.enter_async_context(page)
                 await self._supervise(backends, progress, kills)
                 await self._stop()
             # A following recorder may have stopped before the last event.

@@ -16,6 +16,12 @@ from decodiloco.commands.options import (
     find_config,
 )
 
+WithPage = Annotated[bool, typer.Option(help="Serve the page of `replay watch` on 127.0.0.1.")]
+PagePort = Annotated[
+    int | None,
+    typer.Option(min=0, max=65535, help="Its port. Default: 8642, or any if that is in use."),
+]
+
 
 def demo(
     learners: Annotated[int, typer.Option(help="Number of learners.")] = 3,
@@ -43,6 +49,8 @@ def demo(
         typer.Option(help="A Hugging Face model, by name or folder; default a small byte decoder."),
     ] = None,
     settings: Settings = None,
+    page: WithPage = True,
+    page_port: PagePort = None,
 ) -> None:
     """Train a small model on this machine, kill some of its processes, and print a summary.
 
@@ -52,7 +60,17 @@ def demo(
 
     overrides = [*([] if model is None else [f"model.from={model}"]), *(settings or ())]
     options = local_demo.DemoOptions(
-        folder, learners, steps, tuple(kill or ()), data, store, store_endpoint, nats, overrides
+        folder,
+        learners,
+        steps,
+        tuple(kill or ()),
+        data,
+        store,
+        store_endpoint,
+        nats,
+        overrides,
+        page,
+        page_port,
     )
     raise typer.Exit(local_demo.demo(options, as_json))
 
@@ -76,6 +94,8 @@ def up(
     ranks: Annotated[
         int, typer.Option(help="Processes of each learner, under DDP or FSDP2 (here.parallel).")
     ] = 1,
+    page: WithPage = True,
+    page_port: PagePort = None,
 ) -> None:
     """Run a whole cluster for your own config on this machine, to the end of its run.
 
@@ -88,5 +108,7 @@ def up(
     from decodiloco.local.cluster import ClusterSize
     from decodiloco.local.spot_trace import read_trace
 
-    size = ClusterSize(learners, syncers, mergers, read_trace(spot) if spot else None, ranks)
+    size = ClusterSize(
+        learners, syncers, mergers, read_trace(spot) if spot else None, ranks, page, page_port
+    )
     raise typer.Exit(local_demo.up(find_config(config), settings or (), folder, size, as_json))

@@ -59,6 +59,8 @@ class DemoOptions:
     store_endpoint: str | None = None
     nats: str | None = None
     overrides: Sequence[str] = ()
+    page: bool = True
+    page_port: int | None = None
 
 
 def demo(options: DemoOptions, as_json: bool) -> int:
@@ -73,7 +75,9 @@ def demo(options: DemoOptions, as_json: bool) -> int:
     with lock_folder(options.folder):
         ids = (*learner_ids(options.learners), *syncer_ids(settings.SYNCERS))
         kills = plan_kills(options.kills, config.run.end.steps or options.steps, ids)
-        size = ClusterSize(options.learners, settings.SYNCERS)
+        size = ClusterSize(
+            options.learners, settings.SYNCERS, page=options.page, page_port=options.page_port
+        )
         summary = run_cluster(options.folder, config, size, kills, as_json)
         if summary is None:
             return EXIT_INTERRUPTED

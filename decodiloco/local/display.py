@@ -34,7 +34,7 @@ LEARNER_COLUMNS = (  # headings and minimum widths, so that the columns do not m
     ("silent", 7),
 )
 EVENTS_SHOWN_MIN, EVENTS_SHOWN_MAX = 3, 12
-FIXED_ROWS = 11  # rows of the screen that are neither learners nor events
+FIXED_ROWS = 12  # rows of the screen that are neither learners nor events
 
 
 def progress_line(report: StatusReport) -> str:
@@ -61,7 +61,7 @@ def versions_text(report: StatusReport) -> str:
     )
 
 
-def render_screen(report: StatusReport, events: Sequence[str]) -> Group:
+def render_screen(report: StatusReport, events: Sequence[str], page_url: str = "") -> Group:
     """The run, its learners, fragments and rounds, and the newest events."""
     is_alarm = not report["leader"] and report["fence"] and report["phase"] != "closed"
     rounds = (
@@ -72,6 +72,7 @@ def render_screen(report: StatusReport, events: Sequence[str]) -> Group:
         Text(f"{_step_text(report)}{_progress_bar(report)}{_tokens_text(report)}", style="bold"),
         Text(f"loss      {_loss_text(report)}"),
         Text(f"syncer    {_leader_text(report)}", style="bold red" if is_alarm else ""),
+        *([Text(f"page      {page_url}")] if page_url else []),
         Text(_problem_text(report), style="bold red", no_wrap=True, overflow="ellipsis"),
         _learner_table(report) if report["learners"] else Text("no learner has joined yet"),
         Text(""),
@@ -93,6 +94,7 @@ class Display:
     """Shows a run while it runs; a closed terminal or pipe never ends the run."""
 
     def __init__(self, stream: TextIO, clock: Callable[[], float]) -> None:
+        self.page_url = ""
         self._console = PipeSafeConsole(file=stream, highlight=False)
         self._clock = clock
         self._began_seconds = clock()
@@ -123,7 +125,7 @@ class Display:
             rows_left = self._console.height - FIXED_ROWS - len(report["learners"])
             events = list(self._events)[-max(EVENTS_SHOWN_MIN, rows_left) :]
             with suppress(OSError):
-                self._live.update(render_screen(report, events), refresh=True)
+                self._live.update(render_screen(report, events, self.page_url), refresh=True)
         elif now - self._printed_seconds >= PROGRESS_LOG_SECONDS:
             self._printed_seconds = now
             self.note(progress_line(progress.report(now)))

@@ -35,6 +35,7 @@ class ProcessSpec:
     id: str
     module: str
     arguments: tuple[str, ...]
+    is_background: bool = False  # it yields the processor to the others
 
 
 def parse_kill(text: str, end_steps: int) -> Kill:
@@ -156,6 +157,12 @@ def archive_process(folder: str, follow: bool = True) -> ProcessSpec:
     if not follow:
         arguments = (*arguments, "--once")
     return ProcessSpec("archive", "archive", "decodiloco.cli", arguments)
+
+
+def page_process(folder: str, port: int | None) -> ProcessSpec:
+    """`replay watch`: serve the page on this port, or on one that it chooses."""
+    arguments = ("watch", folder, "--json", *(() if port is None else ("--port", str(port))))
+    return ProcessSpec("page", "page", "replay.cli", arguments, is_background=True)
 
 
 def opener_process(folder: str) -> ProcessSpec:

@@ -69,6 +69,7 @@ def next_commands(
     folder = summary["dir"]
     middle = max(1, summary["merges"] // 2)
     commands = {
+        f"{replay} watch {folder}": "see the run in a browser",
         f"{replay} verify {folder}": "recompute every merge from the stored deltas",
         f"{replay} show {folder}": "print the recorded events",
         f"{replay} state {folder} --step {middle} -o m.safetensors": "write the model at this step",

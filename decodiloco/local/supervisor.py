@@ -28,6 +28,7 @@ from decodiloco.local.plan import ProcessSpec
 from streams.errors import Trouble
 
 RESTARTS_MAX = 5
+BACKGROUND_NICENESS = 10
 LOG_TAIL_BYTES = 4096
 
 
@@ -95,13 +96,13 @@ class Supervisor:
         """Wait at most `seconds` for these processes to exit."""
         await _wait_all([self._running[name] for name in names if self.pid(name)], seconds)
 
-    async def stop(self, names: Sequence[str]) -> None:
+    async def stop(self, names: Sequence[str], seconds: float = SIGTERM_SECONDS) -> None:
         """Send SIGTERM to these processes, then SIGKILL to those that do not exit in time."""
         self._stopping.update(names)
         processes = [self._running[name] for name in names if self.pid(name) is not None]
         for process in processes:
             _signal_group(process.pid, signal.SIGTERM)
-        for timeout_seconds in (SIGTERM_SECONDS, SIGKILL_SECONDS):
+        for timeout_seconds in (seconds, SIGKILL_SECONDS):
             if not await _wait_all(processes, timeout_seconds):
                 for process in processes:
                     if process.returncode is None:
@@ -115,7 +116,7 @@ class Supervisor:
     async def _run_process(self, spec: ProcessSpec) -> int:
         try:
             self._logs.mkdir(parents=True, exist_ok=True)
-            with self._log_path(spec).open("ab") as log:
+            with self.log_path(spec).open("ab") as log:
                 process = await asyncio.create_subprocess_exec(
                     sys.executable,
                     "-m",
@@ -128,24 +129,27 @@ class Supervisor:
                 )
         except OSError as error:
             raise Trouble(f"{spec.name} cannot be started: {error}") from None
+        if spec.is_background:
+            with suppress(OSError):
+                os.setpriority(os.PRIO_PROCESS, process.pid, os.nice(0) + BACKGROUND_NICENESS)
         self._running[spec.name] = process
         self._write_pid_file()
         return await process.wait()
 
-    def _log_path(self, spec: ProcessSpec) -> Path:
+    def log_path(self, spec: ProcessSpec) -> Path:
         return self._logs / f"{spec.name}.log"
 
     def _failure(self, spec: ProcessSpec, status: int) -> ProcessFailed:
         return ProcessFailed(
-            f"{self._exit_message(spec, status)} (full log: {self._log_path(spec)})", status
+            f"{self._exit_message(spec, status)} (full log: {self.log_path(spec)})", status
         )
 
     def _exit_message(self, spec: ProcessSpec, status: int) -> str:
         """How a process ended: the signal, or the last line of its log."""
         if status < 0:
             return f"{spec.name} was ended by {signal.Signals(-status).name}"
-        with self._log_path(spec).open("rb") as log:
-            log.seek(max(0, self._log_path(spec).stat().st_size - LOG_TAIL_BYTES))
+        with self.log_path(spec).open("rb") as log:
+            log.seek(max(0, self.log_path(spec).stat().st_size - LOG_TAIL_BYTES))
             lines = log.read().decode("utf-8", "replace").strip().splitlines()
         last = lines[-1] if lines else "no output"
         message = last.removeprefix("decodiloco: ").removeprefix("replay: ")

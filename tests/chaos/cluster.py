@@ -112,7 +112,7 @@ def up(tmp_path, *options):
     config.write_text(to_toml({"run": tiny(), "here": here}))
     options += ("--config", config, "--dir", folder, "--learners", 1, "--syncers", 1, "--json")
     process = ForkedProcess(
-        "decodiloco.cli", "up", *options, stdout=out, stderr=tmp_path / "up.log"
+        "decodiloco.cli", "up", "--no-page", *options, stdout=out, stderr=tmp_path / "up.log"
     )
     try:
         yield folder
@@ -125,7 +125,17 @@ def up(tmp_path, *options):
 
 
 def demo_arguments(folder):
-    return ("demo", "--json", "--learners", "2", "--dir", folder, "--data", STDLIB_TEXTS)
+    return (
+        "demo",
+        "--no-page",
+        "--json",
+        "--learners",
+        "2",
+        "--dir",
+        folder,
+        "--data",
+        STDLIB_TEXTS,
+    )
 
 
 def demo(folder, *options):

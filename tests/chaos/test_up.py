@@ -23,7 +23,8 @@ def command(tmp_path):
     here = {"nats": "nats://127.0.0.1:0", "store": f"file://{tmp_path}/store"}
     config = tmp_path / "run.toml"
     config.write_text(to_toml({"run": tiny(training=write_text(tmp_path)), "here": here}))
-    return "up", "--config", config, "--dir", tmp_path / "run", "--learners", 1, "--syncers", 1
+    size = "--learners", 1, "--syncers", 1, "--no-page"
+    return "up", "--config", config, "--dir", tmp_path / "run", *size
 
 
 async def run_until(condition, log, *arguments):

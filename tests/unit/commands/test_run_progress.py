@@ -139,7 +139,12 @@ def test_the_summary_has_the_fields_that_programs_read():
     assert {name: summary[name] for name in expected} == expected
     assert {"merges", "longest_merge_gap_seconds"} <= summary.keys()
     assert "5.000 -> 3.000 (40 % lower)" in "\n".join(summary_lines(summary))
-    assert [line.split()[1] for line in next_commands(summary)] == ["verify", "show", "state"]
+    assert [line.split()[1] for line in next_commands(summary)] == [
+        "watch",
+        "verify",
+        "show",
+        "state",
+    ]
 
 
 def test_different_final_models_are_an_alarm():
