@@ -29,6 +29,7 @@ from tests.bench import (
     bench_start,
     bench_stream,
     bench_torchft,
+    bench_watch,
 )
 from tests.bench.figures import Figure
 
@@ -37,6 +38,7 @@ Suite = Callable[[bool], Iterator[Figure]]
 SUITES: dict[str, Suite] = {
     "record": bench_record.figures,
     "replay": bench_replay.figures,
+    "watch": bench_watch.figures,
     "load": bench_load.figures,
     "merge": bench_merge.figures,
     "stream": bench_stream.figures,
