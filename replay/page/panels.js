@@ -80,7 +80,7 @@ export function showHealth({ problems, learners, leader, phase, quorum }, isStal
     phase !== "closed" && !isStale && problems.every((each) => each.kind !== "no_leader");
   const who = leader ? `${leader} ${leads ? "leads" : "led last"}` : "No leader";
   fill(byId("diagnosis"), [
-    paragraph(`${who} · ${live} of ${learners.length} learners live · quorum ${quorum}`),
+    paragraph(`${who} · ${live} of ${learners.length} learners live · quorum\u00a0${quorum}`),
     ...missing
       .slice(0, problems.length ? 0 : 3)
       .map((each) => paragraph(`${each.learner}: ${each.state} (${each.why})`)),

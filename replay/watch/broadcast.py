@@ -18,6 +18,8 @@ KEEP_ALIVE = b": no change\n\n"
 
 
 class Broadcast:
+    """`readers` counts the connected browsers."""
+
     def __init__(self) -> None:
         self.readers = 0
         self._message = KEEP_ALIVE

@@ -68,6 +68,7 @@ class RecordedFeed:
 
 @asynccontextmanager
 async def open_feed(source: TapeSource) -> AsyncIterator[Feed]:
+    """The feed of a live run, a tape file or an archive."""
     if source.url is not None:
         from replay.watch.live_feed import open_live_feed  # loads the NATS client
 

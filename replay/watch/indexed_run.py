@@ -33,6 +33,8 @@ NO_REPORT = "No norms: the store does not have this merge's report; retention de
 
 
 class IndexedRun:
+    """A moment is folded from the keyframe before it, a round from its first event."""
+
     def __init__(self, feed: Feed, store: BlobStore, history: RunHistory) -> None:
         self.feed = feed
         self.history = history

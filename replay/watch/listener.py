@@ -15,6 +15,8 @@ DEFAULT_PORT = 8642
 
 @dataclass(frozen=True, slots=True)
 class Listener:
+    """A listening socket, and the token that requests need, if any."""
+
     socket: socket.socket
     host: str
     token: str | None

@@ -72,6 +72,7 @@ class LiveFeed:
 
 @asynccontextmanager
 async def open_live_feed(source: TapeSource) -> AsyncIterator[LiveFeed]:
+    """Raises ServerUnreachable, PermissionDenied or StreamMissing."""
     assert source.url is not None
     stores = source.stores
     nats = stores.beside.with_name("nats") if stores.beside else None

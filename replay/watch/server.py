@@ -69,6 +69,8 @@ class RequestQueue:
 
 
 class PageRoutes:
+    """A handler for each route, and the guard in front of them."""
+
     def __init__(self, watcher: RunWatcher, token: str | None) -> None:
         self._watcher = watcher
         self._token = token
