@@ -111,15 +111,9 @@ def open_(
 ) -> None:
     """Open a run: store the config's model as version 0 and write the first event. Run it once."""
     loaded, _ = prepare_process(config, settings, "open", "opener")
-    from decodiloco.open_run import open_run
-    from decodiloco.training.gpt import build_gpt
+    from decodiloco.training.opening import open_built_in_run
 
-    if loaded.run.model.source:
-        from decodiloco.training.hf.opening import open_hf_run
-
-        open_hf_run(loaded, exist_ok)
-    else:
-        open_run(loaded, build_gpt(loaded.run.model), exist_ok=exist_ok)
+    open_built_in_run(loaded, exist_ok)
     typer.echo(f"run {loaded.run.name} is open; learners may join")
 
 

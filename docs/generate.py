@@ -297,7 +297,7 @@ def _bounds(schema: dict[str, Any]) -> str:
     if "const" in schema or "enum" in schema:
         return ", ".join(f"`{value}`" for value in schema.get("enum", [schema.get("const")]))
     if schema["type"] == "array":
-        what = "ids" if schema["items"].get("type") == "string" else "numbers"
+        what = "ids" if schema.get("items", {}).get("type") == "string" else "numbers"
         return f"{schema['minItems']} to {schema['maxItems']} {what}"
     if schema["type"] == "boolean":
         return "`true`, `false`"

@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from typing import Any, Literal
 
 from decodiloco.config.overrides import apply_override
+from decodiloco.config.recipe import with_recipe
 from decodiloco.config.resolving import OUTER_KEYS, flatten
 from decodiloco.config.settings import Config, HereConfig, RunConfig
 from decodiloco.config.training import FITTED_KEYS
@@ -41,6 +42,7 @@ def list_settings(
     origins.update({key: "--set" for key in flatten(overridden) if key in given})
     stored = flatten(opened.model_dump(mode="json"), "run.") if opened else {}
     defaults, fitted = _defaults(), _fitted_keys(config.run)
+    recipe = flatten(with_recipe(config.run).model_dump(mode="json"), "run.")
     settings = []
     for key, value in flatten(config.model_dump(mode="json")).items():
         origin, name = origins.get(key, "default"), key.removeprefix("run.")
@@ -48,6 +50,8 @@ def list_settings(
             value, origin = stored.get(key, value), "auto"
         elif origin == "default" and key in stored and name != "regions":
             value, origin = stored[key], "opening"
+        elif origin == "default" and recipe.get(key, value) != value:
+            value, origin = recipe[key], "auto"
         elif origin == "default" and name in fitted:
             value, origin = "auto", "auto"
         shown, there = _redacted(key, value), _redacted(key, stored.get(key))

@@ -15,7 +15,6 @@ from decodiloco.config.settings import RunConfig
 
 MERGING: Mapping[str, Any] = {
     "inner_steps": 12,
-    "merge.embedding_rule": "radial",
     "outer.lr": "auto",
     "outer.momentum": "auto",
 }
@@ -42,6 +41,8 @@ def with_recipe(run: RunConfig) -> RunConfig:
         "training.batch_sequences": run.training.batch_sequences,
         "model.context": run.model.context,
     }
+    if run.merge.rule == "radial":
+        values["merge.embedding_rule"] = "radial"
     if run.partition == "balanced":  # the other partitions may allow fewer
         values["fragments"] = FRAGMENTS
     run = with_defaults(run, values)

@@ -12,6 +12,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from decodiloco.config import Config, RunConfig
+from decodiloco.config.recipe import with_recipe
 from decodiloco.config.time_constraints import time_warnings
 from decodiloco.doctor.checks import (
     CheckOutcome,
@@ -55,6 +56,7 @@ class DoctorReport:
 def run_checks(config: Config) -> DoctorReport:
     """Run every check, also after one has failed."""
     report = DoctorReport()
+    config = config.model_copy(update={"run": with_recipe(config.run)})  # until it is opened
 
     def check_run_store() -> CheckOutcome:
         nonlocal config

@@ -16,6 +16,7 @@ from decodiloco.config import Config, parse_config
 from decodiloco.config.auto_outer import expected_versions, is_long
 from decodiloco.config.loading import read_tables
 from decodiloco.config.overrides import apply_override
+from decodiloco.config.recipe import with_recipe
 from decodiloco.config.resolving import flatten
 from decodiloco.errors import Disagreement
 from decodiloco.local import settings
@@ -146,7 +147,7 @@ def run_cluster(
     if existing_config(folder) is None:
         config = with_learners(config, size.learners)
         is_short = expected_versions(config.run) is not None and not is_long(config.run)
-        if is_short and "momentum" not in config.run.outer.model_fields_set:
+        if is_short and "momentum" not in with_recipe(config.run).outer.model_fields_set:
             display.note('the default run.outer.momentum, 0.9, suits long runs; consider "auto"')
     started = size.learners + (size.spot.learners_max if size.spot else 0)
     for key, needed in (("learners_min", config.run.learners_min), ("quorum", config.run.quorum)):

@@ -9,6 +9,7 @@ from typing import Any
 
 from decodiloco.config import Config, parse_config
 from decodiloco.config.overrides import apply_override
+from decodiloco.config.recipe import with_recipe
 
 EMBEDDED_NATS_URL = "nats://127.0.0.1:0"  # port 0: the embedded server chooses one
 
@@ -43,6 +44,6 @@ def folder_store(folder: Path) -> str:
 def with_learners(config: Config, learners: int) -> Config:
     """For a new run: "auto" reads the number of learners from `learners_min`, so set that."""
     run = config.run
-    if not run.outer.has_auto or "learners_min" in run.model_fields_set:
+    if not with_recipe(run).outer.has_auto or "learners_min" in run.model_fields_set:
         return config
     return config.model_copy(update={"run": run.model_copy(update={"learners_min": learners})})

@@ -44,15 +44,6 @@ def fitted_defaults(
     return {path: value for path, value in values.items() if not _is_given(run, path)}
 
 
-def with_values(run: RunConfig, values: dict[str, Any]) -> RunConfig:
-    """The settings with these values, by `table.key`."""
-    tables = run.model_dump(mode="json", exclude_unset=True)
-    for path, value in values.items():
-        table, key = path.split(".")
-        tables.setdefault(table, {})[key] = value
-    return RunConfig.model_validate(tables)
-
-
 def _is_given(run: RunConfig, path: str) -> bool:
     table, key = path.split(".")
     return key in getattr(run, table).model_fields_set

@@ -1,4 +1,4 @@
-"""Opens a run with the model of `run.model.from`, and stores all that later processes need."""
+"""Loads the model of `run.model.from` for an opening, and stores what later processes need."""
 
 from __future__ import annotations
 
@@ -8,12 +8,12 @@ from typing import Any
 from torch import nn
 
 from decodiloco.config import Config, RunConfig
+from decodiloco.config.resolving import with_defaults
 from decodiloco.errors import ConfigInvalid
-from decodiloco.open_run import check_not_open, open_run
 from decodiloco.process.logs import get_logger
 from decodiloco.store.model_files import FOLDER, FROZEN, store_model_files
 from decodiloco.store.open_store import open_store
-from decodiloco.training.hf.defaults import fitted_defaults, with_values
+from decodiloco.training.hf.defaults import fitted_defaults
 from decodiloco.training.hf.model import (
     CONFIG_FILE,
     check_causal,
@@ -29,19 +29,10 @@ from decodiloco.training.hf.source import (
     read_tokenizer,
     training_tokenizer,
 )
+from decodiloco.training.optimizer import hidden_matrices
 from decodiloco.training.tokens.plan import find_text
 from decodiloco.training.tokens.sample import text_files_to_store
-from streams.errors import AskedWrongly, StreamExists
-
-
-def open_hf_run(config: Config, exist_ok: bool) -> None:
-    """Like `open_run`. If the run is open already, neither model nor text is needed."""
-    try:
-        check_not_open(config)
-        open_run(*prepare_opening(config))
-    except StreamExists:
-        if not exist_ok:
-            raise
+from streams.errors import AskedWrongly
 
 
 def prepare_opening(config: Config) -> tuple[Config, nn.Module]:
@@ -51,12 +42,14 @@ def prepare_opening(config: Config) -> tuple[Config, nn.Module]:
     found = find_text(config.run.training.data)
     model, tokenizer, folder = _load(config.run)
     check_causal(model)
+    if config.run.training.optimizer == "muon":
+        hidden_matrices(model)  # raises here what every learner would raise
     parameters = sum(parameter.numel() for parameter in model.parameters())
     positions = getattr(model.config.get_text_config(), "max_position_embeddings", None)
     text_bytes = sum(file.stored_bytes for file in found.values())
     defaults = fitted_defaults(config, parameters, positions, text_bytes)
     get_logger("trainer").info("chose defaults for this model", parameters=parameters, **defaults)
-    run = with_values(config.run, defaults)
+    run = with_defaults(config.run, defaults)
     backend = training_tokenizer(tokenizer, len(model.get_input_embeddings().weight))
     files = {
         **{FOLDER + name: payload for name, payload in folder.items()},
@@ -64,7 +57,7 @@ def prepare_opening(config: Config) -> tuple[Config, nn.Module]:
         **text_files_to_store(run, found, backend, tokenizer.eos_token_id),
     }
     with closing(open_store(config.here.store, config.here.store_endpoint)) as store:
-        run = with_values(run, {"model.files": store_model_files(store, run.name, files)})
+        run = with_defaults(run, {"model.files": store_model_files(store, run.name, files)})
     return config.model_copy(update={"run": run}), model
 
 

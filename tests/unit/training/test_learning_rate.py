@@ -60,3 +60,8 @@ def test_a_run_without_an_end_keeps_its_peak_after_four_versions():
     rates = [learning_rate(run(), step, 0) for step in (0, 10, 20, 10**6)]
 
     assert rates == pytest.approx([0.1 * PEAK, 0.55 * PEAK, PEAK, PEAK])
+
+
+def test_the_linear_schedule_falls_to_a_hundredth():
+    shares = [rate_share(done, 0.2, "linear") for done in (0.0, 0.2, 0.6, 1.0)]
+    assert shares == pytest.approx([0.1, 1.0, 0.505, 0.01])

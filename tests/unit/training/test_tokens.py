@@ -8,11 +8,11 @@ import pytest
 import torch
 
 from decodiloco.config import parse_config
+from decodiloco.config.resolving import with_defaults
 from decodiloco.errors import BlobCorrupt, BlobMissing
 from decodiloco.store.model_files import ModelFiles, store_model_files
 from decodiloco.store.open_store import open_store
 from decodiloco.training.documents import Document, can_seek, read_span
-from decodiloco.training.hf.defaults import with_values
 from decodiloco.training.ranks import Ranks
 from decodiloco.training.tokens.batches import TokenBatches
 from decodiloco.training.tokens.blocks import TokenBlocks
@@ -41,7 +41,7 @@ def opened_on(data, here, name):
     store = open_store(config.here.store, config.here.store_endpoint)
     tokenizer = number_tokenizer().to_str().encode()
     files = text_files_to_store(config.run, find_text(data), tokenizer, END)
-    run = with_values(config.run, {"model.files": store_model_files(store, name, files)})
+    run = with_defaults(config.run, {"model.files": store_model_files(store, name, files)})
     return config.model_copy(update={"run": run}), store
 
 

@@ -1,0 +1,57 @@
+"""The values that `training.recipe = "auto"` gives to settings that are left out."""
+
+import pytest
+
+from decodiloco.config import parse_config
+from decodiloco.config.origins import list_settings
+from decodiloco.config.overrides import apply_override
+from decodiloco.config.recipe import with_recipe
+from decodiloco.config.resolving import flatten, resolve_config
+
+
+def config_of(overrides=""):
+    tables = {"run": {"name": "x", "training": {"recipe": "auto"}}, "here": {"store": "memory://x"}}
+    for override in overrides.split():
+        apply_override(tables, override)
+    return parse_config(tables)
+
+
+@pytest.mark.parametrize(
+    ("overrides", "key", "expected"),
+    [
+        ("", "training.optimizer", "muon"),
+        ("", "adoption.carry", True),
+        ("model.width=64 end.steps=250", "training.lr", 0.032),
+        ("model.width=8 end.steps=1", "training.lr", 0.032),
+        ("model.width=64 end.steps=1000", "training.lr", 0.016),
+        ("model.width=64 end.steps=250 inner_steps=48", "training.lr", 0.016),
+        ("model.width=64 end.tokens=4096000 learners_min=2", "training.lr", 0.016),
+        ("model.width=64", "training.lr", 0.004),
+        ("model.width=256 end.steps=250", "training.lr", 0.016),
+        ("training.lr=0.002", "training.lr", 0.002),
+        ("training.optimizer=adamw", "training.lr", 0.002),
+        ("training.optimizer=adamw", "training.schedule", "cosine"),
+        ("adoption.alpha=0.5", "adoption.carry", False),
+        ("merge.rule=median", "merge.embedding_rule", "mean"),
+        ("partition=layer", "fragments", 24),
+    ],
+)
+def test_the_recipe_follows_the_given_settings(overrides, key, expected):
+    assert flatten(with_recipe(config_of(overrides).run).model_dump())[key] == expected
+
+
+@pytest.mark.parametrize("overrides", ["training.recipe=none", "model.from=some/model"])
+def test_other_runs_keep_their_defaults(overrides):
+    run = config_of(overrides).run
+    assert with_recipe(run) is run
+
+
+def test_a_config_joins_a_run_whose_recipe_chose_other_values():
+    opened = with_recipe(config_of("training.lr=0.5 inner_steps=7").run)
+    assert resolve_config(config_of(), opened).run == opened
+
+
+def test_config_lists_the_chosen_values_as_auto():
+    listed = {each.key: each for each in list_settings(config_of(), {}, (), None)}
+    steps = listed["run.inner_steps"]
+    assert (steps.value, steps.default, steps.origin) == (12, 24, "auto")
