@@ -7,6 +7,7 @@ from typing import Generic, Literal, TypeVar
 
 from decodiloco.merge.exact import normalize_weights
 from decodiloco.merge.rules import token_weight
+from replay.errors import Differs
 from streams.events import (
     DeltaOffered,
     DeltaRefused,
@@ -97,10 +98,14 @@ class RoundRecord:
     def weights(self) -> dict[int, float]:
         """Each contribution's share of the weights, tokens² / steps, by position.
 
-        Empty before the merge, and if the fold began after one of the contributions.
+        Empty before the merge, and if the fold began after one of the contributions. Raises Differs
+        for a contribution that no syncer admits.
         """
         known = self.with_fate("merged")
         if not known or self.merged is None or len(known) < len(self.merged.event.contributions):
             return {}
+        for each in known:
+            if min(each.event.tokens, each.event.inner_steps) < 1:
+                raise Differs("an offer without tokens or steps was merged", each.position)
         exact = [token_weight(each.event.tokens, each.event.inner_steps) for each in known]
         return dict(zip((each.position for each in known), normalize_weights(exact), strict=True))

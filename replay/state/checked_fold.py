@@ -16,7 +16,7 @@ from decodiloco.syncer.state import RunState
 from decodiloco.syncer.stored_snapshot import check_rules
 from replay.errors import Differs
 from streams.envelope import Envelope
-from streams.events import EventBase, FragmentMerged, RunOpened, SyncerTookOver
+from streams.events import EventBase, FragmentMerged, LearnerJoined, RunOpened, SyncerTookOver
 from streams.fast_dataclass import construct
 
 
@@ -75,6 +75,12 @@ def _check_rules(_: RunState, event: RunOpened | SyncerTookOver, position: int) 
     check_rules(event.rules, f"position {position}")
 
 
+def _check_versions(state: RunState, event: LearnerJoined, position: int) -> None:
+    if len(event.versions) != len(state.fragments):
+        counts = f"{len(event.versions)} versions for {len(state.fragments)} fragments"
+        raise Differs(f"learner {event.learner} joined with {counts}", position)
+
+
 def _check_digest(state: RunState, event: FragmentMerged, position: int) -> None:
     found = state_digest(state)
     if found != event.state_digest:
@@ -88,5 +94,6 @@ def _check_digest(state: RunState, event: FragmentMerged, position: int) -> None
 CHECKS_BEFORE_FOLD: Mapping[type[EventBase], Callable[[RunState, Any, int], None]] = {
     RunOpened: _check_opening,
     SyncerTookOver: _check_rules,
+    LearnerJoined: _check_versions,
     FragmentMerged: _check_digest,
 }

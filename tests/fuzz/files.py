@@ -1,7 +1,7 @@
 """Fuzz targets for files (tapes, keys, rosters, configs) and command-line addresses.
 
 A tape is mutated as bytes, or as one record with the chain and seal repaired. The latter reaches
-the fold and the event table.
+the fold, the page, tables and traces.
 """
 
 from __future__ import annotations
@@ -18,16 +18,21 @@ from decodiloco.commands.keys import ROSTER_FILE, KeyRequest, make_keys, read_ro
 from decodiloco.commands.run_connection import resolve_run
 from decodiloco.config import load_config, parse_config
 from decodiloco.errors import ConfigInvalid, RulesUnknown
+from decodiloco.track.points import PointFold
 from replay.errors import Differs, PlaceUnknown, TapeCorrupt
 from replay.show.table import ColumnWidths, TableBuilder, TableFilter, format_row
-from replay.state.checked_fold import fold_checked
+from replay.table.rows import incarnation_rows, merge_rows, offer_rows
 from replay.tape.file import TapeFileHeader, TapeFileScan, encode_header
 from replay.tape.source import find_source
+from replay.trace.timeline import trace_entries
+from replay.view.history import RunHistory
+from replay.view.moments import plain_moment, recorded_status
 from streams.address import parse_address
 from streams.codec import digest_of, encode_envelope, pack, unpack
-from streams.envelope import genesis_digest
+from streams.envelope import Envelope, genesis_digest
 from streams.errors import AskedWrongly, BadName, ChainBroken
 from streams.framing import encode_record, encode_seal
+from streams.json_text import to_json
 from streams.key_file import read_key
 from streams.subjects import check_name
 from tests.fuzz.messages import staged_drivers
@@ -47,6 +52,7 @@ class TapeTarget:
         self._run = self._driver.state.run
         self._records = [encode_envelope(record) for record in self._driver.tape]
         self._whole = self._sealed(self._records)
+        self._fold(self._driver.tape)  # otherwise every case would end at the same allowed error
 
     def read(self, mutator: Mutator) -> str:
         roll = mutator.rng.random()
@@ -63,12 +69,25 @@ class TapeTarget:
                 for line in table.rows([record]):
                     shown = format_row(line, ("a", "b", "c"), ColumnWidths(cut=True))
                     assert shown.isprintable(), shown
-            for _ in fold_checked(records, self._driver.opening):
-                pass
+            _export(records)
+            self._fold(records)
         except self.allowed as error:
             assert str(error).isprintable(), str(error)
             raise
         return f"{scan.ending} tape"
+
+    def _fold(self, records: list[Envelope]) -> None:
+        """The checked fold, and what the page and a tracker make of the events that pass it."""
+        history, points = RunHistory(self._driver.opening), PointFold(self._driver.opening)
+        try:
+            for record in records:
+                history.apply(record)
+                points.apply(record)
+        finally:
+            if history.position:
+                to_json(plain_moment(history.view, recorded_status(history.view)))
+                to_json(history.timeline())
+                RunHistory(self._driver.opening, history.saved())
 
     def _mutate_records(self, mutator: Mutator, count: int) -> list[bytes]:
         """Mutate one record and re-chain those after it."""
@@ -91,6 +110,12 @@ class TapeTarget:
         body += b"".join(encode_record(record) for record in records if 0 < len(record) < 17_000)
         last = digest_of(records[-1]) if records else genesis_digest(self._run)
         return body + encode_seal(len(records), last, blake3(body))
+
+
+def _export(records: list[Envelope]) -> None:
+    """Tables and traces check only the chain, so they also get events that cannot be folded."""
+    to_json([*merge_rows(records), *offer_rows(records, None), *incarnation_rows(records)])
+    to_json(list(trace_entries(records)))
 
 
 class KeyTarget:

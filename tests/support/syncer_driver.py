@@ -73,7 +73,8 @@ class SyncerDriver:
         self.sequence = 0
         self.said: dict[str, int] = {}
         self.steps: dict[str, int] = {}
-        self.write(opened(layout_digest=self.opening.layout.digest, rules=rules), fence=0)
+        config, layout = self.opening.config_digest, self.opening.layout.digest
+        self.write(opened(config_digest=config, layout_digest=layout, rules=rules), fence=0)
         self.write(took_over(rules=rules))
 
     def write(self, event: Event, fence: int | None = None) -> int:

@@ -12,7 +12,7 @@ import pytest
 from replay.errors import PlaceSilent
 from replay.tape.growing_reader import GrowingFileReader
 from replay.watch.indexed_run import NO_REPORT, shell_arguments
-from streams.events import DeltaOffered, FragmentMerged
+from streams.events import DeltaOffered, FragmentMerged, LearnerJoined
 from tests.support import forged_tapes as forged
 
 
@@ -107,6 +107,19 @@ def test_an_index_does_not_hide_damage_to_its_tape(report, replay, tmp_path):
 
     assert done.returncode == 1 and "position" in done.stderr
     assert not (tmp_path / "new.html").exists()
+
+
+@pytest.mark.parametrize(
+    ("command", "kind", "fields", "error"),
+    [
+        ("report", LearnerJoined, {"versions": (0,)}, "joined with 1 versions"),
+        ("trace", DeltaOffered, {"tokens": -1}, "without tokens"),
+    ],
+)
+def test_an_impossible_event_is_named(replay, own_run, tmp_path, command, kind, fields, error):
+    tape = forged.rewritten(own_run, tmp_path / "x.tape", forged.with_fields(kind, **fields))
+    done = replay(command, tape, "-o", tmp_path / "out.json")
+    assert done.returncode == 1 and error in done.stderr
 
 
 def test_a_position_beyond_the_tape_is_refused(replay, tape, tmp_path):
