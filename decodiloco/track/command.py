@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 from dataclasses import asdict
 from enum import StrEnum
 from pathlib import Path
@@ -52,5 +53,9 @@ def track(
     follower = TrackFollower(address, TrackOptions(to.value, folder, project, once, wait_seconds))
     run_until_stopped(follower.run())
     result = follower.result
-    text = f"run {result.run} up to step {result.step}: {result.points:,} new points"
-    typer.echo(to_json(asdict(result)) if as_json else f"{text} in {result.where or to}")
+    text = (
+        f"run {result.run} up to step {result.step}: sent {result.points:,} merges and evaluations"
+    )
+    typer.echo(to_json(asdict(result)) if as_json else f"{text} to {result.where or to}")
+    if to == TrackerName.TENSORBOARD and result.where and not as_json:
+        typer.echo(f"view them with: tensorboard --logdir {shlex.quote(str(folder / to))}")

@@ -43,6 +43,7 @@ export function showFigures(moment, timeline) {
 
 function stepDetail({ step, end_steps: end, versions }) {
   if (end && step <= end) return `of ${whole(end)}`;
+  if (end) return `${whole(end)} + ${whole(step - end)} closing`;
   const range = new Set([Math.min(...versions), Math.max(...versions)]);
   return `version ${[...range].map(whole).join(" to ")}`;
 }
@@ -57,7 +58,7 @@ function rateDetail({ position, phase, tokens_per_second: heard }, { columns }) 
 function diskDetail({ disks, store_bytes_per_day: growth }) {
   const disk = disks.find((each) => each.holds === "store");
   if (disk) return `${bytes(disk.free_bytes)} free`;
-  return growth ? `+${bytes(growth)} in 24 h` : "of blobs";
+  return growth ? `+${bytes(growth)} within a day` : "of blobs";
 }
 
 function verdictOf(phase, problems, missing, isStale) {
@@ -79,8 +80,12 @@ export function showHealth({ problems, learners, leader, phase, quorum }, isStal
   const leads =
     phase !== "closed" && !isStale && problems.every((each) => each.kind !== "no_leader");
   const who = leader ? `${leader} ${leads ? "leads" : "led last"}` : "No leader";
+  const count =
+    phase === "closed"
+      ? `learners: ${learners.length}`
+      : `${live} of ${learners.length} learners live`;
   fill(byId("diagnosis"), [
-    paragraph(`${who} · ${live} of ${learners.length} learners live · quorum\u00a0${quorum}`),
+    paragraph(`${who} · ${count} · quorum\u00a0${quorum}`),
     ...missing
       .slice(0, problems.length ? 0 : 3)
       .map((each) => paragraph(`${each.learner}: ${each.state} (${each.why})`)),
@@ -109,7 +114,7 @@ export function showLearners({ learners }) {
       ],
       each.why !== "finished" && each.why,
     ]);
-  const headings = ["id", "state", "incarnation", "step", "loss", "lag"];
+  const headings = ["id", "state", "joined at", "step", "loss", "lag"];
   fill(byId("learners"), [
     rows.length ? table("Learners", headings, rows) : paragraph("None has joined yet."),
   ]);
