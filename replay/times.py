@@ -14,6 +14,7 @@ SHADOW_STORE_SECONDS = Timeout(1.0, "an unreachable store", "a live verifier ret
 GIT_SECONDS_MAX = Timeout(60.0, "git to report the commit", "the package version is used")
 PAGE_REFRESH_SECONDS = Timeout(0.5, "the next update of the page", "the tape's end is read")
 PAGE_PROBE_SECONDS = Timeout(3.0, "the page's next look at store, disks and server", "it looks")
+PAGE_ARCHIVE_SECONDS = Timeout(30.0, "new segments of a watched archive", "it is listed again")
 PAGE_ANSWER_SECONDS = Timeout(10.0, "tape or store, for a browser's request", "the page says so")
 PAGE_READER_SECONDS = Timeout(15.0, "a browser to accept an update", "it is disconnected")
 PAGE_STOP_SECONDS = Timeout(4.0, "the copy that a stopping page leaves in browsers", "none is sent")

@@ -33,6 +33,11 @@ class ArchiveReader:
             last = max(last, self._load(name).last)
         return last
 
+    def refresh(self) -> None:
+        """Makes the next access list the segments again."""
+        for cached in ("last", "_names"):
+            vars(self).pop(cached, None)
+
     def read_all(self) -> Iterator[Envelope]:
         return read_archive(self._store, self._run)
 

@@ -17,7 +17,7 @@ from decodiloco.store.opening import Opening
 from decodiloco.store.stored_opening import read_opening
 from streams.address import parse_run_address, strip_credentials
 from streams.envelope import Envelope
-from streams.errors import AskedWrongly, ServerUnreachable, StreamMissing
+from streams.errors import AskedWrongly, PermissionDenied, ServerUnreachable, StreamMissing
 from streams.events import RunOpened
 from streams.heartbeats import Heartbeats
 from streams.inbox import Inbox
@@ -132,6 +132,16 @@ async def connect_run(address: RunAddress, name: str) -> AsyncIterator[RunConnec
             await asyncio.to_thread(store.close)
     finally:
         await connection.close()
+
+
+def whole_tape(connection: Connection, run: str) -> Tape:
+    """The unfiltered tape. Raises PermissionDenied for a learner's key, which sees only a part."""
+    identity = connection.identity
+    if identity is not None and identity.role == "learner":
+        raise PermissionDenied(
+            f"{identity} reads its own part of the tape only: use a viewer's key"
+        )
+    return connection.tape(run)
 
 
 async def read_events(tape: Tape, last: int, after: int = 0) -> AsyncIterator[Envelope]:

@@ -6,7 +6,7 @@ import asyncio
 from itertools import islice
 
 from decodiloco.archive.reader import ArchiveReader
-from decodiloco.commands.run_connection import RunAddress, read_run_opening
+from decodiloco.commands.run_connection import RunAddress, read_run_opening, whole_tape
 from decodiloco.commands.wait_for_open import wait_until_open
 from decodiloco.process.logs import get_logger
 from decodiloco.store.blobs import BlobStore
@@ -73,7 +73,7 @@ class RecordFeed:
 
     async def _read_live(self, after: int) -> list[Envelope]:
         self._connection = self._connection or await connect(self._address.nats, ROLE)
-        records = await self._connection.tape(self._address.run).read(after)
+        records = await whole_tape(self._connection, self._address.run).read(after)
         if self.outage is not None:
             get_logger(ROLE).info("the server answers again")
         self.outage = None

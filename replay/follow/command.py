@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from decodiloco.commands.run_connection import whole_tape
 from replay.options import (
     RUN_HELP,
     THREADS_MAX,
@@ -89,7 +90,7 @@ async def _verify(source: TapeSource, start: str, threads: int) -> FollowResult:
 
     from replay.follow.live_verifier import LiveVerifier
     from replay.follow.signals import CLIENT, stop_on_signal
-    from replay.follow.startup import open_blobs, parse_first, start_shadow, whole_tape
+    from replay.follow.startup import open_blobs, parse_first, start_shadow
     from streams.nats_connection import connect
 
     assert source.url is not None

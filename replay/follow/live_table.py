@@ -6,8 +6,9 @@ import asyncio
 from collections.abc import AsyncGenerator, Mapping
 from contextlib import aclosing, suppress
 
+from decodiloco.commands.run_connection import whole_tape
 from replay.follow.signals import CLIENT, stop_on_signal
-from replay.follow.startup import parse_first, whole_tape
+from replay.follow.startup import parse_first
 from replay.show.table import ColumnWidths, TableBuilder, TableFilter, format_heading, format_row
 from replay.tape.source import TapeSource
 from replay.times import QUIET_SECONDS

@@ -11,20 +11,8 @@ from replay.errors import NotReached
 from replay.follow.shadow import ShadowSyncer
 from replay.state.rebuild import opening_event, read_opening
 from replay.tape.source import TapeSource
-from streams.errors import PermissionDenied
 from streams.events import RunOpened
-from streams.nats_connection import Connection
 from streams.tape import BATCH_MAX, Tape
-
-
-def whole_tape(connection: Connection, run: str) -> Tape:
-    """The unfiltered tape. Raises PermissionDenied for a learner's key, which sees only a part."""
-    identity = connection.identity
-    if identity is not None and identity.role == "learner":
-        raise PermissionDenied(
-            f"{identity} reads its own part of the tape only: follow with a viewer's key"
-        )
-    return connection.tape(run)
 
 
 async def open_blobs(tape: Tape, source: TapeSource) -> tuple[BlobStore, RunOpened]:

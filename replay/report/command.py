@@ -54,9 +54,9 @@ def report(
         async with open_indexed_run(source, IndexFile(source, print_note)) as run:
             with progress("indexing") as report_progress:
                 await run.catch_up(report_progress)
-            print_note(run.feed.notice)
             with progress("moments") as report_progress:
                 bundle = await make_bundle(run, arguments, at or (), report_progress)
+            print_note(run.feed.notice)
             return run.history.position, bundle
 
     with output_file(output, "report") as temporary:

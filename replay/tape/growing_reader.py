@@ -29,7 +29,8 @@ class GrowingFileReader(TapeFileReader):
         """Raises TapeCorrupt, and PlaceSilent if the file was deleted, replaced or shortened."""
         descriptor = self._file.fileno()
         opened = os.fstat(descriptor)
-        if not opened.st_nlink or opened.st_size < self._starts[-1]:
+        is_in_place = self._path.exists() and os.path.samestat(opened, self._path.stat())
+        if not is_in_place or opened.st_size < self._starts[-1]:
             raise PlaceSilent(f"{self._path} was deleted, replaced or shortened")
         while self._add_records(rest := os.pread(descriptor, PIECE_BYTES, int(self._starts[-1]))):
             pass

@@ -245,7 +245,8 @@ def _from_archive_url(text: str, store: str | None, endpoint: str | None) -> Tap
 
 
 def _has_archive(source: TapeSource) -> bool:
-    return bool(list_segments(source.open_archive(), source.run))
+    with closing(source.open_archive()) as store:
+        return bool(list_segments(store, source.run))
 
 
 def _load_config(path: Path) -> Config:

@@ -3,23 +3,27 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager, closing, suppress
+from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
 from itertools import islice
 from typing import Protocol
 
+from decodiloco.archive.reader import ArchiveReader
 from decodiloco.local.run_folder import needs_embedded_server
 from decodiloco.status.report import StatusReport
 from decodiloco.status.run_view import RunView
 from replay.errors import PlaceUnknown
 from replay.tape.file import UNSEALED
 from replay.tape.growing_reader import GrowingFileReader
-from replay.tape.reader import TapeReader
 from replay.tape.source import TAPE_NAME, TapeSource, find_live_run, find_source
+from replay.times import PAGE_ARCHIVE_SECONDS
 from replay.view.moments import recorded_status
 from streams.address import redacted_address
 from streams.envelope import Envelope
+
+ARCHIVED = "this is the archive of an open run, which may be ahead of it or stopped"
 
 
 class Feed(Protocol):
@@ -43,10 +47,11 @@ class Feed(Protocol):
 class RecordedFeed:
     """A `Feed` of a tape file or an archive."""
 
-    def __init__(self, reader: TapeReader) -> None:
+    def __init__(self, reader: GrowingFileReader | ArchiveReader) -> None:
         self.notice = ""
         self._reader = reader
         self._lock = asyncio.Lock()  # a reader serves one thread at a time
+        self._listed_seconds = time.monotonic()
 
     async def last(self) -> int:
         async with self._lock:
@@ -57,12 +62,17 @@ class RecordedFeed:
             return await asyncio.to_thread(list, islice(self._reader.read(after), last - after))
 
     async def status(self, view: RunView) -> StatusReport:
+        if isinstance(self._reader, ArchiveReader):
+            self.notice = "" if view.state.closed else ARCHIVED
         return recorded_status(view)
 
     def _refresh(self) -> int:
         if isinstance(self._reader, GrowingFileReader):
             self._reader.refresh()
             self.notice = "" if self._reader.is_sealed else UNSEALED
+        elif time.monotonic() - self._listed_seconds >= PAGE_ARCHIVE_SECONDS:
+            self._reader.refresh()
+            self._listed_seconds = time.monotonic()
         return self._reader.last
 
 
@@ -75,9 +85,15 @@ async def open_feed(source: TapeSource) -> AsyncIterator[Feed]:
         async with open_live_feed(source) as feed:
             yield feed
     else:
-        reader = GrowingFileReader(source.path) if source.path else source.open_reader()
-        with closing(reader):
+        reader = (
+            GrowingFileReader(source.path)
+            if source.path
+            else ArchiveReader(source.open_archive(), source.run)
+        )
+        try:
             yield RecordedFeed(reader)
+        finally:
+            await asyncio.to_thread(reader.close)
 
 
 def find_source_now(place: str, store: str | None, endpoint: str | None) -> TapeSource:
@@ -87,7 +103,7 @@ def find_source_now(place: str, store: str | None, endpoint: str | None) -> Tape
             live = find_live_run(place, store, endpoint)
             assert live.url is not None and live.stores.beside is not None
             tape, address = live.stores.beside.with_name(TAPE_NAME), redacted_address(live.url)
-            if find_source(tape).run == live.run and needs_embedded_server(address):
+            if needs_embedded_server(address) and find_source(tape).run == live.run:
                 note = f"no server answers at {address}; reading {tape}"
                 return replace(live, url=None, path=tape, note=note)
     return find_source(place, store, endpoint)

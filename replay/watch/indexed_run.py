@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import shlex
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager, closing
+from contextlib import AsyncExitStack, asynccontextmanager, closing
 
 from decodiloco.errors import BlobMissing
 from decodiloco.process.threads import DaemonExecutor
@@ -105,22 +105,23 @@ async def open_indexed_run(
     source: TapeSource, index: IndexFile, known: RunHistory | None = None
 ) -> AsyncIterator[IndexedRun]:
     """Continues the `known` or the saved history if it is that of this tape; saves it on exit."""
-    async with open_feed(source) as feed:
+    async with open_feed(source) as feed, AsyncExitStack() as stack:
         first = await feed.read(0, min(1, await feed.last()))
         opened = opening_event(first[0] if first else None, source)
-        with closing(await asyncio.to_thread(source.open_store, opened)) as store:
-            if known is None or not await _is_prefix(known, feed):
-                opening = await asyncio.to_thread(read_opening, store, opened)
-                known = index.load(opening)
-                if known and not await _is_prefix(known, feed):
-                    index.reject("it belongs to another tape, or a longer one")
-                    known = None
-                known = known or RunHistory(opening)
-            with closing(IndexedRun(feed, store, known)) as run:
-                try:
-                    yield run
-                finally:
-                    index.save(known)
+        store = await asyncio.to_thread(source.open_store, opened)
+        stack.push_async_callback(asyncio.to_thread, store.close)  # S3's close fails in a loop
+        if known is None or not await _is_prefix(known, feed):
+            opening = await asyncio.to_thread(read_opening, store, opened)
+            known = index.load(opening)
+            if known and not await _is_prefix(known, feed):
+                index.reject("it belongs to another tape, or a longer one")
+                known = None
+            known = known or RunHistory(opening)
+        with closing(IndexedRun(feed, store, known)) as run:
+            try:
+                yield run
+            finally:
+                index.save(known)
 
 
 def shell_arguments(place: str, store: str | None, endpoint: str | None) -> str:

@@ -8,7 +8,7 @@ from collections import OrderedDict
 from collections.abc import AsyncIterator
 from contextlib import aclosing, asynccontextmanager
 
-from decodiloco.commands.run_connection import RunAddress
+from decodiloco.commands.run_connection import RunAddress, whole_tape
 from decodiloco.config.times import STATUS_SLOW_STORE_SECONDS, listen_seconds
 from decodiloco.status.reader import StatusReader, open_reader
 from decodiloco.status.report import NO_PROBES, StatusReport, status_report
@@ -27,7 +27,7 @@ class LiveFeed:
     def __init__(self, reader: StatusReader, run: str) -> None:
         self.notice = ""
         self._reader = reader
-        self._tape = reader.connection.tape(run)
+        self._tape = whole_tape(reader.connection, run)
         self._probes = NO_PROBES
         self._cache: OrderedDict[int, Envelope] = OrderedDict()
         self._probing: asyncio.Task[None] | None = None

@@ -7,7 +7,7 @@ import time
 from collections.abc import Callable
 from contextlib import suppress
 
-from replay.errors import PlaceSilent
+from replay.errors import PlaceSilent, TapeCorrupt
 from replay.progress import Notify, progress
 from replay.report.bundle import make_bundle
 from replay.tape.source import TapeSource
@@ -17,7 +17,7 @@ from replay.view.moments import Plain, plain_moment, recorded_status
 from replay.watch.broadcast import Broadcast
 from replay.watch.index_file import IndexFile
 from replay.watch.indexed_run import IndexedRun, open_indexed_run
-from streams.errors import AskedWrongly, Failure, Trouble
+from streams.errors import AskedWrongly, ChainBroken, Failure, Trouble
 from streams.sanitize import sanitize
 
 
@@ -75,6 +75,9 @@ class RunWatcher:
             except asyncio.CancelledError:
                 await self._leave_copy(run)
                 raise
+            except (ChainBroken, TapeCorrupt) as error:
+                # A restore may have replaced the tape. If it is damaged, indexing it again raises.
+                raise PlaceSilent(f"the tape has changed: {error}") from None
             finally:
                 self._run, self._trouble = None, "the tape is being opened again"
 

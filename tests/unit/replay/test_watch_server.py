@@ -1,36 +1,15 @@
 """The page's server over real HTTP: who may read, its limits, and its updates."""
 
 import asyncio
-import json
 import socket
-from contextlib import asynccontextmanager
 
 import pytest
-from aiohttp import ClientSession
 
-from replay.tape.source import find_source
 from replay.watch.listener import listen, token_for
-from replay.watch.server import serving
-from replay.watch.watcher import RunWatcher
+from streams.events import DeltaOffered
+from tests.support import forged_tapes as forged
 from tests.support.process_cluster import until
-
-
-@asynccontextmanager
-async def served(tape, with_token=False):
-    listener = listen("127.0.0.1", 0, with_token)
-    watcher = RunWatcher(lambda: find_source(tape), "RUN", print)
-    async with serving(watcher, listener), ClientSession(listener.url.split("?")[0]) as client:
-        following = asyncio.create_task(watcher.follow(None))
-        await until(lambda: watcher.history, "the tape is read")
-        yield client, listener, watcher
-        following.cancel()
-
-
-async def next_update(response, mode="recorded"):
-    async for line in response.content:
-        if line.startswith(b"data: ") and (update := json.loads(line[6:]))["mode"] == mode:
-            return update
-    raise AssertionError("the stream ended")
+from tests.support.served_page import next_update, served
 
 
 def test_bad_requests_and_foreign_host_names_are_refused(tape):
@@ -110,3 +89,27 @@ def test_a_tape_that_is_deleted_is_reported_and_read_when_it_is_back(own_run, tm
             assert await next_update(updates) == before
 
     asyncio.run(ask())
+
+
+@pytest.mark.parametrize("how", ["renamed", "overwritten"])
+def test_the_page_moves_to_a_tape_that_takes_the_place_of_its_own(own_run, tmp_path, how):
+    tape = tmp_path / "run.tape"
+    other = forged.rewritten(own_run, tmp_path / "x", forged.with_fields(DeltaOffered, loss=9.0))
+    tape.write_bytes(tape.read_bytes()[:5000])
+
+    async def ask():
+        async with (
+            asyncio.timeout(60),
+            served(tape) as (client, _, _),
+            client.get("/updates") as updates,
+        ):
+            await next_update(updates)
+            if how == "renamed":
+                tape.rename(tmp_path / "old.tape")
+                other.rename(tape)
+            else:  # like a restored tape, it is longer and does not continue the old one
+                with tape.open("r+b", buffering=0) as file:
+                    file.write(other.read_bytes()[:-1])
+            return await next_update(updates)
+
+    assert asyncio.run(ask())["moment"]["position"] == len(own_run.tape)
