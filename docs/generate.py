@@ -298,7 +298,8 @@ def _bounds(schema: dict[str, Any]) -> str:
         return ", ".join(f"`{value}`" for value in schema.get("enum", [schema.get("const")]))
     if schema["type"] == "array":
         what = "ids" if schema.get("items", {}).get("type") == "string" else "numbers"
-        return f"{schema['minItems']} to {schema['maxItems']} {what}"
+        counts = sorted({schema["minItems"], schema["maxItems"]})
+        return f"{' to '.join(map(str, counts))} {what}"
     if schema["type"] == "boolean":
         return "`true`, `false`"
     if schema["type"] == "string":

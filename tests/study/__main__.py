@@ -1,4 +1,4 @@
-"""`python -m tests.study`: runs the missing cases and updates the study's page."""
+"""`python -m tests.study`: runs the missing cases and updates the study's pages."""
 
 from __future__ import annotations
 
@@ -11,12 +11,12 @@ import typer
 from replay.progress import progress
 from streams.errors import AskedWrongly, Failure
 from tests.study.campaign import run_campaign
-from tests.study.cases import PARTS, select_cases
 from tests.study.page import write_page
+from tests.study.plan import ALL_PARTS, planned_runs, select_cases
 from tests.study.results import Result
 from tests.study.settings import Study
 
-PAGE = Path("docs/explanation/study.md")
+PAGES = [Path("docs/explanation/study.md"), Path("docs/explanation/ablations.md")]
 RESULTS = Path("docs/explanation/study/results.jsonl")
 
 app = typer.Typer(add_completion=False, pretty_exceptions_enable=False, rich_markup_mode=None)
@@ -26,13 +26,15 @@ app = typer.Typer(add_completion=False, pretty_exceptions_enable=False, rich_mar
 def study(
     parts: Annotated[
         list[str] | None,
-        typer.Option("--part", metavar="NAME", help=f"One of {', '.join(PARTS)}; all by default."),
+        typer.Option("--part", metavar="NAME", help=f"{', '.join(ALL_PARTS)}; all by default."),
     ] = None,
-    seeds: Annotated[int, typer.Option(min=1, max=1000, help="Seeds 0, 1, ... of each case.")] = 3,
+    seeds: Annotated[
+        int | None, typer.Option(min=1, max=1000, help="Seeds of each case; by default 3 or 1.")
+    ] = None,
     processes: Annotated[int, typer.Option(min=1, max=256, help="Cases to run in parallel.")] = 2,
     steps: Annotated[
         int | None,
-        typer.Option(min=20, max=10**6, help="Steps per run. Requires --results."),
+        typer.Option(min=20, max=10**6, help="Steps in place of 500. Requires --results."),
     ] = None,
     file: Annotated[
         Path, typer.Option("--results", metavar="FILE", help="The file to read and append to.")
@@ -41,7 +43,7 @@ def study(
         Path | None, typer.Option(metavar="FILE", help="The page whose tables to update.")
     ] = None,
 ) -> None:
-    """Train small models on synthetic tapes and update the tables of the study's page.
+    """Train small models on synthetic tapes and update the tables of the study's pages.
 
     Cases already in the results file are skipped. With a custom --results file, a page is updated
     only if --page is given.
@@ -49,12 +51,12 @@ def study(
     settings = Study() if steps is None else Study(steps=steps)
     if steps is not None and file == RESULTS:
         raise AskedWrongly("--steps changes the study's settings: pass a separate --results FILE")
-    cases = select_cases(parts or ())
+    runs = planned_runs(select_cases(parts or ()), seeds)
     with progress("training") as report_progress:
-        for result in run_campaign(cases, range(seeds), settings, file, processes, report_progress):
+        for result in run_campaign(runs, settings, file, processes, report_progress):
             print(_format_result(result), flush=True)
-    target = page if page is not None else (PAGE if file == RESULTS else None)
-    if target is not None:
+    default_pages = PAGES if file == RESULTS else []
+    for target in [page] if page else default_pages:
         for path in write_page(target, file):
             print(f"written: {path}")
 

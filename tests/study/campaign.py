@@ -11,25 +11,22 @@ from pathlib import Path
 
 from replay.code_version import code_version
 from replay.progress import ReportProgress
-from tests.study.cases import StudyCase
+from tests.study.plan import AnyCase
 from tests.study.results import Environment, Result, add_environment, add_result, read_results
 from tests.study.settings import Study
 
 
 def run_campaign(
-    cases: Sequence[StudyCase],
-    seeds: range,
+    runs: Sequence[tuple[AnyCase, int]],
     study: Study,
     file: Path,
     processes: int,
     report_progress: ReportProgress,
 ) -> Iterator[Result]:
-    """Runs the cases missing from `file`, seed by seed, and yields the new results."""
+    """Trains the pairs of case and seed that `file` lacks, and yields the new results."""
     finished = {(result.case, result.seed) for result in read_results(file, study)}
-    missing = [
-        (case, seed) for seed in seeds for case in cases if (case.name, seed) not in finished
-    ]
-    total = len(cases) * len(seeds)
+    missing = [(case, seed) for case, seed in runs if (case.name, seed) not in finished]
+    total = len(runs)
     done = total - len(missing)
     report_progress(done, total)
     if not missing:
@@ -53,7 +50,7 @@ def current_environment(study: Study) -> Environment:
 
 
 def _run_cases(
-    missing: Sequence[tuple[StudyCase, int]], study: Study, processes: int
+    missing: Sequence[tuple[AnyCase, int]], study: Study, processes: int
 ) -> Iterator[Result]:
     """Yields results in order of completion."""
     from tests.study.run_case import run_case  # local: it imports torch

@@ -1,12 +1,9 @@
-"""The cases of the study, grouped into parts. A case in several parts is trained once."""
+"""The cases of ablations.md, grouped into parts."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from dataclasses import dataclass, fields
 from typing import Literal
-
-from streams.errors import AskedWrongly
 
 MergeRule = Literal["radial", "mean"]
 AdoptionMode = Literal["overwrite", "carry", "blend"]
@@ -147,12 +144,3 @@ PARTS = {
     "scavenging": scavenging_cases,
     "codecs": codecs_cases,
 }
-
-
-def select_cases(parts: Sequence[str]) -> list[StudyCase]:
-    """The distinct cases of `parts` (default: all). Raises AskedWrongly for an unknown part."""
-    for part in parts:
-        if part not in PARTS:
-            raise AskedWrongly(f"the study has no part {part!r}; it has {', '.join(PARTS)}")
-    cases = [case for part in (parts or PARTS) for case in PARTS[part]()]
-    return list(dict.fromkeys(cases))

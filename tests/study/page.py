@@ -19,16 +19,18 @@ GOODPUT_LENGTH = RunLength(days=0.5, seeds=2)
 
 
 def write_page(page: Path, results: Path) -> list[Path]:
-    """Updates an existing page's tables and writes its charts to a folder of the same name."""
+    """Updates an existing page's tables and writes the charts that it shows from `study/`."""
     try:
         if not page.is_file():
             raise AskedWrongly(f"{page}: no such page; create it with <!-- study:NAME --> markers")
         text = fill_tables(page.read_text(encoding="utf-8"), render_tables(results))
         page.write_text(text, encoding="utf-8")
         written = [page]
-        folder = page.with_suffix("")
+        folder = page.with_name("study")
         folder.mkdir(exist_ok=True)
         for name, svg in figures_of(read_results(results)).items():
+            if f"(study/{name}.svg)" not in text:
+                continue
             path = folder / f"{name}.svg"
             path.write_text(svg, encoding="utf-8")
             written.append(path)

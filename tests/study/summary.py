@@ -11,7 +11,7 @@ import statistics
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
-from tests.study.cases import StudyCase
+from tests.study.plan import AnyCase
 from tests.study.results import Result
 
 # Two-sided 95 % points of Student's t, by degrees of freedom; more than 30: the normal's.
@@ -72,19 +72,19 @@ class Summary:
         for result in results:
             self._by_case.setdefault(result.case, {})[result.seed] = result
 
-    def has(self, case: StudyCase) -> bool:
+    def has(self, case: AnyCase) -> bool:
         return case.name in self._by_case
 
-    def results_of(self, case: StudyCase) -> list[Result]:
+    def results_of(self, case: AnyCase) -> list[Result]:
         """The case's results in order of seed."""
         by_seed: Mapping[int, Result] = self._by_case.get(case.name, {})
         return [by_seed[seed] for seed in sorted(by_seed)]
 
-    def spread(self, case: StudyCase, field: str = "loss") -> Spread:
+    def spread(self, case: AnyCase, field: str = "loss") -> Spread:
         """Mean and deviation over seeds of a field of the results."""
         return spread_of([float(getattr(result, field)) for result in self.results_of(case)])
 
-    def difference(self, case: StudyCase, other: StudyCase) -> LossDifference | None:
+    def difference(self, case: AnyCase, other: AnyCase) -> LossDifference | None:
         """The loss of `case` minus that of `other`, paired by seed; None without a pair."""
         first, second = self._by_case.get(case.name, {}), self._by_case.get(other.name, {})
         pairs = [first[seed].loss - second[seed].loss for seed in sorted(first) if seed in second]
@@ -94,7 +94,16 @@ class Summary:
         error = None if deviation is None else deviation / math.sqrt(len(pairs))
         return LossDifference(statistics.fmean(pairs), error, len(pairs))
 
-    def noise(self, cases: Sequence[StudyCase]) -> Noise | None:
+    def gap(self, case: AnyCase, other: AnyCase) -> LossDifference | None:
+        """The difference in percent of the loss of `other`."""
+        difference = self.difference(case, other)
+        if difference is None:
+            return None
+        scale = 100 / self.spread(other).mean
+        error = None if difference.error is None else difference.error * scale
+        return LossDifference(difference.mean * scale, error, difference.seeds)
+
+    def noise(self, cases: Sequence[AnyCase]) -> Noise | None:
         """Estimates noise from the seeds that all cases share; None with too little data."""
         rows = [self._by_case[case.name] for case in cases if self.has(case)]
         if not rows:

@@ -1,4 +1,4 @@
-"""Renders the Markdown tables of the study's page, including the paper's figures. Pure."""
+"""Renders the tables of ablations.md, including the paper's figures. Pure."""
 
 from __future__ import annotations
 
@@ -24,11 +24,12 @@ from tests.study.cases import (
     codecs_cases,
     quorum_cases,
 )
+from tests.study.cells import EMPTY_CELL, format_difference, format_header, format_loss, format_row
+from tests.study.quality_tables import render_quality
 from tests.study.results import Environment, Result
 from tests.study.settings import ideal_time
 from tests.study.summary import Summary
 
-EMPTY_CELL = "–"
 ELEMENTS = 2**20  # whole blocks
 SimulatedGoodput = Mapping[tuple[int, int], float]  # (learners, chips) -> goodput in percent
 
@@ -36,7 +37,7 @@ SimulatedGoodput = Mapping[tuple[int, int], float]  # (learners, chips) -> goodp
 def render_all(
     results: Sequence[Result], environments: Sequence[Environment], modelled: SimulatedGoodput
 ) -> dict[str, str]:
-    """The tables, keyed by their marker name in the page."""
+    """The tables of both pages, keyed by their marker name."""
     summary = Summary(results)
     renderers: dict[str, Callable[[Summary], Iterator[str]]] = {
         "learners": lambda known: _learners(known, modelled),
@@ -47,28 +48,22 @@ def render_all(
         "scavenging": _scavenging,
         "codecs": _codecs,
     }
-    tables = {"circumstances": "\n".join(_environment(results, environments))}
+    tables = {"circumstances": _environment(results, environments)}
     for part, table in renderers.items():
         has_results = any(map(summary.has, PARTS[part]()))
         lines = [*table(summary), *_noise(summary, part)] if has_results else ["No results yet."]
         tables[part] = "\n".join(lines)
-    return tables
+    return tables | render_quality(summary)
 
 
-def _environment(results: Sequence[Result], environments: Sequence[Environment]) -> Iterator[str]:
-    seeds = sorted({result.seed for result in results})
-    yield from _header("made with", "")
-    for environment in environments:
-        yield f"| commit | `{environment.commit}` |"
-        yield f"| torch, CPU | {environment.torch}, {environment.cpu} |"
-        yield f"| settings | digest `{environment.settings}` |"
-    minutes = sum(result.cpu_seconds for result in results) / 60
-    yield f"| runs | {len(results)}, seeds {', '.join(map(str, seeds))} |"
-    yield f"| CPU time | {minutes:.0f} min of one core |"
+def _environment(results: Sequence[Result], environments: Sequence[Environment]) -> str:
+    machines = sorted({f"{each.cpu}, torch {each.torch}" for each in environments})
+    hours = sum(result.cpu_seconds for result in results) / 3600
+    return f"The {len(results)} runs took {hours:.1f} hours of one core ({'; '.join(machines)})."
 
 
 def _learners(summary: Summary, modelled: SimulatedGoodput) -> Iterator[str]:
-    yield from _header(
+    yield from format_header(
         "learners", "chips", "loss", "against no failures", "against data parallel",
         "goodput % (tape, model, paper)", "work merged %", "paper: text, vision",
     )  # fmt: skip
@@ -78,12 +73,12 @@ def _learners(summary: Summary, modelled: SimulatedGoodput) -> Iterator[str]:
             row = paper.DATA_PARALLEL[chips] if m == 1 else paper.LEARNERS[chips][m]
             tape = _number(summary, case, "goodput")
             model = f"{modelled[m, chips]:.0f}" if chips else "100"
-            yield _row(
+            yield format_row(
                 "1: data parallel" if m == 1 else str(m),
                 _chips(chips),
-                _loss(summary, case),
-                _difference(summary, case, StudyCase(learners=m)),
-                _difference(summary, case, StudyCase(learners=1, chips=chips)),
+                format_loss(summary, case),
+                format_difference(summary, case, StudyCase(learners=m)),
+                format_difference(summary, case, StudyCase(learners=1, chips=chips)),
                 f"{tape}, {model}, {row[0]}",
                 _number(summary, case, "merged") if m > 1 else EMPTY_CELL,
                 _pair(row[1], row[2]),
@@ -91,7 +86,7 @@ def _learners(summary: Summary, modelled: SimulatedGoodput) -> Iterator[str]:
 
 
 def _rules(summary: Summary) -> Iterator[str]:
-    yield from _header(
+    yield from format_header(
         "learners", "model", "embedding", "loss", "against mean, mean", "paper: text, vision"
     )
     for m in (8, 16):
@@ -99,18 +94,18 @@ def _rules(summary: Summary) -> Iterator[str]:
         for rule in RULES:
             for embedding in RULES:
                 case = StudyCase(learners=m, rule=rule, embedding_rule=embedding)
-                yield _row(
+                yield format_row(
                     str(m),
                     rule,
                     embedding,
-                    _loss(summary, case),
-                    _difference(summary, case, reference),
+                    format_loss(summary, case),
+                    format_difference(summary, case, reference),
                     _pair(*paper.RULES[m, rule, embedding]),
                 )
 
 
 def _quorum(summary: Summary) -> Iterator[str]:
-    yield from _header(
+    yield from format_header(
         "cluster", "K", "grace", "loss", "against K = 1 with grace", "learners in a merge",
         "steps between versions", "work merged %", "goodput % (tape, paper)",
         "paper: text, vision",
@@ -119,12 +114,12 @@ def _quorum(summary: Summary) -> Iterator[str]:
     for case in quorum_cases():
         unequal = case.slower_percent > 0
         row = paper.QUORUM.get((case.quorum, case.grace)) if unequal else None
-        yield _row(
+        yield format_row(
             "half 18 % slower" if unequal else "equal",
             str(case.quorum),
             "on" if case.grace else "off",
-            _loss(summary, case),
-            _difference(summary, case, reference),
+            format_loss(summary, case),
+            format_difference(summary, case, reference),
             _number(summary, case, "per_merge", 1),
             _number(summary, case, "steps_between", 1),
             _number(summary, case, "merged"),
@@ -134,7 +129,7 @@ def _quorum(summary: Summary) -> Iterator[str]:
 
 
 def _adoption(summary: Summary) -> Iterator[str]:
-    yield from _header(
+    yield from format_header(
         "transfer, steps", "adoption", "loss", "against overwrite", "steps between versions",
         "work merged %",
     )  # fmt: skip
@@ -142,29 +137,29 @@ def _adoption(summary: Summary) -> Iterator[str]:
         for kind in ADOPTED:
             case = StudyCase(adopted=kind, transfer_steps=steps)
             reference = StudyCase(transfer_steps=steps)
-            yield _row(
+            yield format_row(
                 f"{steps:g}",
                 kind,
-                _loss(summary, case),
-                _difference(summary, case, reference),
+                format_loss(summary, case),
+                format_difference(summary, case, reference),
                 _number(summary, case, "steps_between", 1),
                 _number(summary, case, "merged"),
             )
 
 
 def _momentum(summary: Summary) -> Iterator[str]:
-    yield from _header("momentum", *(f"H = {steps}" for steps in INNER_STEPS))
+    yield from format_header("momentum", *(f"H = {steps}" for steps in INNER_STEPS))
     for mu in MOMENTA:
         cases = [StudyCase(momentum=mu, inner_steps=steps) for steps in INNER_STEPS]
-        yield _row(f"{mu:g}", *(_loss(summary, case) for case in cases))
+        yield format_row(f"{mu:g}", *(format_loss(summary, case) for case in cases))
     default_cases = [StudyCase(momentum=0.5, inner_steps=steps) for steps in INNER_STEPS]
-    yield _row(
+    yield format_row(
         "versions of a fragment", *(_number(summary, case, "versions") for case in default_cases)
     )
 
 
 def _scavenging(summary: Summary) -> Iterator[str]:
-    yield from _header(
+    yield from format_header(
         "extra %", "loss", "against no extra", "the same in %", "time (ideal, paper)",
         "4 learners alone in that time", "against them", "paper: loss in %, text, vision",
     )  # fmt: skip
@@ -172,31 +167,31 @@ def _scavenging(summary: Summary) -> Iterator[str]:
         case = StudyCase(extra_percent=percent)
         alone = StudyCase(steps_percent=SAME_TIME_PERCENT.get(percent, 100))
         row = paper.SCAVENGING[percent]
-        yield _row(
+        yield format_row(
             str(percent),
-            _loss(summary, case),
-            _difference(summary, case, BASE),
+            format_loss(summary, case),
+            format_difference(summary, case, BASE),
             _percent(summary, case, BASE),
             f"{_time(summary, case)} ({ideal_time(case):.3f}, {row[0]:.2f})",
-            _loss(summary, alone) if percent else EMPTY_CELL,
-            _difference(summary, case, alone),
+            format_loss(summary, alone) if percent else EMPTY_CELL,
+            format_difference(summary, case, alone),
             f"{row[3]:+.2f}, {_pair(row[1], row[2])}",
         )
 
 
 def _codecs(summary: Summary) -> Iterator[str]:
-    yield from _header(
+    yield from format_header(
         "codec", "feedback", "bytes an element", "loss", "against bf16", "the same in %",
         "paper: loss in %",
     )  # fmt: skip
     for case in codecs_cases():
         feeds_back = CodecsConfig(delta=case.codec, feedback=case.feedback).feeds_back
-        yield _row(
+        yield format_row(
             case.codec,
             "on" if feeds_back else "off",
             f"{encoded_bytes(ELEMENTS, case.codec) / ELEMENTS:g}",
-            _loss(summary, case),
-            _difference(summary, case, PLAIN),
+            format_loss(summary, case),
+            format_difference(summary, case, PLAIN),
             _percent(summary, case, PLAIN),
             f"{paper.CODECS[case.codec]:+.2f}" if case.codec in paper.CODECS else EMPTY_CELL,
         )
@@ -226,33 +221,6 @@ def _noise_group(part: str, case: StudyCase) -> str:
     if part == "momentum" and case.momentum == MOMENTA[-1]:
         return f", momentum {case.momentum:g}"
     return ", the others" if part in ("learners", "rules", "momentum") else ""
-
-
-def _header(*names: str) -> Iterator[str]:
-    yield _row(*names)
-    yield "|" + "---|" * len(names)
-
-
-def _row(*cells: str) -> str:
-    return "| " + " | ".join(cells) + " |"
-
-
-def _loss(summary: Summary, case: StudyCase) -> str:
-    if not summary.has(case):
-        return EMPTY_CELL
-    spread = summary.spread(case)
-    return f"{spread.mean:.4f}{_plus_minus(spread.deviation)}"
-
-
-def _plus_minus(error: float | None) -> str:
-    return "" if error is None else f" ± {error:.4f}"
-
-
-def _difference(summary: Summary, case: StudyCase, other: StudyCase) -> str:
-    difference = summary.difference(case, other)
-    if difference is None or case == other:
-        return EMPTY_CELL
-    return f"{difference.mean:+.4f}{_plus_minus(difference.error)}"
 
 
 def _percent(summary: Summary, case: StudyCase, other: StudyCase) -> str:

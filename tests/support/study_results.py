@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from tests.study.cases import StudyCase, select_cases
+from tests.study.plan import AnyCase, select_cases
 from tests.study.results import Result
 
 
-def result(case: StudyCase, seed: int, loss: float) -> Result:
+def result(case: AnyCase, seed: int, loss: float) -> Result:
     return Result(
         case=case.name,
         seed=seed,

@@ -14,8 +14,9 @@ from replay.progress import ignore_progress
 from streams.errors import AskedWrongly
 from tests.study import paper
 from tests.study.campaign import current_environment, run_campaign
-from tests.study.cases import BASE, PARTS, SAME_TIME_PERCENT, StudyCase, select_cases
+from tests.study.cases import BASE, PARTS, SAME_TIME_PERCENT, StudyCase
 from tests.study.clusters import heterogeneous, scavenging
+from tests.study.plan import planned_runs, select_cases
 from tests.study.results import add_environment, add_result, read_environments, read_results
 from tests.study.run_case import run_case
 from tests.study.settings import Study, ideal_time, run_of, trial_of
@@ -34,7 +35,7 @@ def file(tmp_path: Path) -> Path:
 
 
 def test_every_case_is_named_by_what_differs_and_is_run_once():
-    cases = select_cases(())
+    cases = select_cases(list(PARTS))
     assert BASE.name == "learners=4"
     assert (
         StudyCase(learners=8, rule="mean", momentum=0.9).name == "learners=8 rule=mean momentum=0.9"
@@ -48,7 +49,7 @@ def test_an_unknown_part_is_refused_with_the_list_of_parts():
         select_cases(["rules", "speed"])
 
 
-@pytest.mark.parametrize("case", select_cases(()), ids=lambda case: case.name)
+@pytest.mark.parametrize("case", select_cases(list(PARTS)), ids=lambda case: case.name)
 def test_every_case_trains_its_share_of_the_same_token_budget(case):
     study = Study()
     run = run_of(case, 1, study)
@@ -129,21 +130,23 @@ def test_cases_of_one_seed_begin_with_the_same_parameters_and_seeds_differ():
 def test_an_interrupted_campaign_resumes(tmp_path):
     file = tmp_path / "new" / "results.jsonl"
     job = StudyCase(learners=1)
-    assert len(list(run_campaign([job], range(1), TINY, file, 1, ignore_progress))) == 1
+    assert len(list(run_campaign([(job, 0)], TINY, file, 1, ignore_progress))) == 1
     file.write_text(file.read_text() + '{"case": "learn')
     progress: list[tuple[int, int]] = []
-    new = list(run_campaign([job], range(2), TINY, file, 1, lambda *now: progress.append(now)))
+    new = list(
+        run_campaign(planned_runs([job], 2), TINY, file, 1, lambda *now: progress.append(now))
+    )
     assert [row.seed for row in new] == [1]
     assert progress == [(1, 2), (2, 2)]
     assert [(row.case, row.seed) for row in read_results(file)] == [(job.name, 0), (job.name, 1)]
     assert read_environments(file) == [current_environment(TINY)]
-    assert list(run_campaign([job], range(2), TINY, file, 1, ignore_progress)) == []
+    assert list(run_campaign(planned_runs([job], 2), TINY, file, 1, ignore_progress)) == []
 
 
 @pytest.mark.long
 def test_a_case_gives_the_same_loss_in_another_process(file):
     job = StudyCase(learners=1)
-    list(run_campaign([job], range(1), TINY, file, 2, ignore_progress))
+    list(run_campaign([(job, 0)], TINY, file, 2, ignore_progress))
     assert read_results(file)[0].loss == run_case(job, 0, TINY).loss
 
 

@@ -8,26 +8,32 @@ from pathlib import Path
 import pytest
 
 from streams.errors import AskedWrongly
+from tests.study.__main__ import PAGES
 from tests.study.campaign import current_environment
 from tests.study.cases import PARTS
 from tests.study.chart import Chart, Point, Series, even_ticks, round_steps, svg_of
 from tests.study.figures import figures_of
 from tests.study.page import fill_tables, render_tables, simulated_goodput, write_page
+from tests.study.plan import ALL_PARTS, planned_runs, select_cases
 from tests.study.results import Environment, add_environment, add_result, read_results
 from tests.study.settings import Study
 from tests.study.tables import render_all
 from tests.support.study_results import all_results
 
 ROOT = Path(__file__).resolve().parents[3]
-PAGE = ROOT / "docs" / "explanation" / "study.md"
+TEXT = "".join((ROOT / page).read_text(encoding="utf-8") for page in PAGES)
 RESULTS = ROOT / "docs" / "explanation" / "study" / "results.jsonl"
 MODELLED = {(m, chips): 80.0 for m in (1, 2, 4, 8, 16) for chips in (1_200_000, 2_400_000)}
 ENVIRONMENTS = [Environment("0123456789abcdef", {}, "abc", "2.13", "a processor")]
 
 
 def test_the_pages_tables_are_up_to_date():
-    text = PAGE.read_text(encoding="utf-8")
-    assert fill_tables(text, render_tables(RESULTS)) == text, "run: make study"
+    assert fill_tables(TEXT, render_tables(RESULTS)) == TEXT, "run: make study"
+
+
+def test_the_results_are_those_of_the_current_recipe_and_complete():
+    planned = {(case.name, seed) for case, seed in planned_runs(select_cases(()))}
+    assert planned <= {(each.case, each.seed) for each in read_results(RESULTS)}, "run: make study"
 
 
 def test_the_pages_charts_are_up_to_date():
@@ -37,16 +43,15 @@ def test_the_pages_charts_are_up_to_date():
 
 
 def test_the_page_has_every_table_and_shows_every_chart():
-    text = PAGE.read_text(encoding="utf-8")
-    for name in ("circumstances", *PARTS):
-        assert f"<!-- study:{name} -->" in text
+    for name in ("circumstances", *ALL_PARTS):
+        assert f"<!-- study:{name} -->" in TEXT
     for name in figures_of(read_results(RESULTS)):
-        assert f"(study/{name}.svg)" in text
+        assert f"(study/{name}.svg)" in TEXT
 
 
 def test_a_table_has_a_line_for_each_case_with_mean_and_error():
     tables = render_all(all_results(3), ENVIRONMENTS, MODELLED)
-    assert set(tables) == {"circumstances", *PARTS}
+    assert set(tables) == {"circumstances", *ALL_PARTS}
     for part, cases in PARTS.items():
         if part not in ("momentum", "scavenging"):
             lines = [line for line in tables[part].splitlines() if line.startswith("|")]
@@ -78,18 +83,17 @@ def test_a_marker_for_an_unknown_table_is_refused():
 @pytest.mark.long
 def test_only_the_text_between_markers_is_replaced(tmp_path):
     page, results = tmp_path / "study.md", tmp_path / "results.jsonl"
-    page.write_text("Before.\n\n<!-- study:rules -->\nold\n<!-- /study:rules -->\n\nAfter.\n")
+    page.write_text(
+        "Before.\n\n<!-- study:rules -->\nold\n<!-- /study:rules -->\n\n(study/gap.svg)"
+    )
     add_environment(results, current_environment(Study()))
     for result in all_results(2):
         add_result(results, result)
     written = write_page(page, results)
     text = page.read_text()
     assert text.startswith("Before.\n\n<!-- study:rules -->\n| learners |")
-    assert text.endswith("<!-- /study:rules -->\n\nAfter.\n") and "old" not in text
-    assert [path.name for path in written] == [
-        "study.md", "learners.svg", "rules.svg", "adoption.svg", "momentum.svg",
-        "scavenging.svg", "curves.svg",
-    ]  # fmt: skip
+    assert text.endswith("<!-- /study:rules -->\n\n(study/gap.svg)") and "old" not in text
+    assert written == [page, tmp_path / "study" / "gap.svg"]
     write_page(page, results)
     assert page.read_text() == text
 

@@ -1,0 +1,40 @@
+"""Which cases the study trains, and with which seeds. A case of several parts is trained once."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+
+from streams.errors import AskedWrongly
+from tests.study.cases import PARTS, StudyCase
+from tests.study.quality_cases import QualityCase
+from tests.study.quality_parts import PARALLEL, PARALLEL_ADAMW, QUALITY_PARTS, RECIPE
+
+AnyCase = StudyCase | QualityCase
+
+ALL_PARTS: Mapping[str, Sequence[AnyCase]] = {
+    **{name: cases() for name, cases in PARTS.items()},
+    **QUALITY_PARTS,
+}
+SEEDS = 3
+
+
+def select_cases(parts: Sequence[str]) -> list[AnyCase]:
+    """The distinct cases of `parts` (default: all). Raises AskedWrongly for an unknown part."""
+    for part in parts:
+        if part not in ALL_PARTS:
+            raise AskedWrongly(f"the study has no part {part!r}; it has {', '.join(ALL_PARTS)}")
+    by_name = {case.name: case for part in (parts or ALL_PARTS) for case in ALL_PARTS[part]}
+    return list(by_name.values())
+
+
+def planned_runs(cases: Sequence[AnyCase], seeds: int | None = None) -> list[tuple[AnyCase, int]]:
+    """Pairs of case and seed, seed by seed."""
+    runs = [(case, seed) for case in cases for seed in range(seeds or _default_seeds(case))]
+    return sorted(runs, key=lambda run: run[1])
+
+
+def _default_seeds(case: AnyCase) -> int:
+    """Other lengths than 500 steps get one seed to save hours, except for the main comparison."""
+    if isinstance(case, StudyCase) or case.steps == RECIPE.steps:
+        return SEEDS
+    return SEEDS if case in (RECIPE.at(8000), PARALLEL.at(8000), PARALLEL_ADAMW.at(8000)) else 1

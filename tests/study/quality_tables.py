@@ -1,0 +1,75 @@
+"""Renders the tables of study.md. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import replace
+
+from tests.study import quality_parts as parts
+from tests.study.cells import EMPTY_CELL, format_gap, format_header, format_loss, format_row
+from tests.study.summary import Summary
+
+
+def render_quality(summary: Summary) -> dict[str, str]:
+    """The tables, keyed by their marker name in the page."""
+    tables = {
+        "length": _length(summary),
+        "reference": _reference(summary),
+        "candidates": _candidates(summary),
+        "auto": _auto(summary),
+        "adamw": _adamw(summary),
+    }
+    return {name: "\n".join(lines) for name, lines in tables.items()}
+
+
+def _length(summary: Summary) -> Iterator[str]:
+    yield from format_header(
+        "steps", "training", "seeds", "loss", "% against data parallel, AdamW",
+        "% against data parallel, Muon", "% against no failures",
+    )  # fmt: skip
+    for steps in parts.LENGTHS:
+        for label, row in parts.LENGTH_ROWS.items():
+            case = row.at(steps)
+            others = parts.PARALLEL_ADAMW, parts.PARALLEL, replace(row, chips=0)
+            yield format_row(
+                f"{steps:,}",
+                label,
+                str(len(summary.results_of(case))),
+                format_loss(summary, case),
+                *(format_gap(summary, case, other.at(steps)) for other in others),
+            )
+
+
+def _reference(summary: Summary) -> Iterator[str]:
+    yield from format_header(
+        "learners", "synchronous", "decoupled, 1.2 M chips", "% against synchronous"
+    )
+    for plain, ours in parts.REFERENCE_ROWS:
+        losses = format_loss(summary, plain), format_loss(summary, ours)
+        yield format_row(str(ours.learners), *losses, format_gap(summary, ours, plain))
+
+
+def _candidates(summary: Summary) -> Iterator[str]:
+    yield from format_header("change", "loss", "% against no change")
+    for label, case in parts.CANDIDATE_ROWS.items():
+        unchanged = parts.RECIPE if case.method == "decoupled" else parts.SYNCHRONOUS
+        yield format_row(label, format_loss(summary, case), format_gap(summary, case, unchanged))
+
+
+def _auto(summary: Summary) -> Iterator[str]:
+    columns = parts.AUTO_COLUMNS.values()
+    yield from format_header("", *parts.AUTO_COLUMNS)
+    for label, row in parts.AUTO_ROWS.items():
+        cases = [parts.auto_case(row, column) for column in columns]
+        yield format_row(label, *(format_loss(summary, case) for case in cases))
+    gaps = []
+    for column in columns:
+        found = (summary.gap(column, parts.auto_case(r, column)) for r in parts.AUTO_ROWS.values())
+        means = [gap.mean for gap in found if gap is not None]
+        gaps.append(f"{max(means):.1f}" if means else EMPTY_CELL)
+    yield format_row("`auto`, % behind the best", *gaps)
+
+
+def _adamw(summary: Summary) -> Iterator[str]:
+    losses = [f"{format_loss(summary, case)} at {mu}" for mu, case in parts.LONG_ADAMW.items()]
+    yield f"With AdamW, 3,000 steps and H = 24, the loss by outer momentum is {', '.join(losses)}."
