@@ -1,6 +1,6 @@
 """Chooses `outer.lr` and `outer.momentum` where a config says "auto".
 
-The table is provisional: it rests on short runs of small models (docs/explanation/study.md).
+The table rests on runs of small models (docs/explanation/study.md).
 Changing it affects only new runs, because an opening stores numbers.
 """
 
@@ -9,13 +9,13 @@ from __future__ import annotations
 from decodiloco.config.settings import OuterConfig, RunConfig
 
 LONG_VERSIONS_MIN = 100
-LONG_INNER_STEPS_MIN = 24  # successive deltas of a smaller H are too alike for a high momentum
+LONG_INNER_STEPS_MIN = 100  # a high momentum lost at every H that the study measured, up to 48
 MANY_LEARNERS_MIN = 16  # radial averaging does not shorten the step as learners are added
 
 LR_AND_MOMENTUM = {
     ("short", "few"): (0.7, 0.5),
     ("short", "many"): (0.35, 0.5),
-    ("long", "few"): (0.7, 0.9),  # the values of DiLoCo; long runs were not measured
+    ("long", "few"): (0.7, 0.9),  # the values of DiLoCo; such runs were not measured
     ("long", "many"): (0.35, 0.9),
 }
 HIGH_MOMENTUM_MIN = 0.8

@@ -13,18 +13,13 @@ from decodiloco.config.auto_outer import expected_versions
 from decodiloco.config.resolving import with_defaults
 from decodiloco.config.settings import RunConfig
 
-MERGING: Mapping[str, Any] = {
-    "inner_steps": 12,
-    "outer.lr": "auto",
-    "outer.momentum": "auto",
-}
 MUON: Mapping[str, Any] = {
     "training.optimizer": "muon",
     "training.betas": (0.8, 0.99),
     "training.schedule": "linear",
     "training.warmup_share": 0.02,
 }
-FRAGMENTS = 6
+FRAGMENTS, INNER_STEPS = 6, 12
 
 TUNED_LR, TUNED_STEPS, TUNED_WIDTH = 0.032, 500, 64
 ENDLESS_STEPS = 32_000  # a run without an end never lowers its rate, so it gets a low one
@@ -34,8 +29,12 @@ def with_recipe(run: RunConfig) -> RunConfig:
     """The settings with the recipe's values for those that the config leaves out."""
     if run.training.recipe == "none" or run.model.source:
         return run
+    fragments_max = run.model.layers + 1 if run.partition == "layer" else FRAGMENTS
+    run = with_defaults(run, {"fragments": min(FRAGMENTS, fragments_max)})
     values = {
-        **MERGING,
+        "inner_steps": max(INNER_STEPS, run.fragments),  # at most one round per step
+        "outer.lr": "auto",
+        "outer.momentum": "auto",
         "adoption.carry": not run.adoption.alpha,
         # Stated, so that `end.tokens` tells the length of the run.
         "training.batch_sequences": run.training.batch_sequences,
@@ -43,8 +42,6 @@ def with_recipe(run: RunConfig) -> RunConfig:
     }
     if run.merge.rule == "radial":
         values["merge.embedding_rule"] = "radial"
-    if run.partition == "balanced":  # the other partitions may allow fewer
-        values["fragments"] = FRAGMENTS
     run = with_defaults(run, values)
     tuned = with_defaults(run, {**MUON, "training.lr": _muon_lr(run)})
     return tuned if tuned.training.optimizer == "muon" else run

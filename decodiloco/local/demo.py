@@ -148,7 +148,7 @@ def run_cluster(
         config = with_learners(config, size.learners)
         is_short = expected_versions(config.run) is not None and not is_long(config.run)
         if is_short and "momentum" not in with_recipe(config.run).outer.model_fields_set:
-            display.note('the default run.outer.momentum, 0.9, suits long runs; consider "auto"')
+            display.note('the default run.outer.momentum, 0.9, suits a large H; consider "auto"')
     started = size.learners + (size.spot.learners_max if size.spot else 0)
     for key, needed in (("learners_min", config.run.learners_min), ("quorum", config.run.quorum)):
         if needed > started:

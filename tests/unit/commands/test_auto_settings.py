@@ -18,8 +18,8 @@ from decodiloco.training.gpt import build_gpt
 from decodiloco.training.hf.defaults import fitted_defaults
 
 AUTO = {"lr": "auto", "momentum": "auto"}
-LONG = {"end": {"steps": 2400}}
-BATCH = {"training": {"batch_sequences": 1}, "model": {"context": 10}}
+LONG = {"inner_steps": 100, "end": {"steps": 2400}}
+BATCH = {"inner_steps": 100, "training": {"batch_sequences": 1}, "model": {"context": 10}}
 
 
 def config_of(**run):
@@ -36,15 +36,16 @@ def opening_of(layers=1, **run):
     ("run", "expected"),
     [
         ({}, (0.7, 0.5)),
-        ({"end": {"steps": 2399}}, (0.7, 0.5)),
+        ({**LONG, "end": {"steps": 2399}}, (0.7, 0.5)),
         (LONG, (0.7, 0.9)),
-        ({**LONG, "inner_steps": 23}, (0.7, 0.5)),
+        ({**LONG, "inner_steps": 99}, (0.7, 0.5)),
+        ({**LONG, "training": {"optimizer": "muon"}}, (0.7, 0.5)),
         ({"learners_min": 16}, (0.35, 0.5)),
         ({**LONG, "quorum": 16}, (0.35, 0.9)),
         ({"learners_min": 16, "merge": {"rule": "mean"}}, (0.7, 0.5)),
         ({"end": {"tokens": 10**12}}, (0.7, 0.5)),
-        ({**BATCH, "end": {"tokens": 24_000}}, (0.7, 0.9)),
-        ({**BATCH, "end": {"tokens": 24_000, "steps": 9999}, "learners_min": 2}, (0.7, 0.5)),
+        ({**BATCH, "end": {"tokens": 100_000}}, (0.7, 0.9)),
+        ({**BATCH, "end": {"tokens": 100_000, "steps": 9999}, "learners_min": 2}, (0.7, 0.5)),
         ({"outer": {"lr": "auto"}}, (0.4, 0.9)),
         ({"outer": {"lr": 1, "momentum": "auto"}}, (1.0, 0.5)),
         ({"outer": {}, "end": {"steps": 10}}, (0.7, 0.9)),
@@ -57,8 +58,10 @@ def test_auto_follows_the_table_and_numbers_stay(run, expected):
 
 
 def test_an_opening_stores_the_numbers_for_the_fitted_fragments():
-    chosen = opening_of(outer=AUTO, end={"steps": 900})
-    given = opening_of(outer={"lr": 0.7, "momentum": 0.9}, fragments=9, end={"steps": 900})
+    chosen = opening_of(outer=AUTO, inner_steps=100, end={"steps": 900})
+    given = opening_of(
+        outer={"lr": 0.7, "momentum": 0.9}, fragments=9, inner_steps=100, end={"steps": 900}
+    )
     assert encode_opening(chosen) == encode_opening(given)
 
 

@@ -6,7 +6,7 @@ from decodiloco.config import parse_config
 from decodiloco.config.origins import list_settings
 from decodiloco.config.overrides import apply_override
 from decodiloco.config.recipe import with_recipe
-from decodiloco.config.resolving import flatten, resolve_config
+from decodiloco.config.resolving import flatten, folder_differences, resolve_config
 
 
 def config_of(overrides=""):
@@ -33,7 +33,8 @@ def config_of(overrides=""):
         ("training.optimizer=adamw", "training.schedule", "cosine"),
         ("adoption.alpha=0.5", "adoption.carry", False),
         ("merge.rule=median", "merge.embedding_rule", "mean"),
-        ("partition=layer", "fragments", 24),
+        ("partition=layer", "fragments", 5),
+        ("fragments=24", "inner_steps", 24),
     ],
 )
 def test_the_recipe_follows_the_given_settings(overrides, key, expected):
@@ -49,6 +50,13 @@ def test_other_runs_keep_their_defaults(overrides):
 def test_a_config_joins_a_run_whose_recipe_chose_other_values():
     opened = with_recipe(config_of("training.lr=0.5 inner_steps=7").run)
     assert resolve_config(config_of(), opened).run == opened
+
+
+def test_a_run_folder_is_compared_only_in_the_keys_that_it_states():
+    requested = config_of("inner_steps=12 quorum=2")
+    assert folder_differences(config_of("quorum=3"), requested) == [
+        "run.quorum: 3 in the folder, 2 requested"
+    ]
 
 
 def test_config_lists_the_chosen_values_as_auto():
