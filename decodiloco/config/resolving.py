@@ -56,14 +56,12 @@ def folder_differences(existing: Config, requested: Config) -> list[str]:
     """One line for each requested setting that contradicts the run.toml of a run folder.
 
     Of `[here]`, only the store is compared. The file does not say which release's defaults apply,
-    or what a recipe or a model decided, so such keys are left to the comparison with the opening.
+    so `RELEASED_VALUES` are left to the comparison with the opening.
     """
-    is_fitted = existing.run.training.recipe == "auto" or bool(existing.run.model.source)
-    given = _given(existing.run)
     found = [
         (f"run.{key}", here, there)
         for key, here, there in _differences(requested.run, existing.run)
-        if key not in RELEASED_VALUES and (key in given or not is_fitted)
+        if key not in RELEASED_VALUES
     ]
     if requested.here.store != existing.here.store:
         found.insert(0, ("here.store", requested.here.store, existing.here.store))

@@ -13,6 +13,7 @@ from typing import Any
 from urllib.parse import urlsplit
 
 from decodiloco.config import Config, RunConfig, load_config
+from decodiloco.config.recipe import with_recipe
 from decodiloco.config.resolving import folder_differences
 from decodiloco.config.times import PORT_CHECK_SECONDS
 from decodiloco.errors import ConfigDiffers
@@ -83,8 +84,7 @@ def check_same_run(folder: Path, requested: Config, opened: RunConfig | None = N
     existing = existing_config(folder)
     if existing is None:
         return
-    if opened is not None:
-        existing = existing.model_copy(update={"run": opened})
+    existing = existing.model_copy(update={"run": opened or with_recipe(existing.run)})
     differences = folder_differences(existing, requested)
     if differences:
         raise ConfigDiffers(

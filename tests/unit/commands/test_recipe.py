@@ -6,7 +6,10 @@ from decodiloco.config import parse_config
 from decodiloco.config.origins import list_settings
 from decodiloco.config.overrides import apply_override
 from decodiloco.config.recipe import with_recipe
-from decodiloco.config.resolving import flatten, folder_differences, resolve_config
+from decodiloco.config.resolving import flatten, resolve_config
+from decodiloco.errors import ConfigDiffers
+from decodiloco.local.run_folder import check_same_run, write_config
+from decodiloco.local.settings import explicit_settings
 
 
 def config_of(overrides=""):
@@ -52,11 +55,12 @@ def test_a_config_joins_a_run_whose_recipe_chose_other_values():
     assert resolve_config(config_of(), opened).run == opened
 
 
-def test_a_run_folder_is_compared_only_in_the_keys_that_it_states():
-    requested = config_of("inner_steps=12 quorum=2")
-    assert folder_differences(config_of("quorum=3"), requested) == [
-        "run.quorum: 3 in the folder, 2 requested"
-    ]
+def test_a_run_folder_is_compared_with_the_values_of_its_recipe(tmp_path):
+    write_config(tmp_path, explicit_settings(config_of()))
+
+    check_same_run(tmp_path, config_of("inner_steps=12"))
+    with pytest.raises(ConfigDiffers, match="12 in the folder, 24 requested"):
+        check_same_run(tmp_path, config_of("inner_steps=24"))
 
 
 def test_config_lists_the_chosen_values_as_auto():
