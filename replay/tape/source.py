@@ -207,7 +207,13 @@ def _from_config(path: Path, store: str | None, endpoint: str | None) -> TapeSou
     if recorded_run != run:
         next(read_tape_file(tape), None)  # a changed header does not fit the first record
         raise PlaceUnknown(f"{tape} holds run {recorded_run}, but {path} describes run {run}")
-    return TapeSource(run, path=tape, stores=stores, note=f"{why_not}; reading {tape}")
+    return TapeSource(run, path=tape, stores=stores, note=tape_file_note(why_not, tape))
+
+
+def tape_file_note(why_not_live: str, tape: Path) -> str:
+    """Says why a folder's tape file is read. A finished local run is not meant to have a server."""
+    is_finished = _path_kind(tape.with_name("summary.json")) == "file"
+    return f"{'the run is finished' if is_finished else why_not_live}; reading {tape}"
 
 
 def _from_store_archive(offline: TapeSource) -> TapeSource:

@@ -17,7 +17,7 @@ from decodiloco.status.run_view import RunView
 from replay.errors import PlaceUnknown
 from replay.tape.file import UNSEALED
 from replay.tape.growing_reader import GrowingFileReader
-from replay.tape.source import TAPE_NAME, TapeSource, find_live_run, find_source
+from replay.tape.source import TAPE_NAME, TapeSource, find_live_run, find_source, tape_file_note
 from replay.times import PAGE_ARCHIVE_SECONDS
 from replay.view.moments import recorded_status
 from streams.address import redacted_address
@@ -104,6 +104,6 @@ def find_source_now(place: str, store: str | None, endpoint: str | None) -> Tape
             assert live.url is not None and live.stores.beside is not None
             tape, address = live.stores.beside.with_name(TAPE_NAME), redacted_address(live.url)
             if needs_embedded_server(address) and find_source(tape).run == live.run:
-                note = f"no server answers at {address}; reading {tape}"
+                note = tape_file_note(f"no server answers at {address}", tape)
                 return replace(live, url=None, path=tape, note=note)
     return find_source(place, store, endpoint)

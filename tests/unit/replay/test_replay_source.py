@@ -40,6 +40,8 @@ def test_a_run_folder_without_its_server_falls_back_to_its_tape(folder, dead_url
 
     assert (source.run, source.url, source.path) == ("real", None, folder / "run.tape")
     assert f"no server answers at {dead_url}" in source.note
+    source.path.with_name("summary.json").write_text("{}")
+    assert find_source(source.path.parent).note == f"the run is finished; reading {source.path}"
     assert "run.tape" in source.note
     assert opened_in(source).run == "real"
 
