@@ -10,7 +10,6 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from decodiloco.commands.run_connection import whole_tape
 from replay.options import (
     RUN_HELP,
     THREADS_MAX,
@@ -88,6 +87,7 @@ def follow(
 async def _verify(source: TapeSource, start: str, threads: int) -> FollowResult:
     import asyncio
 
+    from decodiloco.commands.run_connection import whole_tape
     from replay.follow.live_verifier import LiveVerifier
     from replay.follow.signals import CLIENT, stop_on_signal
     from replay.follow.startup import open_blobs, parse_first, start_shadow

@@ -96,14 +96,13 @@ def test_restarts_are_limited_and_usage_errors_get_none(
     assert (len(lines), error.value.exit_code) == (restarts, code)
 
 
-def test_a_process_that_ignores_sigterm_is_killed(tmp_path, modules, monkeypatch):
+def test_a_process_that_ignores_sigterm_is_killed(tmp_path, modules):
     async def scenario() -> None:
-        monkeypatch.setattr(supervisor_module, "SIGTERM_SECONDS", 0.2)
         supervisor = Supervisor(tmp_path, lambda line: None)
         task = asyncio.create_task(supervisor.keep_running(modules(STUBBORN)))
         await until((tmp_path / "up").exists)
         pid = supervisor.pid("child")
-        await supervisor.stop(["child"])
+        await supervisor.stop(["child"], seconds=0.2)
         await task
         assert pid is not None and not psutil.pid_exists(pid)
 
