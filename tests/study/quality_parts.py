@@ -35,8 +35,8 @@ CANDIDATE_ROWS = {
     "half the inner rate": QualityCase(lr_factor=0.5),
     "outer rate 0.5, momentum 0.7": QualityCase(overrides="outer.lr=0.5 outer.momentum=0.7"),
     "overwrite in place of carry": QualityCase(overrides="adoption.carry=false"),
-    "mean, at rate 0.8 and momentum 0.75": QualityCase(
-        overrides="merge.rule=mean outer.lr=0.8 outer.momentum=0.75"
+    "mean except for embeddings, rate 0.8, momentum 0.75": QualityCase(
+        overrides="merge.rule=mean merge.embedding_rule=radial outer.lr=0.8 outer.momentum=0.75"
     ),
     "H = 6": QualityCase(overrides="inner_steps=6"),
     "plain loop: outer rate rising to 1, momentum 0.4": QualityCase(
@@ -59,7 +59,9 @@ AUTO_ROWS = {
     "outer rate 0.5": QualityCase(overrides="outer.lr=0.5"),
 }
 LONG_ADAMW = {
-    mu: QualityCase(steps=3000, overrides=f"{ADAMW} inner_steps=24 outer.momentum={mu}")
+    mu: QualityCase(
+        steps=3000, overrides=f"{ADAMW} inner_steps=24 outer.lr=0.7 outer.momentum={mu}"
+    )
     for mu in (0.5, 0.9)
 }
 

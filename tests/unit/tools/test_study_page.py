@@ -14,7 +14,7 @@ from tests.study.cases import PARTS
 from tests.study.chart import Chart, Point, Series, even_ticks, round_steps, svg_of
 from tests.study.figures import figures_of
 from tests.study.page import fill_tables, render_tables, simulated_goodput, write_page
-from tests.study.plan import ALL_PARTS
+from tests.study.plan import ALL_PARTS, planned_runs, select_cases
 from tests.study.results import Environment, add_environment, add_result, read_results
 from tests.study.settings import Study
 from tests.study.tables import render_all
@@ -29,6 +29,11 @@ ENVIRONMENTS = [Environment("0123456789abcdef", {}, "abc", "2.13", "a processor"
 
 def test_the_pages_tables_are_up_to_date():
     assert fill_tables(TEXT, render_tables(RESULTS)) == TEXT, "run: make study"
+
+
+def test_the_results_are_those_of_the_current_recipe_and_complete():
+    planned = {(case.name, seed) for case, seed in planned_runs(select_cases(()))}
+    assert planned <= {(each.case, each.seed) for each in read_results(RESULTS)}, "run: make study"
 
 
 def test_the_pages_charts_are_up_to_date():
