@@ -69,7 +69,7 @@ class TrackFollower:
             except OSError as error:
                 raise Trouble(f"folder {folder}: {error.strerror}; choose another --dir") from None
             await self._check_cursor(cursor, folder)
-            settings = dict(flat_settings(opening.run.model_dump(mode="json", by_alias=True)))
+            settings = flat_settings(opening.run.model_dump(mode="json"))
             run = TrackedRun(name, options.project, folder, first.time_seconds, settings)
             stack.callback(thread.close)
             tracker = await thread.open(run, cursor)

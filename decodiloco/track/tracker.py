@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Protocol
 
+from decodiloco.config.origins import redacted_text
+from decodiloco.config.resolving import flatten
 from decodiloco.track.cursor import TrackCursor
 from decodiloco.track.points import TrackedPoint
-from streams.address import strip_credentials
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,12 +43,9 @@ class Tracker(Protocol):
     def close(self, is_run_closed: bool) -> None: ...
 
 
-def flat_settings(table: Mapping[str, object], prefix: str = "") -> Iterator[tuple[str, object]]:
-    """Settings by dotted key, without the credentials of URLs."""
-    for key, value in table.items():
-        if isinstance(value, dict):
-            yield from flat_settings(value, f"{prefix}{key}.")
-        elif isinstance(value, str) and "://" in value:
-            yield prefix + key, strip_credentials(value)
-        else:
-            yield prefix + key, value
+def flat_settings(table: Mapping[str, object]) -> dict[str, object]:
+    """Settings by dotted key, without the credentials and queries of URLs."""
+    return {
+        key: redacted_text(value) if isinstance(value, str) else value
+        for key, value in flatten(table).items()
+    }

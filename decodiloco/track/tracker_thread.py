@@ -3,16 +3,15 @@
 from __future__ import annotations
 
 import asyncio
-import re
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from importlib import import_module
 from importlib.util import find_spec
 from typing import TypeVar
 
+from decodiloco.config.origins import redacted_text
 from decodiloco.track.cursor import TrackCursor
 from decodiloco.track.tracker import TrackedRun, Tracker
-from streams.address import strip_credentials
 from streams.errors import AskedWrongly, Failure, Trouble
 from streams.sanitize import sanitize
 
@@ -49,7 +48,7 @@ class TrackerThread:
         except Failure:
             raise
         except Exception as error:
-            text = re.sub(r"\w+://\S+", lambda url: strip_credentials(url[0]), str(error))
+            text = redacted_text(str(error))
             raise Trouble(
                 f"{self.name} failed ({type(error).__name__}: {sanitize(text[:500])}); "
                 "when that is fixed, the same command continues"

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import asdict, dataclass, field
 
+from decodiloco.config.origins import redacted_text
 from decodiloco.status.run_view import RunView, empty_view
 from decodiloco.store.opening import Opening
 from replay.rounds.fold import RoundFold
@@ -84,7 +85,7 @@ class RunHistory:
         """All that is drawn. Its size does not grow with the tape."""
         index, state = self.index, self.view.state
         columns, knots = index.columns.complete, index.axis.knots
-        began_seconds, data = knots[0][2], state.config.training.data
+        began_seconds, data = knots[0][2], redacted_text(state.config.training.data)
         per_row = fragments_per_row(len(state.fragments))
         return {
             "run": state.run,

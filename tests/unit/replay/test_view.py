@@ -12,6 +12,7 @@ import pytest
 from decodiloco.status.report import status_report
 from decodiloco.status.run_view import empty_view
 from decodiloco.store.opening import run_opened_event
+from decodiloco.track.tracker import flat_settings
 from replay.tape.source import find_source
 from replay.view.axis import CELLS_MAX, TimeAxis
 from replay.view.columns import COLUMNS_MAX, EvaluationCurve
@@ -169,3 +170,13 @@ def test_thinned_evaluations_are_even_and_end_with_the_newest():
         curve.add(position, evaluated())
 
     assert [each[0] for each in curve.points] == [*range(0, position, 4), position]
+
+
+@pytest.mark.parametrize("data", ["https://u:secret@host/a.txt", "https://host/a.txt?sig=secret"])
+def test_page_and_trackers_get_the_address_of_the_text_without_credentials(data):
+    driver = with_learners("a", training={"data": data})
+
+    shown = history_of_driver(driver).timeline()["data"]
+    tracked = flat_settings(driver.opening.run.model_dump())["training.data"]
+
+    assert shown == tracked and shown.removesuffix("?...") == "https://host/a.txt"
