@@ -21,7 +21,7 @@ from decodiloco.open_run import open_run
 from streams.errors import AskedWrongly
 
 
-class LightningLearner(Callback):  # type: ignore[misc]
+class LightningLearner(Callback):  # type: ignore[misc]  # mypy skips this extra
     """Opens the run if necessary, joins it, and stops the trainer at its end.
 
         learner = LightningLearner("run.toml", "a")

@@ -22,7 +22,7 @@ from decodiloco.open_run import open_run
 from streams.errors import AskedWrongly
 
 
-class TransformersLearner(TrainerCallback):  # type: ignore[misc]
+class TransformersLearner(TrainerCallback):  # type: ignore[misc]  # mypy skips this extra
     """Opens the run if necessary, joins it, and stops the trainer at its end or on SIGTERM.
 
         trainer.add_callback(TransformersLearner(trainer, "run.toml", "a"))

@@ -18,7 +18,7 @@ from contextlib import suppress
 from multiprocessing.connection import wait
 from multiprocessing.process import BaseProcess
 
-from torch.distributed import TCPStore  # type: ignore[attr-defined]
+from torch.distributed import TCPStore  # type: ignore[attr-defined]  # implicit export
 
 from decodiloco import cli
 from decodiloco.config.times import SIGKILL_SECONDS, SIGTERM_SECONDS

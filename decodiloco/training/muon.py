@@ -31,9 +31,9 @@ class MuonWithAdamW(torch.optim.Optimizer):
         super().__init__(groups, {"lr": lr, "betas": betas, "weight_decay": 0.0, "muon": False})
 
     @torch.no_grad()
-    def step(self, closure: None = None) -> None:  # type: ignore[override]
+    def step(self, closure: Any = None) -> Any:
         """Updates every parameter that has a gradient."""
-        assert closure is None
+        assert closure is None, "the built-in trainer computes its gradients first"
         for group in self.param_groups:
             update_of = _muon_update if group["muon"] else _adam_update
             for parameter in group["params"]:

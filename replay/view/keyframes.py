@@ -11,6 +11,7 @@ from bisect import bisect_right
 from collections import deque
 from dataclasses import dataclass, field
 from operator import itemgetter
+from types import GenericAlias
 from typing import Any, get_args, get_origin, get_type_hints
 
 import msgspec
@@ -94,4 +95,4 @@ def _struct_without(kind: type, omitted: str) -> Any:
 
 
 _STATE, _VIEW = _struct_without(RunState, "opening"), _struct_without(RunView, "state")
-_DECODER = msgspec.msgpack.Decoder(tuple[_STATE, _VIEW], dec_hook=_from_plain)  # type: ignore[valid-type]
+_DECODER = msgspec.msgpack.Decoder(GenericAlias(tuple, (_STATE, _VIEW)), dec_hook=_from_plain)

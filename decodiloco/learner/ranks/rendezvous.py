@@ -92,7 +92,7 @@ def distribution_of(model: nn.Module) -> tuple[str, frozenset[int]]:
 
 def prefixed(prefix: str, store: Any) -> Any:
     """The keys of a store below a prefix."""
-    return dist.PrefixStore(prefix, store)  # type: ignore[attr-defined]
+    return dist.PrefixStore(prefix, store)  # type: ignore[attr-defined]  # implicit export
 
 
 def _store_of_call(call: str, members: dist.ProcessGroup) -> Any:
