@@ -17,10 +17,12 @@ from tests.support.tiny_hf import json_lines, numbered_texts, write_model
 pytestmark = pytest.mark.long
 
 
-async def test_a_run_needs_only_its_store_and_continues_after_a_kill(tmp_path):
+@pytest.mark.parametrize("optimizer", ["adamw", "muon"])
+async def test_a_run_needs_only_its_store_and_continues_after_a_kill(tmp_path, optimizer):
     write_model(tmp_path / "model", tie_word_embeddings=True)
     (text := tmp_path / "a.jsonl").write_bytes(json_lines(numbered_texts(100)))
     options = {"batch_sequences": 3, "micro_batch_sequences": 1, "activation_checkpointing": True}
+    options["optimizer"] = optimizer
     settings = {
         "inner_steps": 8,
         "model": {"from": str(tmp_path / "model")},
