@@ -19,9 +19,15 @@ MUON: Mapping[str, Any] = {
     "training.schedule": "linear",
     "training.warmup_share": 0.02,
 }
+LONG_MUON: Mapping[str, Any] = {
+    **MUON,
+    "training.betas": (0.9, 0.99),
+    "training.weight_decay": 0.05,
+}
+LONG_STEPS_MIN = 1500  # momentum 0.8 is better at 500 steps, and 0.9 at 2,000
 FRAGMENTS, INNER_STEPS = 6, 12
 
-TUNED_LR, TUNED_STEPS, TUNED_WIDTH = 0.032, 500, 64
+TUNED_LR, TUNED_STEPS, TUNED_WIDTH = 0.032, 500, 128
 ENDLESS_STEPS = 32_000  # a run without an end never lowers its rate, so it gets a low one
 
 
@@ -43,13 +49,14 @@ def with_recipe(run: RunConfig) -> RunConfig:
     if run.merge.rule == "radial":
         values["merge.embedding_rule"] = "radial"
     run = with_defaults(run, values)
-    tuned = with_defaults(run, {**MUON, "training.lr": _muon_lr(run)})
+    tuned = with_defaults(run, _muon_settings(run))
     return tuned if tuned.training.optimizer == "muon" else run
 
 
-def _muon_lr(run: RunConfig) -> float:
+def _muon_settings(run: RunConfig) -> dict[str, Any]:
     """The peak rate falls with the square roots of a learner's steps and of the model's width."""
     versions = expected_versions(run)
     steps = ENDLESS_STEPS if versions is None else max(TUNED_STEPS, versions * run.inner_steps)
     width = max(TUNED_WIDTH, run.model.width)
-    return float(f"{TUNED_LR * math.sqrt(TUNED_STEPS / steps * TUNED_WIDTH / width):.2g}")
+    lr = TUNED_LR * math.sqrt(TUNED_STEPS / steps * TUNED_WIDTH / width)
+    return {**(LONG_MUON if steps >= LONG_STEPS_MIN else MUON), "training.lr": float(f"{lr:.2g}")}

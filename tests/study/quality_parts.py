@@ -38,7 +38,9 @@ CANDIDATE_ROWS = {
     "mean except for embeddings, rate 0.8, momentum 0.75": QualityCase(
         overrides="merge.rule=mean merge.embedding_rule=radial outer.lr=0.8 outer.momentum=0.75"
     ),
-    "H = 6": QualityCase(overrides="inner_steps=6"),
+    "H = 6, outer rate 0.45, momentum 0.7, weight decay 0.05": QualityCase(
+        overrides="inner_steps=6 outer.lr=0.45 outer.momentum=0.7 training.weight_decay=0.05"
+    ),
     "plain loop: outer rate rising to 1, momentum 0.4": QualityCase(
         "rising", overrides="outer.momentum=0.4"
     ),
