@@ -216,7 +216,7 @@ S3_SERVER_SECONDS_MAX = Timeout(
 )
 S3_SERVER_STOP_SECONDS_MAX = Timeout(4.0, "the embedded S3 server to stop", "it is killed")
 CONFIG_STORE_SECONDS_MAX = Timeout(
-    3.0, "the store, in `decodiloco config`", "settings are shown without the opening"
+    3.0, "the store, in `config` or for a finished run's summary", "the opening is not read"
 )
 PORT_CHECK_SECONDS = Timeout(1.0, "a local port to answer", "the port counts as free")
 FADED_SECONDS = Timeout(2.0, "a heartbeat, on the demo's screen", "the lane is dimmed")

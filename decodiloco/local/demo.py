@@ -22,6 +22,7 @@ from decodiloco.errors import Disagreement
 from decodiloco.local import settings
 from decodiloco.local.cluster import ClusterSize, LocalCluster
 from decodiloco.local.display import Display
+from decodiloco.local.earlier_run import check_finished_run
 from decodiloco.local.local_config import (
     EMBEDDED_NATS_URL,
     folder_store,
@@ -31,7 +32,6 @@ from decodiloco.local.local_config import (
 from decodiloco.local.plan import Kill, check_ranks, learner_ids, merger_ids, plan_kills, syncer_ids
 from decodiloco.local.preflight import prepare_folder
 from decodiloco.local.run_folder import (
-    check_same_run,
     existing_config,
     existing_summary,
     is_reachable,
@@ -140,7 +140,7 @@ def run_cluster(
 ) -> dict[str, Any] | None:
     """Run a cluster to the end of its run and store the summary. Returns None if interrupted."""
     if finished := existing_summary(folder):
-        check_same_run(folder, config)
+        check_finished_run(folder, config)
         return finished
     display = Display(sys.stderr if as_json else sys.stdout, time.monotonic)
     config = prepare_folder(folder, config, size.ranks, display.note)

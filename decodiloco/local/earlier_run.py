@@ -2,20 +2,21 @@
 
 from __future__ import annotations
 
-from contextlib import closing
+from contextlib import closing, suppress
 from itertools import count
 from pathlib import Path
 
 from blake3 import blake3
 
 from decodiloco.config import Config, RunConfig
-from decodiloco.local.run_folder import holds_tape
+from decodiloco.config.times import CONFIG_STORE_SECONDS_MAX
+from decodiloco.local.run_folder import check_same_run, existing_config, holds_tape
 from decodiloco.local.supervisor import stop_leftover_processes
 from decodiloco.store.blobs import BlobStore
 from decodiloco.store.keys import BLOB_KINDS, prefixes_of
 from decodiloco.store.open_store import open_store
 from decodiloco.store.opening import OPENING_BYTES_MAX, decode_opening
-from streams.errors import AskedWrongly, Trouble
+from streams.errors import AskedWrongly, Failure, Trouble
 from streams.manifest import Manifest
 
 
@@ -28,6 +29,15 @@ def stored_settings(config: Config, limit_seconds: float | None = None) -> RunCo
         payload = bytes(store.read(keys[0], 0, min(store.size(keys[0]) or 0, OPENING_BYTES_MAX)))
     manifest = Manifest(bytes=len(payload), digest=blake3(payload).digest(), codec="msgpack")
     return decode_opening(payload, manifest).run
+
+
+def check_finished_run(folder: Path, requested: Config) -> None:
+    """`check_same_run` against the opening, since each release may resolve "auto" differently."""
+    opened = None
+    if (existing := existing_config(folder)) is not None:
+        with suppress(Failure):  # a summary needs no store; run.toml is compared instead
+            opened = stored_settings(existing, CONFIG_STORE_SECONDS_MAX)
+    check_same_run(folder, requested, opened)
 
 
 def is_replaceable(folder: Path, config: Config) -> bool:

@@ -1,5 +1,7 @@
 """The values that `training.recipe = "auto"` gives to settings that are left out."""
 
+from contextlib import closing
+
 import pytest
 
 from decodiloco.config import parse_config
@@ -8,8 +10,13 @@ from decodiloco.config.overrides import apply_override
 from decodiloco.config.recipe import with_recipe
 from decodiloco.config.resolving import flatten, resolve_config
 from decodiloco.errors import ConfigDiffers
+from decodiloco.fragments.trained_tensors import trained_tensors
+from decodiloco.local.earlier_run import check_finished_run
 from decodiloco.local.run_folder import check_same_run, write_config
 from decodiloco.local.settings import explicit_settings
+from decodiloco.open_run import store_opening
+from decodiloco.store.open_store import open_store
+from decodiloco.training.gpt import build_gpt
 
 
 def config_of(overrides=""):
@@ -68,6 +75,26 @@ def test_a_run_folder_is_compared_with_the_values_of_its_recipe(tmp_path):
     check_same_run(tmp_path, config_of("inner_steps=12"))
     with pytest.raises(ConfigDiffers, match="12 in the folder, 24 requested"):
         check_same_run(tmp_path, config_of("inner_steps=24"))
+
+
+def test_a_finished_run_is_compared_with_the_recipe_that_opened_it(tmp_path):
+    given = f"here.store=file://{tmp_path}/store model.width=8 outer.lr=0.7 outer.momentum=0.5"
+    config = write_config(tmp_path, explicit_settings(config_of(given)))
+    opened = with_recipe(config_of(f"{given} training.lr=0.023").run)
+    with closing(open_store(config.here.store)) as store:
+        store_opening(opened, trained_tensors(build_gpt(opened.model)), store)
+
+    check_finished_run(tmp_path, config_of(f"{given} training.lr=0.023"))
+    with pytest.raises(ConfigDiffers, match=r"0\.023 in the folder, 0\.004 requested"):
+        check_finished_run(tmp_path, config_of(f"{given} training.lr=0.004"))
+
+
+def test_a_finished_run_without_a_usable_store_is_compared_with_its_file(tmp_path):
+    given = f"here.store=file://{tmp_path}/run.toml/store"
+    write_config(tmp_path, explicit_settings(config_of(given)))
+
+    with pytest.raises(ConfigDiffers, match="12 in the folder, 24 requested"):
+        check_finished_run(tmp_path, config_of(f"{given} inner_steps=24"))
 
 
 def test_config_lists_the_chosen_values_as_auto():
