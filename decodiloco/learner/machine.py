@@ -25,6 +25,7 @@ from streams.envelope import Envelope
 from streams.fast_dataclass import replace
 
 NOT_FINITE = rounds.NOT_FINITE
+PAUSE_STEPS_MIN = 3  # a step that takes longer than so many average steps contains a pause
 
 
 def begin(opening: Opening, learner: str) -> LearnerState:
@@ -122,14 +123,22 @@ def _on_model_loaded(state: LearnerState, event: local.ModelLoaded) -> LearnerSt
 
 
 def _on_step_trained(state: LearnerState, event: local.StepTrained) -> LearnerState:
+    """One long step is a pause and stays out of the step time; a second one is a slowdown.
+
+    The step time paces the rounds, so a pause in it would put more than H steps between versions.
+    """
     assert state.incarnation and event.tokens >= 0 and event.step_seconds >= 0
+    average = state.step_seconds
+    is_long = average is None or event.step_seconds > PAUSE_STEPS_MIN * average
+    is_pause = is_long and average is not None and not state.was_step_long
     return replace(
         state,
         learner_step=state.learner_step + 1,
         tokens_trained=state.tokens_trained + event.tokens,
         cursor=event.cursor,
         loss=event.loss,
-        step_seconds=moving_average(state.step_seconds, event.step_seconds),
+        step_seconds=average if is_pause else moving_average(average, event.step_seconds),
+        was_step_long=is_long,
     )
 
 

@@ -219,6 +219,7 @@ class LearnerState:
     cursor: bytes = b""
     loss: float = 0.0
     step_seconds: float | None = None
+    was_step_long: bool = False
     upload_seconds: float | None = None
     said: int = 0
     making: tuple[FragmentCopy, ...] = ()

@@ -1,5 +1,7 @@
 """The learner's state machine, event by event."""
 
+import pytest
+
 from decodiloco.learner import local_events as local
 from decodiloco.learner.commands import background_commands, boundary_commands
 from decodiloco.learner.outbox import join_message, next_message
@@ -25,6 +27,25 @@ def test_there_are_no_commands_or_messages_before_the_join():
     assert boundary_commands(learner.state, [1]) == ()
     assert background_commands(learner.state) == ()
     assert next_message(learner.state) is None
+
+
+@pytest.mark.parametrize(
+    ("durations", "expected"),
+    [
+        ([1, 1, 3], 2),
+        ([1, 1, 10], 1),
+        ([1, 1, 10, 1, 10, 2], 1.5),
+        ([1, 1, 9, 9], 5),
+        ([1, 1, 9, 9, 9], 7),
+        ([0, 8], 4),
+        ([9, 1], 5),
+    ],
+)
+def test_the_step_time_leaves_out_a_pause_and_follows_a_slowdown(learner, durations, expected):
+    for seconds in durations:
+        learner.apply(local.StepTrained(10, 2.0, b"c", seconds))
+
+    assert learner.state.step_seconds == expected
 
 
 def test_messages_of_earlier_incarnations_move_counters_and_cursor(learner):
