@@ -6,6 +6,8 @@ Changing it affects only new runs, because an opening stores numbers.
 
 from __future__ import annotations
 
+import math
+
 from decodiloco.config.settings import OuterConfig, RunConfig
 
 LONG_VERSIONS_MIN = 100
@@ -18,6 +20,7 @@ LR_AND_MOMENTUM = {
     ("long", "few"): (0.7, 0.9),  # the values of DiLoCo; such runs were not measured
     ("long", "many"): (0.35, 0.9),
 }
+MUON_LR, MUON_LR_MAX, MUON_MOMENTUM = 0.9, 0.5, 0.7
 HIGH_MOMENTUM_MIN = 0.8
 HIGH_MOMENTUM_LR_MAX = 0.4  # for a short run whose config gives such a momentum
 
@@ -26,16 +29,23 @@ def with_chosen_outer(run: RunConfig) -> RunConfig:
     """The settings with numbers in place of "auto". `run.fragments` must fit the model already."""
     if not run.outer.has_auto:
         return run
-    is_many = run.merge.rule == "radial" and _learners(run) >= MANY_LEARNERS_MIN
-    length = "long" if is_long(run) else "short"
-    lr, momentum = LR_AND_MOMENTUM[length, "many" if is_many else "few"]
+    lr, momentum = _best_lr_and_momentum(run)
     if run.outer.momentum != "auto":
         momentum = run.outer.momentum
     if run.outer.lr != "auto":
         lr = run.outer.lr
-    elif length == "short" and momentum >= HIGH_MOMENTUM_MIN:
+    elif not is_long(run) and momentum >= HIGH_MOMENTUM_MIN:
         lr = min(lr, HIGH_MOMENTUM_LR_MAX)
     return run.model_copy(update={"outer": OuterConfig(lr=lr, momentum=momentum)})
+
+
+def _best_lr_and_momentum(run: RunConfig) -> tuple[float, float]:
+    """Radial averaging lengthens the mean of M deltas by up to √M; Muon's rate undoes that."""
+    is_radial = run.merge.rule == "radial"
+    if is_radial and run.training.optimizer == "muon":
+        return min(MUON_LR_MAX, round(MUON_LR / math.sqrt(_learners(run)), 2)), MUON_MOMENTUM
+    is_many = is_radial and _learners(run) >= MANY_LEARNERS_MIN
+    return LR_AND_MOMENTUM["long" if is_long(run) else "short", "many" if is_many else "few"]
 
 
 def is_long(run: RunConfig) -> bool:

@@ -19,13 +19,18 @@ MUON: Mapping[str, Any] = {
     "training.schedule": "linear",
     "training.warmup_share": 0.02,
 }
-LONG_MUON: Mapping[str, Any] = {
-    **MUON,
-    "training.betas": (0.9, 0.99),
-    "training.weight_decay": 0.05,
-}
-LONG_STEPS_MIN = 1500  # momentum 0.8 is better at 500 steps, and 0.9 at 2,000
+SHORT_DECAY, LONG_DECAY = 0.05, 0.02  # low, since the outer step multiplies them by about 3
 FRAGMENTS, INNER_STEPS = 6, 12
+
+LONG_STEPS_MIN = 1500  # from here on, merging twice as often gains less than 1 %
+SHORT_RUN: Mapping[str, Any] = {
+    # Half of both, so that a learner takes as many steps until `end.steps`.
+    "fragments": FRAGMENTS // 2,
+    "inner_steps": INNER_STEPS // 2,
+    # Their defaults follow H and P, and would double their cost.
+    "training.checkpoint_steps": INNER_STEPS,
+    "training.evaluate_merges": FRAGMENTS,
+}
 
 TUNED_LR, TUNED_STEPS, TUNED_WIDTH = 0.032, 500, 128
 ENDLESS_STEPS = 32_000  # a run without an end never lowers its rate, so it gets a low one
@@ -35,6 +40,15 @@ def with_recipe(run: RunConfig) -> RunConfig:
     """The settings with the recipe's values for those that the config leaves out."""
     if run.training.recipe == "none" or run.model.source:
         return run
+    tuned = _with_tuned_settings(run)
+    is_free = not {"fragments", "inner_steps"} & run.model_fields_set
+    is_measured = tuned.training.optimizer == "muon" and tuned.fragments == FRAGMENTS
+    if is_free and is_measured and _learner_steps(tuned) < LONG_STEPS_MIN:
+        return _with_tuned_settings(with_defaults(run, SHORT_RUN))
+    return tuned
+
+
+def _with_tuned_settings(run: RunConfig) -> RunConfig:
     fragments_max = run.model.layers + 1 if run.partition == "layer" else FRAGMENTS
     run = with_defaults(run, {"fragments": min(FRAGMENTS, fragments_max)})
     values = {
@@ -55,8 +69,12 @@ def with_recipe(run: RunConfig) -> RunConfig:
 
 def _muon_settings(run: RunConfig) -> dict[str, Any]:
     """The peak rate falls with the square roots of a learner's steps and of the model's width."""
-    versions = expected_versions(run)
-    steps = ENDLESS_STEPS if versions is None else max(TUNED_STEPS, versions * run.inner_steps)
-    width = max(TUNED_WIDTH, run.model.width)
+    steps, width = max(TUNED_STEPS, _learner_steps(run)), max(TUNED_WIDTH, run.model.width)
     lr = TUNED_LR * math.sqrt(TUNED_STEPS / steps * TUNED_WIDTH / width)
-    return {**(LONG_MUON if steps >= LONG_STEPS_MIN else MUON), "training.lr": float(f"{lr:.2g}")}
+    decay = SHORT_DECAY if steps < LONG_STEPS_MIN else LONG_DECAY
+    return {**MUON, "training.lr": float(f"{lr:.2g}"), "training.weight_decay": decay}
+
+
+def _learner_steps(run: RunConfig) -> float:
+    versions = expected_versions(run)
+    return ENDLESS_STEPS if versions is None else versions * run.inner_steps

@@ -104,7 +104,7 @@ class OuterConfig(ConfigTable):
     momentum: Annotated[float, Field(ge=0, lt=1)] | Literal["auto"] = Field(
         0.9,
         description="Outer momentum; 0.9 harms short runs. `auto` chooses it at opening, from the "
-        "run's end, P, H and `learners_min`.",
+        "run's end, P, H, `learners_min` and `training.optimizer`.",
     )
 
     @property

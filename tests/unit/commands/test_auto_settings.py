@@ -19,6 +19,7 @@ from decodiloco.training.hf.defaults import fitted_defaults
 
 AUTO = {"lr": "auto", "momentum": "auto"}
 LONG = {"inner_steps": 100, "end": {"steps": 2400}}
+MUON = {"training": {"optimizer": "muon"}}
 BATCH = {"inner_steps": 100, "training": {"batch_sequences": 1}, "model": {"context": 10}}
 
 
@@ -39,7 +40,12 @@ def opening_of(layers=1, **run):
         ({**LONG, "end": {"steps": 2399}}, (0.7, 0.5)),
         (LONG, (0.7, 0.9)),
         ({**LONG, "inner_steps": 99}, (0.7, 0.5)),
-        ({**LONG, "training": {"optimizer": "muon"}}, (0.7, 0.5)),
+        ({**LONG, **MUON}, (0.5, 0.7)),
+        ({**MUON, "learners_min": 4}, (0.45, 0.7)),
+        ({**MUON, "learners_min": 8}, (0.32, 0.7)),
+        ({**MUON, "learners_min": 1024}, (0.03, 0.7)),
+        ({**MUON, "merge": {"rule": "mean"}}, (0.7, 0.5)),
+        ({**MUON, "outer": {"lr": "auto"}}, (0.4, 0.9)),
         ({"learners_min": 16}, (0.35, 0.5)),
         ({**LONG, "quorum": 16}, (0.35, 0.9)),
         ({"learners_min": 16, "merge": {"rule": "mean"}}, (0.7, 0.5)),

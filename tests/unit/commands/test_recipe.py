@@ -39,10 +39,12 @@ def config_of(overrides=""):
         ("model.width=64", "training.lr", 0.004),
         ("model.width=128 end.steps=250", "training.lr", 0.032),
         ("model.width=512 end.steps=250", "training.lr", 0.016),
-        ("end.steps=744", "training.betas", (0.8, 0.99)),
-        ("end.steps=750", "training.betas", (0.9, 0.99)),
-        ("end.steps=744", "training.weight_decay", 0.1),
-        ("end.steps=750", "training.weight_decay", 0.05),
+        ("", "training.betas", (0.8, 0.99)),
+        ("end.steps=749", "training.weight_decay", 0.05),
+        ("end.steps=750", "training.weight_decay", 0.02),
+        ("end.steps=240", "training.checkpoint_steps", 12),
+        ("end.steps=240", "training.evaluate_merges", 6),
+        ("end.steps=240 training.evaluate_merges=1", "training.evaluate_merges", 1),
         ("end.steps=750 training.weight_decay=0.1", "training.weight_decay", 0.1),
         ("end.steps=750 training.optimizer=adamw", "training.weight_decay", 0.1),
         ("training.lr=0.002", "training.lr", 0.002),
@@ -56,6 +58,28 @@ def config_of(overrides=""):
 )
 def test_the_recipe_follows_the_given_settings(overrides, key, expected):
     assert flatten(with_recipe(config_of(overrides).run).model_dump())[key] == expected
+
+
+@pytest.mark.parametrize(
+    ("overrides", "inner_steps_and_fragments"),
+    [
+        ("end.steps=749", (6, 3)),
+        ("end.steps=750", (12, 6)),
+        ("", (12, 6)),
+        ("end.tokens=2048000 learners_min=2", (6, 3)),
+        ("end.tokens=2048000", (12, 6)),
+        ("end.steps=240 inner_steps=12", (12, 6)),
+        ("end.steps=240 fragments=6", (12, 6)),
+        ("end.steps=240 partition=layer", (12, 5)),
+        ("end.steps=240 training.optimizer=adamw", (12, 6)),
+    ],
+)
+def test_a_short_run_merges_twice_as_often_and_keeps_its_steps(
+    overrides, inner_steps_and_fragments
+):
+    run = with_recipe(config_of(overrides).run)
+    assert (run.inner_steps, run.fragments) == inner_steps_and_fragments
+    assert with_recipe(run) == run
 
 
 @pytest.mark.parametrize("overrides", ["training.recipe=none", "model.from=some/model"])
