@@ -115,18 +115,11 @@ def scavenging_cases() -> list[StudyCase]:
     ]
 
 
-PLAIN = StudyCase(feedback=False)
-
-
 def codecs_cases() -> list[StudyCase]:
-    """Delta codecs with and without error feedback (paper section D.3).
-
-    `PLAIN` repeats the bf16 case under another name, so that one build on one machine trains all
-    the cases of this part.
-    """
+    """Delta codecs with and without error feedback (paper section D.3)."""
     return [
         StudyCase(codec="fp32"),
-        PLAIN,
+        BASE,
         StudyCase(feedback=True),
         StudyCase(codec="int8"),
         StudyCase(codec="int8", feedback=True),

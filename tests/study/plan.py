@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 from streams.errors import AskedWrongly
 from tests.study.cases import PARTS, StudyCase
 from tests.study.quality_cases import QualityCase
-from tests.study.quality_parts import PARALLEL, PARALLEL_ADAMW, QUALITY_PARTS, RECIPE
+from tests.study.quality_parts import PARALLEL, PARALLEL_ADAMW, QUALITY_PARTS, RECIPE, UNTUNED
 
 AnyCase = StudyCase | QualityCase
 
@@ -37,4 +37,5 @@ def _default_seeds(case: AnyCase) -> int:
     """Other lengths than 500 steps get one seed to save hours, except for the main comparison."""
     if isinstance(case, StudyCase) or case.steps == RECIPE.steps:
         return SEEDS
-    return SEEDS if case in (RECIPE.at(8000), PARALLEL.at(8000), PARALLEL_ADAMW.at(8000)) else 1
+    compared = (RECIPE, UNTUNED, PARALLEL, PARALLEL_ADAMW)
+    return SEEDS if case in (each.at(8000) for each in compared) else 1

@@ -24,13 +24,19 @@ Method = Literal["decoupled", "parallel", "synchronous", "tail", "rising", "aver
 FIRST_RUN = files("decodiloco.commands").joinpath("first_run.toml").read_text("utf-8")
 DEFAULT_MODEL = {"width": 128, "layers": 4, "heads": 4, "context": 128}
 
+# Muon's best settings for one machine, where no outer step adds momentum and multiplies the decay.
+SHORT_PARALLEL = "training.betas=[0.8,0.99] training.weight_decay=0.1"
+LONG_PARALLEL = "training.betas=[0.9,0.99] training.weight_decay=0.05"
+LONG_STEPS_MIN = 1500
+
 
 @dataclass(frozen=True)
 class QualityCase:
     """One configuration. All methods but `decoupled` are loops of `reference`.
 
     `lr_factor` multiplies the inner rate. `is_full_size` takes the model and the batch of
-    `decodiloco init` in place of the study's.
+    `decodiloco init` in place of the study's. `is_tuned_for_parallel` takes the inner momentum and
+    decay that suit data parallelism in place of the recipe's.
     """
 
     method: Method = "decoupled"
@@ -40,6 +46,7 @@ class QualityCase:
     overrides: str = ""
     lr_factor: float = 1.0
     is_full_size: bool = False
+    is_tuned_for_parallel: bool = False
 
     @cached_property
     def name(self) -> str:
@@ -79,7 +86,8 @@ class QualityCase:
         tables["run"]["training"] |= sized.training.model_dump(
             include={"batch_sequences", "evaluate_tokens"}
         )
-        for override in self.overrides.split():
+        inner = LONG_PARALLEL if self.steps >= LONG_STEPS_MIN else SHORT_PARALLEL
+        for override in f"{inner if self.is_tuned_for_parallel else ''} {self.overrides}".split():
             apply_override(tables, override)
         run = with_chosen_outer(with_recipe(RunConfig.model_validate(tables["run"])))
         training = run.training.model_copy(update={"lr": run.training.lr * self.lr_factor})

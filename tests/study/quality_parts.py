@@ -4,20 +4,33 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from tests.study.quality_cases import QualityCase
+from tests.study.quality_cases import Method, QualityCase
 
 ADAMW = "training.optimizer=adamw training.lr=0.008"
+SELDOM = "inner_steps=12 fragments=6"
+OFTEN = "inner_steps=6 fragments=3"
 RECIPE = QualityCase()
-PARALLEL = QualityCase("parallel")
+PARALLEL = QualityCase("parallel", is_tuned_for_parallel=True)
 PARALLEL_ADAMW = QualityCase("parallel", overrides=ADAMW)
 SYNCHRONOUS = QualityCase("synchronous")
+UNTUNED = QualityCase(
+    overrides=f"{SELDOM} outer.lr=0.7 outer.momentum=0.5", is_tuned_for_parallel=True
+)
+"""Learners with the inner settings of data parallelism and the outer settings of AdamW."""
+
+
+def untuned_with(overrides: str = "", method: Method = "decoupled") -> QualityCase:
+    return replace(UNTUNED, method=method, overrides=f"{UNTUNED.overrides} {overrides}")
+
 
 LENGTHS = (500, 2000, 8000)
 LENGTH_ROWS = {
     "data parallel, AdamW": PARALLEL_ADAMW,
     "data parallel, Muon": PARALLEL,
+    "the same with the learners' inner settings": QualityCase("parallel"),
     "2 learners": QualityCase(learners=2),
     "4 learners": RECIPE,
+    "4 learners, untuned": UNTUNED,
     "8 learners": QualityCase(learners=8),
     "8 learners, 2.4 M chips": QualityCase(learners=8, chips=2_400_000),
 }
@@ -27,25 +40,26 @@ REFERENCE_ROWS = [
     for m in (1, 2, 4, 8)
 ]
 
+UNTUNED_SYNCHRONOUS = untuned_with(method="synchronous")
 CANDIDATE_ROWS = {
-    "none: the recipe": RECIPE,
-    "AdamW, overwrite, mean for embeddings": QualityCase(
-        overrides=f"{ADAMW} adoption.carry=false merge.embedding_rule=mean"
+    "none": UNTUNED,
+    "AdamW, overwrite, mean for embeddings": replace(
+        untuned_with(f"{ADAMW} adoption.carry=false merge.embedding_rule=mean"),
+        is_tuned_for_parallel=False,
     ),
-    "half the inner rate": QualityCase(lr_factor=0.5),
-    "outer rate 0.5, momentum 0.7": QualityCase(overrides="outer.lr=0.5 outer.momentum=0.7"),
-    "overwrite in place of carry": QualityCase(overrides="adoption.carry=false"),
-    "mean except for embeddings, rate 0.8, momentum 0.75": QualityCase(
-        overrides="merge.rule=mean merge.embedding_rule=radial outer.lr=0.8 outer.momentum=0.75"
+    "half the inner rate": replace(UNTUNED, lr_factor=0.5),
+    "overwrite in place of carry": untuned_with("adoption.carry=false"),
+    "mean except for embeddings, rate 0.8, momentum 0.75": untuned_with(
+        "merge.rule=mean merge.embedding_rule=radial outer.lr=0.8 outer.momentum=0.75"
     ),
-    "H = 6, outer rate 0.45, momentum 0.7, weight decay 0.05": QualityCase(
-        overrides="inner_steps=6 outer.lr=0.45 outer.momentum=0.7 training.weight_decay=0.05"
+    "outer rate 0.5, momentum 0.7": untuned_with("outer.lr=0.5 outer.momentum=0.7"),
+    "the recipe: H = 6, P = 3, outer rate 0.45, momentum 0.7, decay 0.05": RECIPE,
+    "the recipe with P = 6": QualityCase(overrides="inner_steps=6 fragments=6"),
+    "plain loop: outer rate rising to 1, momentum 0.4": untuned_with(
+        "outer.momentum=0.4", "rising"
     ),
-    "plain loop: outer rate rising to 1, momentum 0.4": QualityCase(
-        "rising", overrides="outer.momentum=0.4"
-    ),
-    "plain loop: mean of the last 4 versions": QualityCase("averaged"),
-    "plain loop: last tenth data parallel": QualityCase("tail"),
+    "plain loop: mean of the last 4 versions": untuned_with(method="averaged"),
+    "plain loop: last tenth data parallel": untuned_with(method="tail"),
 }
 
 AUTO_COLUMNS = {
@@ -58,7 +72,10 @@ AUTO_ROWS = {
     "`auto`": RECIPE,
     "half the inner rate": QualityCase(lr_factor=0.5),
     "twice the inner rate": QualityCase(lr_factor=2),
-    "outer rate 0.5": QualityCase(overrides="outer.lr=0.5"),
+    "H = 6, P = 3": QualityCase(overrides=OFTEN),
+    "H = 12, P = 6": QualityCase(overrides=SELDOM),
+    "untuned": UNTUNED,
+    "untuned, outer rate 0.5": untuned_with("outer.lr=0.5"),
 }
 LONG_ADAMW = {
     mu: QualityCase(
@@ -69,13 +86,15 @@ LONG_ADAMW = {
 
 
 def auto_case(row: QualityCase, column: QualityCase) -> QualityCase:
-    return replace(column, overrides=row.overrides, lr_factor=row.lr_factor)
+    return replace(
+        row, learners=column.learners, steps=column.steps, is_full_size=column.is_full_size
+    )
 
 
 QUALITY_PARTS = {
     "length": [case.at(steps) for steps in LENGTHS for case in LENGTH_ROWS.values()],
     "reference": [case for row in REFERENCE_ROWS for case in row],
-    "candidates": [*CANDIDATE_ROWS.values(), SYNCHRONOUS],
+    "candidates": [*CANDIDATE_ROWS.values(), UNTUNED_SYNCHRONOUS],
     "auto": [auto_case(row, each) for each in AUTO_COLUMNS.values() for row in AUTO_ROWS.values()],
     "adamw": list(LONG_ADAMW.values()),
 }

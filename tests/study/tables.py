@@ -16,7 +16,6 @@ from tests.study.cases import (
     LEARNERS,
     MOMENTA,
     PARTS,
-    PLAIN,
     RULES,
     SAME_TIME_PERCENT,
     TRANSFERS_STEPS,
@@ -191,8 +190,8 @@ def _codecs(summary: Summary) -> Iterator[str]:
             "on" if feeds_back else "off",
             f"{encoded_bytes(ELEMENTS, case.codec) / ELEMENTS:g}",
             format_loss(summary, case),
-            format_difference(summary, case, PLAIN),
-            _percent(summary, case, PLAIN),
+            format_difference(summary, case, BASE),
+            _percent(summary, case, BASE),
             f"{paper.CODECS[case.codec]:+.2f}" if case.codec in paper.CODECS else EMPTY_CELL,
         )
 

@@ -26,8 +26,8 @@ def test_every_method_learns_and_differs_from_the_others():
 
 
 def test_a_case_is_named_by_the_values_that_auto_chooses():
-    assert QualityCase().name == QualityCase(overrides="inner_steps=12").name
-    assert QualityCase().name != QualityCase(overrides="inner_steps=13").name
+    assert QualityCase().name == QualityCase(overrides="outer.lr=0.5").name
+    assert QualityCase().name != QualityCase(overrides="outer.lr=0.6").name
 
 
 def test_a_gap_is_in_percent_and_paired_by_seed():
