@@ -12,7 +12,6 @@ OFTEN = "inner_steps=6 fragments=3"
 RECIPE = QualityCase()
 PARALLEL = QualityCase("parallel", is_tuned_for_parallel=True)
 PARALLEL_ADAMW = QualityCase("parallel", overrides=ADAMW)
-SYNCHRONOUS = QualityCase("synchronous")
 UNTUNED = QualityCase(
     overrides=f"{SELDOM} outer.lr=0.7 outer.momentum=0.5", is_tuned_for_parallel=True
 )
@@ -23,6 +22,9 @@ def untuned_with(overrides: str = "", method: Method = "decoupled") -> QualityCa
     return replace(UNTUNED, method=method, overrides=f"{UNTUNED.overrides} {overrides}")
 
 
+SYNCHRONOUS = untuned_with(method="synchronous")
+FAILING = QualityCase(learners=8, chips=2_400_000)
+
 LENGTHS = (500, 2000, 8000)
 LENGTH_ROWS = {
     "data parallel, AdamW": PARALLEL_ADAMW,
@@ -30,17 +32,16 @@ LENGTH_ROWS = {
     "the same with the learners' inner settings": QualityCase("parallel"),
     "2 learners": QualityCase(learners=2),
     "4 learners": RECIPE,
-    "4 learners, untuned": UNTUNED,
     "8 learners": QualityCase(learners=8),
-    "8 learners, 2.4 M chips": QualityCase(learners=8, chips=2_400_000),
+    "8 learners, 2.4 M chips": FAILING,
+    **{f"{m} learners, untuned": replace(UNTUNED, learners=m) for m in (2, 4, 8)},
 }
 
 REFERENCE_ROWS = [
-    (replace(SYNCHRONOUS, learners=m), QualityCase(learners=m, chips=1_200_000))
+    (replace(SYNCHRONOUS, learners=m), replace(UNTUNED, learners=m, chips=1_200_000))
     for m in (1, 2, 4, 8)
 ]
 
-UNTUNED_SYNCHRONOUS = untuned_with(method="synchronous")
 CANDIDATE_ROWS = {
     "none": UNTUNED,
     "AdamW, overwrite, mean for embeddings": replace(
@@ -94,7 +95,7 @@ def auto_case(row: QualityCase, column: QualityCase) -> QualityCase:
 QUALITY_PARTS = {
     "length": [case.at(steps) for steps in LENGTHS for case in LENGTH_ROWS.values()],
     "reference": [case for row in REFERENCE_ROWS for case in row],
-    "candidates": [*CANDIDATE_ROWS.values(), UNTUNED_SYNCHRONOUS],
+    "candidates": [*CANDIDATE_ROWS.values(), SYNCHRONOUS],
     "auto": [auto_case(row, each) for each in AUTO_COLUMNS.values() for row in AUTO_ROWS.values()],
     "adamw": list(LONG_ADAMW.values()),
 }

@@ -52,7 +52,7 @@ def _reference(summary: Summary) -> Iterator[str]:
 def _candidates(summary: Summary) -> Iterator[str]:
     yield from format_header("change", "loss", "% against no change")
     for label, case in parts.CANDIDATE_ROWS.items():
-        unchanged = parts.UNTUNED if case.method == "decoupled" else parts.UNTUNED_SYNCHRONOUS
+        unchanged = parts.UNTUNED if case.method == "decoupled" else parts.SYNCHRONOUS
         yield format_row(label, format_loss(summary, case), format_gap(summary, case, unchanged))
 
 
