@@ -23,6 +23,7 @@ from tests.study.settings import Study
 from tests.study.summary import Summary, spread_of
 
 LOSS = "held-out loss, nats per byte"
+CHARTED_ROWS = [f"{m} learners{kind}" for kind in ("", ", untuned") for m in (2, 4, 8)]
 
 
 def figures_of(results: Sequence[Result]) -> dict[str, str]:
@@ -47,11 +48,12 @@ def figures_of(results: Sequence[Result]) -> dict[str, str]:
 def _gap(summary: Summary) -> Chart:
     """Bars are standard errors."""
     series = []
-    for label, row in LENGTH_ROWS.items():
+    for label in CHARTED_ROWS:
+        row = LENGTH_ROWS[label]
         gaps = [summary.gap(row.at(steps), PARALLEL.at(steps)) for steps in LENGTHS]
         points = tuple(Point(x, gap.mean, gap.error or 0.0) for x, gap in enumerate(gaps) if gap)
-        if points and not row.chips:
-            series.append(Series(label, points, dashed=row.method == "parallel"))
+        if points:
+            series.append(Series(label, points, dashed=row.is_tuned_for_parallel))
     step_tokens = Study().sequences * Study().context
     ticks = even_ticks([f"{steps * step_tokens / 1e6:.0f} M" for steps in LENGTHS])
     title = "Gap to data parallelism with Muon"

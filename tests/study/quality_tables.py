@@ -7,6 +7,7 @@ from dataclasses import replace
 
 from tests.study import quality_parts as parts
 from tests.study.cells import EMPTY_CELL, format_gap, format_header, format_loss, format_row
+from tests.study.quality_cases import QualityCase
 from tests.study.summary import Summary
 
 
@@ -23,21 +24,20 @@ def render_quality(summary: Summary) -> dict[str, str]:
 
 
 def _length(summary: Summary) -> Iterator[str]:
-    yield from format_header(
-        "steps", "training", "seeds", "loss", "% against data parallel, AdamW",
-        "% against data parallel, Muon", "% against no failures",
-    )  # fmt: skip
-    for steps in parts.LENGTHS:
-        for label, row in parts.LENGTH_ROWS.items():
-            case = row.at(steps)
-            others = parts.PARALLEL_ADAMW, parts.PARALLEL, replace(row, chips=0)
-            yield format_row(
-                f"{steps:,}",
-                label,
-                str(len(summary.results_of(case))),
-                format_loss(summary, case),
-                *(format_gap(summary, case, other.at(steps)) for other in others),
-            )
+    yield from format_header("training", *(f"{steps:,} steps" for steps in parts.LENGTHS))
+    for label, row in parts.LENGTH_ROWS.items():
+        yield format_row(label, *(_loss_and_gap(summary, row.at(n)) for n in parts.LENGTHS))
+    calm = replace(parts.FAILING, chips=0)
+    costs = (format_gap(summary, parts.FAILING.at(n), calm.at(n)) for n in parts.LENGTHS)
+    yield format_row("8 learners: % that the failures cost", *costs)
+
+
+def _loss_and_gap(summary: Summary, case: QualityCase) -> str:
+    if not summary.has(case):
+        return EMPTY_CELL
+    loss = f"{summary.spread(case).mean:.4f}"
+    gap = format_gap(summary, case, parts.PARALLEL.at(case.steps))
+    return loss if gap == EMPTY_CELL else f"{loss} ({gap})"
 
 
 def _reference(summary: Summary) -> Iterator[str]:
