@@ -40,15 +40,17 @@ class ReconnectingLink:
     async def open(self) -> None:
         """Connects for the first time. Raises ServerUnreachable after a few seconds at most.
 
-        Each server is tried first once, because one of several may hang.
+        Each server is tried once, because one of several may hang. A single server is tried twice,
+        because one stalled attempt uses up the time for retries.
         """
         deadline = time.monotonic() + FIRST_CONNECT_SECONDS
+        attempts_min = max(2, len(self.endpoint.address.servers))
         for attempts in itertools.count(1):
             try:
                 self._use_link(await self._open_link())
                 break
             except ServerUnreachable:
-                if attempts >= len(self.endpoint.address.servers) and time.monotonic() > deadline:
+                if attempts >= attempts_min and time.monotonic() > deadline:
                     raise
             await asyncio.sleep(0.1)
         self._reconnect_task = asyncio.create_task(

@@ -29,14 +29,21 @@ async def test_connect_skips_a_server_that_hangs(nats_server):
             await connection.close()
 
 
-async def test_connect_to_a_hanging_server_times_out():
-    silent = await asyncio.start_server(_never_reply, "127.0.0.1", 0)
+async def test_connect_to_a_hanging_server_times_out_after_a_second_attempt():
+    attempts = []
+
+    async def count_and_never_reply(reader, writer):
+        attempts.append(writer)
+        await _never_reply(reader, writer)
+
+    silent = await asyncio.start_server(count_and_never_reply, "127.0.0.1", 0)
     async with silent:
         port = silent.sockets[0].getsockname()[1]
         started = time.monotonic()
         with pytest.raises(ServerUnreachable, match=f"127.0.0.1:{port} .*no answer within"):
             await connect(f"nats://127.0.0.1:{port}", "test")
         assert time.monotonic() - started < FIRST_CONNECT_SECONDS + 2 * CONNECT_SECONDS
+    assert len(attempts) == 2
 
 
 async def test_close_does_not_wait_for_a_server_that_is_down(own_server):
