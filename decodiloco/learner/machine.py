@@ -123,14 +123,15 @@ def _on_model_loaded(state: LearnerState, event: local.ModelLoaded) -> LearnerSt
 
 
 def _on_step_trained(state: LearnerState, event: local.StepTrained) -> LearnerState:
-    """One long step is a pause and stays out of the step time; a second one is a slowdown.
+    """A long step after H steady ones is a pause, and stays out of the step time.
 
     The step time paces the rounds, so a pause in it would put more than H steps between versions.
+    Long steps that come more often are part of the learner's speed.
     """
     assert state.incarnation and event.tokens >= 0 and event.step_seconds >= 0
     average = state.step_seconds
-    is_long = average is None or event.step_seconds > PAUSE_STEPS_MIN * average
-    is_pause = is_long and average is not None and not state.was_step_long
+    is_long = average is not None and event.step_seconds > PAUSE_STEPS_MIN * average
+    is_pause = is_long and state.steady_steps >= state.opening.run.inner_steps
     return replace(
         state,
         learner_step=state.learner_step + 1,
@@ -138,7 +139,7 @@ def _on_step_trained(state: LearnerState, event: local.StepTrained) -> LearnerSt
         cursor=event.cursor,
         loss=event.loss,
         step_seconds=average if is_pause else moving_average(average, event.step_seconds),
-        was_step_long=is_long,
+        steady_steps=0 if is_long else state.steady_steps + 1,
     )
 
 

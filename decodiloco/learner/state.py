@@ -219,7 +219,7 @@ class LearnerState:
     cursor: bytes = b""
     loss: float = 0.0
     step_seconds: float | None = None
-    was_step_long: bool = False
+    steady_steps: int = 0  # since the last step that took far longer than `step_seconds`
     upload_seconds: float | None = None
     said: int = 0
     making: tuple[FragmentCopy, ...] = ()

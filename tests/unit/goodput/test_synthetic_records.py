@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import statistics
 import subprocess
 import sys
 from collections import Counter
@@ -29,6 +30,7 @@ from streams.events import (
     LearnerLeft,
     LearnerLost,
     MessageRefused,
+    RoundOpened,
     RunClosed,
 )
 from tests.support.reference_fold import ReferenceFold
@@ -166,6 +168,15 @@ def test_reconfiguring_does_not_start_a_new_incarnation():
     records = synthetic_records(opening(4), CLUSTERS["failing"], seed=5)
     assert len(select_events(records, LearnerJoined)) == 4
     assert not select_events(records, LearnerLost)
+
+
+def test_pauses_of_learners_do_not_slow_the_rounds():
+    cluster = cluster_of(failing(cluster={"chips": 1_200_000}))
+    records = synthetic_records(opening(4, steps=120), cluster, seed=5)
+
+    paces = [event.pace_seconds for event in select_events(records, RoundOpened)]
+
+    assert statistics.median(paces) == pytest.approx(2 * 5.0, rel=0.1)
 
 
 def test_extra_learners_leave_as_preempted_and_rejoin():

@@ -32,16 +32,17 @@ def test_there_are_no_commands_or_messages_before_the_join():
 @pytest.mark.parametrize(
     ("durations", "expected"),
     [
-        ([1, 1, 3], 2),
-        ([1, 1, 10], 1),
-        ([1, 1, 10, 1, 10, 2], 1.5),
-        ([1, 1, 9, 9], 5),
-        ([1, 1, 9, 9, 9], 7),
-        ([0, 8], 4),
-        ([9, 1], 5),
+        pytest.param([1, 1, 1, 1, 3], 2, id="jitter"),
+        pytest.param([1, 1, 1, 1, 9], 1, id="a pause"),
+        pytest.param([1, 1, 1, 1, 9] * 2, 1, id="rare pauses"),
+        pytest.param([1, 1, 1, 1, 9, 1, 1, 1, 9], 5, id="frequent long steps"),
+        pytest.param([1, 1, 1, 1, 9, 9, 9], 7, id="a slowdown"),
+        pytest.param([0, 8], 4, id="the first steps"),
     ],
 )
-def test_the_step_time_leaves_out_a_pause_and_follows_a_slowdown(learner, durations, expected):
+def test_the_step_time_leaves_out_only_pauses(durations, expected):
+    learner = LearnerDriver(inner_steps=4).join()
+
     for seconds in durations:
         learner.apply(local.StepTrained(10, 2.0, b"c", seconds))
 
