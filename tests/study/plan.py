@@ -7,7 +7,14 @@ from collections.abc import Mapping, Sequence
 from streams.errors import AskedWrongly
 from tests.study.cases import PARTS, StudyCase
 from tests.study.quality_cases import QualityCase
-from tests.study.quality_parts import PARALLEL, PARALLEL_ADAMW, QUALITY_PARTS, RECIPE, UNTUNED
+from tests.study.quality_parts import (
+    OPTIONAL,
+    PARALLEL,
+    PARALLEL_ADAMW,
+    QUALITY_PARTS,
+    RECIPE,
+    UNTUNED,
+)
 
 AnyCase = StudyCase | QualityCase
 
@@ -35,6 +42,8 @@ def planned_runs(cases: Sequence[AnyCase], seeds: int | None = None) -> list[tup
 
 def _default_seeds(case: AnyCase) -> int:
     """Other lengths than 500 steps get one seed to save hours, except for the main comparison."""
+    if case in OPTIONAL:
+        return 0
     if isinstance(case, StudyCase) or case.steps == RECIPE.steps:
         return SEEDS
     compared = (RECIPE, UNTUNED, PARALLEL, PARALLEL_ADAMW)

@@ -63,11 +63,12 @@ CANDIDATE_ROWS = {
     "plain loop: last tenth data parallel": untuned_with(method="tail"),
 }
 
+FULL_SIZE = QualityCase(learners=3, steps=300, is_full_size=True)
 AUTO_COLUMNS = {
     "300 steps": RECIPE.at(300),
     "1,000 steps": RECIPE.at(1000),
     "3,000 steps": RECIPE.at(3000),
-    "300 steps, model of `init`": QualityCase(learners=3, steps=300, is_full_size=True),
+    "300 steps, model of `init`": FULL_SIZE,
 }
 AUTO_ROWS = {
     "`auto`": RECIPE,
@@ -76,6 +77,8 @@ AUTO_ROWS = {
     "H = 6, P = 3": QualityCase(overrides=OFTEN),
     "H = 12, P = 6": QualityCase(overrides=SELDOM),
     "untuned": UNTUNED,
+    "untuned, half the inner rate": replace(UNTUNED, lr_factor=0.5),
+    "untuned, twice the inner rate": replace(UNTUNED, lr_factor=2),
     "untuned, outer rate 0.5": untuned_with("outer.lr=0.5"),
 }
 LONG_ADAMW = {
@@ -91,6 +94,16 @@ def auto_case(row: QualityCase, column: QualityCase) -> QualityCase:
         row, learners=column.learners, steps=column.steps, is_full_size=column.is_full_size
     )
 
+
+OPTIONAL = [
+    *(QualityCase(learners=m, steps=8000) for m in (2, 8)),
+    FAILING.at(8000),
+    *(QualityCase(steps=3000, lr_factor=factor) for factor in (0.5, 2)),
+    QualityCase(steps=3000, overrides=OFTEN),
+    *(replace(FULL_SIZE, lr_factor=factor) for factor in (0.5, 2)),
+    replace(FULL_SIZE, overrides=SELDOM),
+]
+"""Long runs that only `--seeds` trains."""
 
 QUALITY_PARTS = {
     "length": [case.at(steps) for steps in LENGTHS for case in LENGTH_ROWS.values()],
