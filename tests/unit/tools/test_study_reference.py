@@ -26,7 +26,7 @@ def test_every_method_learns_and_differs_from_the_others():
 
 
 def test_a_case_is_named_by_the_values_that_auto_chooses():
-    assert QualityCase().name == QualityCase(overrides="outer.lr=0.5").name
+    assert QualityCase().name == QualityCase(overrides="outer.lr=0.45").name
     assert QualityCase().name != QualityCase(overrides="outer.lr=0.6").name
 
 
