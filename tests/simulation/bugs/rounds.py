@@ -3,7 +3,7 @@
 from dataclasses import replace
 
 from decodiloco.merge.order import StoredMerge
-from decodiloco.syncer import commands, draft_events, offers, quorum, rounds
+from decodiloco.syncer import commands, draft_events, offer_gates, offers, quorum, rounds
 from decodiloco.syncer.batches import EventDraft
 from decodiloco.syncer.pending_offers import PendingOffers
 from decodiloco.syncer.quorum import WindowDecision
@@ -48,6 +48,10 @@ def refused_counts():
     """A refused offer counts for the quorum."""
     refused = set()
 
+    def refuse_round_three(check, state, learner, offer):
+        """Faults alone rarely get an offer refused while its round lacks the quorum."""
+        return "too old: planted" if offer.round == 3 else check(state, learner, offer)
+
     def remember(fold, state, event):
         refused.add((event.round, event.learner))
         return fold(state, event)
@@ -60,6 +64,7 @@ def refused_counts():
             return WindowDecision("later", "grace ended", 0, decision.missed)
         return decision
 
+    yield around(offer_gates, "refusal_reason", refuse_round_three)
     yield around(offers, "on_delta_refused", remember)
     yield around(commands, "decide_window", wrong)
 
