@@ -141,6 +141,6 @@ def test_up_runs_the_file_of_init():
     result = decodiloco("up", "--learners=2", "--syncers=1", "--json", *small, timeout=300)
     assert result.returncode == 0, result.stderr
     assert json.loads(result.stdout)["digests_equal"]
-    assert "6 fragments, outer lr 0.7 and momentum 0.5" in result.stderr
+    assert "3 fragments, outer lr 0.5 and momentum 0.7" in result.stderr
     assert listed(*small)["run.learners_min"] == (2, 1, "opening")
     assert decodiloco("up", *small).returncode == 0

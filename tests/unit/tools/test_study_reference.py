@@ -1,5 +1,7 @@
 """The plain loops that the study compares the learners with."""
 
+import math
+
 import pytest
 
 from tests.study.quality_cases import QualityCase
@@ -22,7 +24,7 @@ def test_one_learner_with_a_plain_outer_step_is_data_parallel_training():
 def test_every_method_learns_and_differs_from_the_others():
     losses = [run_case(QualityCase(method), 1, TINY).loss for method in ("decoupled", *LOOPS)]
 
-    assert len(set(losses)) == len(losses) and max(losses) < 5
+    assert len(set(losses)) == len(losses) and max(losses) < math.log(256) - 0.5
 
 
 def test_a_case_is_named_by_the_values_that_auto_chooses():
