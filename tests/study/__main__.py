@@ -29,7 +29,7 @@ def study(
         typer.Option("--part", metavar="NAME", help=f"{', '.join(ALL_PARTS)}; all by default."),
     ] = None,
     seeds: Annotated[
-        int | None, typer.Option(min=1, max=1000, help="Seeds of each case; by default 3 or 1.")
+        int | None, typer.Option(min=1, max=1000, help="Seeds of each case; by default 1 to 3.")
     ] = None,
     processes: Annotated[int, typer.Option(min=1, max=256, help="Cases to run in parallel.")] = 2,
     steps: Annotated[

@@ -23,6 +23,7 @@ ALL_PARTS: Mapping[str, Sequence[AnyCase]] = {
     **QUALITY_PARTS,
 }
 SEEDS = 3
+NOISE_SEEDS = 2  # for the first table of the ablations, which tells the noise of the others
 
 
 def select_cases(parts: Sequence[str]) -> list[AnyCase]:
@@ -44,7 +45,9 @@ def _default_seeds(case: AnyCase) -> int:
     """Other lengths than 500 steps get one seed to save hours, except for the main comparison."""
     if case in OPTIONAL:
         return 0
-    if isinstance(case, StudyCase) or case.steps == RECIPE.steps:
+    if isinstance(case, StudyCase):
+        return NOISE_SEEDS if case in ALL_PARTS["learners"] else 1
+    if case.steps == RECIPE.steps:
         return SEEDS
     compared = (RECIPE, UNTUNED, PARALLEL, PARALLEL_ADAMW)
     return SEEDS if case in (each.at(8000) for each in compared) else 1
