@@ -1,10 +1,9 @@
 """The plain loops that the study compares the learners with."""
 
-import math
-
 import pytest
 
 from tests.study.quality_cases import QualityCase
+from tests.study.quality_parts import untuned_with
 from tests.study.reference import LOOPS
 from tests.study.run_case import run_case
 from tests.study.summary import Summary
@@ -22,9 +21,11 @@ def test_one_learner_with_a_plain_outer_step_is_data_parallel_training():
 
 @pytest.mark.long
 def test_every_method_learns_and_differs_from_the_others():
-    losses = [run_case(QualityCase(method), 1, TINY).loss for method in ("decoupled", *LOOPS)]
+    cases = [untuned_with(method=method) for method in ("decoupled", *LOOPS)]
 
-    assert len(set(losses)) == len(losses) and max(losses) < math.log(256) - 0.5
+    losses = [run_case(case, 1, TINY).loss for case in cases]
+
+    assert len(set(losses)) == len(losses) and max(losses) < 5
 
 
 def test_a_case_is_named_by_the_values_that_auto_chooses():
