@@ -77,6 +77,8 @@ class BlockQuantizer:
     def _encode_blocks(self, flat: Floats) -> Bytes:
         rows = _pad_to_blocks(flat, self.elements)
         peaks = np.maximum(rows.max(axis=1, initial=-np.inf), -rows.min(axis=1, initial=np.inf))
+        # In a block of zeros the maximum may be -0.0, whose bits would count as too large below.
+        peaks = np.abs(peaks)
         with np.errstate(all="ignore"):
             scale_bits = to_bf16(peaks / np.float32(self.code_max))
         scale_bits[~(scale_bits <= SCALE_MAX)] = BF16_NAN  # includes infinity

@@ -133,3 +133,12 @@ def test_blocks_have_known_bytes():
     values = np.array([7.0, -7.0, 1.0, -1.5, 2.5, 0.4], np.float32)
     assert encode(values, "int4").hex() == "803f" + "97e102"  # 7 -7, 1 -2, 2 0: half to even
     assert encode(values / 7 * 127, "int8").hex() == "803f" + "7f8112e52d07"
+
+
+@pytest.mark.parametrize("zeros", [(0.0,), (-0.0,), (0.0, -0.0), (-0.0, 0.0)])
+@pytest.mark.parametrize("elements", SIZES)
+def test_zeros_of_either_sign_stay_zeros(codec, elements, zeros):
+    payload = encode(np.resize(np.float32(zeros), elements), codec)
+
+    assert payload == bytes(len(payload))
+    assert not decode(payload, codec, elements).any()
