@@ -19,6 +19,9 @@ class ToyModel(nn.Module):
 
     A step is noisy gradient descent on the squared distance to a goal that all learners share. It
     is computed in numpy, in the tensors' own memory: autograd would take most of a seed's time.
+
+    As if no token selected them, the last row of each embedding and all rows of the first one never
+    move. So deltas hold exact zeros: single ones, and a whole block of a quantizing codec.
     """
 
     def __init__(self, fragments: int, seed: int, noise_seed: int = 0) -> None:
@@ -26,6 +29,9 @@ class ToyModel(nn.Module):
         shared = np.random.default_rng(seed)
         self.values, self._goal = shared.standard_normal((2, fragments * ELEMENTS), np.float32)
         self._noise = np.random.default_rng(noise_seed)
+        moves = np.ones((fragments, ELEMENTS), bool)
+        moves[:, -1] = moves[0, 12:] = False
+        self._moves = moves.reshape(-1)
         self._rounded: list[tuple[torch.Tensor, torch.Tensor]] = []
         for index, part in enumerate(torch.from_numpy(self.values).view(fragments, ELEMENTS)):
             matrix, rows = part[:12].view(3, 4), part[12:].view(5, 1)
@@ -38,9 +44,9 @@ class ToyModel(nn.Module):
         """Returns the largest distance as the loss, which no order of summation can change."""
         for exact, rounded in self._rounded:
             exact.copy_(rounded)
-        distance = self._goal - self.values
+        distance = (self._goal - self.values) * self._moves
         step = PULL * distance + NOISE * self._noise.standard_normal(distance.size, np.float32)
-        np.add(self.values, step, out=self.values)
+        np.add(self.values, step, out=self.values, where=self._moves)
         for exact, rounded in self._rounded:
             rounded.copy_(exact)
         return float(np.maximum.reduce(np.abs(distance)))
