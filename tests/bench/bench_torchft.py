@@ -1,4 +1,7 @@
-"""Compares with torchft's DiLoCo under a straggler and a kill: 1 M parameters, sleeps as steps.
+"""Compares with torchft's DiLoCo under a straggler: 1 M parameters, sleeps as steps.
+
+The stall after the kill is reported for decodiloco only. Torchft's learners wait over 5 s for the
+straggler in every round, which hides what a kill costs them.
 
 Torchft is installed once, by pip, into `.venv/bench`.
 """
@@ -48,11 +51,11 @@ def figures(quick: bool) -> Iterator[Figure]:
     )
     survivors = FAST[1:]
     yield Figure(
-        "torchft: longest stall of fast survivors of a kill",
+        "torchft: decodiloco only: longest stall after a kill",
         ours.longest_after_seconds(*survivors) / median(gaps(ours.before("b"))),
         "steps",
         at_most(2.0),
-        f"decodiloco {ours.stalls(*survivors)}; torchft {theirs.stalls(*survivors)}",
+        ours.stalls(*survivors),
     )
 
 
