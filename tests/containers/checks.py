@@ -2,28 +2,26 @@
 
 from __future__ import annotations
 
-import time
-
 from replay.tape.source import open_tape
 from streams.events import HardshipInjected, LearnerLeft, RunClosed
 from tests.containers.cluster import ComposeCluster, roles
-
-MERGE_SECONDS_MAX = 120.0
-END_SECONDS_MAX = 180.0
+from tests.support.progress import Progress
 
 
-def wait_until_running(cluster: ComposeCluster, service: str, seconds: float = 60.0) -> None:
-    deadline = time.monotonic() + seconds
+def wait_until_running(cluster: ComposeCluster, service: str) -> None:
+    progress = Progress(f"{service} runs")
     while (state := cluster.project.state(service)) != "running":
-        assert time.monotonic() < deadline, f"{service} is {state}"
+        progress.check(state)
+        progress.pause()
 
 
 def assert_clean_finish(cluster: ComposeCluster, faults: int) -> None:
     """The run closes, every role exits with code 0, and the tape verifies."""
-    cluster.until(lambda status: status["phase"] == "closed", "the run is closed", END_SECONDS_MAX)
-    deadline = time.monotonic() + END_SECONDS_MAX
+    cluster.until(lambda status: status["phase"] == "closed", "the run is closed")
+    progress = Progress("all roles have exited")
     while running_still := [role for role in roles() if cluster.project.state(role) == "running"]:
-        assert time.monotonic() < deadline, running_still
+        progress.check(running_still)
+        progress.pause()
     assert {role: cluster.project.exit_code(role) for role in roles()} == dict.fromkeys(roles(), 0)
     report = cluster.verified()
     assert report["ok"] and report["merges_checked"] == report["merges"] == cluster.status()["step"]

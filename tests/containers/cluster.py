@@ -8,7 +8,6 @@ import os
 import shutil
 import subprocess
 import sys
-import time
 from collections.abc import Awaitable, Callable, Iterator, Mapping
 from contextlib import aclosing, contextmanager
 from pathlib import Path
@@ -21,6 +20,7 @@ from streams.events import FragmentMerged, HardshipInjected, RunClosed
 from streams.nats_connection import Connection, connect
 from tests.containers.engine import Engine, Project
 from tests.geo.servers import free_ports
+from tests.support.progress import STALL_SECONDS_MAX, Progress
 from tests.tidy.compose import services
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -45,7 +45,7 @@ evaluate_tokens = 4096
 [run.retention]
 keep_merges = 0
 """
-RETRY_SECONDS_MAX = 90.0
+STATUS_POLL_SECONDS = 2.0  # each poll starts a process, which competes with the cluster
 
 
 class ComposeCluster:
@@ -60,12 +60,13 @@ class ComposeCluster:
 
     def status(self) -> dict[str, Any]:
         """The report of `decodiloco status`, retried while the command fails."""
-        deadline = time.monotonic() + RETRY_SECONDS_MAX
+        progress = Progress("`status` answers")
         while True:
             done = self.run_cli("decodiloco.cli", "status", str(self.outside), "--json")
             if done.returncode == 0:
                 return json.loads(done.stdout.splitlines()[-1])
-            assert time.monotonic() < deadline, done.stderr[-2000:]
+            progress.check(None, done.stderr[-2000:])
+            progress.pause(STATUS_POLL_SECONDS)
 
     def verified(self) -> dict[str, Any]:
         """The report of `replay verify --invariants` on the live servers."""
@@ -73,11 +74,12 @@ class ComposeCluster:
         assert done.returncode == 0, done.stdout[-3000:] + done.stderr[-3000:]
         return json.loads(done.stdout.splitlines()[-1])
 
-    def until(self, holds: Callable[[dict[str, Any]], bool], what: str, seconds: float) -> None:
-        """Wait until the status report satisfies `holds`."""
-        deadline = time.monotonic() + seconds
+    def until(self, holds: Callable[[dict[str, Any]], bool], what: str) -> None:
+        """Waits until the status report satisfies `holds`, for as long as the run advances."""
+        progress = Progress(what)
         while not holds(status := self.status()):
-            assert time.monotonic() < deadline, f"timed out waiting for: {what}; {status}"
+            progress.check((status["phase"], len(status["learners"]), status["step"]), status)
+            progress.pause(STATUS_POLL_SECONDS)
 
     def report_fault(self, fault: str, target: str) -> None:
         """Send a fault to the run's inbox, so that the tape records it."""
@@ -90,30 +92,30 @@ class ComposeCluster:
             target=target,
             seed=0,
         )
-        self._retry(lambda nats: nats.inbox(RUN, "home").send(message), RETRY_SECONDS_MAX)
+        self._retry(lambda nats: nats.inbox(RUN, "home").send(message))
 
-    def merge(self, more: int, seconds: float) -> None:
+    def merge(self, more: int) -> None:
         """Waits for so many more merges on the tape. The run must not end meanwhile."""
 
-        async def wait(connection: Connection) -> None:
-            tape, seen = connection.tape(RUN), 0
+        async def one_merge(connection: Connection) -> None:
+            tape = connection.tape(RUN)
             async with aclosing(tape.follow(await tape.last())) as records:
                 async for envelope in records:
-                    seen += isinstance(envelope.event, FragmentMerged)
-                    assert not isinstance(envelope.event, RunClosed), f"closed {seen} merges later"
-                    if seen == more:
+                    assert not isinstance(envelope.event, RunClosed), "the run closed too early"
+                    if isinstance(envelope.event, FragmentMerged):
                         return
 
         try:
-            self._retry(wait, seconds)
+            for _ in range(more):
+                self._retry(one_merge)
         except TimeoutError:
-            raise AssertionError(f"not {more} merges more within {seconds:.0f} s") from None
+            raise AssertionError(f"no merge for {STALL_SECONDS_MAX:.0f} s") from None
 
-    def _retry(self, work: Callable[[Connection], Awaitable[object]], seconds: float) -> None:
+    def _retry(self, work: Callable[[Connection], Awaitable[object]]) -> None:
         """Run `work` on a new connection, retrying while the servers recover."""
 
         async def attempts() -> None:
-            async with asyncio.timeout(seconds):
+            async with asyncio.timeout(STALL_SECONDS_MAX):
                 while True:
                     try:
                         connection = await connect(self._nats, SENDER)
@@ -128,10 +130,10 @@ class ComposeCluster:
         asyncio.run(attempts())
 
     def run_cli(self, module: str, *args: str) -> subprocess.CompletedProcess[str]:
-        """Run one of our commands on the host."""
+        """Runs one of our commands on the host. Each of its waits has a limit of its own."""
         command = [sys.executable, "-m", module, *args]
         env = {**os.environ, **SECRETS, "OMP_NUM_THREADS": "1"}
-        return subprocess.run(command, env=env, capture_output=True, text=True, timeout=300)
+        return subprocess.run(command, env=env, capture_output=True, text=True)
 
 
 def roles() -> tuple[str, ...]:

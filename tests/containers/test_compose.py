@@ -8,7 +8,7 @@ import shutil
 import pytest
 import yaml
 
-from tests.containers.checks import MERGE_SECONDS_MAX, assert_clean_finish
+from tests.containers.checks import assert_clean_finish
 from tests.containers.cluster import WATCHER, running
 from tests.containers.engine import run_command
 from tests.containers.faults import inject, killed
@@ -20,20 +20,22 @@ ONE_OF_EACH_KIND = ("learner-c", "evaluator", "archive", WATCHER, "nats-2", "obj
 
 
 @pytest.mark.long
-@pytest.mark.timeout(1500)
+@pytest.mark.timeout(3600)  # only against a run without end: the waits follow progress
 def test_a_run_survives_the_kill_of_one_container_of_each_kind(engine, images, tmp_path_factory):
     with running(engine, tmp_path_factory.mktemp("kills"), images, STEPS) as cluster:
-        cluster.until(lambda status: status["step"] >= 4, "four merges", 180.0)
+        cluster.until(lambda status: status["step"] >= 4, "four merges")
         for service in (cluster.status()["leader"], *ONE_OF_EACH_KIND):
             print(inject(cluster, killed, service), flush=True)
-            cluster.merge(2, MERGE_SECONDS_MAX)
+            cluster.merge(2)
         assert_clean_finish(cluster, faults=1 + len(ONE_OF_EACH_KIND))
 
 
 def test_compose_accepts_the_file_with_its_public_images(engine, tmp_path):
     shutil.copytree(ROOT / "deploy", tmp_path / "deploy")
     shutil.copy(ROOT / "deploy/store.env.example", tmp_path / "deploy/store.env")
-    command = [*engine.compose, "-f", "compose.yaml", "--profile", "watch", "--profile", "tools"]
+    profiles = {name for spec in services().values() for name in spec.get("profiles", ())}
+    command = [*engine.compose, "-f", "compose.yaml"]
+    command += [word for name in sorted(profiles) for word in ("--profile", name)]
 
     read = yaml.safe_load(run_command([*command, "config"], tmp_path / "deploy", 60.0))
 
