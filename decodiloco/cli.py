@@ -6,9 +6,6 @@ config before it loads torch, so that mistakes are reported immediately.
 
 from __future__ import annotations
 
-import os
-import sys
-import traceback
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -16,53 +13,27 @@ import typer
 
 from decodiloco.archive.command import archive, restore
 from decodiloco.commands.init import init
-from decodiloco.commands.options import (
-    AsJson,
-    ConfigFile,
-    ProcessId,
-    RunArgument,
-    Settings,
-    StoreEndpoint,
-    WaitForOpen,
-    examples,
-)
+from decodiloco.commands.options import ConfigFile, ProcessId, RunArgument, Settings, WaitForOpen
 from decodiloco.commands.prepare import prepare_process
 from decodiloco.commands.show_config import show_config
 from decodiloco.config.times import OPEN_WAIT_SECONDS
 from decodiloco.doctor.command import doctor
 from decodiloco.local.command import demo, up
 from decodiloco.metrics.command import exporter
+from decodiloco.process.command_line import (
+    AsJson,
+    StoreEndpoint,
+    examples,
+    new_program,
+    run_program,
+)
 from decodiloco.status.command import status
 from decodiloco.track.command import track
 from decodiloco.training.command import evaluator, learner
 from decodiloco.training.tokens.command import tokenize
 from streams.json_text import to_json
 
-app = typer.Typer(
-    help="Decoupled DiLoCo: train one model on machines that may fail. "
-    "Add --debug to any command to see the traceback of an error.",
-    no_args_is_help=True,
-    rich_markup_mode=None,
-    pretty_exceptions_enable=False,
-    context_settings={"help_option_names": ["-h", "--help"]},
-)
-
-
-def _print_version(requested: bool) -> None:
-    if requested:
-        from importlib.metadata import version
-
-        typer.echo(f"decodiloco {version('decodiloco')}")
-        raise typer.Exit
-
-
-@app.callback()
-def _global_options(
-    version: Annotated[
-        bool, typer.Option("--version", callback=_print_version, help="Print the version and exit.")
-    ] = False,
-) -> None:
-    pass
+app = new_program("decodiloco", "Decoupled DiLoCo: train one model on machines that may fail.")
 
 
 app.command(
@@ -336,26 +307,8 @@ def keys(
 
 
 def main() -> None:
-    """Entry point of the console script. Turns a Failure into a message and an exit code."""
-    from streams.errors import Failure
-    from streams.sanitize import sanitize_lines
-
-    debug = "--debug" in sys.argv
-    arguments = [argument for argument in sys.argv[1:] if argument != "--debug"]
-    try:
-        app(arguments, prog_name="decodiloco")
-    except Failure as failure:
-        if debug:
-            raise
-        typer.echo(f"decodiloco: {sanitize_lines(str(failure))}", err=True)
-        sys.exit(failure.exit_code)
-    except KeyboardInterrupt:
-        sys.exit(130)
-    except BrokenPipeError:  # the reader, such as `head`, has exited
-        os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
-    except Exception:  # Python's own exit code, 1, would tell a supervisor that data is corrupt
-        traceback.print_exc()
-        sys.exit(Failure.exit_code)
+    """The console script."""
+    run_program(app)
 
 
 if __name__ == "__main__":

@@ -6,12 +6,18 @@ Heavy modules are imported inside the commands to keep `replay --help` fast.
 from __future__ import annotations
 
 import os
-import sys
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from decodiloco.process.command_line import (
+    AsJson,
+    StoreEndpoint,
+    examples,
+    new_program,
+    run_program,
+)
 from replay.diff.command import diff
 from replay.export.command import LikeOption, export
 from replay.follow.command import follow
@@ -19,8 +25,6 @@ from replay.goodput.command import goodput
 from replay.options import (
     RUN_HELP,
     THREADS_MAX,
-    EndpointOption,
-    JsonOption,
     StoreOption,
     TapeArgument,
     ignore_broken_pipe,
@@ -34,52 +38,23 @@ from replay.table.command import table
 from replay.trace.command import trace
 from replay.watch.command import watch
 from replay.world.command import simulate
-from streams.errors import AskedWrongly, Corrupt, Failure
-from streams.sanitize import sanitize_lines
+from streams.errors import AskedWrongly, Corrupt
 
 if TYPE_CHECKING:
     from replay.tape.source import TapeSource
 
 
-def _examples(*lines: str) -> str:
-    return "\b\nExamples:\n" + "\n".join(f"  {line}" for line in lines)
-
-
-app = typer.Typer(
-    name="replay",
-    help="Read a run's tape: print its events, rebuild any state, verify its merges.\n\n"
-    "Exit codes: 0 success, 1 mismatch, 2 usage error, 3 external failure.",
-    epilog=_examples("replay show runs/demo --learner a", "replay verify runs/demo"),
-    no_args_is_help=True,
+app = new_program(
+    "replay",
+    "Read a run's tape: print its events, rebuild any state, verify its merges.",
+    epilog=examples("replay show runs/demo --learner a", "replay verify runs/demo"),
     add_completion=False,
-    pretty_exceptions_enable=False,
-    rich_markup_mode=None,
 )
-
-
-def _print_version(requested: bool) -> None:
-    if requested:
-        from importlib.metadata import version
-
-        print(f"replay {version('decodiloco')}")
-        raise typer.Exit
-
-
-@app.callback()
-def _global_options(
-    version: Annotated[
-        bool,
-        typer.Option(
-            "--version", callback=_print_version, is_eager=True, help="Print the version."
-        ),
-    ] = False,
-) -> None:
-    pass
 
 
 @app.command(
     short_help="Write a live run's tape to a file.",
-    epilog=_examples(
+    epilog=examples(
         "replay record runs/demo -o demo.tape",
         "replay record nats://127.0.0.1:4222/demo -o demo.tape --follow",
     ),
@@ -90,7 +65,7 @@ def record(
     follow: Annotated[
         bool, typer.Option("--follow", help="Continue until the run is closed, or SIGTERM.")
     ] = False,
-    as_json: JsonOption = False,
+    as_json: AsJson = False,
 ) -> None:
     """Write a live run's tape to a file, or append new events to a file of the same run.
 
@@ -111,7 +86,7 @@ def record(
 
 @app.command(
     short_help="Print the tape as a table.",
-    epilog=_examples(
+    epilog=examples(
         "replay show runs/demo --from 100 --to 160",
         "replay show demo.tape --learner b --fragment 3 --clocks | less",
     ),
@@ -138,7 +113,7 @@ def show(
 
 
 @app.command(
-    epilog=_examples(
+    epilog=examples(
         "replay state runs/demo --step 40 -o model.safetensors",
         "replay state demo.tape --fragment 3 --version 7 --from-start --json",
     )
@@ -163,8 +138,8 @@ def state(
         ),
     ] = False,
     store: StoreOption = None,
-    store_endpoint: EndpointOption = None,
-    as_json: JsonOption = False,
+    store_endpoint: StoreEndpoint = None,
+    as_json: AsJson = False,
 ) -> None:
     """Rebuild the merged model and the run's state at any moment.
 
@@ -205,7 +180,7 @@ def state(
 
 @app.command(
     short_help="Check every digest and recompute every merge.",
-    epilog=_examples(
+    epilog=examples(
         "replay verify runs/demo",
         "replay verify demo.tape --store file:///backup/store --threads 2 --json",
     ),
@@ -230,8 +205,8 @@ def verify(
         typer.Option("--invariants", help="Also check every invariant and print the counts."),
     ] = False,
     store: StoreOption = None,
-    store_endpoint: EndpointOption = None,
-    as_json: JsonOption = False,
+    store_endpoint: StoreEndpoint = None,
+    as_json: AsJson = False,
 ) -> None:
     """Verify a run: check its hash chain and every digest, and recompute every merge.
 
@@ -288,13 +263,13 @@ def _check_invariants(source: TapeSource, with_bytes: bool) -> tuple[bool, dict[
 
 app.command(
     short_help="Serve a page that shows a run, live and back in time.",
-    epilog=_examples("replay watch runs/demo", "replay watch demo.tape --at 400 --port 8000"),
+    epilog=examples("replay watch runs/demo", "replay watch demo.tape --at 400 --port 8000"),
 )(watch)
 
 
 app.command(
     short_help="Write that page as one HTML file.",
-    epilog=_examples(
+    epilog=examples(
         "replay report runs/demo -o run.html", "replay report demo.tape -o run.html --at 400"
     ),
 )(report)
@@ -302,7 +277,7 @@ app.command(
 
 app.command(
     short_help="Write the model as a Hugging Face folder.",
-    epilog=_examples(
+    epilog=examples(
         "replay export runs/demo -o model",
         "replay export run.toml -o model --step 400 --like distilbert/distilgpt2 --dtype bfloat16",
     ),
@@ -311,7 +286,7 @@ app.command(
 
 app.command(
     short_help="Write merges, offers or learners as CSV or Parquet.",
-    epilog=_examples(
+    epilog=examples(
         "replay table runs/demo -o merges.csv",
         "replay table runs/demo --what offers --norms -o offers.parquet",
     ),
@@ -319,7 +294,7 @@ app.command(
 
 
 app.command(
-    epilog=_examples(
+    epilog=examples(
         "replay trace runs/demo -o trace.json",
         "replay trace demo.tape --from 100 --to 400 -o trace.json.gz",
     ),
@@ -328,7 +303,7 @@ app.command(
 
 app.command(
     short_help="Print or verify a live run's events as they arrive.",
-    epilog=_examples(
+    epilog=examples(
         "replay follow runs/demo --from now",
         "replay follow runs/demo --verify --alarm /run/decodiloco/alarm.json",
         "replay follow nats://host:4222/demo?key=viewer.key --verify --from 120000 --json",
@@ -338,7 +313,7 @@ app.command(
 
 app.command(
     short_help="Show where two tapes diverge.",
-    epilog=_examples(
+    epilog=examples(
         "replay diff runs/demo runs/demo/run.tape",
         "replay diff monday.tape tuesday.tape --merges 8",
         "replay diff runs/demo backup/run.tape --store-b file:///backup/store --bytes",
@@ -348,7 +323,7 @@ app.command(
 
 app.command(
     short_help="Repeat a run's training and compare every delta.",
-    epilog=_examples(
+    epilog=examples(
         "replay retrain runs/demo",
         "replay retrain demo.tape --learner b --until 400 --data 'texts/**/*.txt' --json",
     ),
@@ -357,7 +332,7 @@ app.command(
 
 app.command(
     short_help="Simulate the goodput of a large cluster.",
-    epilog=_examples(
+    epilog=examples(
         "replay goodput --table --json",
         "replay goodput --chips 2400000 --learners 16 --days 28 --seeds 1",
         "replay goodput --chips 2400000 --tape runs/many --run run.toml",
@@ -367,7 +342,7 @@ app.command(
 
 app.command(
     short_help="Run a cluster in virtual time, with injected faults.",
-    epilog=_examples(
+    epilog=examples(
         "replay simulate --seed 7",
         "replay simulate --seeds 0..200 --json",
         "replay simulate --seed 93 --faults cut-off,doubled-learner.0",
@@ -376,12 +351,8 @@ app.command(
 
 
 def main() -> None:
-    """Runs the command. A Failure becomes a line on stderr and an exit code, not a traceback."""
-    try:
-        app(prog_name="replay")
-    except Failure as failure:
-        print(f"replay: {sanitize_lines(str(failure))}", file=sys.stderr)
-        sys.exit(failure.exit_code)
+    """The console script."""
+    run_program(app)
 
 
 if __name__ == "__main__":

@@ -19,13 +19,6 @@ THREADS_MAX = 256
 
 TapeArgument = Annotated[str, typer.Argument(metavar="TAPE", help=TAPE_HELP)]
 StoreOption = Annotated[str | None, typer.Option("--store", metavar="URL", help=STORE_HELP)]
-EndpointOption = Annotated[
-    str | None,
-    typer.Option("--store-endpoint", metavar="URL", help="S3 endpoint, if not AWS."),
-]
-JsonOption = Annotated[
-    bool, typer.Option("--json", help="One JSON object as the last line of stdout.")
-]
 
 
 def print_note(text: str) -> None:

@@ -7,14 +7,9 @@ from typing import Annotated
 
 import typer
 
-from decodiloco.commands.options import (
-    ConfigFile,
-    RunArgument,
-    Settings,
-    StoreEndpoint,
-    WaitForOpen,
-)
+from decodiloco.commands.options import ConfigFile, RunArgument, Settings, WaitForOpen
 from decodiloco.config.times import ARCHIVE_AGE_SECONDS, OPEN_WAIT_SECONDS
+from decodiloco.process.command_line import StoreEndpoint
 from streams.errors import AskedWrongly
 
 

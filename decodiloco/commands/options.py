@@ -10,11 +10,6 @@ import typer
 from streams.errors import AskedWrongly
 
 
-def examples(*lines: str) -> str:
-    """A help epilog whose lines are not rewrapped."""
-    return "\b\nExamples:\n" + "\n".join(f"  {line}" for line in lines)
-
-
 def find_config(given: Path | None) -> Path:
     """The file that --config names, or run.toml in the current folder."""
     if given is None and not Path("run.toml").exists():
@@ -34,10 +29,6 @@ Settings = Annotated[
 ProcessId = Annotated[str | None, typer.Option("--id", help="Id of this process; default here.id.")]
 RunArgument = Annotated[
     str, typer.Argument(metavar="RUN", help="A run folder, a run.toml or nats://host:port/run.")
-]
-AsJson = Annotated[bool, typer.Option("--json", help="One JSON object on the last line.")]
-StoreEndpoint = Annotated[
-    str | None, typer.Option("--store-endpoint", help="Address of an S3 server that is not AWS.")
 ]
 WaitForOpen = Annotated[
     float,

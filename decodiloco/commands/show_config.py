@@ -8,8 +8,9 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from decodiloco.commands.options import AsJson, LocalConfigFile, RunFolder, Settings, find_config
+from decodiloco.commands.options import LocalConfigFile, RunFolder, Settings, find_config
 from decodiloco.config.times import CONFIG_STORE_SECONDS_MAX
+from decodiloco.process.command_line import AsJson
 from streams.errors import Failure
 from streams.json_text import to_json
 

@@ -4,11 +4,8 @@ from __future__ import annotations
 
 import typer
 
-from decodiloco.commands.options import (
-    AsJson,
-    ConfigFile,
-    Settings,
-)
+from decodiloco.commands.options import ConfigFile, Settings
+from decodiloco.process.command_line import AsJson
 
 
 def doctor(config: ConfigFile, settings: Settings = None, as_json: AsJson = False) -> None:

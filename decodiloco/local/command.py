@@ -7,14 +7,8 @@ from typing import Annotated
 
 import typer
 
-from decodiloco.commands.options import (
-    AsJson,
-    LocalConfigFile,
-    RunFolder,
-    Settings,
-    StoreEndpoint,
-    find_config,
-)
+from decodiloco.commands.options import LocalConfigFile, RunFolder, Settings, find_config
+from decodiloco.process.command_line import AsJson, StoreEndpoint
 
 WithPage = Annotated[bool, typer.Option(help="Serve the page of `replay watch` on 127.0.0.1.")]
 PagePort = Annotated[

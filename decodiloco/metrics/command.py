@@ -6,8 +6,9 @@ from typing import Annotated
 
 import typer
 
-from decodiloco.commands.options import RunArgument, StoreEndpoint, WaitForOpen
+from decodiloco.commands.options import RunArgument, WaitForOpen
 from decodiloco.config.times import OPEN_WAIT_SECONDS
+from decodiloco.process.command_line import StoreEndpoint
 
 
 def exporter(

@@ -7,11 +7,8 @@ from typing import Annotated
 
 import typer
 
-from decodiloco.commands.options import (
-    AsJson,
-    RunArgument,
-    StoreEndpoint,
-)
+from decodiloco.commands.options import RunArgument
+from decodiloco.process.command_line import AsJson, StoreEndpoint
 
 
 def status(

@@ -10,8 +10,9 @@ from typing import Annotated
 
 import typer
 
-from decodiloco.commands.options import AsJson, RunArgument, StoreEndpoint, WaitForOpen
+from decodiloco.commands.options import RunArgument, WaitForOpen
 from decodiloco.config.times import OPEN_WAIT_SECONDS
+from decodiloco.process.command_line import AsJson, StoreEndpoint
 from streams.json_text import to_json
 
 

@@ -6,12 +6,7 @@ from typing import Annotated
 
 import typer
 
-from decodiloco.commands.options import (
-    ConfigFile,
-    ProcessId,
-    Settings,
-    WaitForOpen,
-)
+from decodiloco.commands.options import ConfigFile, ProcessId, Settings, WaitForOpen
 from decodiloco.commands.prepare import prepare_process
 from decodiloco.config.times import OPEN_WAIT_SECONDS
 

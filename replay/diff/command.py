@@ -7,14 +7,8 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from replay.options import (
-    TAPE_HELP,
-    EndpointOption,
-    JsonOption,
-    ignore_broken_pipe,
-    print_json,
-    print_note,
-)
+from decodiloco.process.command_line import AsJson, StoreEndpoint
+from replay.options import TAPE_HELP, ignore_broken_pipe, print_json, print_note
 from replay.progress import progress
 
 if TYPE_CHECKING:
@@ -43,8 +37,8 @@ def diff(
     store_b: Annotated[
         str | None, typer.Option("--store-b", metavar="URL", help=STORE_HELP.format("B"))
     ] = None,
-    store_endpoint: EndpointOption = None,
-    as_json: JsonOption = False,
+    store_endpoint: StoreEndpoint = None,
+    as_json: AsJson = False,
 ) -> None:
     """Show where two tapes diverge, each syncer's state there, and the effect on later merges.
 

@@ -10,14 +10,8 @@ from typing import Annotated
 
 import typer
 
-from replay.options import (
-    EndpointOption,
-    JsonOption,
-    StoreOption,
-    TapeArgument,
-    print_json,
-    print_note,
-)
+from decodiloco.process.command_line import AsJson, StoreEndpoint
+from replay.options import StoreOption, TapeArgument, print_json, print_note
 from replay.progress import progress
 from streams.errors import AskedWrongly
 
@@ -54,8 +48,8 @@ def export(
         str, typer.Option(metavar="SIZE", help="Split the weights into files of this size.")
     ] = "5GB",
     store: StoreOption = None,
-    store_endpoint: EndpointOption = None,
-    as_json: JsonOption = False,
+    store_endpoint: StoreEndpoint = None,
+    as_json: AsJson = False,
 ) -> None:
     """Write the merged model, by default the newest, as a folder that `from_pretrained` loads.
 

@@ -10,11 +10,10 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from decodiloco.process.command_line import AsJson, StoreEndpoint
 from replay.options import (
     RUN_HELP,
     THREADS_MAX,
-    EndpointOption,
-    JsonOption,
     StoreOption,
     ignore_broken_pipe,
     print_json,
@@ -50,8 +49,8 @@ def follow(
         typer.Option(metavar="FILE", help="Also write an alarm to this file, as JSON."),
     ] = None,
     store: StoreOption = None,
-    store_endpoint: EndpointOption = None,
-    as_json: JsonOption = False,
+    store_endpoint: StoreEndpoint = None,
+    as_json: AsJson = False,
 ) -> None:
     """Follow a live run: print its events as they arrive, or verify them.
 

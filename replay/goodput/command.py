@@ -10,7 +10,8 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from replay.options import JsonOption, print_json
+from decodiloco.process.command_line import AsJson
+from replay.options import print_json
 from replay.progress import progress
 from streams.errors import AskedWrongly
 
@@ -87,7 +88,7 @@ def goodput(
     tape: TapeOption = None,
     run: RunOption = None,
     failures: FailuresOption = None,
-    as_json: JsonOption = False,
+    as_json: AsJson = False,
 ) -> None:
     """Simulate millions of chips: goodput, uptime, and where the rest of the time goes.
 

@@ -7,14 +7,8 @@ from typing import Annotated
 
 import typer
 
-from replay.options import (
-    EndpointOption,
-    JsonOption,
-    StoreOption,
-    TapeArgument,
-    print_json,
-    print_note,
-)
+from decodiloco.process.command_line import AsJson, StoreEndpoint
+from replay.options import StoreOption, TapeArgument, print_json, print_note
 from replay.progress import progress
 
 
@@ -30,8 +24,8 @@ def report(
         ),
     ] = None,
     store: StoreOption = None,
-    store_endpoint: EndpointOption = None,
-    as_json: JsonOption = False,
+    store_endpoint: StoreEndpoint = None,
+    as_json: AsJson = False,
 ) -> None:
     """Write the page of `replay watch` with its data into one file that needs no network.
 

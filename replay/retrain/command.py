@@ -7,14 +7,8 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from replay.options import (
-    EndpointOption,
-    JsonOption,
-    StoreOption,
-    TapeArgument,
-    print_json,
-    print_note,
-)
+from decodiloco.process.command_line import AsJson, StoreEndpoint
+from replay.options import StoreOption, TapeArgument, print_json, print_note
 from replay.progress import progress
 
 if TYPE_CHECKING:
@@ -45,8 +39,8 @@ def retrain(
         typer.Option(min=1, metavar="MERGES", help="Report the held-out loss every MERGES merges."),
     ] = None,
     store: StoreOption = None,
-    store_endpoint: EndpointOption = None,
-    as_json: JsonOption = False,
+    store_endpoint: StoreEndpoint = None,
+    as_json: AsJson = False,
 ) -> None:
     """Retrain the learners of a run and compare every delta with the tape.
 

@@ -8,14 +8,8 @@ from typing import Annotated
 
 import typer
 
-from replay.options import (
-    EndpointOption,
-    JsonOption,
-    StoreOption,
-    TapeArgument,
-    print_json,
-    print_note,
-)
+from decodiloco.process.command_line import AsJson, StoreEndpoint
+from replay.options import StoreOption, TapeArgument, print_json, print_note
 from replay.progress import progress
 from streams.errors import AskedWrongly
 
@@ -37,8 +31,8 @@ def table(
         bool, typer.Option("--norms", help="For offers: read the deltas' norms from the store.")
     ] = False,
     store: StoreOption = None,
-    store_endpoint: EndpointOption = None,
-    as_json: JsonOption = False,
+    store_endpoint: StoreEndpoint = None,
+    as_json: AsJson = False,
 ) -> None:
     """Write a run's merges, offers, learners or evaluations as CSV or Parquet.
 

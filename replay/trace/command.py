@@ -8,7 +8,8 @@ from typing import Annotated
 
 import typer
 
-from replay.options import EndpointOption, JsonOption, TapeArgument, print_json, print_note
+from decodiloco.process.command_line import AsJson, StoreEndpoint
+from replay.options import TapeArgument, print_json, print_note
 from replay.progress import progress
 from streams.errors import AskedWrongly
 
@@ -18,8 +19,8 @@ def trace(
     output: Annotated[Path, typer.Option("-o", "--output", help="A .json or .json.gz file.")],
     first: Annotated[int, typer.Option("--from", min=1, help="First position.")] = 1,
     last: Annotated[int | None, typer.Option("--to", min=1, help="Last position.")] = None,
-    store_endpoint: EndpointOption = None,
-    as_json: JsonOption = False,
+    store_endpoint: StoreEndpoint = None,
+    as_json: AsJson = False,
 ) -> None:
     """Write a run as a timeline for Perfetto.
 

@@ -8,14 +8,8 @@ from typing import Annotated
 
 import typer
 
-from replay.options import (
-    EndpointOption,
-    JsonOption,
-    StoreOption,
-    TapeArgument,
-    print_json,
-    print_note,
-)
+from decodiloco.process.command_line import AsJson, StoreEndpoint
+from replay.options import StoreOption, TapeArgument, print_json, print_note
 
 
 def watch(
@@ -34,8 +28,8 @@ def watch(
         bool, typer.Option("--token", help="Require a random token, printed in the address.")
     ] = False,
     store: StoreOption = None,
-    store_endpoint: EndpointOption = None,
-    as_json: JsonOption = False,
+    store_endpoint: StoreEndpoint = None,
+    as_json: AsJson = False,
 ) -> None:
     """Serve a page that shows a run, live and at any earlier position, until stopped.
 

@@ -16,7 +16,6 @@ from typer.testing import CliRunner
 
 from decodiloco import cli
 from decodiloco.local.run_folder import lock_folder
-from streams.errors import AskedWrongly
 from tests.tidy.programs import output_of
 
 
@@ -70,11 +69,6 @@ def test_version_is_that_of_the_installed_package():
 def test_an_unknown_command_suggests_the_nearest():
     result = CliRunner().invoke(cli.app, ["statsu"])
     assert result.exit_code == 2 and "status" in result.stderr
-
-
-def test_debug_lets_the_exception_through(error_of):
-    with pytest.raises(AskedWrongly, match="no run found"):
-        error_of("status", "nowhere", "--debug")
 
 
 @pytest.mark.long
