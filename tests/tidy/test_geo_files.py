@@ -13,7 +13,7 @@ from tests.tidy.programs import check_nats_config, output_of
 from tests.tidy.repository import ROOT, text_of
 
 GEO = ROOT / "deploy" / "geo"
-FILES = sorted(path.name for path in GEO.glob("*.conf"))
+FILES = sorted(path.name for path in GEO.rglob("*.conf"))
 VARIABLES = {
     "LISTEN": "127.0.0.1:4222",
     "LEAF_LISTEN": "127.0.0.1:7422",

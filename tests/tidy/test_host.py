@@ -9,11 +9,12 @@ DIRECT = re.compile(
     r"|\b(?:ThreadPoolExecutor|DaemonExecutor|NetworkThread|Thread|Semaphore|get_logger)\(",
     re.MULTILINE,
 )
+# The simulator runs learners of one rank. Ranks talk through torch.distributed, in real time.
+NOT_SIMULATED = [("wire.py", "from datetime"), ("wire.py", "Thread(")]
 
 
-def test_syncer_merger_and_learner_do_not_bypass_their_host():
-    paths = [
-        path for part in ("syncer", "merger", "learner") for path in PACKAGE.glob(f"{part}/*.py")
-    ]
-    assert paths
-    assert [(path.name, use) for path in paths for use in DIRECT.findall(path.read_text())] == []
+def test_simulated_programs_do_not_bypass_their_host():
+    parts = ("syncer", "merger", "learner")
+    paths = [path for part in parts for path in sorted((PACKAGE / part).rglob("*.py"))]
+    uses = [(path.name, use) for path in paths for use in DIRECT.findall(path.read_text())]
+    assert uses == NOT_SIMULATED

@@ -21,7 +21,7 @@ from tests.tidy.programs import (
 from tests.tidy.repository import ROOT, text_of
 
 SBATCH = "deploy/slurm/learners.sbatch"
-UNITS = sorted(path.name for path in (ROOT / "deploy" / "systemd").glob("*.service"))
+UNITS = sorted(path.name for path in (ROOT / "deploy" / "systemd").rglob("*.service"))
 SKYPILOT = "deploy/skypilot/learner.yaml"
 
 

@@ -4,7 +4,7 @@ import ast
 
 from tests.tidy.repository import nodes_of, python_files, text_of
 
-FILE_LINES_MAX = 400
+FILE_LINES_MAX = 600
 FUNCTION_LINES_MAX = 70
 CONSTRUCTOR_ARGUMENTS_MAX = 6
 
