@@ -5,17 +5,22 @@ from dataclasses import replace
 
 import pytest
 
-from decodiloco.archive.archiver import archive
+from decodiloco.archive import archiver
+from decodiloco.archive.archiver import Archiver, archive
 from decodiloco.archive.evidence import TapeEnd, find_evidence
 from decodiloco.archive.give_up import give_up_lost_events
-from decodiloco.archive.segments import read_archive
+from decodiloco.archive.segments import find_archive_end, read_archive
 from decodiloco.archive.tape_check import check_tape
 from decodiloco.errors import BlobMissing, TapeBehind, TapeLost
+from decodiloco.store.memory import MemoryStore
 from decodiloco.syncer.service import run_syncer
-from streams.errors import AskedWrongly
+from streams.codec import make_envelope
+from streams.errors import AskedWrongly, ChainBroken
 from streams.events import EventsGivenUp, RoundOpened
 from streams.memory import MemoryTape
+from streams.tape import BATCH_MAX
 from tests.contract.ports import new_run
+from tests.support.builders import round_opened
 from tests.support.sample_run import SampleRun
 from tests.support.scripted_run import config_of, memory_backends
 
@@ -32,6 +37,7 @@ class WatchedRun(SampleRun):
 @pytest.fixture
 def run(monkeypatch):
     monkeypatch.setattr("decodiloco.archive.tape_check.TAPE_RECHECK_SECONDS", 0.0)
+    monkeypatch.setattr(archiver, "ARCHIVE_POLL_SECONDS", 0.01)
     name = new_run()
     return WatchedRun(memory_backends(name).store, name=name).play()
 
@@ -45,6 +51,13 @@ async def copy_of(run, length):
 
 async def archive_all(backends):
     await archive(backends.tape, backends.store, asyncio.Event(), 0.0, once=True)
+
+
+async def copy_archive(run, length):
+    """Archives the first events, as an archiver did when they were the whole tape."""
+    end = find_archive_end(run.store, run.name)
+    running = Archiver((await copy_of(run, length)).tape, run.store, end)
+    await running.archive_pending(length - end.position)
 
 
 def config_for(run):
@@ -98,7 +111,7 @@ async def test_an_empty_tape_is_refused_and_cannot_be_continued(run):
 async def test_giving_up_is_recorded_once_and_a_second_loss_is_noticed(run):
     positions, last = round_positions(run), len(run.tape)
     for length in (5, positions[3], last):
-        await archive_all(await copy_of(run, length))
+        await copy_archive(run, length)
     old = await copy_of(run, positions[1])
 
     for _ in range(2):
@@ -131,3 +144,86 @@ async def test_nothing_is_given_up_for_a_whole_tape_or_a_copy_below_the_horizon(
     with pytest.raises(BlobMissing, match="deleted by retention"):
         await give_up_lost_events(config_for(run), old)
     assert await old.tape.last() == round_positions(run)[1]
+
+
+class SwappedTape:
+    """A server whose data can be replaced under a reader. It first answers from `stale` copies."""
+
+    def __init__(self, tape):
+        self.run, self.tape, self.stale = tape.run, tape, []
+
+    async def last(self):
+        return await (self.stale.pop() if self.stale else self.tape).last()
+
+    async def read(self, after, limit=BATCH_MAX):
+        return await self.tape.read(after, limit)
+
+
+async def archiver_at(run, archived, seen):
+    """An archiver that has stored and seen so many events, its tape, and a store of no evidence."""
+    tape, store = SwappedTape((await copy_of(run, archived)).tape), MemoryStore(new_run())
+    running = await Archiver.open(tape, store)
+    await running.archive_pending(await running.count_pending())
+    tape.tape = (await copy_of(run, seen)).tape
+    assert await running.count_pending() == seen - archived
+    return running, tape, store
+
+
+@pytest.mark.parametrize("archived", [0, 5])
+async def test_an_archiver_refuses_to_start_on_an_old_copy_that_reaches_the_archive(run, archived):
+    await copy_archive(run, archived)
+    before = run.store.keys(f"{run.name}/archive/")
+
+    with pytest.raises(TapeBehind, match="the tape is an old copy"):
+        await archive_all(await copy_of(run, round_positions(run)[1]))
+
+    assert run.store.keys(f"{run.name}/archive/") == before
+
+
+@pytest.mark.parametrize("archived", [0, 5])
+async def test_a_running_archiver_notices_the_loss_of_an_event_that_it_only_saw(run, archived):
+    running, tape, _ = await archiver_at(run, archived, seen=9)
+
+    tape.tape = (await copy_of(run, 8)).tape
+
+    with pytest.raises(ChainBroken, match=r"position 9.*lost acknowledged"):
+        await running.count_pending()
+
+
+async def test_a_running_archiver_notices_an_old_copy_that_has_grown_again(run):
+    running, tape, _ = await archiver_at(run, archived=5, seen=9)
+
+    tape.tape, previous = (await copy_of(run, 7)).tape, run.tape[6]
+    for position in range(8, 12):
+        previous = make_envelope(position, previous.digest, 1, "s", None, 0.0, round_opened())
+        await tape.tape.append([previous])
+
+    with pytest.raises(ChainBroken, match=r"position 9.*recreated or altered"):
+        await running.count_pending()
+
+
+async def test_an_archiver_that_was_cut_off_asks_the_store_what_it_missed(run, monkeypatch):
+    running, tape, store = await archiver_at(run, archived=5, seen=9)
+    store.put(f"{run.name}/report/3-{'0' * 16}", [b"merged while the archiver was away"])
+    monkeypatch.setattr(archiver, "GAP_POLLS", 0)
+
+    with pytest.raises(TapeBehind, match=r"position 9 .*reached round 3"):
+        await running.count_pending()
+    tape.tape = (await copy_of(run, len(run.tape))).tape
+    assert await running.count_pending() == len(run.tape) - 5
+
+
+async def test_an_archiver_bears_stale_answers(run):
+    running, tape, _ = await archiver_at(run, archived=5, seen=9)
+
+    tape.stale = [(await copy_of(run, 6)).tape] * (archiver.END_READS_MAX - 1)
+
+    assert await running.count_pending() == 4
+
+
+async def test_an_archiver_bears_a_mirror_that_lags(run):
+    mirror = await copy_of(run, 5)
+
+    result = await archive(mirror.tape, run.store, asyncio.Event(), 0.0, once=True, is_mirror=True)
+
+    assert result.position == 5

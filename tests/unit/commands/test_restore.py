@@ -6,7 +6,7 @@ from dataclasses import replace
 import pytest
 
 import decodiloco
-from decodiloco.archive.archiver import archive
+from decodiloco.archive.archiver import Archiver, archive
 from decodiloco.archive.restore import check_archive
 from decodiloco.errors import BlobMissing
 from decodiloco.store.keys import blobs_named_by
@@ -27,7 +27,9 @@ async def append_and_archive(backends, *events):
         record = make_envelope(chain.position + 1, chain.tip, 1, "s", None, 0.0, event)
         await backends.tape.append([record])
         chain = chain.extend(record)
-    await archive(backends.tape, backends.store, asyncio.Event(), 0.0, once=True)
+    # These tapes open no rounds, so `archive` would take them for old copies.
+    archiver = Archiver(backends.tape, backends.store, Chain(chain.run))
+    await archiver.archive_pending(chain.position)
 
 
 def store_blobs(backends, event):
