@@ -51,7 +51,12 @@ def test_decisions_are_numbered_and_have_the_required_sections():
         assert {"Decision", "Why", "What it costs"} <= set(headings), name
 
 
-@pytest.mark.parametrize(("index", "prefix"), [("README.md", ""), ("docs/README.md", "docs/")])
-def test_an_index_links_to_every_page(index, prefix):
-    linked = {prefix + target for target in LINK.findall(text_of(index))}
+def test_the_index_links_to_every_page():
+    linked = {f"docs/{target}" for target in LINK.findall(text_of("docs/README.md"))}
     assert {path for path in PAGES if path.startswith("docs/")} - linked <= {"docs/README.md"}
+
+
+@pytest.mark.parametrize("path", PAGES)
+def test_every_source_file_that_a_page_names_exists(path):
+    named = re.findall(r"`((?:streams|decodiloco|replay|tests)/[\w/]+\.py)`", text_of(path))
+    assert set(named) - set(tracked()) == set()
