@@ -1,4 +1,4 @@
-"""Hypothesis strategies for events, envelopes and arbitrary bytes."""
+"""Hypothesis strategies for events, envelopes, arbitrary bytes and deltas."""
 
 from __future__ import annotations
 
@@ -6,6 +6,8 @@ from functools import cache
 from typing import Any
 
 import msgpack
+import numpy as np
+import numpy.typing as npt
 from hypothesis import strategies as st
 
 from streams.codec import EVENT_BYTES_MAX, make_envelope
@@ -95,4 +97,47 @@ any_bytes = st.binary(max_size=600) | plain_values.map(
 )
 oversized_bytes = st.integers(EVENT_BYTES_MAX + 1, 2 * EVENT_BYTES_MAX).map(
     lambda size: b"\xc0" * size
+)
+
+DELTA_KINDS = ("zeros", "still rows", "constant", "nearly empty", "outlier", "subnormal", "noise")
+DELTA_SHAPES = ((1, 1), (3, 7), (5, 64), (9, 100), (3, 256), (4, 513))  # around the codecs' blocks
+
+
+def delta_of(
+    kind: str, shape: tuple[int, int], seed: int, size: float = 1.0
+) -> npt.NDArray[np.float32]:
+    """A finite delta with something that training gives and Gaussian noise never has.
+
+    Its zeros are positive, negative or mixed, by the seed. The rows that never move are the same
+    for all seeds, as the embeddings of unused tokens are for all learners.
+    """
+    draw = np.random.default_rng(seed)
+    zeros = np.where(draw.random(shape) < (0.0, 1.0, 0.5)[seed % 3], -0.0, 0.0)
+    noise = size * draw.standard_normal(shape)
+    is_chosen = np.arange(noise.size).reshape(shape) == draw.integers(noise.size)
+    values = {
+        "zeros": zeros,
+        "still rows": np.where(np.arange(shape[0])[:, None] % 3 == 2, noise, zeros),
+        "constant": np.full(shape, noise[0, 0]),
+        "nearly empty": np.where(is_chosen, noise, zeros),
+        "outlier": np.where(is_chosen, 1e6 * size, noise),
+        "subnormal": noise / size * 2.0 ** draw.integers(-149, -126),
+        "noise": noise,
+    }
+    return values[kind].astype(np.float32)
+
+
+def real_deltas(shape: tuple[int, int] | None = None) -> st.SearchStrategy[npt.NDArray[np.float32]]:
+    """Deltas of every kind. Hypothesis draws only a seed for the elements, which keeps it quick."""
+    return st.builds(
+        delta_of,
+        st.sampled_from(DELTA_KINDS),
+        st.sampled_from(DELTA_SHAPES) if shape is None else st.just(shape),
+        st.integers(0, 2**16),
+        st.sampled_from([1.0, 1e-3, 1e-8, 1e-28, 1e-36, 100.0]),
+    )
+
+
+real_cohorts = st.sampled_from(DELTA_SHAPES).flatmap(
+    lambda shape: st.lists(real_deltas(shape), min_size=1, max_size=5)
 )

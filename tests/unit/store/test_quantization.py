@@ -65,6 +65,8 @@ def test_decoding_is_the_exact_product_of_scale_and_code(codec, values):
         bits = block[2 + at] if quantizer.bits == 8 else block[2 + at // 2] >> 4 * (at % 2) & 15
         number = bits - (1 << quantizer.bits) * (bits >> (quantizer.bits - 1))
         if np.isnan(scale):
+            peak = np.abs(values[index - at : index - at + quantizer.elements]).max()
+            assert float(peak) > 2.0**120 * quantizer.code_max, "only a huge value has no scale"
             assert np.isnan(decoded[index])
         else:
             assert Fraction(float(decoded[index])) == Fraction(float(scale)) * number
