@@ -7,6 +7,7 @@ tolerate the other's load. Tests that share a costly fixture belong in one `xdis
 from __future__ import annotations
 
 import os
+import signal
 import sys
 
 import pytest
@@ -30,6 +31,9 @@ settings.load_profile("seeded")
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--long", action="store_true", help="also run the tests marked long")
     parser.addoption("--full-size", action="store_true", help="inject more faults, for longer")
+    parser.addoption(
+        "--stand-ins", action="store_true", help="pull no image: build all of them with podman"
+    )
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -41,9 +45,23 @@ def pytest_configure(config: pytest.Config) -> None:
         config.add_cleanup(start_watchdog())
 
 
+@pytest.fixture(scope="session", autouse=True)
+def signals_reach_children() -> None:
+    """`nohup` ignores SIGHUP, a background job SIGINT and SIGQUIT, and children inherit that.
+
+    A handler is not inherited by a new program. One that does nothing keeps this process as safe
+    from a hangup as it was.
+    """
+    if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
+        signal.signal(signal.SIGINT, signal.default_int_handler)
+    for number in (signal.SIGHUP, signal.SIGQUIT):
+        if signal.getsignal(number) is signal.SIG_IGN:
+            signal.signal(number, lambda *_: None)
+
+
 @pytest.fixture(scope="session")
 def full_size(pytestconfig: pytest.Config) -> bool:
-    """Whether to use the sizes of `make chaos`, which are too slow for CI."""
+    """Whether to use the sizes of `make chaos`, `compose-test` and `geo-test`, not of CI."""
     return pytestconfig.getoption("--full-size")
 
 

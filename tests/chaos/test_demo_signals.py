@@ -52,8 +52,6 @@ class DemoTerminal:
             stderr=slave,
             start_new_session=True,
             env=environment,
-            # A background job ignores SIGINT, and its children would inherit that.
-            preexec_fn=lambda: signal.signal(signal.SIGINT, signal.SIG_DFL),
         )
         os.close(slave)
         self.text = ""

@@ -18,7 +18,6 @@ from pathlib import Path
 from streams.nats_server import NatsServer
 
 def test_leak():
-    signal.signal(signal.SIGINT, signal.default_int_handler)  # background jobs ignore it
     server = NatsServer.start(Path("nats").absolute())
     daemon = "sleep 300 >/dev/null & echo $!"
     orphan = subprocess.check_output(daemon, shell=True, env={}, start_new_session=True)
