@@ -110,11 +110,9 @@ class GeoCluster:
         self.processes[f"line-{name}"].send_signal(number)
 
     def run(self, *args: str, module: str = "decodiloco.cli") -> str:
-        """Run a command to completion and return its stdout."""
+        """Runs a command and returns its stdout. Each of its waits has a limit of its own."""
         command = [sys.executable, "-m", module, *args]
-        done = subprocess.run(
-            command, env=self._environment(), capture_output=True, text=True, timeout=240
-        )
+        done = subprocess.run(command, env=self._environment(), capture_output=True, text=True)
         assert done.returncode == 0, f"{args}: {done.stdout} {done.stderr}"
         return done.stdout
 

@@ -1,12 +1,14 @@
 """Hub and two regions on one machine: a region is cut off and heals, the hub's server restarts.
 
-Prints what it measured; docs/explanation/reliability.md keeps a run of it.
+Prints what it measured; docs/explanation/reliability.md keeps a run of it. Without
+`--full-size`, as in CI, the cut is short and no bound on a duration is checked.
 """
 
 import asyncio
+import os
 import statistics
 import time
-from collections import defaultdict
+from collections import Counter, defaultdict
 from contextlib import aclosing
 from itertools import pairwise
 
@@ -20,32 +22,60 @@ from tests.bench.bandwidth import by_utilisation, gradients_reduced, ours, strea
 from tests.geo import net, store_cache
 from tests.geo.cluster import LEARNERS, REGIONS, GeoCluster
 from tests.geo.net import LinkBytes
+from tests.support.progress import STALL_SECONDS_MAX, until_none_remain
 
 PHASES = 6
 PHASE_SECONDS = 20.0
 SETTLE_SECONDS = 4.0
 CUT_SECONDS = 60.0
-CALM_SECONDS = 15.0
-BEGIN_SECONDS_MAX = 240.0
+SHORT_CUT_SECONDS = 10.0
+CUT_STEPS_MIN = 12
+COUNTED_STEPS_MIN = 48  # one checkpoint of each learner
+EVERYBODY = tuple(each for region in REGIONS for each in LEARNERS[region])
 RATIO_MAX = 1.05
 SHARE_MAX = 0.65  # above 1/2: a learner may skip a version, and every request has overhead
 MERGE_SECONDS_MAX = 2.0  # from a window's end to the next round, on a machine that is busy
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(1200)]
-WHY_NOT = net.missing() or store_cache.missing()
+# The timeout is only against a run without end: the waits follow progress.
+pytestmark = [pytest.mark.long, pytest.mark.timeout(3600)]
 
 
-class StepTracker:
-    """Each learner's latest step, from the heartbeats on its region's server."""
+class RunTracker:
+    """Each learner's step, from its region's heartbeats, and the offers and merges on the tape."""
 
     def __init__(self):
-        self.now: dict[str, int] = {}
+        self.steps: dict[str, int] = {}
+        self.offered_seconds: dict[str, float] = defaultdict(float)
+        self.merges = 0
 
     async def listen(self, connection):
         async with aclosing(connection.heartbeats("geo").listen()) as heartbeats:
             async for heartbeat in heartbeats:
                 if heartbeat.role == "learner":
-                    self.now[heartbeat.sender] = int(heartbeat.values["learner_step"])
+                    self.steps[heartbeat.sender] = int(heartbeat.values["learner_step"])
+
+    async def follow(self, connection):
+        async with aclosing(connection.tape("geo").follow(0)) as records:
+            async for record in records:
+                self.merges += isinstance(record.event, FragmentMerged)
+                if isinstance(record.event, DeltaOffered):
+                    self.offered_seconds[record.event.learner] = record.time_seconds
+
+    async def until_merges(self, more):
+        goal = self.merges + more
+        await until_none_remain(lambda: goal - self.merges, f"{more} more merges are made")
+
+    async def until_steps(self, learners, before, more):
+        await until_none_remain(
+            lambda: sum(max(0, before[each] + more - self.steps[each]) for each in learners),
+            f"each of {learners} has made {more} steps",
+        )
+
+    async def until_offers(self, moment):
+        await until_none_remain(
+            lambda: sum(self.offered_seconds[each] <= moment for each in EVERYBODY),
+            "the tape has a new offer of each learner",
+        )
 
 
 async def keep_sending(inbox, acknowledged, over):
@@ -61,85 +91,93 @@ async def keep_sending(inbox, acknowledged, over):
         await asyncio.sleep(0.5)
 
 
-async def until_merges(connection, count):
-    async with (
-        asyncio.timeout(BEGIN_SECONDS_MAX),
-        aclosing(connection.tape("geo").follow(0)) as records,
-    ):
-        async for record in records:
-            count -= isinstance(record.event, FragmentMerged)
-            if count <= 0:
-                return
-
-
 class GeoMeasurements:
     ratios: list[float]
     traffic: dict[str, tuple[LinkBytes, LinkBytes]]
     counted_seconds: tuple[float, float]
+    counted_steps: dict[str, int]
     cut_steps: dict[str, int]
     cut: tuple[float, float]
     restarted_seconds: float
     acknowledged: list[int]
 
 
-async def run_scenario(cluster):
-    result, steps = GeoMeasurements(), StepTracker()
+async def run_scenario(cluster, full_size):
+    result, run = GeoMeasurements(), RunTracker()
     hub = await connect(cluster.hub.url, "geo-test")
     east, west = [await connect(cluster.region_url(each), "geo-test") for each in REGIONS]
     over, result.acknowledged = asyncio.Event(), []
     try:
-        await until_merges(hub, 6)
-        listening = [asyncio.create_task(steps.listen(each)) for each in (east, west)]
-        sending = asyncio.create_task(
-            keep_sending(east.inbox("geo", "east"), result.acknowledged, over)
-        )
-        await phases(cluster, result, steps)
-        for name in REGIONS:
-            cluster.shape(name, True)
-        before = dict(steps.now)
-        begun_seconds = time.time()
-        cluster.networks["east"].cut()
-        await asyncio.sleep(CUT_SECONDS)
-        after = dict(steps.now)
-        cluster.networks["east"].heal()
-        result.cut = begun_seconds, time.time()
-        result.cut_steps = {each: after[each] - before[each] for each in LEARNERS["east"]}
-        await asyncio.sleep(CALM_SECONDS)
-        await asyncio.to_thread(cluster.hub.stop)
-        cluster.hub.start()
-        result.restarted_seconds = time.time()
-        await asyncio.sleep(CALM_SECONDS)
-        over.set()
-        await sending
-        for each in listening:
-            each.cancel()
+        async with asyncio.TaskGroup() as group:
+            watchers = (run.follow(hub), run.listen(east), run.listen(west))
+            watching = [group.create_task(each) for each in watchers]
+            await run.until_offers(0.0)
+            await run.until_merges(6)
+            await until_none_remain(lambda: len(EVERYBODY) - len(run.steps), "all are heard")
+            group.create_task(keep_sending(east.inbox("geo", "east"), result.acknowledged, over))
+            await count_traffic(cluster, result, run, PHASES if full_size else 0)
+            await cut_east(cluster, result, run, CUT_SECONDS if full_size else SHORT_CUT_SECONDS)
+            await asyncio.to_thread(cluster.hub.stop)
+            cluster.hub.start()
+            result.restarted_seconds = time.time()
+            await run.until_offers(result.restarted_seconds)
+            over.set()
+            await run.until_merges(6)
+            for each in watching:
+                each.cancel()
     finally:
         for connection in (hub, east, west):
             await connection.close()
     return result
 
 
-async def phases(cluster, result, steps):
-    """Shape the two links in turn, so that both regions are measured under the same load.
-
-    Each ratio is the mean step time behind the shaped link over that behind the unshaped one.
-    """
-    result.ratios = []
+async def count_traffic(cluster, result, run, phases):
+    """Counts the bytes on each link and the steps behind it. Both links are shaped at the end."""
     first = {name: cluster.networks[name].traffic() for name in REGIONS}
-    begun_seconds = time.time()
-    for number in range(PHASES):
-        shaped, plain = REGIONS if number % 2 == 0 else REGIONS[::-1]
-        for name in REGIONS:
-            cluster.shape(name, name == shaped)
-        await asyncio.sleep(SETTLE_SECONDS)
-        before = dict(steps.now)
-        await asyncio.sleep(PHASE_SECONDS)
-        made = {
-            name: sum(steps.now[each] - before[each] for each in LEARNERS[name]) for name in REGIONS
-        }
-        result.ratios.append(made[plain] / made[shaped])
+    before, begun_seconds = dict(run.steps), time.time()
+    result.ratios = [await step_time_ratio(cluster, run, number) for number in range(phases)]
+    for name in REGIONS:
+        cluster.shape(name, True)
+    await run.until_steps(EVERYBODY, before, COUNTED_STEPS_MIN)
     result.counted_seconds = begun_seconds, time.time()
+    result.counted_steps = steps_by_region(run, before)
     result.traffic = {name: (first[name], cluster.networks[name].traffic()) for name in REGIONS}
+
+
+async def step_time_ratio(cluster, run, phase):
+    """The mean step time behind the shaped link over that behind the plain one.
+
+    The two links are shaped in turn, so that both regions are measured under the same load.
+    """
+    shaped, plain = REGIONS if phase % 2 == 0 else REGIONS[::-1]
+    for name in REGIONS:
+        cluster.shape(name, name == shaped)
+    await asyncio.sleep(SETTLE_SECONDS)
+    before = dict(run.steps)
+    await asyncio.sleep(PHASE_SECONDS)
+    made = steps_by_region(run, before)
+    return made[plain] / made[shaped]
+
+
+def steps_by_region(run, before):
+    made = Counter(run.steps) - Counter(before)
+    return {name: sum(made[each] for each in LEARNERS[name]) for name in REGIONS}
+
+
+async def cut_east(cluster, result, run, seconds_min):
+    """East must go on training, and the run must go on merging, before the link heals."""
+    before, begun_seconds = dict(run.steps), time.time()
+    cluster.networks["east"].cut()
+    await asyncio.sleep(seconds_min / 2)  # so that the merges below are of rounds without east
+    await asyncio.gather(
+        asyncio.sleep(seconds_min / 2),
+        run.until_steps(LEARNERS["east"], before, CUT_STEPS_MIN),
+        run.until_merges(3),
+    )
+    result.cut_steps = {each: run.steps[each] - before[each] for each in LEARNERS["east"]}
+    cluster.networks["east"].heal()
+    result.cut = begun_seconds, time.time()
+    await run.until_offers(result.cut[1])
 
 
 def offers_of(tape):
@@ -163,7 +201,7 @@ def window_seconds(tape):
     return pace + max(each.grace_seconds_max for each in rounds) + MERGE_SECONDS_MAX
 
 
-def print_links(tape, result, run, parameters):
+def print_links(result, run, parameters):
     """Print each link's bytes per learner step against an all-reduce, and the bandwidth needed."""
     methods = [gradients_reduced(parameters)]
     methods += [streamed(parameters, bits, run.fragments, run.inner_steps) for bits in (16, 4)]
@@ -172,10 +210,7 @@ def print_links(tape, result, run, parameters):
     print(f"\n{parameters:,} parameters; all-reduce in bfloat16 between {len(REGIONS)} regions")
     print("region  direction  bytes/learner-step  all-reduce/learner-step  ratio  Mbit/s")
     for name in REGIONS:
-        steps = 0
-        for learner in LEARNERS[name]:
-            seen = [o.learner_step for t, o in offers_of(tape)[learner] if begin <= t <= end]
-            steps += seen[-1] - seen[0]
+        steps = result.counted_steps[name]
         first, last = result.traffic[name]
         for direction in ("into", "out"):
             crossed = getattr(last, direction) - getattr(first, direction)
@@ -201,20 +236,21 @@ def cached(cache):
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory):
+    if why_not := net.missing() or store_cache.missing():
+        (pytest.fail if os.environ.get("REQUIRE_DEPLOYMENTS") else pytest.skip)(why_not)
     with GeoCluster(tmp_path_factory.mktemp("geo")) as made:
         yield made
 
 
-@pytest.mark.skipif(bool(WHY_NOT), reason=WHY_NOT)
-def test_a_partitioned_region_keeps_training_and_loses_no_message(cluster):
-    result = asyncio.run(run_scenario(cluster))
+def test_a_partitioned_region_keeps_training_and_loses_no_message(cluster, full_size):
+    result = asyncio.run(run_scenario(cluster, full_size))
     cluster.run("close", cluster.toml("hub"))
-    for learner in (each for region in LEARNERS.values() for each in region):
-        assert cluster.processes[learner].wait(120) == 0, cluster.log(learner)[-2000:]
+    for learner in EVERYBODY:
+        assert cluster.processes[learner].wait(STALL_SECONDS_MAX) == 0, cluster.log(learner)[-2000:]
     report = cluster.verified()
     tape = list(open_tape(str(cluster.folder / "geo.tape")))
     run = cluster.config.run
-    print_links(tape, result, run, sum(p.numel() for p in build_gpt(run.model).parameters()))
+    print_links(result, run, sum(p.numel() for p in build_gpt(run.model).parameters()))
     shares = {}
     for name, cache in cluster.caches.items():
         served, fetched = cached(cache)
@@ -222,8 +258,6 @@ def test_a_partitioned_region_keeps_training_and_loses_no_message(cluster):
         print(f"{name}: {served:,} bytes of fragments for its learners, {fetched:,} of them across "
               f"the link ({shares[name]:.3f})")  # fmt: skip
 
-    ratio = statistics.geometric_mean(result.ratios)
-    print(f"step time, shaped over plain: {ratio:.3f} of {[round(r, 3) for r in result.ratios]}")
     gap, window = longest_gap_seconds(tape, *result.cut), window_seconds(tape)
     print(f"cut {result.cut[1] - result.cut[0]:.0f} s: steps {result.cut_steps}; longest gap "
           f"between merges {gap:.2f} s, window {window:.2f} s")  # fmt: skip
@@ -234,7 +268,6 @@ def test_a_partitioned_region_keeps_training_and_loses_no_message(cluster):
     print(f"verify: {report['merges']} merges, {len(result.acknowledged)} witness messages")
 
     assert report["ok"]
-    assert min(result.cut_steps.values()) > 10, "a region that is cut off must go on training"
     kept = [r.event.said for r in tape if isinstance(r.event, HardshipInjected)]
     assert kept == result.acknowledged, "each acknowledged message must be recorded once"
     newest: dict[int, int] = defaultdict(int)
@@ -248,6 +281,9 @@ def test_a_partitioned_region_keeps_training_and_loses_no_message(cluster):
             for each in offer.adopted:
                 assert each.version > seen[each.fragment], "a version went back"
                 seen[each.fragment] = each.version
-    assert gap <= window, "the other region's merges must not wait for one that is cut off"
     assert max(shares.values()) <= SHARE_MAX, "of two learners' fragments one copy should cross"
-    assert ratio <= RATIO_MAX
+    if full_size:
+        ratio = statistics.geometric_mean(result.ratios)
+        print(f"step time, shaped over plain: {ratio:.3f}, {[round(r, 3) for r in result.ratios]}")
+        assert gap <= window, "the other region's merges must not wait for one that is cut off"
+        assert ratio <= RATIO_MAX
