@@ -8,24 +8,24 @@ from pathlib import Path
 import torch
 from torch import nn
 
-from decodiloco.archive.tape_check import check_tape, compare_with_store, last_position
-from decodiloco.backends import Backends
 from decodiloco.config import Config, RunConfig
-from decodiloco.config.auto_outer import with_chosen_outer
-from decodiloco.fragments.fitting import with_fitted_fragments
+from decodiloco.config.recipe import with_chosen_outer
+from decodiloco.connect.backends import Backends
+from decodiloco.connect.tape_check import check_tape, compare_with_store, last_position
 from decodiloco.fragments.part import is_dtensor
+from decodiloco.fragments.partition import with_fitted_fragments
 from decodiloco.fragments.trained_tensors import TrainedTensors, trained_tensors
 from decodiloco.learner.joining import as_config, read_opening
-from decodiloco.learner.ranks.gathered_model import open_on_root
 from decodiloco.learner.ranks.rendezvous import find_group
+from decodiloco.learner.ranks.sharding import open_on_root
 from decodiloco.learner.ranks.wire import Wire
 from decodiloco.process.host import REAL_HOST, Host
+from decodiloco.protocol.state import RULES_VERSION
+from decodiloco.store.backends.open_store import open_store
 from decodiloco.store.blobs import BlobStore
+from decodiloco.store.formats.tensors import encode_tensors
 from decodiloco.store.keys import global_key, opening_key
-from decodiloco.store.open_store import open_store
-from decodiloco.store.opening import Opening, encode_opening, run_opened_event
-from decodiloco.store.tensors import encode_tensors
-from decodiloco.syncer.state import RULES_VERSION
+from decodiloco.store.run.opening import Opening, encode_opening, run_opened_event
 from streams.codec import make_envelope
 from streams.envelope import genesis_digest
 from streams.errors import Corrupt, StreamExists
@@ -81,8 +81,8 @@ async def _open(config: Config, trained: TrainedTensors | None, places: Backends
     if places is not None and trained is not None:
         await append_opening(config, trained, places.tape, places.store, places.host)
         return
-    from streams.nats_connection import connect  # the NATS client loads only where it is used
-    from streams.provision import provision
+    from streams.nats.connection import connect  # the NATS client loads only where it is used
+    from streams.nats.provision import provision
 
     store = await asyncio.to_thread(open_store, config.here.store, config.here.store_endpoint)
     connection = await connect(config.here.nats_endpoint, "opener")

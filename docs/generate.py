@@ -18,7 +18,7 @@ from pydantic import BaseModel
 from decodiloco.config import ConfigTable, HereConfig, RunConfig, TimesConfig
 from decodiloco.config import times as run_times
 from decodiloco.config.time_constraints import FIXED_CONSTRAINTS, SETTING_CONSTRAINTS
-from decodiloco.metrics.families import FAMILIES
+from decodiloco.monitor.metrics.families import FAMILIES
 from replay import times as replay_times
 from replay.goodput.settings import Scenario
 from replay.invariants.checker import invariant_classes

@@ -14,7 +14,7 @@ from pathlib import Path
 import torch
 
 import decodiloco
-from streams.nats_server import NatsServer
+from streams.nats.server import NatsServer
 
 BATCH, LEARNING_RATE, STEPS_PER_ROW = 16, 2e-3, 100
 

@@ -1,4 +1,4 @@
-"""The timeouts of `replay`: duration, what is awaited, and what happens on expiry. Pure."""
+"""The timeouts of `replay`: duration, what is awaited, and what happens on expiry."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Checks the hash chain of a tape, record by record, for every kind of tape. Pure."""
+"""Checks the hash chain of a tape, record by record, for every kind of tape."""
 
 from __future__ import annotations
 

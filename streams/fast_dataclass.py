@@ -1,4 +1,4 @@
-"""Creates and copies frozen dataclass instances many times faster than the standard library. Pure.
+"""Creates and copies frozen dataclass instances many times faster than the standard library.
 
 The state machines create a new state for every event. A frozen dataclass sets each field by a call
 of its own, which dominates the cost of applying an event. Here all fields are set at once through

@@ -1,4 +1,4 @@
-"""Decodes records several times faster than the reference decoder in `codec`. Pure.
+"""Decodes records several times faster than the reference decoder in `codec`.
 
 Each kind of event has a msgspec struct, derived from pydantic's schema of the model. A record is
 accepted only if encoding that struct again gives the same bytes: then they are canonical, and each

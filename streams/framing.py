@@ -1,4 +1,4 @@
-"""The binary layout of records in a file or blob, and the seal at its end. Pure.
+"""The binary layout of records in a file or blob, and the seal at its end.
 
     header = magic, version (2), length (4), content
     record = payload length (4), payload: the envelope's canonical bytes

@@ -1,4 +1,4 @@
-"""Recognizes a NATS server without space, and says what to do about it. Pure.
+"""Recognizes a NATS server without space, and says what to do about it.
 
 Freeing space is not enough. A stream stays frozen after a failed write, and the default of
 `max_file_store` is computed from the free space when the server starts.

@@ -1,4 +1,4 @@
-"""JSON that every parser reads, for `--json`, JSON logs and JSON files. Pure."""
+"""JSON that every parser reads, for `--json`, JSON logs and JSON files."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Escapes untrusted text, so that it can be shown in a terminal, a log or an event's reason. Pure.
+"""Escapes untrusted text, so that it can be shown in a terminal, a log or an event's reason.
 
 Control characters in it could move the cursor, hide text or reverse its direction.
 """

@@ -1,4 +1,4 @@
-"""A segment: a range of a tape's records as one sealed blob of an archive. Pure.
+"""A segment: a range of a tape's records as one sealed blob of an archive.
 
     segment = header, record ..., seal      (streams.framing)
     header  = canonical msgpack [run, position before the first record, digest of that record]

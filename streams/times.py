@@ -1,4 +1,4 @@
-"""All time-outs of the log and of NATS, each with what it waits for and what happens next. Pure.
+"""All time-outs of the log and of NATS, each with what it waits for and what happens next.
 
 Time-outs of a run are in `decodiloco.config.times`. docs/reference/times.md is generated from all.
 """

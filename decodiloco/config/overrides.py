@@ -5,8 +5,8 @@ from __future__ import annotations
 import tomllib
 from typing import Any
 
-from decodiloco.config.key_paths import takes_text
 from decodiloco.config.settings import Config
+from decodiloco.config.validation_messages import takes_text
 from decodiloco.errors import ConfigInvalid
 from streams.address import strip_credentials
 

@@ -1,4 +1,4 @@
-"""Constraints between fixed and derived time-outs, and warnings about wasteful settings. Pure.
+"""Constraints between fixed and derived time-outs, and warnings about wasteful settings.
 
 Constraints between the settings themselves are in `decodiloco.config.run_times`.
 """

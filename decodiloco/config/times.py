@@ -1,4 +1,4 @@
-"""All fixed time-outs of a run, and those derived from `[run.times]`. Pure.
+"""All fixed time-outs of a run, and those derived from `[run.times]`.
 
 Time-outs of the tape and of NATS are in `streams.times`. docs/reference/times.md is generated from
 all of them.

@@ -134,3 +134,23 @@ _STRATEGIES: dict[str, Callable[[Sequence[TensorSpec], int], dict[str, int]]] = 
     "layer": _by_layer,
     "tensor": _by_tensor,
 }
+
+
+# The number of fragments for a config that leaves it out.
+
+
+def with_fitted_fragments(run: RunConfig, specs: Sequence[TensorSpec]) -> RunConfig:
+    """The settings with no more fragments than the model allows, unless they give the number."""
+    maximum = _fragments_max(specs, run.partition)
+    if "fragments" in run.model_fields_set or run.fragments <= maximum:
+        return run
+    return run.model_copy(update={"fragments": maximum})
+
+
+def _fragments_max(specs: Sequence[TensorSpec], partition: str) -> int:
+    if partition == "balanced":
+        return len(specs)
+    layers = [layer_of(spec.name) for spec in specs]  # all with None share one fragment
+    if partition == "layer":
+        return len(set(layers))
+    return len(layers) - layers.count(None) + (None in layers)

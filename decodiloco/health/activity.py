@@ -1,4 +1,4 @@
-"""The reducer that the diagnosis reads: who is in the run, and what happened lately. Pure.
+"""The reducer that the diagnosis reads: who is in the run, and what happened lately.
 
 Unlike the syncer's state it needs no opening and may start at any position, so the end of a tape
 is enough when the store is gone. Its memory does not grow with the tape. Times are the tape's.

@@ -1,4 +1,4 @@
-"""The problems of a run, from its activity and the newest heartbeats. Pure."""
+"""The problems of a run, from its activity and the newest heartbeats."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from decodiloco.config.times import DIAGNOSIS_SECONDS, PROBLEM_RECENT_SECONDS, R
 from decodiloco.health.activity import Presence, RunActivity
 from decodiloco.health.problems import Problem, format_age, format_some, worst_first
 from decodiloco.health.relay import is_leading, problems_in, wait_in
-from decodiloco.syncer.state import RunState
+from decodiloco.protocol.state import RunState
 from streams.heartbeats import Heartbeat
 
 REPLACEMENTS_MIN = 3  # fewer are ordinary restarts after a kill

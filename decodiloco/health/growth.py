@@ -1,4 +1,4 @@
-"""How much a run stores and how fast that grows, from the sizes on its tape. Pure."""
+"""How much a run stores and how fast that grows, from the sizes on its tape."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The kinds of problems that a run can have, worst first, each with what to do. Pure."""
+"""The kinds of problems that a run can have, worst first, each with what to do."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Waits and problems in heartbeats. Pure.
+"""Waits and problems in heartbeats.
 
 A process reports what it waits for, and why. The leader reports its diagnosis, since learners
 read neither the events nor the heartbeats of other learners. Older releases ignore these keys.

@@ -1,4 +1,4 @@
-"""The current token rate of a learner, by its own clock. Pure."""
+"""The current token rate of a learner, by its own clock."""
 
 from __future__ import annotations
 

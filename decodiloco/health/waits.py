@@ -2,13 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import asyncio
+from collections.abc import Awaitable, Callable
+from typing import Any, TypeVar
 
+from decodiloco.config.times import START_DENIED_RETRY_SECONDS, START_DENIED_SECONDS_MAX
 from decodiloco.errors import StoreDenied
 from decodiloco.health.problems import kind_of_wait
 from decodiloco.health.relay import wait_values
 from decodiloco.process.host import REAL_HOST, Host
 from streams.heartbeats import HeartbeatValue
+
+T = TypeVar("T")
 
 
 class Waits:
@@ -74,3 +79,21 @@ class DenialLimit:
     def reset(self) -> None:
         """Records an attempt that was not denied."""
         self._since_seconds = None
+
+
+# Lets a process start while the store denies access for some seconds.
+
+
+async def retry_denied(call: Callable[[], Awaitable[T]], log: Any) -> T:
+    """Logs the first denial at once, since the key may simply be wrong, and gives up soon."""
+    limit = DenialLimit(asyncio.get_running_loop().time, START_DENIED_SECONDS_MAX)
+    is_logged = False
+    while True:
+        try:
+            return await call()
+        except StoreDenied as error:
+            limit.check(error)
+            if not is_logged:
+                log.warning("waits for the store", reason=str(error))
+            is_logged = True
+        await asyncio.sleep(START_DENIED_RETRY_SECONDS)

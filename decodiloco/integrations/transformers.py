@@ -15,8 +15,8 @@ from transformers import TrainerCallback
 from decodiloco.config import Config
 from decodiloco.integrations.data import DataSource, ResumableBatches
 from decodiloco.integrations.progress import advance_schedule, split_cursor, tokens_in
+from decodiloco.learner.machine.state import LeaveReason
 from decodiloco.learner.session import Session, join
-from decodiloco.learner.state import LeaveReason
 from decodiloco.learner.step_hook import Loss
 from decodiloco.open_run import open_run
 from streams.errors import AskedWrongly

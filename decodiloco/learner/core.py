@@ -23,20 +23,24 @@ from collections.abc import Iterable, Mapping
 from threading import Lock
 
 from decodiloco.fragments.schedule import pace_steps, rounds_ahead
-from decodiloco.learner import local_events as local
-from decodiloco.learner import machine, residuals
-from decodiloco.learner.checkpoint import RawArrays
-from decodiloco.learner.commands import background_commands, boundary_commands, copies_in_use
-from decodiloco.learner.error_feedback import (
+from decodiloco.learner.checkpoint.format import RawArrays
+from decodiloco.learner.jobs import CheckpointJob, FetchJob, Job, OfferJob, Result, StoredDelta
+from decodiloco.learner.machine import fold as machine
+from decodiloco.learner.machine import local_events as local
+from decodiloco.learner.machine import residuals
+from decodiloco.learner.machine.commands import (
+    background_commands,
+    boundary_commands,
+    copies_in_use,
+)
+from decodiloco.learner.machine.error_feedback import (
     CodedResidual,
     ResidualStore,
     residuals_from_arrays,
     residuals_to_arrays,
 )
-from decodiloco.learner.host_copies import Arrays, HostCopy
-from decodiloco.learner.jobs import CheckpointJob, FetchJob, Job, OfferJob, Result, StoredDelta
-from decodiloco.learner.outbox import join_message, next_message
-from decodiloco.learner.state import (
+from decodiloco.learner.machine.outbox import join_message, next_message
+from decodiloco.learner.machine.state import (
     AdoptVersions,
     CheckpointRecord,
     CopyFragments,
@@ -50,7 +54,8 @@ from decodiloco.learner.state import (
     RunClock,
     StoreCheckpoint,
 )
-from decodiloco.learner.tensors import Handle, LearnerTensors
+from decodiloco.learner.tensors.host_copies import Arrays, HostCopy
+from decodiloco.learner.tensors.model import Handle, LearnerTensors
 from decodiloco.merge.model_digest import model_digest
 from decodiloco.store.blobs import BlobStore
 from streams.envelope import Envelope

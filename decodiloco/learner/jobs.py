@@ -8,12 +8,12 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Any
 
-from decodiloco.learner.checkpoint import RawArrays
-from decodiloco.learner.error_feedback import CodedResidual
-from decodiloco.learner.host_copies import Arrays, HostCopy
-from decodiloco.learner.inner_state import CapturedState, LoadedState
-from decodiloco.learner.state import CheckpointRecord, FetchVersion, OfferDelta
-from decodiloco.learner.tensors import Handle, LearnerTensors
+from decodiloco.learner.checkpoint.format import RawArrays
+from decodiloco.learner.checkpoint.inner_state import CapturedState, LoadedState
+from decodiloco.learner.machine.error_feedback import CodedResidual
+from decodiloco.learner.machine.state import CheckpointRecord, FetchVersion, OfferDelta
+from decodiloco.learner.tensors.host_copies import Arrays, HostCopy
+from decodiloco.learner.tensors.model import Handle, LearnerTensors
 from decodiloco.store.blobs import BlobStore
 from decodiloco.store.keys import checkpoint_key, delta_key, global_key
 from streams.manifest import Manifest

@@ -8,23 +8,23 @@ from pathlib import Path
 
 import torch
 
-from decodiloco.backends import Backends
 from decodiloco.config import Config, RunConfig, load_config
 from decodiloco.config.resolving import first_difference
+from decodiloco.connect.backends import Backends
 from decodiloco.errors import (
     BlobCorrupt,
     BlobMissing,
     ConfigDiffers,
     StoreDenied,
 )
+from decodiloco.learner.checkpoint.inner_state import LoadedState
 from decodiloco.learner.core import LearnerCore
-from decodiloco.learner.inner_state import LoadedState
 from decodiloco.learner.jobs import FetchCheckpointJob
-from decodiloco.learner.state import CheckpointRecord, LearnerState
-from decodiloco.learner.tensors import Handle
-from decodiloco.store import stored_opening
+from decodiloco.learner.machine.state import CheckpointRecord, LearnerState
+from decodiloco.learner.tensors.model import Handle
 from decodiloco.store.blobs import BlobStore
-from decodiloco.store.opening import Opening
+from decodiloco.store.run import stored_opening
+from decodiloco.store.run.opening import Opening
 from streams.errors import AskedWrongly, Corrupt
 from streams.event_parts import Moments, PassedOver
 from streams.events import RunOpened

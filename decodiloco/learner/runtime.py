@@ -12,8 +12,6 @@ from concurrent.futures import CancelledError, Future
 from contextlib import suppress
 from typing import Any, TypeVar, cast
 
-from decodiloco.archive.tape_check import check_tape
-from decodiloco.backends import Backends, open_backends
 from decodiloco.config import Config
 from decodiloco.config.resolving import resolve_config
 from decodiloco.config.times import (
@@ -21,18 +19,20 @@ from decodiloco.config.times import (
     NETWORK_CALL_MARGIN_SECONDS,
     TRANSFER_WAIT_LOG_SECONDS,
 )
+from decodiloco.connect.backends import Backends, open_backends
+from decodiloco.connect.tape_check import check_tape
 from decodiloco.errors import ConfigInvalid, Orphaned, StoreUnreachable
-from decodiloco.health.denied_start import retry_denied
+from decodiloco.health.waits import retry_denied
 from decodiloco.learner import joining
+from decodiloco.learner.checkpoint.inner_state import LoadedState
 from decodiloco.learner.core import LearnerCore
-from decodiloco.learner.host_copies import Arrays
-from decodiloco.learner.inner_state import LoadedState
 from decodiloco.learner.jobs import FetchCheckpointJob, FetchJob
-from decodiloco.learner.tensors import Handle, LearnerTensors
+from decodiloco.learner.tensors.host_copies import Arrays
+from decodiloco.learner.tensors.model import Handle, LearnerTensors
 from decodiloco.learner.transport import Transport
 from decodiloco.learner.wait_log import WaitLog
 from decodiloco.process.host import REAL_HOST
-from decodiloco.store.opening import Opening
+from decodiloco.store.run.opening import Opening
 from streams.errors import Failure, Trouble
 from streams.event_parts import Moments
 

@@ -22,20 +22,20 @@ from typing import Any, get_args
 import torch
 from torch import nn
 
-from decodiloco.backends import Backends
 from decodiloco.config import Config
 from decodiloco.config.times import LEAVE_SECONDS_MAX
+from decodiloco.connect.backends import Backends
+from decodiloco.fragments.part import local_tensor
 from decodiloco.learner.joining import as_config
-from decodiloco.learner.loss_reader import LossReader
+from decodiloco.learner.machine.state import LeaveReason
+from decodiloco.learner.members import join_as_rank
 from decodiloco.learner.membership import Member, Membership, StepReport
-from decodiloco.learner.ranks.members import join_as_rank
 from decodiloco.learner.ranks.rendezvous import find_group
 from decodiloco.learner.ranks.wire import Wire
 from decodiloco.learner.runtime import LearnerRuntime
-from decodiloco.learner.state import LeaveReason
 from decodiloco.learner.step_hook import MicroBatches, StepHook
-from decodiloco.learner.tensors import LearnerTensors
-from decodiloco.learner.user_model import Masters, OnAdopt, UserModel, as_optimizers
+from decodiloco.learner.tensors.model import LearnerTensors
+from decodiloco.learner.tensors.user_model import Masters, OnAdopt, UserModel, as_optimizers
 from decodiloco.process.host import REAL_HOST
 from streams.codec import pack, unpack
 from streams.errors import AskedWrongly
@@ -273,3 +273,36 @@ def _pack_cursor(call: str, cursor: Any) -> bytes:
             f"session.{call}: cursor must be at most {CURSOR_BYTES_MAX} bytes, got {len(packed)}"
         )
     return packed
+
+
+# Reads the loss of a step without making the CPU wait for the device.
+
+
+class LossReader:
+    """A loss on an accelerator is reported late: by one step, or more if the CPU is far ahead."""
+
+    def __init__(self) -> None:
+        self._newest: float | None = None
+        self._copying: tuple[torch.Tensor, Any] | None = None
+
+    def read(self, loss: float | torch.Tensor) -> float:
+        """The newest loss that is known on the host."""
+        if not isinstance(loss, torch.Tensor):
+            return float(loss)
+        loss = local_tensor(loss)
+        return self.read_late(loss) if loss.device.type in ("cuda", "xpu") else float(loss)
+
+    def read_late(self, loss: torch.Tensor) -> float:
+        """Starts an asynchronous copy, and returns an earlier one. Only the first call waits."""
+        if self._newest is None:
+            self._newest = float(loss)
+        if self._copying is not None:
+            copy, copied = self._copying
+            if not copied.query():
+                return self._newest
+            self._newest = float(copy)
+        backend = torch.get_device_module(loss.device)
+        copy, copied = loss.to("cpu", non_blocking=True, copy=True), backend.Event()
+        copied.record(backend.current_stream(loss.device))
+        self._copying = copy, copied
+        return self._newest

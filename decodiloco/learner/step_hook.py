@@ -9,7 +9,7 @@ import torch
 from torch.optim import Optimizer
 
 from decodiloco.fragments.part import local_tensor
-from decodiloco.learner.state import LeaveReason
+from decodiloco.learner.machine.state import LeaveReason
 from streams.errors import AskedWrongly
 
 INCOMPLETE_STEPS_MAX = 100  # in a row; a gradient scaler skips about 16 to find its scale

@@ -2,27 +2,34 @@
 
 from __future__ import annotations
 
+import math
 import shutil
 import sys
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from decodiloco.backends import check_backends
+from blake3 import blake3
+
 from decodiloco.config import Config, parse_config
-from decodiloco.config.auto_outer import expected_versions, is_long
 from decodiloco.config.loading import read_tables
 from decodiloco.config.overrides import apply_override
-from decodiloco.config.recipe import with_recipe
-from decodiloco.config.resolving import flatten
+from decodiloco.config.recipe import expected_versions, is_long, with_recipe
+from decodiloco.config.resolving import continued_config, flatten, resolve_config
+from decodiloco.connect.backends import check_backends
 from decodiloco.errors import Disagreement
 from decodiloco.local import settings
 from decodiloco.local.cluster import ClusterSize, LocalCluster
 from decodiloco.local.display import Display
-from decodiloco.local.earlier_run import check_finished_run
+from decodiloco.local.earlier_run import (
+    check_finished_run,
+    is_replaceable,
+    set_aside,
+    stored_settings,
+)
 from decodiloco.local.local_config import (
     EMBEDDED_NATS_URL,
     folder_store,
@@ -30,21 +37,32 @@ from decodiloco.local.local_config import (
     with_learners,
 )
 from decodiloco.local.plan import Kill, check_ranks, learner_ids, merger_ids, plan_kills, syncer_ids
-from decodiloco.local.preflight import prepare_folder
+from decodiloco.local.progress import RunProgress
 from decodiloco.local.run_folder import (
+    check_same_run,
     existing_config,
     existing_summary,
     is_reachable,
     lock_folder,
+    write_atomically,
     write_summary,
 )
-from decodiloco.local.summary import next_commands, summarize, summary_lines
 from decodiloco.process.signals import run_until_stopped
+from decodiloco.training.text.corpus import read_corpus
+from decodiloco.training.text.hf_source import check_installed
+from decodiloco.training.text.plan import find_text
+from decodiloco.training.text.shards import TextChanged, check_batch_split
 from streams.address import redacted_address
-from streams.errors import ServerUnreachable
+from streams.codec import pack
+from streams.errors import AskedWrongly, ServerUnreachable
 from streams.json_text import to_json
 
 EXIT_INTERRUPTED = 130
+
+TEXT_ID_FILE = "text.digest"
+TENSORS_PER_LAYER = 6  # of the built-in decoder
+
+LOSS_RISE_MIN = 0.02  # a smaller rise over the best evaluation is not worth a warning
 
 
 @dataclass(frozen=True, slots=True)
@@ -193,3 +211,205 @@ def print_summary(summary: dict[str, Any], as_json: bool, *, with_export: bool =
     if summary["digests_equal"] is False:
         raise Disagreement(f"run {summary['run']}: the learners ended with different models")
     return 0
+
+
+# What `demo` and `up` check before they start a server: model, device, text and the folder.
+
+
+def prepare_folder(
+    folder: Path, requested: Config, ranks: int, note: Callable[[str], None]
+) -> Config:
+    """Check everything that needs no server, and return the config to run with.
+
+    Other settings or another text replace the folder's run if it has merged nothing. Otherwise
+    they raise ConfigDiffers or TextChanged.
+    """
+    config, existing = requested, existing_config(folder)
+    if existing is None:
+        text_id = _check_training(requested, ranks)
+    else:
+        try:
+            config, text_id = _check_continuation(folder, existing, requested, ranks)
+            refusal = None
+        except AskedWrongly as error:
+            refusal = error
+        is_corrected = refusal is not None or config.run != requested.run
+        if is_corrected and is_replaceable(folder, existing):
+            config, text_id = requested, _check_training(requested, ranks)
+            kept = set_aside(folder, existing)
+            note(f"the earlier run here merged nothing; starting anew, its logs are in {kept}")
+        elif refusal is not None:
+            raise refusal
+    write_atomically(folder / TEXT_ID_FILE, text_id + "\n")
+    return config
+
+
+def _check_continuation(
+    folder: Path, existing: Config, requested: Config, ranks: int
+) -> tuple[Config, str]:
+    """The config that continues the folder's run, and the id of its text."""
+    opened = stored_settings(existing)
+    check_same_run(folder, requested, opened)
+    config = continued_config(existing, requested)
+    text_id = _check_training(resolve_config(config, opened) if opened else config, ranks)
+    path = folder / TEXT_ID_FILE
+    before = path.read_text("utf-8", "replace").strip() if path.exists() else text_id
+    if before != text_id and not config.here.accept_changed_text:
+        raise TextChanged(before, text_id)
+    return config, text_id
+
+
+def _check_training(config: Config, ranks: int) -> str:
+    """Raise what the opener or a learner would raise. Returns the id of the text.
+
+    Torch takes seconds to load, so it is only asked about settings that may be wrong.
+    """
+    run = config.run
+    check_batch_split(run.training.batch_sequences, ranks)
+    if run.model.source:  # the opener checks the model and samples the text
+        check_installed()
+        sizes = {name: file.stored_bytes for name, file in find_text(run.training.data).items()}
+        text_id = blake3(pack(sizes)).hexdigest(8)
+    else:
+        text_id = read_corpus(run.training, run.model.context).text_id()
+    surely_fit = run.model.layers * (1 if run.partition == "layer" else TENSORS_PER_LAYER)
+    if not run.model.source and "fragments" in run.model_fields_set and run.fragments > surely_fit:
+        from decodiloco.fragments.trained_tensors import trained_tensors
+        from decodiloco.training.gpt import build_gpt
+
+        trained_tensors(build_gpt(run.model)).layout(run)
+    if config.here.device != "cpu":
+        from decodiloco.training.ranks import rank_device
+
+        rank_device(config.here.device, ranks - 1)
+    return text_id
+
+
+# The summary of a finished run: as plain values for `--json`, and as text.
+
+
+def summarize(progress: RunProgress, folder: str) -> dict[str, Any]:
+    """The summary as plain values; `steps` are the inner steps of all learners together."""
+    state, report = progress.state, progress.report(0.0)
+    learners = report["learners"]
+    outages = [outage for outage in progress.outages if outage.seconds is not None]
+    matches = progress.view.finished_digests().values()
+    best = min(progress.view.comparable_evaluations(), key=lambda each: each.loss, default=None)
+    return {
+        "dir": folder,
+        "tape": f"{folder}/run.tape",
+        "run": state.run,
+        "learners": len(learners),
+        "tokens": report["tokens"],
+        "steps": sum(learner["step"] for learner in learners),
+        "merges": state.step,
+        "refused": progress.refused,
+        "kills": len(progress.injected_faults),
+        "loss_first": report["loss_first"],
+        "loss_last": report["loss_last"],
+        "loss_best": best.loss if best else None,
+        "loss_best_step": best.step if best else None,
+        "longest_merge_gap_seconds": round(progress.merge_gap_seconds, 3),
+        "learner_steps": {learner["learner"]: learner["step"] for learner in learners},
+        "lives": {id_: len(each) for id_, each in sorted(progress.view.active_periods.items())},
+        "struck": [{"target": kill.target, "step": kill.seed} for kill in progress.injected_faults],
+        "takeover_seconds": max((round(o.seconds or 0.0, 3) for o in outages), default=None),
+        "outages": [
+            {"syncer": outage.syncer, "learners_stepped": outage.steps_made()} for outage in outages
+        ],
+        "left_early": [each["learner"] for each in learners if each["state"] != "finished"],
+        "digests_equal": all(matches) if matches else None,
+        "digest": state.closed.digest.hex() if state.closed else None,
+    }
+
+
+def summary_lines(summary: Mapping[str, Any]) -> list[str]:
+    """The summary as text."""
+    steps = ", ".join(f"{id_} {count}" for id_, count in summary["learner_steps"].items())
+    lines = [
+        f"{summary['learners']} learners trained {summary['tokens']:,} tokens in "
+        f"{summary['steps']:,} inner steps ({steps})",
+        f"{summary['merges']} merges; {_count(summary['refused'], 'message')} refused",
+        *_loss_lines(summary),
+        *_kill_lines(summary),
+        *_rejoin_lines(summary),
+    ]
+    lines.append(f"longest time between merges: {summary['longest_merge_gap_seconds']:.1f} s")
+    lines.extend(_end_lines(summary))
+    return lines
+
+
+def next_commands(
+    summary: Mapping[str, Any], replay: str = "replay", *, with_export: bool = False
+) -> list[str]:
+    """Commands that inspect the run; `replay` is the command's name or path on this machine."""
+    folder = summary["dir"]
+    middle = max(1, summary["merges"] // 2)
+    commands = {
+        f"{replay} watch {folder}": "see the run in a browser",
+        f"{replay} verify {folder}": "recompute every merge from the stored deltas",
+        f"{replay} show {folder}": "print the recorded events",
+        f"{replay} state {folder} --step {middle} -o m.safetensors": "write the model at this step",
+    }
+    if with_export:
+        commands[f"{replay} export {folder} -o model"] = "write a Hugging Face folder"
+    width = max(map(len, commands))
+    return [f"{command:<{width}}   {does}" for command, does in commands.items()]
+
+
+def _loss_lines(summary: Mapping[str, Any]) -> list[str]:
+    first, last = summary["loss_first"], summary["loss_last"]
+    if first is None:
+        return ["the merged model was not evaluated"]
+    if last is None or not math.isfinite(last):
+        last, result = math.inf, "not finite"
+    else:
+        change = 100.0 * abs(1.0 - last / first) if first else 0.0
+        result = f"{last:.3f} ({change:.0f} % {'higher' if last > first else 'lower'})"
+    line = f"held-out loss of the merged model: {first:.3f} -> {result}"
+    best, step = summary.get("loss_best"), summary.get("loss_best_step")  # not in older summaries
+    if best is None or last <= best * (1.0 + LOSS_RISE_MIN):
+        return [line]
+    return [
+        f"held-out loss of the merged model ROSE: {first:.3f} at the start, best {best:.3f} at "
+        f"step {step}, {last:.3f} at the end",
+        "  it overfits or diverges: use more text, fewer steps or a lower training.lr",
+        f"  the best model: replay state {summary['dir']} --step {step} -o best.safetensors",
+    ]
+
+
+def _end_lines(summary: Mapping[str, Any]) -> list[str]:
+    early = ", ".join(summary["left_early"])
+    lines = [f"left before the end: {early}"] if early else []
+    if summary["digests_equal"]:
+        who = "the other learners" if early else "all learners"
+        return [*lines, f"{who} ended with the same model: {summary['digest'][:16]}"]
+    if summary["digests_equal"] is None:
+        return lines
+    return [*lines, "ALARM: the learners ended with different models"]
+
+
+def _kill_lines(summary: Mapping[str, Any]) -> list[str]:
+    if not summary["kills"]:
+        return []  # kills from outside are not on the tape
+    kills = ", ".join(f"{kill['target']} at step {kill['step']}" for kill in summary["struck"])
+    lines = [f"killed with kill -9: {kills}"]
+    if summary["takeover_seconds"] is not None:
+        lines.append(f"a standby syncer took over within {summary['takeover_seconds']:.1f} s")
+    for outage in summary["outages"]:
+        steps = ", ".join(f"{id_} +{n}" for id_, n in outage["learners_stepped"].items())
+        stalled = [id_ for id_, n in outage["learners_stepped"].items() if n == 0]
+        verdict = f"; STALLED: {', '.join(stalled)}" if stalled else "; none stalled"
+        made = f"{steps}{verdict}" if steps else "no heartbeats"
+        lines.append(f"learner steps while {outage['syncer']} was down: {made}")
+    return lines
+
+
+def _rejoin_lines(summary: Mapping[str, Any]) -> list[str]:
+    joins = summary.get("lives", {})
+    rejoined = [f"{id_} ({_count(n - 1, 'time')})" for id_, n in joins.items() if n > 1]
+    return [f"learners that rejoined: {', '.join(rejoined)}"] if rejoined else []
+
+
+def _count(number: int, noun: str) -> str:
+    return f"{number} {noun}" if number == 1 else f"{number} {noun}s"

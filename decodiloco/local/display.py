@@ -17,7 +17,7 @@ from rich.text import Text
 
 from decodiloco.config.times import PROGRESS_LOG_SECONDS
 from decodiloco.local.progress import RunProgress
-from decodiloco.status.report import StatusReport
+from decodiloco.monitor.status.report import StatusReport
 
 LEARNER_COLOURS = ("cyan", "magenta", "yellow", "green", "blue", "red")
 STATE_STYLES = {"training": "green", "finished": "green", "waiting": "yellow", "silent": "red"}

@@ -12,10 +12,10 @@ from decodiloco.config import Config, RunConfig
 from decodiloco.config.times import CONFIG_STORE_SECONDS_MAX
 from decodiloco.local.run_folder import check_same_run, existing_config, holds_tape
 from decodiloco.local.supervisor import stop_leftover_processes
+from decodiloco.store.backends.open_store import open_store
 from decodiloco.store.blobs import BlobStore
 from decodiloco.store.keys import BLOB_KINDS, prefixes_of
-from decodiloco.store.open_store import open_store
-from decodiloco.store.opening import OPENING_BYTES_MAX, decode_opening
+from decodiloco.store.run.opening import OPENING_BYTES_MAX, decode_opening
 from streams.errors import AskedWrongly, Failure, Trouble
 from streams.manifest import Manifest
 

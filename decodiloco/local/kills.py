@@ -5,12 +5,12 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Sequence
 
-from decodiloco.commands.close import random_incarnation
 from decodiloco.config.times import (
     KILL_POLL_SECONDS,
     KILL_TAPE_SECONDS_MAX,
     KILL_TARGET_SECONDS_MAX,
 )
+from decodiloco.connect.close import random_incarnation
 from decodiloco.errors import Disagreement
 from decodiloco.local.plan import Kill, find_target, syncer_ids
 from decodiloco.local.progress import RunProgress

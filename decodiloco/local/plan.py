@@ -1,4 +1,4 @@
-"""The processes of a local cluster, with their commands, and the kills planned for them. Pure."""
+"""The processes of a local cluster, with their commands, and the kills planned for them."""
 
 from __future__ import annotations
 
@@ -173,7 +173,7 @@ def _learner_process(folder: str, id_: str, ranks: int) -> ProcessSpec:
     one = _command_process("learner", folder, f"learner-{id_}", id_)
     if ranks == 1:
         return one
-    return ProcessSpec(one.name, id_, "decodiloco.local.launch_ranks", (str(ranks), *one.arguments))
+    return ProcessSpec(one.name, id_, "decodiloco.cli.launch_ranks", (str(ranks), *one.arguments))
 
 
 def _command_process(command: str, folder: str, name: str, id_: str) -> ProcessSpec:

@@ -10,11 +10,11 @@ from dataclasses import dataclass, field
 from decodiloco.config.times import faded_seconds
 from decodiloco.health.diagnosis import diagnose, quorum_sizes
 from decodiloco.health.problems import Problem
-from decodiloco.status.describe import describe
-from decodiloco.status.report import StatusReport, status_report
-from decodiloco.status.run_view import empty_view
-from decodiloco.store.opening import Opening
-from decodiloco.syncer.state import RunState
+from decodiloco.monitor.status.describe import describe
+from decodiloco.monitor.status.report import StatusReport, status_report
+from decodiloco.monitor.status.run_view import empty_view
+from decodiloco.protocol.state import RunState
+from decodiloco.store.run.opening import Opening
 from streams.envelope import Envelope
 from streams.events import (
     DeltaRefused,

@@ -60,7 +60,7 @@ def embedded_server(folder: Path, nats_url: str, wanted: bool) -> Iterator[None]
         return
     if not needs_embedded_server(nats_url):
         raise AskedWrongly(f"{nats_url} is in use or is not a local address: omit --local")
-    from streams.nats_server import NatsServer
+    from streams.nats.server import NatsServer
 
     with lock_folder(folder):
         server = NatsServer.start(folder / "nats", urlsplit(nats_url).port)

@@ -11,7 +11,7 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
-from decodiloco.merge.exact import BLOCK_ELEMENTS, Doubles, Floats
+from decodiloco.exact import BLOCK_ELEMENTS, Doubles, Floats
 from decodiloco.merge.kernels import step_elements, sum_blocks
 
 EncodedElements = npt.NDArray[np.float32] | npt.NDArray[np.uint16]

@@ -24,7 +24,7 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from decodiloco.merge.exact import (
+from decodiloco.exact import (
     BLOCK_ELEMENTS,
     TILE_ELEMENTS,
     DotSum,

@@ -6,9 +6,11 @@ machine and with any number of threads. Nothing is stored here.
 
 from __future__ import annotations
 
+import threading
 import time
 from collections.abc import Callable, Mapping
 
+from decodiloco.config.times import MERGE_FETCH_PAUSE_SECONDS, MERGE_FETCH_PAUSE_SECONDS_MAX
 from decodiloco.errors import BlobCorrupt, BlobMissing, StoreUnreachable
 from decodiloco.merge import gates
 from decodiloco.merge.merge_pass import MergePass, PreviousVersion, UnfitDeltas, check_this_thread
@@ -18,14 +20,13 @@ from decodiloco.merge.order import (
     MergedFragment,
     MergeOrder,
     MergeSettings,
+    StoredMerge,
 )
 from decodiloco.merge.read_ahead import ReadAheadPool
 from decodiloco.merge.report import decode_report
-from decodiloco.merge.retrying_store import RetryingStore
-from decodiloco.store.blobs import BlobStore
+from decodiloco.store.blobs import BlobStore, read_small
+from decodiloco.store.formats.tensors import Part, RangeReader, TensorBlob, open_tensors
 from decodiloco.store.keys import global_key, outer_key, report_key
-from decodiloco.store.small_blobs import read_small
-from decodiloco.store.tensors import TensorBlob, open_tensors
 from streams.event_parts import LeftOut
 
 __all__ = [
@@ -147,3 +148,64 @@ def _left_out(reasons: Mapping[int, str]) -> tuple[LeftOut, ...]:
     return tuple(
         LeftOut(position=position, reason=reasons[position]) for position in sorted(reasons)
     )
+
+
+# Retries reads of blobs that are not in the store yet, or while it does not answer.
+
+
+class RetryingStore:
+    """Reads ranges for one merge and waits for at most `seconds_max` in total.
+
+    The limit is shared, so many missing blobs delay a merge no longer than one. Once it is used up,
+    each read still gets one attempt.
+    """
+
+    def __init__(
+        self, store: RangeReader, seconds_max: float, sleep: Callable[[float], None]
+    ) -> None:
+        assert seconds_max >= 0
+        self._store = store
+        self._left_seconds = seconds_max
+        self._sleep = sleep
+        self._lock = threading.Lock()
+
+    def read(self, key: str, start: int, stop: int, bypass_cache: bool = False) -> Part:
+        """Return `stop - start` bytes, or raise the last BlobMissing or StoreUnreachable."""
+        pause_seconds: float = MERGE_FETCH_PAUSE_SECONDS
+        while True:
+            try:
+                return self._store.read(key, start, stop, bypass_cache)
+            except (BlobMissing, StoreUnreachable):
+                if not self._sleep_within_limit(pause_seconds):
+                    raise
+            pause_seconds = min(2 * pause_seconds, MERGE_FETCH_PAUSE_SECONDS_MAX)
+
+    def _sleep_within_limit(self, pause_seconds: float) -> bool:
+        with self._lock:
+            granted_seconds = min(pause_seconds, self._left_seconds)
+            self._left_seconds -= granted_seconds
+        if granted_seconds <= 0:
+            return False
+        self._sleep(granted_seconds)
+        return True
+
+
+# A merge from its order to its stored blobs, as syncers and mergers run it.
+
+
+def merge_and_store(
+    order: MergeOrder,
+    store: BlobStore,
+    threads: int = 1,
+    sleep: Callable[[float], None] = time.sleep,
+) -> StoredMerge | AbandonedMerge:
+    """Merge a fragment and store its new version. Raises what `merge_fragment` raises.
+
+    This is idempotent: every call, on any machine, stores the same bytes under the same keys.
+    """
+    result = merge_fragment(order, store, threads, sleep)
+    if not isinstance(result, MergedFragment):
+        return result
+    for key, parts in result.blobs(order):
+        store.put(key, parts)
+    return result.to_stored()

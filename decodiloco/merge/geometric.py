@@ -14,7 +14,7 @@ from collections.abc import Iterator, Sequence
 
 import numpy as np
 
-from decodiloco.merge.exact import TILE_ELEMENTS, DotSum, Doubles, Floats, to_float32, tree_sum
+from decodiloco.exact import TILE_ELEMENTS, DotSum, Doubles, Floats, to_float32, tree_sum
 
 WEISZFELD_STEPS = 32
 RELATIVE_DISTANCE_MIN = 2.0**-20  # of the longest norm; bounds the pull of a delta close to z

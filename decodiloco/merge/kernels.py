@@ -13,20 +13,17 @@ and tensors begin anywhere in a blob.
 
 from __future__ import annotations
 
+from typing import Any
+
 import numpy as np
 from llvmlite import ir
 from numba import njit, types
 from numba.core import cgutils
 from numba.extending import intrinsic
 
-from decodiloco.merge.exact import BLOCK_ELEMENTS
-from decodiloco.merge.jit import (
-    FLOAT32_INPUT,
-    JIT_OPTIONS,
-    compile_cached,
-    input_array,
-    output_array,
-)
+from decodiloco.exact import BLOCK_ELEMENTS
+
+JIT_OPTIONS = {"nogil": True, "error_model": "numpy", "fastmath": False}
 
 ROWS = 16
 ROW_ELEMENTS = BLOCK_ELEMENTS // ROWS
@@ -39,6 +36,45 @@ _PREFETCH_READ, _PREFETCH_L2, _PREFETCH_DATA = 0, 2, 1  # arguments of `llvm.pre
 
 _INT64, _INT32 = ir.IntType(64), ir.IntType(32)
 _ADDRESS_BYTES, _FLOAT64_BYTES, _FLOAT32_BYTES = 8, 8, 4
+
+
+# How the kernels are compiled and cached.
+#
+# No option may change a bit: no fast-math, and no reductions in an order of the compiler's choice.
+# numba finds a cached kernel by the time and size of its source file, so everything that a kernel
+# calls must be in the same file.
+
+
+def compile_cached(signatures):
+    """Compile for these signatures at import and cache the result.
+
+    The cache is beside the module or in the user's cache folder; NUMBA_CACHE_DIR names another
+    one. If neither can be written to, each start compiles again, which takes seconds.
+    """
+
+    def compile_now(function):
+        try:
+            return njit(signatures, cache=True, **JIT_OPTIONS)(function)
+        except RuntimeError as error:
+            if "no locator available" not in str(error):
+                raise
+            return njit(signatures, **JIT_OPTIONS)(function)
+
+    return compile_now
+
+
+def input_array(item: Any) -> Any:
+    return types.Array(item, 1, "C", readonly=True)
+
+
+def output_array(item: Any, dimensions: int = 1) -> Any:
+    return types.Array(item, dimensions, "C")
+
+
+FLOAT32_INPUT = input_array(types.float32)
+
+
+# Compiled kernels: sums over the blocks of several deltas, and the outer step.
 
 
 class _VectorBuilder:

@@ -16,10 +16,10 @@ from typing import TYPE_CHECKING, TypeVar
 import numpy as np
 
 from decodiloco.errors import BlobCorrupt, BlobMissing, StoreUnreachable
+from decodiloco.exact import TILE_ELEMENTS, Floats, normalize_weights, tree_sum
 from decodiloco.fragments.layout import LayoutTensor
 from decodiloco.merge import direction, gates, kernel_loading, tensor_numpy
 from decodiloco.merge.direction import Agreement, DirectionSums
-from decodiloco.merge.exact import TILE_ELEMENTS, Floats, normalize_weights, tree_sum
 from decodiloco.merge.geometric import gram_matrix
 from decodiloco.merge.norms import measure_window
 from decodiloco.merge.order import MergedFragment, MergeOrder
@@ -41,10 +41,10 @@ from decodiloco.merge.report import (
 )
 from decodiloco.merge.self_test import self_test
 from decodiloco.merge.tensor_buffer import TensorBuffer
-from decodiloco.merge.tile_executor import TileExecutor
-from decodiloco.store.blob_builder import BlobBuilder
-from decodiloco.store.codecs import LOSSLESS
-from decodiloco.store.tensors import PreparedBlob, TensorBlob
+from decodiloco.merge.tensor_compiled import TileExecutor
+from decodiloco.store.formats.blob_builder import BlobBuilder
+from decodiloco.store.formats.codecs import LOSSLESS
+from decodiloco.store.formats.tensors import PreparedBlob, TensorBlob
 from streams.event_parts import LeftOut
 
 if TYPE_CHECKING:

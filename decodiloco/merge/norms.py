@@ -9,11 +9,11 @@ import math
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
-from decodiloco.merge.exact import TILE_ELEMENTS, ordered_sum, square_sum
+from decodiloco.exact import TILE_ELEMENTS, ordered_sum, square_sum
 from decodiloco.merge.order import MergeOrder
 from decodiloco.merge.plan import COHORT_SIZE_MIN, HISTORY_VERSIONS, median
 from decodiloco.merge.report import Report, append_version
-from decodiloco.store.tensors import TensorBlob
+from decodiloco.store.formats.tensors import TensorBlob
 
 WARM_UP_GROWTH = 5.0  # times `norm_clip`: how far a single delta may outgrow a short history
 REFERENCE_PEAK_SHARE = 0.1  # a fresh optimizer takes steps of the old size, also at convergence

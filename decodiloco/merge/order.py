@@ -8,8 +8,8 @@ from fractions import Fraction
 
 from decodiloco.fragments.layout import LayoutTensor
 from decodiloco.merge.rules import token_weight
+from decodiloco.store.formats.tensors import Part, PreparedBlob
 from decodiloco.store.keys import global_key, outer_key, report_key
-from decodiloco.store.tensors import Part, PreparedBlob
 from streams.event_parts import LeftOut
 from streams.manifest import Manifest
 

@@ -10,8 +10,8 @@ from __future__ import annotations
 
 import numpy as np
 
+from decodiloco.exact import Floats, to_float32
 from decodiloco.merge import kernel_loading
-from decodiloco.merge.exact import Floats, to_float32
 
 
 def outer_step(

@@ -11,10 +11,8 @@ from dataclasses import dataclass
 from fractions import Fraction
 from typing import Literal
 
-from decodiloco.merge.exact import normalize_weights
+from decodiloco.exact import normalize_weights, ordered_sum, to_float32
 from decodiloco.merge.geometric import Gram, median_scales
-from decodiloco.merge.mean import mean_scales
-from decodiloco.merge.radial import directional_scales, mean_norm, radial_factor
 
 Rule = Literal["radial", "mean", "trimmed", "median"]
 
@@ -22,6 +20,8 @@ NORM_MAX = 2.0**64  # longer deltas are left out, so that sums of the others sta
 NORM_MIN = 2.0**-100  # shorter deltas count as zero: w / norm would exceed float32
 HISTORY_VERSIONS = 8
 COHORT_SIZE_MIN = 3  # the median of fewer norms does not identify an outlier
+
+CANCELLED_SHARE = 2.0**-20
 
 
 @dataclass(frozen=True, slots=True)
@@ -132,3 +132,46 @@ def _checked_norm(squares: float) -> float:
     assert math.isfinite(squares) and 0.0 <= squares <= NORM_MAX**2, "must have passed the gates"
     norm = math.sqrt(squares)
     return norm if norm >= NORM_MIN else 0.0
+
+
+# Weighted averaging, the rule for embeddings (paper section D.2).
+
+
+def mean_scales(weights: Sequence[float], clips: Sequence[float]) -> tuple[float, ...]:
+    """The scales s_m = f32(w_m c_m) of the merge Σ s_m Δ_m.
+
+    `weights` are w_m, normalized to Σ w = 1; `clips` are c_m = min(1, limit / ‖Δ_m‖).
+    """
+    return tuple(to_float32(weight * clip) for weight, clip in zip(weights, clips, strict=True))
+
+
+# Radial-directional averaging (paper section D.2).
+#
+#     Merge = ( Σ w_m ‖Δ_m‖ / Σ w_m ) · φ( Σ w_m φ(Δ_m) ),  φ(x) = x / ‖x‖
+#
+# The norm of the result is the mean of the norms, whatever the angles between the deltas; that of a
+# plain mean shrinks with the angles. (The paper prints the first norm without its bars.)
+
+
+def directional_scales(weights: Sequence[float], norms: Sequence[float]) -> tuple[float, ...]:
+    """The scales s_m = f32(w_m / ‖Δ_m‖) of the direction D = Σ s_m Δ_m; zero for norm zero."""
+    return tuple(
+        to_float32(weight / norm) if norm else 0.0
+        for weight, norm in zip(weights, norms, strict=True)
+    )
+
+
+def mean_norm(weights: Sequence[float], norms: Sequence[float], clips: Sequence[float]) -> float:
+    """Σ w_m c_m ‖Δ_m‖ / Σ w_m in float64: clips shorten a delta and leave its direction alone."""
+    lengths = [w * (norm * clip) for w, norm, clip in zip(weights, norms, clips, strict=True)]
+    return ordered_sum(lengths) / ordered_sum(weights)
+
+
+def radial_factor(radial: float, weights: Sequence[float], direction_norm: float) -> float:
+    """f32(radial / ‖D‖), which rescales D to the outer gradient; zero if D has cancelled.
+
+    The s_m are rounded to 24 bits, so below ‖D‖ = 2^-20 Σ w_m the direction is rounding error.
+    """
+    if direction_norm <= CANCELLED_SHARE * ordered_sum(weights):
+        return 0.0
+    return to_float32(radial / direction_norm)

@@ -12,7 +12,7 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from types import TracebackType
 from typing import TypeVar
 
-from decodiloco.store.tensors import RangeReader, TensorBlob
+from decodiloco.store.formats.tensors import RangeReader, TensorBlob
 from streams.errors import Failure
 
 T = TypeVar("T")

@@ -8,13 +8,13 @@ from fractions import Fraction
 
 import numpy as np
 
+from decodiloco.exact import Floats, square_sum
 from decodiloco.merge import kernel_loading, tensor_numpy
-from decodiloco.merge.exact import Floats, square_sum
 from decodiloco.merge.geometric import gram_matrix
 from decodiloco.merge.outer import rescale
 from decodiloco.merge.plan import NORM_MAX, Clipping, Rule, compute_factor_and_norm, plan_merge
 from decodiloco.merge.tensor_buffer import ArrayBuffer, split_tiles
-from decodiloco.merge.tile_executor import TileExecutor
+from decodiloco.merge.tensor_compiled import TileExecutor
 
 
 def token_weight(tokens: int, inner_steps: int) -> Fraction:
@@ -36,8 +36,8 @@ def merge_tensor(
     """Merge the deltas Δ_m of one tensor into its outer gradient.
 
     - mean: Σ w_m Δ_m / Σ w_m
-    - radial: radial-directional averaging, see `decodiloco.merge.radial`
-    - trimmed, median: see `decodiloco.merge.trimmed` and `decodiloco.merge.geometric`
+    - radial: radial-directional averaging, see `decodiloco.merge.plan`
+    - trimmed, median: see `decodiloco.merge.tensor_numpy` and `decodiloco.merge.geometric`
 
     A single delta is returned unchanged, to the bit. A zero or cancelled direction gives zeros.
 

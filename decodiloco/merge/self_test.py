@@ -9,7 +9,7 @@ import numpy as np
 from blake3 import blake3
 
 from decodiloco.errors import Disagreement
-from decodiloco.merge.exact import BLOCK_ELEMENTS, Floats, square_sum
+from decodiloco.exact import BLOCK_ELEMENTS, Floats, square_sum
 from decodiloco.merge.outer import outer_step
 from decodiloco.merge.rules import merge_tensor
 

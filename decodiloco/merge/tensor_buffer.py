@@ -8,7 +8,7 @@ from typing import Protocol, TypeVar
 import numpy as np
 import numpy.typing as npt
 
-from decodiloco.merge.exact import TILE_ELEMENTS, Floats
+from decodiloco.exact import TILE_ELEMENTS, Floats
 
 Scalar = TypeVar("Scalar", np.float32, np.uint16)
 

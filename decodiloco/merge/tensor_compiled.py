@@ -6,26 +6,22 @@ rows in the table of sums. `decodiloco.merge.tensor_numpy` defines the results.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections import deque
+from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import Future, ThreadPoolExecutor
 from functools import partial
 
 import numpy as np
 
+from decodiloco.exact import BLOCK_ELEMENTS, TILE_ELEMENTS, Doubles, Floats, to_float32, tree_sum
 from decodiloco.merge.compiled import EncodedElements, step_tile, sum_tile
 from decodiloco.merge.direction import DirectionSums
-from decodiloco.merge.exact import (
-    BLOCK_ELEMENTS,
-    TILE_ELEMENTS,
-    Doubles,
-    Floats,
-    to_float32,
-    tree_sum,
-)
 from decodiloco.merge.plan import MergePlan, SquareSums
 from decodiloco.merge.tensor_buffer import TensorBuffer
-from decodiloco.merge.tile_executor import TileExecutor
 
 _NO_MOMENTUM = np.empty(0, np.float32)
+
+PENDING_PER_THREAD = 2
 
 
 def sum_deltas(
@@ -114,3 +110,29 @@ def _step_tile(
     assert is_finite, "parameters are not finite after the outer step"
     parameter.finalize(span[0], stepped)
     momentum.finalize(span[0], gradient)
+
+
+# Runs the work on a tensor's tiles: in the calling thread or in a thread pool.
+
+
+class TileExecutor:
+    """Without a pool, `submit` runs the work at once. With one, at most so many tiles wait."""
+
+    def __init__(self, pool: ThreadPoolExecutor | None = None, threads: int = 0) -> None:
+        self._pool = pool
+        self._pending_max = PENDING_PER_THREAD * threads
+        self._pending: deque[Future[None]] = deque()
+
+    def submit(self, work: Callable[[], None]) -> None:
+        """Run the work now or later. A later call raises what it raised in another thread."""
+        if self._pool is None:
+            work()
+            return
+        if len(self._pending) >= self._pending_max:
+            self._pending.popleft().result()
+        self._pending.append(self._pool.submit(work))
+
+    def wait(self) -> None:
+        """Wait until all submitted work is done."""
+        while self._pending:
+            self._pending.popleft().result()

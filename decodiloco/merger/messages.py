@@ -1,4 +1,4 @@
-"""The wire format of merge requests and answers, which includes the field names. Pure.
+"""The wire format of merge requests and answers, which includes the field names.
 
 An order has all inputs of a merge, so a merger reads neither tape nor opening. Equal orders encode
 to equal bytes, so a request can be repeated until it is answered.
@@ -13,7 +13,7 @@ from typing import Annotated, Literal
 from pydantic import Field, TypeAdapter, ValidationError
 
 from decodiloco.merge.order import AbandonedMerge, MergeOrder, StoredMerge
-from decodiloco.syncer.state import KNOWN_RULES, RULES_VERSION
+from decodiloco.protocol.state import KNOWN_RULES, RULES_VERSION
 from streams.calls import CALL_BYTES_MAX
 from streams.codec import pack, unpack
 from streams.errors import Unreadable

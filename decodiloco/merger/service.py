@@ -7,23 +7,42 @@ contain the digest, so another merger stores the same blobs under the same keys.
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
+from concurrent.futures import Future
 from contextlib import aclosing
+from threading import Lock
+from typing import Protocol
 
-from decodiloco.backends import Backends, open_backends
+from blake3 import blake3
+
 from decodiloco.config import Config
+from decodiloco.connect.backends import Backends, open_backends
 from decodiloco.errors import Orphaned, StoreDenied, StoreUnreachable
+from decodiloco.health.liveness import send_heartbeats
 from decodiloco.health.relay import wait_values
 from decodiloco.merge import kernel_loading
-from decodiloco.merge.compute_slots import CONCURRENT_MERGES_MAX
+from decodiloco.merge.compute_slots import CONCURRENT_MERGES_MAX, WAITING_JOBS_MAX, ComputeSlots
+from decodiloco.merge.fragment import merge_and_store
 from decodiloco.merge.order import AbandonedMerge, MergeOrder
 from decodiloco.merge.self_test import self_test
-from decodiloco.merger.executor import ThreadedMergeExecutor
-from decodiloco.merger.jobs import MergeJobs
-from decodiloco.merger.messages import MergeResult
-from decodiloco.syncer.leadership import send_heartbeats
-from streams.errors import Failure
+from decodiloco.merger.messages import (
+    MergeDone,
+    MergeFailed,
+    MergerAnswer,
+    MergeResult,
+    MergeRunning,
+    decode_order,
+    encode_answer,
+)
+from decodiloco.process.host import REAL_HOST, Host
+from decodiloco.store.blobs import BlobStore
+from streams.errors import Failure, Unreadable
 from streams.heartbeats import Heartbeat, HeartbeatValue
 from streams.subjects import check_name
+
+ReportResult = Callable[[MergeOrder, MergeResult | Failure], None]
+
+JOBS_KEPT_MAX = 256  # finished jobs stay cached for later polls
 
 
 class Merger:
@@ -129,3 +148,110 @@ async def run_merger(config: Config, name: str, backends: Backends | None = None
     finally:
         if is_own:
             await backends.close()
+
+
+# A merger's thread pool. A merge that waits for a blob frees its compute slot.
+
+
+class ThreadedMergeExecutor:
+    """Computes `jobs` merges at a time with `threads` each; calls `report` in the job's thread."""
+
+    def __init__(
+        self,
+        store: BlobStore,
+        jobs: int,
+        threads: int,
+        report: ReportResult,
+        host: Host = REAL_HOST,
+    ) -> None:
+        self.merges_done = 0
+        self._done_lock = Lock()
+        self._store = store
+        self._threads = threads
+        self._report_result = report
+        self._slots = ComputeSlots(jobs, host)
+        self._pool = host.executor(jobs + WAITING_JOBS_MAX, "merge")
+
+    def submit(self, order: MergeOrder) -> Future[MergeResult]:
+        """Starts a merge, or queues it until a slot is free."""
+        return self._pool.submit(self._merge, order)
+
+    def close(self) -> None:
+        """Cancels queued merges; running threads finish on their own."""
+        self._slots.close()
+        self._pool.shutdown(wait=False, cancel_futures=True)
+
+    def _merge(self, order: MergeOrder) -> MergeResult:
+        with self._slots as slots:
+            try:
+                result = merge_and_store(
+                    order, self._store, self._threads, slots.sleep_without_slot
+                )
+            except Failure as error:
+                self._report_result(order, error)
+                raise
+        with self._done_lock:
+            self.merges_done += 1
+        self._report_result(order, result)
+        return result
+
+
+# Answers merge requests idempotently: one job per order, however often it is polled.
+#
+# The texts of MergeFailed are sent to the syncer.
+
+
+class MergeExecutor(Protocol):
+    """Runs merges in the background."""
+
+    def submit(self, order: MergeOrder) -> Future[MergeResult]:
+        """The future completes once the result's blobs are stored."""
+        ...
+
+
+class MergeJobs:
+    """Running and finished merges, keyed by the digest of their order.
+
+    A failed job is dropped once its failure is reported, so the next request retries it.
+    """
+
+    def __init__(self, run: str, executor: MergeExecutor) -> None:
+        self._run = run
+        self._executor = executor
+        self._jobs: dict[bytes, Future[MergeResult]] = {}
+
+    @property
+    def running_count(self) -> int:
+        return sum(not job.done() for job in self._jobs.values())
+
+    def answer(self, request: bytes) -> bytes:
+        """Returns the encoded status of a request's job, and starts the job if it is new."""
+        return encode_answer(self._handle(request))
+
+    def _handle(self, request: bytes) -> MergerAnswer:
+        key = blake3(request).digest()
+        job = self._jobs.get(key)
+        if job is None:
+            try:
+                order = decode_order(request)
+            except Unreadable as error:
+                return MergeFailed(str(error))
+            if order.run != self._run:
+                return MergeFailed(f"an order of run {order.run}; this merger serves {self._run}")
+            if self.running_count >= WAITING_JOBS_MAX:
+                return MergeFailed(f"{WAITING_JOBS_MAX} orders are under way here already")
+            self._jobs[key] = self._executor.submit(order)
+            self._drop_oldest()
+            return MergeRunning()
+        if not job.done():
+            return MergeRunning()
+        try:
+            return MergeDone.from_result(job.result())
+        except (Exception, asyncio.CancelledError) as error:
+            del self._jobs[key]
+            return MergeFailed(f"{type(error).__name__}: {error}")
+
+    def _drop_oldest(self) -> None:
+        while len(self._jobs) > JOBS_KEPT_MAX:
+            oldest = next(key for key, job in self._jobs.items() if job.done())
+            del self._jobs[oldest]

@@ -12,8 +12,11 @@ from collections.abc import Callable, Iterator, Sequence
 from itertools import accumulate
 from typing import Protocol, overload
 
+from blake3 import blake3
+
 from decodiloco.errors import BlobCorrupt
 from streams.errors import BadName
+from streams.manifest import Manifest
 
 KEY_BYTES_MAX = 512
 _SEGMENT = r"[a-z0-9][a-z0-9_-]*"
@@ -22,6 +25,8 @@ _KEY = re.compile(rf"{_SEGMENT}(/{_SEGMENT})*")
 Part = bytes | memoryview
 LazyPart = tuple[int, Callable[[], Part]]
 """A part's size in bytes and a function that loads it."""
+
+SMALL_BYTES_MAX = 64 * 1024 * 1024
 
 
 class BlobStore(Protocol):
@@ -165,3 +170,27 @@ def hide_credentials(url: str) -> str:
     scheme, separator, rest = url.partition("://")
     host, slash, path = rest.partition("/")
     return f"{scheme}{separator}{host.rpartition('@')[2]}{slash}{path}"
+
+
+# Writes and reads small msgpack blobs (openings, reports, snapshots) in one piece.
+
+
+def put_small(store: BlobStore, key_of: Callable[[Manifest], str], payload: bytes) -> Manifest:
+    """Stores the payload under the key of its manifest, whose digest is over all bytes."""
+    assert len(payload) <= SMALL_BYTES_MAX, len(payload)
+    manifest = Manifest(bytes=len(payload), digest=blake3(payload).digest(), codec="msgpack")
+    store.put(key_of(manifest), [payload])
+    return manifest
+
+
+def read_small(store: BlobStore, key: str, manifest: Manifest) -> bytes:
+    """Read a blob and verify it against its manifest. Raises BlobMissing or BlobCorrupt."""
+    if manifest.bytes > SMALL_BYTES_MAX:
+        raise BlobCorrupt(f"blob {key}: no small blob is as large as {manifest.bytes} bytes")
+    for bypass_cache in (False, True):
+        payload = bytes(store.read(key, 0, manifest.bytes, bypass_cache))
+        if blake3(payload).digest() == manifest.digest:
+            return payload
+    raise BlobCorrupt(
+        f"blob {key} in {store.url} does not match its digest {manifest.digest.hex()[:16]}"
+    )

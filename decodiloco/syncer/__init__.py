@@ -1,1 +1,1 @@
-"""The syncer: orders learner messages, merges deltas and writes the tape."""
+"""The syncer process: it leads or stands by, and carries out the protocol's commands."""

@@ -10,12 +10,11 @@ import asyncio
 from collections.abc import Callable, Iterable
 from concurrent.futures import Executor
 
-from decodiloco.backends import Backends
-from decodiloco.store.checkpoints import checkpoint_keys, split_superseded
-from decodiloco.store.retention import PositionedBlobEvent
-from decodiloco.store.sweep import read_blob_events
-from decodiloco.syncer.horizon import horizon_position
-from decodiloco.syncer.state import RunState
+from decodiloco.connect.backends import Backends
+from decodiloco.protocol.horizon import horizon_position
+from decodiloco.protocol.state import RunState
+from decodiloco.store.run.retention import PositionedBlobEvent, checkpoint_keys, split_superseded
+from decodiloco.store.run.sweep import read_blob_events
 from streams.envelope import Envelope
 from streams.errors import Failure
 from streams.events import CheckpointStored

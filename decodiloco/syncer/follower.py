@@ -9,13 +9,13 @@ import asyncio
 from collections.abc import Callable, Sequence
 from contextlib import aclosing
 
-from decodiloco.backends import Backends
+from decodiloco.connect.backends import Backends
 from decodiloco.errors import Disagreement
-from decodiloco.store.stored_opening import read_opening
-from decodiloco.syncer.batches import PlannedRecord
-from decodiloco.syncer.machine import fold, initial_state
-from decodiloco.syncer.snapshot import state_digest
-from decodiloco.syncer.state import RunState
+from decodiloco.protocol.batches import PlannedRecord
+from decodiloco.protocol.machine import fold, initial_state
+from decodiloco.protocol.snapshot import state_digest
+from decodiloco.protocol.state import RunState
+from decodiloco.store.run.stored_opening import read_opening
 from decodiloco.syncer.stored_snapshot import check_rules, newest_stored_state
 from streams.envelope import Envelope
 from streams.errors import AskedWrongly

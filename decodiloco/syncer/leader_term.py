@@ -9,29 +9,29 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 
-from decodiloco.backends import Backends
 from decodiloco.config import Config
 from decodiloco.config.times import TAPE_APPEND_SECONDS_MAX, UPLOAD_IDLE_SECONDS_MAX
+from decodiloco.connect.backends import Backends
 from decodiloco.errors import BlobMissing
+from decodiloco.health.liveness import Liveness
 from decodiloco.health.waits import Waits
 from decodiloco.merge.compute_slots import CONCURRENT_MERGES_MAX
-from decodiloco.store.unfinished import UploadCleaner
-from decodiloco.syncer import draft_events
-from decodiloco.syncer.batches import EventDraft, TapeWriter, plan_batch
-from decodiloco.syncer.checkpoint_pruner import CheckpointPruner
-from decodiloco.syncer.command_runner import CommandRunner
-from decodiloco.syncer.commands import (
+from decodiloco.protocol import draft_events
+from decodiloco.protocol.batches import EventDraft, TapeWriter, plan_batch
+from decodiloco.protocol.commands import (
     CloseRun,
     CloseWindow,
     Command,
     DeclareLost,
     pending_commands,
 )
+from decodiloco.protocol.draft_events import InvalidMessageCounter
+from decodiloco.protocol.state import RunState
+from decodiloco.store.run.sweep import UploadCleaner
+from decodiloco.syncer.checkpoint_pruner import CheckpointPruner
+from decodiloco.syncer.command_runner import CommandRunner
 from decodiloco.syncer.follower import TapeFollower
-from decodiloco.syncer.invalid_messages import InvalidMessageCounter
-from decodiloco.syncer.leadership import Liveness
 from decodiloco.syncer.merger_client import MergerClient
-from decodiloco.syncer.state import RunState
 from streams.envelope import Envelope
 from streams.errors import ServerUnreachable
 from streams.inbox import Inbox, InboxMessage

@@ -11,11 +11,11 @@ import asyncio
 from collections import Counter
 
 from decodiloco.config import TimesConfig
+from decodiloco.health.liveness import Liveness
 from decodiloco.merge.order import MergeOrder
 from decodiloco.merger.messages import MergeFailed, MergeResult
+from decodiloco.merger.request import AskLater, MergeRequest
 from decodiloco.process.host import Host
-from decodiloco.syncer.leadership import Liveness
-from decodiloco.syncer.merge_request import AskLater, MergeRequest
 from streams.calls import CALL_BYTES_MAX, Calls
 from streams.errors import Trouble
 

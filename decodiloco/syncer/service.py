@@ -11,20 +11,18 @@ import platform
 
 import numpy as np
 
-from decodiloco.archive.tape_check import check_tape
-from decodiloco.archive.tape_watch import TapeWatch
-from decodiloco.backends import Backends, open_backends
 from decodiloco.config import Config
 from decodiloco.config.resolving import resolve_config
-from decodiloco.health.denied_start import retry_denied
-from decodiloco.health.leader import LeaderDiagnosis
-from decodiloco.health.waits import Waits
+from decodiloco.connect.backends import Backends, open_backends
+from decodiloco.connect.tape_check import TapeWatch, check_tape
+from decodiloco.health.liveness import Liveness, TakeoverBackoff, send_heartbeats
+from decodiloco.health.waits import Waits, retry_denied
 from decodiloco.merge import kernel_loading
 from decodiloco.merge.self_test import self_test
-from decodiloco.syncer.batches import EventDraft, TapeWriter, compose_batch
+from decodiloco.protocol.batches import EventDraft, TapeWriter, compose_batch
+from decodiloco.syncer.diagnosis import LeaderDiagnosis
 from decodiloco.syncer.follower import TapeFollower, catch_up
 from decodiloco.syncer.leader_term import LeaderTerm, append_and_report
-from decodiloco.syncer.leadership import Liveness, TakeoverBackoff, send_heartbeats
 from streams.errors import ServerUnreachable
 from streams.events import SyncerTookOver
 from streams.heartbeats import Heartbeat

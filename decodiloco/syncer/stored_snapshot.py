@@ -11,12 +11,11 @@ from collections.abc import AsyncIterator, Callable
 from itertools import count
 
 from decodiloco.errors import BlobCorrupt, BlobMissing, RulesUnknown
-from decodiloco.store.blobs import BlobStore
+from decodiloco.protocol.snapshot import decode_state
+from decodiloco.protocol.state import KNOWN_RULES, RULES_VERSION, RunState
+from decodiloco.store.blobs import BlobStore, read_small
 from decodiloco.store.keys import snapshot_key
-from decodiloco.store.opening import Opening
-from decodiloco.store.small_blobs import read_small
-from decodiloco.syncer.snapshot import decode_state
-from decodiloco.syncer.state import KNOWN_RULES, RULES_VERSION, RunState
+from decodiloco.store.run.opening import Opening
 from streams.envelope import Envelope
 from streams.events import SnapshotStored
 from streams.manifest import Manifest

@@ -12,8 +12,8 @@ from numpy.typing import NDArray
 from torch import nn
 
 from decodiloco.errors import LayoutDiffers
-from decodiloco.training.corpus import Corpus
 from decodiloco.training.gpt import Gpt
+from decodiloco.training.text.corpus import Corpus
 
 SEQUENCES = 16
 

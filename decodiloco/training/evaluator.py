@@ -11,35 +11,38 @@ import asyncio
 import contextlib
 import secrets
 from collections.abc import AsyncGenerator, Awaitable, Callable
+from dataclasses import dataclass, field, replace
 from typing import TypeVar
 
 import torch
 
-from decodiloco.backends import Backends, open_backends
 from decodiloco.config import Config
 from decodiloco.config.times import (
     EVALUATION_RECORDED_SECONDS_MAX,
     EVALUATOR_RETRY_SECONDS,
     OPEN_WAIT_SECONDS,
 )
+from decodiloco.connect.backends import Backends, open_backends
 from decodiloco.errors import BlobMissing, StoreDenied, StoreUnreachable
 from decodiloco.health.waits import Waits
 from decodiloco.learner.joining import read_opening
 from decodiloco.process.logs import get_logger
 from decodiloco.process.signals import first_error, run_until_stopped
+from decodiloco.store.formats.tensors import read_tensors
 from decodiloco.store.keys import global_key
-from decodiloco.store.tensors import read_tensors
 from decodiloco.training.evaluation import load_parameters, mean_loss
-from decodiloco.training.evaluation_schedule import EvaluationSchedule, MergedModel
 from decodiloco.training.opened_config import opened_config
 from decodiloco.training.run_model import EvaluationTask, evaluation_task
 from streams.envelope import Envelope
 from streams.errors import ChainBroken, Trouble
-from streams.events import EvaluationReported, RunOpened
+from streams.events import EvaluationReported, FragmentMerged, RoundOpened, RunClosed, RunOpened
 from streams.heartbeats import Heartbeat
+from streams.manifest import Manifest
 from streams.subjects import check_name
 
 Result = TypeVar("Result")
+
+Value = TypeVar("Value")
 
 
 class Evaluator:
@@ -224,3 +227,83 @@ async def _run(config: Config, name: str, wait_seconds: float) -> None:
         await Evaluator(config, backends, name, task).run()
     finally:
         await backends.close()
+
+
+# Decides from the tape which step of the merged model to evaluate next.
+
+
+@dataclass(frozen=True, slots=True)
+class MergedModel:
+    """One state of the merged model: every fragment at its newest version after `step` merges."""
+
+    step: int
+    versions: tuple[int, ...]
+    tokens: int
+    parameters: tuple[Manifest, ...]
+
+    def after_merge(self, event: FragmentMerged) -> MergedModel:
+        """The model after one more merge."""
+        return replace(
+            self,
+            step=event.step,
+            versions=_with(self.versions, event.fragment, event.version),
+            parameters=_with(self.parameters, event.fragment, event.parameters),
+        )
+
+
+@dataclass(slots=True)
+class EvaluationSchedule:
+    """The newest merged model, and the steps that were evaluated on this dataset.
+
+    `admitted` has the steps on the tape; `reported` also has those that this evaluator has sent.
+    """
+
+    every_merges: int
+    dataset_digest: bytes
+    opening: MergedModel
+    newest: MergedModel
+    reported: set[int] = field(default_factory=set)
+    admitted: set[int] = field(default_factory=set)
+    closed: RunClosed | None = None
+
+    def fold(self, envelope: Envelope) -> None:
+        """Applies the next record."""
+        match envelope.event:
+            case FragmentMerged() as event:
+                self.newest = self.newest.after_merge(event)
+            case RoundOpened(tokens=tokens):
+                self.newest = replace(self.newest, tokens=tokens)
+            case EvaluationReported() as event if event.dataset_digest == self.dataset_digest:
+                self.reported.add(event.step)
+                self.admitted.add(event.step)
+            case RunClosed() as event:
+                self.newest = replace(self.newest, tokens=event.tokens)
+                self.closed = event
+
+    def next_to_evaluate(self, is_caught_up: bool) -> MergedModel | None:
+        """The initial model once, then always the newest: a slow evaluator skips steps.
+
+        Returns None until the evaluator has caught up with the tape.
+        """
+        if not is_caught_up:
+            return None
+        if 0 not in self.reported:
+            return self.opening
+        if self.newest.step in self.reported:
+            return None
+        is_due = self.newest.step >= max(self.reported) + self.every_merges
+        return self.newest if is_due or self.closed is not None else None
+
+    @property
+    def is_all_evaluated(self) -> bool:
+        """Whether the run is closed and the final model's evaluation was sent."""
+        return self.closed is not None and self.newest.step in self.reported
+
+    @property
+    def is_finished(self) -> bool:
+        """Whether the run is closed and the final model's evaluation is on the tape."""
+        return self.closed is not None and self.newest.step in self.admitted
+
+
+def _with(values: tuple[Value, ...], index: int, value: Value) -> tuple[Value, ...]:
+    return (*values[:index], value, *values[index + 1 :])

@@ -5,16 +5,16 @@ from __future__ import annotations
 import asyncio
 import math
 
-from decodiloco.backends import open_backends
-from decodiloco.commands.run_connection import RunAddress
-from decodiloco.commands.wait_for_open import wait_until_open
 from decodiloco.config import Config
 from decodiloco.config.resolving import resolve_config
-from decodiloco.health.denied_start import retry_denied
+from decodiloco.connect.backends import open_backends
+from decodiloco.connect.run_connection import RunAddress
+from decodiloco.connect.wait_for_open import wait_until_open
+from decodiloco.health.waits import retry_denied
 from decodiloco.learner.joining import read_opening, read_run_opened
 from decodiloco.process.logs import get_logger
-from decodiloco.training.corpus import check_data_exists
-from decodiloco.training.hf.packages import check_installed
+from decodiloco.training.text.corpus import check_data_exists
+from decodiloco.training.text.hf_source import check_installed
 from streams.errors import AskedWrongly
 
 

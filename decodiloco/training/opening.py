@@ -15,7 +15,7 @@ def open_built_in_run(config: Config, exist_ok: bool) -> None:
         if config.run.model.source or config.run.training.recipe == "auto":
             check_not_open(config)
         if config.run.model.source:
-            from decodiloco.training.hf.opening import prepare_opening
+            from decodiloco.training.hf_opening import prepare_opening
 
             open_run(*prepare_opening(config))
         else:

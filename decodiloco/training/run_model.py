@@ -13,14 +13,14 @@ from numpy.typing import NDArray
 from torch import nn
 
 from decodiloco.config import Config, RunConfig
-from decodiloco.store.model_files import FOLDER, FROZEN, ModelFiles
-from decodiloco.store.open_store import open_store
-from decodiloco.training.corpus import Corpus, read_corpus
+from decodiloco.store.backends.open_store import open_store
+from decodiloco.store.run.model_files import FOLDER, FROZEN, ModelFiles
 from decodiloco.training.evaluation import SEQUENCES, even_windows
 from decodiloco.training.gpt import build_gpt
-from decodiloco.training.hf.model import CONFIG_FILE, stored_model
+from decodiloco.training.hf_model import CONFIG_FILE, stored_model
 from decodiloco.training.ranks import Ranks
-from decodiloco.training.tokens.sample import HELD_OUT_FILE
+from decodiloco.training.text.corpus import Corpus, read_corpus
+from decodiloco.training.text.sample import HELD_OUT_FILE
 
 EVALUATED_TOKENS_AT_ONCE = 512  # each has a logit for the whole vocabulary
 

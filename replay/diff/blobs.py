@@ -12,12 +12,11 @@ from dataclasses import dataclass, field
 import numpy as np
 
 from decodiloco.errors import BlobCorrupt, BlobMissing
-from decodiloco.store.blobs import BlobStore
-from decodiloco.store.codecs import decode
-from decodiloco.store.header import LENGTH_BYTES, TensorEntry, parse_header
+from decodiloco.store.blobs import BlobStore, read_small
+from decodiloco.store.formats.codecs import decode
+from decodiloco.store.formats.header import LENGTH_BYTES, TensorEntry, parse_header
+from decodiloco.store.formats.tensors import RAW, open_tensors
 from decodiloco.store.keys import global_key
-from decodiloco.store.small_blobs import read_small
-from decodiloco.store.tensors import RAW, open_tensors
 from replay.diff.merges import ComparedMerge, MergePair
 from replay.state.blob_checks import SMALL_CODEC
 from streams.manifest import Manifest

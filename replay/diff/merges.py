@@ -1,4 +1,4 @@
-"""Collects and pairs the merges of two tapes: contributors, weights and results. Pure."""
+"""Collects and pairs the merges of two tapes: contributors, weights and results."""
 
 from __future__ import annotations
 

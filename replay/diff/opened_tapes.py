@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from itertools import chain
 
 from decodiloco.store.blobs import BlobStore
-from decodiloco.store.opening import Opening
+from decodiloco.store.run.opening import Opening
 from replay.diff.comparison import ComparedTape
 from replay.errors import TapeCorrupt, TapeUnsealed
 from replay.progress import ReportProgress

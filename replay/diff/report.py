@@ -1,4 +1,4 @@
-"""Formats a comparison as text and as JSON. A's lines start with `-`, B's with `+`. Pure."""
+"""Formats a comparison as text and as JSON. A's lines start with `-`, B's with `+`."""
 
 from __future__ import annotations
 
@@ -6,12 +6,10 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from fractions import Fraction
 
-from decodiloco.status.describe import format_count
-from replay.diff.comparison import ComparedTape, Comparison, Divergence
-from replay.diff.fields import FieldChange
+from decodiloco.monitor.status.describe import format_count
+from replay.diff.comparison import ComparedTape, Comparison, Divergence, FieldChange, learner_key
 from replay.diff.merges import MERGES_MAX, ComparedMerge, MergePair, MergeShare, first_differing
-from replay.diff.state_summary import learner_key
-from replay.show.table import ColumnWidths, format_row, format_time_of_day, make_row
+from replay.tables.events import ColumnWidths, format_row, format_time_of_day, make_row
 
 CHANGES_MAX = 6
 FRACTION_LENGTH_MAX = 15

@@ -10,7 +10,7 @@ from typing import Any
 
 import numpy as np
 
-from decodiloco.store.bf16 import to_bf16
+from decodiloco.store.formats.bf16 import to_bf16
 from replay.errors import NotExportable
 from replay.state.weights_file import LazyTensor, Piece
 

@@ -15,7 +15,7 @@ from huggingface_hub import snapshot_download
 from safetensors import safe_open
 from safetensors.torch import load
 
-from decodiloco.store.model_files import FROZEN, ModelFiles
+from decodiloco.store.run.model_files import FROZEN, ModelFiles
 from replay.errors import NotExportable
 from replay.export.folder import WEIGHTS, WEIGHTS_INDEX
 from replay.export.model import CONFIG, GENERATION_CONFIG

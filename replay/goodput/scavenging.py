@@ -11,7 +11,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from itertools import pairwise
 
-from decodiloco.local.availability import Availability
+from decodiloco.config.availability import Availability
 
 BUDGET_ROUNDING = 1e-12
 

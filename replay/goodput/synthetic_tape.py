@@ -2,22 +2,51 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import asdict, dataclass
+from itertools import cycle
 from pathlib import Path
 
-from decodiloco.config import load_config
+from decodiloco.config import RunConfig, load_config
+from decodiloco.config.availability import Availability
 from decodiloco.errors import ConfigInvalid
-from decodiloco.local.availability import Availability
+from decodiloco.fragments.trained_tensors import trained_tensors
+from decodiloco.open_run import store_opening
+from decodiloco.protocol.state import RULES_VERSION
+from decodiloco.store.backends.open_store import open_store
+from decodiloco.store.run.opening import Opening, run_opened_event
+from decodiloco.training.gpt import build_gpt
+from replay.errors import Unwritable
+from replay.goodput import draws
+from replay.goodput.learner import simulate_learner
 from replay.goodput.settings import DAY_SECONDS, Scenario
-from replay.synthetic.cluster import (
+from replay.goodput.synthetic_cluster import (
     SyntheticCluster,
     big_steps_for,
+    check_run_fits,
     check_same_rounds,
     cluster_of,
     inner_steps_of,
 )
-from replay.synthetic.write_run import write_synthetic
+from replay.goodput.synthetic_context import LearnerPlan, SyntheticContext
+from replay.goodput.synthetic_learner import LearnerSlot
+from replay.goodput.synthetic_schedule import (
+    StepSchedule,
+    from_availability,
+    uninterrupted,
+    with_failures,
+)
+from replay.goodput.synthetic_syncer import SyntheticSyncer
+from replay.tape.file import TapeFileHeader
+from replay.tape.file_writer import open_writer
+from replay.tape.source import STORE_NAME, TAPE_NAME
+from streams.envelope import Envelope
+from streams.events import FragmentMerged, LearnerJoined, RunClosed, RunOpened
+
+STORE_URL = "memory://synthetic"  # a placeholder: readers use the store next to the tape
+ATTEMPTS_MAX = 7  # each attempt doubles the time limit
+EXTRA_DRAWS = 1 << 20  # offset that separates the random streams of extra learners
+SLACK_STEPS = 200.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,3 +106,164 @@ def _scaled_cluster(
     scale = base_seconds / (scenario.scavenging.budget_days * DAY_SECONDS)
     spans = tuple((length * scale, learners) for length, learners in availability.spans)
     return cluster_of(scenario, failing=False, availability=Availability(spans))
+
+
+# Writes a synthetic run: `run.tape`, and a `store/` with the opening and initial fragments.
+
+
+@dataclass(frozen=True, slots=True)
+class WrittenRun:
+    """Summary of a synthetic tape. The field names are keys of `replay goodput --tape --json`.
+
+    `lives` counts incarnations. `run_seconds` is the simulated time until the run closed. `goodput`
+    is relative to the base learners without failures, so extra learners can raise it above 1.
+    """
+
+    tape: Path
+    events: int
+    merges: int
+    lives: int
+    tokens: int
+    run_seconds: float
+    goodput: float
+    digest: str
+
+
+def write_synthetic(
+    folder: Path, run: RunConfig, cluster: SyntheticCluster, seed: int
+) -> WrittenRun:
+    """Writes the tape and the blobs that `replay retrain` needs.
+
+    The initial parameters come from the seed of `run.model`. Raises ConfigInvalid if the run does
+    not fit the cluster or the tape exists, and Unwritable if the folder cannot be written.
+    """
+    check_run_fits(run, cluster)
+    tape = folder / TAPE_NAME
+    if tape.exists():
+        raise ConfigInvalid(f"{tape} already exists; choose another folder")
+    try:
+        (folder / STORE_NAME).mkdir(parents=True, exist_ok=True)
+    except OSError as error:
+        raise Unwritable(f"{folder}: {error.strerror or error}") from None
+    store = open_store((folder / STORE_NAME).resolve().as_uri())
+    try:
+        opening = store_opening(run, trained_tensors(build_gpt(run.model)), store)
+    finally:
+        store.close()
+    records = synthetic_records(opening, cluster, seed)
+    writer = open_writer(tape, TapeFileHeader(run.name, STORE_URL))
+    writer.append(records)
+    writer.seal()
+    return _summarize(tape, run, cluster, records)
+
+
+def _summarize(
+    tape: Path, run: RunConfig, cluster: SyntheticCluster, records: list[Envelope]
+) -> WrittenRun:
+    for envelope in reversed(records):
+        if isinstance(envelope.event, RunClosed):
+            break
+    else:
+        raise AssertionError("a synthetic tape must contain RunClosed")
+    seconds = envelope.time_seconds - records[0].time_seconds
+    step_tokens = run.training.batch_sequences * run.model.context
+    ideal_tokens = sum(step_tokens * seconds / step for step in cluster.step_seconds)
+    return WrittenRun(
+        tape=tape,
+        events=len(records),
+        merges=sum(isinstance(e.event, FragmentMerged) for e in records),
+        lives=sum(isinstance(e.event, LearnerJoined) for e in records),
+        tokens=envelope.event.tokens,
+        run_seconds=seconds,
+        goodput=envelope.event.tokens / ideal_tokens,
+        digest=records[-1].digest.hex(),
+    )
+
+
+# Computes the records of a synthetic run from its opening, cluster and seed. Does no I/O.
+
+
+def synthetic_records(opening: Opening, cluster: SyntheticCluster, seed: int) -> list[Envelope]:
+    """The deterministic tape of a run, from `RunOpened` until the last learner leaves.
+
+    Base learners are named `l00`, `l01`, ... and extra ones `x00`, ... Raises ConfigInvalid if the
+    run does not fit the cluster, has no end, or does not finish within about 100 times its
+    failure-free duration.
+    """
+    check_run_fits(opening.run, cluster)
+    steps = inner_steps_of(opening.run, cluster.learners)
+    seconds = (1.5 * steps + SLACK_STEPS) * max(cluster.step_seconds)
+    for _ in range(ATTEMPTS_MAX):
+        run = SyntheticRun(
+            opening, run_opened_event(opening, STORE_URL, RULES_VERSION), cluster, seed
+        )
+        for plan in _learner_plans(cluster, opening.run.regions, seed, seconds):
+            run.add_learner(plan)
+        if run.play(seconds):
+            return run.syncer.tape
+        seconds *= 2.0
+    state = run.syncer.state
+    raise ConfigInvalid(
+        f"run {opening.run.name} does not finish on this cluster: {state.step} merges and "
+        f"{state.tokens:,} tokens after {seconds / 2.0:.3g} s; check that enough learners are up "
+        "at the same time to reach the quorum"
+    )
+
+
+def _learner_plans(
+    cluster: SyntheticCluster, regions: Sequence[str], seed: int, until_seconds: float
+) -> Iterator[LearnerPlan]:
+    region = cycle(regions)
+    for number, step_seconds in enumerate(cluster.step_seconds):
+        schedule = _schedule(cluster, seed, number, until_seconds)
+        stream = draws.uniforms(seed, draws.TAPE, number)
+        yield LearnerPlan(f"l{number:02}", next(region), step_seconds, schedule, stream)
+    if cluster.availability is not None:
+        step_seconds = cluster.median_step_seconds
+        for number, schedule in enumerate(from_availability(cluster.availability, until_seconds)):
+            stream = draws.uniforms(seed, draws.TAPE, EXTRA_DRAWS + number)
+            yield LearnerPlan(f"x{number:02}", next(region), step_seconds, schedule, stream)
+
+
+def _schedule(
+    cluster: SyntheticCluster, seed: int, number: int, until_seconds: float
+) -> StepSchedule:
+    """Uses the same failures as `replay goodput` does for this learner and seed."""
+    if cluster.failures is None:
+        return uninterrupted()
+    stream = draws.uniforms(seed, draws.LEARNER, number)
+    return with_failures(simulate_learner(cluster.failures, number, until_seconds, stream))
+
+
+# Connects the syncer and the learners of a synthetic run.
+#
+# Transfers, merges and messages take time but never fail. All timing comes from the learners'
+# schedules and random streams, so a cluster and a seed give the same tape in any process.
+
+
+class SyntheticRun:
+    """Add the learners, call `play`, then read `syncer.tape`."""
+
+    def __init__(
+        self, opening: Opening, opened: RunOpened, cluster: SyntheticCluster, seed: int
+    ) -> None:
+        self._context = SyntheticContext(opening, cluster, seed)
+        self._slots: list[LearnerSlot] = []
+        self.syncer = SyntheticSyncer(self._context, opened, self._publish)
+
+    def add_learner(self, plan: LearnerPlan) -> None:
+        self._slots.append(LearnerSlot(self._context, plan, self.syncer))
+
+    def play(self, seconds_max: float) -> bool:
+        """Returns whether the run closed and all learners left within the time limit."""
+        for slot in self._slots:
+            slot.begin()
+        self._context.scheduler.run_until(seconds_max)
+        return self.syncer.state.closed is not None and not self.syncer.state.live_learners
+
+    def _publish(self, envelope: Envelope) -> None:
+        def deliver() -> None:
+            for slot in self._slots:
+                slot.receive(envelope)
+
+        self._context.scheduler.call_later(self._context.cluster.message_seconds, deliver)

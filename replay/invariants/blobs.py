@@ -15,10 +15,9 @@ import numpy.typing as npt
 
 from decodiloco.fragments.layout import LayoutTensor
 from decodiloco.merge.report import Report, decode_report
-from decodiloco.store.blobs import BlobStore
+from decodiloco.store.blobs import BlobStore, read_small
+from decodiloco.store.formats.tensors import read_tensors
 from decodiloco.store.keys import blobs_named_by, global_key, key_of_offer, outer_key, report_key
-from decodiloco.store.small_blobs import read_small
-from decodiloco.store.tensors import read_tensors
 from replay.invariants.invariant import Invariant
 from replay.invariants.ledger import Ledger
 from replay.invariants.outliers import (

@@ -7,12 +7,13 @@ from collections.abc import Callable, Mapping
 from functools import cache
 
 from decodiloco.merge.self_test import self_test
+from decodiloco.protocol.machine import fold, initial_state
+from decodiloco.protocol.state import RunState
 from decodiloco.store.blobs import BlobStore
-from decodiloco.store.opening import Opening
-from decodiloco.syncer.machine import fold, initial_state
-from decodiloco.syncer.state import RunState
+from decodiloco.store.run.opening import Opening
 from replay.errors import InvariantBroken
-from replay.invariants import blobs, quarantine, retention, rounds, run_end, state, tape, tokens
+from replay.invariants import blobs, retention, rounds, run_end, state, tape, tokens
+from replay.invariants import rounds as quarantine
 from replay.invariants.invariant import Invariant
 from replay.invariants.ledger import Ledger
 from replay.tape.horizon import NO_HORIZON, BlobHorizon

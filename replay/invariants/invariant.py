@@ -1,4 +1,4 @@
-"""The base class of all invariants. Pure."""
+"""The base class of all invariants."""
 
 from __future__ import annotations
 

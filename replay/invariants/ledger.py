@@ -1,4 +1,4 @@
-"""The learners, waiting offers and rounds that follow from a tape's events. Pure.
+"""The learners, waiting offers and rounds that follow from a tape's events.
 
 Written independently of the syncer's fold, so that a bug there cannot hide itself here.
 """
@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 
-from decodiloco.store.opening import Opening
+from decodiloco.store.run.opening import Opening
 from streams.envelope import Envelope
 from streams.event_parts import Adoption, LeftOut
 from streams.events import (

@@ -1,4 +1,4 @@
-"""Reference versions of the outlier gates and the robust merge rules, in float64. Pure.
+"""Reference versions of the outlier gates and the robust merge rules, in float64.
 
 They are independent of `decodiloco.merge`; directions are compared among three deltas or more.
 """

@@ -1,4 +1,4 @@
-"""Invariants of retention: needed blobs are kept, and blobs are deleted only after the event. Pure.
+"""Invariants of retention: needed blobs are kept, and blobs are deleted only after the event.
 
 They read events alone, not the syncer's state or snapshots.
 """
@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 
 from decodiloco.store.keys import blobs_named_by
-from decodiloco.store.opening import Opening
+from decodiloco.store.run.opening import Opening
 from replay.invariants.invariant import Invariant
 from replay.invariants.ledger import Ledger
 from replay.tape.horizon import BlobHorizon

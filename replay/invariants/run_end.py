@@ -1,4 +1,4 @@
-"""Invariants of a run's end, and of a simulated world as a whole. Pure."""
+"""Invariants of a run's end, and of a simulated world as a whole."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 
 from replay.invariants.invariant import Invariant
 from replay.invariants.ledger import Ledger
-from replay.rules import close_fault, final_model_fault, self_test_fault
+from replay.invariants.rules import close_fault, final_model_fault, self_test_fault
 from streams.envelope import Envelope
 from streams.events import (
     DeltaOffered,

@@ -1,4 +1,4 @@
-"""Invariants of the folded state: digest, size, snapshots, and independence of time. Pure."""
+"""Invariants of the folded state: digest, size, snapshots, and independence of time."""
 
 from __future__ import annotations
 
@@ -6,10 +6,10 @@ from dataclasses import replace
 from typing import Protocol
 
 from decodiloco.errors import BlobCorrupt
-from decodiloco.store.opening import Opening
-from decodiloco.syncer.machine import fold
-from decodiloco.syncer.snapshot import decode_state, encode_state, state_digest
-from decodiloco.syncer.state import RunState
+from decodiloco.protocol.machine import fold
+from decodiloco.protocol.snapshot import decode_state, encode_state, state_digest
+from decodiloco.protocol.state import RunState
+from decodiloco.store.run.opening import Opening
 from replay.invariants.invariant import Invariant
 from replay.invariants.ledger import Ledger
 from streams.envelope import Envelope

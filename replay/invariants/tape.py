@@ -1,4 +1,4 @@
-"""Invariants of the tape itself: digest chain, fences, messages and incarnations. Pure."""
+"""Invariants of the tape itself: digest chain, fences, messages and incarnations."""
 
 from __future__ import annotations
 

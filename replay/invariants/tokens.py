@@ -1,11 +1,11 @@
-"""Invariants of learners' step and token counts. Pure."""
+"""Invariants of learners' step and token counts."""
 
 from __future__ import annotations
 
-from decodiloco.syncer.state import RunState
+from decodiloco.protocol.state import RunState
 from replay.invariants.invariant import Invariant
 from replay.invariants.ledger import Ledger
-from replay.rules import token_fault
+from replay.invariants.rules import token_fault
 from streams.envelope import Envelope
 from streams.events import DeltaOffered, DeltaRefused, LearnerLeft
 

@@ -1,1 +1,1 @@
-"""The page as HTML, CSS and JavaScript. It draws what `replay.view` computes."""
+"""The page that shows a run: its history, index, server and single-file report."""

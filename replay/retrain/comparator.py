@@ -12,18 +12,20 @@ from typing import Any
 import numpy as np
 
 from decodiloco.errors import BlobCorrupt, BlobMissing
-from decodiloco.learner.checkpoint import MOMENT_PREFIX, RawArrays
-from decodiloco.learner.error_feedback import RESIDUAL_PREFIX
+from decodiloco.learner.checkpoint.format import MOMENT_PREFIX, RawArrays
+from decodiloco.learner.machine.error_feedback import RESIDUAL_PREFIX
 from decodiloco.merge.fragment import MergedFragment, MergeOrder
-from decodiloco.store.blobs import BlobStore
+from decodiloco.store.blobs import BlobStore, read_small
+from decodiloco.store.formats.tensors import read_raw, read_tensors
 from decodiloco.store.keys import blobs_named_by, key_of_checkpoint, key_of_offer
-from decodiloco.store.opening import Opening
-from decodiloco.store.small_blobs import read_small
-from decodiloco.store.tensors import read_raw, read_tensors
-from replay.retrain.compare import RetrainDifference, delta_distance
-from replay.retrain.merged_model import VersionManifests
-from replay.retrain.overlay_store import tensors_of
-from replay.retrain.result import IncarnationResult, RetrainResult
+from decodiloco.store.run.opening import Opening
+from replay.retrain.merged_model import VersionManifests, tensors_of
+from replay.retrain.result import (
+    IncarnationResult,
+    RetrainDifference,
+    RetrainResult,
+    delta_distance,
+)
 from replay.retrain.retrained_learner import RecomputedCheckpoint, RecomputedDelta
 from streams.codec import pack
 from streams.events import FragmentMerged, RunClosed

@@ -5,17 +5,17 @@ The whole tape is read first, because a message can report an adoption long afte
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections import Counter
-from collections.abc import Iterable, Sequence
+from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
 from decodiloco.config import RunConfig
-from decodiloco.learner.rounds import NOT_FINITE, needs_healing
-from decodiloco.learner.state import RUN_START, RunClock
-from decodiloco.store.opening import Opening
+from decodiloco.learner.machine.rounds import NOT_FINITE, needs_healing
+from decodiloco.learner.machine.state import RUN_START, RunClock
+from decodiloco.store.run.opening import Opening
 from replay.errors import Differs
-from replay.retrain.incarnations import AdoptedVersion, IncarnationHistory
-from replay.synthetic.marker import SyntheticMarker
+from replay.tape.synthetic_marker import SyntheticMarker
 from streams.envelope import Envelope
 from streams.event_parts import Adoption
 from streams.events import (
@@ -31,6 +31,118 @@ from streams.events import (
 )
 
 Version = tuple[int, int]  # a fragment and its version
+
+
+# What one incarnation did at each step. Built by `history`, run by `retrained_learner`.
+
+
+@dataclass(frozen=True, slots=True)
+class AdoptedVersion:
+    """A version loaded into the live parameters.
+
+    `merged_step` is the step of this incarnation's newest offer that was merged between the
+    previous anchor and this version, if any.
+    """
+
+    fragment: int
+    version: int
+    merged_step: int | None = None
+
+
+@dataclass(slots=True)
+class StepBoundary:
+    """The actions after one step, in order: offers (by position), adoptions, checkpoint.
+
+    With `is_reset`, the adoptions overwrite the parameters and the optimizer state is cleared.
+    """
+
+    offers: dict[int, DeltaOffered] = field(default_factory=dict)
+    adoptions: list[AdoptedVersion] = field(default_factory=list)
+    is_reset: bool = False
+    checkpoint: tuple[int, CheckpointStored] | None = None
+
+    def residuals(self, only: Container[int] | None) -> Iterator[int]:
+        """The residuals that this boundary uses; with `only`, just those of the given offers."""
+        for position, offer in self.offers.items():
+            if only is None or position in only:
+                yield from offer.residuals
+        if self.checkpoint is not None and only is None:
+            yield from self.checkpoint[1].residuals
+
+
+@dataclass(slots=True)
+class IncarnationHistory:
+    """An incarnation from its `LearnerJoined` to its last offer or checkpoint.
+
+    `moments_position` is the checkpoint that supplied the optimizer state, or 0. `tokens_by_step`
+    has the reported cumulative token counts. `reported_step` and `reported_position` identify the
+    last message that could report adoptions.
+    """
+
+    incarnation: int
+    joined: LearnerJoined
+    moments_position: int = 0
+    boundaries: dict[int, StepBoundary] = field(default_factory=dict)
+    tokens_by_step: dict[int, int] = field(default_factory=dict)
+    last_step: int = 0
+    last_position: int = 0
+    reported_step: int = 0
+    reported_position: int = 0
+
+    def is_fully_reported(self, position: int, step: int) -> bool:
+        """Whether the tape has all adoptions before the checkpoint at this position and step.
+
+        A killed incarnation never reports the adoptions after its last offer.
+        """
+        return position < self.reported_position or step <= self.reported_step
+
+    @property
+    def learner(self) -> str:
+        return self.joined.learner
+
+    def boundary_after(self, step: int) -> StepBoundary:
+        """Creates the boundary if it does not exist yet."""
+        return self.boundaries.setdefault(step, StepBoundary())
+
+
+class BatchSizes:
+    """Infers the batch size of each step from the reported token counts.
+
+    Sequences are spread as evenly as possible between two reports, which recovers a constant batch
+    size exactly. Steps after the last report use the full batch.
+    """
+
+    def __init__(
+        self, tokens_by_step: Mapping[int, int], context: int, batch_sequences: int
+    ) -> None:
+        self._batch_sequences = batch_sequences
+        self._steps = sorted(tokens_by_step)
+        self._tokens = [tokens_by_step[step] for step in self._steps]
+        self._context = context
+
+    def sequences(self, step: int) -> int:
+        """The batch size of a step. Raises ValueError if the token counts allow none."""
+        index = bisect_left(self._steps, step)
+        assert index > 0, "the step must come after the join"
+        if index == len(self._steps):
+            return self._batch_sequences
+        first, last = self._steps[index - 1], self._steps[index]
+        tokens = self._tokens[index] - self._tokens[index - 1]
+        if tokens < 0 or tokens % self._context:
+            raise ValueError(
+                f"between steps {first} and {last} it trained {tokens} tokens, which is not a "
+                f"multiple of the context length {self._context}"
+            )
+        total, steps = tokens // self._context, last - first
+        sequences = total * (step - first) // steps - total * (step - first - 1) // steps
+        if not 0 < sequences <= self._batch_sequences:
+            raise ValueError(
+                f"step {step} took {sequences} sequences; the batch size is {self._batch_sequences}"
+            )
+        return sequences
+
+
+# Reconstructs from a tape what each learner did at each step. Pure; reads no blobs.
 
 
 @dataclass(slots=True)

@@ -6,10 +6,13 @@ version of each fragment, and older ones until their last adoption.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 
-from decodiloco.learner.host_copies import Arrays
-from decodiloco.merge.exact import Floats
+import numpy as np
+import numpy.typing as npt
+
+from decodiloco.exact import Floats
+from decodiloco.learner.tensors.host_copies import Arrays
 from decodiloco.merge.fragment import (
     AbandonedMerge,
     Contribution,
@@ -17,13 +20,13 @@ from decodiloco.merge.fragment import (
     MergeOrder,
     merge_fragment,
 )
+from decodiloco.protocol.commands import merge_settings
+from decodiloco.store.blobs import BlobStore, Part, check_range
+from decodiloco.store.formats.tensors import PreparedBlob, read_tensors
 from decodiloco.store.keys import delta_key, global_key, outer_key, report_key
-from decodiloco.store.opening import Opening
-from decodiloco.store.tensors import read_tensors
-from decodiloco.syncer.merge_inputs import merge_settings
+from decodiloco.store.run.opening import Opening
 from replay.errors import Differs
 from replay.retrain.history import Version
-from replay.retrain.overlay_store import OverlayStore
 from streams.events import DeltaOffered, FragmentMerged
 from streams.manifest import Manifest
 
@@ -159,3 +162,67 @@ class RetrainedModel:
 
 def _no_sleep(seconds: float) -> None:
     """Skips the retry backoff: a missing blob will not appear later."""
+
+
+# Keeps recomputed blobs in memory, layered over the run's store.
+
+
+class OverlayStore:
+    """Writes stay in memory. Reads fall through to `base`, which is never modified."""
+
+    def __init__(self, base: BlobStore) -> None:
+        self.url = base.url
+        self.base = base
+        self._blobs: dict[str, memoryview] = {}
+
+    def put(self, key: str, parts: Sequence[Part]) -> None:
+        self._blobs[key] = memoryview(b"".join(parts))
+
+    def read(self, key: str, start: int, stop: int, bypass_cache: bool = False) -> Part:
+        blob = self._blobs.get(key)
+        if blob is None:
+            return self.base.read(key, start, stop, bypass_cache)
+        check_range(key, start, stop, len(blob))
+        return blob[start:stop]
+
+    def size(self, key: str) -> int | None:
+        blob = self._blobs.get(key)
+        return self.base.size(key) if blob is None else len(blob)
+
+    def keys(self, prefix: str) -> list[str]:
+        local = [key for key in self._blobs if key.startswith(prefix)]
+        return sorted({*local, *self.base.keys(prefix)})
+
+    def keys_after(self, prefix: str, after: str, limit: int) -> list[str]:
+        return [key for key in self.keys(prefix) if key > prefix + after][:limit]
+
+    def delete(self, key: str) -> None:
+        raise AssertionError(f"retraining must not delete blobs: {key}")
+
+    def forget(self, key: str) -> None:
+        """Drops a blob from memory, if it is there."""
+        self._blobs.pop(key, None)
+
+    @property
+    def bytes(self) -> int:
+        """The total size of the blobs in memory."""
+        return sum(len(blob) for blob in self._blobs.values())
+
+    def close(self) -> None:
+        """Drops all blobs from memory and leaves `base` open."""
+        self._blobs.clear()
+
+
+class EncodedBlob:
+    """A reader that serves one encoded blob under any key."""
+
+    def __init__(self, encoded: PreparedBlob) -> None:
+        self._blob = memoryview(b"".join(encoded.parts))
+
+    def read(self, key: str, start: int, stop: int, bypass_cache: bool = False) -> Part:
+        return self._blob[start:stop]
+
+
+def tensors_of(encoded: PreparedBlob) -> dict[str, npt.NDArray[np.float32]]:
+    """Decodes a blob into float32 tensors."""
+    return read_tensors(EncodedBlob(encoded), "recomputed", encoded.manifest)

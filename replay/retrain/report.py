@@ -1,12 +1,17 @@
-"""Formats a retraining result as text and as JSON. Pure."""
+"""Formats a retraining result as text and as JSON."""
 
 from __future__ import annotations
 
 import math
 from collections.abc import Iterator, Mapping
 
-from replay.retrain.compare import DeltaDistance, RetrainDifference
-from replay.retrain.result import ComparisonCount, IncarnationResult, RetrainResult
+from replay.retrain.result import (
+    ComparisonCount,
+    DeltaDistance,
+    IncarnationResult,
+    RetrainDifference,
+    RetrainResult,
+)
 from replay.tape.checkpoints import describe_deleted
 
 SYNTHETIC_VERDICT = "a synthetic tape has no stored deltas: nothing was compared or proved"

@@ -11,27 +11,25 @@ from dataclasses import dataclass, field
 import torch
 
 from decodiloco.fragments.trained_tensors import layout_difference, trained_tensors
-from decodiloco.learner.anchors import Anchors
-from decodiloco.learner.checkpoint import RawArrays
-from decodiloco.learner.delta import encode_delta
-from decodiloco.learner.error_feedback import CodedResidual, residuals_to_arrays
-from decodiloco.learner.host_copies import Arrays, HostCopy
-from decodiloco.learner.inner_state import InnerState
-from decodiloco.store.memory import MemoryStore
-from decodiloco.store.opening import Opening
-from decodiloco.store.tensors import PreparedBlob, encode_raw, read_raw
-from decodiloco.training.corpus import Corpus
+from decodiloco.learner.checkpoint.format import RawArrays
+from decodiloco.learner.checkpoint.inner_state import InnerState
+from decodiloco.learner.machine.error_feedback import CodedResidual, residuals_to_arrays
+from decodiloco.learner.tensors.anchors import Anchors
+from decodiloco.learner.tensors.delta import encode_delta
+from decodiloco.learner.tensors.host_copies import Arrays, HostCopy
+from decodiloco.store.backends.memory import MemoryStore
+from decodiloco.store.formats.tensors import PreparedBlob, encode_raw, read_raw
+from decodiloco.store.run.opening import Opening
 from decodiloco.training.gpt import build_gpt
-from decodiloco.training.learning_rate import learning_rate
-from decodiloco.training.optimizer import build_optimizer
-from decodiloco.training.shards import Batches, Cursor
+from decodiloco.training.optimizer import build_optimizer, learning_rate
+from decodiloco.training.text.corpus import Corpus
+from decodiloco.training.text.shards import Batches, Cursor
 from decodiloco.training.trainer import (
     open_batches,
     seed_random_states,
     train_one_step,
 )
-from replay.retrain.history import TrainingHistory
-from replay.retrain.incarnations import BatchSizes, IncarnationHistory, StepBoundary
+from replay.retrain.history import BatchSizes, IncarnationHistory, StepBoundary, TrainingHistory
 from streams.codec import unpack
 from streams.errors import AskedWrongly, Unreadable
 from streams.event_parts import CURSOR_BYTES_MAX

@@ -12,27 +12,32 @@ from dataclasses import dataclass
 
 import torch
 
+from decodiloco.config import RunConfig
 from decodiloco.errors import BlobCorrupt
-from decodiloco.learner.checkpoint import RawArrays
+from decodiloco.learner.checkpoint.format import RawArrays
 from decodiloco.learner.joining import fingerprint
 from decodiloco.merge.model_digest import model_digest
 from decodiloco.store.blobs import BlobStore
+from decodiloco.store.formats.tensors import read_raw
 from decodiloco.store.keys import key_of_checkpoint
-from decodiloco.store.opening import Opening
-from decodiloco.store.tensors import read_raw
-from decodiloco.training.corpus import Corpus
+from decodiloco.store.run.opening import Opening
 from decodiloco.training.evaluation import held_out_loss, load_parameters
 from decodiloco.training.gpt import build_gpt
-from decodiloco.training.shards import Cursor
+from decodiloco.training.text.corpus import Corpus
+from decodiloco.training.text.shards import Cursor
 from replay.errors import Differs
 from replay.progress import ReportProgress, ignore_progress
 from replay.retrain.comparator import TapeComparator
-from replay.retrain.compare import fingerprint_differences, fingerprint_fields, fingerprint_threads
-from replay.retrain.history import TrainingHistory, read_history
-from replay.retrain.incarnations import IncarnationHistory
-from replay.retrain.merged_model import RetrainedModel
-from replay.retrain.overlay_store import OverlayStore
-from replay.retrain.result import HeldOutLoss, IncarnationResult, RetrainResult
+from replay.retrain.history import IncarnationHistory, TrainingHistory, read_history
+from replay.retrain.merged_model import OverlayStore, RetrainedModel
+from replay.retrain.result import (
+    HeldOutLoss,
+    IncarnationResult,
+    RetrainResult,
+    fingerprint_differences,
+    fingerprint_fields,
+    fingerprint_threads,
+)
 from replay.retrain.retrained_learner import (
     RecomputedCheckpoint,
     RecomputedDelta,
@@ -337,3 +342,21 @@ def _set_threads(recorded: str) -> None:
     threads = fingerprint_threads(recorded)
     if threads is not None and threads != torch.get_num_threads():
         torch.set_num_threads(threads)
+
+
+# The settings of the built-in trainer that `replay retrain` does not reproduce.
+
+
+def check_reproducible(run: RunConfig) -> None:
+    """Raises AskedWrongly with their names. Activation checkpointing changes no bit."""
+    used = {
+        "model.from": run.model.source,
+        "training.micro_batch_sequences": run.training.micro_batch_sequences,
+        "training.precision": run.training.precision != "fp32",
+        "training.compile": run.training.compile,
+    }
+    if names := [name for name, value in used.items() if value]:
+        raise AskedWrongly(
+            f"run {run.name} sets {', '.join(names)}, which retraining does not reproduce; "
+            "`replay verify` checks its merges"
+        )

@@ -9,9 +9,8 @@ import numpy as np
 
 from decodiloco.errors import BlobCorrupt, BlobMissing
 from decodiloco.fragments.layout import LayoutTensor
-from decodiloco.store.blobs import BlobStore
-from decodiloco.store.small_blobs import read_small
-from decodiloco.store.tensors import RAW, TensorBlob, open_tensors
+from decodiloco.store.blobs import BlobStore, read_small
+from decodiloco.store.formats.tensors import RAW, TensorBlob, open_tensors
 from replay.errors import BlobGone, Differs
 from streams.manifest import Manifest
 

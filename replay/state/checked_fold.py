@@ -1,4 +1,4 @@
-"""Folds a tape with the syncer's state machine, and checks what a live syncer trusts. Pure.
+"""Folds a tape with the syncer's state machine, and checks what a live syncer trusts.
 
 That is the rules version, the state digest of each merge, and that each event can be applied.
 """
@@ -9,10 +9,10 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from typing import Any
 
-from decodiloco.store.opening import Opening, opening_mismatch
-from decodiloco.syncer.machine import fold, initial_state
-from decodiloco.syncer.snapshot import state_digest
-from decodiloco.syncer.state import RunState
+from decodiloco.protocol.machine import fold, initial_state
+from decodiloco.protocol.snapshot import state_digest
+from decodiloco.protocol.state import RunState
+from decodiloco.store.run.opening import Opening, opening_mismatch
 from decodiloco.syncer.stored_snapshot import check_rules
 from replay.errors import Differs
 from streams.envelope import Envelope

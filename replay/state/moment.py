@@ -1,11 +1,11 @@
-"""A moment of a run, and how to find it on a tape. Pure."""
+"""A moment of a run, and how to find it on a tape."""
 
 from __future__ import annotations
 
 from bisect import bisect_left
 from dataclasses import dataclass
 
-from decodiloco.syncer.state import RunState
+from decodiloco.protocol.state import RunState
 from replay.errors import NotReached
 from replay.tape.reader import TapeReader
 from streams.events import FragmentMerged

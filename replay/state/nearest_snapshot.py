@@ -10,10 +10,10 @@ from dataclasses import dataclass
 from itertools import islice
 
 from decodiloco.errors import BlobCorrupt, BlobMissing
+from decodiloco.protocol.state import RunState
 from decodiloco.store.blobs import BlobStore
 from decodiloco.store.keys import snapshot_key
-from decodiloco.store.opening import Opening
-from decodiloco.syncer.state import RunState
+from decodiloco.store.run.opening import Opening
 from decodiloco.syncer.stored_snapshot import SNAPSHOTS_TRIED_MAX, UNUSABLE, read_event_snapshot
 from replay.errors import Differs
 from replay.progress import Notify

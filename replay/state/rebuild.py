@@ -14,14 +14,14 @@ import numpy.typing as npt
 
 from decodiloco.errors import BlobCorrupt, BlobMissing
 from decodiloco.merge.model_digest import model_digest
+from decodiloco.protocol.machine import initial_state
+from decodiloco.protocol.snapshot import state_digest
+from decodiloco.protocol.state import RunState
 from decodiloco.store.blobs import BlobStore
+from decodiloco.store.formats.tensors import TensorBlob, open_tensors
 from decodiloco.store.keys import global_key, opening_key, outer_key
-from decodiloco.store.model_files import ModelFiles
-from decodiloco.store.opening import Opening, decode_named_opening
-from decodiloco.store.tensors import TensorBlob, open_tensors
-from decodiloco.syncer.machine import initial_state
-from decodiloco.syncer.snapshot import state_digest
-from decodiloco.syncer.state import RunState
+from decodiloco.store.run.model_files import ModelFiles
+from decodiloco.store.run.opening import Opening, decode_named_opening
 from replay.errors import Differs, NotReached
 from replay.progress import Notify, ReportProgress, ignore_note, ignore_progress
 from replay.state.blob_checks import CHUNK_ELEMENTS, check_layout, read_small_blob

@@ -13,7 +13,7 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
-from replay.output_file import output_file
+from replay.tape.output_file import output_file
 
 Piece = npt.NDArray[Any]
 

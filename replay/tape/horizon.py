@@ -1,4 +1,4 @@
-"""Which blobs of a run are still stored: those above its newest horizon, and some below. Pure.
+"""Which blobs of a run are still stored: those above its newest horizon, and some below.
 
 Events are never deleted: the chain and the fold always go back to the first event.
 """

@@ -13,7 +13,7 @@ from streams.address import redacted_address
 from streams.chain import Chain
 from streams.envelope import Envelope
 from streams.errors import ChainBroken, StreamMissing, Trouble
-from streams.nats_connection import connect
+from streams.nats.connection import connect
 from streams.tape import BATCH_MAX, Tape
 
 T = TypeVar("T")

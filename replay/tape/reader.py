@@ -1,4 +1,4 @@
-"""The interface of tape readers. Each source of a tape has one: file, archive, live run. Pure."""
+"""The interface of tape readers. Each source of a tape has one: file, archive, live run."""
 
 from __future__ import annotations
 

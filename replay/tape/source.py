@@ -13,11 +13,11 @@ from stat import S_ISDIR, S_ISREG
 from typing import TYPE_CHECKING, Literal
 from urllib.parse import unquote
 
-from decodiloco.archive.reader import ArchiveReader
-from decodiloco.archive.segments import list_segments
+from decodiloco.connect.archive import ArchiveReader, list_segments
+from decodiloco.store.backends.open_store import open_store
 from decodiloco.store.blobs import BlobStore
-from decodiloco.store.open_store import open_store
-from replay.errors import PlaceSilent, PlaceUnknown
+from replay.errors import PlaceSilent, PlaceUnknown, TapeUnsealed
+from replay.progress import Notify, ReportProgress
 from replay.tape.file import MAGIC, read_header, read_tape_file
 from replay.tape.file_reader import TapeFileReader
 from replay.tape.reader import TapeReader
@@ -36,6 +36,8 @@ SOURCE_KINDS = (
 TAPE_NAME = "run.tape"
 CONFIG_NAME = "run.toml"
 STORE_NAME = "store"
+
+EVENTS_PER_REPORT = 1024
 
 
 @dataclass(frozen=True, slots=True)
@@ -339,3 +341,33 @@ def _path_kind(path: Path) -> Literal["folder", "file", "other", "nothing"]:
     if S_ISDIR(mode):
         return "folder"
     return "file" if S_ISREG(mode) else "other"
+
+
+# One pass over a tape, for commands that are also useful on an unfinished recording.
+
+
+@dataclass(slots=True)
+class SinglePass:
+    """Iterates checked records. A file without a seal ends with a note; other damage raises."""
+
+    source: TapeSource
+    report_progress: ReportProgress
+    notify: Notify
+    position: int = 0
+    unsealed: bool = False
+
+    def __iter__(self) -> Iterator[Envelope]:
+        with closing(self.source.open_reader()) as reader:
+            total = 0 if self.source.path else reader.last  # a file would be read twice for it
+            try:
+                for envelope in reader.read_all():
+                    self.position = envelope.position
+                    if self.position % EVENTS_PER_REPORT == 0:
+                        self.report_progress(self.position, total)
+                    yield envelope
+            except TapeUnsealed:
+                self.unsealed = True
+                self.notify(
+                    f"{self.source.description} has no seal, so the run may have more than these "
+                    f"{self.position} events; `replay record` completes the file"
+                )

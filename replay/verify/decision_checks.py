@@ -1,4 +1,4 @@
-"""Repeats the syncer's decisions and compares them with the tape. Pure.
+"""Repeats the syncer's decisions and compares them with the tape.
 
 Admission and pending commands depend only on the state before an event, so they give the recorded
 event again. Measured durations are taken from the event.
@@ -8,8 +8,8 @@ from __future__ import annotations
 
 from typing import TypeGuard
 
-from decodiloco.syncer.admission import Admitted, admit
-from decodiloco.syncer.commands import (
+from decodiloco.protocol.admission import Admitted, admit
+from decodiloco.protocol.commands import (
     BeginClosing,
     ChangeQuorum,
     CloseWindow,
@@ -17,8 +17,8 @@ from decodiloco.syncer.commands import (
     OpenRound,
     pending_commands,
 )
-from decodiloco.syncer.draft_events import MeasuredWaits, TimedCommand, from_timed_command
-from decodiloco.syncer.state import RunState
+from decodiloco.protocol.draft_events import MeasuredWaits, TimedCommand, from_timed_command
+from decodiloco.protocol.state import RunState
 from replay.errors import Differs
 from streams.codec import encode_event
 from streams.envelope import Envelope

@@ -1,13 +1,13 @@
-"""Checks of an event against the state before it, whatever its blobs hold. Pure."""
+"""Checks of an event against the state before it, whatever its blobs hold."""
 
 from __future__ import annotations
 
 from bisect import bisect_right
 from dataclasses import dataclass, field
 
-from decodiloco.syncer.state import RunState
-from replay import rules
+from decodiloco.protocol.state import RunState
 from replay.errors import Differs
+from replay.invariants import rules
 from replay.verify.decision_checks import check_decision
 from streams.envelope import Envelope
 from streams.events import (

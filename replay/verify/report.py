@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
 
-from decodiloco.status.describe import format_bytes
+from decodiloco.monitor.status.describe import format_bytes
 from replay.tape.checkpoints import describe_deleted
 from replay.verify.event_checks import TokenAccount
 from replay.verify.verification import VerificationResult

@@ -10,18 +10,18 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 
 from decodiloco.merge.self_test import self_test
+from decodiloco.protocol.state import RunState
 from decodiloco.store.blobs import BlobStore
 from decodiloco.store.keys import global_key
-from decodiloco.store.opening import Opening
-from decodiloco.syncer.state import RunState
+from decodiloco.store.run.opening import Opening
 from replay.errors import BlobGone, Differs
 from replay.progress import ReportProgress
 from replay.state.checked_fold import fold_checked
 from replay.state.rebuild import opening_event, read_opening
-from replay.synthetic.marker import SyntheticMarker
 from replay.tape.checkpoints import DeletedCheckpoints
 from replay.tape.horizon import NO_HORIZON, BlobHorizon, horizon_of
 from replay.tape.source import TapeSource
+from replay.tape.synthetic_marker import SyntheticMarker
 from replay.verify.check_pool import CheckPool, Difference, difference_from
 from replay.verify.event_blobs import BlobCheck, CheckContext, blob_checks
 from replay.verify.event_checks import EventChecker, TokenAccount

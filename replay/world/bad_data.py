@@ -9,11 +9,11 @@ from random import Random
 import numpy as np
 from blake3 import blake3
 
-from decodiloco.learner.host_copies import Arrays
+from decodiloco.learner.tensors.host_copies import Arrays
 from decodiloco.store.blobs import BlobStore
-from decodiloco.store.header import parse_header, render_header
+from decodiloco.store.formats.header import parse_header, render_header
+from decodiloco.store.formats.tensors import PreparedBlob, encode_tensors, read_tensors
 from decodiloco.store.keys import key_of_offer
-from decodiloco.store.tensors import PreparedBlob, encode_tensors, read_tensors
 from replay.world.case import RUN, WorldConfig
 from streams.codec import encode_event, pack
 from streams.errors import Corrupt

@@ -13,7 +13,7 @@ from pathlib import Path
 
 from blake3 import blake3
 
-from decodiloco.store.open_store import open_store
+from decodiloco.store.backends.open_store import open_store
 from replay.progress import ReportProgress
 from replay.tape.file import TapeFileHeader
 from replay.tape.file_writer import open_writer

@@ -10,9 +10,9 @@ from decodiloco.config import CodecsConfig, Config, GatesConfig, HereConfig, Run
 from decodiloco.config.settings import RetentionConfig
 from decodiloco.fragments.trained_tensors import trained_tensors
 from decodiloco.open_run import store_opening
+from decodiloco.protocol.pace import quantile
 from decodiloco.store.blobs import BlobStore
-from decodiloco.store.opening import Opening
-from decodiloco.syncer.pace import quantile
+from decodiloco.store.run.opening import Opening
 from replay.world.model import ToyModel
 
 RUN = "world"

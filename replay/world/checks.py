@@ -11,8 +11,8 @@ from greenlet import getcurrent, greenlet
 
 from decodiloco import errors
 from decodiloco.merge.report import decode_report
-from decodiloco.store.memory import MemoryStore
-from decodiloco.store.opening import Opening
+from decodiloco.store.backends.memory import MemoryStore
+from decodiloco.store.run.opening import Opening
 from replay.invariants import InvariantChecker
 from replay.invariants.run_end import AcknowledgedIsRecorded, FinishedWithFinalModel
 from replay.invariants.state import ReferenceFold

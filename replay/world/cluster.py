@@ -9,11 +9,12 @@ from collections import Counter
 from collections.abc import Callable
 from functools import partial
 from random import Random
+from typing import Any
 
 import torch
 
-from decodiloco.backends import Backends
 from decodiloco.config import Config
+from decodiloco.connect.backends import Backends
 from decodiloco.errors import Orphaned
 from decodiloco.fragments.trained_tensors import trained_tensors
 from decodiloco.learner.session import join
@@ -31,11 +32,22 @@ from replay.world.ports import WorldCalls, WorldConnection, WorldHeartbeats, Wor
 from replay.world.process import Machine, Process, Role
 from replay.world.server import WorldServer
 from replay.world.store import WorldStore, WorldStoreClient
-from streams.events import DeltaOffered, LearnerMessage
+from streams.codec import encode_event
+from streams.events import (
+    DeltaOffered,
+    EvaluationReported,
+    HardshipInjected,
+    LearnerMessage,
+    RunClosing,
+)
+from streams.heartbeats import Heartbeat
 
 RESTART_SECONDS = 2.0
 RETURN_SECONDS = 20.0  # until a learner that was asked to stop is started again
 ABOUT_SLOW_LEARNERS = "work is refused"  # a true warning also without a fault
+
+EVALUATION_SECONDS = 17
+DUPLICATE_EVERY = 3  # every third evaluation is sent twice
 
 
 class WorldCluster:
@@ -187,3 +199,67 @@ class WorldCluster:
             if message.learner == learner:
                 return poison_offer(corruption, message, self.store.blobs)
         return message
+
+
+# Scripted senders that do not train: the operator, an evaluator and the fault injector.
+#
+# They run beside the server, so their messages always reach the inbox.
+
+
+class WorldClients:
+    """The scripted senders of one world."""
+
+    def __init__(self, cluster: WorldCluster) -> None:
+        self._cluster = cluster
+        self._sent: Counter[str] = Counter()
+        self._has_sent_final = False
+
+    def run_evaluator(self, second: int = 1) -> None:
+        """Sends evaluations, and heartbeats until that of the final model is on the tape."""
+        cluster = self._cluster
+        if self._has_sent_final and self._sent["evaluator"] in self._recorded_evaluations():
+            return
+        cluster.server.publish(Heartbeat("evaluator", "evaluator", {}))
+        if second % EVALUATION_SECONDS == 0 and not self._has_sent_final:
+            self._evaluate()
+        cluster.scheduler.call_later(1.0, self.run_evaluator, second + 1)
+
+    def check_evaluations(self) -> None:
+        """At the end of a run."""
+        checks, recorded = self._cluster.checks, self._recorded_evaluations()
+        expected = list(range(1, self._sent["evaluator"] + (1 if self._has_sent_final else 2)))
+        fault = f"the tape has evaluations {recorded} of {len(expected)}"
+        checks.messages.require(recorded == expected, fault, checks.position)
+
+    def request_close(self) -> None:
+        self._put(RunClosing(**self._next_of("operator"), reason="asked"))
+
+    def report_fault(self, kind: str, name: str) -> None:
+        sender, seed = self._next_of("injector"), self._cluster.config.seed
+        self._put(HardshipInjected(**sender, hardship=kind, target=name, seed=seed))
+
+    def _evaluate(self) -> None:
+        ledger = self._cluster.checks.tape.ledger
+        self._has_sent_final = ledger.closed is not None
+        message = EvaluationReported(
+            **self._next_of("evaluator"),
+            step=ledger.step,
+            versions=tuple(ledger.versions),
+            tokens=ledger.tokens,
+            loss=1.0,
+            dataset_digest=bytes(32),
+        )
+        for _ in range(2 if message.said % DUPLICATE_EVERY == 0 else 1):
+            self._put(message)
+
+    def _recorded_evaluations(self) -> list[int]:
+        events = (envelope.event for envelope in self._cluster.checks.records)
+        return [event.said for event in events if type(event) is EvaluationReported]
+
+    def _next_of(self, sender: str) -> dict[str, Any]:
+        self._sent[sender] += 1
+        return {"speaker": sender, "life": 1, "said": self._sent[sender]}
+
+    def _put(self, message: EvaluationReported | HardshipInjected | RunClosing) -> None:
+        region = self._cluster.config.opening.run.regions[-1]
+        self._cluster.server.put(region, message.speaker, message.kind, encode_event(message))

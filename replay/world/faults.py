@@ -2,33 +2,40 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import ExitStack
 from itertools import product
+from pathlib import Path
 from random import Random
+from tempfile import TemporaryDirectory
 from typing import TypeVar
 
 import numpy as np
 
+from decodiloco.store.formats.tensors import read_tensors
 from decodiloco.store.keys import global_key
-from decodiloco.store.tensors import read_tensors
+from replay.tape.file import TapeFileHeader, read_tape_file
+from replay.tape.file_writer import open_writer
 from replay.world import bad_data
 from replay.world.branches import POINTS
 from replay.world.case import RUN
-from replay.world.clients import WorldClients
-from replay.world.cluster import WorldCluster
+from replay.world.cluster import WorldClients, WorldCluster
 from replay.world.fault_plan import Fault
 from replay.world.network import DIRECTIONS, SERVICES, Service
 from replay.world.ports import APPEND, CALL, SEND
 from replay.world.process import Machine, Process, Role
-from replay.world.recording import check_torn_recording
 from replay.world.store import GET, PUT
+from streams.envelope import Envelope
+from streams.errors import Failure
 from streams.events import FragmentMerged, RoundOpened
 
 T = TypeVar("T")
 
 BLOW_UP_FACTORS = (1e4, 1.5)  # a delta to be left out, and one to be clipped
 PARAMETER_MAX = 100.0  # healthy parameters are about standard normal
+
+RECORDS_MAX = 200  # from the start of the tape
+TORN_BYTES_MAX = 150  # less than any record has
 
 
 class FaultInjector:
@@ -298,3 +305,29 @@ class ActiveFault:
         region = self._random.choice(config.opening.run.regions)
         for sender, kind, payload in messages(self._random, config):
             self._cluster.server.put(region, sender, kind, payload)
+
+
+# Tears a real tape file within a record, and lets the shipped writer continue it.
+
+
+def check_torn_recording(run: str, records: Sequence[Envelope], random: Random) -> str:
+    """Returns what is wrong with the continued file, or "" if it has exactly these records."""
+    records = records[:RECORDS_MAX]
+    header = TapeFileHeader(run, "memory://world")
+    with TemporaryDirectory(prefix="world-") as folder:
+        path = Path(folder) / "run.tape"
+        half = random.randrange(1, len(records) + 1)
+        writer = open_writer(path, header)
+        writer.append(records[:half])
+        writer.close()
+        whole = path.read_bytes()
+        path.write_bytes(whole[: -random.randrange(1, TORN_BYTES_MAX)])
+        try:
+            writer = open_writer(path, header)
+            writer.append(records[writer.chain.position :])
+            writer.seal()
+            again = [envelope.digest for envelope in read_tape_file(path)]
+        except Failure as failure:
+            return f"a torn recording cannot be continued: {failure}"
+    same = again == [envelope.digest for envelope in records]
+    return "" if same else f"{len(again)} records are read back; {len(records)} were written"

@@ -7,8 +7,8 @@ from functools import partial
 from typing import Protocol, TypeVar
 
 from decodiloco.errors import StoreDenied, StoreUnreachable
+from decodiloco.store.backends.memory import MemoryStore
 from decodiloco.store.blobs import JoinedParts, Part
-from decodiloco.store.memory import MemoryStore
 from replay.world.network import FAULT_SHARE, Network, RequestKind
 from replay.world.process import Process
 from streams.errors import Failure

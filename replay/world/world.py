@@ -13,14 +13,13 @@ from dataclasses import dataclass
 from random import Random
 
 from decodiloco.merge import kernel_loading
-from decodiloco.store.memory import MemoryStore
-from decodiloco.store.opening import Opening, run_opened_event
+from decodiloco.store.backends.memory import MemoryStore
+from decodiloco.store.run.opening import Opening, run_opened_event
 from replay.errors import InvariantBroken
 from replay.invariants.state import ReferenceFold
 from replay.world.case import RUN, draw_config
 from replay.world.checks import WorldChecks
-from replay.world.clients import WorldClients
-from replay.world.cluster import WorldCluster
+from replay.world.cluster import WorldClients, WorldCluster
 from replay.world.fault_plan import Fault, draw_faults
 from replay.world.faults import FaultInjector
 from replay.world.model import seeded_global_generators

@@ -18,14 +18,14 @@ import numpy as np
 import numpy.typing as npt
 import torch
 
+from decodiloco.exact import TILE_ELEMENTS, Floats, square_sum
 from decodiloco.merge import tensor_compiled
 from decodiloco.merge.compiled import EncodedElements
-from decodiloco.merge.exact import TILE_ELEMENTS, Floats, square_sum
 from decodiloco.merge.plan import Clipping, Rule, compute_factor_and_norm, plan_merge
 from decodiloco.merge.tensor_buffer import ArrayBuffer, split_tiles
-from decodiloco.merge.tile_executor import TileExecutor
+from decodiloco.merge.tensor_compiled import TileExecutor
 from decodiloco.store.byte_buffer import MEMORY_BYTES_MAX, MemoryBuffer
-from decodiloco.store.codecs import decode, to_bf16
+from decodiloco.store.formats.codecs import decode, to_bf16
 from tests.bench.figures import Figure, at_least, at_most, interleaved
 
 MILLION = 1 << 20

@@ -12,7 +12,7 @@ from itertools import islice
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from decodiloco.syncer.machine import initial_state
+from decodiloco.protocol.machine import initial_state
 from replay.state.checked_fold import next_state
 from replay.state.rebuild import state_at
 from streams.chain import Chain

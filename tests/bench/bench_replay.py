@@ -17,10 +17,10 @@ from pathlib import Path
 
 from decodiloco.merge.fragment import MergedFragment, MergeOrder, merge_fragment
 from decodiloco.merge.self_test import self_test
+from decodiloco.protocol.commands import merge_order
+from decodiloco.protocol.machine import fold, initial_state
+from decodiloco.store.backends.open_store import open_store
 from decodiloco.store.blobs import BlobStore
-from decodiloco.store.open_store import open_store
-from decodiloco.syncer.commands import merge_order
-from decodiloco.syncer.machine import fold, initial_state
 from replay.cli import usable_cores
 from replay.progress import ignore_progress
 from replay.tape.file_reader import TapeFileReader

@@ -47,8 +47,8 @@ COMMANDS: Mapping[str, tuple[str, ...]] = {
 }
 IMPORTED = {  # what a role loads before it can do anything
     "syncer": "decodiloco.syncer.service",
-    "recorder": "replay.record.command",
-    "archive": "decodiloco.archive.archiver",
+    "recorder": "replay.tape.recording",
+    "archive": "decodiloco.operate.archiver",
     "learner": "decodiloco.training.trainer",
 }
 SHOW_MAX = 30.0  # times an empty interpreter: pydantic, typer and the events are most of it

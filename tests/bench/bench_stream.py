@@ -15,18 +15,18 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from pathlib import Path
 
-from decodiloco.local.s3_server import S3Server
 from decodiloco.merge.fragment import MergedFragment, MergeOrder, merge_fragment
 from decodiloco.merge.read_ahead import READ_THREADS
-from decodiloco.merge.tile_executor import TileExecutor
+from decodiloco.merge.tensor_compiled import TileExecutor
+from decodiloco.store.backends.open_store import open_store
 from decodiloco.store.blobs import BlobStore
+from decodiloco.store.formats.tensors import open_tensors
 from decodiloco.store.keys import global_key
-from decodiloco.store.open_store import open_store
-from decodiloco.store.tensors import open_tensors
 from tests.bench.bench_merge import MergeInputs
 from tests.bench.figures import Figure, at_least, at_most, interleaved
 from tests.bench.stored import MEGABYTE, order_of, put_all
 from tests.support.merge_orders import RUN
+from tests.support.s3_server import S3Server
 
 REPEATS = 3
 

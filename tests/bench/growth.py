@@ -21,16 +21,16 @@ from functools import reduce
 from pathlib import Path
 
 from decodiloco.merge.fragment import MergedFragment, merge_fragment
-from decodiloco.merge.tile_executor import TileExecutor
-from decodiloco.store.open_store import open_store
-from decodiloco.store.opening import Opening
-from decodiloco.syncer import draft_events
-from decodiloco.syncer.batches import EventDraft, TapeWriter, compose_batch
-from decodiloco.syncer.machine import fold, initial_state
-from decodiloco.syncer.snapshot import encode_state, state_digest
-from decodiloco.syncer.state import RunState
-from replay.synthetic.cluster import SyntheticCluster
-from replay.synthetic.records import synthetic_records
+from decodiloco.merge.tensor_compiled import TileExecutor
+from decodiloco.protocol import draft_events
+from decodiloco.protocol.batches import EventDraft, TapeWriter, compose_batch
+from decodiloco.protocol.machine import fold, initial_state
+from decodiloco.protocol.snapshot import encode_state, state_digest
+from decodiloco.protocol.state import RunState
+from decodiloco.store.backends.open_store import open_store
+from decodiloco.store.run.opening import Opening
+from replay.goodput.synthetic_cluster import SyntheticCluster
+from replay.goodput.synthetic_tape import synthetic_records
 from streams.codec import decode_envelope, encode_envelope, encode_event
 from streams.envelope import Envelope
 from streams.events import DeltaOffered, Event, FragmentMerged, learner_of

@@ -13,14 +13,13 @@ from blake3 import blake3
 from decodiloco.config import RunConfig
 from decodiloco.fragments.layout import Layout, LayoutTensor
 from decodiloco.fragments.schedule import fragment_of_round
-from decodiloco.store.blobs import BlobStore
+from decodiloco.protocol.machine import fold, initial_state
+from decodiloco.protocol.snapshot import encode_state, state_digest
+from decodiloco.protocol.state import RULES_VERSION, RunState
+from decodiloco.store.backends.open_store import open_store
+from decodiloco.store.blobs import BlobStore, put_small
 from decodiloco.store.keys import opening_key, snapshot_key
-from decodiloco.store.open_store import open_store
-from decodiloco.store.opening import Opening, encode_opening, run_opened_event
-from decodiloco.store.small_blobs import put_small
-from decodiloco.syncer.machine import fold, initial_state
-from decodiloco.syncer.snapshot import encode_state, state_digest
-from decodiloco.syncer.state import RULES_VERSION, RunState
+from decodiloco.store.run.opening import Opening, encode_opening, run_opened_event
 from replay.tape.file import TapeFileHeader, encode_header
 from streams.codec import digest_of, encode_envelope
 from streams.envelope import Envelope, genesis_digest

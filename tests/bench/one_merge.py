@@ -8,7 +8,7 @@ from pathlib import Path
 
 from decodiloco.merge.fragment import MergedFragment, merge_fragment
 from decodiloco.merge.self_test import self_test
-from decodiloco.store.open_store import open_store
+from decodiloco.store.backends.open_store import open_store
 from tests.bench.stored import order_of
 
 

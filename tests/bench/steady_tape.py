@@ -12,12 +12,12 @@ from pathlib import Path
 
 from decodiloco.fragments.schedule import fragment_of_round
 from decodiloco.merge.self_test import self_test
+from decodiloco.protocol.machine import fold, initial_state
+from decodiloco.protocol.snapshot import state_digest
+from decodiloco.protocol.state import RULES_VERSION
+from decodiloco.store.backends.open_store import open_store
 from decodiloco.store.keys import opening_key
-from decodiloco.store.open_store import open_store
-from decodiloco.store.opening import Opening, encode_opening, run_opened_event
-from decodiloco.syncer.machine import fold, initial_state
-from decodiloco.syncer.snapshot import state_digest
-from decodiloco.syncer.state import RULES_VERSION
+from decodiloco.store.run.opening import Opening, encode_opening, run_opened_event
 from replay.tape.file import TapeFileHeader
 from replay.tape.file_writer import open_writer
 from streams.codec import make_envelope

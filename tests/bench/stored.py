@@ -7,10 +7,10 @@ from dataclasses import replace
 
 from decodiloco.fragments.layout import LayoutTensor
 from decodiloco.merge.fragment import Contribution, MergeOrder
+from decodiloco.store.backends.local import LocalStore
 from decodiloco.store.blobs import BlobStore
+from decodiloco.store.formats.tensors import PreparedBlob, encode_tensors
 from decodiloco.store.keys import delta_key, global_key
-from decodiloco.store.local import LocalStore
-from decodiloco.store.tensors import PreparedBlob, encode_tensors
 from streams.manifest import Manifest
 from tests.support.merge_orders import RUN, SETTINGS, filled, tensor
 

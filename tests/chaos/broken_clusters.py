@@ -20,15 +20,15 @@ from subprocess import PIPE, STDOUT, Popen
 import pytest
 
 from decodiloco.local.run_folder import write_config
-from decodiloco.local.s3_server import S3Server
 from streams.codec import make_envelope
-from streams.nats_connection import connect
-from streams.nats_server import NatsServer
+from streams.nats.connection import connect
+from streams.nats.server import NatsServer
 from streams.tape import BATCH_MAX, Appended, append_confirmed
 from tests.chaos.cluster import ForkedCluster
 from tests.support.builders import offered
 from tests.support.forked import decodiloco
 from tests.support.process_cluster import tiny
+from tests.support.s3_server import S3Server
 
 TIMES = {"heartbeat_seconds": 0.5, "takeover_seconds": 2.0, "lost_seconds": 3.0}
 

@@ -9,10 +9,10 @@ from contextlib import aclosing, asynccontextmanager, contextmanager
 
 import psutil
 
-from decodiloco.backends import open_backends
+from decodiloco.connect.backends import open_backends
 from decodiloco.local.settings import to_toml
-from decodiloco.store.stored_opening import read_opening
-from streams.nats_server import NatsServer
+from decodiloco.store.run.stored_opening import read_opening
+from streams.nats.server import NatsServer
 from tests.support.builders import closing
 from tests.support.forked import ForkedProcess, decodiloco, json_output, replay
 from tests.support.hostile_learner import following

@@ -15,11 +15,12 @@ import numpy as np
 from decodiloco import cli
 from decodiloco.merge import merge_pass
 from decodiloco.merge.merge_pass import MergePass
+from decodiloco.protocol import draft_events
+from decodiloco.protocol.snapshot import state_digest
+from decodiloco.protocol.state import RunState
+from decodiloco.store.backends.local import LocalStore
 from decodiloco.store.blobs import Part
-from decodiloco.store.local import LocalStore
-from decodiloco.syncer import draft_events, follower
-from decodiloco.syncer.snapshot import state_digest
-from decodiloco.syncer.state import RunState
+from decodiloco.syncer import follower
 
 HONEST_MERGES = 2
 

@@ -13,11 +13,12 @@ from pathlib import Path
 from typing import Any
 
 from decodiloco import cli
-from decodiloco.learner import anchors, core, transport
+from decodiloco.learner import core, transport
 from decodiloco.learner.jobs import OfferJob
-from decodiloco.store import local
+from decodiloco.learner.tensors import anchors
+from decodiloco.store.backends import local
 from streams.events import DeltaOffered, LearnerJoined, LearnerMessage
-from streams.jetstream_inbox import JetStreamInbox
+from streams.nats.inbox import JetStreamInbox
 
 AT_CALL = 3  # let it make some progress first
 

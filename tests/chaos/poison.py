@@ -17,14 +17,14 @@ import torch
 
 from decodiloco.config import RunConfig
 from decodiloco.learner.core import LearnerCore
-from decodiloco.learner.host_copies import Arrays, HostCopy
 from decodiloco.learner.jobs import OfferJob
-from decodiloco.learner.tensors import Handle
-from decodiloco.syncer import draft_events
-from decodiloco.syncer.commands import DeclareLost
-from decodiloco.training.corpus import Corpus, read_corpus
+from decodiloco.learner.tensors.host_copies import Arrays, HostCopy
+from decodiloco.learner.tensors.model import Handle
+from decodiloco.protocol import draft_events
+from decodiloco.protocol.commands import DeclareLost
 from decodiloco.training.evaluation import held_out_loss, load_parameters
 from decodiloco.training.gpt import build_gpt
+from decodiloco.training.text.corpus import Corpus, read_corpus
 from streams.events import FragmentMerged, LearnerLost, MergeAbandoned
 from tests.support.stepped_run import NOW
 from tests.support.trained_run import TrainedRun

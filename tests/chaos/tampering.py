@@ -20,7 +20,7 @@ from decodiloco.store.keys import (
     report_key,
     snapshot_key,
 )
-from decodiloco.store.opening import decode_opening
+from decodiloco.store.run.opening import decode_opening
 from replay.tape.file import MAGIC
 from replay.tape.source import find_source
 from streams.codec import digest_of

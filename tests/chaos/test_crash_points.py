@@ -13,8 +13,8 @@ from dataclasses import dataclass, field, replace
 
 import pytest
 
-from decodiloco.backends import Backends
 from decodiloco.config import Config
+from decodiloco.connect.backends import Backends
 from decodiloco.store.blobs import BlobStore
 from decodiloco.store.keys import blobs_named_by
 from decodiloco.syncer.service import run_syncer

@@ -6,7 +6,7 @@ import pytest
 
 from decodiloco.config import load_config
 from decodiloco.local.settings import explicit_settings, to_toml
-from streams.nats_server import NatsServer
+from streams.nats.server import NatsServer
 from tests.support.forked import ForkedProcess, json_output, run_forked
 from tests.support.process_cluster import until
 from tests.tidy.compose import RUN_TOML, roles

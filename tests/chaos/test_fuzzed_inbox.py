@@ -17,7 +17,7 @@ from streams.events import (
     RunClosed,
     SyncerTookOver,
 )
-from streams.link import Message
+from streams.nats.link import Message
 from tests.chaos.cluster import (
     watched_cluster,
 )

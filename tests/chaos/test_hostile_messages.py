@@ -17,8 +17,8 @@ import pytest
 from decodiloco.config.times import INVALID_MESSAGES_SECONDS
 from decodiloco.fragments.schedule import fragment_of_round
 from decodiloco.merge.report import decode_report
+from decodiloco.store.blobs import read_small
 from decodiloco.store.keys import key_of_offer, report_key
-from decodiloco.store.small_blobs import read_small
 from streams.codec import decode_message, encode_event
 from streams.errors import Unreadable
 from streams.events import (
@@ -32,7 +32,7 @@ from streams.events import (
     SyncerTookOver,
     WindowClosed,
 )
-from streams.link import Message
+from streams.nats.link import Message
 from tests.chaos.cluster import (
     ForkedCluster,
     collect_heartbeats,

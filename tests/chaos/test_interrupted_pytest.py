@@ -9,13 +9,13 @@ import sys
 import psutil
 import pytest
 
-from streams.nats_server import NatsServer
+from streams.nats.server import NatsServer
 from tests.support.process_cluster import until
 
 LEAKING_TEST = """
 import signal, subprocess
 from pathlib import Path
-from streams.nats_server import NatsServer
+from streams.nats.server import NatsServer
 
 def test_leak():
     server = NatsServer.start(Path("nats").absolute())

@@ -8,7 +8,7 @@ import time
 import psutil
 import pytest
 
-from decodiloco.training.corpus import read_corpus
+from decodiloco.training.text.corpus import read_corpus
 from decodiloco.training.trainer import open_batches
 from streams.events import (
     CheckpointStored,

@@ -19,7 +19,7 @@ from decodiloco.local.page import running_page
 from decodiloco.local.plan import page_process
 from decodiloco.local.supervisor import Supervisor
 from streams.events import DeltaOffered, DeltaRefused, WindowClosed
-from streams.nats_server import NatsServer
+from streams.nats.server import NatsServer
 from tests.chaos.cluster import ForkedCluster, processes_of, supervised_pids, up
 from tests.support.browser import address_in, open_page, wait_for, watching
 from tests.support.builders import fault_injected

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from decodiloco.store.open_store import open_store
+from decodiloco.store.backends.open_store import open_store
 from tests.chaos.cluster import (
     run_python,
 )

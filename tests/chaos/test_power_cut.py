@@ -16,11 +16,11 @@ from pathlib import Path
 import psutil
 import pytest
 
-from streams import nats_server
 from streams.errors import StreamMissing
-from streams.nats_connection import connect
-from streams.nats_server import NatsServer
-from streams.provision import provision
+from streams.nats import server as nats_server
+from streams.nats.connection import connect
+from streams.nats.provision import provision
+from streams.nats.server import NatsServer
 from tests.chaos.power import CutDisk
 from tests.contract.write_load import WriteLoad, nothing_is_lost, write_load
 from tests.support.nats_cluster import NatsCluster

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from decodiloco.store.open_store import open_store
+from decodiloco.store.backends.open_store import open_store
 from replay.tape.file import MAGIC
 from tests.chaos.cluster import (
     run_python,

@@ -11,10 +11,10 @@ from safetensors.numpy import load_file
 
 from decodiloco.config import load_config
 from decodiloco.merge.model_digest import model_digest
-from decodiloco.store.tensors import encode_tensors
+from decodiloco.store.formats.tensors import encode_tensors
 from decodiloco.training import gpt
-from decodiloco.training.corpus import read_corpus
 from decodiloco.training.evaluation import held_out_loss, load_parameters
+from decodiloco.training.text.corpus import read_corpus
 from replay.state.rebuild import read_opening
 from replay.tape.source import find_source
 from streams.envelope import Envelope

@@ -4,8 +4,8 @@ import shutil
 
 import pytest
 
-from decodiloco.archive.segments import read_archive
-from decodiloco.store.open_store import open_store
+from decodiloco.connect.archive import read_archive
+from decodiloco.store.backends.open_store import open_store
 from streams.events import EventsGivenUp
 from tests.chaos.cluster import ForkedCluster, assert_error
 from tests.chaos.test_restore import digests, live_tape, replace_with_empty_server, wait_for_merges

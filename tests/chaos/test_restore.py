@@ -6,8 +6,8 @@ import shutil
 
 import pytest
 
-from decodiloco.archive.segments import find_archive_end, read_archive
-from decodiloco.store.open_store import open_store
+from decodiloco.connect.archive import find_archive_end, read_archive
+from decodiloco.store.backends.open_store import open_store
 from replay.tape.source import open_tape
 from streams.events import LearnerJoined, SyncerTookOver
 from tests.chaos.cluster import (

@@ -20,7 +20,7 @@ from streams.events import (
     RunClosed,
     SyncerTookOver,
 )
-from streams.nats_server import NatsServer
+from streams.nats.server import NatsServer
 from tests.chaos.cluster import (
     collect_heartbeats,
     watched_cluster,

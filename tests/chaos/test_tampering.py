@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from decodiloco.store.open_store import open_store
+from decodiloco.store.backends.open_store import open_store
 from replay.tape.file import MAGIC
 from streams.envelope import Envelope
 from streams.events import (

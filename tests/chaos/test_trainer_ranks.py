@@ -21,7 +21,7 @@ TRAINING = {"data": str(STDLIB_TEXTS), "batch_sequences": 3, "checkpoint_steps":
 
 def launch(cluster, name, ranks, parallel="ddp"):
     arguments = "learner", "--config", cluster.config_path, "--id=a"
-    module = "decodiloco.local.launch_ranks"
+    module = "decodiloco.cli.launch_ranks"
     cluster.launch(name, module, ranks, *arguments, f"--set=here.parallel={parallel}")
 
 

@@ -15,14 +15,14 @@ from typing import Any, TypeVar
 
 import pytest
 
-from decodiloco.backends import Backends, open_backends
 from decodiloco.config import Config
+from decodiloco.connect.backends import Backends, open_backends
 from decodiloco.local.run_folder import write_config
-from decodiloco.syncer.machine import fold, initial_state
+from decodiloco.protocol.machine import fold, initial_state
 from streams.events import FragmentMerged, RunClosing, SyncerTookOver
-from streams.nats_connection import connect
-from streams.nats_server import NatsServer
-from streams.provision import provision
+from streams.nats.connection import connect
+from streams.nats.provision import provision
+from streams.nats.server import NatsServer
 from tests.support.forked import ForkedProcess
 from tests.support.scripted_run import ScriptedRun, config_of, open_scripted_run
 

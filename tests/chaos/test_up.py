@@ -5,7 +5,7 @@ import pytest
 from decodiloco.config import load_config
 from decodiloco.local.run_folder import holds_tape
 from decodiloco.local.settings import to_toml
-from streams.nats_server import NatsServer
+from streams.nats.server import NatsServer
 from tests.chaos.cluster import assert_error, watched_cluster
 from tests.support.forked import ForkedProcess, decodiloco
 from tests.support.process_cluster import tiny, until

@@ -13,16 +13,16 @@ from contextlib import asynccontextmanager
 
 import pytest
 
+from decodiloco.health.liveness import send_heartbeats
 from decodiloco.local.run_folder import write_config
+from decodiloco.store.backends.open_store import open_store
 from decodiloco.store.keys import blobs_named_by
-from decodiloco.store.open_store import open_store
-from decodiloco.store.stored_opening import read_opening
-from decodiloco.syncer.leadership import send_heartbeats
+from decodiloco.store.run.stored_opening import read_opening
 from replay.tape.source import find_source
 from streams.events import FragmentMerged, SyncerTookOver
 from streams.heartbeats import Heartbeat
-from streams.nats_connection import connect
-from streams.provision import provision
+from streams.nats.connection import connect
+from streams.nats.provision import provision
 from streams.tape import append_confirmed
 from tests.chaos.cluster import ForkedCluster, watch
 from tests.chaos.test_mergers import merges_of

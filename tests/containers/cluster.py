@@ -17,7 +17,7 @@ import yaml
 
 from streams.errors import Trouble
 from streams.events import FragmentMerged, HardshipInjected, RunClosed
-from streams.nats_connection import Connection, connect
+from streams.nats.connection import Connection, connect
 from tests.containers.engine import Engine, Project
 from tests.geo.servers import free_ports
 from tests.support.progress import STALL_SECONDS_MAX, Progress

@@ -11,7 +11,7 @@ import sys
 import tomllib
 from pathlib import Path
 
-from streams.nats_server import find_binary
+from streams.nats.server import find_binary
 from tests.containers.engine import Engine, run_command
 from tests.tidy.compose import variables
 

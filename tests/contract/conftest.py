@@ -11,13 +11,13 @@ from functools import partial
 
 import pytest
 
-from decodiloco.local.s3_server import S3Server
-from streams.nats_server import NatsServer
+from streams.nats.server import NatsServer
 from tests.contract.commands import InProcessCli
 from tests.contract.containers import running_nats, running_s3
 from tests.contract.ports import memory_ports, nats_ports, new_run, opened_run
 from tests.contract.proxy import Proxy
 from tests.support.nats_cluster import NatsCluster
+from tests.support.s3_server import S3Server
 
 
 @pytest.hookimpl(tryfirst=True)
@@ -139,7 +139,7 @@ def cli(monkeypatch, capfd):
 
 @pytest.fixture
 def no_connect_retries(monkeypatch):
-    monkeypatch.setattr("streams.reconnecting_link.FIRST_CONNECT_SECONDS", 0.0)
+    monkeypatch.setattr("streams.nats.reconnecting_link.FIRST_CONNECT_SECONDS", 0.0)
 
 
 @pytest.fixture

@@ -14,7 +14,7 @@ from contextlib import contextmanager
 
 import pytest
 
-from decodiloco.store.s3 import S3Store
+from decodiloco.store.backends.s3 import S3Store
 from streams.errors import Trouble
 from tests.tidy.compose import variables
 

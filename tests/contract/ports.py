@@ -14,10 +14,10 @@ from streams.calls import Calls
 from streams.envelope import Envelope
 from streams.heartbeats import Heartbeats
 from streams.inbox import Inbox
-from streams.link import Link
 from streams.memory import MemoryCalls, MemoryHeartbeats, MemoryInbox, MemoryTape
-from streams.nats_connection import Connection, connect
-from streams.provision import provision
+from streams.nats.connection import Connection, connect
+from streams.nats.link import Link
+from streams.nats.provision import provision
 from streams.tape import BATCH_MAX, Tape
 from tests.support.builders import opened, round_opened, tape_of
 

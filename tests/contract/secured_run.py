@@ -10,13 +10,13 @@ from contextlib import AsyncExitStack, asynccontextmanager, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
-from decodiloco.commands.keys import ACCOUNTS_FILE, KeyRequest, apply_keys, make_keys
 from decodiloco.config import Config, parse_config
+from decodiloco.operate.keys import ACCOUNTS_FILE, KeyRequest, apply_keys, make_keys
 from streams.address import add_key_files
 from streams.errors import PermissionDenied
-from streams.nats_connection import Connection
-from streams.nats_server import NatsServer
-from streams.provision import provision
+from streams.nats.connection import Connection
+from streams.nats.provision import provision
+from streams.nats.server import NatsServer
 from tests.contract.nats_faults import raises_within
 from tests.contract.ports import connected
 from tests.support.nats_cluster import NatsCluster

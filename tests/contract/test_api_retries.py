@@ -8,8 +8,8 @@ from contextlib import asynccontextmanager
 
 import pytest
 
-from streams.link import Link, Message, NoAnswer, SubscriptionQueue
-from streams.nats_connection import Connection
+from streams.nats.connection import Connection
+from streams.nats.link import Link, Message, NoAnswer, SubscriptionQueue
 from tests.contract.ports import connected, flush
 
 CALL = "TEST.ECHO"

@@ -7,14 +7,14 @@ import json
 
 import pytest
 
+from decodiloco.store.backends.open_store import open_store
 from decodiloco.store.keys import checkpoint_key, delta_key
-from decodiloco.store.open_store import open_store
+from streams.access.key_file import make_key
+from streams.access.permissions import Identity
 from streams.errors import BadName, Failure, PermissionDenied
 from streams.heartbeats import Heartbeat
-from streams.key_file import make_key
-from streams.link import Message
-from streams.nats_connection import Connection, connect
-from streams.permissions import Identity
+from streams.nats.connection import Connection, connect
+from streams.nats.link import Message
 from tests.contract.ports import rounds
 from tests.contract.secured_run import SecuredRun, denied, secured_run
 from tests.support.builders import closing, joined, manifest, offered, opened, tape_of

@@ -10,8 +10,8 @@ from contextlib import aclosing, asynccontextmanager
 import pytest
 
 from streams.heartbeats import Heartbeat
-from streams.link import Link, Message, SubscriptionQueue
-from streams.nats_connection import Connection
+from streams.nats.connection import Connection
+from streams.nats.link import Link, Message, SubscriptionQueue
 from streams.subjects import merge_subject
 from tests.contract.ports import flush
 from tests.contract.secured_run import SecuredRun, denied, secured_run

@@ -13,17 +13,18 @@ import torch
 from torch import nn
 
 import decodiloco
-from decodiloco.commands.close import close_run
-from decodiloco.commands.keys import read_roster
-from decodiloco.commands.run_connection import RunAddress
+from decodiloco.connect.close import close_run
+from decodiloco.connect.run_connection import RunAddress
 from decodiloco.learner.session import Session
 from decodiloco.merger.service import run_merger
+from decodiloco.monitor.status.watch import read_status
+from decodiloco.operate.keys import read_roster
 from decodiloco.process.logs import configure_logging
 from decodiloco.process.threads import NetworkThread
-from decodiloco.status.watch import read_status
 from decodiloco.syncer.service import run_syncer
 from decodiloco.training.evaluator import _run as run_evaluator
 from decodiloco.training.gpt import build_gpt
+from streams.access.permissions import rights_of
 from streams.chain import Chain
 from streams.codec import encode_envelope
 from streams.envelope import Envelope
@@ -35,7 +36,6 @@ from streams.events import (
     RunClosed,
     RunClosing,
 )
-from streams.permissions import rights_of
 from tests.contract.secured_run import MODEL, SecuredRun, secured_run
 
 LIMIT_SECONDS = 60.0

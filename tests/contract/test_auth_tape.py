@@ -9,16 +9,16 @@ from contextlib import aclosing, asynccontextmanager
 
 import pytest
 
-from decodiloco.archive.archiver import archive
-from decodiloco.archive.restore import restore
-from decodiloco.commands.keys import read_roster
-from decodiloco.store.open_store import open_store
+from decodiloco.operate.archiver import archive
+from decodiloco.operate.keys import read_roster
+from decodiloco.operate.restore import restore
+from decodiloco.store.backends.open_store import open_store
 from streams.codec import make_envelope
 from streams.errors import ChainBroken, PermissionDenied, ServerUnreachable, StreamMissing
-from streams.link import API_SECONDS, Message
-from streams.nats_connection import Connection
-from streams.nats_server import NatsServer
-from streams.provision import provision
+from streams.nats.connection import Connection
+from streams.nats.link import API_SECONDS, Message
+from streams.nats.provision import provision
+from streams.nats.server import NatsServer
 from streams.tape import Appended, Tape, append_confirmed
 from tests.contract.secured_run import ACCOUNTS_CONFIG, secured_run
 from tests.support.builders import joined, opened, round_opened, tape_of

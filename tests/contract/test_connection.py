@@ -8,7 +8,7 @@ import time
 import pytest
 
 from streams.errors import ServerUnreachable
-from streams.nats_connection import connect
+from streams.nats.connection import connect
 from streams.times import CONNECT_SECONDS, FIRST_CONNECT_SECONDS
 
 

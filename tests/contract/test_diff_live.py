@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 
-from decodiloco.store.open_store import open_store
+from decodiloco.store.backends.open_store import open_store
 from replay.tape.file import TapeFileHeader
 from replay.tape.file_writer import open_writer
 from streams.codec import make_envelope

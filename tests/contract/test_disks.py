@@ -5,12 +5,12 @@ import json
 
 import pytest
 
-from decodiloco.commands.run_connection import RunAddress
-from decodiloco.status.disks import DiskProbe, check_nats_disk
+from decodiloco.connect.run_connection import RunAddress
+from decodiloco.monitor.status.disks import DiskProbe, check_nats_disk
 from streams.errors import AskedWrongly
-from streams.nats_connection import connect
-from streams.nats_server import NatsServer
-from streams.provision import provision
+from streams.nats.connection import connect
+from streams.nats.provision import provision
+from streams.nats.server import NatsServer
 from tests.support.builders import RUN, opened, sealed
 
 

@@ -4,7 +4,7 @@ import shutil
 
 import pytest
 
-from decodiloco.doctor.checks import check_version
+from decodiloco.operate.checks import check_version
 from streams.errors import Trouble
 from tests.chaos.cluster import ForkedCluster
 from tests.support.forked import decodiloco

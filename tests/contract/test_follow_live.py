@@ -11,7 +11,7 @@ from collections.abc import Sequence
 
 import pytest
 
-from decodiloco.store.open_store import open_store
+from decodiloco.store.backends.open_store import open_store
 from streams.envelope import Envelope
 from streams.events import FragmentMerged
 from tests.contract.ports import new_run, until, write_tape
@@ -23,7 +23,7 @@ LIMIT_SECONDS = 60.0
 
 @pytest.fixture(autouse=True)
 def short_wait_after_close(monkeypatch):
-    monkeypatch.setattr("replay.follow.live_table.QUIET_SECONDS", 0.5)
+    monkeypatch.setattr("replay.tables.printing.QUIET_SECONDS", 0.5)
 
 
 def merge_positions(tape: Sequence[Envelope]) -> list[int]:

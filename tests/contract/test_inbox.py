@@ -8,8 +8,8 @@ from contextlib import aclosing
 from streams.codec import decode_message, encode_event
 from streams.envelope import Source
 from streams.inbox import InboxMessage
-from streams.jetstream_inbox import JetStreamInbox
 from streams.memory import MemoryInbox
+from streams.nats.inbox import JetStreamInbox
 from tests.contract.ports import memory_ports, new_run, take
 from tests.support.builders import closing, joined, left, offered
 

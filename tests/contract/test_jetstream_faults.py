@@ -13,10 +13,10 @@ import pytest
 from streams.chain import Chain
 from streams.codec import encode_event, make_envelope
 from streams.errors import ChainBroken, Corrupt, ServerUnreachable
-from streams.link import Message
-from streams.nats_connection import Connection, connect
-from streams.nats_server import NatsServer
-from streams.provision import provision
+from streams.nats.connection import Connection, connect
+from streams.nats.link import Message
+from streams.nats.provision import provision
+from streams.nats.server import NatsServer
 from streams.tape import Appended, AppendRefused, AppendUnknown, append_confirmed
 from tests.contract.nats_faults import NatsProxy, RoundWriter, port_of
 from tests.contract.ports import opened_run, rounds, take, until
@@ -37,7 +37,7 @@ def servers(tmp_path):
 
 @pytest.fixture
 def short_ping_timeout(monkeypatch):
-    monkeypatch.setattr("streams.reconnecting_link.PONG_SECONDS_MAX", 0.5)
+    monkeypatch.setattr("streams.nats.reconnecting_link.PONG_SECONDS_MAX", 0.5)
 
 
 async def restart(servers: list[NatsServer]) -> None:
@@ -212,8 +212,8 @@ async def test_clients_resume_after_the_server_was_paused(run, short_ping_timeou
 
 async def test_sending_times_out_if_the_server_stays_down(run, servers, monkeypatch):
     async with opened_run(servers[0].url, run) as connection:
-        monkeypatch.setattr("streams.jetstream_inbox.SEND_SECONDS", 0.5)
-        monkeypatch.setattr("streams.jetstream_tape.LINK_SECONDS", 0.5)
+        monkeypatch.setattr("streams.nats.inbox.SEND_SECONDS", 0.5)
+        monkeypatch.setattr("streams.nats.tape.LINK_SECONDS", 0.5)
         servers[0].stop()
         with pytest.raises(ServerUnreachable, match=f"run {run}.*may be sent again"):
             await connection.inbox(run, "home").send(offered("a"))
@@ -233,7 +233,7 @@ async def test_a_follower_misses_nothing_if_its_consumer_fails(
     tape = connection.tape(run)
     batch = rounds(run, 40)
     if fault == "overflowing":
-        monkeypatch.setattr("streams.ephemeral_consumer.QUEUED_MESSAGES_MAX", 12)
+        monkeypatch.setattr("streams.nats.ephemeral_consumer.QUEUED_MESSAGES_MAX", 12)
     await tape.append(batch[:5])
     follower = tape.follow(0, learner)
     assert await take(follower, 5) == list(batch[:5])

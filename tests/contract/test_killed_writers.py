@@ -11,8 +11,8 @@ import threading
 
 import pytest
 
+from decodiloco.store.backends.open_store import open_store
 from decodiloco.store.blobs import BlobStore
-from decodiloco.store.open_store import open_store
 from tests.contract.blob_writer import content_of, key_of
 
 MIB = 1024 * 1024

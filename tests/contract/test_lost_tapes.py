@@ -9,22 +9,22 @@ from contextlib import aclosing, asynccontextmanager
 
 import pytest
 
-from decodiloco.archive.archiver import Archiver
-from decodiloco.store.memory import MemoryStore
+from decodiloco.operate.archiver import Archiver
+from decodiloco.store.backends.memory import MemoryStore
 from replay import open_tape
 from replay.errors import Differs, NotReached
-from replay.record.recording import RecordOutput, record_tape, record_until_closed
-from streams import restore
+from replay.tape.recording import RecordOutput, record_tape, record_until_closed
+from streams.access.permissions import Identity
 from streams.chain import Chain
 from streams.codec import make_envelope
 from streams.envelope import Envelope
 from streams.errors import ChainBroken, Corrupt, StreamExists, StreamMissing, StreamUnfit
 from streams.last_known_record import RECOVERY_HINT
-from streams.nats_connection import Connection
-from streams.nats_server import NatsServer
-from streams.permissions import Identity
-from streams.provision import provision, tape_settings
-from streams.read_only_tape import PolledTape
+from streams.nats import restore
+from streams.nats.connection import Connection
+from streams.nats.provision import provision, tape_settings
+from streams.nats.read_only_tape import PolledTape
+from streams.nats.server import NatsServer
 from streams.tape import Appended, AppendRefused, append_confirmed
 from tests.contract.nats_faults import NatsProxy, port_of
 from tests.contract.ports import connected, new_run, opened_run, rounds, take

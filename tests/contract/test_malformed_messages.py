@@ -9,7 +9,7 @@ from contextlib import aclosing
 import pytest
 
 from streams.heartbeats import Heartbeat
-from streams.nats_server import NatsServer
+from streams.nats.server import NatsServer
 from tests.contract.ports import take
 
 MALFORMED = {

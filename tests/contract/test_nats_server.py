@@ -11,8 +11,8 @@ import psutil
 import pytest
 
 from streams.errors import AskedWrongly, Trouble
-from streams.nats_server import NatsServer
-from streams.provision import list_runs
+from streams.nats.provision import list_runs
+from streams.nats.server import NatsServer
 from tests.contract.nats_faults import port_of
 from tests.contract.ports import connected, opened_run
 from tests.support.builders import opened, tape_of
@@ -69,7 +69,7 @@ def test_an_unusable_port_is_named(tmp_path):
 
 def test_an_orphaned_server_is_stopped_first(tmp_path):
     script = (
-        "import os, sys; from pathlib import Path; from streams.nats_server import NatsServer;"
+        "import os, sys; from pathlib import Path; from streams.nats.server import NatsServer;"
         "server = NatsServer.start(Path(sys.argv[1])); print(server.pid, server.url, flush=True);"
         "os._exit(9)"
     )

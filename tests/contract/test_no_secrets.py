@@ -11,9 +11,9 @@ from pathlib import Path
 
 import pytest
 
-from decodiloco.backends import check_backends
-from decodiloco.commands.keys import KeyRequest, make_keys
 from decodiloco.config import Config, load_config
+from decodiloco.connect.backends import check_backends
+from decodiloco.operate.keys import KeyRequest, make_keys
 from streams.address import parse_address
 
 pytestmark = pytest.mark.long

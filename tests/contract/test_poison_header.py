@@ -12,9 +12,9 @@ import asyncio
 import pytest
 
 from streams.errors import PermissionDenied
-from streams.link import ApiError, Message, parse_api_reply
-from streams.nats_connection import Connection, connect
-from streams.provision import provision
+from streams.nats.connection import Connection, connect
+from streams.nats.link import ApiError, Message, parse_api_reply
+from streams.nats.provision import provision
 from streams.subjects import inbox_stream, inbox_subject, tape_stream, tape_subject
 from streams.tape import Appended, AppendOutcome, AppendUnknown
 from tests.contract.ports import until

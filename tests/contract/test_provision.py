@@ -16,9 +16,9 @@ from streams.errors import (
     StreamUnfit,
     Trouble,
 )
-from streams.nats_connection import connect
-from streams.nats_server import NatsServer
-from streams.provision import inbox_settings, list_runs, provision, tape_settings
+from streams.nats.connection import connect
+from streams.nats.provision import inbox_settings, list_runs, provision, tape_settings
+from streams.nats.server import NatsServer
 from tests.contract.nats_faults import raises_within
 from tests.contract.ports import connected, new_run, opened_run
 from tests.support.builders import joined, offered, opened, tape_of

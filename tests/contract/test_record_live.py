@@ -14,11 +14,11 @@ from pathlib import Path
 import pytest
 
 import replay
-from decodiloco.store.open_store import open_store
+from decodiloco.store.backends.open_store import open_store
 from replay.errors import PlaceUnknown
-from replay.record.recording import RecordOutput, record_tape, record_until_closed
 from replay.tape.file import read_tape_file
 from replay.tape.reader import TapeReader
+from replay.tape.recording import RecordOutput, record_tape, record_until_closed
 from replay.tape.source import find_source
 from replay.verify.verification import verify_run
 from streams.errors import Corrupt, StreamMissing

@@ -11,18 +11,18 @@ from pathlib import Path
 
 import pytest
 
-from decodiloco.commands.keys import ACCOUNTS_FILE, KeyRequest, apply_keys, make_keys
 from decodiloco.config import Config, parse_config
-from decodiloco.doctor.checks import check_server
+from decodiloco.operate.checks import check_server
+from decodiloco.operate.keys import ACCOUNTS_FILE, KeyRequest, apply_keys, make_keys
 from streams.address import add_key_files
 from streams.codec import make_envelope
 from streams.envelope import Envelope, genesis_digest
 from streams.errors import PermissionDenied, StreamUnfit
 from streams.events import HardshipInjected
-from streams.link import Message, NoAnswer
-from streams.mirror import find_mirror
-from streams.nats_connection import Connection, connect
-from streams.provision import provision
+from streams.nats.connection import Connection, connect
+from streams.nats.link import Message, NoAnswer
+from streams.nats.mirror import find_mirror
+from streams.nats.provision import provision
 from streams.tape import Appended
 from tests.contract.ports import flush
 from tests.contract.secured_run import make_certificates

@@ -5,20 +5,19 @@ import asyncio
 import pytest
 
 from decodiloco import open_run
-from decodiloco.archive.archiver import run_archive
-from decodiloco.archive.give_up import give_up_run
-from decodiloco.archive.restore import restore
-from decodiloco.archive.tape_check import check_tape
-from decodiloco.backends import Backends
-from decodiloco.commands.run_connection import RunAddress
-from decodiloco.commands.wait_for_open import wait_until_open
 from decodiloco.config import parse_config
+from decodiloco.connect.backends import Backends
+from decodiloco.connect.run_connection import RunAddress
+from decodiloco.connect.tape_check import check_tape
+from decodiloco.connect.wait_for_open import wait_until_open
 from decodiloco.errors import ConfigDiffers, TapeBehind, TapeLost
-from decodiloco.store.open_store import open_store
+from decodiloco.operate.archiver import run_archive
+from decodiloco.operate.restore import give_up_run, restore
+from decodiloco.store.backends.open_store import open_store
 from decodiloco.training.gpt import build_gpt
 from streams.errors import ChainBroken, StreamExists, StreamMissing
 from streams.events import EventsGivenUp
-from streams.provision import create_stream, find_stream, tape_settings
+from streams.nats.provision import create_stream, find_stream, tape_settings
 from tests.contract.ports import connected
 from tests.contract.secured_run import MODEL, secured_run
 from tests.contract.test_regions import REGIONS, follow_until, hub_and_region

@@ -7,9 +7,9 @@ import asyncio
 import pytest
 
 import decodiloco
-from decodiloco.archive.archiver import archive
-from decodiloco.archive.restore import restore_run
-from decodiloco.store.open_store import open_store
+from decodiloco.operate.archiver import archive
+from decodiloco.operate.restore import restore_run
+from decodiloco.store.backends.open_store import open_store
 from decodiloco.training.gpt import build_gpt
 from streams.errors import AskedWrongly, PermissionDenied, StreamExists, StreamMissing
 from tests.contract.secured_run import MODEL, SecuredRun, secured_run

@@ -8,8 +8,8 @@ import pytest
 
 from decodiloco.errors import StoreDenied, StoreUnreachable
 from decodiloco.health.relay import wait_values
-from decodiloco.store import s3, s3_client
-from decodiloco.store.s3 import S3Store
+from decodiloco.store.backends import s3, s3_client
+from decodiloco.store.backends.s3 import S3Store
 from tests.contract.proxy import error_reply
 from tests.contract.test_s3_faults import unfinished_uploads
 

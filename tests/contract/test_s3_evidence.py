@@ -5,11 +5,16 @@ from contextlib import closing
 
 import pytest
 
-from decodiloco.archive.evidence import Evidence, TapeEnd, find_evidence, key_after_opening
-from decodiloco.archive.recovery_note import write_note
-from decodiloco.store.open_store import open_store
-from decodiloco.store.policies import policy_of
-from streams.permissions import Identity
+from decodiloco.connect.evidence import (
+    Evidence,
+    TapeEnd,
+    find_evidence,
+    key_after_opening,
+    write_note,
+)
+from decodiloco.store.backends.open_store import open_store
+from decodiloco.store.run.policies import policy_of
+from streams.access.permissions import Identity
 from tests.contract.test_s3_policies import client_of
 
 pytestmark = pytest.mark.long

@@ -17,10 +17,10 @@ import numpy as np
 import pytest
 
 from decodiloco.errors import BlobCorrupt, BlobMissing, StoreDenied, StoreUnreachable
-from decodiloco.store import s3
-from decodiloco.store.header import CHUNK_BYTES
-from decodiloco.store.s3 import Credentials, S3Store
-from decodiloco.store.tensors import encode_tensors, read_tensors
+from decodiloco.store.backends import s3
+from decodiloco.store.backends.s3 import Credentials, S3Store
+from decodiloco.store.formats.header import CHUNK_BYTES
+from decodiloco.store.formats.tensors import encode_tensors, read_tensors
 from streams.manifest import Manifest
 from tests.contract.proxy import Proxy
 from tests.contract.secured_run import make_certificates

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from streams.errors import Trouble
-from streams.provision import provision
-from streams.stream_sizes import read_stream_sizes
+from streams.nats.provision import provision
+from streams.nats.stream_sizes import read_stream_sizes
 from streams.subjects import inbox_stream
 from tests.contract.ports import connected
 from tests.support.builders import joined, opened, tape_of

@@ -5,14 +5,14 @@ from dataclasses import replace
 
 import pytest
 
-from decodiloco.archive import archiver
-from decodiloco.archive.archiver import Archiver, archive
-from decodiloco.archive.evidence import TapeEnd, find_evidence
-from decodiloco.archive.give_up import give_up_lost_events
-from decodiloco.archive.segments import find_archive_end, read_archive
-from decodiloco.archive.tape_check import check_tape
+from decodiloco.connect.archive import find_archive_end, read_archive
+from decodiloco.connect.evidence import TapeEnd, find_evidence
+from decodiloco.connect.tape_check import check_tape
 from decodiloco.errors import BlobMissing, TapeBehind, TapeLost
-from decodiloco.store.memory import MemoryStore
+from decodiloco.operate import archiver
+from decodiloco.operate.archiver import Archiver, archive
+from decodiloco.operate.restore import give_up_lost_events
+from decodiloco.store.backends.memory import MemoryStore
 from decodiloco.syncer.service import run_syncer
 from streams.codec import make_envelope
 from streams.errors import AskedWrongly, ChainBroken
@@ -36,7 +36,7 @@ class WatchedRun(SampleRun):
 
 @pytest.fixture
 def run(monkeypatch):
-    monkeypatch.setattr("decodiloco.archive.tape_check.TAPE_RECHECK_SECONDS", 0.0)
+    monkeypatch.setattr("decodiloco.connect.tape_check.TAPE_RECHECK_SECONDS", 0.0)
     monkeypatch.setattr(archiver, "ARCHIVE_POLL_SECONDS", 0.01)
     name = new_run()
     return WatchedRun(memory_backends(name).store, name=name).play()

@@ -13,8 +13,8 @@ from dataclasses import dataclass
 import pytest
 
 from streams.errors import ServerUnreachable, StreamUnfit
-from streams.nats_connection import Connection, connect
-from streams.provision import provision
+from streams.nats.connection import Connection, connect
+from streams.nats.provision import provision
 from streams.times import API_SECONDS
 from tests.contract.ports import new_run
 from tests.contract.write_load import WriteLoad, nothing_is_lost, write_load

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import pytest
 
+from streams.access.permissions import Identity
 from streams.address import add_key_files
 from streams.errors import AskedWrongly, ServerUnreachable
-from streams.nats_connection import connect
-from streams.permissions import Identity
-from streams.provision import provision, provision_consumers
+from streams.nats.connection import connect
+from streams.nats.provision import provision, provision_consumers
 from tests.contract.secured_run import make_certificates, secured_run
 from tests.support.builders import joined
 

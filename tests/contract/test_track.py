@@ -9,14 +9,14 @@ from importlib.util import find_spec
 
 import pytest
 
-from decodiloco.archive.segments import encode_archive_segment
-from decodiloco.store.open_store import open_store
-from decodiloco.track.cursor import locked_cursor
-from decodiloco.track.points import PointFold
-from decodiloco.track.tracker_thread import TrackerThread
+from decodiloco.connect.archive import encode_archive_segment
+from decodiloco.monitor.track.follower import TrackerThread
+from decodiloco.monitor.track.points import PointFold
+from decodiloco.monitor.track.tracker import locked_cursor
+from decodiloco.store.backends.open_store import open_store
 from streams.chain import Chain
 from streams.errors import Trouble
-from streams.nats_server import NatsServer
+from streams.nats.server import NatsServer
 from tests.contract.ports import new_run, until, write_tape
 from tests.contract.secured_run import secured_run
 from tests.contract.tracker_readers import read_tensorboard

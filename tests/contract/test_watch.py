@@ -6,8 +6,8 @@ import json
 
 import pytest
 
-from decodiloco.archive.segments import encode_archive_segment
-from decodiloco.store.open_store import open_store
+from decodiloco.connect.archive import encode_archive_segment
+from decodiloco.store.backends.open_store import open_store
 from streams.chain import Chain
 from tests.contract.ports import new_run, write_tape
 from tests.contract.secured_run import secured_run
@@ -17,7 +17,7 @@ from tests.support.served_page import next_update, served
 
 @pytest.fixture(autouse=True)
 def no_wait_for_heartbeats(monkeypatch):
-    monkeypatch.setattr("replay.watch.live_feed.listen_seconds", lambda _: 0)
+    monkeypatch.setattr("replay.page.live_feed.listen_seconds", lambda _: 0)
 
 
 def test_a_report_needs_the_key_of_a_viewer(cli, tmp_path):
@@ -49,7 +49,7 @@ def test_a_damaged_recording_does_not_hide_its_live_run(cli, nats_server, tmp_pa
 
 
 def test_an_archive_on_s3_is_followed_as_it_grows(s3_server, s3_url, monkeypatch, caplog):
-    monkeypatch.setattr("replay.watch.feeds.PAGE_ARCHIVE_SECONDS", 0)
+    monkeypatch.setattr("replay.page.feeds.PAGE_ARCHIVE_SECONDS", 0)
     run = SampleRun(open_store(s3_url, s3_server.endpoint), steps=4).play()
 
     def archive(records):

@@ -13,7 +13,7 @@ from streams.chain import Chain
 from streams.codec import decode_message
 from streams.errors import Trouble
 from streams.inbox import Inbox
-from streams.nats_connection import Connection
+from streams.nats.connection import Connection
 from streams.tape import BATCH_MAX
 from tests.contract.nats_faults import RoundWriter
 from tests.contract.ports import connected, until

@@ -16,12 +16,14 @@ import torch
 from blake3 import blake3
 
 from decodiloco.errors import BlobCorrupt
-from decodiloco.learner.inner_state import InnerState
+from decodiloco.learner.checkpoint.inner_state import InnerState
 from decodiloco.merge.gates import check_header
 from decodiloco.merge.order import Contribution, MergeOrder
 from decodiloco.merge.report import decode_report
-from decodiloco.store.codecs import QUANTIZERS
-from decodiloco.store.header import (
+from decodiloco.protocol.snapshot import decode_state, encode_state
+from decodiloco.store.backends.memory import MemoryStore
+from decodiloco.store.formats.codecs import QUANTIZERS
+from decodiloco.store.formats.header import (
     ITEM_BYTES,
     LENGTH_BYTES,
     METADATA_KEY,
@@ -30,11 +32,9 @@ from decodiloco.store.header import (
     parse_header,
     render_header,
 )
+from decodiloco.store.formats.tensors import encode_raw, encode_tensors, open_tensors, read_raw
 from decodiloco.store.keys import delta_key
-from decodiloco.store.memory import MemoryStore
-from decodiloco.store.opening import decode_opening, encode_opening
-from decodiloco.store.tensors import encode_raw, encode_tensors, open_tensors, read_raw
-from decodiloco.syncer.snapshot import decode_state, encode_state
+from decodiloco.store.run.opening import decode_opening, encode_opening
 from streams.chain import Chain
 from streams.codec import unpack
 from streams.errors import SegmentCorrupt

@@ -14,26 +14,26 @@ from pathlib import Path
 
 from blake3 import blake3
 
-from decodiloco.commands.keys import ROSTER_FILE, KeyRequest, make_keys, read_roster
-from decodiloco.commands.run_connection import resolve_run
 from decodiloco.config import load_config, parse_config
+from decodiloco.connect.run_connection import resolve_run
 from decodiloco.errors import ConfigInvalid, RulesUnknown
-from decodiloco.track.points import PointFold
+from decodiloco.monitor.track.points import PointFold
+from decodiloco.operate.keys import ROSTER_FILE, KeyRequest, make_keys, read_roster
 from replay.errors import Differs, PlaceUnknown, TapeCorrupt
-from replay.show.table import ColumnWidths, TableBuilder, TableFilter, format_row
-from replay.table.rows import incarnation_rows, merge_rows, offer_rows
+from replay.page.history import RunHistory
+from replay.page.moments import plain_moment, recorded_status
+from replay.tables.events import ColumnWidths, TableBuilder, TableFilter, format_row
+from replay.tables.rows import incarnation_rows, merge_rows, offer_rows
+from replay.tables.trace import trace_entries
 from replay.tape.file import TapeFileHeader, TapeFileScan, encode_header
 from replay.tape.source import find_source
-from replay.trace.timeline import trace_entries
-from replay.view.history import RunHistory
-from replay.view.moments import plain_moment, recorded_status
+from streams.access.key_file import read_key
 from streams.address import parse_address
 from streams.codec import digest_of, encode_envelope, pack, unpack
 from streams.envelope import Envelope, genesis_digest
 from streams.errors import AskedWrongly, BadName, ChainBroken
 from streams.framing import encode_record, encode_seal
 from streams.json_text import to_json
-from streams.key_file import read_key
 from streams.subjects import check_name
 from tests.fuzz.messages import staged_drivers
 from tests.fuzz.mutation import TEXTS, Mutator, as_json, as_msgpack, as_toml, mutable_copy

@@ -8,17 +8,17 @@ from dataclasses import dataclass, replace
 from functools import cache
 
 from decodiloco.fragments.schedule import fragment_of_round
+from decodiloco.health.liveness import Liveness
 from decodiloco.health.relay import problems_in
 from decodiloco.local.progress import RunProgress
-from decodiloco.status.report import status_report
-from decodiloco.status.text import format_report
-from decodiloco.syncer.admission import Admitted, Ignored, InvalidMessage, admit
-from decodiloco.syncer.batches import TapeWriter, compose_batch
-from decodiloco.syncer.commands import pending_commands
-from decodiloco.syncer.draft_events import from_message
-from decodiloco.syncer.leadership import Liveness
-from decodiloco.syncer.machine import fold
-from decodiloco.syncer.state import RunState
+from decodiloco.monitor.status.report import status_report
+from decodiloco.monitor.status.watch import format_report
+from decodiloco.protocol.admission import Admitted, Ignored, InvalidMessage, admit
+from decodiloco.protocol.batches import TapeWriter, compose_batch
+from decodiloco.protocol.commands import pending_commands
+from decodiloco.protocol.draft_events import from_message
+from decodiloco.protocol.machine import fold
+from decodiloco.protocol.state import RunState
 from streams.codec import decode_envelope, encode_envelope, encode_event, unpack
 from streams.envelope import Source
 from streams.events import LEARNER_MESSAGES, DeltaRefused, LearnerMessage, MessageRefused, sender_of

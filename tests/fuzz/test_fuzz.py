@@ -6,7 +6,7 @@ import tracemalloc
 import pytest
 
 from decodiloco.errors import BlobCorrupt
-from decodiloco.store.header import parse_header
+from decodiloco.store.formats.header import parse_header
 from streams.codec import EVENT_BYTES_MAX, decode_message
 from streams.errors import Unreadable
 from streams.events import LEARNER_MESSAGES

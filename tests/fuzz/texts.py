@@ -7,10 +7,10 @@ import gzip
 import tempfile
 from pathlib import Path
 
+from decodiloco.config.spot_trace import read_trace
 from decodiloco.errors import ConfigInvalid
-from decodiloco.local.spot_trace import read_trace
-from decodiloco.training.documents import can_seek, read_documents, read_span
-from decodiloco.training.text_files import find_files
+from decodiloco.training.text.documents import can_seek, read_documents, read_span
+from decodiloco.training.text.files import find_files
 from streams.errors import AskedWrongly
 from tests.fuzz.mutation import Mutator, as_json
 

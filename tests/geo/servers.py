@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 
-from streams.nats_server import find_binary
+from streams.nats.server import find_binary
 from tests.tidy.repository import ROOT
 
 GEO = ROOT / "deploy" / "geo"

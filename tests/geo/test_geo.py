@@ -17,7 +17,7 @@ import pytest
 from decodiloco.training.gpt import build_gpt
 from replay import open_tape
 from streams.events import DeltaOffered, FragmentMerged, HardshipInjected, RoundOpened
-from streams.nats_connection import connect
+from streams.nats.connection import connect
 from tests.bench.bandwidth import by_utilisation, gradients_reduced, ours, streamed
 from tests.geo import net, store_cache
 from tests.geo.cluster import LEARNERS, REGIONS, GeoCluster

@@ -25,16 +25,16 @@ from typing import Any
 
 from blake3 import blake3
 
-from decodiloco.commands.close import close_run
-from decodiloco.commands.run_connection import resolve_run
+from decodiloco.connect.close import close_run
+from decodiloco.connect.run_connection import resolve_run
 from decodiloco.merger.messages import encode_order
+from decodiloco.protocol.commands import merge_order
+from decodiloco.protocol.draft_events import from_close, from_snapshot
+from decodiloco.protocol.snapshot import encode_state
+from decodiloco.protocol.state import RULES_VERSION
+from decodiloco.store.backends.open_store import open_store
+from decodiloco.store.blobs import put_small
 from decodiloco.store.keys import snapshot_key
-from decodiloco.store.open_store import open_store
-from decodiloco.store.small_blobs import put_small
-from decodiloco.syncer.draft_events import from_close, from_snapshot
-from decodiloco.syncer.merge_inputs import merge_order
-from decodiloco.syncer.snapshot import encode_state
-from decodiloco.syncer.state import RULES_VERSION
 from replay.progress import ignore_progress
 from replay.state.checked_fold import fold_checked
 from replay.state.rebuild import opening_event, read_opening, state_at

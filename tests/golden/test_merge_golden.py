@@ -7,8 +7,8 @@ import json
 from dataclasses import asdict
 from pathlib import Path
 
-from decodiloco.merge.exact import square_sum
-from decodiloco.store.tensors import encode_tensors
+from decodiloco.exact import square_sum
+from decodiloco.store.formats.tensors import encode_tensors
 from tests.support.merge_orders import FragmentBench, digests, filled, numbers, report_of, tensor
 
 NUMBERS = Path(__file__).with_name("merge_v1.json")

@@ -16,7 +16,7 @@ from pathlib import Path
 
 import pytest
 
-from decodiloco.syncer.snapshot import state_digest
+from decodiloco.protocol.snapshot import state_digest
 from replay.invariants.recorded_run import check_recorded_run
 from replay.progress import ignore_progress
 from replay.state.checked_fold import fold_checked

@@ -11,14 +11,14 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from decodiloco.exact import BLOCK_ELEMENTS, TILE_ELEMENTS, to_float32
 from decodiloco.merge import tensor_compiled, tensor_numpy
 from decodiloco.merge.compiled import step_tile
-from decodiloco.merge.exact import BLOCK_ELEMENTS, TILE_ELEMENTS, to_float32
 from decodiloco.merge.plan import MergePlan
 from decodiloco.merge.self_test import EXPECTED_DIGEST
 from decodiloco.merge.tensor_buffer import ArrayBuffer, split_tiles
-from decodiloco.merge.tile_executor import TileExecutor
-from decodiloco.store.codecs import decode
+from decodiloco.merge.tensor_compiled import TileExecutor
+from decodiloco.store.formats.codecs import decode
 
 SIZES = (
     1, 2, 15, 16, 17, 1000, BLOCK_ELEMENTS - 1, BLOCK_ELEMENTS, BLOCK_ELEMENTS + 1,

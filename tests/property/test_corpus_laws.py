@@ -6,7 +6,7 @@ import numpy as np
 from hypothesis import given
 from hypothesis import strategies as st
 
-from decodiloco.training.shards import Batches, shard_windows, window_order
+from decodiloco.training.text.shards import Batches, shard_windows, window_order
 from streams.codec import pack, unpack
 
 

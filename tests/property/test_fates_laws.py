@@ -5,7 +5,7 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from decodiloco.syncer.token_accounts import TOKEN_FATES, FragmentAccount, TokenFate
+from decodiloco.protocol.token_accounts import TOKEN_FATES, FragmentAccount, TokenFate
 
 
 class NaiveToken:

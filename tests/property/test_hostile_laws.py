@@ -13,10 +13,10 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from decodiloco.syncer.commands import CloseWindow, MergeFragment, OpenRound, pending_commands
-from decodiloco.syncer.draft_events import MeasuredWaits, from_timed_command
-from decodiloco.syncer.machine import fold, initial_state
-from decodiloco.syncer.snapshot import decode_state, encode_state, state_digest
+from decodiloco.protocol.commands import CloseWindow, MergeFragment, OpenRound, pending_commands
+from decodiloco.protocol.draft_events import MeasuredWaits, from_timed_command
+from decodiloco.protocol.machine import fold, initial_state
+from decodiloco.protocol.snapshot import decode_state, encode_state, state_digest
 from replay.verify.event_checks import EventChecker
 from streams.codec import decode_envelope, decode_message, encode_envelope, encode_event
 from streams.errors import Unreadable

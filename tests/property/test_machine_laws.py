@@ -10,12 +10,12 @@ from functools import reduce
 
 import pytest
 
-from decodiloco.learner import machine as learner_machine
-from decodiloco.syncer.commands import pending_commands
-from decodiloco.syncer.machine import fold, initial_state
-from decodiloco.syncer.pending_offers import PendingOffers
-from decodiloco.syncer.snapshot import decode_state, encode_state, state_digest
-from decodiloco.syncer.state import RunState
+from decodiloco.learner.machine import fold as learner_machine
+from decodiloco.protocol.commands import pending_commands
+from decodiloco.protocol.machine import fold, initial_state
+from decodiloco.protocol.pending_offers import PendingOffers
+from decodiloco.protocol.snapshot import decode_state, encode_state, state_digest
+from decodiloco.protocol.state import RunState
 from streams.errors import ChainBroken
 from tests.property.test_protocol_laws import random_history
 from tests.support.builders import closed
@@ -119,7 +119,7 @@ def test_a_snapshot_has_every_field_and_the_digest_the_documented_ones(name):
 
 PROGRAM = """
 from tests.property.test_protocol_laws import random_history
-from decodiloco.syncer.snapshot import encode_state
+from decodiloco.protocol.snapshot import encode_state
 from blake3 import blake3
 for seed in (0, 4, 11):
     state = random_history(seed, 1500).syncer.state

@@ -9,10 +9,10 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from hypothesis.extra.numpy import arrays
 
+from decodiloco.exact import normalize_weights, square_sum
 from decodiloco.merge import merge_tensor, token_weight
-from decodiloco.merge.exact import normalize_weights, square_sum
 from decodiloco.merge.plan import NORM_MAX
-from decodiloco.store.codecs import decode, encode
+from decodiloco.store.formats.codecs import decode, encode
 from tests.support.merge_orders import numbers
 
 BOTH = pytest.mark.parametrize("rule", ["radial", "mean"])

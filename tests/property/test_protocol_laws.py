@@ -6,8 +6,8 @@ import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
-from decodiloco.store.opening import Opening
-from decodiloco.syncer.commands import pending_commands
+from decodiloco.protocol.commands import pending_commands
+from decodiloco.store.run.opening import Opening
 from streams.events import DeltaOffered, FragmentMerged, LearnerLeft, RoundOpened
 from tests.support.builders import closing
 from tests.support.random_run import RandomLearner, RandomRun

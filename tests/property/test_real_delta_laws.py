@@ -12,12 +12,12 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from decodiloco.exact import square_sum
 from decodiloco.merge import gates, kernel_loading, merge_tensor
-from decodiloco.merge.exact import square_sum
 from decodiloco.merge.norms import WindowNorms
 from decodiloco.merge.plan import HISTORY_VERSIONS, NORM_MIN
-from decodiloco.store.codecs import CODECS, QUANTIZERS, decode, encode
-from decodiloco.store.tensors import encode_tensors, open_tensors
+from decodiloco.store.formats.codecs import CODECS, QUANTIZERS, decode, encode
+from decodiloco.store.formats.tensors import encode_tensors, open_tensors
 from tests.support.merge_orders import FragmentBench, digests, report_of, tensor
 from tests.support.strategies import delta_of, real_cohorts, real_deltas
 

@@ -6,7 +6,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from decodiloco.store.keys import blobs_named_by
-from decodiloco.store.retention import (
+from decodiloco.store.run.retention import (
     PositionedBlobEvent,
     RetainedVersions,
     deletable_blobs,

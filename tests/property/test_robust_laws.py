@@ -5,9 +5,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from decodiloco.exact import TILE_ELEMENTS
 from decodiloco.merge import merge_tensor
-from decodiloco.merge.exact import TILE_ELEMENTS
-from decodiloco.merge.trimmed import trimmed_count
+from decodiloco.merge.tensor_numpy import trimmed_count
 from replay.invariants.outliers import geometric_median, trimmed_mean
 from tests.support.merge_orders import FragmentBench, digests, filled, tensor
 

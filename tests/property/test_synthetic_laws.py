@@ -6,11 +6,11 @@ import pytest
 from hypothesis import given, reject, settings
 from hypothesis import strategies as st
 
+from decodiloco.config.availability import Availability
 from decodiloco.errors import ConfigInvalid
-from decodiloco.local.availability import Availability
 from replay.goodput.settings import YEAR_SECONDS, Scenario
-from replay.synthetic.cluster import SyntheticCluster
-from replay.synthetic.records import synthetic_records
+from replay.goodput.synthetic_cluster import SyntheticCluster
+from replay.goodput.synthetic_tape import synthetic_records
 from streams.events import LearnerLeft, RunClosed
 from tests.support.goodput_scenarios import scenario
 from tests.support.tape_queries import select_events

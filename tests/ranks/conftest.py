@@ -8,7 +8,7 @@ import pytest
 import decodiloco
 import replay
 from decodiloco.local.run_folder import write_config
-from streams.nats_server import NatsServer
+from streams.nats.server import NatsServer
 from tests.ranks.models import Uneven
 from tests.support.forked import ForkedProcess
 

@@ -14,7 +14,7 @@ from decodiloco.learner.ranks.peer_tensors import PeerTensors
 from decodiloco.learner.ranks.rendezvous import find_group
 from decodiloco.learner.ranks.root_tensors import RootTensors
 from decodiloco.learner.ranks.wire import Wire
-from decodiloco.learner.user_model import UserModel
+from decodiloco.learner.tensors.user_model import UserModel
 from decodiloco.process.host import REAL_HOST
 from streams.codec import encode_event
 from streams.events import FragmentMerged

@@ -12,9 +12,10 @@ from dataclasses import dataclass
 from random import Random
 
 from decodiloco.fragments.schedule import rounds_ahead
-from decodiloco.learner import commands, machine, outbox
-from decodiloco.learner import state as learner_state
-from decodiloco.learner.local_events import (
+from decodiloco.learner.machine import commands, outbox
+from decodiloco.learner.machine import fold as machine
+from decodiloco.learner.machine import state as learner_state
+from decodiloco.learner.machine.local_events import (
     FetchCompleted,
     FetchStarted,
     FragmentsCopied,
@@ -26,15 +27,15 @@ from decodiloco.learner.local_events import (
     VersionsAdopted,
 )
 from decodiloco.merge.order import StoredMerge
-from decodiloco.syncer import commands as syncer_commands
-from decodiloco.syncer.batches import EventDraft, TapeWriter, compose_batch
-from decodiloco.syncer.draft_events import (
+from decodiloco.protocol import commands as syncer_commands
+from decodiloco.protocol.batches import EventDraft, TapeWriter, compose_batch
+from decodiloco.protocol.draft_events import (
     MeasuredWaits,
     from_merge,
     from_message,
     from_timed_command,
 )
-from decodiloco.syncer.machine import fold
+from decodiloco.protocol.machine import fold
 from streams.codec import encode_event
 from streams.envelope import Envelope, Source
 from streams.event_parts import Moments

@@ -11,8 +11,8 @@ from statistics import median
 
 import pytest
 
-from decodiloco.syncer.state import RunState
-from decodiloco.syncer.token_accounts import TOKEN_FATES
+from decodiloco.protocol.state import RunState
+from decodiloco.protocol.token_accounts import TOKEN_FATES
 from tests.simulation.rounds_driver import RoundsCase, RoundsSimulation
 
 CASES = {

@@ -9,7 +9,7 @@ from importlib.metadata import version
 from multiprocessing import get_context
 from pathlib import Path
 
-from replay.code_version import code_version
+from replay.cli.simulate import code_version
 from replay.progress import ReportProgress
 from tests.study.plan import AnyCase
 from tests.study.results import Environment, Result, add_environment, add_result, read_results

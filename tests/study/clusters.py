@@ -9,7 +9,7 @@ from decodiloco.config import RunConfig
 from decodiloco.errors import ConfigInvalid
 from replay.goodput.scavenging import extra_by_work
 from replay.goodput.settings import Scenario
-from replay.synthetic.cluster import SyntheticCluster, cluster_of
+from replay.goodput.synthetic_cluster import SyntheticCluster, cluster_of
 
 SCAVENGING_BASE = 4
 SLOWER_PERCENT, SPREAD = 18, 0.1  # the paper's table 5: half of the learners, and noise on all

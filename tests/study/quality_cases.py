@@ -13,15 +13,14 @@ from importlib.resources import files
 from typing import Literal
 
 from decodiloco.config import RunConfig
-from decodiloco.config.auto_outer import with_chosen_outer
 from decodiloco.config.overrides import apply_override
-from decodiloco.config.recipe import with_recipe
+from decodiloco.config.recipe import with_chosen_outer, with_recipe
 from tests.study.cases import StudyCase
 from tests.study.settings import Study, run_of
 
 Method = Literal["decoupled", "parallel", "synchronous", "tail", "rising", "averaged"]
 
-FIRST_RUN = files("decodiloco.commands").joinpath("first_run.toml").read_text("utf-8")
+FIRST_RUN = files("decodiloco.cli").joinpath("first_run.toml").read_text("utf-8")
 DEFAULT_MODEL = {"width": 128, "layers": 4, "heads": 4, "context": 128}
 
 # Muon's best settings for one machine, where no outer step adds momentum and multiplies the decay.

@@ -11,11 +11,11 @@ import torch
 from decodiloco.config import RunConfig
 from decodiloco.fragments.trained_tensors import trained_tensors
 from decodiloco.open_run import store_opening
-from decodiloco.store.memory import MemoryStore
-from decodiloco.training.corpus import Corpus, read_corpus
+from decodiloco.store.backends.memory import MemoryStore
 from decodiloco.training.gpt import build_gpt
+from decodiloco.training.text.corpus import Corpus, read_corpus
+from replay.goodput.synthetic_tape import synthetic_records
 from replay.retrain.retraining import RetrainScope, retrain_tape
-from replay.synthetic.records import synthetic_records
 from tests.study import baseline
 from tests.study.cases import StudyCase
 from tests.study.clusters import study_scenario

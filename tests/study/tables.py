@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping, Sequence
 
 from decodiloco.config import CodecsConfig
-from decodiloco.store.codecs import encoded_bytes
+from decodiloco.store.formats.codecs import encoded_bytes
 from tests.study import paper
 from tests.study.cases import (
     ADOPTED,

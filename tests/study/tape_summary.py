@@ -6,9 +6,9 @@ import math
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from decodiloco.store.opening import Opening
-from decodiloco.syncer.machine import fold, initial_state
-from decodiloco.syncer.state import RunState
+from decodiloco.protocol.machine import fold, initial_state
+from decodiloco.protocol.state import RunState
+from decodiloco.store.run.opening import Opening
 from streams.envelope import Envelope
 from streams.events import FragmentMerged, LearnerJoined, RoundOpened, RunClosing
 

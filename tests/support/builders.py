@@ -7,7 +7,7 @@ from typing import Any
 
 from blake3 import blake3
 
-from decodiloco.syncer.state import RULES_VERSION
+from decodiloco.protocol.state import RULES_VERSION
 from streams import event_parts, events
 from streams.codec import make_envelope
 from streams.envelope import Envelope, Source, genesis_digest

@@ -1,8 +1,8 @@
 """Checkpoints as plain arrays, for tests that inspect or damage them."""
 
-from decodiloco.learner.inner_state import InnerState
-from decodiloco.store.memory import MemoryStore
-from decodiloco.store.tensors import encode_raw, read_raw
+from decodiloco.learner.checkpoint.inner_state import InnerState
+from decodiloco.store.backends.memory import MemoryStore
+from decodiloco.store.formats.tensors import encode_raw, read_raw
 
 
 def captured_arrays(state: InnerState):

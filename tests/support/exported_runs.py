@@ -7,7 +7,7 @@ from pathlib import Path
 import torch
 
 from decodiloco.config import RunConfig
-from decodiloco.store.open_store import open_store
+from decodiloco.store.backends.open_store import open_store
 from tests.support.forged_tapes import write_tape
 from tests.support.stepped_run import SteppedRun
 

@@ -15,13 +15,13 @@ from typing import Any, TypeVar
 
 import numpy as np
 
-from decodiloco.backends import Backends
+from decodiloco.connect.backends import Backends
 from decodiloco.fragments.schedule import fragment_of_round
+from decodiloco.protocol.machine import fold, initial_state
+from decodiloco.protocol.state import RunState
+from decodiloco.store.formats.tensors import PreparedBlob, encode_tensors
 from decodiloco.store.keys import key_of_offer
-from decodiloco.store.opening import Opening
-from decodiloco.store.tensors import PreparedBlob, encode_tensors
-from decodiloco.syncer.machine import fold, initial_state
-from decodiloco.syncer.state import RunState
+from decodiloco.store.run.opening import Opening
 from streams.envelope import Envelope
 from streams.events import (
     DeltaOffered,

@@ -8,8 +8,8 @@ from typing import Any
 import numpy as np
 from blake3 import blake3
 
-from decodiloco.store.header import parse_header, render_header
-from decodiloco.store.tensors import PreparedBlob, encode_tensors
+from decodiloco.store.formats.header import parse_header, render_header
+from decodiloco.store.formats.tensors import PreparedBlob, encode_tensors
 from streams.manifest import Manifest
 from tests.support.builders import adopted
 from tests.support.hostile_learner import HostileLearner

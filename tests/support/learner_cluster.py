@@ -10,10 +10,10 @@ from itertools import count
 import torch
 
 import decodiloco
-from decodiloco.backends import Backends
 from decodiloco.config import parse_config
+from decodiloco.connect.backends import Backends
 from decodiloco.process.threads import NetworkThread
-from decodiloco.store.memory import MemoryStore
+from decodiloco.store.backends.memory import MemoryStore
 from decodiloco.syncer.service import run_syncer
 from streams.codec import make_envelope
 from streams.envelope import Envelope

@@ -15,17 +15,21 @@ from typing import Any
 import pytest
 from blake3 import blake3
 
-from decodiloco.commands.keys import KeyRequest, make_keys
 from decodiloco.config import CONFIG_BYTES_MAX, TrainingConfig, load_config, parse_config
 from decodiloco.config.times import INVALID_MESSAGES_SECONDS
 from decodiloco.errors import BlobMissing
 from decodiloco.integrations.data import STATE_BYTES_MAX
-from decodiloco.learner.checkpoint import NESTING_MAX, NOTES_BYTES_MAX
+from decodiloco.learner.checkpoint.format import NESTING_MAX, NOTES_BYTES_MAX
 from decodiloco.learner.ranks import rendezvous
 from decodiloco.learner.ranks.wire import MESSAGE_BYTES_MAX
 from decodiloco.local import plan
-from decodiloco.store.blobs import KEY_BYTES_MAX, checked_key
-from decodiloco.store.header import (
+from decodiloco.operate.keys import KeyRequest, make_keys
+from decodiloco.protocol import offer_gates
+from decodiloco.protocol.admission import LEARNERS_MAX, SENDERS_MAX, Admitted, InvalidMessage
+from decodiloco.protocol.draft_events import SUBJECTS_MAX
+from decodiloco.store.backends.memory import MemoryStore
+from decodiloco.store.blobs import KEY_BYTES_MAX, SMALL_BYTES_MAX, checked_key, read_small
+from decodiloco.store.formats.header import (
     DIMENSIONS_MAX,
     HEADER_BYTES_MAX,
     LENGTH_BYTES,
@@ -35,19 +39,16 @@ from decodiloco.store.header import (
     parse_header,
     render_header,
 )
-from decodiloco.store.memory import MemoryStore
-from decodiloco.store.small_blobs import SMALL_BYTES_MAX, read_small
-from decodiloco.store.tensors import open_tensors
-from decodiloco.syncer import offer_gates
-from decodiloco.syncer.admission import LEARNERS_MAX, SENDERS_MAX, Admitted, InvalidMessage
-from decodiloco.syncer.invalid_messages import SUBJECTS_MAX
-from decodiloco.training import corpus, documents
-from decodiloco.training.text_files import FILES_MAX, find_files
+from decodiloco.store.formats.tensors import open_tensors
+from decodiloco.training.text import corpus, documents
+from decodiloco.training.text.files import FILES_MAX, find_files
 from replay.errors import TapeCorrupt
 from replay.tape.file import HEADER_BYTES_MAX as TAPE_HEADER_BYTES_MAX
 from replay.tape.file import MAGIC, VERSION, TapeFileScan, encode_header
 from replay.tape.file import TapeFileHeader as TapeHeader
 from streams import errors
+from streams.access.key_file import KEY_BYTES_MAX as KEY_FILE_BYTES_MAX
+from streams.access.key_file import read_key
 from streams.codec import (
     DEPTH_MAX,
     ENVELOPE_BYTES_MAX,
@@ -61,8 +62,6 @@ from streams.events import DeltaRefused, LearnerMessage
 from streams.fast_dataclass import replace
 from streams.framing import LENGTH, encode_file_header
 from streams.heartbeats import HEARTBEAT_BYTES_MAX, decode_heartbeat
-from streams.key_file import KEY_BYTES_MAX as KEY_FILE_BYTES_MAX
-from streams.key_file import read_key
 from streams.manifest import Manifest
 from streams.subjects import check_name
 from tests.support.builders import adopted, closing, fault_injected, joined, offered

@@ -22,10 +22,10 @@ from decodiloco.merge.fragment import (
     merge_fragment,
 )
 from decodiloco.merge.report import Report, decode_report
+from decodiloco.store.backends.open_store import open_store
 from decodiloco.store.blobs import BlobStore, Part
+from decodiloco.store.formats.tensors import PreparedBlob, encode_tensors
 from decodiloco.store.keys import delta_key, global_key
-from decodiloco.store.open_store import open_store
-from decodiloco.store.tensors import PreparedBlob, encode_tensors
 from streams.manifest import Manifest
 
 Arrays = dict[str, npt.NDArray[np.float32]]

@@ -11,9 +11,9 @@ from contextlib import suppress
 from pathlib import Path
 
 from streams.errors import PermissionDenied, Trouble
-from streams.link import ApiError
-from streams.nats_connection import Connection, connect
-from streams.nats_server import find_binary
+from streams.nats.connection import Connection, connect
+from streams.nats.link import ApiError
+from streams.nats.server import find_binary
 
 READY_SECONDS_MAX = 60.0
 STOP_SECONDS_MAX = 30.0

@@ -17,7 +17,7 @@ from typing import Any
 
 from decodiloco.config import Config
 from decodiloco.local.run_folder import write_config
-from streams.nats_server import NatsServer
+from streams.nats.server import NatsServer
 from tests.support.nats_cluster import NatsCluster
 
 STOP_SECONDS_MAX = 30.0

@@ -12,9 +12,10 @@ from dataclasses import dataclass, field
 from functools import reduce
 from random import Random
 
-from decodiloco.learner import commands, machine, outbox
-from decodiloco.learner import state as learner_state
-from decodiloco.learner.local_events import (
+from decodiloco.learner.machine import commands, outbox
+from decodiloco.learner.machine import fold as machine
+from decodiloco.learner.machine import state as learner_state
+from decodiloco.learner.machine.local_events import (
     CheckpointCaptured,
     CheckpointFailed,
     CheckpointSaved,
@@ -31,8 +32,8 @@ from decodiloco.learner.local_events import (
     StepTrained,
     VersionsAdopted,
 )
-from decodiloco.learner.state import Leaving
-from decodiloco.store.opening import Opening
+from decodiloco.learner.machine.state import Leaving
+from decodiloco.store.run.opening import Opening
 from streams.envelope import Envelope
 from streams.event_parts import Moments
 from streams.events import (

@@ -9,11 +9,10 @@ from __future__ import annotations
 from random import Random
 
 from decodiloco.merge.order import AbandonedMerge, StoredMerge
-from decodiloco.store.opening import Opening
-from decodiloco.syncer import draft_events
-from decodiloco.syncer.admission import InvalidMessage
-from decodiloco.syncer.batches import EventDraft, TapeWriter, compose_batch
-from decodiloco.syncer.commands import (
+from decodiloco.protocol import draft_events
+from decodiloco.protocol.admission import InvalidMessage
+from decodiloco.protocol.batches import EventDraft, TapeWriter, compose_batch
+from decodiloco.protocol.commands import (
     BeginClosing,
     ChangeQuorum,
     CloseRun,
@@ -25,9 +24,10 @@ from decodiloco.syncer.commands import (
     StoreSnapshot,
     pending_commands,
 )
-from decodiloco.syncer.machine import fold, initial_state
-from decodiloco.syncer.snapshot import decode_state, encode_state, state_digest
-from decodiloco.syncer.state import KNOWN_RULES, RunState
+from decodiloco.protocol.machine import fold, initial_state
+from decodiloco.protocol.snapshot import decode_state, encode_state, state_digest
+from decodiloco.protocol.state import KNOWN_RULES, RunState
+from decodiloco.store.run.opening import Opening
 from streams.codec import encode_event
 from streams.envelope import Envelope, Source
 from streams.event_parts import LeftOut

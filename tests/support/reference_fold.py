@@ -12,7 +12,7 @@ from itertools import pairwise
 import numpy as np
 from blake3 import blake3
 
-from decodiloco.store.opening import Opening
+from decodiloco.store.run.opening import Opening
 from streams.codec import pack
 from streams.envelope import Envelope
 from streams.event_parts import Adoption, LeftOut

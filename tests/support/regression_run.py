@@ -8,9 +8,9 @@ import torch
 from torch import nn
 
 from decodiloco.config import RunConfig
-from decodiloco.syncer.commands import ChangeQuorum, DeclareLost
-from decodiloco.syncer.draft_events import from_timed_command
-from decodiloco.syncer.state import RULES_VERSION
+from decodiloco.protocol.commands import ChangeQuorum, DeclareLost
+from decodiloco.protocol.draft_events import from_timed_command
+from decodiloco.protocol.state import RULES_VERSION
 from streams.event_parts import Moments
 from streams.events import Event, FragmentMerged, MergeAbandoned, SyncerTookOver
 from tests.support.stepped_run import NOW, SteppedRun

@@ -15,18 +15,12 @@ import numpy as np
 
 from decodiloco.config import RunConfig
 from decodiloco.fragments.layout import Layout, LayoutTensor
-from decodiloco.merge.fragment import AbandonedMerge
-from decodiloco.merge.merge_and_store import merge_and_store
+from decodiloco.merge.fragment import AbandonedMerge, merge_and_store
 from decodiloco.merge.model_digest import model_digest
 from decodiloco.merge.self_test import self_test
-from decodiloco.store.blobs import BlobStore
-from decodiloco.store.keys import checkpoint_key, delta_key, global_key, opening_key, snapshot_key
-from decodiloco.store.opening import Opening, encode_opening
-from decodiloco.store.small_blobs import put_small
-from decodiloco.store.tensors import encode_raw, encode_tensors, read_tensors
-from decodiloco.syncer import draft_events
-from decodiloco.syncer.batches import EventDraft, TapeWriter, compose_batch
-from decodiloco.syncer.commands import (
+from decodiloco.protocol import draft_events
+from decodiloco.protocol.batches import EventDraft, TapeWriter, compose_batch
+from decodiloco.protocol.commands import (
     CloseRun,
     CloseWindow,
     Command,
@@ -37,9 +31,13 @@ from decodiloco.syncer.commands import (
     merge_order,
     pending_commands,
 )
-from decodiloco.syncer.machine import fold, initial_state
-from decodiloco.syncer.snapshot import encode_state
-from decodiloco.syncer.state import RULES_VERSION, RunState
+from decodiloco.protocol.machine import fold, initial_state
+from decodiloco.protocol.snapshot import encode_state
+from decodiloco.protocol.state import RULES_VERSION, RunState
+from decodiloco.store.blobs import BlobStore, put_small
+from decodiloco.store.formats.tensors import encode_raw, encode_tensors, read_tensors
+from decodiloco.store.keys import checkpoint_key, delta_key, global_key, opening_key, snapshot_key
+from decodiloco.store.run.opening import Opening, encode_opening
 from replay.tape.file import TapeFileHeader
 from replay.tape.file_writer import open_writer
 from streams.codec import encode_event

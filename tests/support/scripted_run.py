@@ -13,15 +13,15 @@ from functools import wraps
 
 import numpy as np
 
-from decodiloco.backends import Backends
 from decodiloco.config import Config, parse_config
+from decodiloco.connect.backends import Backends
 from decodiloco.fragments.layout import Layout, LayoutTensor
+from decodiloco.protocol.machine import fold, initial_state
+from decodiloco.protocol.state import RULES_VERSION, RunState
+from decodiloco.store.backends.open_store import open_store
+from decodiloco.store.formats.tensors import encode_tensors
 from decodiloco.store.keys import delta_key, global_key, opening_key
-from decodiloco.store.open_store import open_store
-from decodiloco.store.opening import Opening, encode_opening
-from decodiloco.store.tensors import encode_tensors
-from decodiloco.syncer.machine import fold, initial_state
-from decodiloco.syncer.state import RULES_VERSION, RunState
+from decodiloco.store.run.opening import Opening, encode_opening
 from streams.codec import make_envelope
 from streams.envelope import genesis_digest
 from streams.events import DeltaOffered, LearnerJoined, RoundOpened, RunClosed, RunOpened

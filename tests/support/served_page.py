@@ -6,10 +6,9 @@ from contextlib import asynccontextmanager
 
 from aiohttp import ClientSession
 
+from replay.page.server import listen, serving
+from replay.page.watcher import RunWatcher
 from replay.tape.source import find_source
-from replay.watch.listener import listen
-from replay.watch.server import serving
-from replay.watch.watcher import RunWatcher
 from tests.support.process_cluster import until
 
 

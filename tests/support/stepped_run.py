@@ -15,21 +15,16 @@ from torch import nn
 from decodiloco.config import RunConfig
 from decodiloco.fragments.trained_tensors import trained_tensors
 from decodiloco.learner.core import LearnerCore
-from decodiloco.learner.host_copies import copy_to_host
-from decodiloco.learner.tensors import LearnerTensors
-from decodiloco.learner.user_model import UserModel
-from decodiloco.merge.merge_and_store import merge_and_store
+from decodiloco.learner.tensors.host_copies import copy_to_host
+from decodiloco.learner.tensors.model import LearnerTensors
+from decodiloco.learner.tensors.user_model import UserModel
+from decodiloco.merge.fragment import merge_and_store
 from decodiloco.merge.model_digest import model_digest
 from decodiloco.merge.self_test import self_test
-from decodiloco.store.blobs import BlobStore
-from decodiloco.store.keys import global_key, opening_key
-from decodiloco.store.memory import MemoryStore
-from decodiloco.store.opening import Opening, encode_opening
-from decodiloco.store.tensors import encode_tensors, read_tensors
-from decodiloco.syncer import draft_events
-from decodiloco.syncer.admission import InvalidMessage
-from decodiloco.syncer.batches import EventDraft, TapeWriter, compose_batch
-from decodiloco.syncer.commands import (
+from decodiloco.protocol import draft_events
+from decodiloco.protocol.admission import InvalidMessage
+from decodiloco.protocol.batches import EventDraft, TapeWriter, compose_batch
+from decodiloco.protocol.commands import (
     CloseWindow,
     Command,
     MergeFragment,
@@ -37,8 +32,13 @@ from decodiloco.syncer.commands import (
     merge_order,
     pending_commands,
 )
-from decodiloco.syncer.machine import fold, initial_state
-from decodiloco.syncer.state import RULES_VERSION, RunState
+from decodiloco.protocol.machine import fold, initial_state
+from decodiloco.protocol.state import RULES_VERSION, RunState
+from decodiloco.store.backends.memory import MemoryStore
+from decodiloco.store.blobs import BlobStore
+from decodiloco.store.formats.tensors import encode_tensors, read_tensors
+from decodiloco.store.keys import global_key, opening_key
+from decodiloco.store.run.opening import Opening, encode_opening
 from replay.tape.file import TapeFileHeader
 from replay.tape.file_writer import open_writer
 from streams.codec import encode_event, pack

@@ -11,14 +11,14 @@ from collections.abc import Iterable
 from decodiloco.config import RunConfig
 from decodiloco.fragments.layout import Layout, LayoutTensor
 from decodiloco.fragments.schedule import fragment_of_round
-from decodiloco.store.opening import Opening
-from decodiloco.syncer.admission import AdmissionResult, Admitted, admit
-from decodiloco.syncer.batches import EventDraft, TapeWriter, compose_batch
-from decodiloco.syncer.commands import CloseWindow, Command, OpenRound, pending_commands
-from decodiloco.syncer.draft_events import MeasuredWaits, from_message, from_timed_command
-from decodiloco.syncer.machine import fold, initial_state
-from decodiloco.syncer.snapshot import state_digest
-from decodiloco.syncer.state import RULES_VERSION, RunState
+from decodiloco.protocol.admission import AdmissionResult, Admitted, admit
+from decodiloco.protocol.batches import EventDraft, TapeWriter, compose_batch
+from decodiloco.protocol.commands import CloseWindow, Command, OpenRound, pending_commands
+from decodiloco.protocol.draft_events import MeasuredWaits, from_message, from_timed_command
+from decodiloco.protocol.machine import fold, initial_state
+from decodiloco.protocol.snapshot import state_digest
+from decodiloco.protocol.state import RULES_VERSION, RunState
+from decodiloco.store.run.opening import Opening
 from streams.codec import encode_event
 from streams.envelope import Envelope, Source
 from streams.events import DeltaOffered, DeltaRefused, Event, LearnerMessage, sender_of

@@ -10,12 +10,11 @@ import torch
 from decodiloco.config import RunConfig
 from decodiloco.learner import joining
 from decodiloco.learner.core import LearnerCore
-from decodiloco.store.memory import MemoryStore
-from decodiloco.training.corpus import Corpus
+from decodiloco.store.backends.memory import MemoryStore
 from decodiloco.training.gpt import Gpt, build_gpt
-from decodiloco.training.learning_rate import learning_rate
-from decodiloco.training.optimizer import build_optimizer
-from decodiloco.training.shards import Batches
+from decodiloco.training.optimizer import build_optimizer, learning_rate
+from decodiloco.training.text.corpus import Corpus
+from decodiloco.training.text.shards import Batches
 from decodiloco.training.trainer import (
     open_batches,
     seed_random_states,

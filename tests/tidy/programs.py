@@ -7,7 +7,7 @@ import subprocess
 
 from typer.main import get_command
 
-from streams.nats_server import find_binary
+from streams.nats.server import find_binary
 
 
 def output_of(*command, **options) -> str:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ast
 import configparser
+import fnmatch
 import subprocess
 from collections.abc import Iterator
 from functools import cache
@@ -62,7 +63,10 @@ def pure_files() -> tuple[str, ...]:
     """The pure files, as `tests/pure.coverage.ini` lists them."""
     settings = configparser.ConfigParser()
     settings.read(ROOT / "tests" / "pure.coverage.ini", encoding="utf-8")
-    return tuple(settings["run"]["include"].split())
+    patterns = settings["run"]["include"].split()
+    matches = {pattern: fnmatch.filter(python_files(), pattern) for pattern in patterns}
+    assert [pattern for pattern in patterns if not matches[pattern]] == [], "no such files"
+    return tuple(path for paths in matches.values() for path in paths)
 
 
 def imports_of(path: str) -> Iterator[tuple[int, str]]:

@@ -6,8 +6,8 @@ import shutil
 import pytest
 import yaml
 
-from decodiloco.commands.keys import ACCOUNTS_FILE, DEFAULT_KEYS, KeyRequest, make_keys
 from decodiloco.config import load_config
+from decodiloco.operate.keys import ACCOUNTS_FILE, DEFAULT_KEYS, KeyRequest, make_keys
 from tests.tidy.compose import VARIABLE
 from tests.tidy.programs import check_nats_config, output_of
 from tests.tidy.repository import ROOT, text_of

@@ -6,7 +6,7 @@ from typing import Any
 
 import yaml
 
-from decodiloco.metrics.families import FAMILIES, FAMILY_BY_NAME, PREFIX, Family
+from decodiloco.monitor.metrics.families import FAMILIES, FAMILY_BY_NAME, PREFIX, Family
 from tests.tidy.repository import text_of
 
 ALERTS = "deploy/grafana/alerts.yml"

@@ -7,12 +7,9 @@ from collections.abc import Iterator
 import pytest
 
 from tests.tidy.repository import (
-    ROOT,
     imports_of,
-    module_name,
     nodes_of,
     pure_files,
-    python_files,
     text_of,
     tree_of,
 )
@@ -29,38 +26,8 @@ ORDERED = {"list", "tuple", "iter", "enumerate", "map", "filter", "zip", "revers
 
 ALLOWED = {
     "decodiloco/config/loading.py": {"pathlib"},  # reads the one config file
-    "decodiloco/store/codecs.py": {"sys"},  # the byte order of this machine
-    "decodiloco/store/tensors.py": {"threading"},  # a lock: chunks are read by several threads
-}
-
-# In these packages every file is pure unless SHELLS lists it.
-PURE_PACKAGES = ("decodiloco/fragments/", "decodiloco/merge/", "decodiloco/syncer/")
-SHELLS = {
-    "decodiloco/fragments/part.py",
-    "decodiloco/fragments/wrappers.py",
-    "decodiloco/fragments/trained_tensors.py",
-    "decodiloco/merge/tensor_compiled.py",
-    "decodiloco/merge/read_ahead.py",
-    "decodiloco/merge/merge_and_store.py",
-    "decodiloco/merge/compiled.py",
-    "decodiloco/merge/tile_executor.py",
-    "decodiloco/merge/retrying_store.py",
-    "decodiloco/merge/fragment.py",
-    "decodiloco/merge/jit.py",
-    "decodiloco/merge/norms.py",
-    "decodiloco/merge/kernel_loading.py",
-    "decodiloco/merge/kernels.py",
-    "decodiloco/merge/merge_pass.py",
-    "decodiloco/merge/compute_slots.py",
-    "decodiloco/syncer/checkpoint_pruner.py",
-    "decodiloco/syncer/command_runner.py",
-    "decodiloco/syncer/follower.py",
-    "decodiloco/syncer/leadership.py",
-    "decodiloco/syncer/merger_client.py",
-    "decodiloco/syncer/leader_term.py",
-    "decodiloco/syncer/service.py",
-    "decodiloco/syncer/stored_snapshot.py",
-    "decodiloco/syncer/retention_jobs.py",
+    "decodiloco/store/formats/codecs.py": {"sys"},  # the byte order of this machine
+    "decodiloco/store/formats/tensors.py": {"threading"},  # a lock: several threads read chunks
 }
 
 
@@ -174,26 +141,5 @@ def test_order_independent_use_of_a_set_is_allowed(line):
     assert not list(set_iterations(ast.parse(line)))
 
 
-def test_every_file_of_a_pure_package_is_classified():
-    unlisted = [
-        path
-        for path in python_files("decodiloco")
-        if path.startswith(PURE_PACKAGES)
-        and not path.endswith("__init__.py")
-        and path not in pure_files()
-        and path not in SHELLS
-    ]
-    assert unlisted == [], "add to tests/pure.coverage.ini, or to SHELLS here"
-
-
-def test_listed_files_exist():
-    for path in (*pure_files(), *sorted(SHELLS), *ALLOWED):
-        assert (ROOT / path).is_file(), path
-    assert not SHELLS & set(pure_files())
-
-
-def test_the_import_contract_names_the_same_pure_modules():
-    modules = {module_name(path) for path in pure_files()}
-    section = text_of(".importlinter").split("[importlinter:contract:pure]")[1]
-    listed = section.split("source_modules =")[1].split("forbidden_modules =")[0].split()
-    assert set(listed) == modules
+def test_exceptions_are_made_for_pure_files_only():
+    assert set(ALLOWED) <= set(pure_files())

@@ -20,12 +20,11 @@ TABLES = {
     "replay/times.py": replay_times,
 }
 NO_WAITS = {
-    "decodiloco/syncer/offer_gates.py": "a bound on a field of a message",
+    "decodiloco/protocol/offer_gates.py": "a bound on a field of a message",
     "streams/heartbeats.py": "a bound on a field of a heartbeat",
-    "decodiloco/metrics/families.py": "edges of histograms",
+    "decodiloco/monitor/metrics/families.py": "edges of histograms",
     "replay/invariants": "how far two clocks or floats may be apart",
     "replay/goodput": "units, and costs of a simulated cluster",
-    "replay/synthetic": "a simulated clock",
     "replay/world": "a simulated clock",
 }
 PAUSE_SECONDS_MAX = 0.1  # shorter pauses are polling intervals, not time-outs

@@ -8,15 +8,15 @@ from functools import partial
 from typing import Any
 
 from decodiloco.fragments.part import Part
-from decodiloco.learner.masters import sample_of
 from decodiloco.learner.ranks.failures import encode_error
 from decodiloco.learner.ranks.sharding import PeerSharding
 from decodiloco.learner.ranks.wire import Channel, Wire
-from decodiloco.learner.tensors import Handle, LearnerTensors
-from decodiloco.learner.user_model import UserModel
+from decodiloco.learner.tensors.masters import sample_of
+from decodiloco.learner.tensors.model import Handle, LearnerTensors
+from decodiloco.learner.tensors.user_model import UserModel
 from decodiloco.store.blobs import BlobStore
 from decodiloco.store.byte_buffer import allocate_floats
-from decodiloco.store.opening import decode_opening
+from decodiloco.store.run.opening import decode_opening
 from streams.errors import Failure
 from streams.manifest import Manifest
 

@@ -17,7 +17,7 @@ from torch.nn.parallel import DistributedDataParallel
 from decodiloco.config.times import RANK_POLL_SECONDS, RANKS_JOIN_SECONDS_MAX
 from decodiloco.errors import ModelUnfit
 from decodiloco.fragments.part import is_dtensor
-from decodiloco.fragments.wrappers import reshard
+from decodiloco.fragments.trained_tensors import reshard
 from decodiloco.process.host import Host
 from streams.codec import pack, unpack
 from streams.errors import AskedWrongly

@@ -15,21 +15,21 @@ from typing import Any, TypeVar
 
 from decodiloco.errors import BlobCorrupt, ModelUnfit
 from decodiloco.fragments.part import is_dtensor
-from decodiloco.learner.checkpoint import RawArrays
-from decodiloco.learner.delta import encode_differences
-from decodiloco.learner.error_feedback import CodedResidual
-from decodiloco.learner.host_copies import Arrays, HostCopy
-from decodiloco.learner.inner_state import CapturedState, LoadedState
-from decodiloco.learner.masters import sample_of
+from decodiloco.learner.checkpoint.format import RawArrays
+from decodiloco.learner.checkpoint.inner_state import CapturedState, LoadedState
+from decodiloco.learner.machine.error_feedback import CodedResidual
 from decodiloco.learner.ranks.failures import decode_error
 from decodiloco.learner.ranks.sharding import RootSharding, read_slabs, slabs_of
 from decodiloco.learner.ranks.wire import Channel, Wire
-from decodiloco.learner.tensors import Handle, LearnerTensors
-from decodiloco.learner.user_model import UserModel
+from decodiloco.learner.tensors.delta import encode_differences
+from decodiloco.learner.tensors.host_copies import Arrays, HostCopy
+from decodiloco.learner.tensors.masters import sample_of
+from decodiloco.learner.tensors.model import Handle, LearnerTensors
+from decodiloco.learner.tensors.user_model import UserModel
 from decodiloco.store.blobs import BlobStore
 from decodiloco.store.byte_buffer import allocate_floats
-from decodiloco.store.opening import Opening, encode_opening
-from decodiloco.store.tensors import Floats, PreparedBlob, open_tensors
+from decodiloco.store.formats.tensors import Floats, PreparedBlob, open_tensors
+from decodiloco.store.run.opening import Opening, encode_opening
 from streams.errors import Failure
 from streams.manifest import Manifest
 

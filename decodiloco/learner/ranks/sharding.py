@@ -3,18 +3,21 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import replace
 
 import numpy as np
 import torch
 
+from decodiloco.config.times import RANK_LOAD_SECONDS_MAX
 from decodiloco.errors import BlobCorrupt, ModelUnfit
 from decodiloco.fragments.part import Part, is_tiling, local_tensor, part_of
-from decodiloco.learner.host_copies import HostCopy
+from decodiloco.fragments.trained_tensors import TrainedTensors
 from decodiloco.learner.ranks.wire import Channel, Wire
+from decodiloco.learner.tensors.host_copies import HostCopy
 from decodiloco.store.byte_buffer import allocate_floats
-from decodiloco.store.codecs import LOSSLESS, encoded_bytes
-from decodiloco.store.tensors import Floats, TensorBlob
+from decodiloco.store.formats.codecs import LOSSLESS, encoded_bytes
+from decodiloco.store.formats.tensors import Floats, TensorBlob
 
 SLAB_ELEMENTS = 2**20  # rank 0 holds about so much of a tensor that is not its own part
 
@@ -166,3 +169,27 @@ def _receive_into(wire: Wire, channel: Channel, rank: int, target: torch.Tensor)
     wire.receive_tensors(channel, {rank: buffer})
     if buffer is not target:
         target.copy_(buffer)
+
+
+# Lets rank 0 read a sharded model one whole tensor at a time, to open a run with it.
+
+
+def open_on_root(
+    wire: Wire, trained: TrainedTensors, open_run: Callable[[TrainedTensors], None]
+) -> None:
+    """Call it on all ranks. They return when rank 0 has run `open_run`, or raise its error."""
+    with wire.collective("open_run", RANK_LOAD_SECONDS_MAX):
+        if wire.group.rank:
+            peer = PeerSharding(wire, trained.tensors)
+            while request := wire.receive(Channel.STEP, [0])[0]:
+                peer.send(Channel.STEP, trained.read(*request))
+        else:
+            root = RootSharding(wire, trained.tensors)
+
+            def gather(name: str) -> Floats:
+                wire.send(Channel.STEP, root.senders(name), name)
+                return root.gather(Channel.STEP, name, trained.read(name))
+
+            open_run(replace(trained, read=gather))
+            wire.send(Channel.STEP, wire.peers)
+    wire.finish()

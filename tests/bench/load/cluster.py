@@ -18,7 +18,7 @@ from torch import nn
 import decodiloco
 from decodiloco.config import Config
 from decodiloco.local.run_folder import write_config
-from streams.nats_server import NatsServer
+from streams.nats.server import NatsServer
 
 FRAGMENTS, WIDTH = 3, 32
 MEMORY = Path("/dev/shm")

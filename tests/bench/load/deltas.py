@@ -5,8 +5,8 @@ from __future__ import annotations
 import numpy as np
 from blake3 import blake3
 
-from decodiloco.store.opening import Opening
-from decodiloco.store.tensors import PreparedBlob, encode_tensors
+from decodiloco.store.formats.tensors import PreparedBlob, encode_tensors
+from decodiloco.store.run.opening import Opening
 
 KINDS = 8
 

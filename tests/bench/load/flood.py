@@ -7,7 +7,7 @@ import time
 from contextlib import aclosing
 from dataclasses import dataclass
 
-from decodiloco.backends import Backends, open_backends
+from decodiloco.connect.backends import Backends, open_backends
 from streams.events import HardshipInjected
 from tests.bench.load.cluster import LoadCluster
 from tests.bench.load.play import cpu_seconds

@@ -16,11 +16,11 @@ from statistics import quantiles
 
 import psutil
 
-from decodiloco.backends import Backends, open_backends
 from decodiloco.config import load_config
+from decodiloco.connect.backends import Backends, open_backends
 from decodiloco.process.changes import ChangeNotifier
-from decodiloco.store.opening import Opening
-from decodiloco.store.stored_opening import read_opening
+from decodiloco.store.run.opening import Opening
+from decodiloco.store.run.stored_opening import read_opening
 from streams.events import DeltaOffered, DeltaRefused, FragmentMerged, RunOpened, learner_of
 from tests.bench.load.deltas import Deltas
 from tests.bench.load.player import LoadLearner

@@ -9,12 +9,12 @@ import asyncio
 import secrets
 from contextlib import suppress
 
-from decodiloco.backends import Backends
 from decodiloco.config.times import RESEND_SECONDS
+from decodiloco.connect.backends import Backends
 from decodiloco.fragments.schedule import rounds_ahead
-from decodiloco.learner import machine
-from decodiloco.learner.commands import background_commands, boundary_commands
-from decodiloco.learner.local_events import (
+from decodiloco.learner.machine import fold as machine
+from decodiloco.learner.machine.commands import background_commands, boundary_commands
+from decodiloco.learner.machine.local_events import (
     CheckpointCaptured,
     FetchCompleted,
     FetchStarted,
@@ -27,8 +27,8 @@ from decodiloco.learner.local_events import (
     StepTrained,
     VersionsAdopted,
 )
-from decodiloco.learner.outbox import join_message, next_message
-from decodiloco.learner.state import (
+from decodiloco.learner.machine.outbox import join_message, next_message
+from decodiloco.learner.machine.state import (
     AdoptVersions,
     CopyFragments,
     FetchVersion,
@@ -39,7 +39,7 @@ from decodiloco.learner.state import (
 )
 from decodiloco.process.changes import ChangeNotifier
 from decodiloco.store.keys import delta_key
-from decodiloco.store.opening import Opening
+from decodiloco.store.run.opening import Opening
 from streams.envelope import Envelope
 from streams.errors import Trouble
 from streams.event_parts import Moments

@@ -16,7 +16,7 @@ from pathlib import Path
 
 from streams.envelope import Envelope
 from streams.events import FragmentMerged, LearnerJoined, RoundOpened, SyncerTookOver
-from streams.nats_connection import Connection
+from streams.nats.connection import Connection
 from tests.chaos.cluster import (
     watch,
 )

@@ -19,7 +19,7 @@ from decodiloco.config import Config
 from decodiloco.local.run_folder import write_config
 from decodiloco.open_run import open_run
 from decodiloco.training.gpt import build_gpt
-from streams.nats_connection import Connection, connect
+from streams.nats.connection import Connection, connect
 from tests.chaos.soak.network_faults import SlowLine
 from tests.chaos.soak.processes import SoakProcesses
 from tests.chaos.soak.servers import SoakServers

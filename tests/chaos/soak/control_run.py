@@ -13,17 +13,17 @@ from pathlib import Path
 from decodiloco.config import Config
 from decodiloco.local.run_folder import write_config
 from decodiloco.open_run import open_run
-from decodiloco.training.corpus import read_corpus
 from decodiloco.training.evaluation import held_out_loss, load_parameters
 from decodiloco.training.gpt import build_gpt
-from replay.record.recording import RecordOutput, record_tape
+from decodiloco.training.text.corpus import read_corpus
 from replay.state.rebuild import StateAt, state_at
+from replay.tape.recording import RecordOutput, record_tape
 from replay.tape.source import find_source
 from streams.envelope import Envelope
 from streams.errors import Trouble
 from streams.events import RoundOpened
-from streams.nats_connection import connect
-from streams.nats_server import NatsServer
+from streams.nats.connection import connect
+from streams.nats.server import NatsServer
 from tests.chaos.soak.processes import SoakProcesses
 from tests.chaos.soak.settings import LEARNERS, PACE_SECONDS, SYNCERS, tables
 from tests.chaos.soak.watcher import SoakWatcher

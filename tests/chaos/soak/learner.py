@@ -20,15 +20,15 @@ from pathlib import Path
 
 import torch
 
-from decodiloco.backends import Backends, open_backends
 from decodiloco.config import Config, TrainingConfig, load_config
+from decodiloco.connect.backends import Backends, open_backends
 from decodiloco.learner import runtime
 from decodiloco.learner.session import Session, join
 from decodiloco.process.logs import configure_logging
-from decodiloco.training.corpus import read_corpus
 from decodiloco.training.gpt import build_gpt
 from decodiloco.training.optimizer import build_optimizer
-from decodiloco.training.shards import Batches
+from decodiloco.training.text.corpus import read_corpus
+from decodiloco.training.text.shards import Batches
 from decodiloco.training.trainer import (
     open_batches,
     seed_random_states,

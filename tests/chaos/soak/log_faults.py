@@ -10,8 +10,8 @@ import shutil
 from collections import Counter
 from pathlib import Path
 
-from decodiloco.archive.tape_check import last_position
-from streams.nats_connection import connect
+from decodiloco.connect.tape_check import last_position
+from streams.nats.connection import connect
 from streams.subjects import tape_stream
 from tests.chaos.soak.cluster import EVALUATOR, RUN, WAIT_SECONDS_MAX, SoakCluster
 from tests.chaos.soak.processes import ProcessExit

@@ -8,8 +8,8 @@ import numpy as np
 import numpy.typing as npt
 
 from decodiloco.store.blobs import BlobStore
+from decodiloco.store.formats.tensors import encode_tensors, read_tensors
 from decodiloco.store.keys import key_of_offer
-from decodiloco.store.tensors import encode_tensors, read_tensors
 from streams.events import DeltaOffered, LearnerMessage
 from streams.inbox import Inbox
 

@@ -16,9 +16,9 @@ from pathlib import Path
 
 import psutil
 
-from replay.record.recording import RecordOutput, record_tape
 from replay.state.moment import END
 from replay.state.rebuild import rebuild_state
+from replay.tape.recording import RecordOutput, record_tape
 from replay.tape.source import find_source
 from streams.errors import Failure
 from streams.events import RunClosing

@@ -8,8 +8,8 @@ from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
 
-from decodiloco.backends import open_backends
 from decodiloco.config import Config, load_config
+from decodiloco.connect.backends import open_backends
 from decodiloco.process.logs import configure_logging
 from decodiloco.process.signals import run_until_stopped
 from decodiloco.syncer.service import run_syncer

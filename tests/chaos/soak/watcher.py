@@ -12,7 +12,7 @@ from contextlib import aclosing
 from streams.envelope import Envelope
 from streams.events import DeltaOffered, FragmentMerged, RoundOpened, RunClosed, SyncerTookOver
 from streams.inbox import InboxMessage
-from streams.nats_connection import Connection
+from streams.nats.connection import Connection
 from tests.chaos.soak.settings import REGION
 
 MESSAGES_MAX = 4000

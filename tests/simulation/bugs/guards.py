@@ -3,11 +3,12 @@
 import asyncio
 from dataclasses import replace
 
-from decodiloco.archive import evidence, tape_check
+from decodiloco.connect import evidence, tape_check
 from decodiloco.health.waits import DenialLimit
 from decodiloco.merge import merge_pass
 from decodiloco.merge.norms import WindowNorms
-from decodiloco.syncer import commands, leader_term, offer_gates, penalties, service
+from decodiloco.protocol import commands, offer_gates, penalties
+from decodiloco.syncer import leader_term, service
 from streams.errors import Trouble
 from tests.simulation.bugs.registry import after, around, bug, constant
 

@@ -3,6 +3,7 @@
 import asyncio
 from dataclasses import replace
 
+from decodiloco.health.liveness import Liveness
 from decodiloco.learner import transport
 from decodiloco.learner.core import LearnerCore
 from decodiloco.learner.jobs import FetchJob
@@ -10,7 +11,6 @@ from decodiloco.merge.compute_slots import ComputeSlots
 from decodiloco.merger.service import Merger
 from decodiloco.syncer import leader_term
 from decodiloco.syncer.follower import TapeFollower
-from decodiloco.syncer.leadership import Liveness
 from decodiloco.syncer.service import Syncer
 from streams.tape import Appended, AppendUnknown
 from tests.simulation.bugs.registry import after, around, bug, constant

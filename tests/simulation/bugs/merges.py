@@ -7,9 +7,12 @@ import numpy as np
 
 from decodiloco.merge import direction, gates, merge_pass, tensor_compiled
 from decodiloco.merge.order import MergedFragment
-from decodiloco.merger import jobs, messages
-from decodiloco.syncer import commands, machine, merge_inputs, merge_request
-from decodiloco.syncer.penalties import STRIKE_POINTS
+from decodiloco.merger import messages
+from decodiloco.merger import request as merge_request
+from decodiloco.merger import service as jobs
+from decodiloco.protocol import commands, machine
+from decodiloco.protocol import commands as merge_inputs
+from decodiloco.protocol.penalties import STRIKE_POINTS
 from tests.simulation.bugs.registry import after, around, bug, constant
 
 WRONG_RESULT = "merged from these bytes"

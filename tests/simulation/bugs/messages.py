@@ -2,10 +2,12 @@
 
 from dataclasses import replace
 
-from decodiloco.learner import commands, outbox, rounds, versions
-from decodiloco.learner.state import FragmentCopy
-from decodiloco.syncer import admission, draft_events, machine, offer_gates, stored_snapshot
-from decodiloco.syncer.admission import Admitted
+from decodiloco.learner.machine import commands, outbox, rounds
+from decodiloco.learner.machine import rounds as versions
+from decodiloco.learner.machine.state import FragmentCopy
+from decodiloco.protocol import admission, draft_events, machine, offer_gates
+from decodiloco.protocol.admission import Admitted
+from decodiloco.syncer import stored_snapshot
 from tests.simulation.bugs.registry import after, around, bug, constant, updated
 
 

@@ -3,8 +3,9 @@
 from dataclasses import replace
 
 from decodiloco.learner.core import LearnerCore
-from decodiloco.syncer import batches, draft_events, follower, machine, service, stored_snapshot
-from decodiloco.syncer.token_accounts import FragmentAccount
+from decodiloco.protocol import batches, draft_events, machine
+from decodiloco.protocol.token_accounts import FragmentAccount
+from decodiloco.syncer import follower, service, stored_snapshot
 from replay.invariants import checker
 from replay.invariants import state as state_invariants
 from replay.tape.file_writer import TapeFileWriter

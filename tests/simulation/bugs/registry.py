@@ -4,7 +4,7 @@ from collections.abc import Callable
 from contextlib import contextmanager
 from dataclasses import dataclass
 
-from decodiloco.syncer.machine import TRANSITIONS
+from decodiloco.protocol.machine import TRANSITIONS
 
 
 @dataclass(frozen=True)

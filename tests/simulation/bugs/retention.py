@@ -2,8 +2,10 @@
 
 from dataclasses import replace
 
-from decodiloco.store.retention import deletable_blobs
-from decodiloco.syncer import checkpoint_pruner, horizon, retention_jobs
+from decodiloco.protocol import horizon
+from decodiloco.store.run.retention import deletable_blobs
+from decodiloco.syncer import checkpoint_pruner
+from decodiloco.syncer import command_runner as retention_jobs
 from tests.simulation.bugs.registry import after, around, bug, constant
 
 NEEDED, BELOW = "horizon keeps what is needed", "only below the horizon"

@@ -3,11 +3,11 @@
 from dataclasses import replace
 
 from decodiloco.merge.order import StoredMerge
-from decodiloco.syncer import commands, draft_events, offer_gates, offers, quorum, rounds
-from decodiloco.syncer.batches import EventDraft
-from decodiloco.syncer.pending_offers import PendingOffers
-from decodiloco.syncer.quorum import WindowDecision
-from decodiloco.syncer.state import RunState
+from decodiloco.protocol import commands, draft_events, offer_gates, offers, quorum, rounds
+from decodiloco.protocol.batches import EventDraft
+from decodiloco.protocol.pending_offers import PendingOffers
+from decodiloco.protocol.quorum import WindowDecision
+from decodiloco.protocol.state import RunState
 from tests.simulation.bugs.registry import after, around, bug, constant, updated
 
 

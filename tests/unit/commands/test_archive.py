@@ -8,9 +8,7 @@ from blake3 import blake3
 from hypothesis import given
 from hypothesis import strategies as st
 
-from decodiloco.archive import archiver
-from decodiloco.archive.archiver import archive
-from decodiloco.archive.segments import (
+from decodiloco.connect.archive import (
     encode_archive_segment,
     find_archive_end,
     list_segments,
@@ -18,8 +16,10 @@ from decodiloco.archive.segments import (
     read_segment,
 )
 from decodiloco.errors import StoreUnreachable
-from decodiloco.store.memory import MemoryStore
-from decodiloco.store.open_store import open_store
+from decodiloco.operate import archiver
+from decodiloco.operate.archiver import archive
+from decodiloco.store.backends.memory import MemoryStore
+from decodiloco.store.backends.open_store import open_store
 from replay.errors import PlaceSilent, PlaceUnknown
 from replay.tape.source import find_source, open_tape
 from streams.chain import Chain

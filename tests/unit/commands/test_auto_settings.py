@@ -5,17 +5,17 @@ from dataclasses import replace
 import pytest
 
 from decodiloco.config import ModelConfig, parse_config
-from decodiloco.config.auto_outer import with_chosen_outer
+from decodiloco.config.recipe import with_chosen_outer
 from decodiloco.config.resolving import continued_config, resolve_config
 from decodiloco.config.training import FITTED_KEYS
 from decodiloco.errors import BlobCorrupt, ConfigDiffers, ConfigInvalid
 from decodiloco.fragments.trained_tensors import trained_tensors
 from decodiloco.local.local_config import with_learners
 from decodiloco.open_run import store_opening
-from decodiloco.store.memory import MemoryStore
-from decodiloco.store.opening import decode_opening, encode_opening
+from decodiloco.store.backends.memory import MemoryStore
+from decodiloco.store.run.opening import decode_opening, encode_opening
 from decodiloco.training.gpt import build_gpt
-from decodiloco.training.hf.defaults import fitted_defaults
+from decodiloco.training.hf_opening import fitted_defaults
 
 AUTO = {"lr": "auto", "momentum": "auto"}
 LONG = {"inner_steps": 100, "end": {"steps": 2400}}

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from decodiloco.config import CodecsConfig, Config, load_config, parse_config
-from decodiloco.config.key_paths import key_paths, takes_text
+from decodiloco.config.validation_messages import key_paths, takes_text
 from decodiloco.errors import ConfigInvalid
 
 RUN: dict[str, Any] = {"name": "trial"}

@@ -2,7 +2,7 @@
 
 import pytest
 
-from decodiloco.status.describe import describe, describe_offers, format_bytes, format_count
+from decodiloco.monitor.status.describe import describe, describe_offers, format_bytes, format_count
 from tests.support.builders import (
     abandoned,
     fault_injected,

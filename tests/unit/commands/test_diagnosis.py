@@ -12,7 +12,7 @@ from decodiloco.health.problems import KINDS, Problem
 from decodiloco.health.relay import problem_values, problems_in, wait_values
 from decodiloco.health.token_rate import TokenRate
 from decodiloco.learner.wait_log import WaitLog
-from decodiloco.status.usage import ProbeResults, disk_problems, disk_report
+from decodiloco.monitor.status.usage import ProbeResults, disk_problems, disk_report
 from streams.heartbeats import Heartbeat, decode_heartbeat, encode_heartbeat
 from tests.support import builders as b
 

@@ -10,14 +10,14 @@ from typer.testing import CliRunner
 
 from decodiloco import cli
 from decodiloco.config import Config, ModelConfig, load_config
-from decodiloco.config.key_paths import key_paths
 from decodiloco.config.loading import read_tables
+from decodiloco.config.validation_messages import key_paths
 from decodiloco.errors import ConfigInvalid
 from decodiloco.fragments.trained_tensors import trained_tensors
 from decodiloco.local.demo import DemoOptions, demo_config
 from decodiloco.local.local_config import local_config
 from decodiloco.open_run import store_opening
-from decodiloco.store.open_store import open_store
+from decodiloco.store.backends.open_store import open_store
 from decodiloco.training.gpt import build_gpt
 from streams.errors import AskedWrongly, Trouble
 from tests.support.forked import decodiloco

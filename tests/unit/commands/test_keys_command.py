@@ -8,9 +8,11 @@ from pathlib import Path
 import pytest
 from typer.testing import CliRunner
 
-from decodiloco.backends import check_backends, check_key
 from decodiloco.cli import app
-from decodiloco.commands.keys import (
+from decodiloco.config import Config, parse_config
+from decodiloco.connect.backends import check_backends, check_key
+from decodiloco.errors import ConfigInvalid
+from decodiloco.operate.keys import (
     ACCOUNTS_FILE,
     ROSTER_FILE,
     KeyRequest,
@@ -19,10 +21,8 @@ from decodiloco.commands.keys import (
     read_roster,
     store_policies,
 )
-from decodiloco.config import Config, parse_config
-from decodiloco.errors import ConfigInvalid
+from streams.access.key_file import read_key
 from streams.errors import AskedWrongly, BadName, PermissionDenied
-from streams.key_file import read_key
 
 FIRST = ["operator.nk", "syncer-s1.nk", "syncer-s2.nk", "evaluator.nk", "viewer.nk"]
 

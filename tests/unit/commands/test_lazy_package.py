@@ -12,10 +12,11 @@ HEAVY = ("torch", "nats", "numpy", "pydantic")
 HEAVIEST = ("torch", "numba", "llvmlite", "sympy", "botocore", "aiobotocore", "s3fs", "matplotlib")
 TAPE = str(ROOT / "tests/golden/tapes/live.tape")
 ROLES = (
-    "decodiloco.syncer.service", "decodiloco.archive.archiver", "decodiloco.metrics.exporter",
-    "decodiloco.local.demo", "decodiloco.status.watch", "decodiloco.commands.close",
-    "decodiloco.backends", "replay.record.command", "replay.tape.live_reader",
-    "replay.follow.live_table", "replay.state.rebuild",
+    "decodiloco.syncer.service", "decodiloco.operate.archiver",
+    "decodiloco.monitor.metrics.exporter",
+    "decodiloco.local.demo", "decodiloco.monitor.status.watch", "decodiloco.connect.close",
+    "decodiloco.connect.backends", "replay.tape.recording", "replay.tape.live_reader",
+    "replay.tables.printing", "replay.state.rebuild",
 )  # fmt: skip
 
 

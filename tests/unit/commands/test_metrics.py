@@ -8,15 +8,14 @@ from prometheus_client.parser import text_string_to_metric_families
 from prometheus_client.registry import CollectorRegistry
 
 from decodiloco.health.diagnosis import reason_class
-from decodiloco.metrics.counters import REASONS_MAX, RunCounters
-from decodiloco.metrics.exporter import MetricsPage, parse_listen_address
-from decodiloco.metrics.families import FAMILIES, FAMILY_BY_NAME
-from decodiloco.metrics.tally import Histogram, Values
-from decodiloco.metrics.values import LEARNER_STATES, Observations, metric_values
-from decodiloco.syncer.state import Learner
+from decodiloco.monitor.metrics.counters import REASONS_MAX, Histogram, RunCounters, Values
+from decodiloco.monitor.metrics.exporter import MetricsPage, parse_listen_address
+from decodiloco.monitor.metrics.families import FAMILIES, FAMILY_BY_NAME
+from decodiloco.monitor.metrics.values import LEARNER_STATES, Observations, metric_values
+from decodiloco.protocol.state import Learner
 from streams.errors import AskedWrongly
 from streams.heartbeats import Heartbeat
-from streams.stream_sizes import StreamSize
+from streams.nats.stream_sizes import StreamSize
 from tests.support.builders import (
     closed,
     closing,

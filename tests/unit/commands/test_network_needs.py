@@ -3,7 +3,7 @@
 import pytest
 
 from decodiloco.config import RunConfig
-from decodiloco.doctor.network_needs import network_needs
+from decodiloco.operate.doctor import network_needs
 
 
 def run_of(**settings: object) -> RunConfig:

@@ -15,7 +15,7 @@ from decodiloco.local.earlier_run import check_finished_run
 from decodiloco.local.run_folder import check_same_run, write_config
 from decodiloco.local.settings import explicit_settings
 from decodiloco.open_run import store_opening
-from decodiloco.store.open_store import open_store
+from decodiloco.store.backends.open_store import open_store
 from decodiloco.training.gpt import build_gpt
 
 

@@ -6,9 +6,9 @@ from dataclasses import replace
 import pytest
 
 import decodiloco
-from decodiloco.archive.archiver import Archiver, archive
-from decodiloco.archive.restore import check_archive
 from decodiloco.errors import BlobMissing
+from decodiloco.operate.archiver import Archiver, archive
+from decodiloco.operate.restore import check_archive
 from decodiloco.store.keys import blobs_named_by
 from decodiloco.training.gpt import build_gpt
 from streams.chain import Chain

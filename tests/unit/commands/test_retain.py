@@ -1,7 +1,7 @@
 """The plan that `decodiloco retain` prints."""
 
-from decodiloco.commands.retain import RetentionPlan, plan_retention
-from decodiloco.store.retention import PositionedBlobEvent, has_deletable_blobs
+from decodiloco.operate.retain import RetentionPlan, plan_retention
+from decodiloco.store.run.retention import PositionedBlobEvent, has_deletable_blobs
 from tests.support.builders import checkpointed, horizon_raised, snapshot_stored
 from tests.support.syncer_driver import SyncerDriver
 

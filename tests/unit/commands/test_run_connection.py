@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from decodiloco.commands.run_connection import read_events
+from decodiloco.connect.run_connection import read_events
 from streams.errors import ChainBroken
 from streams.memory import MemoryTape
 from streams.tape import BATCH_MAX

@@ -4,9 +4,9 @@ from dataclasses import replace
 
 import pytest
 
-from decodiloco.status.report import StatusReport, status_report
-from decodiloco.status.run_view import RunView, empty_view
-from decodiloco.status.text import format_report
+from decodiloco.monitor.status.report import StatusReport, status_report
+from decodiloco.monitor.status.run_view import RunView, empty_view
+from decodiloco.monitor.status.watch import format_report
 from streams.events import RoundOpened
 from streams.heartbeats import Heartbeat
 from tests.support.builders import evaluated

@@ -7,18 +7,18 @@ from pathlib import Path
 
 import pytest
 
-from decodiloco.commands.keys import ROSTER_FILE, KeyRequest, read_roster
 from decodiloco.config import load_config, parse_config
+from decodiloco.operate.keys import ROSTER_FILE, KeyRequest, read_roster
 from decodiloco.store import keys
-from decodiloco.store.memory import MemoryStore
+from decodiloco.store.backends.memory import MemoryStore
 from replay.tape.file import MAGIC, VERSION, TapeFileScan
 from streams import subjects
+from streams.access.permissions import Identity
 from streams.address import parse_run_address
 from streams.codec import decode_message, pack
 from streams.errors import Failure
 from streams.events import EvaluationReported
 from streams.framing import SEAL_BYTES, encode_file_header
-from streams.permissions import Identity
 from streams.segment import MAGIC as SEGMENT_MAGIC
 from streams.segment import decode_segment
 from tests.support.builders import closing, joined, manifest

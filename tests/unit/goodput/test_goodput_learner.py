@@ -7,8 +7,7 @@ import math
 import pytest
 
 from replay.goodput.experiments import simulate_histories
-from replay.goodput.learner import LearnerHistory, simulate_learner
-from replay.goodput.return_delay import return_delay_of
+from replay.goodput.learner import LearnerHistory, return_delay_of, simulate_learner
 from replay.goodput.settings import YEAR_SECONDS, Scenario
 from tests.support.goodput_scenarios import scenario
 

@@ -6,9 +6,9 @@ import math
 
 import pytest
 
+from decodiloco.config.availability import Availability
+from decodiloco.config.spot_trace import read_trace
 from decodiloco.errors import ConfigInvalid
-from decodiloco.local.availability import Availability
-from decodiloco.local.spot_trace import read_trace
 from replay.goodput.paper import SCAVENGING_DECOUPLED, SCAVENGING_EXTRA
 from replay.goodput.scavenging import (
     extra_by_clock,

@@ -10,18 +10,18 @@ from collections import Counter
 
 import pytest
 
+from decodiloco.config.availability import Availability
 from decodiloco.errors import ConfigInvalid
-from decodiloco.local.availability import Availability
 from decodiloco.merge.self_test import self_test
-from decodiloco.syncer.snapshot import state_digest
-from decodiloco.syncer.state import RunState
+from decodiloco.protocol.snapshot import state_digest
+from decodiloco.protocol.state import RunState
 from replay.goodput.scavenging import extra_by_work
 from replay.goodput.settings import Scenario, parse_scenario
+from replay.goodput.synthetic_cluster import SyntheticCluster, big_steps_for, cluster_of
+from replay.goodput.synthetic_tape import synthetic_records
 from replay.invariants.checker import InvariantChecker
 from replay.state.checked_fold import fold_checked
-from replay.synthetic.cluster import SyntheticCluster, big_steps_for, cluster_of
-from replay.synthetic.marker import claims_synthetic
-from replay.synthetic.records import synthetic_records
+from replay.tape.synthetic_marker import claims_synthetic
 from replay.verify.event_checks import EventChecker
 from streams.envelope import Envelope
 from streams.events import (

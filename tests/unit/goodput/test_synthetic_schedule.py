@@ -6,12 +6,12 @@ import math
 
 import pytest
 
-from decodiloco.local.availability import Availability
+from decodiloco.config.availability import Availability
 from replay.goodput import draws
 from replay.goodput.learner import LearnerHistory, SteppingIntervals, simulate_learner
 from replay.goodput.settings import parse_scenario
-from replay.synthetic.learner import batch_with_share
-from replay.synthetic.schedule import (
+from replay.goodput.synthetic_learner import batch_with_share
+from replay.goodput.synthetic_schedule import (
     Lifetime,
     StepSchedule,
     from_availability,

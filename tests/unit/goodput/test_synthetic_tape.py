@@ -13,11 +13,10 @@ from decodiloco.merge.model_digest import model_digest
 from decodiloco.training.gpt import build_gpt
 from replay.cli import app
 from replay.errors import Unwritable
+from replay.goodput.synthetic_cluster import SyntheticCluster
+from replay.goodput.synthetic_tape import synthetic_records, write_synthetic
 from replay.progress import ignore_progress
 from replay.state.rebuild import opening_event, read_opening, state_at
-from replay.synthetic.cluster import SyntheticCluster
-from replay.synthetic.records import synthetic_records
-from replay.synthetic.write_run import write_synthetic
 from replay.tape.source import find_source
 from replay.verify.verification import verify_run
 from streams.errors import Failure

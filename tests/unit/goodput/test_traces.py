@@ -2,8 +2,8 @@
 
 import pytest
 
+from decodiloco.config.spot_trace import read_trace
 from decodiloco.errors import ConfigInvalid
-from decodiloco.local.spot_trace import read_trace
 
 
 def spans(tmp_path, text, encoding="utf-8"):

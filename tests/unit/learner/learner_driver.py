@@ -1,10 +1,10 @@
 """Drives the state machine of learner "a" event by event, in a run of four fragments."""
 
-from decodiloco.learner import local_events as local
-from decodiloco.learner.commands import background_commands
-from decodiloco.learner.machine import begin, fold
-from decodiloco.learner.outbox import next_message
-from decodiloco.learner.state import FetchVersion, OfferDelta
+from decodiloco.learner.machine import local_events as local
+from decodiloco.learner.machine.commands import background_commands
+from decodiloco.learner.machine.fold import begin, fold
+from decodiloco.learner.machine.outbox import next_message
+from decodiloco.learner.machine.state import FetchVersion, OfferDelta
 from streams.events import DeltaOffered, DeltaRefused
 from tests.support import builders
 from tests.support.syncer_driver import opening_of

@@ -14,14 +14,14 @@ import torch
 from torch import nn
 
 from decodiloco.config import AdoptionConfig
-from decodiloco.learner.anchors import Anchors
 from decodiloco.learner.core import LearnerCore
 from decodiloco.learner.jobs import FetchJob, Job
-from decodiloco.learner.state import Anchor, FragmentState
+from decodiloco.learner.machine.state import Anchor, FragmentState
+from decodiloco.learner.tensors.anchors import Anchors
+from decodiloco.store.backends.open_store import open_store
 from decodiloco.store.blobs import BlobStore
+from decodiloco.store.formats.tensors import read_tensors
 from decodiloco.store.keys import delta_key
-from decodiloco.store.open_store import open_store
-from decodiloco.store.tensors import read_tensors
 from replay.tape.source import find_source
 from replay.verify.verification import VerificationResult, verify_run
 from streams.events import DeltaOffered, FragmentMerged, LearnerMessage

@@ -6,11 +6,11 @@ import weakref
 import numpy as np
 import pytest
 
-from decodiloco.learner.delta import encode_delta, encode_differences
-from decodiloco.learner.host_copies import HostCopy
-from decodiloco.merge.exact import TILE_ELEMENTS
-from decodiloco.store.codecs import CODECS, decode, encode
-from decodiloco.store.tensors import encode_tensors
+from decodiloco.exact import TILE_ELEMENTS
+from decodiloco.learner.tensors.delta import encode_delta, encode_differences
+from decodiloco.learner.tensors.host_copies import HostCopy
+from decodiloco.store.formats.codecs import CODECS, decode, encode
+from decodiloco.store.formats.tensors import encode_tensors
 
 SHAPES = {"tiles": (3, TILE_ELEMENTS // 2 + 11), "scalar": (), "empty": (0, 4), "odd": (7,)}
 

@@ -5,16 +5,16 @@ import pytest
 
 from decodiloco.errors import BlobCorrupt
 from decodiloco.learner.core import LearnerCore
-from decodiloco.learner.delta import encode_differences
-from decodiloco.learner.error_feedback import (
+from decodiloco.learner.jobs import FetchCheckpointJob
+from decodiloco.learner.machine.error_feedback import (
     CodedResidual,
     residuals_from_arrays,
     residuals_to_arrays,
 )
-from decodiloco.learner.host_copies import Arrays
-from decodiloco.learner.jobs import FetchCheckpointJob
-from decodiloco.store.codecs import decode
-from replay.retrain.overlay_store import tensors_of
+from decodiloco.learner.tensors.delta import encode_differences
+from decodiloco.learner.tensors.host_copies import Arrays
+from decodiloco.store.formats.codecs import decode
+from replay.retrain.merged_model import tensors_of
 from streams.events import CheckpointStored, DeltaOffered
 from tests.support.merge_orders import numbers
 from tests.support.stepped_run import SteppedRun, plain_run, small_model, train

@@ -5,9 +5,8 @@ import pytest
 import torch
 
 from decodiloco.config import AdoptionConfig
-from decodiloco.learner.adopt import write
-from decodiloco.learner.anchors import Anchors
-from decodiloco.learner.host_copies import HostBuffers, HostCopy, copy_to_host
+from decodiloco.learner.tensors.anchors import Anchors, write
+from decodiloco.learner.tensors.host_copies import HostBuffers, HostCopy, copy_to_host
 
 NAMES = ["matrix", "gain"]
 

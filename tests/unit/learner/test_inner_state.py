@@ -8,7 +8,7 @@ import torch
 from torch import nn, optim
 
 from decodiloco.errors import BlobCorrupt, ModelUnfit
-from decodiloco.learner.inner_state import InnerState
+from decodiloco.learner.checkpoint.inner_state import InnerState
 from tests.support.checkpoints import captured_arrays, restore_arrays
 
 

@@ -8,9 +8,9 @@ from torch import nn
 
 from decodiloco.errors import BlobCorrupt, ModelUnfit
 from decodiloco.fragments.part import is_dtensor
-from decodiloco.learner.inner_state import InnerState
-from decodiloco.store.local import LocalStore
-from decodiloco.store.tensors import read_raw
+from decodiloco.learner.checkpoint.inner_state import InnerState
+from decodiloco.store.backends.local import LocalStore
+from decodiloco.store.formats.tensors import read_raw
 from tests.support.ranks import run_ranks
 
 pytestmark = pytest.mark.long

@@ -1,6 +1,6 @@
 """A late duplicate of an old `LearnerJoined` does not end the current incarnation."""
 
-from decodiloco.syncer.admission import Admitted, Ignored
+from decodiloco.protocol.admission import Admitted, Ignored
 from tests.support.builders import digest, joined
 from tests.support.syncer_driver import SyncerDriver
 

@@ -1,8 +1,8 @@
 """Adoptions are reported in order, in bounded number, and no later than offers based on them."""
 
-from decodiloco.learner import local_events as local
-from decodiloco.learner.outbox import ADOPTIONS_MAX
-from decodiloco.learner.state import OfferDelta
+from decodiloco.learner.machine import local_events as local
+from decodiloco.learner.machine.outbox import ADOPTIONS_MAX
+from decodiloco.learner.machine.state import OfferDelta
 from streams import event_parts, events
 from streams.fast_dataclass import replace
 from tests.support.builders import abandoned, left_out

@@ -12,10 +12,10 @@ from torch import nn
 
 from decodiloco.errors import BlobCorrupt, StoreUnreachable
 from decodiloco.fragments.trained_tensors import trained_tensors
-from decodiloco.learner.inner_state import InnerState
-from decodiloco.store.local import LocalStore
-from decodiloco.store.memory import MemoryStore
-from decodiloco.store.tensors import encode_raw, read_raw
+from decodiloco.learner.checkpoint.inner_state import InnerState
+from decodiloco.store.backends.local import LocalStore
+from decodiloco.store.backends.memory import MemoryStore
+from decodiloco.store.formats.tensors import encode_raw, read_raw
 from streams.codec import pack, unpack
 from tests.support.checkpoints import captured_arrays, restore_arrays
 from tests.support.stepped_run import small_model, train_plainly

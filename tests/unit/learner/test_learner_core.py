@@ -11,7 +11,7 @@ from decodiloco.fragments.trained_tensors import trained_tensors
 from decodiloco.learner.core import LearnerCore
 from decodiloco.learner.jobs import CheckpointJob, OfferJob
 from decodiloco.learner.joining import load_moments
-from decodiloco.syncer.commands import OpenRound
+from decodiloco.protocol.commands import OpenRound
 from streams.event_parts import LeftOut
 from streams.events import (
     CheckpointStored,

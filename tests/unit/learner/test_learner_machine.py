@@ -2,10 +2,10 @@
 
 import pytest
 
-from decodiloco.learner import local_events as local
-from decodiloco.learner.commands import background_commands, boundary_commands
-from decodiloco.learner.outbox import join_message, next_message
-from decodiloco.learner.state import (
+from decodiloco.learner.machine import local_events as local
+from decodiloco.learner.machine.commands import background_commands, boundary_commands
+from decodiloco.learner.machine.outbox import join_message, next_message
+from decodiloco.learner.machine.state import (
     RUN_START,
     AdoptVersions,
     CopyFragments,

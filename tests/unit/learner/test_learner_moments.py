@@ -8,13 +8,13 @@ from structlog.testing import capture_logs
 
 from decodiloco.errors import BlobMissing, StoreDenied
 from decodiloco.fragments.trained_tensors import trained_tensors
-from decodiloco.learner.checkpoint import RawArrays
-from decodiloco.learner.inner_state import InnerState
+from decodiloco.learner.checkpoint.format import RawArrays
+from decodiloco.learner.checkpoint.inner_state import InnerState
 from decodiloco.learner.joining import PASSED_OVER_MAX, load_moments
-from decodiloco.learner.machine import begin
-from decodiloco.learner.state import CheckpointRecord, LearnerState
+from decodiloco.learner.machine.fold import begin
+from decodiloco.learner.machine.state import CheckpointRecord, LearnerState
+from decodiloco.store.formats.tensors import encode_raw
 from decodiloco.store.keys import key_of_checkpoint
-from decodiloco.store.tensors import encode_raw
 from streams.event_parts import Moments, PassedOver
 from streams.events import LearnerJoined
 from tests.support.builders import manifest

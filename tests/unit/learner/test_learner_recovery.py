@@ -1,10 +1,10 @@
 """A learner recovers by itself from repeated refusals and from being declared lost."""
 
-from decodiloco.learner import local_events as local
-from decodiloco.learner.commands import boundary_commands
-from decodiloco.learner.outbox import next_message
-from decodiloco.learner.rounds import REFUSALS_PER_ROUND_MAX
-from decodiloco.learner.state import CopyFragments, OfferDelta, StoreCheckpoint
+from decodiloco.learner.machine import local_events as local
+from decodiloco.learner.machine.commands import boundary_commands
+from decodiloco.learner.machine.outbox import next_message
+from decodiloco.learner.machine.rounds import REFUSALS_PER_ROUND_MAX
+from decodiloco.learner.machine.state import CopyFragments, OfferDelta, StoreCheckpoint
 from streams import events
 from tests.support.builders import lost, manifest
 

@@ -1,7 +1,7 @@
 """A learner reads from the tape why its messages were refused, so that it can log the reason."""
 
-from decodiloco.learner.machine import begin, fold
-from decodiloco.syncer.admission import InvalidMessage
+from decodiloco.learner.machine.fold import begin, fold
+from decodiloco.protocol.admission import InvalidMessage
 from tests.support.builders import joined, message_refused, opened, tape_of, took_over
 from tests.support.syncer_driver import SyncerDriver, opening_of
 

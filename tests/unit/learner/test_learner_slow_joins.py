@@ -7,7 +7,8 @@ from threading import Event
 import pytest
 
 from decodiloco.errors import Orphaned
-from decodiloco.learner import transfers, transport
+from decodiloco.learner import transport
+from decodiloco.learner import transport as transfers
 from streams.events import SyncerTookOver
 from streams.memory import MemoryTape
 from tests.support.builders import message_refused

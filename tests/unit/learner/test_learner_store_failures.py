@@ -8,8 +8,8 @@ import pytest
 from structlog.testing import capture_logs
 
 from decodiloco.errors import LifeEnded, StoreDenied, StoreUnreachable
-from decodiloco.health import denied_start
-from decodiloco.learner import transfers
+from decodiloco.health import waits as denied_start
+from decodiloco.learner import transport as transfers
 from streams.errors import PermissionDenied, ServerUnreachable
 from streams.events import DeltaOffered, FragmentMerged, LearnerJoined, LearnerLeft
 from tests.support.learner_cluster import ORPHAN_SOON, MemoryCluster

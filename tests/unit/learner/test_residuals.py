@@ -2,9 +2,9 @@
 
 import pytest
 
-from decodiloco.learner import local_events as local
-from decodiloco.learner.residuals import at_positions, in_use, to_store
-from decodiloco.learner.state import Leaving, OfferDelta, Residual
+from decodiloco.learner.machine import local_events as local
+from decodiloco.learner.machine.residuals import at_positions, in_use, to_store
+from decodiloco.learner.machine.state import Leaving, OfferDelta, Residual
 from streams import event_parts, events
 from streams.fast_dataclass import replace
 from tests.support.builders import joined, left_out, manifest

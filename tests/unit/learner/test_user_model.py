@@ -8,11 +8,11 @@ from torch.distributed.algorithms._checkpoint.checkpoint_wrapper import checkpoi
 import decodiloco
 from decodiloco.errors import ModelUnfit
 from decodiloco.fragments.trained_tensors import trained_tensors
-from decodiloco.learner.loss_reader import LossReader
-from decodiloco.learner.tensors import Handle, LearnerTensors
-from decodiloco.learner.user_model import ParameterGuard, UserModel, as_optimizers
+from decodiloco.learner.session import LossReader
+from decodiloco.learner.tensors.model import Handle, LearnerTensors
+from decodiloco.learner.tensors.user_model import ParameterGuard, UserModel, as_optimizers
 from decodiloco.open_run import store_opening
-from decodiloco.store.memory import MemoryStore
+from decodiloco.store.backends.memory import MemoryStore
 from streams.errors import AskedWrongly
 from streams.events import LearnerLeft
 from tests.support.learner_cluster import MemoryCluster

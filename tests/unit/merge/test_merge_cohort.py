@@ -7,7 +7,7 @@ import pytest
 
 from decodiloco.config import GatesConfig
 from decodiloco.merge.fragment import AbandonedMerge, merge_fragment
-from decodiloco.store.tensors import encode_tensors
+from decodiloco.store.formats.tensors import encode_tensors
 from replay.invariants.outliers import find_outlier
 from streams.event_parts import LeftOut
 from tests.support.invalid_offers import with_squares

@@ -5,6 +5,7 @@ import math
 import numpy as np
 import pytest
 
+from decodiloco.exact import TILE_ELEMENTS, ordered_sum, square_sum
 from decodiloco.merge import direction
 from decodiloco.merge.direction import (
     DOUBT_SHARE,
@@ -17,7 +18,6 @@ from decodiloco.merge.direction import (
     is_exclusion_allowed,
     unit_scales,
 )
-from decodiloco.merge.exact import TILE_ELEMENTS, ordered_sum, square_sum
 
 ELEMENTS = 20_000
 FLIP = -0.5

@@ -8,7 +8,7 @@ import pytest
 import torch
 
 from decodiloco.errors import Disagreement
-from decodiloco.merge.exact import (
+from decodiloco.exact import (
     BLOCK_ELEMENTS,
     TILE_ELEMENTS,
     SquareSum,

@@ -10,9 +10,9 @@ import pytest
 from decodiloco.errors import BlobCorrupt, BlobMissing, StoreUnreachable
 from decodiloco.merge import merge_tensor, outer_step
 from decodiloco.merge.fragment import AbandonedMerge, merge_fragment
-from decodiloco.store.codecs import decode, encode
-from decodiloco.store.header import parse_header
-from decodiloco.store.tensors import encode_tensors, read_tensors
+from decodiloco.store.formats.codecs import decode, encode
+from decodiloco.store.formats.header import parse_header
+from decodiloco.store.formats.tensors import encode_tensors, read_tensors
 from streams.event_parts import LeftOut
 from tests.support.invalid_offers import with_header
 from tests.support.merge_orders import (

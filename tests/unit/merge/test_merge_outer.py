@@ -4,8 +4,8 @@ import numpy as np
 import pytest
 import torch
 
+from decodiloco.exact import TILE_ELEMENTS, to_float32
 from decodiloco.merge import outer_step
-from decodiloco.merge.exact import TILE_ELEMENTS, to_float32
 from tests.support.merge_orders import numbers
 
 

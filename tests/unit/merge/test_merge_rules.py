@@ -7,8 +7,8 @@ import numpy as np
 import pytest
 
 import decodiloco.merge
+from decodiloco.exact import square_sum
 from decodiloco.merge import merge_tensor, token_weight
-from decodiloco.merge.exact import square_sum
 from decodiloco.merge.plan import NORM_MIN, Clipping, median, plan_merge
 from tests.support.merge_orders import numbers
 

@@ -9,9 +9,9 @@ import pytest
 from decodiloco.errors import BlobMissing
 from decodiloco.merge import merge_tensor, outer_step
 from decodiloco.merge.read_ahead import READ_AHEAD_CHUNKS, ReadAheadPool, chunks_ahead_per_blob
-from decodiloco.store.header import CHUNK_BYTES
+from decodiloco.store.formats.header import CHUNK_BYTES
+from decodiloco.store.formats.tensors import encode_tensors, open_tensors, read_tensors
 from decodiloco.store.keys import global_key
-from decodiloco.store.tensors import encode_tensors, open_tensors, read_tensors
 from tests.support.merge_orders import RUN, FragmentBench, digests, filled, tensor
 
 TENSORS = (tensor("long", (2_200_000,)), tensor("short", (77,), rule="mean"))

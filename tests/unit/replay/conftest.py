@@ -50,7 +50,7 @@ def replay(monkeypatch, capsys):
 @pytest.fixture
 def dead_url(monkeypatch):
     """A NATS URL that refuses connections: its port is reserved, and nothing listens."""
-    monkeypatch.setattr("streams.reconnecting_link.FIRST_CONNECT_SECONDS", 0.05)
+    monkeypatch.setattr("streams.nats.reconnecting_link.FIRST_CONNECT_SECONDS", 0.05)
     with socket.socket() as reserved:
         reserved.bind(("127.0.0.1", 0))
         yield f"nats://127.0.0.1:{reserved.getsockname()[1]}"

@@ -13,7 +13,7 @@ from decodiloco.config import ModelConfig
 from decodiloco.training.gpt import build_gpt
 from replay import state_at
 from replay.export.folder import STAGING, staged_folder
-from replay.export.older_readers import portable_config
+from replay.export.transformers_model import portable_config
 from tests.support.exported_runs import opened_tape
 from tests.support.forged_tapes import flip_byte
 

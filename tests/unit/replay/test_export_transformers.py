@@ -8,10 +8,10 @@ from safetensors.torch import load_file, save
 from torch import nn
 
 from decodiloco.config import ModelConfig
-from decodiloco.store.model_files import FOLDER, FROZEN, store_model_files
-from decodiloco.store.open_store import open_store
+from decodiloco.store.backends.open_store import open_store
+from decodiloco.store.run.model_files import FOLDER, FROZEN, store_model_files
 from decodiloco.training.gpt import build_gpt
-from replay.export.older_readers import with_declared_names
+from replay.export.transformers_model import with_declared_names
 from tests.support.exported_runs import SIZES, TOKENS, opened_tape, perturb, saved_language_model
 
 pytestmark = pytest.mark.long

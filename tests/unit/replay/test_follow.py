@@ -13,9 +13,9 @@ from decodiloco.store.blobs import BlobStore
 from decodiloco.store.keys import snapshot_key
 from decodiloco.syncer.stored_snapshot import UNUSABLE
 from replay.errors import BeyondHorizon, NotReached
-from replay.follow.live_verifier import FollowOutput, LiveVerifier
-from replay.follow.shadow import ShadowSyncer
-from replay.follow.startup import parse_first, start_shadow
+from replay.verify.live_verifier import FollowOutput, LiveVerifier
+from replay.verify.shadow import ShadowSyncer
+from replay.verify.startup import parse_first, start_shadow
 from streams.codec import make_envelope
 from streams.envelope import Envelope
 from streams.errors import Trouble
@@ -227,7 +227,7 @@ class FlakyStore:
 
 
 def test_an_unreachable_store_is_retried_and_reported_once(run, monkeypatch):
-    monkeypatch.setattr("replay.follow.live_verifier.SHADOW_STORE_SECONDS", 0.01)
+    monkeypatch.setattr("replay.verify.live_verifier.SHADOW_STORE_SECONDS", 0.01)
 
     result, notes = follow(run, store=FlakyStore(run.store, times=5))
 

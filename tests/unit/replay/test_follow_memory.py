@@ -5,12 +5,11 @@ from __future__ import annotations
 from functools import reduce
 
 from decodiloco.merge.self_test import self_test
-from decodiloco.syncer.machine import fold, initial_state
-from replay.follow import shadow as shadow_module
-from replay.follow.lag import Lag
-from replay.follow.report import FollowResult, format_lag
-from replay.follow.shadow import ShadowSyncer
+from decodiloco.protocol.machine import fold, initial_state
+from replay.verify import shadow as shadow_module
 from replay.verify.event_checks import EventChecker
+from replay.verify.live_report import FollowResult, Lag, format_lag
+from replay.verify.shadow import ShadowSyncer
 from streams.events import DeltaOffered, FragmentMerged, SnapshotStored
 from tests.support.builders import evaluated
 from tests.support.forged_tapes import records_of

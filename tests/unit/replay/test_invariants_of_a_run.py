@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from decodiloco.syncer.state import RunState
+from decodiloco.protocol.state import RunState
 from replay.errors import InvariantBroken
 from replay.invariants import InvariantChecker, checker
 from replay.invariants.recorded_run import check_recorded_run

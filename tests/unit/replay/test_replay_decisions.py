@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 
 from decodiloco.merge.fragment import MergeOrder, merge_fragment
-from decodiloco.syncer.draft_events import LEFT_OUT_MAX
+from decodiloco.protocol.draft_events import LEFT_OUT_MAX
 from replay.errors import Differs
-from replay.verify.recompute import check_abandoned_merge, check_merge, readable_offers
+from replay.verify.event_blobs import check_abandoned_merge, check_merge, readable_offers
 from replay.verify.verification import VerificationResult
 from streams.envelope import Envelope
 from streams.event_parts import LeftOut

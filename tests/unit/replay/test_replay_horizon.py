@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from decodiloco.store.retention import PositionedBlobEvent, has_deletable_blobs
-from decodiloco.syncer.commands import pending_commands
-from decodiloco.syncer.retention_jobs import RetentionCommand, execute_retention
+from decodiloco.protocol.commands import pending_commands
+from decodiloco.store.run.retention import PositionedBlobEvent, has_deletable_blobs
+from decodiloco.syncer.command_runner import RetentionCommand, execute_retention
 from replay.errors import BeyondHorizon
 from replay.invariants.recorded_run import check_recorded_run
 from replay.progress import ignore_progress

@@ -7,8 +7,8 @@ from collections import Counter
 
 import pytest
 
+from decodiloco.store.backends.local import LocalStore
 from decodiloco.store.blobs import Part
-from decodiloco.store.local import LocalStore
 from replay.tape.source import find_source
 from replay.verify.verification import verify_run
 from streams.events import CheckpointStored, FragmentMerged

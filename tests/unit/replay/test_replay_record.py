@@ -7,8 +7,8 @@ import asyncio
 import pytest
 
 from replay.errors import Differs, NotReached
-from replay.record.recording import RecordOutput, record_tape, record_until_closed
 from replay.tape.file import read_header, read_tape_file
+from replay.tape.recording import RecordOutput, record_tape, record_until_closed
 from streams.envelope import Envelope
 from streams.framing import SEAL_BYTES
 from streams.memory import MemoryTape

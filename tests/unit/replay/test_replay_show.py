@@ -8,17 +8,18 @@ from collections.abc import Iterable
 
 import pytest
 
-from decodiloco.status.describe import format_bytes, format_count
-from replay.show.table import (
+from decodiloco.monitor.status.describe import format_bytes, format_count
+from replay.tables.events import (
     ColumnWidths,
     TableBuilder,
     TableFilter,
+    VectorClock,
+    VectorClocks,
     fit_to_terminal,
     format_heading,
     format_row,
     make_row,
 )
-from replay.show.vector_clocks import VectorClock, VectorClocks
 from streams.events import Event
 from tests.support.builders import (
     abandoned,

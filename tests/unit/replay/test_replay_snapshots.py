@@ -11,14 +11,14 @@ from pathlib import Path
 import pytest
 from blake3 import blake3
 
-from decodiloco.archive.segments import encode_archive_segment
+from decodiloco.connect.archive import encode_archive_segment
 from decodiloco.errors import RulesUnknown
+from decodiloco.protocol.machine import fold, initial_state
+from decodiloco.protocol.snapshot import encode_state
+from decodiloco.protocol.state import RunState
+from decodiloco.store.backends.open_store import open_store
+from decodiloco.store.blobs import put_small
 from decodiloco.store.keys import snapshot_key
-from decodiloco.store.open_store import open_store
-from decodiloco.store.small_blobs import put_small
-from decodiloco.syncer.machine import fold, initial_state
-from decodiloco.syncer.snapshot import encode_state
-from decodiloco.syncer.state import RunState
 from replay.errors import Differs, NotReached, TapeCorrupt
 from replay.progress import ignore_progress
 from replay.state.moment import Moment
@@ -103,7 +103,7 @@ def test_steps_and_versions_are_found_without_a_fold(run, tape):
 
 def test_a_file_is_read_forwards_and_backwards_from_any_position(run, tape, monkeypatch):
     monkeypatch.setattr("replay.tape.file_reader.BLOCK_RECORDS", 4)
-    monkeypatch.setattr("replay.tape.file_index.PIECE_BYTES", 1000)
+    monkeypatch.setattr("replay.tape.file_reader.PIECE_BYTES", 1000)
     merges = positions(run, FragmentMerged)
     with closing(TapeFileReader(tape)) as reader:
         assert reader.last == len(run.tape)

@@ -8,8 +8,8 @@ from safetensors.numpy import load_file, save_file
 
 import replay
 from decodiloco.config import ModelConfig
+from decodiloco.store.formats.tensors import read_tensors
 from decodiloco.store.keys import global_key, outer_key
-from decodiloco.store.tensors import read_tensors
 from replay.errors import NotReached
 from replay.state.rebuild import state_at
 from streams.events import FragmentMerged, RunClosed

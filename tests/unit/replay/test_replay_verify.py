@@ -11,7 +11,7 @@ import pytest
 
 from decodiloco.errors import RulesUnknown
 from decodiloco.merge.self_test import self_test
-from decodiloco.syncer.machine import fold, initial_state
+from decodiloco.protocol.machine import fold, initial_state
 from replay.errors import Differs
 from replay.verify.event_checks import EventChecker
 from replay.verify.report import report_lines, result_as_json

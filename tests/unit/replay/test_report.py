@@ -10,8 +10,8 @@ from contextlib import closing
 import pytest
 
 from replay.errors import PlaceSilent
-from replay.tape.growing_reader import GrowingFileReader
-from replay.watch.indexed_run import NO_REPORT, shell_arguments
+from replay.page.indexed_run import NO_REPORT, shell_arguments
+from replay.tape.file_reader import GrowingFileReader
 from streams.events import DeltaOffered, FragmentMerged, LearnerJoined
 from tests.support import forged_tapes as forged
 
@@ -24,7 +24,7 @@ def data_in(path):
 @pytest.fixture
 def report(replay, own_run, tmp_path, monkeypatch):
     """Reports `own_run`, whose tape is long enough for an index. Returns the data and stderr."""
-    monkeypatch.setattr("replay.watch.index_file.UNSAVED_EVENTS_MAX", 5)
+    monkeypatch.setattr("replay.page.index_file.UNSAVED_EVENTS_MAX", 5)
 
     def call(*options):
         done = replay("report", tmp_path, "-o", tmp_path / "run.html", *options)
@@ -36,7 +36,7 @@ def report(replay, own_run, tmp_path, monkeypatch):
 
 def test_a_report_has_the_asked_position_however_small_it_is(report, replay, tmp_path, monkeypatch):
     full, _ = report("--at", 17)
-    monkeypatch.setattr("replay.report.bundle.BUNDLE_BYTES", 1)
+    monkeypatch.setattr("replay.page.bundle.BUNDLE_BYTES", 1)
     small, _ = report("--at", 17)
 
     state = replay("state", tmp_path, "--at", 17, "--from-start", "--json").json()

@@ -9,11 +9,11 @@ from collections import defaultdict
 import pytest
 from pyarrow import parquet
 
-from decodiloco.track.points import PointFold
+from decodiloco.monitor.track.points import PointFold
 from replay import open_tape
-from replay.table.command import TableName
-from replay.table.rows import incarnation_rows, merge_rows
-from replay.trace.timeline import trace_entries
+from replay.cli.tables import TableName
+from replay.tables.rows import incarnation_rows, merge_rows
+from replay.tables.trace import trace_entries
 from streams.events import FragmentMerged
 from streams.fast_dataclass import replace
 from streams.framing import SEAL_BYTES

@@ -6,8 +6,8 @@ import pytest
 from pydantic import BaseModel, ValidationError
 
 from decodiloco.merge.gates import format_reason
-from decodiloco.syncer.admission import InvalidMessage, admit
-from replay.show.table import ColumnWidths, TableBuilder, TableFilter, format_row
+from decodiloco.protocol.admission import InvalidMessage, admit
+from replay.tables.events import ColumnWidths, TableBuilder, TableFilter, format_row
 from streams.envelope import Source
 from streams.heartbeats import Heartbeat, decode_heartbeat
 from streams.inbox import InboxMessage

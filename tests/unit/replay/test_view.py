@@ -9,19 +9,17 @@ from itertools import islice, pairwise
 import msgspec
 import pytest
 
-from decodiloco.status.report import status_report
-from decodiloco.status.run_view import empty_view
-from decodiloco.store.opening import run_opened_event
-from decodiloco.track.tracker import flat_settings
+from decodiloco.monitor.status.report import status_report
+from decodiloco.monitor.status.run_view import empty_view
+from decodiloco.monitor.track.tracker import flat_settings
+from decodiloco.store.run.opening import run_opened_event
+from replay.page.columns import COLUMNS_MAX, EvaluationCurve
+from replay.page.history import CELLS_MAX, LEARNER_LANES_MAX, SPANS_MAX, RunHistory, TimeAxis
+from replay.page.index_file import IndexFile, decode_index, with_checksum
+from replay.page.indexed_run import open_indexed_run
+from replay.page.keyframes import decode_view, encode_view
+from replay.page.moments import plain_moment, recorded_status
 from replay.tape.source import find_source
-from replay.view.axis import CELLS_MAX, TimeAxis
-from replay.view.columns import COLUMNS_MAX, EvaluationCurve
-from replay.view.history import RunHistory
-from replay.view.keyframes import decode_view, encode_view
-from replay.view.lanes import LEARNER_LANES_MAX, SPANS_MAX
-from replay.view.moments import plain_moment, recorded_status
-from replay.watch.index_file import IndexFile, decode_index, with_checksum
-from replay.watch.indexed_run import open_indexed_run
 from streams.events import DeltaOffered
 from tests.bench.steady_tape import SteadyTape
 from tests.golden.make_tapes import FOLDER
@@ -48,7 +46,7 @@ def history_of_driver(driver):
     ["live", *(pytest.param(each, marks=pytest.mark.long) for each in ("world", "verdicts-2"))],
 )
 def test_a_rewound_moment_is_that_of_a_plain_fold(name, tmp_path, monkeypatch):
-    monkeypatch.setattr("replay.view.keyframes.SPACING_EVENTS", 20)
+    monkeypatch.setattr("replay.page.keyframes.SPACING_EVENTS", 20)
     source = find_source(shutil.copy(FOLDER / f"{name}.tape", tmp_path / "run.tape"))
     with zipfile.ZipFile(FOLDER / f"{name}.zip") as archive:
         archive.extractall(tmp_path)
@@ -115,7 +113,7 @@ def test_a_loss_that_is_not_finite_is_a_gap(run, loss):
 def test_combined_columns_keep_counts_and_extremes(run, monkeypatch):
     tape = chained(run, with_fields(DeltaOffered, loss=99.0))
     exact = history_of(run.opening, tape).index.columns.complete
-    monkeypatch.setattr("replay.view.columns.COLUMNS_MAX", 4)
+    monkeypatch.setattr("replay.page.columns.COLUMNS_MAX", 4)
 
     first = history_of(run.opening, tape).index.columns.complete[0]
 
@@ -125,7 +123,7 @@ def test_combined_columns_keep_counts_and_extremes(run, monkeypatch):
 
 
 def test_endless_restarts_are_combined_and_still_counted(monkeypatch):
-    monkeypatch.setattr("replay.view.lanes.MARKS_MAX", 20)
+    monkeypatch.setattr("replay.page.history.MARKS_MAX", 20)
     driver = with_learners("a")
     for _ in range(100):
         driver.lose("a")
@@ -146,7 +144,7 @@ def test_learners_beyond_the_lanes_are_still_listed():
 
 
 def test_keyframes_above_their_limit_are_thinned(monkeypatch):
-    monkeypatch.setattr("replay.view.keyframes.KEYFRAMES_BYTES_MAX", 10_000)
+    monkeypatch.setattr("replay.page.keyframes.KEYFRAMES_BYTES_MAX", 10_000)
     tape = SteadyTape(2)
 
     keyframes = history_of(tape.opening, islice(tape.records(), 800)).index.keyframes

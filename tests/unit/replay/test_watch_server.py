@@ -5,7 +5,7 @@ import socket
 
 import pytest
 
-from replay.watch.listener import listen, token_for
+from replay.page.server import listen, token_for
 from streams.events import DeltaOffered
 from tests.support import forged_tapes as forged
 from tests.support.process_cluster import until
@@ -53,7 +53,7 @@ def test_any_address_but_loopback_gets_a_token(host):
 def test_a_busy_port_is_an_error_only_if_it_was_asked_for(replay, tape, monkeypatch):
     with socket.create_server(("127.0.0.1", 0)) as busy:
         port = busy.getsockname()[1]
-        monkeypatch.setattr("replay.watch.listener.DEFAULT_PORT", port)
+        monkeypatch.setattr("replay.page.server.DEFAULT_PORT", port)
         with listen("127.0.0.1", None, False).socket as other:
             assert other.getsockname()[1] != port
         done = replay("watch", tape, "--port", port)
@@ -61,7 +61,7 @@ def test_a_busy_port_is_an_error_only_if_it_was_asked_for(replay, tape, monkeypa
 
 
 def test_readers_are_limited_and_one_that_returns_gets_the_newest_update(tape, monkeypatch):
-    monkeypatch.setattr("replay.watch.server.READERS_MAX", 1)
+    monkeypatch.setattr("replay.page.server.READERS_MAX", 1)
 
     async def ask():
         async with served(tape) as (client, _, watcher):

@@ -15,13 +15,12 @@ from torch import nn
 
 from decodiloco.errors import BlobMissing
 from decodiloco.learner.joining import fingerprint
+from decodiloco.store.backends.memory import MemoryStore
 from decodiloco.store.blobs import Part
-from decodiloco.store.memory import MemoryStore
-from decodiloco.training.corpus import Corpus
+from decodiloco.training.text.corpus import Corpus
 from replay.errors import Differs
-from replay.retrain.compare import fingerprint_fields
 from replay.retrain.report import report_lines, result_as_json, verdict
-from replay.retrain.result import RetrainResult
+from replay.retrain.result import RetrainResult, fingerprint_fields
 from replay.retrain.retraining import RetrainScope, retrain_tape
 from streams.codec import pack
 from streams.envelope import Envelope

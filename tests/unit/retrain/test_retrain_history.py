@@ -9,19 +9,20 @@ import pytest
 
 from decodiloco.config import RunConfig
 from decodiloco.fragments.layout import Layout, LayoutTensor
-from decodiloco.learner.state import RunClock
-from decodiloco.store.opening import Opening
+from decodiloco.learner.machine.state import RunClock
+from decodiloco.store.run.opening import Opening
 from replay.errors import Differs
-from replay.retrain.compare import (
+from replay.retrain.history import AdoptedVersion, BatchSizes, TrainingHistory, read_history
+from replay.retrain.report import report_lines, result_as_json, verdict
+from replay.retrain.result import (
+    ComparisonCount,
     DeltaDistance,
+    IncarnationResult,
+    RetrainResult,
     delta_distance,
     fingerprint_differences,
     fingerprint_threads,
 )
-from replay.retrain.history import TrainingHistory, read_history
-from replay.retrain.incarnations import AdoptedVersion, BatchSizes
-from replay.retrain.report import report_lines, result_as_json, verdict
-from replay.retrain.result import ComparisonCount, IncarnationResult, RetrainResult
 from streams.event_parts import Moments
 from streams.events import Event
 from tests.support.builders import (

@@ -14,13 +14,13 @@ import pytest
 from decodiloco.errors import StoreUnreachable
 from decodiloco.merge.fragment import merge_fragment
 from decodiloco.store import byte_buffer
-from decodiloco.store.blob_builder import PENDING_WRITES_MAX, BlobBuilder
+from decodiloco.store.backends.local import LocalStore
 from decodiloco.store.blobs import JoinedParts, LazyParts
 from decodiloco.store.byte_buffer import FileBuffer, MemoryBuffer, MemoryPool
-from decodiloco.store.header import CHUNK_BYTES, parse_header
+from decodiloco.store.formats.blob_builder import PENDING_WRITES_MAX, BlobBuilder
+from decodiloco.store.formats.header import CHUNK_BYTES, parse_header
+from decodiloco.store.formats.tensors import encode_tensors, read_tensors
 from decodiloco.store.keys import global_key
-from decodiloco.store.local import LocalStore
-from decodiloco.store.tensors import encode_tensors, read_tensors
 from tests.support.invalid_offers import with_header
 from tests.support.merge_orders import RUN, FragmentBench, digests, filled, numbers, tensor
 from tests.support.merge_orders import TENSORS as SHORT

@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 import torch
 
-from decodiloco.store.codecs import decode, encode, encoded_view
+from decodiloco.store.formats.codecs import decode, encode, encoded_view
 
 
 def every_kind_of_float32():

@@ -1,7 +1,7 @@
 """The first look for evidence does not chase a run that merges faster than the store lists."""
 
-from decodiloco.archive.evidence import TapeEnd, find_evidence
-from decodiloco.store.memory import MemoryStore
+from decodiloco.connect.evidence import TapeEnd, find_evidence
+from decodiloco.store.backends.memory import MemoryStore
 
 
 class GrowingStore(MemoryStore):

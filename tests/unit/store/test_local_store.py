@@ -8,9 +8,9 @@ import sys
 import pytest
 
 from decodiloco.errors import BlobCorrupt, ConfigInvalid, StoreDenied, StoreUnreachable
+from decodiloco.store.backends.local import MAPPED_BYTES_MIN, LocalStore
+from decodiloco.store.backends.open_store import open_store
 from decodiloco.store.blobs import hide_credentials
-from decodiloco.store.local import MAPPED_BYTES_MIN, LocalStore
-from decodiloco.store.open_store import open_store
 
 
 @pytest.fixture
@@ -140,8 +140,8 @@ def test_a_file_in_place_of_the_folder_is_an_error(tmp_path):
 def test_s3_is_imported_only_when_an_s3_address_is_opened(tmp_path):
     lines = f"""
 import sys
-from decodiloco.store.open_store import open_store
-import decodiloco.local.s3_server
+from decodiloco.store.backends.open_store import open_store
+import tests.support.s3_server
 for url in ("memory://x", {tmp_path.as_uri()!r}):
     open_store(url).put("run/a", [b"x"])
 sys.exit(any(name in sys.modules for name in ("s3fs", "botocore", "aiohttp", "torch", "nats")))

@@ -4,7 +4,7 @@ import pytest
 
 from decodiloco.errors import ConfigDiffers
 from decodiloco.learner.joining import read_opening
-from decodiloco.store.open_store import open_store
+from decodiloco.store.backends.open_store import open_store
 from replay.tape.source import find_source
 from replay.verify.verification import verify_run
 from streams.events import RunOpened

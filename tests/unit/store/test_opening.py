@@ -6,7 +6,7 @@ from blake3 import blake3
 from decodiloco.config import RunConfig
 from decodiloco.errors import BlobCorrupt
 from decodiloco.fragments.layout import Layout, LayoutTensor
-from decodiloco.store.opening import Opening, decode_opening, encode_opening
+from decodiloco.store.run.opening import Opening, decode_opening, encode_opening
 from streams.codec import pack, unpack
 from tests.support.builders import manifest
 from tests.support.merge_orders import manifest_of

@@ -8,7 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from hypothesis.extra import numpy as arrays
 
-from decodiloco.store.codecs import QUANTIZERS, decode, encode, encoded_bytes
+from decodiloco.store.formats.codecs import QUANTIZERS, decode, encode, encoded_bytes
 from tests.support.merge_orders import numbers
 
 SIZES = (0, 1, 2, 63, 64, 65, 255, 256, 257, 1000, (1 << 18) + 77)

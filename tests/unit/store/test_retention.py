@@ -4,17 +4,17 @@ import asyncio
 
 import pytest
 
+from decodiloco.store.backends.memory import MemoryStore
 from decodiloco.store.keys import blobs_named_by
-from decodiloco.store.memory import MemoryStore
-from decodiloco.store.policies import DELETABLE_KINDS
-from decodiloco.store.retention import (
+from decodiloco.store.run.policies import DELETABLE_KINDS
+from decodiloco.store.run.retention import (
     PositionedBlobEvent,
     RetainedVersions,
     deletable_blobs,
     has_deletable_blobs,
     positions_kept,
 )
-from decodiloco.store.sweep import delete_blobs, read_blob_events
+from decodiloco.store.run.sweep import delete_blobs, read_blob_events
 from streams.errors import ChainBroken
 from streams.events import EVENTS, CheckpointStored, DeltaOffered, FragmentMerged, SnapshotStored
 from streams.memory import MemoryTape

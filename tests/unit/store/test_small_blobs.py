@@ -3,8 +3,8 @@
 import pytest
 
 from decodiloco.errors import BlobCorrupt, BlobMissing
-from decodiloco.store.memory import MemoryStore
-from decodiloco.store.small_blobs import SMALL_BYTES_MAX, put_small, read_small
+from decodiloco.store.backends.memory import MemoryStore
+from decodiloco.store.blobs import SMALL_BYTES_MAX, put_small, read_small
 from streams.manifest import Manifest
 from tests.support.merge_orders import manifest_of
 

@@ -4,15 +4,15 @@ import asyncio
 
 import pytest
 
-from decodiloco.backends import Backends
+from decodiloco.connect.backends import Backends
 from decodiloco.errors import BlobCorrupt, BlobMissing
 from decodiloco.learner import joining
+from decodiloco.protocol.state import RULES_VERSION
+from decodiloco.store.backends.memory import MemoryStore
 from decodiloco.store.keys import opening_key
-from decodiloco.store.memory import MemoryStore
-from decodiloco.store.opening import Opening, encode_opening, opening_mismatch, run_opened_event
-from decodiloco.store.stored_opening import read_opening
+from decodiloco.store.run.opening import Opening, encode_opening, opening_mismatch, run_opened_event
+from decodiloco.store.run.stored_opening import read_opening
 from decodiloco.syncer.follower import catch_up
-from decodiloco.syncer.state import RULES_VERSION
 from replay.errors import Differs
 from replay.state.checked_fold import fold_checked
 from replay.state.rebuild import read_opening as read_in_replay

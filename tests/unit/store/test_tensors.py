@@ -11,11 +11,11 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from decodiloco.errors import BlobCorrupt, BlobMissing
-from decodiloco.merge.exact import square_sum
-from decodiloco.store.codecs import decode, encode
-from decodiloco.store.header import CHUNK_BYTES, parse_header, render_header
-from decodiloco.store.memory import MemoryStore
-from decodiloco.store.tensors import (
+from decodiloco.exact import square_sum
+from decodiloco.store.backends.memory import MemoryStore
+from decodiloco.store.formats.codecs import decode, encode
+from decodiloco.store.formats.header import CHUNK_BYTES, parse_header, render_header
+from decodiloco.store.formats.tensors import (
     encode_raw,
     encode_tensors,
     open_tensors,

@@ -9,7 +9,7 @@ from nats.aio.client import Client
 from nats.aio.msg import Msg
 
 from streams.errors import Trouble
-from streams.link import ApiError, NoAnswer, parse_api_reply
+from streams.nats.link import ApiError, NoAnswer, parse_api_reply
 
 INFO = "$JS.API.STREAM.INFO.IN_demo_home"
 CONSUMER = "$JS.API.CONSUMER.CREATE.IN_demo_home.reader"

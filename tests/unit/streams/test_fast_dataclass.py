@@ -6,10 +6,10 @@ import dataclasses
 
 import pytest
 
-from decodiloco.learner.machine import begin as begin_learner
-from decodiloco.syncer.machine import initial_state
-from decodiloco.syncer.state import FragmentVersion, Round
-from decodiloco.syncer.token_accounts import FragmentAccount, TokenSpan
+from decodiloco.learner.machine.fold import begin as begin_learner
+from decodiloco.protocol.machine import initial_state
+from decodiloco.protocol.state import FragmentVersion, Round
+from decodiloco.protocol.token_accounts import FragmentAccount, TokenSpan
 from streams.fast_dataclass import construct, replace
 from tests.support.builders import manifest
 from tests.support.syncer_driver import opening_of

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from decodiloco.commands import run_connection
+from decodiloco.connect import run_connection
 from replay.tape.source import find_live_run, find_source
 from streams.address import (
     add_key_files,

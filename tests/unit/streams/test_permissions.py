@@ -6,9 +6,8 @@ import json
 
 import pytest
 
-from streams.accounts import accounts_text
-from streams.errors import AskedWrongly, BadName
-from streams.permissions import (
+from streams.access.accounts import accounts_text
+from streams.access.permissions import (
     ROLES,
     ConsumerSpec,
     Identity,
@@ -23,6 +22,7 @@ from streams.permissions import (
     rights_of,
     services_of,
 )
+from streams.errors import AskedWrongly, BadName
 
 
 def member(role: Role, id_: str, *regions: str) -> Identity:

@@ -3,7 +3,7 @@
 import pytest
 
 from streams.errors import Trouble
-from streams.server_version import VERSION_NEEDED, check_version, is_older
+from streams.nats.link import VERSION_NEEDED, check_version, is_older
 
 
 @pytest.mark.parametrize("version", ["2.9.10", "v2.12.8"])

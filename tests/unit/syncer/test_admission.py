@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from decodiloco.syncer.admission import Admitted, Ignored, InvalidMessage, admit
-from decodiloco.syncer.offer_gates import payload_bytes
+from decodiloco.protocol.admission import Admitted, Ignored, InvalidMessage, admit
+from decodiloco.protocol.offer_gates import payload_bytes
 from streams.envelope import Source
 from streams.inbox import InboxMessage
 from tests.support.builders import (

@@ -7,15 +7,15 @@ import numpy as np
 import pytest
 
 from decodiloco.errors import StoreDenied
-from decodiloco.store.checkpoints import checkpoint_keys, split_superseded, superseded_positions
+from decodiloco.protocol.state import RetentionState
+from decodiloco.store.backends.open_store import open_store
+from decodiloco.store.formats.tensors import encode_raw
 from decodiloco.store.keys import blobs_named_by
-from decodiloco.store.open_store import open_store
-from decodiloco.store.tensors import encode_raw
+from decodiloco.store.run.retention import checkpoint_keys, split_superseded, superseded_positions
 from decodiloco.syncer.checkpoint_pruner import CheckpointPruner
-from decodiloco.syncer.state import RetentionState
-from replay.follow.shadow import ShadowSyncer
 from replay.tape.source import find_source
 from replay.verify.report import report_lines
+from replay.verify.shadow import ShadowSyncer
 from replay.verify.verification import verify_run
 from streams.events import CheckpointStored
 from tests.support.builders import checkpointed

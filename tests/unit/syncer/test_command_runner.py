@@ -11,10 +11,10 @@ import pytest
 from decodiloco.errors import BlobMissing, StoreDenied
 from decodiloco.merge import kernel_loading
 from decodiloco.process.host import Host
-from decodiloco.store.memory import MemoryStore
+from decodiloco.protocol.commands import CloseRun, RaiseHorizon, StoreSnapshot
+from decodiloco.protocol.state import RetentionState, SnapshotReference
+from decodiloco.store.backends.memory import MemoryStore
 from decodiloco.syncer.command_runner import CommandRunner
-from decodiloco.syncer.commands import CloseRun, RaiseHorizon, StoreSnapshot
-from decodiloco.syncer.state import RetentionState, SnapshotReference
 from streams.errors import Trouble
 from tests.support.builders import manifest
 from tests.support.process_cluster import until

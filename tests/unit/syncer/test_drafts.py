@@ -6,10 +6,10 @@ import pytest
 
 from decodiloco.errors import BlobCorrupt
 from decodiloco.merge.order import AbandonedMerge
-from decodiloco.syncer.commands import MergeFragment
-from decodiloco.syncer.draft_events import from_close, from_merge, from_snapshot
-from decodiloco.syncer.machine import fold, initial_state
-from decodiloco.syncer.snapshot import decode_state, encode_state
+from decodiloco.protocol.commands import MergeFragment
+from decodiloco.protocol.draft_events import from_close, from_merge, from_snapshot
+from decodiloco.protocol.machine import fold, initial_state
+from decodiloco.protocol.snapshot import decode_state, encode_state
 from streams.codec import make_envelope, pack
 from streams.envelope import genesis_digest
 from streams.errors import ChainBroken

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import pytest
 
-from decodiloco.status.report import status_report
-from decodiloco.status.run_view import empty_view
-from decodiloco.status.text import format_report
-from decodiloco.syncer.commands import Command, RaiseHorizon, SweepStore
-from decodiloco.syncer.draft_events import from_horizon, from_sweep
-from decodiloco.syncer.horizon import horizon_position
-from decodiloco.syncer.snapshot import decode_state, encode_state
-from decodiloco.syncer.state import Horizon, RetentionState, SnapshotReference
+from decodiloco.monitor.status.report import status_report
+from decodiloco.monitor.status.run_view import empty_view
+from decodiloco.monitor.status.watch import format_report
+from decodiloco.protocol.commands import Command, RaiseHorizon, SweepStore
+from decodiloco.protocol.draft_events import from_horizon, from_sweep
+from decodiloco.protocol.horizon import horizon_position
+from decodiloco.protocol.snapshot import decode_state, encode_state
+from decodiloco.protocol.state import Horizon, RetentionState, SnapshotReference
 from tests.support.builders import closing, horizon_raised, retention, snapshot_stored, swept
 from tests.support.syncer_driver import SyncerDriver
 

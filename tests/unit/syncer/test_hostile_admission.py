@@ -9,13 +9,18 @@ import pytest
 from decodiloco.config.times import INVALID_MESSAGES_SECONDS
 from decodiloco.merge.gates import format_reason
 from decodiloco.merge.order import AbandonedMerge
-from decodiloco.syncer import admission
-from decodiloco.syncer.admission import Admitted, InvalidMessage
-from decodiloco.syncer.commands import MergeFragment
-from decodiloco.syncer.draft_events import LEFT_OUT_MAX, SUPERSEDED_MAX, from_merge
-from decodiloco.syncer.invalid_messages import SUBJECTS_MAX, InvalidMessageCounter
-from decodiloco.syncer.pace import pace_of
-from decodiloco.syncer.state import TOKENS_MAX
+from decodiloco.protocol import admission
+from decodiloco.protocol.admission import Admitted, InvalidMessage
+from decodiloco.protocol.commands import MergeFragment
+from decodiloco.protocol.draft_events import (
+    LEFT_OUT_MAX,
+    SUBJECTS_MAX,
+    SUPERSEDED_MAX,
+    InvalidMessageCounter,
+    from_merge,
+)
+from decodiloco.protocol.pace import pace_of
+from decodiloco.protocol.state import TOKENS_MAX
 from streams.codec import encode_event
 from streams.envelope import Source
 from streams.events import RoundOpened, WindowClosed

@@ -12,10 +12,9 @@ import pytest
 from structlog.testing import capture_logs
 
 from decodiloco.config import TimesConfig
-from decodiloco.merge.merge_and_store import merge_and_store
+from decodiloco.health.liveness import Liveness
+from decodiloco.merge.fragment import merge_and_store
 from decodiloco.merge.order import AbandonedMerge, MergeOrder, StoredMerge
-from decodiloco.merger.executor import ThreadedMergeExecutor
-from decodiloco.merger.jobs import JOBS_KEPT_MAX, MergeJobs
 from decodiloco.merger.messages import (
     MergeDone,
     MergeFailed,
@@ -24,9 +23,9 @@ from decodiloco.merger.messages import (
     encode_answer,
     encode_order,
 )
+from decodiloco.merger.request import UNANSWERED_MAX
+from decodiloco.merger.service import JOBS_KEPT_MAX, MergeJobs, ThreadedMergeExecutor
 from decodiloco.process.host import Host
-from decodiloco.syncer.leadership import Liveness
-from decodiloco.syncer.merge_request import UNANSWERED_MAX
 from decodiloco.syncer.merger_client import MergerClient
 from streams.calls import CallHandler
 from streams.errors import PermissionDenied, Trouble

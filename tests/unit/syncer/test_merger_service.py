@@ -7,7 +7,7 @@ from dataclasses import replace
 
 import pytest
 
-from decodiloco.backends import Backends
+from decodiloco.connect.backends import Backends
 from decodiloco.errors import Orphaned
 from decodiloco.merger.messages import MergeFailed, decode_answer
 from decodiloco.merger.service import Merger

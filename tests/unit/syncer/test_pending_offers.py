@@ -6,8 +6,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from decodiloco.syncer.machine import TRANSITIONS
-from decodiloco.syncer.pending_offers import PendingOffer, PendingOffers
+from decodiloco.protocol.machine import TRANSITIONS
+from decodiloco.protocol.pending_offers import PendingOffer, PendingOffers
 from streams.events import EVENTS
 from tests.support.builders import manifest
 

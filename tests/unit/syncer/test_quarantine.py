@@ -6,14 +6,13 @@ import dataclasses
 
 import pytest
 
-from decodiloco.learner import machine as learner_machine
-from decodiloco.syncer.admission import Ignored
-from decodiloco.syncer.commands import CloseWindow, DeclareLost
-from decodiloco.syncer.merge_inputs import merge_order
-from decodiloco.syncer.penalties import STRIKE_POINTS, is_distrusted
+from decodiloco.learner.machine import fold as learner_machine
+from decodiloco.protocol.admission import Ignored
+from decodiloco.protocol.commands import CloseWindow, DeclareLost, merge_order
+from decodiloco.protocol.penalties import STRIKE_POINTS, is_distrusted
 from replay.errors import InvariantBroken
 from replay.invariants.ledger import Ledger
-from replay.invariants.quarantine import QuarantinedForStrikes
+from replay.invariants.rounds import QuarantinedForStrikes
 from streams.envelope import Envelope
 from streams.event_parts import LeftOut
 from streams.fast_dataclass import replace

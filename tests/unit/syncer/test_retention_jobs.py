@@ -7,16 +7,16 @@ from dataclasses import replace
 
 import pytest
 
-from decodiloco.backends import Backends
+from decodiloco.connect.backends import Backends
 from decodiloco.errors import BlobCorrupt, BlobMissing, StoreDenied
+from decodiloco.protocol.commands import RaiseHorizon, SweepStore
+from decodiloco.protocol.snapshot import encode_state
+from decodiloco.protocol.state import Horizon, RetentionState, RunState, SnapshotReference
+from decodiloco.store.backends.memory import MemoryStore
+from decodiloco.store.blobs import put_small
 from decodiloco.store.keys import blobs_named_by, global_key, snapshot_key
-from decodiloco.store.memory import MemoryStore
-from decodiloco.store.retention import PositionedBlobEvent
-from decodiloco.store.small_blobs import put_small
-from decodiloco.syncer.commands import RaiseHorizon, SweepStore
-from decodiloco.syncer.retention_jobs import execute_retention, raise_horizon, read_needed_events
-from decodiloco.syncer.snapshot import encode_state
-from decodiloco.syncer.state import Horizon, RetentionState, RunState, SnapshotReference
+from decodiloco.store.run.retention import PositionedBlobEvent
+from decodiloco.syncer.command_runner import execute_retention, raise_horizon, read_needed_events
 from streams.events import HorizonRaised, StoreSwept
 from tests.support.builders import manifest, offered
 from tests.support.scripted_run import config_of, memory_backends, open_scripted_run

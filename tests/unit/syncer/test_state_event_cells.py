@@ -10,9 +10,9 @@ from typing import get_args
 
 import pytest
 
-from decodiloco.syncer import draft_events
-from decodiloco.syncer.admission import AdmissionResult, Admitted, Ignored, InvalidMessage, admit
-from decodiloco.syncer.commands import (
+from decodiloco.protocol import draft_events
+from decodiloco.protocol.admission import AdmissionResult, Admitted, Ignored, InvalidMessage, admit
+from decodiloco.protocol.commands import (
     BeginClosing,
     ChangeQuorum,
     CloseRun,
@@ -26,8 +26,8 @@ from decodiloco.syncer.commands import (
     SweepStore,
     pending_commands,
 )
-from decodiloco.syncer.snapshot import decode_state, encode_state, state_digest
-from decodiloco.syncer.state import RunState
+from decodiloco.protocol.snapshot import decode_state, encode_state, state_digest
+from decodiloco.protocol.state import RunState
 from streams.events import LEARNER_MESSAGES, DeltaRefused, LearnerMessage
 from tests.support.builders import (
     checkpointed,

@@ -11,16 +11,15 @@ from pathlib import Path
 
 import pytest
 
-from decodiloco.backends import Backends
+from decodiloco.connect.backends import Backends
 from decodiloco.errors import RulesUnknown
-from decodiloco.store.blobs import BlobStore
+from decodiloco.protocol.machine import fold, initial_state
+from decodiloco.protocol.snapshot import encode_state
+from decodiloco.protocol.state import RunState
+from decodiloco.store.backends.open_store import open_store
+from decodiloco.store.blobs import BlobStore, put_small
 from decodiloco.store.keys import snapshot_key
-from decodiloco.store.open_store import open_store
-from decodiloco.store.small_blobs import put_small
 from decodiloco.syncer.follower import catch_up, fold_checked
-from decodiloco.syncer.machine import fold, initial_state
-from decodiloco.syncer.snapshot import encode_state
-from decodiloco.syncer.state import RunState
 from decodiloco.syncer.stored_snapshot import SNAPSHOTS_TRIED_MAX, newest_stored_state
 from streams.envelope import Envelope
 from streams.events import Event, RunOpened, SnapshotStored, SyncerTookOver

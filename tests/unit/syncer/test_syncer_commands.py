@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from decodiloco.syncer.commands import (
+from decodiloco.protocol.commands import (
     BeginClosing,
     CloseRun,
     CloseWindow,
@@ -14,8 +14,8 @@ from decodiloco.syncer.commands import (
     StoreSnapshot,
     pending_commands,
 )
-from decodiloco.syncer.machine import initial_state
-from decodiloco.syncer.pace import moving_average, pace_of, quantile
+from decodiloco.protocol.machine import initial_state
+from decodiloco.protocol.pace import moving_average, pace_of, quantile
 from tests.support.builders import closing
 from tests.support.syncer_driver import SyncerDriver, opening_of, with_learners, with_open_round
 

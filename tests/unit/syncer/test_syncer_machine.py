@@ -8,11 +8,11 @@ from itertools import accumulate
 
 import pytest
 
-from decodiloco.syncer.batches import EventDraft
-from decodiloco.syncer.commands import CloseRun, CloseWindow
-from decodiloco.syncer.machine import fold, initial_state
-from decodiloco.syncer.offers import UNREPORTED_MAX
-from decodiloco.syncer.snapshot import decode_state, encode_state, state_digest
+from decodiloco.protocol.batches import EventDraft
+from decodiloco.protocol.commands import CloseRun, CloseWindow
+from decodiloco.protocol.machine import fold, initial_state
+from decodiloco.protocol.offers import UNREPORTED_MAX
+from decodiloco.protocol.snapshot import decode_state, encode_state, state_digest
 from streams.codec import make_envelope
 from streams.envelope import Source
 from streams.errors import ChainBroken

@@ -8,17 +8,17 @@ from dataclasses import replace
 
 import pytest
 
-from decodiloco.backends import Backends
 from decodiloco.config import Config
+from decodiloco.connect.backends import Backends
 from decodiloco.errors import BlobMissing
+from decodiloco.health.liveness import Liveness
+from decodiloco.protocol.batches import EventDraft, PlannedRecord, TapeWriter, plan_batch
+from decodiloco.protocol.machine import initial_state
+from decodiloco.protocol.state import RunState
 from decodiloco.store.keys import global_key
-from decodiloco.syncer.batches import EventDraft, PlannedRecord, TapeWriter, plan_batch
 from decodiloco.syncer.follower import TapeFollower
 from decodiloco.syncer.leader_term import LeaderTerm
-from decodiloco.syncer.leadership import Liveness
-from decodiloco.syncer.machine import initial_state
 from decodiloco.syncer.service import run_syncer
-from decodiloco.syncer.state import RunState
 from streams.codec import make_envelope
 from streams.envelope import Envelope
 from streams.errors import ServerUnreachable

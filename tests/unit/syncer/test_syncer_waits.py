@@ -6,11 +6,11 @@ import asyncio
 from collections.abc import Sequence
 from contextlib import aclosing
 
-from decodiloco.backends import Backends
-from decodiloco.status.report import status_report
-from decodiloco.status.run_view import empty_view
-from decodiloco.status.text import format_report
-from decodiloco.store.memory import memory_store
+from decodiloco.connect.backends import Backends
+from decodiloco.monitor.status.report import status_report
+from decodiloco.monitor.status.run_view import empty_view
+from decodiloco.monitor.status.watch import format_report
+from decodiloco.store.backends.memory import memory_store
 from decodiloco.syncer.service import run_syncer
 from streams.envelope import Envelope
 from streams.heartbeats import Heartbeat, Heartbeats

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from decodiloco.syncer.token_accounts import FragmentAccount
+from decodiloco.protocol.token_accounts import FragmentAccount
 
 
 def test_repeated_refusals_share_one_span():

@@ -6,7 +6,7 @@ import math
 
 import pytest
 
-from decodiloco.store.open_store import open_store
+from decodiloco.store.backends.open_store import open_store
 from replay.invariants.recorded_run import check_recorded_run
 from replay.progress import ignore_progress
 from replay.tape.source import find_source

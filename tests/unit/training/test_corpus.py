@@ -7,9 +7,8 @@ import pytest
 from blake3 import blake3
 
 from decodiloco.config import TrainingConfig
-from decodiloco.training.corpus import read_corpus
-from decodiloco.training.held_out import is_held_out
-from decodiloco.training.shards import Batches, shard_windows
+from decodiloco.training.text.corpus import is_held_out, read_corpus
+from decodiloco.training.text.shards import Batches, shard_windows
 from streams.errors import AskedWrongly, Trouble
 
 CONTEXT = 8

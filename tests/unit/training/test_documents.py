@@ -14,8 +14,8 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
 
-from decodiloco.training.documents import PIECE_CHARACTERS, Document, read_documents
-from decodiloco.training.text_files import find_files
+from decodiloco.training.text.documents import PIECE_CHARACTERS, Document, read_documents
+from decodiloco.training.text.files import find_files
 from streams.errors import AskedWrongly
 
 TEXT = "Grüße, 世界 🌍\r\nsecond\u2028line\n" * 20

@@ -1,6 +1,6 @@
 """Which step of a run an evaluator evaluates, and when."""
 
-from decodiloco.training.evaluation_schedule import EvaluationSchedule, MergedModel
+from decodiloco.training.evaluator import EvaluationSchedule, MergedModel
 from streams.events import Event
 from tests.support.builders import closed, digest, evaluated, manifest, merged, round_opened, sealed
 

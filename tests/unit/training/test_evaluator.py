@@ -9,20 +9,20 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from decodiloco.backends import Backends
 from decodiloco.config import Config, parse_config
+from decodiloco.connect.backends import Backends
 from decodiloco.errors import BlobMissing, ConfigDiffers
 from decodiloco.fragments.trained_tensors import trained_tensors
+from decodiloco.store.backends.memory import MemoryStore
+from decodiloco.store.blobs import put_small
+from decodiloco.store.formats.tensors import encode_tensors
 from decodiloco.store.keys import global_key, opening_key
-from decodiloco.store.memory import MemoryStore
-from decodiloco.store.opening import Opening, encode_opening
-from decodiloco.store.small_blobs import put_small
-from decodiloco.store.tensors import encode_tensors
-from decodiloco.training.corpus import read_corpus
+from decodiloco.store.run.opening import Opening, encode_opening
 from decodiloco.training.evaluation import held_out_loss, load_parameters
 from decodiloco.training.evaluator import Evaluator
 from decodiloco.training.gpt import build_gpt
 from decodiloco.training.run_model import byte_task
+from decodiloco.training.text.corpus import read_corpus
 from streams.chain import Chain
 from streams.codec import decode_message, make_envelope
 from streams.envelope import Envelope

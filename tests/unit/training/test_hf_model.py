@@ -9,12 +9,11 @@ import torch
 from decodiloco.config import parse_config
 from decodiloco.fragments.trained_tensors import trained_tensors
 from decodiloco.training.evaluation import load_parameters, mean_loss
-from decodiloco.training.hf.defaults import fitted_defaults
-from decodiloco.training.hf.opening import prepare_opening
+from decodiloco.training.hf_opening import fitted_defaults, prepare_opening
 from decodiloco.training.ranks import Ranks
 from decodiloco.training.run_model import evaluation_task
-from decodiloco.training.step import apply_options, train_on_batch
-from replay.retrain.supported import check_reproducible
+from decodiloco.training.trainer import apply_options, train_on_batch
+from replay.retrain.retraining import check_reproducible
 from streams.errors import AskedWrongly
 from tests.support.tiny_hf import END, json_lines, numbered_texts, write_model
 

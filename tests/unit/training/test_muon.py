@@ -12,7 +12,7 @@ from decodiloco.training.gpt import build_gpt
 from decodiloco.training.muon import MuonWithAdamW, orthogonalize
 from decodiloco.training.optimizer import build_optimizer
 from decodiloco.training.ranks import Ranks
-from decodiloco.training.step import train_on_batch
+from decodiloco.training.trainer import train_on_batch
 from replay.retrain.retraining import retrain_tape
 from tests.support.ranks import run_ranks
 from tests.support.trained_run import sample_trained_run

@@ -10,16 +10,15 @@ import torch
 from decodiloco.config import parse_config
 from decodiloco.config.resolving import with_defaults
 from decodiloco.errors import BlobCorrupt, BlobMissing
-from decodiloco.store.model_files import ModelFiles, store_model_files
-from decodiloco.store.open_store import open_store
-from decodiloco.training.documents import Document, can_seek, read_span
+from decodiloco.store.backends.open_store import open_store
+from decodiloco.store.run.model_files import ModelFiles, store_model_files
+from decodiloco.training.batches import TokenBatches
 from decodiloco.training.ranks import Ranks
-from decodiloco.training.tokens.batches import TokenBatches
-from decodiloco.training.tokens.blocks import TokenBlocks
-from decodiloco.training.tokens.encoding import select_texts
-from decodiloco.training.tokens.fill_cache import fill_cache
-from decodiloco.training.tokens.plan import find_text
-from decodiloco.training.tokens.sample import HELD_OUT_FILE, text_files_to_store
+from decodiloco.training.text.blocks import TokenBlocks, fill_cache
+from decodiloco.training.text.documents import Document, can_seek, read_span
+from decodiloco.training.text.encoding import select_texts
+from decodiloco.training.text.plan import find_text
+from decodiloco.training.text.sample import HELD_OUT_FILE, text_files_to_store
 from streams.errors import AskedWrongly
 from tests.support.tiny_hf import END, json_lines, number_tokenizer, numbered_texts
 

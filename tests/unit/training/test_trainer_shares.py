@@ -9,7 +9,7 @@ from torch.distributed.tensor import DTensor
 from decodiloco.config import ModelConfig, TrainingConfig
 from decodiloco.training.gpt import build_gpt
 from decodiloco.training.ranks import Ranks
-from decodiloco.training.step import apply_options, train_on_batch
+from decodiloco.training.trainer import apply_options, train_on_batch
 from tests.support.ranks import run_ranks
 
 

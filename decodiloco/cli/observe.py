@@ -1,0 +1,142 @@
+"""The commands that look at a run. Imports are deferred to keep --help fast."""
+
+from __future__ import annotations
+
+import shlex
+from dataclasses import asdict
+from enum import StrEnum
+from math import isnan
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from decodiloco.cli.options import ConfigFile, RunArgument, Settings, WaitForOpen
+from decodiloco.config.times import OPEN_WAIT_SECONDS
+from decodiloco.process.command_line import AsJson, StoreEndpoint
+from streams.json_text import to_json
+
+
+def status(
+    run: RunArgument,
+    watch: Annotated[bool, typer.Option("--watch", help="Refresh every second.")] = False,
+    as_json: AsJson = False,
+    store_endpoint: StoreEndpoint = None,
+    wait_seconds: Annotated[
+        float | None,
+        typer.Option(
+            "--wait",
+            metavar="SECONDS",
+            min=0.1,
+            max=600,
+            help="How long to wait for the store before reporting only what NATS knows.",
+        ),
+    ] = None,
+) -> None:
+    """Show a live run's problems and what to do, then its learners, rounds, loss and disk use."""
+    import asyncio
+    import atexit
+    import gc
+
+    from decodiloco.config.times import STATUS_SLOW_STORE_SECONDS
+    from decodiloco.connect.run_connection import resolve_run
+    from decodiloco.monitor.status.watch import print_status, watch_status
+    from decodiloco.process.signals import run_until_stopped
+
+    if wait_seconds is not None and isnan(wait_seconds):
+        raise typer.BadParameter("nan is not a number of seconds", param_hint="--wait")
+    atexit.register(gc.freeze)  # the collections at exit would take 0.2 s
+    address = resolve_run(run, store_endpoint)
+    if watch:
+        run_until_stopped(watch_status(address, as_json, wait_seconds or STATUS_SLOW_STORE_SECONDS))
+    else:
+        asyncio.run(print_status(address, as_json, wait_seconds))
+
+
+def exporter(
+    run: RunArgument,
+    listen: Annotated[
+        str, typer.Option(help="HOST:PORT to serve /metrics on; port 0 chooses one.")
+    ] = "127.0.0.1:9464",
+    store_endpoint: StoreEndpoint = None,
+    nats_disks: Annotated[
+        list[str] | None,
+        typer.Option(
+            "--nats-disk",
+            metavar="WHERE",
+            help="Watch a NATS server's disk: its data folder, or http://HOST:8222; repeatable.",
+        ),
+    ] = None,
+    wait_seconds: WaitForOpen = OPEN_WAIT_SECONDS,
+) -> None:
+    """Serve a run's metrics to Prometheus until stopped."""
+
+    from decodiloco.connect.run_connection import resolve_run
+    from decodiloco.connect.wait_for_open import wait_for_open
+    from decodiloco.monitor.metrics.exporter import serve_metrics
+    from decodiloco.monitor.status.disks import check_nats_disk
+    from decodiloco.process.logs import configure_logging
+    from decodiloco.process.signals import run_until_stopped
+
+    for where in nats_disks or ():
+        check_nats_disk(where)
+    address = resolve_run(run, store_endpoint)
+    configure_logging(run=address.run, role="exporter")
+    wait_for_open(address, "exporter", wait_seconds)
+    run_until_stopped(serve_metrics(address, listen, nats_disks or ()))
+
+
+class TrackerName(StrEnum):
+    """The choices of `--to`; each is the name of a package."""
+
+    TENSORBOARD = "tensorboard"
+    WANDB = "wandb"
+    MLFLOW = "mlflow"
+    TRACKIO = "trackio"
+
+
+def track(
+    run: RunArgument,
+    to: Annotated[TrackerName, typer.Option(help="The tracker; its package must be installed.")],
+    folder: Annotated[
+        Path, typer.Option("--dir", help="For cursors, and the files of TensorBoard and W&B.")
+    ] = Path("runs/_tracked"),
+    project: Annotated[
+        str, typer.Option(help="The project in W&B or Trackio, or the experiment in MLflow.")
+    ] = "decodiloco",
+    once: Annotated[bool, typer.Option("--once", help="Send what is there, then exit.")] = False,
+    store_endpoint: StoreEndpoint = None,
+    wait_seconds: WaitForOpen = OPEN_WAIT_SECONDS,
+    as_json: AsJson = False,
+) -> None:
+    """Send a run's losses, tokens and round times to a tracker, until the run is closed.
+
+    The x axis is the syncer's step. After a kill, the same command continues. A run whose server is
+    down is read from its archive. Servers and logins come from the tracker's own settings.
+    """
+    from decodiloco.connect.run_connection import resolve_run
+    from decodiloco.monitor.track.follower import TrackFollower, TrackOptions
+    from decodiloco.process.logs import configure_logging
+    from decodiloco.process.signals import run_until_stopped
+
+    address = resolve_run(run, store_endpoint)
+    configure_logging(run=address.run, role="track")
+    follower = TrackFollower(address, TrackOptions(to.value, folder, project, once, wait_seconds))
+    run_until_stopped(follower.run())
+    result = follower.result
+    text = (
+        f"run {result.run} up to step {result.step}: sent {result.points:,} merges and evaluations"
+    )
+    typer.echo(to_json(asdict(result)) if as_json else f"{text} to {result.where or to}")
+    if to == TrackerName.TENSORBOARD and result.where and not as_json:
+        typer.echo(f"view them with: tensorboard --logdir {shlex.quote(str(folder / to))}")
+
+
+def doctor(config: ConfigFile, settings: Settings = None, as_json: AsJson = False) -> None:
+    """Check the installation, time-outs, NATS server, store and permissions from this machine."""
+    from decodiloco.config import load_config
+
+    loaded = load_config(config, settings or ())
+    from decodiloco.operate.doctor import print_report, run_checks
+
+    raise typer.Exit(print_report(run_checks(loaded), as_json))

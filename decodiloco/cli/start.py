@@ -1,0 +1,232 @@
+"""The commands that start a run. They import their code when they run, so that --help is fast."""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Iterator, Sequence
+from dataclasses import asdict
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from decodiloco.cli.options import LocalConfigFile, RunFolder, Settings, find_config
+from decodiloco.config.times import CONFIG_STORE_SECONDS_MAX
+from decodiloco.process.command_line import AsJson, StoreEndpoint
+from streams.errors import AskedWrongly, Failure, Trouble
+from streams.json_text import to_json
+
+if TYPE_CHECKING:
+    from decodiloco.config import Config, RunConfig
+    from decodiloco.config.origins import Setting
+
+WithPage = Annotated[bool, typer.Option(help="Serve the page of `replay watch` on 127.0.0.1.")]
+PagePort = Annotated[
+    int | None,
+    typer.Option(min=0, max=65535, help="Its port. Default: 8642, or any if that is in use."),
+]
+
+_DECODER_KEYS = ("model.layers", "model.width", "model.heads", "model.tied")
+
+
+def demo(
+    learners: Annotated[int, typer.Option(help="Number of learners.")] = 3,
+    kill: Annotated[
+        list[str] | None,
+        typer.Option(
+            help="kill -9 at a syncer step: learner@40, syncer@60 or an id, b@40; or `none`. "
+            "Default: a learner after a quarter of the steps, the leading syncer after a half."
+        ),
+    ] = None,
+    store: Annotated[str | None, typer.Option(help="Object store; default DIR/store.")] = None,
+    store_endpoint: StoreEndpoint = None,
+    nats: Annotated[
+        str | None, typer.Option(help="A running NATS server; default an embedded one.")
+    ] = None,
+    folder: Annotated[Path, typer.Option("--dir", help="The run folder.")] = Path("runs/demo"),
+    steps: Annotated[int, typer.Option(min=4, help="Number of merges in the run.")] = 150,
+    data: Annotated[
+        str | None,
+        typer.Option(help="Text to train on, a glob; default Python's standard library."),
+    ] = None,
+    as_json: AsJson = False,
+    model: Annotated[
+        str | None,
+        typer.Option(help="A Hugging Face model, by name or folder; default a small byte decoder."),
+    ] = None,
+    settings: Settings = None,
+    page: WithPage = True,
+    page_port: PagePort = None,
+) -> None:
+    """Train a small model on this machine, kill some of its processes, and print a summary.
+
+    Run the command again to continue an interrupted run or to see the summary of a finished one.
+    """
+    from decodiloco.local import demo as local_demo
+
+    overrides = [*([] if model is None else [f"model.from={model}"]), *(settings or ())]
+    options = local_demo.DemoOptions(
+        folder,
+        learners,
+        steps,
+        tuple(kill or ()),
+        data,
+        store,
+        store_endpoint,
+        nats,
+        overrides,
+        page,
+        page_port,
+    )
+    raise typer.Exit(local_demo.demo(options, as_json))
+
+
+def up(
+    config: LocalConfigFile = None,
+    learners: Annotated[int, typer.Option(help="Number of learners.")] = 3,
+    syncers: Annotated[int, typer.Option(help="Number of syncers: a leader and standbys.")] = 2,
+    mergers: Annotated[
+        int, typer.Option(help="Number of mergers; with 0 the leading syncer merges.")
+    ] = 0,
+    spot: Annotated[
+        Path | None,
+        typer.Option(
+            metavar="TRACE", help="A trace file with the number of extra learners over time."
+        ),
+    ] = None,
+    folder: RunFolder = None,
+    settings: Settings = None,
+    as_json: AsJson = False,
+    ranks: Annotated[
+        int, typer.Option(help="Processes of each learner, under DDP or FSDP2 (here.parallel).")
+    ] = 1,
+    page: WithPage = True,
+    page_port: PagePort = None,
+) -> None:
+    """Run a whole cluster for your own config on this machine, to the end of its run.
+
+    Without here.store, the store and the NATS server are in the run folder.
+
+    --spot adds learners spot-1, spot-2 ... that start and get SIGTERM as the trace says. The trace
+    begins with each start of this command, and repeats.
+    """
+    from decodiloco.config.spot_trace import read_trace
+    from decodiloco.local import demo as local_demo
+    from decodiloco.local.cluster import ClusterSize
+
+    size = ClusterSize(
+        learners, syncers, mergers, read_trace(spot) if spot else None, ranks, page, page_port
+    )
+    raise typer.Exit(local_demo.up(find_config(config), settings or (), folder, size, as_json))
+
+
+def init(
+    folder: Annotated[Path, typer.Argument(metavar="DIR", help="Created if missing.")] = Path(),
+) -> None:
+    """Write a commented run.toml that `decodiloco up` runs as it is, and its JSON schema.
+
+    No file is overwritten.
+    """
+    from importlib.resources import files
+
+    from decodiloco.config.schema import config_schema
+
+    config, schema = folder / "run.toml", folder / "run.schema.json"
+    template = files("decodiloco.cli").joinpath("first_run.toml").read_text("utf-8")
+    try:
+        folder.mkdir(parents=True, exist_ok=True)
+        if not _create(config, template):
+            raise AskedWrongly(f"{config} exists already; edit it, or name another folder")
+        if not _create(schema, to_json(config_schema(), indent=1) + "\n"):
+            typer.echo(f"kept {schema}; `decodiloco config --schema` prints the current one")
+    except OSError as error:
+        raise Trouble(
+            f"cannot write into {folder}: {error.strerror}; name another folder"
+        ) from None
+    change_folder = "" if folder == Path() else f"cd {shlex.quote(str(folder))} && "
+    typer.echo(f"wrote {config}; start the run with: {change_folder}decodiloco up")
+
+
+def _create(path: Path, text: str) -> bool:
+    """Writes a new file, whole or not at all. Returns False if the name is taken."""
+    try:
+        file = path.open("x", encoding="utf-8")
+    except FileExistsError:
+        return False
+    try:
+        with file:
+            file.write(text)
+    except OSError:
+        path.unlink()
+        raise
+    return True
+
+
+def show_config(
+    config: LocalConfigFile = None,
+    settings: Settings = None,
+    folder: RunFolder = None,
+    offline: Annotated[bool, typer.Option("--offline", help="Do not read the store.")] = False,
+    schema: Annotated[
+        bool, typer.Option("--schema", help="Print the JSON schema of config files instead.")
+    ] = False,
+    as_json: AsJson = False,
+) -> None:
+    """Print every setting with its value, default and origin. Credentials are left out.
+
+    The origin is file, --set, default, auto (chosen for this run), or opening (left out here, and
+    fixed when the run was opened). The opening is read from the store; no server is needed.
+    """
+    from decodiloco.config.loading import read_tables
+    from decodiloco.config.origins import list_settings
+    from decodiloco.config.schema import config_schema
+    from decodiloco.local.local_config import local_config
+
+    if schema:
+        typer.echo(to_json(config_schema(), indent=None if as_json else 1))
+        return
+    path, overrides = find_config(config), settings or ()
+    file = read_tables(path)
+    loaded, _ = local_config(file, str(path), overrides, folder)
+    opened, note = (None, "the store was not read") if offline else _find_opening(loaded)
+    listed = list_settings(loaded, file, overrides, opened)
+    if as_json:
+        report = {"run": loaded.run.name, "opened": opened is not None, "note": note}
+        typer.echo(to_json({**report, "settings": [asdict(setting) for setting in listed]}))
+    else:
+        lines = _lines(listed, has_source=bool(loaded.run.model.source))
+        typer.echo("\n".join([*lines, "", f"run {loaded.run.name}: {note}"]))
+
+
+def _find_opening(config: Config) -> tuple[RunConfig | None, str]:
+    from decodiloco.config.origins import redacted_text
+    from decodiloco.local.earlier_run import stored_settings
+    from streams.sanitize import sanitize_lines
+
+    try:
+        opened = stored_settings(config, CONFIG_STORE_SECONDS_MAX)
+    except Failure as failure:
+        reason = sanitize_lines(redacted_text(str(failure)))
+        return None, f"its opening, if any, was not read: {reason}"
+    if opened is None:
+        return None, '"auto" is chosen at opening; these are the settings for a new run'
+    return opened, "its opening was read from the store"
+
+
+def _lines(settings: Sequence[Setting], has_source: bool) -> Iterator[str]:
+    from decodiloco.config.training import FITTED_KEYS
+
+    width = max(len(setting.key) for setting in settings)
+    yield f"{'setting':{width}}  {'origin':7}  {'default':23}  value"
+    for each in settings:
+        name, default, value = each.key.removeprefix("run."), _text(each.default), _text(each.value)
+        if has_source and name in FITTED_KEYS:
+            default = "fits the model"
+        elif has_source and name in _DECODER_KEYS:
+            default, value = "-", "unused with model.from"
+        line = f"{each.key:{width}}  {each.origin:7}  {default:23}  {value}"
+        yield f"{line}  CONFLICT: the run has {_text(each.opened)}" if each.conflict else line
+
+
+def _text(value: object) -> str:
+    return "-" if value is None else to_json(value)

@@ -1,1 +1,0 @@
-"""Implementations of `decodiloco close`, `keys` and `retain`, and code that commands share."""

@@ -1,0 +1,195 @@
+"""Lists, reads and verifies the segments of a run's archive.
+
+Two archivers may choose different segment boundaries. Segments may therefore overlap, provided that
+the overlapping records are identical.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from collections.abc import Iterator
+from dataclasses import dataclass
+from functools import cached_property
+
+from blake3 import blake3
+
+from decodiloco.errors import BlobMissing
+from decodiloco.store.blobs import BlobStore
+from decodiloco.store.keys import archive_key, prefixes_of
+from streams.chain import Chain
+from streams.envelope import Envelope
+from streams.errors import SegmentCorrupt
+from streams.manifest import Manifest
+from streams.segment import RECORDS_MAX, SEGMENT_BYTES_MAX, Segment, decode_segment, encode_segment
+
+CODEC = "segment"
+
+
+@dataclass(frozen=True, slots=True, order=True)
+class SegmentName:
+    """A parsed segment key."""
+
+    first_position: int
+    digest_prefix: str
+    key: str
+
+
+def encode_archive_segment(before: Chain, records: list[Envelope]) -> tuple[str, bytes]:
+    """Key and bytes of the segment that holds these records, the first of which follows `before`.
+
+    Raises ChainBroken for records that do not follow.
+    """
+    payload = encode_segment(before, records)
+    manifest = Manifest(bytes=len(payload), digest=blake3(payload).digest(), codec=CODEC)
+    return archive_key(before.run, before.position + 1, manifest), payload
+
+
+def list_segments(store: BlobStore, run: str) -> list[SegmentName]:
+    """The archived segments of a run, by position. Raises SegmentCorrupt for an invalid key."""
+    prefix = prefixes_of(run)["archive"]
+    found = []
+    for key in store.keys(prefix):
+        first, _, digest_prefix = key.removeprefix(prefix).partition("-")
+        if not first.isdecimal() or len(digest_prefix) != 16 or first != str(int(first)):
+            raise SegmentCorrupt(f"{key} in {store.url} is not an archive segment; remove it")
+        found.append(SegmentName(int(first), digest_prefix, key))
+    return sorted(found)
+
+
+def read_segment(store: BlobStore, run: str, name: SegmentName) -> Segment:
+    """Read and verify one segment. Raises SegmentCorrupt or BlobMissing."""
+    size_bytes = store.size(name.key)
+    if size_bytes is None:
+        raise BlobMissing(f"blob {name.key} is not in {store.url}")
+    if size_bytes > SEGMENT_BYTES_MAX:
+        raise SegmentCorrupt(f"segment {name.key} is too large: {size_bytes} bytes")
+    payload = bytes(store.read(name.key, 0, size_bytes))
+    found = blake3(payload).hexdigest()[:16]
+    if found != name.digest_prefix:
+        raise SegmentCorrupt(
+            f"segment {name.key} was altered: its digest is {found}, not {name.digest_prefix}"
+        )
+    segment = decode_segment(payload, name.key)
+    if segment.before.run != run or segment.first != name.first_position:
+        raise SegmentCorrupt(
+            f"segment {name.key} holds run {segment.before.run} from position {segment.first} on"
+        )
+    return segment
+
+
+def find_archive_end(store: BlobStore, run: str) -> Chain:
+    """The end of the archive. Reads only the newest segments, which is enough to resume."""
+    names = list_segments(store, run)
+    chain = Chain(run)
+    for name in names:
+        if name.first_position == names[-1].first_position:
+            segment = read_segment(store, run, name)
+            if segment.last > chain.position:
+                chain = Chain(run, segment.last, segment.records[-1].digest)
+    return chain
+
+
+def read_archive(store: BlobStore, run: str) -> Iterator[Envelope]:
+    """Yield every archived record in order, verifying the chain and all overlaps.
+
+    Raises SegmentCorrupt, naming the segment, for an altered segment, a gap or a fork (different
+    events at one position).
+    """
+    chain = Chain(run)
+    digests: list[bytes] = []
+    for name in list_segments(store, run):
+        if name.first_position > chain.position + 1:
+            raise SegmentCorrupt(
+                f"the archive of run {run} has a gap: positions {chain.position + 1} to "
+                f"{name.first_position - 1} are missing before segment {name.key}"
+            )
+        segment = read_segment(store, run, name)
+        before = segment.before
+        if before.position and before.digest != digests[before.position - 1]:
+            raise _fork_error(name, before.position)
+        for record in segment.records:
+            if record.position > chain.position:
+                chain = chain.extend(record)
+                digests.append(record.digest)
+                yield record
+            elif record.digest != digests[record.position - 1]:
+                raise _fork_error(name, record.position)
+
+
+def _fork_error(name: SegmentName, position: int) -> SegmentCorrupt:
+    return SegmentCorrupt(
+        f"the archive of run {name.key.partition('/')[0]} forks: segment {name.key} has another "
+        f"event at position {position} than the segments before it"
+    )
+
+
+# Reads a run's archive, segment by segment.
+
+
+class ArchiveReader:
+    """A `TapeReader` of an archive. Raises SegmentCorrupt for a changed segment and for a gap.
+
+    Segments overlap where two archivers cut the tape differently.
+    """
+
+    def __init__(self, store: BlobStore, run: str) -> None:
+        self._store = store
+        self._run = run
+        self._cached: tuple[SegmentName, Segment] | None = None
+
+    @cached_property
+    def last(self) -> int:
+        last = 0
+        for name in reversed(self._names):
+            if name.first_position + RECORDS_MAX - 1 <= last:
+                break
+            last = max(last, self._load(name).last)
+        return last
+
+    def refresh(self) -> None:
+        """Makes the next access list the segments again."""
+        for cached in ("last", "_names"):
+            vars(self).pop(cached, None)
+
+    def read_all(self) -> Iterator[Envelope]:
+        return read_archive(self._store, self._run)
+
+    def read(self, after: int) -> Iterator[Envelope]:
+        while after < self.last:
+            segment = self._segment_with(after + 1)
+            yield from segment.records[after + 1 - segment.first :]
+            after = segment.last
+
+    def read_backwards(self, kind: str, upto: int) -> Iterator[Envelope]:
+        upto = min(upto, self.last)
+        while upto > 0:
+            segment = self._segment_with(upto)
+            for record in reversed(segment.records[: upto + 1 - segment.first]):
+                if record.event.kind == kind:
+                    yield record
+            upto = segment.first - 1
+
+    def close(self) -> None:
+        self._store.close()
+
+    @cached_property
+    def _names(self) -> list[SegmentName]:
+        return list_segments(self._store, self._run)
+
+    def _segment_with(self, position: int) -> Segment:
+        count = bisect_right(self._names, position, key=lambda name: name.first_position)
+        for name in reversed(self._names[:count]):
+            if name.first_position + RECORDS_MAX <= position:
+                break
+            segment = self._load(name)
+            if segment.last >= position:
+                return segment
+        raise SegmentCorrupt(
+            f"the archive of run {self._run} has a gap: position {position} is in none of its "
+            "segments"
+        )
+
+    def _load(self, name: SegmentName) -> Segment:
+        if self._cached is None or self._cached[0] != name:
+            self._cached = name, read_segment(self._store, self._run, name)
+        return self._cached[1]

@@ -1,0 +1,99 @@
+"""Opens a run's tape, inboxes, heartbeats and blob store from a config."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from typing import Protocol
+
+from decodiloco.config import Config
+from decodiloco.errors import ConfigInvalid
+from decodiloco.process.host import REAL_HOST, Host
+from decodiloco.store.backends.open_store import open_store
+from decodiloco.store.blobs import BlobStore
+from streams.calls import Calls
+from streams.errors import PermissionDenied
+from streams.heartbeats import Heartbeats
+from streams.inbox import Inbox
+from streams.tape import Tape
+
+
+class Closable(Protocol):
+    """The connection that tape, inboxes and heartbeats share."""
+
+    async def close(self) -> None: ...
+
+
+@dataclass(frozen=True, slots=True)
+class Backends:
+    """The open backends of a run, real or in memory. Without `calls`, no merger is used."""
+
+    tape: Tape
+    inboxes: Mapping[str, Inbox]
+    heartbeats: Heartbeats
+    store: BlobStore
+    calls: Calls | None = None
+    connections: tuple[Closable, ...] = field(default=())
+    host: Host = REAL_HOST
+
+    async def close(self) -> None:
+        """Closes the connections and the store; stored data is not affected."""
+        for connection in self.connections:
+            await connection.close()
+        await asyncio.to_thread(self.store.close)
+
+
+def check_backends(config: Config) -> None:
+    """Raises AskedWrongly for a bad key, or an address that processes cannot share."""
+    from streams.nats.endpoint import Endpoint  # keys are read only where they are used
+
+    Endpoint.from_url(config.here.nats_endpoint)
+    if config.here.store.startswith("memory://"):
+        raise ConfigInvalid(
+            f"here.store {config.here.store}: each process would have a memory of its own; "
+            "use file:///folder or s3://bucket/prefix"
+        )
+    open_store(config.here.store, config.here.store_endpoint).close()
+
+
+def check_key(config: Config, role: str, id_: str) -> None:
+    """Raises PermissionDenied unless the NATS key is this process's or the operator's.
+
+    The server would refuse it too, but only at the first forbidden operation.
+    """
+    from streams.nats.endpoint import Endpoint  # keys are read only where they are used
+
+    key = Endpoint.from_url(config.here.nats_endpoint).key
+    if key is None:
+        return
+    owner = key.identity
+    expected = (config.run.name, role, id_)
+    if (owner.run, owner.role, owner.id) == expected:
+        return
+    if (owner.run, owner.role) == (config.run.name, "operator"):
+        return
+    raise PermissionDenied(
+        f"{role} {id_} of run {config.run.name} may not use the key {key}: name its own with "
+        "here.nats_key"
+    )
+
+
+async def open_backends(config: Config, name: str) -> Backends:
+    """Connects to the run's server and store under a name that shows in their logs.
+
+    Raises ServerUnreachable or StoreUnreachable, naming the address and what to do.
+    """
+    from streams.nats.connection import connect  # the NATS client loads only where it is used
+
+    store = await asyncio.to_thread(open_store, config.here.store, config.here.store_endpoint)
+    connection = await connect(config.here.nats_endpoint, name)
+    run = config.run.name
+    return Backends(
+        tape=connection.tape(run),
+        inboxes={region: connection.inbox(run, region) for region in config.run.regions},
+        heartbeats=connection.heartbeats(run),
+        store=store,
+        calls=connection.calls(run),
+        connections=(connection,),
+    )

@@ -1,0 +1,75 @@
+"""`decodiloco close`: requests a graceful end of a run and waits until the request is recorded."""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+from collections.abc import Callable
+from contextlib import aclosing
+
+from decodiloco.config.times import close_seconds
+from decodiloco.connect.run_connection import RunAddress, RunConnection, connect_run, read_events
+from streams.errors import Trouble
+from streams.events import LearnerMessage, RunClosed, RunClosing
+
+SENDER = "operator"
+
+
+async def close_run(address: RunAddress) -> str:
+    """Send RunClosing and wait until it is on the tape. Returns a status line.
+
+    A run that is closing or closed already is left as it is. Raises Trouble when no syncer
+    records the message in time.
+    """
+    async with connect_run(address, SENDER) as connection:
+        last = await connection.tape.last()
+        status = None
+        async for envelope in read_events(connection.tape, last):
+            status = _closing_status(envelope.event, envelope.position) or status
+        if status is not None:
+            return f"run {address.run}: {status} already"
+        message = RunClosing(speaker=SENDER, life=random_incarnation(), said=1, reason="asked")
+        return (
+            f"run {address.run}: {await send_and_wait(connection, message, _closing_status, last)}"
+        )
+
+
+def random_incarnation() -> int:
+    """An incarnation for a one-off sender; random, so that its message is not deduplicated."""
+    return 1 + secrets.randbelow(2**53 - 1)
+
+
+async def send_and_wait(
+    connection: RunConnection,
+    message: LearnerMessage,
+    describe: Callable[[object, int], str | None],
+    after: int,
+) -> str:
+    """Send a message; return the first text that `describe` gives for an event after `after`.
+
+    Raises Trouble when no syncer records the message in time.
+    """
+    await connection.inbox.send(message)
+    seconds = close_seconds(connection.opening.run.times)
+    try:
+        async with asyncio.timeout(seconds), aclosing(connection.tape.follow(after)) as envelopes:
+            async for envelope in envelopes:
+                line = describe(envelope.event, envelope.position)
+                if line is not None:
+                    return line
+    except TimeoutError:
+        pass
+    raise Trouble(
+        f"run {connection.tape.run}: no syncer recorded the request within {seconds:.0f} s; "
+        "it stays in the inbox and takes effect when you start a syncer"
+    )
+
+
+def _closing_status(event: object, position: int) -> str | None:
+    match event:
+        case RunClosing(reason=reason):
+            return f"closing ({reason}) since position {position}"
+        case RunClosed(step=step):
+            return f"closed at position {position}, after {step} merges"
+        case _:
+            return None

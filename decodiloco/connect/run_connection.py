@@ -1,0 +1,166 @@
+"""Connects a command to a run given as a run folder, a run.toml or `nats://host:port/run`."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from decodiloco.config import TimesConfig, load_config
+from decodiloco.errors import BlobMissing, StoreDenied, StoreUnreachable
+from decodiloco.store.backends.open_store import open_store
+from decodiloco.store.blobs import BlobStore
+from decodiloco.store.run.opening import Opening
+from decodiloco.store.run.stored_opening import read_opening
+from streams.address import parse_run_address, strip_credentials
+from streams.envelope import Envelope
+from streams.errors import AskedWrongly, PermissionDenied, ServerUnreachable, StreamMissing
+from streams.events import RunOpened
+from streams.heartbeats import Heartbeats
+from streams.inbox import Inbox
+from streams.tape import BATCH_MAX, Tape, read_existing
+
+if TYPE_CHECKING:
+    from streams.nats.connection import Connection
+
+
+@dataclass(frozen=True, slots=True)
+class RunAddress:
+    """The server and name of a run, and its store if the address came from a run.toml.
+
+    `nats` may name key and CA files in its query: `nats://host:port/run?key=FILE&ca=FILE`.
+    `recorded_folder` is the run folder, if it has a tape file that can be read without the server.
+    `nats_folder` has the data of the server that `demo` or `up` started.
+    """
+
+    nats: str = field(repr=False)
+    run: str
+    store: str | None = None
+    store_endpoint: str | None = None
+    region: str | None = None
+    recorded_folder: Path | None = None
+    nats_folder: Path | None = None
+    times: TimesConfig | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class RunConnection:
+    """Open connections to a run. `inbox` belongs to the caller's region."""
+
+    opening: Opening
+    connection: Connection
+    tape: Tape
+    inbox: Inbox
+    heartbeats: Heartbeats
+    store: BlobStore
+
+
+def resolve_run(location: str, store_endpoint: str | None = None) -> RunAddress:
+    """Parse the RUN argument. Raises AskedWrongly if it does not refer to a run."""
+    if "://" in location:
+        url, run = parse_run_address(location)
+        return RunAddress(url, run, store_endpoint=store_endpoint)
+    path = Path(location)
+    try:
+        toml = path / "run.toml" if path.is_dir() else path
+        exists = toml.is_file()
+    except OSError:  # a name that no file can have
+        exists = False
+    if not exists:
+        raise AskedWrongly(
+            f"{strip_credentials(location)}: no run found; give a run folder, a run.toml or "
+            "nats://host:port/run"
+        )
+    config = load_config(toml)
+    here = config.here
+    endpoint = store_endpoint or here.store_endpoint
+    recorded = toml.parent if (toml.parent / "run.tape").exists() else None
+    nats = toml.parent / "nats"
+    return RunAddress(
+        here.nats_endpoint,
+        config.run.name,
+        here.store,
+        endpoint,
+        here.region,
+        recorded,
+        nats if (nats / "nats-server.conf").exists() else None,
+        config.run.times,
+    )
+
+
+async def connect_server(address: RunAddress, name: str) -> Connection:
+    """Connect to the NATS server of a run. Raises ServerUnreachable."""
+    from streams.nats.connection import connect
+
+    try:
+        return await connect(address.nats, name)
+    except ServerUnreachable as error:
+        if address.recorded_folder is None:
+            raise
+        raise ServerUnreachable(
+            f"{error}; `replay show {address.recorded_folder}` prints the recorded events"
+        ) from None
+
+
+async def read_first_event(connection: Connection, run: str) -> RunOpened:
+    """Raises StreamMissing if the run is not open."""
+    first = await connection.tape(run).read(0, 1)
+    if not first or not isinstance(first[0].event, RunOpened):
+        raise StreamMissing(f"run {run} at {connection.address} is not open; run `decodiloco open`")
+    return first[0].event
+
+
+@asynccontextmanager
+async def connect_run(address: RunAddress, name: str) -> AsyncIterator[RunConnection]:
+    """Connect to an open run. Raises ServerUnreachable or StreamMissing."""
+    connection = await connect_server(address, name)
+    try:
+        tape = connection.tape(address.run)
+        opened = await read_first_event(connection, address.run)
+        location = address.store or opened.store
+        store = await asyncio.to_thread(open_store, location, address.store_endpoint)
+        try:
+            opening = await read_run_opening(store, address, opened)
+            region = address.region or opening.run.regions[0]
+            inbox = connection.inbox(address.run, region)
+            heartbeats = connection.heartbeats(address.run)
+            yield RunConnection(opening, connection, tape, inbox, heartbeats, store)
+        finally:
+            await asyncio.to_thread(store.close)
+    finally:
+        await connection.close()
+
+
+def whole_tape(connection: Connection, run: str) -> Tape:
+    """The unfiltered tape. Raises PermissionDenied for a learner's key, which sees only a part."""
+    identity = connection.identity
+    if identity is not None and identity.role == "learner":
+        raise PermissionDenied(
+            f"{identity} reads its own part of the tape only: use a viewer's key"
+        )
+    return connection.tape(run)
+
+
+async def read_events(tape: Tape, last: int, after: int = 0) -> AsyncIterator[Envelope]:
+    """Yield the records at positions `after + 1` to `last`. Raises ChainBroken at a gap."""
+    while after < last:
+        records = await read_existing(tape, after, min(BATCH_MAX, last - after))
+        for envelope in records:
+            yield envelope
+        after = records[-1].position
+
+
+async def read_run_opening(store: BlobStore, address: RunAddress, opened: RunOpened) -> Opening:
+    """Read the opening; an error says so if the store's address came from the tape."""
+    try:
+        return await asyncio.to_thread(read_opening, store, opened)
+    except (BlobMissing, StoreDenied, StoreUnreachable) as error:
+        if address.store is not None:
+            raise
+        raise type(error)(
+            f"{error}. The tape gives the store as {opened.store}; if this machine reaches it "
+            "differently, pass the run's run.toml, or the S3 server with --store-endpoint"
+        ) from None

@@ -1,0 +1,110 @@
+"""Lets a command start before its run is opened, since schedulers start processes in any order."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+
+from decodiloco.config import Config
+from decodiloco.config.times import OPEN_LOG_SECONDS, OPEN_POLL_SECONDS
+from decodiloco.connect.backends import Backends
+from decodiloco.connect.run_connection import RunAddress
+from decodiloco.connect.tape_check import check_tape, last_position
+from decodiloco.errors import StoreDenied, StoreUnreachable
+from decodiloco.health.waits import retry_denied
+from decodiloco.process.logs import get_logger
+from decodiloco.process.signals import run_until_stopped
+from decodiloco.store.backends.open_store import open_store
+from decodiloco.store.keys import prefixes_of
+from streams.errors import AskedWrongly, ServerUnreachable, StreamMissing
+from streams.nats.connection import Connection, connect
+from streams.tape import read_existing
+
+CHECKED_ROLES = ("evaluator", "archive")
+"""These refuse an old tape here. Syncer and learner check it themselves; the exporter shows it."""
+
+
+def wait_for_open(run: Config | RunAddress, role: str, seconds_max: float) -> None:
+    """Returns when the run is open. A stop signal ends the process with exit code 0.
+
+    Raises StreamMissing after `seconds_max`. A tape that is lost (TapeLost) or damaged (Corrupt) is
+    not waited for, nor is a server that cannot be reached at the start.
+    """
+    if isinstance(run, Config):
+        here = run.here
+        run = RunAddress(here.nats_endpoint, run.run.name, here.store, here.store_endpoint)
+    if not run_until_stopped(wait_until_open(run, role, seconds_max)):
+        raise SystemExit(0)
+
+
+async def wait_until_open(address: RunAddress, role: str, seconds_max: float) -> None:
+    """`wait_for_open` as a coroutine."""
+    if math.isnan(seconds_max):
+        raise AskedWrongly("--wait-for-open must be a number of seconds, got nan")
+    log, clock = get_logger(role), asyncio.get_running_loop().time
+    connection = await connect(address.nats, role)
+    began, logged_at = clock(), -math.inf
+    try:
+        while True:
+            is_due = clock() - logged_at >= OPEN_LOG_SECONDS
+            waited = clock() - began
+            try:
+                reason = await _why_not_open(connection, address, is_due or waited >= seconds_max)
+            except (ServerUnreachable, StoreUnreachable, StoreDenied) as error:
+                if isinstance(error, ServerUnreachable) and logged_at < began:
+                    raise  # it has never answered, and may have no JetStream
+                reason = str(error)  # a server may restart, and the bucket may not exist yet
+            if not reason:
+                break
+            if waited >= seconds_max:
+                raise StreamMissing(f"{reason} (waited {waited:.0f} s; see --wait-for-open)")
+            if is_due:
+                logged_at = clock()
+                left = round(seconds_max - waited, 0)
+                log.info("waiting for the run to be opened", seconds_left=left, reason=reason)
+            await asyncio.sleep(OPEN_POLL_SECONDS)
+        if role in CHECKED_ROLES and address.store is not None:
+            async with _backends_of(connection, address) as backends:
+                await retry_denied(lambda: check_tape(backends), log)
+    finally:
+        await connection.close()
+    if logged_at >= began:
+        log.info("the run is open", waited_seconds=round(waited, 1))
+
+
+async def _why_not_open(connection: Connection, address: RunAddress, asks_store: bool) -> str:
+    """Returns "" for an open run."""
+    run, identity = address.run, connection.identity
+    tape = connection.tape(run)
+    may_read_tape = identity is None or identity.role != "merger"
+    if may_read_tape and await last_position(tape):
+        try:
+            await read_existing(tape, 0, 1)
+        except StreamMissing as error:  # a learner's consumers are created after the opening
+            return str(error)
+        return ""
+    if address.store is not None and (asks_store or not may_read_tape):
+        async with _backends_of(connection, address) as backends:
+            openings = prefixes_of(run)["opening"]
+            if may_read_tape:
+                await check_tape(backends)
+            elif await asyncio.to_thread(backends.store.keys_after, openings, "", 1):
+                return ""
+    reason = (
+        f"run {run} is not open at {connection.address}: open it with `decodiloco open`, or "
+        "correct the run's name"
+    )
+    return reason if address.store else f"{reason}; if it was open, see `decodiloco restore`"
+
+
+@asynccontextmanager
+async def _backends_of(connection: Connection, address: RunAddress) -> AsyncIterator[Backends]:
+    assert address.store is not None
+    store = await asyncio.to_thread(open_store, address.store, address.store_endpoint)
+    try:
+        tape, heartbeats = connection.tape(address.run), connection.heartbeats(address.run)
+        yield Backends(tape, {}, heartbeats, store, connections=(connection,))
+    finally:
+        await asyncio.to_thread(store.close)

@@ -1,1 +1,0 @@
-"""Checks that a run can work from this machine: server, store, times and installation."""

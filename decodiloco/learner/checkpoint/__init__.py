@@ -1,0 +1,1 @@
+"""A learner's optimizer and random state: its format, writer and reader."""

@@ -1,0 +1,275 @@
+"""One rank's share of a learner's inner state: that of its optimizers, and the random states.
+
+Nothing here communicates with other ranks.
+"""
+
+from __future__ import annotations
+
+import random
+import warnings
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass
+from typing import Any
+
+import numpy as np
+import torch
+from torch.optim import Optimizer
+
+from decodiloco.errors import BlobCorrupt, ModelUnfit
+from decodiloco.learner.checkpoint.format import (
+    MOMENT_PREFIX,
+    NOTES,
+    NOTES_BYTES_MAX,
+    NOTES_DEPTH_MAX,
+    PART_PREFIX,
+    Notes,
+    RawArrays,
+    from_schema_1,
+    to_schema_1,
+)
+from decodiloco.learner.checkpoint.optimizers import OptimizerState, inner_optimizers
+from decodiloco.learner.checkpoint.reader import StateReader
+from decodiloco.learner.checkpoint.writer import Spool, StateWriter, to_array
+from decodiloco.store.blobs import BlobStore
+from decodiloco.store.formats.tensors import RangeReader, TensorBlob, open_tensors
+from streams.codec import pack, unpack
+from streams.errors import Unreadable
+from streams.manifest import Manifest
+from streams.sanitize import describe_first_error, sanitize
+
+RANDOM_PREFIX = "random/"
+
+_ADVICE = "use an optimizer whose state is tensors, numbers, strings, and lists and dicts of them"
+_MALFORMED_ERRORS = (
+    ArithmeticError,
+    AttributeError,
+    LookupError,
+    RuntimeError,
+    TypeError,
+    ValueError,
+    Unreadable,
+)
+"""What torch, numpy and Python raise for a malformed checkpoint."""
+
+
+# The random states of torch, Python and numpy in a checkpoint.
+
+
+@dataclass(frozen=True, slots=True)
+class RandomStates:
+    """Validated states. `accelerator` is None unless the writer had this kind of device."""
+
+    cpu: torch.Tensor
+    accelerator: torch.Tensor | None
+    python: tuple[Any, ...]
+    numpy: tuple[Any, ...]
+
+    def restore(self, device: torch.device) -> None:
+        """Sets the global generators, first the only one that can refuse its state."""
+        if self.accelerator is not None:
+            getattr(torch, device.type).set_rng_state(self.accelerator, device)
+        torch.set_rng_state(self.cpu)
+        random.setstate(self.python)
+        np.random.set_state(self.numpy)
+
+
+def capture_random(device: torch.device) -> tuple[RawArrays, dict[str, Any]]:
+    """The states of the global generators, as arrays and as a part of the notes."""
+    version, python_keys, gauss = random.getstate()
+    kind, keys, position, has_gauss, cached = np.random.get_state(legacy=True)
+    arrays: RawArrays = {
+        "random/torch": torch.get_rng_state().numpy(),
+        "random/python": np.array(python_keys, np.int64),
+        "random/numpy": np.asarray(keys, np.int64),
+    }
+    backend: Any = getattr(torch, device.type, None)
+    if hasattr(backend, "get_rng_state"):
+        arrays[RANDOM_PREFIX + device.type] = backend.get_rng_state(device).numpy()
+    return arrays, {
+        "python": [version, gauss],
+        "numpy": [str(kind), int(position), int(has_gauss), float(cached)],
+    }
+
+
+def read_random(arrays: RawArrays, notes: Mapping[str, Any], device: torch.device) -> RandomStates:
+    """The inverse of `capture_random`. Validates the states on scratch generators."""
+    cpu = torch.from_numpy(arrays["random/torch"])
+    torch.Generator().set_state(cpu)
+    version, gauss = notes["python"]
+    next_gauss = None if gauss is None else float(gauss)
+    python = (version, tuple(int(key) for key in arrays["random/python"]), next_gauss)
+    random.Random().setstate(python)
+    kind, position, has_gauss, cached = notes["numpy"]
+    numpy = (kind, arrays["random/numpy"].astype(np.uint32), position, has_gauss, cached)
+    np.random.RandomState().set_state(numpy)
+    stored = arrays.get(RANDOM_PREFIX + device.type)
+    return RandomStates(cpu, None if stored is None else torch.from_numpy(stored), python, numpy)
+
+
+# One rank's share of a learner's inner state: that of its optimizers, and the random states.
+
+
+@dataclass(frozen=True, slots=True)
+class CapturedState:
+    """A copy of one rank's state at a step boundary. Its memory or file is freed with it."""
+
+    spool: Spool
+
+    def store(
+        self, store: BlobStore, key_of: Callable[[Manifest], str], extra: RawArrays
+    ) -> Manifest:
+        """Stores it with the `extra` arrays as one blob. Any thread may call this, repeatedly."""
+        encoded = self.spool.encode(extra)
+        store.put(key_of(encoded.manifest), encoded.parts)
+        return encoded.manifest
+
+
+@dataclass(frozen=True, slots=True)
+class LoadedState:
+    """State for one `restore`. Only rank 0 reads `extra`, and only from its own checkpoint."""
+
+    optimizers: list[OptimizerState]
+    random: RandomStates | None
+    extra: RawArrays
+    omitted: str
+
+
+class InnerState:
+    """Captures, reads, restores and resets. All but `read` belong to the training thread.
+
+    `parameters` are the tensors that the optimizers hold, by their names in the layout. State that
+    cannot be stored raises ModelUnfit. If only a later step creates it, it is left out with a
+    warning, so that training goes on.
+    """
+
+    def __init__(
+        self,
+        optimizers: Sequence[Optimizer],
+        parameters: Mapping[str, torch.Tensor],
+        rank: int = 0,
+        ranks: int = 1,
+    ) -> None:
+        self._optimizers = inner_optimizers(optimizers, parameters)
+        self._parameters = parameters
+        self._device = next(iter(parameters.values())).device
+        self._rank, self._ranks = rank, ranks
+        self._has_warned = False
+        if omitted := self._describe()[1].omitted:
+            raise ModelUnfit(f"{omitted[0]}; {_ADVICE}")
+
+    def capture(self) -> CapturedState:
+        """Copies this rank's parts, tensor by tensor. Of replicas only the first is copied."""
+        notes, writer = self._describe()
+        if writer.omitted and not self._has_warned:
+            self._has_warned = True
+            _warn_omitted("this learner's checkpoints are incomplete", writer.omitted[0])
+        arrays, notes["random"] = capture_random(self._device)
+        arrays[NOTES] = np.frombuffer(pack(notes), np.uint8)
+        spool = Spool(sum(tensor.nbytes for tensor in writer.tensors.values()))
+        for name, tensor in writer.tensors.items():
+            spool.add(name, to_array(tensor))
+        for name, array in arrays.items():
+            spool.add(name, array)
+        return CapturedState(spool)
+
+    def read(
+        self, store: RangeReader, blobs: Sequence[tuple[str, Manifest]], is_own: bool
+    ) -> LoadedState:
+        """Reads this rank's parts onto their devices, and changes nothing.
+
+        `blobs` are the keys and manifests of the writer's ranks, in order; their number and
+        sharding may differ from ours. Raises the store's errors, or BlobCorrupt with the reason
+        why the checkpoint is unusable, which is recorded in `LearnerJoined`.
+        """
+        opened = [open_tensors(store, key, manifest) for key, manifest in blobs]
+        with _refuse_malformed():
+            first = _read_notes(opened[0])
+            described = self._optimizer_notes(first)
+            reader, states = StateReader(opened), []
+            for optimizer, notes in zip(self._optimizers, described, strict=True):
+                for name in notes["state"]:
+                    if notes["shapes"][name] != self._parameters[name].shape:
+                        raise ValueError(f"{name} has shape {notes['shapes'][name]}")
+                    if len(described) > 1 and name not in optimizer.parameters:
+                        raise ValueError(f"{name} belongs to another of the optimizers")
+                states.append(reader.build(optimizer, notes))
+                optimizer.check(states[-1])
+            reader.fill()
+            has_random = is_own and len(opened) == self._ranks
+            random = self._read_random(opened[self._rank]) if has_random else None
+            extra = _read_extra(opened[0]) if is_own and self._rank == 0 else {}
+        return LoadedState(states, random, extra, sanitize(str(first.get("omitted", ""))[:300]))
+
+    def restore(self, loaded: LoadedState) -> None:
+        """Hands the loaded tensors to the optimizers. Raises BlobCorrupt after rolling back."""
+        before = [optimizer.get() for optimizer in self._optimizers]
+        try:
+            with _refuse_malformed():
+                for optimizer, state in zip(self._optimizers, loaded.optimizers, strict=True):
+                    optimizer.set(state)
+                    optimizer.validate()
+                if loaded.random is not None:
+                    loaded.random.restore(self._device)
+        except BaseException:
+            for optimizer, state in zip(self._optimizers, before, strict=True):
+                optimizer.set(state)
+            raise
+        if loaded.omitted:
+            _warn_omitted("the restored checkpoint is incomplete", loaded.omitted)
+
+    def reset(self) -> None:
+        """Gives every optimizer fresh state. Call it after the parameters are healed."""
+        for optimizer in self._optimizers:
+            optimizer.reset()
+
+    def _describe(self) -> tuple[Notes, StateWriter]:
+        writer, described = StateWriter(self._rank), []
+        for optimizer in self._optimizers:
+            optimizer.find_parameters()
+            described.append(writer.describe(optimizer))
+        if self._rank:
+            return {"schema": 2}, writer
+        if writer.omitted:
+            return {"schema": 2, "optimizers": described, "omitted": writer.omitted[0]}, writer
+        notes = None if writer.has_parts else to_schema_1(described)
+        return notes or {"schema": 2, "optimizers": described}, writer
+
+    def _optimizer_notes(self, notes: Notes) -> list[Notes]:
+        kinds = [optimizer.kind for optimizer in self._optimizers]
+        if notes["schema"] == 1 and [notes["optimizer"]] == kinds:
+            return [from_schema_1(notes, self._parameters)]
+        if notes["schema"] == 2 and [each["kind"] for each in notes["optimizers"]] == kinds:
+            return list(notes["optimizers"])
+        raise BlobCorrupt("moments of another kind of optimizer")
+
+    def _read_random(self, blob: TensorBlob) -> RandomStates:
+        names = [name for name in blob.names if name.startswith(RANDOM_PREFIX)]
+        arrays = {name: blob.read_raw(name) for name in names}
+        return read_random(arrays, _read_notes(blob)["random"], self._device)
+
+
+def _warn_omitted(what: str, problem: str) -> None:
+    message = f"{what}: {problem}. Such parameters restart with fresh state; {_ADVICE}"
+    warnings.warn(message, RuntimeWarning, stacklevel=1)
+
+
+def _read_notes(blob: TensorBlob) -> Notes:
+    if blob.size_bytes(NOTES) > NOTES_BYTES_MAX:
+        raise ValueError(f"notes of {blob.size_bytes(NOTES)} bytes")
+    notes: Notes = unpack(blob.read_raw(NOTES).tobytes(), NOTES_BYTES_MAX, NOTES_DEPTH_MAX)
+    return notes
+
+
+def _read_extra(blob: TensorBlob) -> RawArrays:
+    ours = (MOMENT_PREFIX, PART_PREFIX, RANDOM_PREFIX, NOTES)
+    return {name: blob.read_raw(name) for name in blob.names if not name.startswith(ours)}
+
+
+@contextmanager
+def _refuse_malformed() -> Iterator[None]:
+    try:
+        yield
+    except _MALFORMED_ERRORS as error:
+        detail = describe_first_error(error)
+        raise BlobCorrupt(f"a checkpoint that does not fit this model: {detail}") from None

@@ -1,0 +1,365 @@
+"""What a learner knows about torch optimizers: where their state is, and how to set or reset it."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from copy import deepcopy
+from dataclasses import dataclass
+from typing import Any
+from weakref import WeakKeyDictionary
+
+import torch
+from torch.optim import LBFGS, Adagrad, Adam, AdamW, Optimizer, RMSprop
+
+from decodiloco.errors import ModelUnfit
+from decodiloco.fragments.part import is_dtensor, local_tensor
+from decodiloco.learner.checkpoint.format import SCALARS
+
+Group = dict[str, Any]
+
+_ABSENT = object()
+_NOT_STATE = ("params", "param_names", "capturable")  # torch.compile sets the last during a step
+
+FreshState = dict[Any, dict[str, Callable[[], Any]]]
+"""For each parameter, functions that make the state which the optimizer's constructor gave it."""
+
+_HOST_SCALARS = ("step", "mu_product")  # on the CPU, unless the optimizer is fused or capturable
+_SCALARS = (*_HOST_SCALARS, "eta", "mu")  # independent of their parameter's dtype and sharding
+_OPTIONAL_STATE = (
+    ((Adam, AdamW), "amsgrad", "max_exp_avg_sq"),
+    (RMSprop, "centered", "grad_avg"),
+    (RMSprop, "momentum", "momentum_buffer"),
+)
+
+
+# Finds the entries of `param_groups` that are state, by watching what `step` changes.
+#
+# Prodigy, D-Adaptation, schedule-free and apex optimizers count there, next to hyperparameters.
+# What the user or a scheduler sets between two steps is a hyperparameter, and is never stored.
+
+
+class GroupCounters:
+    """The counters of one optimizer. Holds no reference to it."""
+
+    def __init__(self) -> None:
+        self._initial: dict[tuple[int, str], Any] = {}  # by group index and key
+        self._before: list[list[tuple[Group, Group]]] = []  # a stack: `super().step()` nests
+
+    def watch(self, optimizer: Optimizer) -> None:
+        """Registers step hooks, which stay for the optimizer's lifetime."""
+        optimizer.register_step_pre_hook(self._before_step)
+        optimizer.register_step_post_hook(self._after_step)
+
+    def get(self, groups: Sequence[Group]) -> list[Group]:
+        """The current counters of each group."""
+        return [
+            {key: value for key, value in group.items() if (index, key) in self._initial}
+            for index, group in enumerate(groups)
+        ]
+
+    def set(self, groups: Sequence[Group], counters: Sequence[Group]) -> None:
+        """Writes counters into the groups; all others go back to their initial values."""
+        for (index, key), initial in self._initial.items():
+            if initial is _ABSENT:
+                groups[index].pop(key, None)
+            else:
+                groups[index][key] = deepcopy(initial)
+        for index, values in enumerate(counters):
+            for key, value in values.items():
+                self._initial.setdefault((index, key), groups[index].get(key, _ABSENT))
+                groups[index][key] = value
+
+    def _before_step(self, optimizer: Optimizer, *_: Any) -> None:
+        entries = map(_entries, optimizer.param_groups)
+        self._before.append([(_copied(group), _stamp(group)) for group in entries])
+
+    def _after_step(self, optimizer: Optimizer, *_: Any) -> None:
+        for index, (values, stamps) in enumerate(self._before.pop()):
+            for key, stamp in _stamp(_entries(optimizer.param_groups[index])).items():
+                if stamp != stamps.get(key, _ABSENT):
+                    self._initial.setdefault((index, key), values.get(key, _ABSENT))
+
+
+def _entries(group: Group) -> Group:
+    return {key: value for key, value in group.items() if key not in _NOT_STATE}
+
+
+def _copied(value: Any) -> Any:
+    """Copies what a step may count in place. Larger tensors are too costly to copy each step."""
+    if isinstance(value, torch.Tensor) and value.numel() == 1:
+        return value.detach().clone()
+    if isinstance(value, dict):
+        return {key: _copied(item) for key, item in value.items()}
+    return [_copied(item) for item in value] if isinstance(value, list) else value
+
+
+def _stamp(value: Any) -> Any:
+    """Differs after a value is changed. Reads no tensor, which would wait for its device."""
+    if isinstance(value, torch.Tensor):
+        return id(value), value._version
+    if isinstance(value, dict):
+        return {key: _stamp(item) for key, item in value.items()}
+    if isinstance(value, (list, tuple)):
+        return [_stamp(item) for item in value]
+    return value if isinstance(value, (int, float, str)) else id(value)
+
+
+# What a learner knows about torch optimizers: where their state is, and how to set or reset it.
+
+
+# An optimizer can join again, and is then no longer as its constructor left it.
+_first_seen: WeakKeyDictionary[Optimizer, tuple[GroupCounters, FreshState, Group]] = (
+    WeakKeyDictionary()
+)
+
+
+@dataclass(frozen=True, slots=True)
+class OptimizerState:
+    """Entries of `optimizer.state`, and the counters of each parameter group."""
+
+    state: dict[Any, Any]
+    counters: list[Group]
+
+
+class InnerOptimizer:
+    """One optimizer and, by their names in the layout, the parameters that it holds."""
+
+    def __init__(self, optimizer: Optimizer, parameters: Mapping[str, torch.Tensor]) -> None:
+        self.kind = type(optimizer).__name__
+        self._optimizer = optimizer = _unwrapped(optimizer)
+        self._layout = parameters
+        self._is_builtin = type(optimizer).__module__.startswith("torch.optim.")
+        if isinstance(optimizer, LBFGS):
+            first = optimizer.param_groups[0]["params"][0]
+            if not any(first is parameter for parameter in parameters.values()):
+                raise ModelUnfit(
+                    "optimizer LBFGS keeps its state with its first parameter, which the run does "
+                    "not train; give it only parameters that require gradients"
+                )
+        if optimizer not in _first_seen:
+            counters = GroupCounters()
+            if not self._is_builtin and hasattr(optimizer, "_optimizer_step_pre_hooks"):
+                counters.watch(optimizer)
+            fresh = {} if self._is_builtin else _fresh_state(optimizer)
+            _first_seen[optimizer] = counters, fresh, deepcopy(self.shared_state())
+        self._counters, self._fresh, self._fresh_shared = _first_seen[optimizer]
+        self.find_parameters()
+
+    def find_parameters(self) -> None:
+        """Updates `parameters`, which `add_param_group` extends."""
+        groups = self._optimizer.param_groups
+        self._groups = {id(held): group for group in groups for held in group["params"]}
+        self.parameters = {
+            name: tensor for name, tensor in self._layout.items() if id(tensor) in self._groups
+        }
+
+    @property
+    def state(self) -> dict[Any, Any]:
+        """The live `optimizer.state`."""
+        return self._optimizer.state
+
+    def shared_state(self) -> dict[str, Any]:
+        """The entries of `optimizer.state` that belong to no parameter."""
+        return {key: item for key, item in self.state.items() if not isinstance(key, torch.Tensor)}
+
+    def counters(self) -> list[Group]:
+        """For each parameter group, the entries that are state."""
+        return self._counters.get(self._optimizer.param_groups)
+
+    def allocate(
+        self, name: str | None, key: str, dtype: torch.dtype, shape: tuple[int, ...]
+    ) -> torch.Tensor:
+        """An empty tensor for a parameter's state, or for other state if `name` is None.
+
+        `load_state_dict` would cast all state to the parameter's dtype, and so round NAdam's and
+        ASGD's scalars and the float32 moments that other optimizers keep for 16-bit parameters.
+        """
+        if name is None:
+            like = self.state.get(key, self._optimizer.param_groups[0].get(key))
+            if not isinstance(like, torch.Tensor):
+                like = next(iter(self._layout.values()))
+            return torch.empty(shape, dtype=dtype, device=like.device)
+        parameter = self.parameters[name]
+        if not shape and key in _SCALARS:
+            group = self._groups[id(parameter)]
+            on_host = key in _HOST_SCALARS and not (group.get("fused") or group.get("capturable"))
+            return torch.empty((), dtype=dtype, device="cpu" if on_host else parameter.device)
+        if self._is_builtin and dtype.is_floating_point and not isinstance(self._optimizer, LBFGS):
+            dtype = parameter.dtype  # only one of writer and reader may have float32 masters
+        return _empty_for(parameter, dtype, shape)
+
+    def check(self, loaded: OptimizerState) -> None:
+        """Raises ValueError if this optimizer's next step would fail on that state."""
+        if any(loaded.counters):
+            if len(loaded.counters) != len(self._optimizer.param_groups):
+                raise ValueError(f"counters of {len(loaded.counters)} parameter groups")
+            if self._is_builtin or any("params" in counters for counters in loaded.counters):
+                raise ValueError(f"counters that {self.kind} does not have")
+        for name, parameter in self.parameters.items():
+            fields, group = loaded.state.get(parameter), self._groups[id(parameter)]
+            for kind, option, key in _OPTIONAL_STATE:
+                is_needed = isinstance(self._optimizer, kind) and group.get(option)
+                if fields and is_needed and key not in fields:
+                    raise ValueError(f"{name}: no {key}, which {option} needs")
+
+    def get(self) -> OptimizerState:
+        """The current state, without copying its tensors."""
+        return OptimizerState(dict(self.state), self.counters())
+
+    def set(self, loaded: OptimizerState) -> None:
+        """Replaces the state, except that of parameters which the run does not train."""
+        for key in (*self.parameters.values(), *self.shared_state()):
+            self.state.pop(key, None)
+        self.state.update(loaded.state)
+        self._add_fresh_state()
+        self._counters.set(self._optimizer.param_groups, loaded.counters)
+
+    def validate(self) -> None:
+        """Runs the optimizer's own checks and upgrades, as `load_state_dict` does."""
+        groups = self._optimizer.param_groups
+        self._optimizer.__setstate__({"state": self.state, "param_groups": groups})
+
+    def reset(self) -> None:
+        """Makes the next step that of a new optimizer with the same hyperparameters."""
+        self._counters.set(self._optimizer.param_groups, ())
+        if type(self._optimizer) in (Adam, AdamW, Adagrad):
+            # In place: `replay retrain` compares checkpoints that hold these zeros.
+            initial = self._optimizer.defaults.get("initial_accumulator_value", 0)
+            for fields in self.state.values():
+                for key, value in fields.items() if isinstance(fields, dict) else ():
+                    if isinstance(value, torch.Tensor):
+                        local_tensor(value).fill_(initial if key == "sum" else 0)
+            return
+        self.state.clear()
+        self._add_fresh_state()
+
+    def _add_fresh_state(self) -> None:
+        """Fills in missing entries that only the optimizer's constructor would create."""
+        for key, value in self._fresh_shared.items():
+            self.state.setdefault(key, deepcopy(value))
+        for parameter, makers in self._fresh.items():
+            if parameter not in self.state:
+                self.state[parameter] = {key: make() for key, make in makers.items()}
+
+
+def inner_optimizers(
+    given: Sequence[Optimizer], parameters: Mapping[str, torch.Tensor]
+) -> list[InnerOptimizer]:
+    """The given optimizers and those inside them, each once. Raises ModelUnfit."""
+    found: list[InnerOptimizer] = []
+    pending, seen = list(given), set()
+    for optimizer in pending:
+        if id(optimizer) in seen:
+            continue
+        seen.add(id(optimizer))
+        _check_kind(optimizer)
+        pending += _nested(optimizer)
+        if not any(optimizer.state is other.state for other in found):
+            found.append(InnerOptimizer(optimizer, parameters))
+    if not any(optimizer.parameters for optimizer in found):
+        kinds = " or ".join(optimizer.kind for optimizer in found) or "any optimizer"
+        raise ModelUnfit(
+            f"none of the model's parameters is held by {kinds}; build the optimizer after "
+            "wrapping or sharding the model, and pass float32 copies that it trains as masters="
+        )
+    return found
+
+
+def _check_kind(optimizer: Optimizer) -> None:
+    kind = type(optimizer).__name__
+    if not (hasattr(optimizer, "param_groups") and hasattr(optimizer, "state")):
+        raise ModelUnfit(f"{kind} is not an optimizer; pass a torch.optim.Optimizer or a list")
+    if hasattr(optimizer, "consolidate_state_dict"):
+        raise ModelUnfit(
+            f"optimizer {kind} shards its state without DTensors, so it cannot be checkpointed; "
+            "use a plain optimizer, with fully_shard if the state must be sharded"
+        )
+    if type(optimizer).state_dict is not Optimizer.state_dict and not _nested(optimizer):
+        others = sorted(map(str, optimizer.state_dict().keys() - {"state", "param_groups"}))
+        if others:
+            raise ModelUnfit(
+                f"optimizer {kind} cannot be checkpointed: its state_dict has {others[0]!r}; use "
+                "an optimizer that keeps all state in `state` and `param_groups`"
+            )
+
+
+def _nested(optimizer: Optimizer) -> list[Optimizer]:
+    """The optimizers that a wrapper or a container has as attributes."""
+    return [
+        item
+        for value in vars(optimizer).values()
+        for item in (value if isinstance(value, (list, tuple)) else (value,))
+        if isinstance(item, Optimizer) and item is not optimizer
+    ]
+
+
+def _unwrapped(optimizer: Optimizer) -> Optimizer:
+    """The optimizer behind a proxy such as accelerate's."""
+    return next(
+        (inner for inner in _nested(optimizer) if inner.state is optimizer.state), optimizer
+    )
+
+
+def _empty_for(parameter: torch.Tensor, dtype: torch.dtype, shape: tuple[int, ...]) -> torch.Tensor:
+    """Sharded like the parameter in the dimensions that have its size, replicated in others."""
+    if shape == parameter.shape:
+        return torch.empty_like(parameter, dtype=dtype)  # fused kernels need the same strides
+    if not (shape and is_dtensor(parameter)):
+        return torch.empty(shape, dtype=dtype, device=parameter.device)
+    from torch.distributed.tensor import Replicate, empty
+
+    same = [
+        dim
+        for dim, size in enumerate(shape)
+        if len(shape) == parameter.ndim and size == parameter.shape[dim]
+    ]
+    placements = [
+        placement if getattr(placement, "dim", None) in same else Replicate()
+        for placement in parameter.placements
+    ]
+    return empty(shape, dtype=dtype, device_mesh=parameter.device_mesh, placements=placements)
+
+
+def _fresh_state(optimizer: Optimizer) -> FreshState:
+    """Constructors make constants and copies of parameters; any other state stems from steps."""
+    state = {
+        held: fields
+        for held, fields in optimizer.state.items()
+        if isinstance(held, torch.Tensor) and isinstance(fields, dict)
+    }
+    not_copies = {
+        key for held in state for key, value in state[held].items() if not _is_copy(value, held)
+    }
+    fresh: FreshState = {}
+    for held, fields in state.items():
+        for key, value in fields.items():
+            make = _maker(held, value, is_copy=key not in not_copies)
+            if make is None:
+                return {}
+            fresh.setdefault(held, {})[key] = make
+    return fresh
+
+
+def _is_copy(value: Any, parameter: torch.Tensor) -> bool:
+    if not isinstance(value, torch.Tensor) or value.is_sparse or value.device != parameter.device:
+        return False
+    return torch.equal(local_tensor(value), local_tensor(parameter).to(value.dtype))
+
+
+def _maker(parameter: torch.Tensor, value: Any, is_copy: bool) -> Callable[[], Any] | None:
+    if not isinstance(value, torch.Tensor):
+        if isinstance(value, SCALARS):
+            return lambda: value
+        return type(value) if type(value) in (list, tuple, dict) and not value else None
+    dtype, shape = value.dtype, tuple(value.shape)
+    if is_copy:
+        return lambda: parameter.detach().to(dtype, copy=True)
+    if value.is_sparse:
+        return None
+    if not shape:
+        return value.detach().clone().clone
+    flat = local_tensor(value).reshape(-1)
+    constant = flat[0].item() if flat.numel() else 0
+    if not bool((flat == constant).all()):
+        return None
+    return lambda: _empty_for(parameter, dtype, shape).fill_(constant)

@@ -1,0 +1,182 @@
+"""Derives a learner's pending commands from its state."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+
+from decodiloco.fragments.schedule import fragment_of_round
+from decodiloco.learner.machine import residuals
+from decodiloco.learner.machine.state import (
+    AdoptVersions,
+    BackgroundCommand,
+    BoundaryCommand,
+    CopyFragments,
+    FetchVersion,
+    FragmentCopy,
+    FragmentState,
+    LearnerState,
+    Leave,
+    OfferDelta,
+    StoreCheckpoint,
+)
+from streams.events import CheckpointStored, DeltaOffered
+from streams.fast_dataclass import replace
+
+
+def boundary_commands(
+    state: LearnerState, ahead: Iterable[int] = ()
+) -> tuple[BoundaryCommand, ...]:
+    """The commands that the training thread runs between two steps, in order.
+
+    Copies come before adoptions, so that work is offered before it is overwritten. `ahead` are
+    the rounds that may open before the next boundary.
+    """
+    if not state.is_active:
+        return ()
+    return tuple(_at_boundary(state, tuple(ahead)))
+
+
+def background_commands(state: LearnerState) -> tuple[BackgroundCommand, ...]:
+    """Downloads of merged versions and uploads for open rounds, which run during training."""
+    if not state.is_active:
+        return ()
+    return (*_fetches(state), *_offers(state))
+
+
+def fragments_to_copy(state: LearnerState, ahead: Iterable[int] = ()) -> tuple[int, ...]:
+    """Fragments with unmerged work whose round awaits an offer or opens soon."""
+    soon = {fragment_of_round(number, len(state.fragments)) for number in ahead}
+    return tuple(
+        index
+        for index, fragment in enumerate(state.fragments)
+        if (index in soon or _wants_answer(fragment))
+        and state.learner_step >= fragment.offered_step + fragment.wait_steps
+        and state.tokens_trained > fragment.anchor.tokens_trained
+        and _is_free(fragment, fragment.anchor.version, fragment.anchor.learner_step)
+    )
+
+
+def is_mergeable(state: LearnerState, copy: FragmentCopy) -> bool:
+    """Whether an offer of this copy could be merged: it has unmerged work and is not too stale."""
+    fragment = state.fragments[copy.fragment]
+    stale = fragment.newest - copy.base.version
+    return (
+        copy.tokens > 0
+        and copy.learner_step >= fragment.offered_step + fragment.wait_steps
+        and stale <= state.opening.run.merge.staleness_versions_max
+        and _is_free(fragment, copy.base.version, copy.base.learner_step)
+    )
+
+
+def copies_in_use(state: LearnerState) -> tuple[frozenset[int], ...]:
+    """Per fragment, the steps of copies that may still be merged or whose merge is not adopted."""
+    steps: list[set[int]] = [
+        {fragment.merged_step}
+        if fragment.merged_step_since_anchor(fragment.newest) is not None
+        else set()
+        for fragment in state.fragments
+    ]
+    drafted = (draft.copy for draft in state.drafts)
+    boundary = (fragment.copy for fragment in state.fragments)
+    for copy in (*state.making, *drafted, *boundary):
+        if copy is not None:
+            steps[copy.fragment].add(copy.learner_step)
+    if isinstance(state.in_flight, DeltaOffered):
+        steps[state.in_flight.fragment].add(state.in_flight.learner_step)
+    for offer in state.sent:
+        steps[offer.fragment].add(offer.learner_step)
+    return tuple(map(frozenset, steps))
+
+
+def adoptable_versions(state: LearnerState) -> tuple[tuple[int, int], ...]:
+    """Pairs of fragment and version that may be put into the model now.
+
+    A refresh waits until every fragment is fetched and then writes all of them at once.
+    """
+    if state.refresh == "close":
+        assert state.closed is not None
+        ready = all(
+            fragment.fetched == version
+            for fragment, version in zip(state.fragments, state.closed.versions, strict=True)
+        )
+        return _all_fetched(state) if ready else ()
+    if state.refresh == "heal":
+        ready = all(
+            fragment.fetched >= max(0, fragment.anchor.version) for fragment in state.fragments
+        )
+        return _all_fetched(state) if ready else ()
+    return tuple(
+        (index, fragment.fetched)
+        for index, fragment in enumerate(state.fragments)
+        if fragment.fetched > fragment.anchor.version
+    )
+
+
+def _at_boundary(state: LearnerState, ahead: tuple[int, ...]) -> Iterator[BoundaryCommand]:
+    if state.final:
+        yield Leave()
+        return
+    yield CopyFragments(() if state.refresh or state.closed else fragments_to_copy(state, ahead))
+    versions = adoptable_versions(state)
+    if versions:
+        yield AdoptVersions(versions, state.refresh)
+    is_busy = state.checkpointing or state.closed or state.refresh
+    if not is_busy and (_is_checkpoint_due(state) or _must_prove_alive(state)):
+        yield StoreCheckpoint(state.learner_step)
+
+
+def _is_checkpoint_due(state: LearnerState) -> bool:
+    """Requires a merge since the last checkpoint, so that a stalled run does not fill the store."""
+    if state.learner_step - state.checkpointed_step < state.opening.run.checkpoint_steps:
+        return False
+    if state.opening.run.retention.keep_checkpoints == 0:
+        return True
+    steps = [draft.step for draft in state.drafts if draft.copy is None]
+    if isinstance(state.in_flight, CheckpointStored):
+        steps.append(state.in_flight.step)
+    if state.learner in state.checkpoints:
+        steps.append(state.checkpoints[state.learner].step)
+    return state.step > max(steps, default=0)
+
+
+def _must_prove_alive(state: LearnerState) -> bool:
+    """A lost learner with no pending message sends a checkpoint, as no round may be open."""
+    return state.lost and state.in_flight is None and not (state.drafts or state.making)
+
+
+def _all_fetched(state: LearnerState) -> tuple[tuple[int, int], ...]:
+    return tuple((index, fragment.fetched) for index, fragment in enumerate(state.fragments))
+
+
+def _fetches(state: LearnerState) -> Iterator[FetchVersion]:
+    for index, fragment in enumerate(state.fragments):
+        held = fragment.fetched
+        if not state.refresh:
+            held = max(held, fragment.anchor.version)
+        if fragment.fetching < 0 and fragment.newest > held:
+            yield FetchVersion(index, fragment.newest, fragment.manifest, fragment.clock)
+
+
+def _offers(state: LearnerState) -> Iterator[OfferDelta]:
+    """One upload per fragment at a time, so that its offers are sent in order."""
+    if state.refresh or state.closed:
+        return
+    busy = [copy.fragment for copy in state.making]
+    for fragment in state.fragments:
+        copy = fragment.copy
+        if copy is None or copy.fragment in busy:
+            continue
+        if _wants_answer(fragment) and is_mergeable(state, copy):
+            assert fragment.round is not None
+            held = residuals.to_add(state, copy)
+            yield OfferDelta(fragment.round.number, replace(copy, residuals=held) if held else copy)
+
+
+def _wants_answer(fragment: FragmentState) -> bool:
+    round_ = fragment.round
+    return round_ is not None and round_.collecting and fragment.answered != round_.number
+
+
+def _is_free(fragment: FragmentState, base_version: int, base_step: int) -> bool:
+    """Whether work since this base overlaps none of this learner's merged steps."""
+    return base_version >= fragment.merged_version and base_step >= fragment.merged_step

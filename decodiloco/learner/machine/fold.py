@@ -1,0 +1,234 @@
+"""A learner's state machine: one function from a state and an input to the next state.
+
+Inputs are the records of the tape and local events: a trained step, a finished upload. `rounds`
+and `versions` have the handlers of offers and of merged versions; this module has the others.
+`commands` and `outbox` derive from a state what to do and what to send next.
+"""
+
+from __future__ import annotations
+
+from typing import assert_never
+
+from decodiloco.learner.machine import local_events as local
+from decodiloco.learner.machine import outbox, residuals, rounds
+from decodiloco.learner.machine import rounds as versions
+from decodiloco.learner.machine.state import (
+    Anchor,
+    CheckpointRecord,
+    DraftMessage,
+    FragmentState,
+    LearnerState,
+    moving_average,
+)
+from decodiloco.store.run.opening import Opening
+from streams import events
+from streams.envelope import Envelope
+from streams.fast_dataclass import replace
+
+NOT_FINITE = rounds.NOT_FINITE
+PAUSE_STEPS_MIN = 3  # a step that takes longer than so many average steps contains a pause
+
+
+def begin(opening: Opening, learner: str) -> LearnerState:
+    """The state before any input."""
+    fragments = tuple(FragmentState(0, manifest) for manifest in opening.fragments)
+    return LearnerState(opening=opening, learner=learner, fragments=fragments)
+
+
+def fold(state: LearnerState, event: Envelope | local.LocalEvent) -> LearnerState:
+    """The state after one input. A record that was folded before changes nothing.
+
+    The tape may be filtered to the events of the run and those of this learner.
+    """
+    match event:
+        case Envelope():
+            if event.position <= state.position:
+                return state
+            return _fold_record(replace(state, position=event.position), event.event)
+        case local.ModelLoaded():
+            return _on_model_loaded(state, event)
+        case local.ResidualsRestored():
+            assert not state.incarnation, "residuals are restored before the learner joins"
+            return residuals.restore(state, event.residuals)
+        case local.StepTrained():
+            return _on_step_trained(state, event)
+        case local.FragmentsCopied():
+            return rounds.on_fragments_copied(state, event)
+        case local.OfferStarted() | local.OfferStored() | local.OfferFailed():
+            return rounds.on_upload(state, event)
+        case local.FetchStarted() | local.FetchCompleted() | local.FetchFailed():
+            return versions.on_fetch(state, event)
+        case local.VersionsAdopted():
+            return versions.on_versions_adopted(state, event)
+        case local.CheckpointCaptured():
+            return replace(state, checkpointing=True, checkpointed_step=event.learner_step)
+        case local.CheckpointSaved():
+            return _on_checkpoint_saved(state, event)
+        case local.CheckpointFailed():
+            return replace(state, checkpointing=False)
+        case local.MessageSent():
+            return outbox.on_message_sent(state, event.message)
+        case local.InFlightReleased():
+            assert state.leaving and not isinstance(state.in_flight, events.LearnerLeft)
+            return replace(state, in_flight=None)
+        case local.LeaveRequested():
+            if state.leaving is not None:
+                return state
+            return replace(state, leaving=event.leaving, making=(), refresh="")
+        case _:
+            assert_never(event)
+
+
+def _fold_record(state: LearnerState, event: events.Event) -> LearnerState:
+    match event:
+        case events.LearnerJoined() if event.learner == state.learner:
+            return _on_learner_joined(state, event)
+        case events.LearnerLeft() if event.learner == state.learner:
+            return _on_learner_left(state, event)
+        case events.LearnerLost() if event.learner == state.learner:
+            return _on_learner_lost(state, event)
+        case events.DeltaOffered() if event.learner == state.learner:
+            return _on_delta_offered(state, event)
+        case events.DeltaRefused() if event.learner == state.learner:
+            return rounds.on_delta_refused(state, event)
+        case events.CheckpointStored():
+            return _on_checkpoint_stored(state, event)
+        case events.MessageRefused() if event.source.split(".")[3:4] == [state.learner]:
+            return replace(state, complaint=event.reason)
+        case events.RunOpened():
+            return replace(state, rules=event.rules)
+        case events.RoundOpened():
+            return rounds.on_round_opened(state, event)
+        case events.WindowClosed():
+            return rounds.on_window_closed(state, event)
+        case events.FragmentMerged():
+            return rounds.on_fragment_merged(state, event)
+        case events.MergeAbandoned():
+            return rounds.on_merge_abandoned(state, event)
+        case events.RunClosing():
+            return replace(state, closing=True)
+        case events.RunClosed():
+            state = replace(state, closing=True, closed=event, making=(), drafts=())
+            return state if state.leaving else replace(state, refresh="close")
+        case _:
+            return state
+
+
+def _on_model_loaded(state: LearnerState, event: local.ModelLoaded) -> LearnerState:
+    assert not state.incarnation and len(event.nonce) == 16
+    fragments = tuple(
+        replace(fragment, anchor=Anchor(version, state.learner_step, state.tokens_trained))
+        for fragment, version in zip(state.fragments, event.versions, strict=True)
+    )
+    return replace(state, fragments=fragments, nonce=event.nonce, clock=event.clock)
+
+
+def _on_step_trained(state: LearnerState, event: local.StepTrained) -> LearnerState:
+    """A long step after H steady ones is a pause, and stays out of the step time.
+
+    The step time paces the rounds, so a pause in it would put more than H steps between versions.
+    Long steps that come more often are part of the learner's speed.
+    """
+    assert state.incarnation and event.tokens >= 0 and event.step_seconds >= 0
+    average = state.step_seconds
+    is_long = average is not None and event.step_seconds > PAUSE_STEPS_MIN * average
+    is_pause = is_long and state.steady_steps >= state.opening.run.inner_steps
+    return replace(
+        state,
+        learner_step=state.learner_step + 1,
+        tokens_trained=state.tokens_trained + event.tokens,
+        cursor=event.cursor,
+        loss=event.loss,
+        step_seconds=average if is_pause else moving_average(average, event.step_seconds),
+        steady_steps=0 if is_long else state.steady_steps + 1,
+    )
+
+
+def _on_learner_joined(state: LearnerState, event: events.LearnerJoined) -> LearnerState:
+    """This incarnation begins, or a newer one ends it; earlier ones change nothing."""
+    if event.nonce != state.nonce:
+        return replace(state, ended_by=state.position) if state.incarnation else state
+    state = residuals.keep_restored(state)
+    fragments = tuple(
+        replace(
+            fragment,
+            anchor=Anchor(fragment.anchor.version, event.learner_step, event.tokens_trained),
+        )
+        for fragment in state.fragments
+    )
+    return replace(
+        state,
+        incarnation=state.position,
+        joined=event,
+        fragments=fragments,
+        learner_step=event.learner_step,
+        tokens_trained=event.tokens_trained,
+        cursor=event.cursor,
+        checkpointed_step=event.learner_step,
+    )
+
+
+def _on_learner_left(state: LearnerState, event: events.LearnerLeft) -> LearnerState:
+    if not state.incarnation:
+        return _continue_counters(state, event)
+    if event.incarnation != state.incarnation:
+        return state
+    return replace(outbox.on_message_recorded(state, event.said), left=True)
+
+
+def _on_learner_lost(state: LearnerState, event: events.LearnerLost) -> LearnerState:
+    """Silence ends with the next message on the tape; a quarantine ends the incarnation."""
+    if not state.incarnation or event.incarnation != state.incarnation:
+        return state
+    if event.reason == "quarantined":
+        why = event.why or "unfit deltas"
+        return replace(state, ended_by=state.position, quarantined_for=why)
+    return replace(state, lost=True)
+
+
+def _on_delta_offered(state: LearnerState, event: events.DeltaOffered) -> LearnerState:
+    if not state.incarnation:
+        return residuals.add_earlier_offer(_continue_counters(state, event), event)
+    if event.incarnation != state.incarnation:
+        return state
+    sent = (*state.sent, residuals.sent_offer(state.position, event))
+    return replace(outbox.on_message_recorded(state, event.said), sent=sent)
+
+
+def _continue_counters(
+    state: LearnerState, message: events.DeltaOffered | events.LearnerLeft
+) -> LearnerState:
+    """The next incarnation continues from the highest counters, and the cursor, on the tape."""
+    steps = [adoption.learner_step for adoption in message.adopted]
+    tokens = [adoption.tokens_trained for adoption in message.adopted]
+    return replace(
+        state,
+        cursor=message.cursor if message.learner_step >= state.learner_step else state.cursor,
+        learner_step=max(state.learner_step, message.learner_step, *steps),
+        tokens_trained=max(state.tokens_trained, message.tokens_trained, *tokens),
+    )
+
+
+def _on_checkpoint_saved(state: LearnerState, event: local.CheckpointSaved) -> LearnerState:
+    """Only the newest checkpoint waits to be sent, so that drafts are bounded."""
+    draft = DraftMessage(
+        event.manifest,
+        learner_step=event.learner_step,
+        step=event.step,
+        residuals=event.residuals,
+        parts=event.parts,
+    )
+    offers = tuple(other for other in state.drafts if other.copy is not None)
+    drafts = state.drafts if state.closed else (*offers, draft)
+    is_newest = event.learner_step == state.checkpointed_step
+    return replace(state, checkpointing=state.checkpointing and not is_newest, drafts=drafts)
+
+
+def _on_checkpoint_stored(state: LearnerState, event: events.CheckpointStored) -> LearnerState:
+    stored = CheckpointRecord(
+        event.learner, event.learner_step, event.step, event.manifest, event.residuals, event.parts
+    )
+    state = replace(state, checkpoints={**state.checkpoints, event.learner: stored})
+    if event.learner == state.learner and event.incarnation == state.incarnation:
+        return outbox.on_message_recorded(state, event.said)
+    return state

@@ -1,0 +1,171 @@
+"""Local events: inputs of a learner's state machine that are not on the tape."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from decodiloco.learner.machine.state import RUN_START, FragmentCopy, Leaving, Refresh, RunClock
+from streams.events import LearnerMessage
+from streams.manifest import Manifest
+
+
+@dataclass(frozen=True, slots=True)
+class ModelLoaded:
+    """Before joining: one version of each fragment was written into the model.
+
+    `nonce` identifies the `LearnerJoined` to come; `clock` is that of the newest version.
+    """
+
+    versions: tuple[int, ...]
+    nonce: bytes
+    clock: RunClock = RUN_START
+
+
+@dataclass(frozen=True, slots=True)
+class ResidualsRestored:
+    """Before joining: the residuals of these positions were read from the last checkpoint."""
+
+    residuals: tuple[int, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class StepTrained:
+    """The training loop made one inner step."""
+
+    tokens: int
+    loss: float
+    cursor: bytes
+    step_seconds: float
+
+
+@dataclass(frozen=True, slots=True)
+class FragmentsCopied:
+    """These fragments were copied to host memory, and all earlier copies dropped."""
+
+    fragments: tuple[int, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class VersionsAdopted:
+    """These versions, as pairs of fragment and version, were written into the live parameters.
+
+    `clock` is that of the newest of them.
+    """
+
+    versions: tuple[tuple[int, int], ...]
+    refresh: Refresh = ""
+    clock: RunClock = RUN_START
+
+
+@dataclass(frozen=True, slots=True)
+class OfferStarted:
+    """The delta of this copy is being computed and uploaded for this round."""
+
+    round: int
+    copy: FragmentCopy
+
+
+@dataclass(frozen=True, slots=True)
+class OfferStored:
+    """The delta is durable; `upload_seconds` includes its computation."""
+
+    round: int
+    copy: FragmentCopy
+    manifest: Manifest
+    upload_seconds: float
+
+
+@dataclass(frozen=True, slots=True)
+class OfferFailed:
+    """The upload of this copy's delta was given up."""
+
+    round: int
+    copy: FragmentCopy
+
+
+@dataclass(frozen=True, slots=True)
+class FetchStarted:
+    """The download of a merged version started."""
+
+    fragment: int
+    version: int
+
+
+@dataclass(frozen=True, slots=True)
+class FetchCompleted:
+    """A merged version is in host memory."""
+
+    fragment: int
+    version: int
+    fetch_seconds: float
+
+
+@dataclass(frozen=True, slots=True)
+class FetchFailed:
+    """The download of a merged version was given up."""
+
+    fragment: int
+    version: int
+
+
+@dataclass(frozen=True, slots=True)
+class CheckpointCaptured:
+    """The inner state of this step was copied and is being stored."""
+
+    learner_step: int
+
+
+@dataclass(frozen=True, slots=True)
+class CheckpointSaved:
+    """The inner state of a step is durable, with the residuals of these positions."""
+
+    learner_step: int
+    step: int
+    manifest: Manifest
+    residuals: tuple[int, ...] = ()
+    parts: tuple[Manifest, ...] = ()
+
+
+@dataclass(frozen=True, slots=True)
+class CheckpointFailed:
+    """The checkpoint was given up; the next one is due at its usual step."""
+
+
+@dataclass(frozen=True, slots=True)
+class MessageSent:
+    """This message is in flight to the inbox."""
+
+    message: LearnerMessage
+
+
+@dataclass(frozen=True, slots=True)
+class InFlightReleased:
+    """The inbox has the message in flight, and a leaving learner does not wait for the tape."""
+
+
+@dataclass(frozen=True, slots=True)
+class LeaveRequested:
+    """The learner stops training."""
+
+    leaving: Leaving
+
+
+LocalEvent = (
+    ModelLoaded
+    | ResidualsRestored
+    | StepTrained
+    | FragmentsCopied
+    | VersionsAdopted
+    | OfferStarted
+    | OfferStored
+    | OfferFailed
+    | FetchStarted
+    | FetchCompleted
+    | FetchFailed
+    | CheckpointCaptured
+    | CheckpointSaved
+    | CheckpointFailed
+    | MessageSent
+    | InFlightReleased
+    | LeaveRequested
+)

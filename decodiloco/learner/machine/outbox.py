@@ -1,0 +1,166 @@
+"""Which message a learner sends next.
+
+Messages of an incarnation are numbered 1, 2, 3 ... and sent one at a time: each is resent unchanged
+until it, or its refusal, is on the tape. A message names only durable blobs.
+"""
+
+from __future__ import annotations
+
+from decodiloco.learner.machine.commands import is_mergeable
+from decodiloco.learner.machine.state import DraftMessage, FragmentCopy, LearnerState
+from streams.event_parts import Adoption, Moments
+from streams.events import (
+    CheckpointStored,
+    DeltaOffered,
+    LearnerJoined,
+    LearnerLeft,
+    LearnerMessage,
+)
+from streams.fast_dataclass import replace
+
+ADOPTIONS_MAX = 64
+
+
+def next_message(state: LearnerState) -> LearnerMessage | None:
+    """The message to send now; None while one is in flight or there is nothing to send.
+
+    `LearnerLeft` is an incarnation's last message, so it waits for a checkpoint being stored.
+    """
+    if not state.incarnation or state.ended_by or state.left or state.in_flight is not None:
+        return None
+    if state.drafts:
+        draft = state.drafts[0]
+        return (
+            _checkpoint_stored(state, draft)
+            if draft.copy is None
+            else _delta_offered(state, draft, draft.copy)
+        )
+    if state.leaving is not None and (state.closed or not state.checkpointing):
+        return _learner_left(state)
+    return None
+
+
+def join_message(
+    state: LearnerState, region: str, fingerprint: str, moments: Moments
+) -> LearnerJoined:
+    """The message that starts an incarnation, with the counters at which the tape has the last one.
+
+    Build a new one for each attempt: a late message of the last incarnation may move the counters.
+    """
+    return LearnerJoined(
+        learner=state.learner,
+        slot=0,
+        nonce=state.nonce,
+        seen=state.position,
+        region=region,
+        layout_digest=state.opening.layout.digest,
+        fingerprint=fingerprint[:400],
+        cursor=state.cursor,
+        learner_step=state.learner_step,
+        tokens_trained=state.tokens_trained,
+        versions=state.versions,
+        moments=moments,
+    )
+
+
+def on_message_sent(state: LearnerState, message: LearnerMessage) -> LearnerState:
+    """The next message is in flight. The adoptions that it reports are not reported again."""
+    assert state.in_flight is None
+    assert isinstance(message, DeltaOffered | CheckpointStored | LearnerLeft)
+    assert message.said == state.said + 1, "messages are numbered without gaps"
+    reported = () if isinstance(message, CheckpointStored) else message.adopted
+    return replace(
+        state,
+        said=message.said,
+        in_flight=message,
+        drafts=state.drafts if isinstance(message, LearnerLeft) else state.drafts[1:],
+        adoptions=tuple(adoption for adoption in state.adoptions if adoption not in reported),
+    )
+
+
+def on_message_recorded(state: LearnerState, number: int) -> LearnerState:
+    """A message of this incarnation, or its refusal, is on the tape: the next may be sent."""
+    is_in_flight = state.in_flight is not None and getattr(state.in_flight, "said", 0) == number
+    return replace(state, in_flight=None if is_in_flight else state.in_flight, lost=False)
+
+
+def _delta_offered(state: LearnerState, draft: DraftMessage, copy: FragmentCopy) -> DeltaOffered:
+    adopted = _reportable_adoptions(state, draft, copy)
+    return DeltaOffered(
+        learner=state.learner,
+        incarnation=state.incarnation,
+        said=state.said + 1,
+        seen=state.position,
+        round=draft.round,
+        fragment=copy.fragment,
+        base_version=copy.base.version,
+        learner_step=copy.learner_step,
+        inner_steps=copy.inner_steps,
+        tokens=copy.tokens,
+        tokens_trained=copy.tokens_trained,
+        step_seconds=state.step_seconds or 0.0,
+        upload_seconds=state.upload_seconds or 0.0,
+        loss=copy.loss,
+        cursor=copy.cursor,
+        adopted=adopted,
+        held=tuple(each for each in state.adoptions if each not in adopted)[:ADOPTIONS_MAX],
+        residuals=copy.residuals,
+        manifest=draft.manifest,
+    )
+
+
+def _checkpoint_stored(state: LearnerState, draft: DraftMessage) -> CheckpointStored:
+    return CheckpointStored(
+        learner=state.learner,
+        incarnation=state.incarnation,
+        said=state.said + 1,
+        learner_step=draft.learner_step,
+        step=draft.step,
+        residuals=draft.residuals,
+        manifest=draft.manifest,
+        parts=draft.parts,
+    )
+
+
+def _learner_left(state: LearnerState) -> LearnerLeft:
+    assert state.leaving is not None
+    return LearnerLeft(
+        learner=state.learner,
+        incarnation=state.incarnation,
+        said=state.said + 1,
+        seen=state.position,
+        reason=state.leaving.reason,
+        learner_step=state.learner_step,
+        tokens_trained=state.tokens_trained,
+        cursor=state.cursor,
+        adopted=state.adoptions[:ADOPTIONS_MAX],
+        digest=state.leaving.digest,
+    )
+
+
+def _reportable_adoptions(
+    state: LearnerState, draft: DraftMessage, copy: FragmentCopy
+) -> tuple[Adoption, ...]:
+    """The adoptions that an offer reports, in order; if too many, those of its fragment first.
+
+    An adoption waits for offers of the same fragment that were copied before it, sent or not yet
+    made: otherwise the tape would have their steps overwritten before they are offered. It also
+    waits if it was made after this offer's copy: the next incarnation continues from the cursor of
+    the newest reported step, and this offer has the cursor of its copy.
+    """
+    waiting = [*state.making, *(d.copy for d in state.drafts if d.copy is not None and d != draft)]
+    for fragment in state.fragments:
+        if fragment.copy is not None and is_mergeable(state, fragment.copy):
+            waiting.append(fragment.copy)
+    free = [
+        adoption
+        for adoption in state.adoptions
+        if adoption.learner_step <= copy.learner_step
+        and not any(
+            other.fragment == adoption.fragment and other.learner_step <= adoption.learner_step
+            for other in waiting
+        )
+    ]
+    free.sort(key=lambda adoption: adoption.fragment != copy.fragment)
+    chosen = free[:ADOPTIONS_MAX]
+    return tuple(adoption for adoption in state.adoptions if adoption in chosen)

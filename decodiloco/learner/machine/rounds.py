@@ -1,0 +1,329 @@
+"""How a learner's state follows the rounds, its own offers in them, and merged versions."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from decodiloco.learner.machine import outbox, residuals
+from decodiloco.learner.machine.local_events import (
+    FetchCompleted,
+    FetchFailed,
+    FetchStarted,
+    FragmentsCopied,
+    OfferFailed,
+    OfferStarted,
+    OfferStored,
+    VersionsAdopted,
+)
+from decodiloco.learner.machine.state import (
+    Anchor,
+    DraftMessage,
+    FragmentCopy,
+    FragmentState,
+    LearnerState,
+    PendingRound,
+    Refresh,
+    RunClock,
+    moving_average,
+)
+from streams.event_parts import Adoption
+from streams.events import (
+    DeltaOffered,
+    DeltaRefused,
+    FragmentMerged,
+    MergeAbandoned,
+    RoundOpened,
+    WindowClosed,
+)
+from streams.fast_dataclass import replace
+
+NOT_FINITE = "not finite"
+EXTREME_NORM = "extreme norm"
+STORE_REASONS = ("missing", "unreachable", "corrupt")
+REFUSALS_PER_ROUND_MAX = 3  # then the learner waits H steps before it offers the fragment again
+
+UNREPORTED_ADOPTIONS_MAX = 64
+
+
+def on_fragments_copied(state: LearnerState, event: FragmentsCopied) -> LearnerState:
+    """Replaces all earlier copies."""
+    copies = {
+        index: FragmentCopy(
+            fragment=index,
+            base=state.fragments[index].anchor,
+            learner_step=state.learner_step,
+            tokens_trained=state.tokens_trained,
+            loss=state.loss,
+            cursor=state.cursor,
+        )
+        for index in event.fragments
+    }
+    fragments = tuple(
+        replace(fragment, copy=copies.get(index)) for index, fragment in enumerate(state.fragments)
+    )
+    return replace(state, fragments=fragments)
+
+
+def on_upload(state: LearnerState, event: OfferStarted | OfferStored | OfferFailed) -> LearnerState:
+    """The end of an upload that was given up changes nothing."""
+    copy = event.copy
+    fragment = state.fragments[copy.fragment]
+    if isinstance(event, OfferStarted):
+        state = replace(state, making=(*state.making, copy))
+        fragment = replace(fragment, answered=event.round, offered_step=copy.learner_step)
+        return state.with_fragment(copy.fragment, fragment)
+    if copy not in state.making:
+        return state
+    state = replace(state, making=tuple(other for other in state.making if other != copy))
+    if isinstance(event, OfferStored):
+        return replace(
+            state,
+            upload_seconds=moving_average(state.upload_seconds, event.upload_seconds),
+            drafts=(*state.drafts, DraftMessage(event.manifest, round=event.round, copy=copy)),
+        )
+    if fragment.answered == event.round:
+        return state.with_fragment(copy.fragment, replace(fragment, answered=0))
+    return state
+
+
+def on_delta_refused(state: LearnerState, event: DeltaRefused) -> LearnerState:
+    """The round is unanswered again, and adoptions that the message carried are unreported."""
+    if not state.incarnation or event.incarnation != state.incarnation:
+        return state
+    message = state.in_flight
+    if isinstance(message, DeltaOffered) and message.said == event.said:
+        unreported = () if event.reason.startswith("adopted") else message.adopted
+        adoptions = sorted((*unreported, *state.adoptions), key=lambda each: each.learner_step)
+        state = replace(state, adoptions=tuple(adoptions))
+        state = replace(state, adoptions=unreported_adoptions(state))
+    state = outbox.on_message_recorded(state, event.said)
+    if event.fragment < len(state.fragments):
+        fragment = state.fragments[event.fragment]
+        if fragment.answered == event.round:
+            fragment = replace(fragment, answered=0, refusals=fragment.refusals + 1)
+            if fragment.refusals >= REFUSALS_PER_ROUND_MAX:
+                fragment = replace(fragment, copy=None, wait_steps=state.opening.run.inner_steps)
+            state = state.with_fragment(event.fragment, fragment)
+    return _heal_if_needed(state, event.reason, event.learner_step)
+
+
+def on_round_opened(state: LearnerState, event: RoundOpened) -> LearnerState:
+    """The fragment's new round asks for an offer."""
+    fragment = replace(
+        state.fragments[event.fragment],
+        round=PendingRound(event.round, event.version, True, event.tokens),
+        refusals=0,
+        wait_steps=1,
+    )
+    state = replace(state, round=event.round, pace_seconds=event.pace_seconds)
+    return state.with_fragment(event.fragment, fragment)
+
+
+def on_window_closed(state: LearnerState, event: WindowClosed) -> LearnerState:
+    """Drops queued offers that overlap an offer being merged, as happens under *carry*.
+
+    Should the merge be abandoned, the round is answered again from a newer copy.
+    """
+    fragment = state.fragments[event.fragment]
+    assert fragment.round is not None and fragment.round.number == event.round
+    fragment = replace(fragment, round=replace(fragment.round, collecting=False))
+    sent = tuple(offer for offer in state.sent if offer.position not in event.superseded)
+    state = residuals.release_offers(replace(state, sent=sent), event.superseded)
+    merging = [offer.learner_step for offer in sent if offer.position in event.offers]
+    kept = _drop_overlapping(state, event.fragment, max(merging, default=0))
+    if (kept.making, kept.drafts) != (state.making, state.drafts):
+        fragment = replace(fragment, answered=0)
+    return kept.with_fragment(event.fragment, fragment)
+
+
+def on_fragment_merged(state: LearnerState, event: FragmentMerged) -> LearnerState:
+    """A fragment has a new version. Steps that it contains must not be offered again."""
+    fragment = state.fragments[event.fragment]
+    assert fragment.round is not None and fragment.round.number == event.round
+    fragment = replace(
+        fragment,
+        newest=event.version,
+        manifest=event.parameters,
+        clock=RunClock(event.step, fragment.round.tokens),
+        round=None,
+    )
+    for offer in state.sent:
+        if offer.position in event.contributions:
+            fragment = replace(fragment, merged_version=event.version)
+            if offer.learner_step > fragment.merged_step:
+                fragment = replace(
+                    fragment, merged_step=offer.learner_step, merged_tokens=offer.tokens_trained
+                )
+    state = replace(state.with_fragment(event.fragment, fragment), step=event.step)
+    state = _drop_overlapping(state, event.fragment, fragment.merged_step)
+    state = _drop_left_out(state, {each.position: each.reason for each in event.left_out})
+    state = residuals.apply_merge(state, event.contributions)
+    sent = tuple(offer for offer in state.sent if offer.position not in event.contributions)
+    return replace(state, sent=sent)
+
+
+def on_merge_abandoned(state: LearnerState, event: MergeAbandoned) -> LearnerState:
+    """The round collects offers again; a learner that was left out may answer it again."""
+    for index, fragment in enumerate(state.fragments):
+        if fragment.round is not None and fragment.round.number == event.round:
+            reopened = replace(fragment.round, collecting=True)
+            state = state.with_fragment(index, replace(fragment, round=reopened))
+    reasons = {each.position: each.reason for each in event.left_out}
+    return _drop_left_out(state, reasons, reopened_round=event.round)
+
+
+def _drop_overlapping(state: LearnerState, index: int, merged_step: int) -> LearnerState:
+    """Drops queued offers of a fragment that would be refused for steps merged already."""
+    return replace(
+        state,
+        making=tuple(copy for copy in state.making if not _overlaps(copy, index, merged_step)),
+        drafts=tuple(
+            draft
+            for draft in state.drafts
+            if draft.copy is None or not _overlaps(draft.copy, index, merged_step)
+        ),
+    )
+
+
+def _overlaps(copy: FragmentCopy, index: int, merged_step: int) -> bool:
+    return copy.fragment == index and copy.base.learner_step < merged_step
+
+
+def _drop_left_out(
+    state: LearnerState, reasons: Mapping[int, str], reopened_round: int = 0
+) -> LearnerState:
+    """Forgets offers that a merge left out, by position, and answers a reopened round again."""
+    left_out = [offer for offer in state.sent if offer.position in reasons]
+    state = residuals.release_offers(state, reasons)
+    sent = tuple(offer for offer in state.sent if offer.position not in reasons)
+    state = replace(state, sent=sent)
+    for offer in left_out:
+        fragment = state.fragments[offer.fragment]
+        if reopened_round and fragment.answered == offer.round == reopened_round:
+            state = state.with_fragment(offer.fragment, replace(fragment, answered=0))
+        state = _heal_if_needed(
+            state, reasons[offer.position], offer.learner_step, reopened_round > 0
+        )
+    return state
+
+
+def needs_healing(rules: int, reason: str, is_abandoned: bool = False) -> bool:
+    """Whether this verdict makes a learner reload the model and reset its optimizer.
+
+    After an abandoned merge no new version overwrites the bad work, which would be offered again.
+    """
+    if rules == 1:
+        return reason.startswith(NOT_FINITE)
+    if is_abandoned:
+        return not reason.startswith(STORE_REASONS)
+    return reason.startswith((NOT_FINITE, EXTREME_NORM))
+
+
+def _heal_if_needed(
+    state: LearnerState, reason: str, learner_step: int, is_abandoned: bool = False
+) -> LearnerState:
+    """Offers from before the last healing are ignored."""
+    if needs_healing(state.rules, reason, is_abandoned) and learner_step > state.healed_step:
+        return start_healing(state)
+    return state
+
+
+def on_fetch(
+    state: LearnerState, event: FetchStarted | FetchCompleted | FetchFailed
+) -> LearnerState:
+    """A download starts, completes or fails."""
+    fragment = state.fragments[event.fragment]
+    match event:
+        case FetchStarted():
+            fragment = replace(fragment, fetching=event.version)
+        case FetchFailed():
+            fragment = replace(fragment, fetching=-1)
+        case FetchCompleted():
+            fragment = replace(
+                fragment,
+                fetching=-1,
+                fetched=event.version,
+                fetch_seconds=event.fetch_seconds,
+            )
+    return state.with_fragment(event.fragment, fragment)
+
+
+def on_versions_adopted(state: LearnerState, event: VersionsAdopted) -> LearnerState:
+    """Moves the anchors and queues a report of each write, so that the tape can reproduce it.
+
+    At the end of a run, versions that the model already held are not reported: `RunClosed` has
+    them.
+    """
+    for index, version in event.versions:
+        fragment = state.fragments[index]
+        assert version >= fragment.anchor.version >= 0, "versions never decrease"
+        if version > fragment.anchor.version or event.refresh == "heal":
+            adoption = Adoption(
+                fragment=index,
+                version=version,
+                learner_step=state.learner_step,
+                tokens_trained=state.tokens_trained,
+                fetch_seconds=fragment.fetch_seconds,
+            )
+            state = replace(state, adoptions=(*state.adoptions, adoption))
+        fragment = replace(
+            fragment,
+            anchor=_anchor(state, fragment, version, event.refresh),
+            fetched=-1 if fragment.fetched <= version else fragment.fetched,
+            copy=None if event.refresh else fragment.copy,
+        )
+        state = state.with_fragment(index, fragment)
+    return replace(
+        state,
+        clock=state.clock.later(event.clock),
+        adoptions=unreported_adoptions(state),
+        healed_step=state.learner_step if event.refresh == "heal" else state.healed_step,
+        final=state.final or event.refresh == "close",
+        refresh="" if event.refresh == state.refresh else state.refresh,
+    )
+
+
+def start_healing(state: LearnerState) -> LearnerState:
+    """Stops offering until all live parameters are overwritten."""
+    if state.refresh or state.leaving:
+        return state
+    fragments = tuple(replace(fragment, copy=None, answered=0) for fragment in state.fragments)
+    checkpoints = tuple(draft for draft in state.drafts if draft.copy is None)
+    return replace(state, refresh="heal", fragments=fragments, making=(), drafts=checkpoints)
+
+
+def unreported_adoptions(state: LearnerState) -> tuple[Adoption, ...]:
+    """The adoptions still to report, in order.
+
+    Beyond `UNREPORTED_ADOPTIONS_MAX`, which happens while no message is admitted, only the newest
+    of each fragment and the anchors of copies: a newer adoption tells the syncer all that an older
+    one does.
+    """
+    if len(state.adoptions) <= UNREPORTED_ADOPTIONS_MAX:
+        return state.adoptions
+    copies = (
+        *state.making,
+        *(draft.copy for draft in state.drafts),
+        *(fragment.copy for fragment in state.fragments),
+    )
+    bases = [(copy.fragment, copy.base.version) for copy in copies if copy is not None]
+    newest = {adoption.fragment: adoption.version for adoption in state.adoptions}
+    return tuple(
+        adoption
+        for adoption in state.adoptions
+        if adoption.version == newest[adoption.fragment]
+        or (adoption.fragment, adoption.version) in bases
+    )
+
+
+def _anchor(state: LearnerState, fragment: FragmentState, version: int, refresh: Refresh) -> Anchor:
+    """The anchor after an adoption: at this step, since it overwrites all earlier work.
+
+    Under *carry* unmerged work stays in the model, so the anchor's counters stay at the last merged
+    copy.
+    """
+    if refresh or not state.opening.run.adoption.carry:
+        return Anchor(version, state.learner_step, state.tokens_trained)
+    if fragment.merged_step_since_anchor(version) is not None:
+        return Anchor(version, fragment.merged_step, fragment.merged_tokens)
+    return replace(fragment.anchor, version=version)

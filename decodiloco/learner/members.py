@@ -1,0 +1,206 @@
+"""`join`, `step` and `leave` on the ranks of a learner.
+
+In each call the peers report to rank 0 and then follow its requests, until it sends them the
+session's new view. So all ranks copy, adopt, checkpoint and finish at the same step.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from typing import Any
+
+from torch.optim import Optimizer
+
+from decodiloco.config import Config
+from decodiloco.config.times import LEAVE_SECONDS_MAX, RANK_LOAD_SECONDS_MAX
+from decodiloco.connect.backends import Backends
+from decodiloco.learner.machine.state import LeaveReason
+from decodiloco.learner.membership import Member, Membership, SessionView, StepReport
+from decodiloco.learner.ranks.failures import restart_warning
+from decodiloco.learner.ranks.peer_tensors import PeerTensors
+from decodiloco.learner.ranks.root_tensors import RootTensors
+from decodiloco.learner.ranks.wire import Channel, Wire
+from decodiloco.learner.runtime import LearnerRuntime
+from decodiloco.learner.tensors.user_model import UserModel
+from decodiloco.store.backends.open_store import open_store
+from decodiloco.store.run.opening import Opening
+from streams.errors import AskedWrongly, Failure
+
+MEETING_SHARE = 0.5  # of the time to leave, for all ranks to call `leave`
+
+
+def join_as_rank(
+    config: Config, learner: str, model: UserModel, wire: Wire, places: Backends | None
+) -> Member:
+    """Joins together with the other ranks. All raise the first error of any."""
+    with wire.collective("join", RANK_LOAD_SECONDS_MAX):
+        if wire.group.rank:
+            return PeerMember(config, model, wire, places)
+        if warning := restart_warning():
+            wire.log.warning(warning)
+        return RootMember(LearnerRuntime(config, learner, places), model, wire)
+
+
+def add_reports(reports: Sequence[StepReport]) -> StepReport:
+    """The learner's step from those of its ranks: all tokens, and their mean loss."""
+    tokens = sum(report.tokens for report in reports)
+    nats = sum(report.tokens * report.loss for report in reports if report.tokens)
+    leave = next((report.leave for report in reports if report.leave), None)
+    return StepReport(
+        tokens, nats / tokens if tokens else reports[0].loss, reports[0].cursor, leave
+    )
+
+
+class RootMember:
+    """Rank 0: the only one that talks to the run."""
+
+    def __init__(self, runtime: LearnerRuntime, model: UserModel, wire: Wire) -> None:
+        def open_tensors(opening: Opening) -> RootTensors:
+            self._tensors = RootTensors(opening, model, wire)
+            return self._tensors
+
+        self._wire = wire
+        self._clock = runtime.host.monotonic
+        self._membership = Membership(runtime, open_tensors)
+        self._steps = _StepCounter(model.optimizers[0])
+        with self._collective("join", RANK_LOAD_SECONDS_MAX):
+            self.view = self._membership.view
+
+    def step(self, report: StepReport) -> None:
+        with self._collective("step", self._tensors.opening.run.times.orphan_seconds_max):
+            reports = [StepReport(*values) for values in self._meet_peers("step")]
+            self._membership.step(add_reports([report, *reports]))
+
+    def leave(self, reason: LeaveReason, seconds: float) -> None:
+        deadline_seconds = self._clock() + seconds
+        try:
+            with self._collective("leave", MEETING_SHARE * seconds):
+                self._meet_peers("leave")
+                self._membership.leave(reason, deadline_seconds - self._clock())
+        except Failure as error:
+            _log_failure(self._wire, error)
+
+    def fail(self, error: BaseException) -> None:
+        _log_failure(self._wire, error)
+        self._leave_alone(LEAVE_SECONDS_MAX)
+
+    def _meet_peers(self, call: str) -> list[Any]:
+        """Their arguments. Raises AskedWrongly if one is at another point of the loop."""
+        calls = self._wire.receive(Channel.STEP, self._wire.peers)
+        group = self._wire.group
+        for rank, (their_call, steps, _) in enumerate(calls, 1):
+            if (their_call, steps) != (call, self._steps.count):
+                raise AskedWrongly(
+                    f"{group.label}: {group.describe([0])} is in `{call}` after "
+                    f"{self._steps.count} optimizer steps, but {group.describe([rank])} is in "
+                    f"`{their_call}` after {steps}; every rank must call `step` equally often. To "
+                    "stop all ranks from one, pass `leave` to `step`"
+                )
+        return [arguments for _, _, arguments in calls]
+
+    @contextmanager
+    def _collective(self, call: str, seconds_max: float) -> Iterator[None]:
+        try:
+            with self._wire.collective(call, seconds_max):
+                yield
+                self.view = self._membership.view
+                self._tensors.resume_peers(tuple(self.view))
+        except BaseException:
+            self._leave_alone(min(seconds_max, LEAVE_SECONDS_MAX))
+            raise
+        if self.view.has_ended:
+            self._wire.finish()
+            self._steps.close()
+
+    def _leave_alone(self, seconds: float) -> None:
+        """A checkpoint needs all ranks, so the next incarnation uses the one before."""
+        self._wire.close()
+        self._steps.close()
+        self._membership.leave("failed", seconds, checkpoint=False)
+        self.view = self._membership.view
+
+
+class PeerMember:
+    """A rank other than 0."""
+
+    def __init__(
+        self, config: Config, model: UserModel, wire: Wire, places: Backends | None
+    ) -> None:
+        self._wire = wire
+        self._owns_store = places is None
+        self._store = (
+            places.store if places else open_store(config.here.store, config.here.store_endpoint)
+        )
+        self._steps = _StepCounter(model.optimizers[0])
+        try:
+            self._tensors = PeerTensors(model, wire, self._store)
+            self._follow()
+        except BaseException:
+            self._release()
+            raise
+
+    def step(self, report: StepReport) -> None:
+        # Twice the limit of rank 0, which knows better whom everybody is waiting for.
+        with self._collective("step", 2 * self._tensors.local.opening.run.times.orphan_seconds_max):
+            self._tensors.local.check()
+            self._wire.send(Channel.STEP, [0], "step", self._steps.count, tuple(report))
+            self._follow()
+
+    def leave(self, reason: LeaveReason, seconds: float) -> None:
+        try:
+            with self._collective("leave", seconds):
+                self._wire.send(Channel.STEP, [0], "leave", self._steps.count, ())
+                self._follow()
+        except Failure as error:
+            _log_failure(self._wire, error)
+
+    def fail(self, error: BaseException) -> None:
+        _log_failure(self._wire, error)
+        self._end()
+
+    def _follow(self) -> None:
+        self.view = SessionView(*self._tensors.follow())
+        if self.view.has_ended:
+            self._wire.finish()
+            self._release()
+
+    @contextmanager
+    def _collective(self, call: str, seconds_max: float) -> Iterator[None]:
+        try:
+            with self._wire.collective(call, seconds_max):
+                yield
+        except BaseException:
+            self._end()
+            raise
+
+    def _end(self) -> None:
+        self.view = self.view._replace(has_ended=True)
+        self._wire.close()
+        self._release()
+
+    def _release(self) -> None:
+        self._steps.close()
+        if self._owns_store:
+            self._store.close()
+
+
+class _StepCounter:
+    """Counts optimizer steps, to notice a rank that skipped `Session.step` and trained on."""
+
+    def __init__(self, optimizer: Optimizer) -> None:
+        self.count = 0
+        has_hooks = hasattr(optimizer, "_optimizer_step_post_hooks")  # some wrappers have none
+        self._hook = optimizer.register_step_post_hook(self._on_step) if has_hooks else None
+
+    def close(self) -> None:
+        if self._hook is not None:
+            self._hook.remove()
+
+    def _on_step(self, *_: object) -> None:
+        self.count += 1
+
+
+def _log_failure(wire: Wire, error: BaseException) -> None:
+    """A collective of the user's loop fails with a socket error; this line names the rank."""
+    wire.log.error("the learner stops on all ranks", cause=str(wire.fail(error)))

@@ -1,0 +1,1 @@
+"""The user's tensors: host copies, deltas, anchors and adoption."""

@@ -1,0 +1,105 @@
+"""Computes and encodes a fragment's delta, anchor minus live parameters, one tile at a time."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Iterator, Mapping, Sequence
+
+import numpy as np
+
+from decodiloco.exact import TILE_ELEMENTS, SquareSum
+from decodiloco.learner.machine.error_feedback import CodedResidual
+from decodiloco.learner.tensors.host_copies import HostCopy
+from decodiloco.store.byte_buffer import allocate_bytes
+from decodiloco.store.formats.codecs import decode, encoded_bytes, encoded_view
+from decodiloco.store.formats.tensors import Floats, PreparedBlob, blob_of_encoded
+
+Shapes = Mapping[str, tuple[int, ...]]
+
+
+def encode_delta(
+    copy: HostCopy, codec: str, residuals: Sequence[CodedResidual] | None = None
+) -> tuple[PreparedBlob, CodedResidual | None]:
+    """The delta in the run's codec; its header carries each tensor's sum of squares.
+
+    Unless `residuals` is None, adds them to the delta and also returns the new residual.
+    """
+
+    def tiles_of(name: str) -> Iterator[Floats]:
+        return map(np.subtract, _tiles(copy.base[name]), _tiles(copy.live[name]))
+
+    copy.wait()
+    shapes = {name: array.shape for name, array in copy.live.items()}
+    return _encode(shapes, tiles_of, codec, residuals)
+
+
+def encode_differences(
+    shapes: Shapes,
+    difference: Callable[[str], Floats | Iterator[Floats]],
+    codec: str,
+    residuals: Sequence[CodedResidual] | None = None,
+) -> tuple[PreparedBlob, CodedResidual | None]:
+    """Like `encode_delta`, for a delta that is gathered from several ranks.
+
+    Calls `difference` once for each name, in sorted order, and drops each result before the next.
+    A result is the whole tensor, or an iterator over consecutive slabs of it.
+    """
+    return _encode(shapes, lambda name: _tiles(difference(name)), codec, residuals)
+
+
+def _encode(
+    shapes: Shapes,
+    tiles_of: Callable[[str], Iterator[Floats]],
+    codec: str,
+    residuals: Sequence[CodedResidual] | None,
+) -> tuple[PreparedBlob, CodedResidual | None]:
+    encoded, sums, lost = [], [], {}
+    for name in sorted(shapes):
+        held = None if residuals is None else [residual[name] for residual in residuals]
+        with np.errstate(all="ignore"):  # the merge detects and records non-finite values
+            payload, squares, lost[name] = _encode_tensor(
+                tiles_of(name), math.prod(shapes[name]), codec, held
+            )
+        encoded.append((name, payload))
+        sums.append(squares)
+    return blob_of_encoded(shapes, encoded, codec, sums), None if residuals is None else lost
+
+
+def _encode_tensor(
+    tiles: Iterator[Floats], elements: int, codec: str, residuals: Sequence[bytes] | None
+) -> tuple[memoryview, float, bytes]:
+    """C(x), its sum of squares, and the residual C(x - C(x)), where C is the coding of the run.
+
+    x = delta + residuals, added in their order, in float32. The second coding loses about a
+    fifteenth of the residual with int4, and less with the other codecs.
+    """
+    payload = allocate_bytes(encoded_bytes(elements, codec)).data
+    lost = allocate_bytes(0 if residuals is None else payload.nbytes).data
+    squares, done = SquareSum(), 0
+    for tile in tiles:
+        span = slice(encoded_bytes(done, codec), encoded_bytes(done + tile.size, codec))
+        values = tile
+        for residual in residuals or ():
+            values = values + decode(residual[span], codec, tile.size)
+        payload[span] = encoded_view(values, codec)
+        decoded = decode(payload[span], codec, tile.size)
+        squares.add(decoded)
+        if residuals is not None:
+            lost[span] = encoded_view(values - decoded, codec)
+        done += tile.size
+    assert done == elements, f"a delta of {done} elements for a tensor of {elements}"
+    return payload, squares.total(), bytes(lost)
+
+
+def _tiles(slabs: Floats | Iterator[Floats]) -> Iterator[Floats]:
+    """Every tile but the last holds whole blocks of all codecs and of the sum of squares."""
+    rest: Floats = np.empty(0, np.float32)
+    for slab in slabs if isinstance(slabs, Iterator) else (slabs,):
+        flat = slab.reshape(-1)
+        while flat.size >= (missing := TILE_ELEMENTS - rest.size):
+            yield np.concatenate([rest, flat[:missing]]) if rest.size else flat[:missing]
+            rest, flat = rest[:0], flat[missing:]
+        rest = np.concatenate([rest, flat])
+        del slab, flat  # before the next slab is allocated
+    if rest.size:
+        yield rest

@@ -1,0 +1,175 @@
+"""Master weights: an optimizer's own copies of the parameters, usually in float32.
+
+Each optimizer step overwrites a parameter with its master, so a version must be adopted into both.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from dataclasses import dataclass
+
+import torch
+from torch import nn
+from torch.optim import Optimizer
+
+from decodiloco.errors import ModelUnfit
+from decodiloco.fragments.part import local_tensor, part_of
+from decodiloco.learner.tensors.user_model import UserModel
+
+SAMPLE_ELEMENTS = 4096
+SEARCH_DEPTH_MAX = 6
+WATCHED_STEPS_MAX = 8  # reading a sample waits for the device, so only the first adoptions do
+
+
+def optimized_tensors(
+    model: UserModel, parameters: Mapping[str, nn.Parameter]
+) -> dict[str, torch.Tensor]:
+    """Each parameter's master, or the parameter itself. Raises ModelUnfit for a wrong master."""
+    names = {id(parameter): name for name, parameter in parameters.items()}
+    found: dict[str, torch.Tensor] = dict(parameters)
+    for parameter, master in model.masters.items():
+        name = names.get(id(parameter))
+        if name is None or not isinstance(master, torch.Tensor):
+            raise ModelUnfit("join: `masters` must map trained parameters of the model to tensors")
+        if master.shape != parameter.shape or part_of(master) != part_of(parameter):
+            raise ModelUnfit(f"the master of {name} must have its shape and its sharding")
+        found[name] = master
+    return found
+
+
+def optimizer_keys(
+    model: UserModel, parameters: Mapping[str, nn.Parameter]
+) -> dict[str, torch.Tensor]:
+    """The tensors under which the optimizers keep their state: parameters or masters."""
+    groups = [group for optimizer in model.optimizers for group in optimizer.param_groups]
+    held = {id(tensor) for group in groups for tensor in group["params"]}
+    return {
+        name: master if id(master) in held else parameters[name]
+        for name, master in optimized_tensors(model, parameters).items()
+    }
+
+
+@contextmanager
+def keeping_masters(model: UserModel) -> Iterator[None]:
+    """Puts masters that live in `optimizer.state` back after the block has replaced that state.
+
+    They hold the run's newest version, and adoptions write into them; a checkpoint's are old.
+    """
+    masters = {id(master) for master in model.masters.values()}
+    entries = [
+        (optimizer, held, key, value)
+        for optimizer in model.optimizers
+        for held, fields in optimizer.state.items()
+        if isinstance(fields, dict)
+        for key, value in fields.items()
+        if id(value) in masters
+    ]
+    yield
+    for optimizer, held, key, master in entries:
+        if fields := optimizer.state.get(held):  # an empty entry asks for initialization
+            fields[key] = master
+
+
+@dataclass(slots=True)
+class _Suspect:
+    """A tensor of an optimizer that equalled a parameter before an adoption."""
+
+    name: str
+    path: str
+    tensor: torch.Tensor
+    before: torch.Tensor
+    adopted: torch.Tensor | None = None
+
+
+class HiddenMasterWatch:
+    """Notices masters that were not passed to `join`, at the step that undoes an adoption.
+
+    A step back to the old values proves nothing, since training may go there too. So the optimizer
+    must also hold a tensor that equals the parameter before the adoption and after the next step.
+    """
+
+    def __init__(self, model: UserModel, parameters: Mapping[str, nn.Parameter]) -> None:
+        self._optimizers = model.optimizers
+        self._parameters = parameters
+        self._known = {id(each) for each in (*model.module.parameters(), *model.masters.values())}
+        self._suspects: list[_Suspect] = []
+        self._remaining_steps = WATCHED_STEPS_MAX
+        self._has_searched = False
+
+    def before_adoption(self, names: tuple[str, ...]) -> None:
+        """Looks for a copy of the largest of these parameters, once per step."""
+        if not self._remaining_steps or self._has_searched:
+            return
+        self._remaining_steps -= 1
+        self._has_searched = True
+        name = max(names, key=lambda name: self._parameters[name].numel())
+        parameter = self._parameters[name]
+        for path, tensor in _tensors_in(self._optimizers):
+            if id(tensor) not in self._known and _is_copy(tensor, parameter):
+                self._suspects.append(_Suspect(name, path, tensor, sample_of(parameter)))
+
+    def after_adoption(self) -> None:
+        """Clears the copies that have followed, by shared memory or through `on_adopt`."""
+        self._suspects = [each for each in self._suspects if not self._follows(each)]
+        for suspect in self._suspects:
+            suspect.adopted = sample_of(self._parameters[suspect.name])
+
+    def check(self) -> None:
+        """Call it after each optimizer step. Raises ModelUnfit."""
+        suspects, self._suspects, self._has_searched = self._suspects, [], False
+        for suspect in filter(self._follows, suspects):
+            assert suspect.adopted is not None
+            now = sample_of(self._parameters[suspect.name])
+            if now.dist(suspect.before) < now.dist(suspect.adopted):
+                raise ModelUnfit(
+                    f"the optimizer overwrote the merged {suspect.name} with its own copy, "
+                    f"{suspect.path}; pass its copies to `join` as "
+                    "masters={parameter: master}, or update them in `on_adopt`"
+                )
+
+    def _follows(self, suspect: _Suspect) -> bool:
+        return _is_copy(suspect.tensor, self._parameters[suspect.name])
+
+
+def sample_of(tensor: torch.Tensor) -> torch.Tensor:
+    """A few thousand elements from all over this rank's part, on the host."""
+    flat = local_tensor(tensor).reshape(-1)
+    stride = (flat.numel() // SAMPLE_ELEMENTS) | 1
+    return flat[::stride].to("cpu", torch.float32, copy=True)
+
+
+def _is_copy(tensor: torch.Tensor, parameter: torch.Tensor) -> bool:
+    return (
+        tensor.shape == parameter.shape
+        and tensor.layout is torch.strided
+        and torch.equal(sample_of(tensor).to(parameter.dtype).float(), sample_of(parameter))
+    )
+
+
+def _tensors_in(optimizers: tuple[Optimizer, ...]) -> Iterator[tuple[str, torch.Tensor]]:
+    """Tensors in the optimizers' attributes, each with the expression that reaches it."""
+    queue = deque[tuple[str, object, int]]((type(each).__name__, each, 0) for each in optimizers)
+    seen: set[int] = set()
+    while queue:
+        path, value, depth = queue.popleft()
+        if id(value) in seen:
+            continue
+        seen.add(id(value))
+        if isinstance(value, torch.Tensor):
+            yield path, value
+        elif depth < SEARCH_DEPTH_MAX:
+            queue.extend((path + step, member, depth + 1) for step, member in _members(value))
+
+
+def _members(value: object) -> list[tuple[str, object]]:
+    if isinstance(value, list | tuple):
+        return [(f"[{index}]", member) for index, member in enumerate(value)]
+    if isinstance(value, dict):
+        return [(f"[{k!r}]" if isinstance(k, str) else "[...]", v) for k, v in value.items()]
+    if not hasattr(value, "param_groups"):
+        return []
+    if type(value).__module__.startswith("torch.optim."):  # their state has no masters
+        return [(".param_groups", value.param_groups)]
+    return [(f".{name}", member) for name, member in vars(value).items()]

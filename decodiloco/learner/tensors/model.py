@@ -1,0 +1,158 @@
+"""Everything that a learner does to the tensors of one process. Knows nothing of the tape.
+
+Under several ranks each has one of these for its parts, and `ranks.root_tensors` drives them all.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass
+from functools import partial
+from typing import Generic, TypeVar
+
+import torch
+
+from decodiloco.fragments.part import local_tensor, read_local
+from decodiloco.learner.checkpoint.format import RawArrays
+from decodiloco.learner.checkpoint.inner_state import CapturedState, InnerState, LoadedState
+from decodiloco.learner.machine.error_feedback import CodedResidual
+from decodiloco.learner.tensors.anchors import Anchors
+from decodiloco.learner.tensors.delta import encode_delta
+from decodiloco.learner.tensors.host_copies import Arrays, HostCopy
+from decodiloco.learner.tensors.masters import (
+    HiddenMasterWatch,
+    keeping_masters,
+    optimized_tensors,
+    optimizer_keys,
+)
+from decodiloco.learner.tensors.user_model import ParameterGuard, UserModel
+from decodiloco.store.blobs import BlobStore
+from decodiloco.store.formats.tensors import Floats, PreparedBlob, read_tensors
+from decodiloco.store.keys import checkpoint_key
+from decodiloco.store.run.opening import Opening
+from streams.manifest import Manifest
+
+T = TypeVar("T")
+
+
+@dataclass(frozen=True, eq=False)
+class Handle(Generic[T]):
+    """A value of this rank. Other ranks keep theirs under `number` while this object lives."""
+
+    value: T
+    number: int = 0
+
+
+class LearnerTensors:
+    """The live parameters, their anchors and the optimizers' state."""
+
+    def __init__(self, opening: Opening, model: UserModel, rank: int = 0, ranks: int = 1) -> None:
+        self.opening = opening
+        self.ranks = ranks
+        self.parameters = model.parameters_in(opening)
+        self.names = [
+            tuple(tensor.name for tensor in opening.layout.tensors_of(fragment))
+            for fragment in range(opening.layout.fragments)
+        ]
+        self.model = model
+        self._optimized = optimized_tensors(model, self.parameters)
+        keys = optimizer_keys(model, self.parameters)
+        self._inner_state = InnerState(model.optimizers, keys, rank, ranks)
+        self._anchors = Anchors(opening.run.adoption)
+        self._guard = ParameterGuard(model.module, self.parameters)
+        self._watch = HiddenMasterWatch(model, self.parameters)
+
+    # On the training thread, between two steps.
+
+    def check(self) -> None:
+        """Raises ModelUnfit if parameters were replaced, or an adoption was undone."""
+        self._guard.check()
+        self._watch.check()
+
+    def copy(self, fragment: int, learner_step: int) -> Handle[HostCopy]:
+        """Copies a fragment to host memory."""
+        names = self.names[fragment]
+        return Handle(self._anchors.copy(self._live(fragment), fragment, names, learner_step))
+
+    def retain_copies(self, learner_steps: Sequence[Collection[int]]) -> None:
+        """Under *carry*, keeps only the copies of these steps, by fragment."""
+        for fragment, steps in enumerate(learner_steps):
+            self._anchors.retain_copies(fragment, steps)
+
+    def adopt(
+        self, fragment: int, version: Handle[Arrays], merged_step: int | None, overwrite: bool
+    ) -> None:
+        """Writes a version into masters and parameters; see `Anchors.adopt` and `Anchors.load`."""
+        names, live = self.names[fragment], self._live(fragment)
+        self._watch.before_adoption(names)
+        if overwrite:
+            self._anchors.load(live, fragment, version.value)
+        else:
+            self._anchors.adopt(live, fragment, version.value, merged_step)
+        for name in names:
+            if self._optimized[name] is not self.parameters[name]:
+                local_tensor(self.parameters[name]).copy_(live[name])
+        self._call_on_adopt(names)
+        self._watch.after_adoption()
+
+    def drop_anchor(self, fragment: int) -> None:
+        """Frees an anchor from which no delta will be computed."""
+        self._anchors.load({}, fragment, {})
+
+    def reset_optimizers(self) -> None:
+        """Gives the optimizers fresh state."""
+        with keeping_masters(self.model):
+            self._inner_state.reset()
+
+    def capture(self) -> Handle[CapturedState]:
+        """Copies the optimizers' state and the random states."""
+        return Handle(self._inner_state.capture())
+
+    def restore(self, loaded: Handle[LoadedState]) -> None:
+        """Installs a checkpoint. Raises BlobCorrupt if the optimizers refuse it."""
+        with keeping_masters(self.model):
+            self._inner_state.restore(loaded.value)
+        for names in self.names:  # the checkpoint may have brought old copies of the parameters
+            self._call_on_adopt(names)
+
+    def read(self, name: str) -> Floats:
+        """A copy of one parameter."""
+        return read_local(self.parameters[name])
+
+    # On any thread.
+
+    def encode_delta(
+        self, fragment: int, copy: Handle[HostCopy], residuals: Sequence[CodedResidual] | None
+    ) -> tuple[PreparedBlob, CodedResidual | None]:
+        """A copy's delta in the run's codec, and its residual."""
+        return encode_delta(copy.value, self.opening.run.codecs.delta, residuals)
+
+    def fetch(self, store: BlobStore, key: str, manifest: Manifest) -> Handle[Arrays]:
+        """Downloads a version of a fragment."""
+        return Handle(read_tensors(store, key, manifest))
+
+    def store_checkpoint(
+        self,
+        store: BlobStore,
+        captured: Handle[CapturedState],
+        learner: str,
+        learner_step: int,
+        extra: RawArrays,
+    ) -> tuple[Manifest, ...]:
+        """Uploads one blob per rank. The first also holds the `extra` arrays."""
+        key_of = partial(checkpoint_key, self.opening.run.name, learner, learner_step)
+        return (captured.value.store(store, key_of, extra),)
+
+    def read_checkpoint(
+        self, store: BlobStore, blobs: Sequence[tuple[str, Manifest]], is_own: bool
+    ) -> Handle[LoadedState]:
+        """Downloads and checks a checkpoint. Raises BlobCorrupt if it cannot be used."""
+        return Handle(self._inner_state.read(store, blobs, is_own))
+
+    def _call_on_adopt(self, names: tuple[str, ...]) -> None:
+        if self.model.on_adopt is not None:
+            with torch.no_grad():
+                self.model.on_adopt({name: self.parameters[name] for name in names})
+
+    def _live(self, fragment: int) -> dict[str, torch.Tensor]:
+        return {name: local_tensor(self._optimized[name]) for name in self.names[fragment]}

@@ -1,0 +1,102 @@
+"""The model and optimizers that a user passed to `join`, checked against the run."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import dataclass, field
+
+import torch
+from torch import nn
+from torch.optim import Optimizer
+
+from decodiloco.errors import LayoutDiffers, ModelUnfit
+from decodiloco.fragments.trained_tensors import (
+    layout_difference,
+    reshard,
+    trained_tensors,
+    unwrapped_parameters,
+)
+from decodiloco.store.run.opening import Opening
+from streams.errors import AskedWrongly
+
+OnAdopt = Callable[[Mapping[str, nn.Parameter]], None]
+Masters = Mapping[torch.Tensor, torch.Tensor]
+
+
+@dataclass(frozen=True, slots=True)
+class UserModel:
+    """See `decodiloco.join`."""
+
+    module: nn.Module
+    optimizers: tuple[Optimizer, ...]
+    masters: Masters = field(default_factory=dict)
+    on_adopt: OnAdopt | None = None
+
+    def parameters_in(self, opening: Opening) -> dict[str, nn.Parameter]:
+        """The trained parameters by their names in a run. Raises LayoutDiffers."""
+        trained = trained_tensors(self.module)
+        difference = layout_difference(trained.layout(opening.run), opening.layout)
+        if difference is None:
+            return trained.tensors
+        trained = trained_tensors(self.module, unwrap=False)
+        if trained.layout(opening.run) == opening.layout:
+            return trained.tensors
+        raise LayoutDiffers(f"run {opening.run.name} was opened with another model: {difference}")
+
+
+def as_optimizers(given: Optimizer | Iterable[Optimizer]) -> tuple[Optimizer, ...]:
+    """One optimizer or several, as a tuple. Raises AskedWrongly for anything else."""
+    optimizers = tuple(given) if isinstance(given, Iterable) else (given,)
+    if not optimizers or not all(hasattr(each, "param_groups") for each in optimizers):
+        kinds = ", ".join(type(each).__name__ for each in optimizers) or "none"
+        raise AskedWrongly(f"join: pass a torch optimizer or a list of them, got {kinds}")
+    return optimizers
+
+
+class ParameterGuard:
+    """Notices when the parameters of the join are no longer those of the model."""
+
+    def __init__(self, module: nn.Module, parameters: Mapping[str, nn.Parameter]) -> None:
+        self._module = module
+        self._joined = [(name, each, each.shape, each.dtype) for name, each in parameters.items()]
+        self._uses = self._count_uses()
+        self._links = self._list_links()
+
+    def check(self) -> None:
+        """Raises ModelUnfit. Walks the model only if one of its attributes has changed."""
+        if not self._is_unchanged():
+            reshard(self._module)
+            self._check_uses()
+        for name, parameter, shape, dtype in self._joined:
+            if parameter.shape != shape or parameter.dtype != dtype:
+                raise _changed(name, f"became {parameter.dtype} {tuple(parameter.shape)}")
+
+    def _is_unchanged(self) -> bool:
+        return all(members.get(key) is value for members, key, value in self._links)
+
+    def _check_uses(self) -> None:
+        """A new wrapper is harmless; a parameter that is replaced, or untied, is not."""
+        uses = self._count_uses()
+        for name, parameter, _, _ in self._joined:
+            if uses[id(parameter)] < self._uses[id(parameter)]:
+                raise _changed(name, "was replaced")
+        self._links = self._list_links()
+
+    def _count_uses(self) -> Counter[int]:
+        return Counter(id(each) for _, each in unwrapped_parameters(self._module))
+
+    def _list_links(self) -> list[tuple[Mapping[str, object], str, object]]:
+        links: list[tuple[Mapping[str, object], str, object]] = []
+        for module in self._module.modules():
+            for members in (module._parameters, module._modules):
+                if isinstance(members, dict):  # those of a scripted module are views
+                    links += [(members, key, value) for key, value in members.items()]
+        return links
+
+
+def _changed(name: str, how: str) -> ModelUnfit:
+    return ModelUnfit(
+        f"parameter {name} {how} after the join, so the run no longer trains this model; load, "
+        "convert, resize and shard the model before `join`, and change it only in place afterwards"
+    )

@@ -1,0 +1,1 @@
+"""Readers of a run that change nothing: status, metrics and trackers."""

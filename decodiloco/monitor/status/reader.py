@@ -1,0 +1,301 @@
+"""Gathers what `status` reports: tape, heartbeats, stream sizes, store and disks, all at once.
+
+The full report needs the opening, which is in the store. If the store fails, the report is made
+from the end of the tape and the heartbeats.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import AsyncIterator, Callable
+from contextlib import AsyncExitStack, aclosing, asynccontextmanager, closing, suppress
+from functools import partial
+from http.client import HTTPConnection, HTTPException, HTTPSConnection
+from typing import Any, cast
+from urllib.parse import urlsplit
+from urllib.request import getproxies, proxy_bypass
+
+from decodiloco.config import TimesConfig
+from decodiloco.config.times import STATUS_CHECK_SECONDS, STATUS_STORE_SECONDS, listen_seconds
+from decodiloco.connect.backends import Backends
+from decodiloco.connect.run_connection import (
+    RunAddress,
+    connect_server,
+    read_events,
+    read_first_event,
+    read_run_opening,
+)
+from decodiloco.connect.tape_check import check_tape
+from decodiloco.errors import (
+    BlobCorrupt,
+    BlobMissing,
+    StoreDenied,
+    StoreUnreachable,
+    TapeBehind,
+    TapeLost,
+)
+from decodiloco.health.activity import RunActivity
+from decodiloco.health.problems import Problem, kind_of_wait
+from decodiloco.monitor.status.disks import DiskProbe
+from decodiloco.monitor.status.monitor import HeartbeatMonitor
+from decodiloco.monitor.status.report import StatusReport, partial_report, status_report
+from decodiloco.monitor.status.run_view import RunView, empty_view
+from decodiloco.monitor.status.usage import ProbeResults
+from decodiloco.process.threads import DaemonExecutor, wait_until_done
+from decodiloco.store.backends.open_store import open_store
+from decodiloco.store.blobs import BlobStore, hide_credentials
+from streams.envelope import Envelope
+from streams.errors import Failure, StreamMissing, Trouble
+from streams.events import RunOpened
+from streams.nats.connection import Connection
+from streams.nats.stream_sizes import StreamSize, read_stream_sizes
+from streams.sanitize import sanitize
+
+TAIL_EVENTS = 1000
+LONG_TAPE_EVENTS = 5000
+_STORE_FAILURES = (StoreUnreachable, StoreDenied, BlobMissing, BlobCorrupt)
+
+THREADS = 8
+TICK = 0.05  # seconds
+
+
+class StatusReader:
+    """Reads the status again and again. `failure` is why the last report was incomplete."""
+
+    def __init__(
+        self,
+        address: RunAddress,
+        connection: Connection,
+        store: TimedStore,
+        monitor: HeartbeatMonitor,
+    ) -> None:
+        self.failure: Failure | None = None
+        self.monitor = monitor
+        self.disks = DiskProbe(address, store.url)
+        self._address = address
+        self.connection = connection
+        self._tape = connection.tape(address.run)
+        self._store = store
+        self._wait_seconds = store.wait_seconds
+        self._view: RunView | None = None
+        self._checked_seconds = float("-inf")
+
+    async def read(self, preview: Callable[[StatusReport], None] | None = None) -> StatusReport:
+        """The status now. `preview` gets an incomplete report before a long tape is read."""
+        probes = await self.probe()
+        if isinstance(self.failure, TapeLost | TapeBehind):
+            self._view = None
+            return partial_report(self._address.run, RunActivity(), {}, time.time(), probes)
+        view = self._view
+        if view is None:
+            return await self._read_tail(probes)
+        if preview and await self._tape.last() - view.state.position > LONG_TAPE_EVENTS:
+            preview(await self._read_tail(probes))
+        await self._read_to_end(view.state.position, view.apply)
+        await self._listen(view.activity)
+        await self._read_to_end(view.state.position, view.apply)
+        return status_report(view, self.monitor.recent(), time.time(), probes)
+
+    async def probe(self) -> ProbeResults:
+        """Checks the store, and measures streams and disks. Sets `failure`."""
+        _, disks = await asyncio.gather(
+            self._check_store(),
+            self.disks.measure(self._wait_seconds, lambda *_: None),
+        )
+        streams = await self._stream_sizes()
+        return ProbeResults([_problem_of(self.failure)] if self.failure else [], streams, disks)
+
+    async def _read_tail(self, probes: ProbeResults) -> StatusReport:
+        tail = RunActivity()
+        await self._read_to_end(max(0, await self._tape.last() - TAIL_EVENTS), tail.apply)
+        await self._listen(tail)
+        return partial_report(self._address.run, tail, self.monitor.recent(), time.time(), probes)
+
+    async def _read_to_end(self, after: int, apply: Callable[[Envelope], None]) -> None:
+        await self.read_range(after, await self._tape.last(), apply)
+
+    async def read_range(self, after: int, last: int, apply: Callable[[Envelope], None]) -> None:
+        """Applies the records at positions `after + 1` to `last`, which must exist."""
+        identity = self.connection.identity
+        # A consumer is faster, but that of a learner's key belongs to the running learner.
+        if last - after < TAIL_EVENTS // 10 or (identity and identity.has_own_account):
+            async for envelope in read_events(self._tape, last, after):
+                apply(envelope)
+            return
+        async with aclosing(self._tape.follow(after)) as envelopes:
+            for _ in range(after, last):
+                try:
+                    async with asyncio.timeout(STATUS_CHECK_SECONDS):
+                        apply(await anext(envelopes))
+                except TimeoutError:
+                    raise Trouble(
+                        f"{self.connection.address} stopped sending the tape; check the server"
+                    ) from None
+
+    async def _listen(self, activity: RunActivity) -> None:
+        """Listens for one heartbeat of everybody, or two if one is missing and the store works."""
+        monitor = self.monitor
+        live = (name for name, each in activity.learners.items() if each.status == "live")
+        expected = {f"syncer/{activity.leader}", *(f"learner/{name}" for name in live)}
+        seconds_max = listen_seconds(monitor.times)
+        while (seconds := monitor.listened_seconds()) < seconds_max:
+            is_enough = self.failure is not None or expected <= monitor.recent().keys()
+            if is_enough and seconds >= 0.65 * seconds_max:
+                return
+            await asyncio.sleep(0.02)
+
+    async def _check_store(self) -> None:
+        """Reads the opening and compares the tape with the store. Sets `failure`."""
+        if time.monotonic() - self._checked_seconds < STATUS_CHECK_SECONDS:
+            return
+        self._store.wait_seconds = self._wait_seconds
+        try:
+            opened = await self._first_event()
+            opening = await read_run_opening(cast(BlobStore, self._store), self._address, opened)
+            self.monitor.times = opening.run.times
+            self._store.wait_seconds = max(self._wait_seconds, STATUS_CHECK_SECONDS)
+            with suppress(StoreDenied):  # a viewer need not have the right to list
+                await self._check_tape()
+            self._view, self.failure = self._view or empty_view(opening), None
+        except (*_STORE_FAILURES, TapeBehind, TapeLost) as failure:
+            self.failure = failure
+        self._checked_seconds = time.monotonic()
+
+    async def _first_event(self) -> RunOpened:
+        """Raises TapeLost instead of StreamMissing if the store has the run."""
+        try:
+            return await read_first_event(self.connection, self._address.run)
+        except StreamMissing:
+            with suppress(*_STORE_FAILURES):
+                await self._check_tape()
+            raise
+
+    async def _check_tape(self) -> None:
+        heartbeats = self.connection.heartbeats(self._address.run)
+        store = cast(BlobStore, self._store)
+        backends = Backends(self._tape, {}, heartbeats, store, connections=(self.connection,))
+        await check_tape(backends, may_read_archive=True)
+
+    async def _stream_sizes(self) -> tuple[StreamSize, ...]:
+        """Empty if our key may not ask for them, or a region does not answer in time."""
+        identity, address = self.connection.identity, self._address
+        if identity is None or identity.role in ("operator", "viewer"):
+            regions = self._view.state.config.regions if self._view else ()
+            with suppress(Trouble, TimeoutError):
+                async with asyncio.timeout(self._wait_seconds):
+                    link = self.connection.link
+                    return await read_stream_sizes(link, address.run, regions, lambda *_: None)
+        return ()
+
+
+@asynccontextmanager
+async def open_reader(
+    address: RunAddress, wait_seconds: float = STATUS_STORE_SECONDS
+) -> AsyncIterator[StatusReader]:
+    """Connects to a run. Raises ServerUnreachable, PermissionDenied or StreamMissing."""
+    async with AsyncExitStack() as stack:
+        connection = await connect_server(address, "status")
+        stack.push_async_callback(connection.close)
+        monitor = HeartbeatMonitor(address.times or TimesConfig())
+        listening = asyncio.create_task(monitor.listen(connection.heartbeats(address.run)))
+        stack.callback(listening.cancel)
+        url = address.store or (await read_first_event(connection, address.run)).store
+        store = TimedStore(url, address.store_endpoint, wait_seconds)
+        stack.callback(store.close)
+        reader = StatusReader(address, connection, store, monitor)
+        stack.callback(reader.disks.close)
+        yield reader
+
+
+def _problem_of(failure: Failure) -> Problem:
+    match failure:
+        case TapeLost():
+            kind = "log_lost"
+        case TapeBehind():
+            kind = "log_old"
+        case StoreDenied():
+            kind = "store_denied"
+        case BlobMissing() | BlobCorrupt():
+            kind = "store_damaged"
+        case _:
+            kind = kind_of_wait("store", str(failure))
+    return Problem(kind, sanitize(str(failure)).rpartition("the tape is an old copy. ")[2])
+
+
+# A store whose calls end in time even if the server or the mount behind it hangs.
+
+
+class TimedStore:
+    """Has the methods of a BlobStore, and raises StoreUnreachable for one that takes too long.
+
+    The first call opens the store. Time in which this process computes does not count: an S3
+    client spends most of its first request on loading itself.
+    """
+
+    def __init__(self, url: str, endpoint: str | None, wait_seconds: float) -> None:
+        self.url = hide_credentials(url)
+        self.wait_seconds = wait_seconds
+        self._endpoint = endpoint if url.startswith("s3://") else None
+        # Retries end before the wait does, so that a failing store is reported with its error.
+        self._open = partial(open_store, url, endpoint, wait_seconds / 3)
+        self._store: BlobStore | None = None
+        self._threads = DaemonExecutor(THREADS, "status-store")
+
+    def __getattr__(self, name: str) -> Callable[..., Any]:
+        return partial(self._call, name)
+
+    def close(self) -> None:
+        """Closes the store, without waiting for calls that hang."""
+        if self._store is not None:
+            wait_until_done(self._threads.submit(self._store.close), TICK)
+        self._threads.shutdown()
+
+    def _call(self, name: str, *args: Any, **kwargs: Any) -> Any:
+        if self._store is None:
+            if self._endpoint:
+                self._in_time(partial(self._ping, self._endpoint))
+            self._store = self._open()
+        call = partial(getattr(self._store, name), *args, **kwargs)
+
+        def call_twice() -> Any:  # on a busy machine, the client times out while it loads
+            with suppress(StoreUnreachable):
+                return call()
+            return call()
+
+        return self._in_time(call_twice)
+
+    def _ping(self, endpoint: str) -> None:
+        """Notices a dead or silent server without loading the S3 client. Any answer will do."""
+        try:
+            parts = urlsplit(endpoint)
+            is_proxied = parts.scheme in getproxies() and not proxy_bypass(parts.netloc)
+            connect = {"http": HTTPConnection, "https": HTTPSConnection}.get(parts.scheme)
+            if connect is None or is_proxied or not parts.hostname or "@" in endpoint:
+                return
+            with closing(connect(parts.netloc, timeout=self.wait_seconds)) as connection:
+                connection.request("HEAD", "/")
+                connection.getresponse()
+        except ConnectionRefusedError:
+            raise StoreUnreachable(f"{self.url} at {parts.netloc} refuses connections") from None
+        except TimeoutError:
+            raise self._silence() from None
+        except (OSError, HTTPException, ValueError):
+            return  # the S3 client has the better message
+
+    def _in_time(self, call: Callable[[], Any]) -> Any:
+        future = self._threads.submit(call)
+        deadline = time.monotonic() + max(self.wait_seconds, STATUS_CHECK_SECONDS)
+        idle_seconds, cpu_seconds = 0.0, time.process_time()
+        while not wait_until_done(future, TICK):
+            before, cpu_seconds = cpu_seconds, time.process_time()
+            idle_seconds += TICK if cpu_seconds - before < TICK / 10 else 0.0
+            if idle_seconds + TICK / 2 >= self.wait_seconds or time.monotonic() > deadline:
+                future.cancel()
+                raise self._silence()
+        return future.result()
+
+    def _silence(self) -> StoreUnreachable:
+        return StoreUnreachable(
+            f"{self.url} was silent for {self.wait_seconds:g} s; if it is only slow, raise --wait"
+        )

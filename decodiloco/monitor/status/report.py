@@ -1,0 +1,259 @@
+"""The report that `status` prints, from a run's view and the newest heartbeats."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import replace
+from itertools import pairwise
+from statistics import median
+from typing import Any
+
+from decodiloco.health.activity import Presence, RunActivity
+from decodiloco.health.diagnosis import (
+    QuorumSizes,
+    diagnose,
+    quorum_sizes,
+    recent_refusals,
+    repeated_replacements,
+)
+from decodiloco.monitor.status.run_view import RECENT_ROUNDS, RunView
+from decodiloco.monitor.status.usage import ProbeResults, disk_problems, disk_report
+from decodiloco.protocol.quorum import decide_window
+from decodiloco.protocol.rounds import offers_for_round
+from decodiloco.protocol.state import Learner, Round, RunState
+from streams.heartbeats import COUNT_MAX, Heartbeat
+
+StatusReport = dict[str, Any]
+
+NO_PROBES = ProbeResults()
+NEEDS_STATE = (
+    *("end_steps", "tokens", "versions", "keep_merges", "horizon", "round_seconds", "quorum"),
+    *("quorum_configured", "learners_needed", "share_merged", "goodput"),
+    *("loss_first", "loss_last", "loss_step", "dataset_digest"),
+)
+
+
+def status_report(
+    view: RunView,
+    heartbeats: Mapping[str, Heartbeat],
+    now_seconds: float,
+    probes: ProbeResults = NO_PROBES,
+) -> StatusReport:
+    """The status as plain values, with the keys that `--json` prints.
+
+    `heartbeats` are the newest by `role/id`; `now_seconds` is Unix time, like the tape's times.
+    """
+    state = view.state
+    learners = [
+        _learner_report(view, state.learners[id_], heartbeats.get(f"learner/{id_}"), now_seconds)
+        for id_ in sorted(state.learners)
+    ]
+    losses = view.comparable_evaluations()
+    merged, settled = _merged_and_settled(state)
+    quorum = quorum_sizes(state)
+    share = merged / settled if settled else None
+    return {
+        "run": state.run,
+        "complete": True,
+        **_activity_report(view.activity, quorum, heartbeats, now_seconds, probes),
+        "end_steps": state.config.end.steps,
+        "tokens": state.tokens,
+        "tokens_per_second": sum(learner["tokens_per_second"] for learner in learners),
+        "versions": list(state.versions),
+        "keep_merges": state.keep_merges or None,
+        "horizon": state.retention.horizon.position if state.retention.horizon else 0,
+        "round_seconds": _round_seconds(view),
+        "rounds": [
+            _round_report(view, state.rounds[number], now_seconds)
+            for number in sorted(state.rounds)
+        ],
+        "learners": learners,
+        "learners_needed": quorum.to_start,
+        "quorum": quorum.current,
+        "quorum_configured": quorum.configured,
+        "share_merged": share,
+        "goodput": _goodput(view, share, now_seconds),
+        "loss_first": losses[0].loss if losses else None,
+        "loss_last": losses[-1].loss if losses else None,
+        "loss_step": losses[-1].step if losses else None,
+        "dataset_digest": losses[-1].dataset_digest.hex() if losses else None,
+    }
+
+
+def partial_report(
+    run: str,
+    activity: RunActivity,
+    heartbeats: Mapping[str, Heartbeat],
+    now_seconds: float,
+    probes: ProbeResults,
+) -> StatusReport:
+    """The same keys from the end of a tape; what needs the store or the whole tape is None."""
+    heard = {
+        each.sender: Presence("live") for each in heartbeats.values() if each.role == "learner"
+    }
+    learners = [
+        _presence_report(id_, presence, heartbeats.get(f"learner/{id_}"), now_seconds)
+        for id_, presence in sorted({**heard, **activity.learners}.items())
+    ]
+    report = _activity_report(activity, None, heartbeats, now_seconds, probes)
+    if not activity.position:
+        report.update(phase=None, position=None, fence=None)
+    return {
+        "run": run,
+        "complete": False,
+        **report,
+        **dict.fromkeys(NEEDS_STATE),
+        "tokens_per_second": sum(learner["tokens_per_second"] for learner in learners),
+        "rounds": [],
+        "learners": learners,
+    }
+
+
+def _activity_report(
+    activity: RunActivity,
+    quorum: QuorumSizes | None,
+    heartbeats: Mapping[str, Heartbeat],
+    now_seconds: float,
+    probes: ProbeResults,
+) -> StatusReport:
+    disk = disk_report(activity, probes, now_seconds)
+    if quorum is None:  # the run's retention is unknown too
+        disk.update(store_bytes=None, store_bytes_per_day=None)
+    observed = [*probes.problems, *disk_problems(disk)]
+    problems = diagnose(activity, quorum, heartbeats, now_seconds, observed)
+    leader = heartbeats.get(f"syncer/{activity.leader}")
+    return {
+        "problems": [problem.as_plain() for problem in problems],
+        "phase": activity.phase,
+        "position": activity.position,
+        "step": activity.step,
+        "leader": activity.leader or None,
+        "fence": activity.fence,
+        "leader_waits": leader.text("waiting") if leader else "",
+        "syncers_heard": sorted(b.sender for b in heartbeats.values() if b.role == "syncer"),
+        "mergers": _merger_reports(heartbeats),
+        "pace_seconds": activity.pace_seconds or None,
+        "refusals": recent_refusals(activity, now_seconds),
+        "disk": disk,
+    }
+
+
+def _merger_reports(heartbeats: Mapping[str, Heartbeat]) -> list[StatusReport]:
+    """The mergers that send heartbeats; `merges` counts from the start of the process."""
+    active = sorted((b for b in heartbeats.values() if b.role == "merger"), key=lambda b: b.sender)
+    return [
+        {"merger": b.sender, "merges": b.count("merges"), "working": b.count("working")}
+        for b in active
+    ]
+
+
+def _presence_report(
+    id_: str, learner: Presence, heartbeat: Heartbeat | None, now_seconds: float
+) -> StatusReport:
+    """What is known of a learner without the syncer's state."""
+    waiting = heartbeat.text("waiting") if heartbeat else ""
+    return {
+        "learner": id_,
+        "state": _learner_state(learner, heartbeat, waiting),
+        "incarnation": heartbeat.count("incarnation") if heartbeat else None,
+        "step": heartbeat.count("learner_step") if heartbeat else None,
+        "tokens": heartbeat.count("tokens_trained") if heartbeat else None,
+        "tokens_per_second": _rate(heartbeat) if heartbeat and learner.status == "live" else 0.0,
+        "loss": heartbeat.number("loss") if heartbeat else None,
+        **dict.fromkeys(("lag_versions", "last_round", "last_fragment")),
+        "waiting": waiting or None,
+        "quarantined_for": learner.why if learner.status == "quarantined" else None,
+        "replaced": len(repeated_replacements(learner, now_seconds)),
+    }
+
+
+def _rate(heartbeat: Heartbeat) -> float:
+    """Tokens a second as the learner measures them; older releases report only a step time."""
+    rate = heartbeat.number("tokens_per_second")
+    if rate is None:
+        seconds = heartbeat.count("learner_step") * heartbeat.seconds("step_seconds")
+        rate = heartbeat.count("tokens_trained") / seconds if seconds else 0.0
+    return rate if 0 <= rate <= COUNT_MAX else 0.0
+
+
+def _learner_report(
+    view: RunView, learner: Learner, heartbeat: Heartbeat | None, now_seconds: float
+) -> StatusReport:
+    presence = replace(view.activity.learners[learner.id], status=learner.status)
+    heard = _presence_report(learner.id, presence, heartbeat, now_seconds)
+    step, loss = max(learner.learner_step, heard["step"] or 0), heard["loss"]
+    answered = view.last_answers.get(learner.id)
+    newest = view.state.versions
+    return {
+        **heard,
+        "incarnation": learner.incarnation,
+        "step": step,
+        "tokens": max(learner.tokens_trained, heard["tokens"] or 0),
+        "lag_versions": max(
+            (a - b for a, b in zip(newest, learner.adopted, strict=True)), default=0
+        ),
+        "loss": (learner.loss if loss is None else loss) if step else None,
+        "last_round": answered[0] if answered else None,
+        "last_fragment": answered[1] if answered else None,
+        "quarantined_for": learner.marked_for if learner.status == "quarantined" else None,
+    }
+
+
+def _learner_state(learner: Presence, heartbeat: Heartbeat | None, waiting: str) -> str:
+    if learner.status != "live":
+        return learner.status
+    if heartbeat is None:
+        return "silent"
+    return "waiting" if waiting else "training"
+
+
+def _round_report(view: RunView, round_: Round, now_seconds: float) -> StatusReport:
+    state = view.state
+    opened = view.opened_seconds.get(round_.number, now_seconds)
+    if round_.is_open:
+        answered = [offer.learner for offer in offers_for_round(state, round_)]
+    else:
+        answered = sorted(state.offers[p].learner for p in round_.offers if p in state.offers)
+    return {
+        "round": round_.number,
+        "fragment": round_.fragment,
+        "version": round_.version,
+        "phase": "open" if round_.is_open else "merging",
+        "answered": answered,
+        "missed": list(decide_window(state, round_).missed) if round_.is_open else [],
+        "seconds": max(0.0, now_seconds - opened),
+    }
+
+
+def _round_seconds(view: RunView) -> float | None:
+    """The median time between the newest rounds; None before the second round."""
+    newest = list(view.opened_seconds.values())[-RECENT_ROUNDS - 1 :]
+    gaps = [after - before for before, after in pairwise(newest)]
+    return median(gaps) if gaps else None
+
+
+def _merged_and_settled(state: RunState) -> tuple[int, int]:
+    merged = settled = 0
+    for id_ in sorted(state.learners):
+        for fragment in range(len(state.versions)):
+            fates = state.learners[id_].token_fates(fragment)
+            merged += fates["merged"]
+            settled += sum(fates.values()) - fates["open"]
+    return merged, settled
+
+
+def _goodput(view: RunView, share: float | None, now_seconds: float) -> float | None:
+    """The share of all learner time that went into steps whose work was merged."""
+    useful = allocated = 0.0
+    end = view.time_seconds if view.state.closed else now_seconds
+    for id_ in sorted(view.active_periods):
+        learner = view.state.learners[id_]
+        for period in view.active_periods[id_]:
+            is_active = period.ended_seconds is None
+            last_step = learner.learner_step if is_active else period.ended_step
+            last_seconds = end if period.ended_seconds is None else period.ended_seconds
+            useful += max(0, last_step - period.began_step) * (learner.step_seconds or 0.0)
+            allocated += last_seconds - period.began_seconds
+    if share is None or allocated <= 0:
+        return None
+    return min(1.0, useful / allocated) * share

@@ -1,0 +1,131 @@
+"""The one reducer from events to what a person sees: in `status`, metrics, demo and page.
+
+Pure. The times of records appear in ages and shares that people read; no decision uses them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass, field
+
+from decodiloco.health.activity import RunActivity
+from decodiloco.protocol.machine import fold, initial_state
+from decodiloco.protocol.state import RunState
+from decodiloco.store.run.opening import Opening
+from streams.envelope import Envelope
+from streams.events import (
+    DeltaOffered,
+    EvaluationReported,
+    LearnerJoined,
+    LearnerLeft,
+    LearnerLost,
+    RoundOpened,
+)
+
+RECENT_ROUNDS = 8
+
+
+@dataclass(slots=True)
+class ActivePeriod:
+    """The time from a learner's join to its end, if it has ended."""
+
+    began_seconds: float
+    began_step: int
+    ended_seconds: float | None = None
+    ended_step: int = 0
+
+
+@dataclass(slots=True)
+class RunView:
+    """The syncer's state, plus what only people look at.
+
+    `opened_seconds` has the unmerged rounds and the most recent ones, `last_answers` each learner's
+    last round and fragment, `departures` how each learner left last.
+    """
+
+    state: RunState
+    time_seconds: float = 0.0
+    activity: RunActivity = field(default_factory=RunActivity)
+    opened_seconds: dict[int, float] = field(default_factory=dict)
+    last_answers: dict[str, tuple[int, int]] = field(default_factory=dict)
+    active_periods: dict[str, list[ActivePeriod]] = field(default_factory=dict)
+    departures: dict[str, LearnerLeft] = field(default_factory=dict)
+    evaluations: list[EvaluationReported] = field(default_factory=list)
+
+    def apply(
+        self, envelope: Envelope, next_state: Callable[[RunState, Envelope], RunState] = fold
+    ) -> None:
+        """Apply the next event of the tape."""
+        self.state = next_state(self.state, envelope)
+        self.activity.apply(envelope)
+        self.activity.growth.keep_merges = self.state.keep_merges
+        self.time_seconds = envelope.time_seconds
+        match envelope.event:
+            case RoundOpened(round=number):
+                self.opened_seconds[number] = envelope.time_seconds
+                self._drop_old_rounds()
+            case DeltaOffered(learner=learner, round=number, fragment=fragment):
+                self.last_answers[learner] = (number, fragment)
+            case EvaluationReported() as evaluation:
+                self.evaluations.append(evaluation)
+            case LearnerJoined(learner=learner, learner_step=step):
+                self._end_active_period(learner)
+                period = ActivePeriod(envelope.time_seconds, step)
+                self.active_periods.setdefault(learner, []).append(period)
+            case LearnerLeft(learner=learner) | LearnerLost(learner=learner) as end:
+                if isinstance(end, LearnerLeft):
+                    self.departures[learner] = end
+                if self.state.learners[learner].status != "live":
+                    self._end_active_period(learner)
+            case _:
+                pass
+
+    def compact(self) -> None:
+        """Drop what no later status report needs, so that the size does not grow with the tape.
+
+        Of the evaluations, the first on each text and the newest remain. A learner's ended periods
+        become one of the same total length.
+        """
+        first = {each.dataset_digest: each for each in reversed(self.evaluations[:-1])}
+        self.evaluations = [*first.values(), *self.evaluations[-1:]]
+        for periods in self.active_periods.values():
+            if len(ended := periods[:-1]) > 1:
+                seconds = sum((each.ended_seconds or 0.0) - each.began_seconds for each in ended)
+                steps = sum(max(0, each.ended_step - each.began_step) for each in ended)
+                periods[:-1] = [ActivePeriod(0.0, 0, seconds, steps)]
+        self.activity.compact(self.state.offers)
+
+    def comparable_evaluations(self) -> list[EvaluationReported]:
+        """The evaluations on the same held-out text as the newest one."""
+        every = self.evaluations
+        return [each for each in every if each.dataset_digest == every[-1].dataset_digest]
+
+    def finished_digests(self) -> dict[str, bool]:
+        """For each learner that finished: whether its model is the one the run closed with."""
+        closed = self.state.closed
+        return {
+            learner: left.digest == closed.digest
+            for learner, left in sorted(self.departures.items())
+            if closed and left.reason == "finished" and left.digest
+        }
+
+    def _drop_old_rounds(self) -> None:
+        for number in list(self.opened_seconds)[: -RECENT_ROUNDS - 1]:
+            if number not in self.state.rounds:
+                del self.opened_seconds[number]
+
+    def _end_active_period(self, learner: str) -> None:
+        periods = self.active_periods.get(learner, [])
+        if periods and periods[-1].ended_seconds is None:
+            periods[-1].ended_seconds = self.time_seconds
+            periods[-1].ended_step = self.state.learners[learner].learner_step
+
+
+def empty_view(opening: Opening) -> RunView:
+    """The view of a run before its first event."""
+    view = RunView(initial_state(opening), activity=RunActivity(step=0))
+    view.activity.growth.blob_bytes = sum(manifest.bytes for manifest in opening.fragments)
+    view.activity.growth.checkpoints_kept = opening.run.retention.checkpoints_kept
+    if steps := opening.run.end.steps:  # closing adds a round of each fragment
+        view.activity.growth.end_merges = steps + len(opening.fragments)
+    return view

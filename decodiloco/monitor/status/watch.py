@@ -1,0 +1,268 @@
+"""`decodiloco status`: show the report once, or every second."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import nullcontext
+from math import isfinite
+
+from decodiloco.config.times import (
+    STATUS_REFRESH_SECONDS,
+    STATUS_SLOW_STORE_SECONDS,
+    STATUS_STORE_SECONDS,
+)
+from decodiloco.connect.run_connection import RunAddress
+from decodiloco.errors import StoreUnreachable
+from decodiloco.health.problems import format_size
+from decodiloco.monitor.status.reader import open_reader
+from decodiloco.monitor.status.report import StatusReport
+from streams.errors import Failure
+from streams.json_text import to_json
+
+VERSIONS_SHOWN_MAX = 32
+SLOW_PACE_RATIO = 1.25  # rounds this much slower than their pace are reported
+
+
+async def read_status(address: RunAddress) -> StatusReport:
+    """The status of a run now."""
+    async with open_reader(address, STATUS_SLOW_STORE_SECONDS) as reader:
+        return await reader.read()
+
+
+async def print_status(address: RunAddress, as_json: bool, wait_seconds: float | None) -> None:
+    """Print the status, then raise the failure that left it incomplete, if any.
+
+    Without `wait_seconds`, a store that no process of the run waits for gets a second, longer try.
+    """
+    report, failure = await _read_and_print(address, as_json, wait_seconds or STATUS_STORE_SECONDS)
+    if wait_seconds is None and _may_be_slow(report, failure):
+        async with open_reader(address, STATUS_SLOW_STORE_SECONDS) as reader:
+            report, failure = await reader.read(), reader.failure
+        if failure is None and not as_json:
+            lines = *problem_lines(report["problems"]), *format_report(report)
+            print("\nThe store is only slow. The complete status:", *lines, sep="\n", flush=True)
+    if as_json:
+        print(to_json(report), flush=True)
+    if failure is not None:
+        raise failure
+
+
+def _may_be_slow(report: StatusReport, failure: Failure | None) -> bool:
+    waits = report["leader_waits"], *(learner["waiting"] or "" for learner in report["learners"])
+    return isinstance(failure, StoreUnreachable) and not any("store" in wait for wait in waits)
+
+
+async def _read_and_print(
+    address: RunAddress, as_json: bool, wait_seconds: float
+) -> tuple[StatusReport, Failure | None]:
+    """Unless `as_json`, prints each part as soon as it is known."""
+    shown: list[str] = []
+
+    def print_problems(report: StatusReport) -> None:
+        for line in problem_lines([p for p in report["problems"] if p["kind"] not in shown]):
+            print(line, flush=True)
+        shown.extend(problem["kind"] for problem in report["problems"])
+
+    async with open_reader(address, wait_seconds) as reader:
+        report = await reader.read(None if as_json else print_problems)
+        if not as_json:
+            print_problems(report)
+            print("\n".join(format_report(report)), flush=True)
+        return report, reader.failure
+
+
+async def watch_status(address: RunAddress, as_json: bool, wait_seconds: float) -> None:
+    """Show the status every second until the run is closed and its learners have left.
+
+    `as_json` prints one object a line.
+    """
+    from rich.console import Console  # only needed here
+    from rich.live import Live
+    from rich.text import Text
+
+    console = Console()
+    is_screen = console.is_terminal and not console.is_dumb_terminal and not as_json
+    async with open_reader(address, wait_seconds) as reader:
+        with Live(console=console, auto_refresh=False) if is_screen else nullcontext() as live:
+            while True:
+                report = await reader.read()
+                lines = [*problem_lines(report["problems"]), *format_report(report)]
+                text = to_json(report) if as_json else "\n".join(lines)
+                if live is None:
+                    print(text, flush=True)
+                else:
+                    live.update(Text(text), refresh=True)
+                states = {learner["state"] for learner in report["learners"]}
+                if report["phase"] == "closed" and states <= {"left", "lost", "quarantined"}:
+                    return
+                await asyncio.sleep(STATUS_REFRESH_SECONDS)
+
+
+# The report of `status` as plain text.
+
+
+def problem_lines(problems: list[StatusReport]) -> list[str]:
+    """Two lines for each problem: what is wrong, and what to do."""
+    return [
+        line
+        for each in problems
+        for line in (
+            f"{each['severity'].upper():<11}{each['text']}",
+            f"  to do    {each['advice']}",
+        )
+    ]
+
+
+def format_report(report: StatusReport) -> list[str]:
+    """The lines that follow the problems."""
+    if not report["complete"]:
+        return _partial_lines(report)
+    is_open = report["phase"] == "open"
+    of = f" of {report['end_steps']}" if report["end_steps"] and is_open else ""
+    return [
+        f"run        {report['run']}: {report['phase']} at step {report['step']}{of}, "
+        f"position {report['position']}",
+        f"syncer     {_syncer_text(report)}",
+        *_merger_lines(report),
+        f"tokens     {report['tokens']:,}, {report['tokens_per_second']:,.0f} a second; "
+        f"merged {_format_percent(report['share_merged'])}; "
+        f"goodput {_format_percent(report['goodput'])}",
+        f"loss       {_loss_text(report)}",
+        f"versions   {_versions_text(report['versions'])}",
+        *_retention_lines(report),
+        *_disk_lines(report["disk"]),
+        *(_slow_pace_lines(report) if is_open else []),
+        "",
+        *_learner_lines(report),
+        *([""] if report["rounds"] else []),
+        *(_round_line(round_) for round_ in report["rounds"]),
+    ]
+
+
+def _partial_lines(report: StatusReport) -> list[str]:
+    if report["position"] is None:
+        return [f"run        {report['run']}: its state is unknown until its log is restored"]
+    step = "" if report["step"] is None else f"step {report['step']}, "
+    return [
+        f"run        {report['run']}: {report['phase']} at {step}position {report['position']} "
+        "(from NATS alone)",
+        f"syncer     {_syncer_text(report)}",
+        *_merger_lines(report),
+        f"tokens     {report['tokens_per_second']:,.0f} a second",
+        *_disk_lines(report["disk"]),
+        "",
+        *_learner_lines(report),
+    ]
+
+
+def _disk_lines(disk: StatusReport) -> list[str]:
+    lines = []
+    for name in ("store", "log"):
+        size, per_day = disk[f"{name}_bytes"], disk[f"{name}_bytes_per_day"]
+        free = [each["free_bytes"] for each in disk["disks"] if each["holds"] == name]
+        parts = [
+            *([] if size is None else [format_size(size)]),
+            *([] if per_day is None else [f"grows by {format_size(per_day)} a day"]),
+            *([f"{format_size(min(free))} free"] if free else []),
+        ]
+        if parts:
+            lines.append(f"{name:<11}{'; '.join(parts)}")
+    return lines
+
+
+def _syncer_text(report: StatusReport) -> str:
+    leader, heard = report["leader"], report["syncers_heard"]
+    if report["phase"] == "closed":
+        return f"run closed by {leader} (fence {report['fence']})"
+    others = ", ".join(syncer for syncer in heard if syncer != leader)
+    if leader in heard:
+        waits = f", waits for the {report['leader_waits']}" if report["leader_waits"] else ""
+        return f"{leader} leads (fence {report['fence']}){waits}; standby: {others or 'none'}"
+    lost = f"leader {leader} (fence {report['fence']}) is SILENT" if leader else "no leader"
+    if others:
+        return f"{lost}; {others} will take over"
+    return lost
+
+
+def _merger_lines(report: StatusReport) -> list[str]:
+    lines = [
+        f"{item['merger']}: {item['merges']:,} merges done, {item['working']} in progress"
+        for item in report["mergers"]
+    ]
+    return [f"{'' if number else 'mergers':<11}{line}" for number, line in enumerate(lines)]
+
+
+def _versions_text(versions: list[int]) -> str:
+    if len(versions) > VERSIONS_SHOWN_MAX:
+        return f"{min(versions)} to {max(versions)} in {len(versions)} fragments"
+    return " ".join(str(version) for version in versions)
+
+
+def _retention_lines(report: StatusReport) -> list[str]:
+    if not (report["horizon"] or report["keep_merges"]):
+        return []
+    horizon = report["horizon"]
+    exact = f"complete from position {horizon} on" if horizon else "complete"
+    keeps = f"at least {report['keep_merges']} merges" if report["keep_merges"] else "everything"
+    return [f"blobs      {exact}; retention keeps {keeps}"]
+
+
+def _slow_pace_lines(report: StatusReport) -> list[str]:
+    """Shown when rounds open more slowly than their pace because older ones are still open."""
+    pace, each = report["pace_seconds"], report["round_seconds"]
+    if pace is None or each is None or each <= SLOW_PACE_RATIO * pace:
+        return []
+    return [
+        f"pace       a round every {each:.2f} s instead of {pace:.2f} s: see below who is missing;",
+        "           `decodiloco doctor` measures the network",
+    ]
+
+
+def _learner_lines(report: StatusReport) -> list[str]:
+    learners = report["learners"]
+    if not learners:
+        return []
+    width = max(8, *(len(learner["learner"]) for learner in learners))
+    return [
+        f"{'learner':<{width}}  {'state':<13}{'step':>8}{'tokens/s':>10}{'lag':>5}{'loss':>8}"
+        "  last answer",
+        *(_learner_line(learner, width) for learner in learners),
+    ]
+
+
+def _learner_line(learner: StatusReport, width: int) -> str:
+    state = f"waits: {learner['waiting']}" if learner["waiting"] else learner["state"]
+    if learner["replaced"] and state in ("training", "silent"):
+        state = "duplicate id"
+    has_loss = learner["loss"] is not None and isfinite(learner["loss"])
+    loss = f"{learner['loss']:.3f}" if has_loss else "-"
+    step, lag = ("-" if learner[key] is None else learner[key] for key in ("step", "lag_versions"))
+    answer = "-" if lag == "-" else "none"
+    if learner["last_round"] is not None:
+        answer = f"round {learner['last_round']}, fragment {learner['last_fragment']}"
+    return (
+        f"{learner['learner']:<{width}}  {state:<13}{step:>8}"
+        f"{learner['tokens_per_second']:>10,.0f}{lag:>5}{loss:>8}  {answer}"
+    )
+
+
+def _round_line(round_: StatusReport) -> str:
+    missing = ", ".join(round_["missed"])
+    age = f" for {round_['seconds']:.0f} s" if round_["seconds"] >= 1 else ""
+    answers = f"missing{age}: {missing}" if missing else "all answered"
+    return (
+        f"round {round_['round']}: fragment {round_['fragment']}, version {round_['version']}, "
+        f"{round_['phase']}; {answers}"
+    )
+
+
+def _format_percent(share: float | None) -> str:
+    return "-" if share is None else f"{100 * share:.0f} %"
+
+
+def _loss_text(report: StatusReport) -> str:
+    if report["loss_last"] is None:
+        return "not evaluated yet"
+    first, last, step = report["loss_first"], report["loss_last"], report["loss_step"]
+    before = "" if first == last else f"{first:.3f} -> "
+    return f"{before}{last:.3f} at step {step} (held-out)"

@@ -1,0 +1,1 @@
+"""Sends a run's metrics to TensorBoard, W&B, MLflow or Trackio."""

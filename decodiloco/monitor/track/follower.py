@@ -1,0 +1,186 @@
+"""Follows a tape and sends its points. The cursor is saved after the tracker has taken them."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Callable
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import AsyncExitStack
+from dataclasses import dataclass
+from functools import partial
+from importlib import import_module
+from importlib.util import find_spec
+from pathlib import Path
+from typing import TypeVar
+
+from decodiloco.config.origins import redacted_text
+from decodiloco.config.times import TRACK_EVALUATION_SECONDS, TRACK_LOG_SECONDS, TRACK_POLL_SECONDS
+from decodiloco.connect.run_connection import RunAddress
+from decodiloco.errors import Disagreement
+from decodiloco.monitor.track.feed import ROLE, RecordFeed
+from decodiloco.monitor.track.points import PointFold, TrackedPoint
+from decodiloco.monitor.track.tracker import (
+    TrackCursor,
+    TrackedRun,
+    Tracker,
+    flat_settings,
+    locked_cursor,
+    save_cursor,
+)
+from decodiloco.process.logs import get_logger
+from streams.envelope import Envelope
+from streams.errors import AskedWrongly, Failure, Trouble
+from streams.sanitize import sanitize
+
+T = TypeVar("T")
+CLASS_NAMES = {
+    "tensorboard": "TensorBoardTracker",
+    "wandb": "WandbTracker",
+    "mlflow": "MlflowTracker",
+    "trackio": "TrackioTracker",
+}
+
+
+@dataclass(frozen=True, slots=True)
+class TrackOptions:
+    """The options of the command."""
+
+    tracker: str
+    folder: Path
+    project: str
+    once: bool
+    wait_seconds: float
+
+
+@dataclass(slots=True)
+class TrackResult:
+    """The keys of `--json`. `points` are those that this process sent."""
+
+    run: str
+    to: str
+    where: str | None = None
+    points: int = 0
+    position: int = 0
+    step: int = 0
+    closed: bool = False
+
+
+class TrackFollower:
+    """`result` is also valid after `run` was cancelled."""
+
+    def __init__(self, address: RunAddress, options: TrackOptions) -> None:
+        self.result = TrackResult(address.run, options.tracker)
+        self._options = options
+        self._thread = TrackerThread(options.tracker)
+        self._feed = RecordFeed(address)
+        self._log = get_logger(ROLE)
+
+    async def run(self) -> None:
+        """Returns when the run is closed, or with `once` at the end of the tape."""
+        options, thread = self._options, self._thread
+        async with AsyncExitStack() as stack:
+            stack.push_async_callback(self._feed.close)
+            first, opening = await self._feed.open(options.wait_seconds)
+            name = f"{opening.run.name}-{first.digest.hex()[:8]}"
+            folder = options.folder / options.tracker / name
+            try:
+                cursor = stack.enter_context(locked_cursor(folder))
+            except OSError as error:
+                raise Trouble(f"folder {folder}: {error.strerror}; choose another --dir") from None
+            await self._check_cursor(cursor, folder)
+            settings = flat_settings(opening.run.model_dump(mode="json"))
+            run = TrackedRun(name, options.project, folder, first.time_seconds, settings)
+            stack.callback(thread.close)
+            tracker = await thread.open(run, cursor)
+            stack.push_async_callback(thread.call, lambda: tracker.close(self.result.closed))
+            self.result.where = tracker.where
+            self._log.info("tracking", where=tracker.where, after_position=tracker.resume_after)
+            await self._follow(PointFold(opening), tracker, folder)
+
+    async def _check_cursor(self, cursor: TrackCursor, folder: Path) -> None:
+        if not cursor.position:
+            return
+        records = await self._feed.read(cursor.position - 1)
+        if not records and self._feed.outage is not None:
+            raise self._feed.outage
+        if not records or records[0].digest.hex() != cursor.digest:
+            raise Disagreement(
+                f"{folder}: the event that was sent for position {cursor.position} is not on the "
+                "tape. If the run was restored without it, track it with a new --dir and --project"
+            )
+
+    async def _follow(self, fold: PointFold, tracker: Tracker, folder: Path) -> None:
+        def send(points: list[TrackedPoint], last: Envelope) -> None:
+            receipt, digest = tracker.send(points), last.digest.hex()
+            save_cursor(folder, TrackCursor(position=last.position, digest=digest, receipt=receipt))
+            self.result.points += len(points)
+
+        result, clock = self.result, asyncio.get_running_loop().time
+        logged_at = clock()
+        async for records in self._batches(fold):
+            every = filter(None, map(fold.apply, records))
+            if points := [each for each in every if each.position > tracker.resume_after]:
+                last = records[points[-1].position - records[0].position]
+                await self._thread.call(partial(send, points, last))
+            result.position, result.step = fold.state.position, fold.state.step
+            result.closed = fold.state.closed is not None
+            if clock() - logged_at >= TRACK_LOG_SECONDS:
+                logged_at = clock()
+                self._log.info("progress", step=result.step, points_sent=result.points)
+
+    async def _batches(self, fold: PointFold) -> AsyncIterator[list[Envelope]]:
+        """The last evaluation is recorded after RunClosed, so it is waited for."""
+        waited_seconds = 0.0
+        while True:
+            if records := await self._feed.read(fold.state.position):
+                yield records
+                continue
+            if self._options.once:
+                return
+            if fold.state.closed is not None:
+                if fold.evaluated_step in (None, fold.state.step):
+                    return
+                if self._feed.outage is not None or waited_seconds >= TRACK_EVALUATION_SECONDS:
+                    self._log.warning("the last step has no evaluation; track again if it gets one")
+                    return
+                if not waited_seconds:
+                    self._log.info("the run is closed; waiting for its last evaluation")
+                waited_seconds += TRACK_POLL_SECONDS
+            await asyncio.sleep(TRACK_POLL_SECONDS)
+
+
+# Loads a tracker, and runs its blocking calls in order on one thread.
+
+
+class TrackerThread:
+    """Raises AskedWrongly if the tracker's package is not installed."""
+
+    def __init__(self, name: str) -> None:
+        if find_spec(name) is None:
+            raise AskedWrongly(f'--to {name} needs that package; pip install "decodiloco[{name}]"')
+        self.name = name
+        self._executor = ThreadPoolExecutor(1, name)
+
+    async def open(self, run: TrackedRun, cursor: TrackCursor) -> Tracker:
+        def construct() -> Tracker:
+            module = import_module(f"decodiloco.monitor.track.to_{self.name}")
+            kind: type[Tracker] = getattr(module, CLASS_NAMES[self.name])
+            return kind(run, cursor)
+
+        return await self.call(construct)
+
+    async def call(self, work: Callable[[], T]) -> T:
+        """Raises Trouble for any error: each package has its own exception classes."""
+        try:
+            return await asyncio.wrap_future(self._executor.submit(work))
+        except Failure:
+            raise
+        except Exception as error:
+            text = redacted_text(str(error))
+            raise Trouble(
+                f"{self.name} failed ({type(error).__name__}: {sanitize(text[:500])}); "
+                "when that is fixed, the same command continues"
+            ) from error
+
+    def close(self) -> None:
+        self._executor.shutdown()

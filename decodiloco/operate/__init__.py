@@ -1,0 +1,1 @@
+"""An operator's jobs: doctor, keys, retention, archive and restore."""

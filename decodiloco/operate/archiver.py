@@ -1,0 +1,220 @@
+"""`decodiloco archive`: copies the tape to the object store in segments.
+
+It polls the tape's end every second with up to three small requests and reads events only when a
+segment is due. It is safe to kill: the next archiver resumes after the newest stored segment.
+
+An old copy of the tape may still reach the archive's end. So each poll looks for the newest record
+of the poll before, and the store is asked at the start and after a gap between polls.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from dataclasses import dataclass
+
+from decodiloco.config.times import (
+    ARCHIVE_COMPLETE_SECONDS,
+    ARCHIVE_DENIED_SECONDS_MAX,
+    ARCHIVE_POLL_SECONDS,
+    ARCHIVE_STOP_SECONDS_MAX,
+)
+from decodiloco.connect.archive import encode_archive_segment, find_archive_end
+from decodiloco.connect.run_connection import RunAddress, connect_run
+from decodiloco.connect.tape_check import compare_with_store
+from decodiloco.errors import StoreDenied, StoreUnreachable
+from decodiloco.health.waits import DenialLimit, Waits
+from decodiloco.process.logs import get_logger
+from decodiloco.process.signals import handled_signals
+from decodiloco.store.blobs import BlobStore
+from streams.chain import Chain
+from streams.envelope import Envelope
+from streams.errors import ServerUnreachable, Trouble
+from streams.events import RunClosed
+from streams.last_known_record import altered_error, truncated_error
+from streams.segment import RECORDS_MAX
+from streams.tape import BATCH_MAX, Tape, read_existing
+
+END_READS_MAX = 4  # a just-deposed stream leader may still serve stale reads
+GAP_POLLS = 3  # after so many missed polls, events may have been written and lost unseen
+
+
+@dataclass(frozen=True, slots=True)
+class ArchiveResult:
+    """The last archived position, and how many events and segments this call added."""
+
+    position: int
+    event_count: int
+    segment_count: int
+
+
+class Archiver:
+    """Appends a run's new events to its archive. Create it with `open`."""
+
+    def __init__(self, tape: Tape, store: BlobStore, chain: Chain, is_mirror: bool = False) -> None:
+        self.chain = chain
+        self.event_count = 0
+        self.segment_count = 0
+        self.is_run_closed = False
+        self._tape = tape
+        self._store = store
+        # A region's mirror may lag behind the store for any time.
+        self._is_mirror = is_mirror
+        # The newest record that was seen. Its digest covers all before it, the archived ones too.
+        self._seen = chain
+        self._clock = asyncio.get_running_loop().time
+        self._polled_at = -math.inf
+        # Kept until it is stored, so that every retry uploads the same bytes.
+        self._encoded_segment: tuple[str, bytes, Chain] | None = None
+        self._log = get_logger("archive")
+
+    @classmethod
+    async def open(cls, tape: Tape, store: BlobStore, is_mirror: bool = False) -> Archiver:
+        """Find the end of the archive and check that it matches this tape.
+
+        Raises SegmentCorrupt if the newest segment was altered, and as `count_pending` does.
+        """
+        chain = await asyncio.to_thread(find_archive_end, store, tape.run)
+        archiver = cls(tape, store, chain, is_mirror)
+        await archiver.count_pending()
+        if chain.position:
+            recent = await tape.read(max(0, chain.position - BATCH_MAX))
+            archived = [record for record in recent if record.position <= chain.position]
+            archiver._note_closing(archived)
+        return archiver
+
+    async def count_pending(self) -> int:
+        """The number of unarchived events.
+
+        Raises ChainBroken if a record that was seen or archived is gone or altered, and TapeBehind
+        if the store proves events that the tape does not have.
+        """
+        self._seen = await self._read_end()
+        has_gap = self._clock() - self._polled_at >= GAP_POLLS * ARCHIVE_POLL_SECONDS
+        if has_gap and not self._is_mirror:
+            await compare_with_store(self._tape, self._store, may_read_archive=True)
+        self._polled_at = self._clock()
+        return self._seen.position - self.chain.position
+
+    async def _read_end(self) -> Chain:
+        """The tape's end, which must continue the newest record that was seen."""
+        seen, tape = self._seen, f"the tape of run {self._tape.run}"
+        for _ in range(END_READS_MAX):
+            last, end = await self._tape.last(), seen
+            # The new end is read first: a tape that is replaced between the two reads then fails
+            # this check or the next.
+            if last > seen.position:
+                (newest,) = await read_existing(self._tape, last - 1, 1)
+                end = Chain(seen.run, newest.position, newest.digest)
+            if seen.position == 0:
+                return end
+            found = await self._tape.read(seen.position - 1, 1)
+            if found and found[0].digest != seen.digest:
+                raise altered_error(tape, seen.position, seen.digest, found[0].digest)
+            if found and last >= seen.position:
+                return end
+            await asyncio.sleep(ARCHIVE_POLL_SECONDS / END_READS_MAX)
+        raise truncated_error(tape, seen.position, last)
+
+    async def archive_pending(self, pending: int) -> None:
+        """Archive the next `pending` events, one segment at a time."""
+        end = self.chain.position + pending
+        while self.chain.position < end:
+            if self._encoded_segment is None:
+                records = await self._read_events(min(end, self.chain.position + RECORDS_MAX))
+                key, payload = encode_archive_segment(self.chain, records)
+                after = Chain(self.chain.run, records[-1].position, records[-1].digest)
+                self._encoded_segment = key, payload, after
+                self._note_closing(records)
+            key, payload, after = self._encoded_segment
+            await asyncio.to_thread(self._store.put, key, [payload])
+            self._log.info("archived", key=key, to=after.position, bytes=len(payload))
+            self.event_count += after.position - self.chain.position
+            self.segment_count += 1
+            self.chain, self._encoded_segment = after, None
+
+    async def _read_events(self, stop: int) -> list[Envelope]:
+        records: list[Envelope] = []
+        after = self.chain.position
+        while after < stop:
+            batch = await read_existing(self._tape, after, min(BATCH_MAX, stop - after))
+            records += batch
+            after = batch[-1].position
+        return records
+
+    def _note_closing(self, records: list[Envelope]) -> None:
+        self.is_run_closed |= any(isinstance(record.event, RunClosed) for record in records)
+
+
+async def archive(
+    tape: Tape,
+    store: BlobStore,
+    stop: asyncio.Event,
+    age_seconds: float,
+    once: bool = False,
+    is_mirror: bool = False,
+) -> ArchiveResult:
+    """Archive until the run is closed and idle or `stop` is set; with `once`, to the current end.
+
+    The loop retries while NATS or the store is unreachable. Raises Corrupt if the tape or the
+    archive was altered, PermissionDenied, and StoreDenied at the start or if it lasts.
+    """
+    archiver = await Archiver.open(tape, store, is_mirror)
+    if once:
+        await archiver.archive_pending(await archiver.count_pending())
+    else:
+        await _archive_until_closed(archiver, stop, age_seconds)
+    return ArchiveResult(archiver.chain.position, archiver.event_count, archiver.segment_count)
+
+
+async def _archive_until_closed(
+    archiver: Archiver, stop: asyncio.Event, age_seconds: float
+) -> None:
+    clock = asyncio.get_running_loop().time
+    since: float | None = None  # when the oldest pending event was first seen
+    active_at = clock()
+    waits, denial = Waits("archive"), DenialLimit(clock, ARCHIVE_DENIED_SECONDS_MAX)
+    while not stop.is_set():
+        try:
+            pending = await archiver.count_pending()
+            if pending:
+                active_at = clock()
+                since = active_at if since is None else since
+            if pending >= RECORDS_MAX or (since is not None and clock() - since >= age_seconds):
+                await archiver.archive_pending(pending)
+                since = None
+        except (ServerUnreachable, StoreUnreachable, StoreDenied) as error:
+            denial.check(error)
+            waits.begin("tape" if isinstance(error, ServerUnreachable) else "store", str(error))
+        else:
+            denial.reset()
+            waits.end()
+        is_idle = since is None and clock() - active_at >= ARCHIVE_COMPLETE_SECONDS
+        if archiver.is_run_closed and is_idle:
+            return
+        try:
+            async with asyncio.timeout(ARCHIVE_POLL_SECONDS):
+                await stop.wait()
+        except TimeoutError:
+            continue
+    try:
+        async with asyncio.timeout(ARCHIVE_STOP_SECONDS_MAX):
+            await archiver.archive_pending(await archiver.count_pending())
+    except TimeoutError:
+        raise Trouble(
+            f"run {archiver.chain.run}: stopping, but the events after position "
+            f"{archiver.chain.position} could not be archived within "
+            f"{ARCHIVE_STOP_SECONDS_MAX:.0f} s; run `decodiloco archive --once`"
+        ) from None
+
+
+async def run_archive(address: RunAddress, age_seconds: float, once: bool) -> ArchiveResult:
+    """Connect to a run and archive it. A stop signal flushes the pending events first."""
+    from streams.nats.provision import has_mirror  # the client loads only where it is used
+
+    stop = asyncio.Event()
+    for number in handled_signals():
+        asyncio.get_running_loop().add_signal_handler(number, stop.set)
+    async with connect_run(address, "archive") as connection:
+        is_mirror = await has_mirror(connection.connection, address.run)
+        return await archive(connection.tape, connection.store, stop, age_seconds, once, is_mirror)

@@ -1,0 +1,319 @@
+"""The checks of `doctor` that do I/O: installation, NATS server and store."""
+
+from __future__ import annotations
+
+import asyncio
+import importlib
+import importlib.metadata
+import os
+import platform
+import secrets
+import statistics
+import time
+from collections.abc import Callable, Sequence
+from contextlib import closing, suppress
+from pathlib import Path
+
+from blake3 import blake3
+
+import decodiloco
+from decodiloco.config import Config
+from decodiloco.connect.backends import open_backends
+from decodiloco.connect.tape_check import check_tape
+from decodiloco.errors import BlobMissing, Disagreement, StoreDenied, StoreUnreachable
+from decodiloco.store.backends.local import LocalStore
+from decodiloco.store.backends.open_store import open_store
+from decodiloco.store.formats.codecs import encoded_bytes
+from decodiloco.store.run.stored_opening import read_opening
+from streams.access.permissions import MESSAGES_OF, SENDING_ROLES
+from streams.codec import make_envelope
+from streams.envelope import Envelope, genesis_digest
+from streams.errors import PermissionDenied, StreamMissing, Trouble
+from streams.events import HardshipInjected, RunClosing, RunOpened
+from streams.nats.connection import Connection, connect
+from streams.nats.endpoint import Endpoint
+from streams.nats.link import VERSION_NEEDED, ApiError, Message, is_older, parse_api_reply
+from streams.nats.mirror import Mirror, find_mirror
+from streams.nats.provision import provision
+from streams.sanitize import sanitize
+from streams.subjects import heartbeat_subject, inbox_stream, inbox_subject, tape_stream
+
+APPENDS = 5
+PROBE_BYTES_MAX = 64 * 1024 * 1024
+UNREACHABLE_SEQUENCE = 2**53  # a message that expects this sequence is always rejected
+WRONG_LAST_SEQUENCE = 10071
+
+CheckOutcome = tuple[str, dict[str, float]]
+
+REQUESTS = 5
+
+
+def describe_installation() -> list[str]:
+    """Package versions. Raises Trouble if another package shadows `streams` or `replay`."""
+    home = Path(decodiloco.__file__).parent.parent
+    for name in ("streams", "replay"):
+        module = importlib.import_module(name)
+        if Path(module.__file__ or "").parent.parent != home:
+            raise Trouble(
+                f"the package {name} is imported from {module.__file__}, not from {home}: another "
+                "installed package has the same name; use a separate virtual environment"
+            )
+    import torch
+
+    versions = [f"python {platform.python_version()}", f"torch {torch.__version__}"]
+    for package in ("decodiloco", "numpy", "nats-py"):
+        with suppress(importlib.metadata.PackageNotFoundError):
+            versions.append(f"{package} {importlib.metadata.version(package)}")
+    return [*versions, f"packages in {home}"]
+
+
+async def check_server(config: Config) -> CheckOutcome:
+    """Check JetStream and the run's streams and permissions, and time an append."""
+    connection = await connect(config.here.nats_endpoint, "doctor")
+    try:
+        found = (await connection.link.live_link()).client.server_version
+        version = check_version(found, connection.address)
+        identity = connection.identity
+        if identity is None or identity.role == "operator":
+            await connection.link.api_request("INFO")
+            report = [f"JetStream answers at {connection.address}"]
+        else:
+            report = [f"authenticated at {connection.address} as {identity}"]
+        run, mirror = config.run, None
+        if identity is not None and identity.role == "merger":
+            await _check_heartbeats(connection, run.name)
+            report.append("may subscribe to syncer heartbeats")
+        elif last := await _last_position(connection, run.name):
+            mirror, mirror_text = await describe_mirror(connection, run.name)
+            report.append(
+                await _check_run(connection, config, last, mirror is not None) + mirror_text
+            )
+        else:
+            report.append(f"run {run.name} is not open yet: run `decodiloco open`")
+        times = {"tape_seconds": await _time_scratch_run(connection)}
+        trips = await measure_round_trips(connection, run.name, run.regions, mirror)
+        report += [f"{1000 * seconds:.1f} ms to {region}" for region, seconds in trips.items()]
+        if trips:
+            times["link_seconds"] = max(trips.values())
+        return "; ".join([*report, version]), times
+    finally:
+        await connection.close()
+
+
+def check_version(found: str, address: str) -> str:
+    """The server's version as text. Raises Trouble if it is too old."""
+    if is_older(found, VERSION_NEEDED):
+        needed = ".".join(map(str, VERSION_NEEDED))
+        raise Trouble(f"{address} runs NATS {found}; upgrade every server to {needed} or later")
+    return f"NATS {found}"
+
+
+def check_store_folder(config: Config) -> None:
+    """Raises StoreUnreachable if a file:// store has no folder; a write would create it."""
+    with closing(open_store(config.here.store, config.here.store_endpoint)) as store:
+        if isinstance(store, LocalStore) and not os.access(store.folder, os.F_OK):
+            raise StoreUnreachable(
+                f"cannot find the folder {store.folder}; mount it or correct here.store; for a new "
+                "store, create the folder"
+            )
+
+
+async def read_run_config(config: Config) -> Config:
+    """The config with the settings of the run, if it is open.
+
+    Raises if the store lacks the run, as an empty mount point does, or is ahead of the tape.
+    """
+    key = Endpoint.from_url(config.here.nats_endpoint).key
+    if key is not None and key.identity.role == "merger":  # may not read the tape
+        return config
+    backends = await open_backends(config, "doctor")
+    try:
+        with suppress(StoreDenied):  # not every role may list
+            await check_tape(backends, may_read_archive=True)
+        first = []
+        with suppress(StreamMissing):
+            first = await backends.tape.read(0, 1)
+        if not first or not isinstance(opened := first[0].event, RunOpened):
+            return config
+        try:
+            opening = await asyncio.to_thread(read_opening, backends.store, opened)
+        except BlobMissing:
+            raise StoreUnreachable(
+                f"{backends.store.url} does not hold run {opened.run}, which was opened with the "
+                f"store {sanitize(opened.store)}; mount it or correct here.store"
+            ) from None
+        return config.model_copy(update={"run": opening.run})
+    finally:
+        await backends.close()
+
+
+def check_store(config: Config) -> CheckOutcome:
+    """Put, read and put again a random blob of a delta's size. The blob stays in the store."""
+    store = open_store(config.here.store, config.here.store_endpoint)
+    try:
+        size = _delta_bytes(config)
+        payload = secrets.token_bytes(size)
+        key = f"{config.run.name}/doctor/{blake3(payload).hexdigest()[:16]}"
+        upload = _time_seconds(lambda: store.put(key, [payload]))
+        download = _time_seconds(
+            lambda: _check_equal(bytes(store.read(key, 0, size)), payload, key)
+        )
+        store.put(key, [payload])  # retries repeat a put, so the store must allow it
+        report = (
+            f"{store.url}: put, read and put again {size:,} bytes ({_format_rate(size, upload)} "
+            f"up, {_format_rate(size, download)} down); {key} stays there"
+        )
+        return report, {"upload_seconds": upload, "download_seconds": download}
+    finally:
+        store.close()
+
+
+async def _last_position(connection: Connection, run: str) -> int:
+    """The end of the run's tape; 0 while it is not open."""
+    try:
+        return await connection.tape(run).last()
+    except StreamMissing:
+        return 0
+
+
+async def _check_run(connection: Connection, config: Config, last: int, is_mirror: bool) -> str:
+    """Check the configuration of the run's streams and the permission to publish to its inbox."""
+    run, region = config.run.name, config.here.region
+    report = f"run {run} is open, its tape ends at {last}"
+    identity = connection.identity
+    if identity is None or identity.role in ("learner", "syncer", "operator"):
+        regions = identity.regions if identity else config.run.regions
+        if not is_mirror:
+            await provision(connection, run, regions)
+        await _check_heartbeats(connection, run)
+    if identity is None or identity.role in SENDING_ROLES:
+        sender = identity.id if identity else config.here.id or "doctor"
+        kind = (
+            MESSAGES_OF[identity.role][0] if identity and identity.has_own_account else RunClosing
+        )
+        subject = inbox_subject(run, region, sender, kind)
+        await _check_may_publish(connection, subject, inbox_stream(run, region))
+        report += f"; may publish to inbox {region}"
+    return report
+
+
+async def _check_heartbeats(connection: Connection, run: str) -> None:
+    """Check the permission to subscribe to heartbeats."""
+    link = await connection.link.live_link()
+    subject = heartbeat_subject(run, "syncer", "doctor-listens")
+    mailbox = await link.subscribe(subject, 1)
+    await mailbox.take(0.1)
+    await link.unsubscribe(mailbox)
+
+
+async def _check_may_publish(connection: Connection, subject: str, stream: str) -> None:
+    """Prove the permission to publish without storing anything: the stream rejects the message."""
+    link = await connection.link.live_link()
+    headers = {"Nats-Expected-Last-Sequence": str(UNREACHABLE_SEQUENCE)}
+    try:
+        parse_api_reply(stream, await link.request(Message(subject, b"", headers)))
+    except ApiError as declined:
+        if declined.code != WRONG_LAST_SEQUENCE:
+            raise
+        return
+    raise Disagreement(f"{stream} stored a message that expects sequence {UNREACHABLE_SEQUENCE}")
+
+
+async def _time_scratch_run(connection: Connection) -> float:
+    """The median seconds to append an event and read it back, in a temporary run."""
+    run = f"doctor-{secrets.token_hex(6)}"
+    region = (await connection.link.live_link()).client.domain or "home"
+    try:
+        await provision(connection, run, [region])
+    except PermissionDenied:
+        link = await connection.link.live_link()
+        return float(await link.client.rtt(5))  # only the operator needs to create streams
+    try:
+        tape = connection.tape(run)
+        seconds = []
+        previous = genesis_digest(run)
+        for position in range(1, APPENDS + 1):
+            envelope = _probe_event(position, previous)
+            began_seconds = time.monotonic()
+            await tape.append([envelope])
+            read = await tape.read(position - 1, 1)
+            seconds.append(time.monotonic() - began_seconds)
+            if [each.digest for each in read] != [envelope.digest]:
+                raise Disagreement(f"run {run}: position {position} does not read as written")
+            previous = envelope.digest
+        return statistics.median(seconds)
+    finally:
+        for stream in (tape_stream(run), inbox_stream(run, region)):
+            await connection.link.api_request(f"STREAM.DELETE.{stream}")
+
+
+def _probe_event(position: int, previous: bytes) -> Envelope:
+    event = HardshipInjected(
+        speaker="doctor", life=0, said=position, hardship="probe", target="doctor", seed=0
+    )
+    return make_envelope(position, previous, 0, "doctor", None, time.time(), event)
+
+
+def _delta_bytes(config: Config) -> int:
+    """About the size of one fragment's delta for the built-in decoder (12 width^2 a layer)."""
+    model = config.run.model
+    elements = 12 * model.layers * model.width**2 + 256 * model.width
+    size = encoded_bytes(elements // config.run.fragments, config.run.codecs.delta)
+    return max(1024, min(PROBE_BYTES_MAX, size))
+
+
+def _format_rate(size_bytes: int, seconds: float) -> str:
+    return f"{1e-6 * size_bytes / max(seconds, 1e-9):.1f} MB/s"
+
+
+def _check_equal(read: bytes, payload: bytes, key: str) -> None:
+    if read != payload:
+        raise Disagreement(f"blob {key} does not read as written")
+
+
+def _time_seconds(action: Callable[[], None]) -> float:
+    began_seconds = time.monotonic()
+    action()
+    return time.monotonic() - began_seconds
+
+
+# Measures round trips between a hub and its regions, with requests to their JetStream domains.
+
+
+async def describe_mirror(connection: Connection, run: str) -> tuple[Mirror | None, str]:
+    """This server's mirror of the tape, if it has one, and a description to append."""
+    mirror = await find_mirror(connection, run)
+    if mirror is None:
+        return None, ""
+    return mirror, (
+        f"; it is a mirror of the tape of {mirror.domain or 'another server'}, "
+        f"{mirror.records_behind} records behind"
+    )
+
+
+async def measure_round_trips(
+    connection: Connection, run: str, regions: Sequence[str], mirror: Mirror | None
+) -> dict[str, float]:
+    """Median seconds of a request from the hub to each other region, or from a region to the hub.
+
+    Empty if the server has no domain, or for roles without the permission: learner, evaluator,
+    viewer and merger. Raises ServerUnreachable for a region that does not answer.
+    """
+    identity = connection.identity
+    here = (await connection.link.live_link()).client.domain
+    if not here or (
+        identity is not None and (identity.has_own_account or identity.role == "merger")
+    ):
+        return {}
+    others = [mirror.domain] if mirror else [region for region in regions if region != here]
+    trips = {}
+    for region in others:
+        is_syncer = identity is not None and identity.role == "syncer"
+        call = f"STREAM.INFO.{inbox_stream(run, region)}" if is_syncer else "INFO"
+        seconds = []
+        for _ in range(REQUESTS):
+            began_seconds = time.monotonic()
+            await connection.link.api_request(call, region=region)
+            seconds.append(time.monotonic() - began_seconds)
+        trips[region] = statistics.median(seconds)
+    return trips

@@ -1,0 +1,420 @@
+"""`decodiloco restore`: recreates a run's streams on empty servers from its archive.
+
+The whole archive is verified before any server is modified. Every record is restored byte for byte
+at its original position, so the tape has the same digest and followers can continue.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, field
+from itertools import count, islice
+from pathlib import Path
+from typing import Literal
+
+from decodiloco.config import Config, RunConfig
+from decodiloco.config.resolving import resolve_config
+from decodiloco.connect.archive import SegmentName, list_segments, read_archive, read_segment
+from decodiloco.connect.backends import Backends
+from decodiloco.connect.evidence import Evidence, TapeEnd, find_evidence, write_note
+from decodiloco.connect.tape_check import check_tape, last_position
+from decodiloco.errors import BlobMissing, Disagreement, TapeBehind
+from decodiloco.merge.self_test import self_test
+from decodiloco.operate.keys import operator_endpoint, roster_learners
+from decodiloco.protocol.batches import EventDraft, TapeWriter, compose_batch
+from decodiloco.protocol.state import RunState
+from decodiloco.store.backends.open_store import open_store
+from decodiloco.store.blobs import BlobStore, read_small
+from decodiloco.store.keys import blobs_named_by, global_key, opening_key, prefixes_of
+from decodiloco.store.run.opening import decode_opening
+from decodiloco.syncer.follower import catch_up
+from decodiloco.syncer.service import fingerprint
+from streams.access.permissions import Identity
+from streams.chain import Chain
+from streams.envelope import Envelope
+from streams.errors import AskedWrongly, Corrupt, SegmentCorrupt, StreamExists, Trouble
+from streams.events import (
+    DeltaOffered,
+    EventsGivenUp,
+    FragmentMerged,
+    LearnerJoined,
+    LearnerLeft,
+    LearnerLost,
+    RoundOpened,
+    RunClosed,
+    RunOpened,
+    SyncerTookOver,
+)
+from streams.segment import RECORDS_MAX
+from streams.subjects import tape_stream
+from streams.tape import BATCH_MAX, Appended, Tape, append_confirmed, read_existing
+
+WRITER = "restore"
+
+
+@dataclass(slots=True)
+class ArchiveSummary:
+    """A summary of the archived records read so far."""
+
+    chain: Chain
+    opened: RunOpened | None = None
+    replicas: int = 1
+    step: int = 0
+    round: int = 0
+    time_seconds: float = 0.0
+    closed: bool = False
+    learner_steps: dict[str, int] = field(default_factory=dict)
+    """The step of each active learner's last join or offer."""
+    newest_merges: dict[int, FragmentMerged] = field(default_factory=dict)
+    """The last merge of each fragment, from which the run resumes."""
+    inboxes: dict[str, tuple[str, int]] = field(default_factory=dict)
+    """The id of each region's inbox, and the sequence of its last recorded message."""
+
+    def add(self, record: Envelope) -> None:
+        self.chain = Chain(self.chain.run, record.position, record.digest)
+        self.time_seconds = record.time_seconds
+        if source := record.source:
+            self.inboxes[source.inbox] = source.life, source.sequence
+        match record.event:
+            case RoundOpened():
+                self.round = record.event.round
+            case RunOpened():
+                self.opened = record.event
+            case FragmentMerged(step=step, fragment=fragment):
+                self.step = step
+                self.newest_merges[fragment] = record.event
+            case LearnerJoined(learner=learner) | DeltaOffered(learner=learner):
+                self.learner_steps[learner] = record.event.learner_step
+            case LearnerLeft(learner=learner) | LearnerLost(learner=learner):
+                self.learner_steps.pop(learner, None)
+            case RunClosed():
+                self.closed = True
+
+    def describe(self, now_seconds: float) -> Iterator[str]:
+        """Lines that report what was restored, what was lost and where each learner resumes."""
+        run, chain = self.chain.run, self.chain
+        age_seconds = max(0.0, now_seconds - self.time_seconds)
+        yield (
+            f"run {run} is restored: positions 1 to {chain.position}, {self.step} merges; its last "
+            f"record is {chain.digest.hex()[:16]}, written {age_seconds:.0f} s ago"
+        )
+        if self.closed:
+            yield "the run was already closed; at most the learners' leave events are missing"
+            return
+        yield (
+            f"lost with the servers: every event after position {chain.position}. Later rounds "
+            "will be repeated with new offers"
+        )
+        for learner in sorted(self.learner_steps):
+            yield (
+                f"learner {learner}: resumes at step {self.learner_steps[learner]}, its last "
+                "archived step; later steps are not counted and will be trained again"
+            )
+        yield "start the syncers, then the learners; each joins as a new incarnation"
+
+
+def restore_run(
+    config: Config,
+    folder: Path,
+    keys: Path | None = None,
+    old_tape: Literal["refuse", "replace", "continue"] = "refuse",
+) -> Iterator[str]:
+    """Restore the run and yield the lines of a report.
+
+    `folder` contains run.toml and possibly a recording; `keys` is the run's key folder.
+    `old_tape` says what to do with a tape that the server still has.
+    """
+    endpoint, learners = config.here.nats_endpoint, list[Identity]()
+    if keys is not None:
+        endpoint, learners = operator_endpoint(config, keys), roster_learners(keys, config.run.name)
+    if old_tape == "continue":
+        yield from asyncio.run(give_up_run(config, endpoint, learners))
+    else:
+        summary = asyncio.run(restore(config, endpoint, learners, old_tape == "replace"))
+        yield from summary.describe(time.time())
+    yield from _rename_recording(folder / "run.tape")
+    if config.here.nats_key is not None and keys is None:
+        yield "create the learners' consumers with `decodiloco keys RUN.toml --out DIR --apply`"
+
+
+def _rename_recording(recording: Path) -> Iterator[str]:
+    """Rename an existing recording, so that a new one does not overwrite the lost events."""
+    if not recording.is_file():
+        return
+    names = (recording.with_name(f"run.before-{number}.tape") for number in count(1))
+    renamed = next(name for name in names if not name.exists())
+    try:
+        recording.rename(renamed)
+    except OSError as error:
+        raise Trouble(
+            f"the run is restored, but {recording} cannot be renamed ({error.strerror}); "
+            "rename it yourself, since it may contain the lost events"
+        ) from None
+    yield f"renamed {recording} to {renamed.name}; it may contain the lost events"
+
+
+async def restore(
+    config: Config, endpoint: str, learners: Sequence[Identity], replace: bool = False
+) -> ArchiveSummary:
+    """Restore the tape and create consumers for `learners`. Resumes an interrupted restore.
+
+    `endpoint` is the NATS address, with the operator's key if the run uses keys. Raises
+    SegmentCorrupt for a gap, a fork or an altered segment; ConfigDiffers if the run was opened with
+    other settings; BlobMissing if the newest versions are gone; Trouble if there is no archive; and
+    StreamExists if the server already has events of this run; with `replace`, unarchived ones.
+    """
+    from streams.nats import restore
+    from streams.nats.connection import connect  # the NATS client loads only where it is used
+    from streams.nats.provision import provision_consumers
+
+    run = config.run
+    store = await asyncio.to_thread(open_store, config.here.store, config.here.store_endpoint)
+    try:
+        summary = await asyncio.to_thread(check_archive, config, store)
+        connection = await connect(endpoint, "restore")
+        try:
+            position = summary.chain.position
+            if replace:
+                await _check_same_history(connection.tape(run.name), store)
+                await restore.delete_tape(connection, run.name, position)
+            restored = await restore.begin_restore(connection, run.name, summary.replicas)
+            await append_missing(connection.tape(run.name), store, restored, summary.chain)
+            await asyncio.to_thread(write_note, store, run.name, position, summary.round)
+            await restore.delete_old_inboxes(connection, run.name, summary.inboxes)
+            await restore.end_restore(connection, run.name, run.regions, summary.replicas)
+            for identity in learners:  # after the mirrors, to which they may belong
+                await provision_consumers(connection, identity)
+        finally:
+            await connection.close()
+    finally:
+        await asyncio.to_thread(store.close)
+    return summary
+
+
+def check_archive(config: Config, store: BlobStore) -> ArchiveSummary:
+    """Verify the whole archive and check that it belongs to the configured run."""
+    run = config.run.name
+    summary = ArchiveSummary(Chain(run))
+    for record in read_archive(store, run):
+        summary.add(record)
+        if record.position == 1:
+            summary.replicas = _check_opening(config, store, record).tape_replicas
+    if not summary.chain.position:
+        raise Trouble(
+            f"run {run} has no archive in {store.url}, so it cannot be restored; "
+            "`decodiloco archive` must run while the tape still exists"
+        )
+    _check_newest_blobs(store, summary)
+    return summary
+
+
+async def append_missing(tape: Tape, store: BlobStore, restored: int, chain: Chain) -> None:
+    """Append the archived records after the first `restored`, which must match the archive."""
+    records = read_archive(store, tape.run)
+    end = Chain(tape.run)
+    while batch := await asyncio.to_thread(_next_batch, records):
+        existing = [record for record in batch if record.position <= restored]
+        if existing:
+            await _check_same_event(tape, existing[-1])
+        if missing := batch[len(existing) :]:
+            outcome = await append_confirmed(tape, missing)
+            if not isinstance(outcome, Appended):
+                raise Disagreement(
+                    f"run {tape.run}: another process wrote to the tape during the restore "
+                    f"({outcome.why}); stop every syncer, delete its stream, and restore again"
+                )
+        end = Chain(tape.run, batch[-1].position, batch[-1].digest)
+    if end != chain:
+        raise SegmentCorrupt(
+            f"the archive of run {tape.run} ended at position {chain.position} when it was checked "
+            f"and at {end.position} when it was restored: stop `decodiloco archive`, and "
+            "restore again"
+        )
+    if restored > chain.position:
+        raise Disagreement(
+            f"run {tape.run}: the stream has {restored} events, the archive {chain.position}; "
+            "delete the stream and restore again"
+        )
+
+
+async def _check_same_history(tape: Tape, store: BlobStore) -> None:
+    """Raises StreamExists if the archive has another record in place of the tape's last one."""
+    last = await last_position(tape)
+    try:
+        existing = await tape.read(last - 1, 1) if last else []
+    except Corrupt:  # a damaged tape is there to be replaced
+        return
+    if not existing:
+        return
+    records = islice(read_archive(store, tape.run), last - 1, last)
+    archived = await asyncio.to_thread(_next_batch, records)
+    if archived and archived[0].digest != existing[0].digest:
+        raise StreamExists(
+            f"run {tape.run}: the tape and the archive in {store.url} differ at position {last}, "
+            "so the tape is not replaced: it may be another run of that name. Check here.nats and "
+            f"here.store, or give the tape up with `nats stream rm {tape_stream(tape.run)}`"
+        )
+
+
+async def _check_same_event(tape: Tape, record: Envelope) -> None:
+    existing = await tape.read(record.position - 1, 1)
+    if not existing or existing[0].digest != record.digest:
+        raise Disagreement(
+            f"run {tape.run}: the partly restored stream differs from the archive at "
+            f"position {record.position}; delete the stream and restore again"
+        )
+
+
+def _check_newest_blobs(store: BlobStore, summary: ArchiveSummary) -> None:
+    """Check that the blobs to resume from exist: a lagging archive may end below the horizon."""
+    run = summary.chain.run
+    for fragment in sorted(summary.newest_merges):
+        for key, manifest in blobs_named_by(run, summary.newest_merges[fragment]):
+            if store.size(key) != manifest.bytes:
+                raise BlobMissing(
+                    f"the archive of run {run} ends at position {summary.chain.position}, and the "
+                    f"run cannot resume from there: blob {key} is not in {store.url} any more. "
+                    "It was deleted by retention or lost; recover it from a backup. Nothing "
+                    f"was restored; `replay show {store.url}/{run}` prints the archived events"
+                )
+
+
+def _next_batch(records: Iterator[Envelope]) -> list[Envelope]:
+    return list(islice(records, BATCH_MAX))
+
+
+def _check_opening(config: Config, store: BlobStore, first: Envelope) -> RunConfig:
+    opened, run = first.event, config.run
+    if not isinstance(opened, RunOpened) or opened.run != run.name:
+        raise SegmentCorrupt(f"the archive of run {run.name} does not begin with its opening")
+    if opened.config_digest == run.digest:
+        return run
+    key = opening_key(run.name, opened.opening)
+    opening = decode_opening(read_small(store, key, opened.opening), opened.opening)
+    return resolve_config(config, opening.run).run
+
+
+# `decodiloco restore --give-up-lost-events`: continues a run from an old copy of its tape.
+#
+# The loss is recorded on the tape before any evidence is set aside. No blob is destroyed, and an
+# interrupted command can be repeated.
+
+
+async def give_up_run(config: Config, endpoint: str, learners: Sequence[Identity]) -> list[str]:
+    """Gives up the lost events, resets what refers to them, and returns the lines of a report."""
+    from streams.nats.connection import connect  # the NATS client loads only where it is used
+    from streams.nats.provision import provision, provision_consumers
+    from streams.nats.restore import delete_mirrors, delete_old_inboxes
+
+    run = config.run
+    store = await asyncio.to_thread(open_store, config.here.store, config.here.store_endpoint)
+    connection = await connect(endpoint, WRITER)
+    tape, heartbeats = connection.tape(run.name), connection.heartbeats(run.name)
+    backends = Backends(tape, {}, heartbeats, store, connections=(connection,))
+    try:
+        state, event = await give_up_lost_events(config, backends)
+        await delete_old_inboxes(connection, run.name, state.inboxes)
+        await delete_mirrors(connection, run.name, run.regions)
+        await provision(connection, run.name, run.regions, state.config.tape_replicas)
+        for identity in learners:
+            await provision_consumers(connection, identity)
+    finally:
+        await backends.close()
+    return [
+        f"run {run.name} continues from position {event.position}, after {state.step} merges",
+        "given up, and recorded on the tape: every later event, at least up to "
+        f"{Evidence(event.lost_position, event.lost_round, 0)}",
+        "start the syncers, then the learners; each joins as a new incarnation",
+    ]
+
+
+async def give_up_lost_events(config: Config, backends: Backends) -> tuple[RunState, EventsGivenUp]:
+    """Records the loss and sets its evidence aside. Returns the old copy's state and the event.
+
+    Raises AskedWrongly if nothing is lost, TapeLost if there is no copy to continue from, and
+    BlobMissing if retention has deleted that copy's newest versions.
+    """
+    is_behind = False
+    try:
+        await check_tape(backends, may_read_archive=True)
+    except TapeBehind:
+        is_behind = True
+    state = await catch_up(backends)
+    resolve_config(config, state.config)
+    position = state.position
+    if is_behind:
+        await asyncio.to_thread(_check_newest_parameters, backends.store, state)
+        position = await _record_loss(backends, state)
+    event = (await read_existing(backends.tape, position - 1, 1))[0].event
+    if not isinstance(event, EventsGivenUp):
+        raise AskedWrongly(
+            f"run {state.run}: nothing to give up; {backends.store.url} proves no event after the "
+            f"tape's end, position {position}"
+        )
+    await _set_segments_aside(backends, position)
+    await asyncio.to_thread(write_note, backends.store, state.run, position, state.next_round - 1)
+    return state, event
+
+
+async def _record_loss(backends: Backends, state: RunState) -> int:
+    """Takes over, since only a leader writes, and appends EventsGivenUp; returns its position."""
+    end, fence = TapeEnd(state.position, state.next_round - 1), state.fence + 1
+    lost = await asyncio.to_thread(find_evidence, backends.store, state.run, end, True)
+    takeover = SyncerTookOver(
+        syncer=WRITER,
+        fence=fence,
+        rules=state.rules,
+        self_test=self_test(),
+        fingerprint=backends.host.fingerprint or fingerprint(),
+    )
+    event = EventsGivenUp(position=end.position, lost_position=lost.position, lost_round=lost.round)
+    drafts = [EventDraft(lambda _: takeover), EventDraft(lambda _: event)]
+    batch = compose_batch(state, drafts, TapeWriter(WRITER, fence), backends.host.wall_time())
+    outcome = await append_confirmed(backends.tape, batch)
+    if not isinstance(outcome, Appended):
+        raise Disagreement(
+            f"run {state.run}: another process writes to the tape ({outcome.why}); stop every "
+            "syncer and try again"
+        )
+    return outcome.last
+
+
+def _check_newest_parameters(store: BlobStore, state: RunState) -> None:
+    for fragment, merged in enumerate(state.fragments):
+        # Retention deletes a version's parameters before its momentum and report.
+        key = global_key(state.run, fragment, merged.version, merged.parameters)
+        if store.size(key) != merged.parameters.bytes:
+            raise BlobMissing(
+                f"run {state.run} cannot continue from position {state.position}: blob {key} is "
+                f"not in {store.url} any more. It was deleted by retention or lost. Nothing was "
+                "given up; use newer NATS data, or `decodiloco restore --replace`"
+            )
+
+
+async def _set_segments_aside(backends: Backends, position: int) -> None:
+    """Moves segments with lost events out of the archive, which would fork. Leaves no gap."""
+    store = backends.store
+    names = await asyncio.to_thread(list_segments, store, backends.tape.run)
+    recent = [name for name in names if name.first_position + 2 * RECORDS_MAX > position]
+    for index, name in enumerate(recent):
+        if not await _is_on_tape(backends, name):
+            for lost in reversed(recent[index:]):
+                await asyncio.to_thread(_move_segment, store, backends.tape.run, lost.key)
+            return
+
+
+async def _is_on_tape(backends: Backends, name: SegmentName) -> bool:
+    try:
+        segment = await asyncio.to_thread(read_segment, backends.store, backends.tape.run, name)
+    except SegmentCorrupt:
+        return False
+    found = await backends.tape.read(segment.last - 1, 1)
+    return bool(found) and found[0].digest == segment.records[-1].digest
+
+
+def _move_segment(store: BlobStore, run: str, key: str) -> None:
+    payload = store.read(key, 0, store.size(key) or 0)
+    store.put(prefixes_of(run)["given-up"] + key.rpartition("/")[2], [payload])
+    store.delete(key)

@@ -1,0 +1,207 @@
+"""Decides which event an inbox message becomes.
+
+A refused offer is recorded as DeltaRefused, so that its learner stops resending. Messages that are
+unreadable, inconsistent or sent under another id are only counted (`InvalidMessage`). Messages
+that are already on the tape are ignored.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import assert_never
+
+from decodiloco.protocol import offer_gates
+from decodiloco.protocol.state import Learner, RunState
+from streams.codec import decode_message
+from streams.errors import Unreadable
+from streams.events import (
+    CheckpointStored,
+    DeltaOffered,
+    DeltaRefused,
+    EvaluationReported,
+    Event,
+    HardshipInjected,
+    LearnerJoined,
+    LearnerLeft,
+    LearnerMessage,
+    RetentionAsked,
+    RunClosing,
+    sender_of,
+)
+from streams.inbox import InboxMessage
+from streams.sanitize import sanitize
+
+LEARNERS_MAX = 1024  # learner ids per run: one event may have to name all of them
+SENDERS_MAX = 1024
+
+
+@dataclass(frozen=True, slots=True)
+class Admitted:
+    """The message becomes this event, which may be a DeltaRefused."""
+
+    event: Event
+
+
+@dataclass(frozen=True, slots=True)
+class Ignored:
+    """The message is a duplicate or no longer relevant."""
+
+    reason: str
+
+
+@dataclass(frozen=True, slots=True)
+class InvalidMessage:
+    """The message cannot be accepted; it is counted under its inbox subject."""
+
+    subject: str
+    reason: str
+
+
+AdmissionResult = Admitted | Ignored | InvalidMessage
+
+
+def admit(state: RunState, received: InboxMessage) -> AdmissionResult:
+    """Validates an inbox message against the state of the run."""
+    subject = f"in.{state.run}.{received.source.inbox}.{sanitize(received.sender)}"[:300]
+    inbox_id, sequence = state.inboxes.get(received.source.inbox, ("", 0))
+    if inbox_id == received.source.life and received.source.sequence <= sequence:
+        return Ignored("already read from this inbox")
+    try:
+        message = decode_message(received.payload)
+    except Unreadable as error:
+        return InvalidMessage(subject, str(error)[:200])
+    if sender_of(message) != received.sender or message.kind != received.kind:
+        return InvalidMessage(subject, "said under another's id or kind")
+    return _admit_decoded(state, message, received, subject)
+
+
+def _admit_decoded(
+    state: RunState, message: LearnerMessage, received: InboxMessage, subject: str
+) -> AdmissionResult:
+    if (
+        isinstance(message, (LearnerJoined, LearnerLeft, DeltaOffered))
+        and message.seen > state.position
+    ):
+        # The tape was restored to an earlier position while the sender was running.
+        return InvalidMessage(subject, "it has seen facts that this tape does not hold")
+    match message:
+        case LearnerJoined():
+            return _admit_join(state, message, received, subject)
+        case EvaluationReported() | HardshipInjected() | RetentionAsked() | RunClosing():
+            return _admit_non_learner_message(state, message, subject)
+        case LearnerLeft() | DeltaOffered() | CheckpointStored():
+            learner = state.learners.get(message.learner)
+            if learner is None:
+                return InvalidMessage(subject, "this learner has not joined")
+            if message.incarnation == learner.incarnation and message.said <= learner.said:
+                return Ignored("already on the tape")
+            if isinstance(message, DeltaOffered):
+                return _admit_offer(state, learner, message)
+            return _admit_leave_or_checkpoint(state, learner, message, subject)
+        case _:
+            assert_never(message)
+
+
+def _admit_join(
+    state: RunState, message: LearnerJoined, received: InboxMessage, subject: str
+) -> AdmissionResult:
+    """A new incarnation continues from the last admitted message of this learner id.
+
+    Step, tokens and cursor come from the state, not from the message: a running incarnation keeps
+    advancing them, so a joiner that had to match them could never replace it. Only a joiner that
+    has seen the newest incarnation may replace it, so that a late duplicate of an old
+    LearnerJoined cannot end a healthy incarnation.
+    """
+    known = state.learners.get(message.learner)
+    if known is not None and known.nonce == message.nonce:
+        return Ignored("this incarnation has already joined")
+    if known is not None and message.seen < known.incarnation:
+        return Ignored("sent before the newest incarnation joined")
+    if state.closed is not None:
+        return InvalidMessage(subject, "the run is closed")
+    if message.layout_digest != state.layout.digest:
+        return InvalidMessage(subject, "the model's layout is not the run's")
+    if message.region != received.source.inbox:
+        return InvalidMessage(subject, f"joins region {message.region} in another's inbox")
+    if len(message.versions) != len(state.fragments) or any(
+        claimed > newest for claimed, newest in zip(message.versions, state.versions, strict=True)
+    ):
+        return InvalidMessage(subject, "joins at versions that do not exist")
+    if known is None and len(state.learners) >= LEARNERS_MAX:
+        return InvalidMessage(subject, f"this run has {LEARNERS_MAX} learners; take the id of one")
+    from_state: dict[str, object] = {
+        "slot": known.slot if known else len(state.learners),
+        "learner_step": known.learner_step if known else 0,
+        "tokens_trained": known.tokens_trained if known else 0,
+        "cursor": known.cursor if known else b"",
+    }
+    return Admitted(message.model_copy(update=from_state))
+
+
+def _admit_non_learner_message(
+    state: RunState,
+    message: EvaluationReported | HardshipInjected | RetentionAsked | RunClosing,
+    subject: str,
+) -> AdmissionResult:
+    incarnation, last_number = state.speakers.get(message.speaker, (0, 0))
+    if message.said < 1 or message.life < 1:
+        return InvalidMessage(subject, "life and said begin at 1")
+    if incarnation == message.life and message.said <= last_number:
+        return Ignored("already on the tape")
+    if message.speaker not in state.speakers and len(state.speakers) >= SENDERS_MAX:
+        return InvalidMessage(subject, f"this run has heard {SENDERS_MAX} speakers")
+    if isinstance(message, RunClosing) and state.closing is not None:
+        return Ignored("the run is already closing")
+    if isinstance(message, RetentionAsked) and state.closing is not None:
+        return InvalidMessage(subject, "a run that closes keeps what it has")
+    if isinstance(message, EvaluationReported) and not _could_have_existed(state, message):
+        return InvalidMessage(subject, "evaluates versions that never stood")
+    return Admitted(message)
+
+
+def _could_have_existed(state: RunState, message: EvaluationReported) -> bool:
+    """Whether these versions can have been the newest at that step: a merge adds one version."""
+    return (
+        len(message.versions) == len(state.fragments)
+        and all(
+            claimed <= newest
+            for claimed, newest in zip(message.versions, state.versions, strict=True)
+        )
+        and sum(message.versions) == message.step <= state.step
+        and message.tokens <= state.tokens
+    )
+
+
+def _admit_leave_or_checkpoint(
+    state: RunState, learner: Learner, message: LearnerLeft | CheckpointStored, subject: str
+) -> AdmissionResult:
+    has_ended = learner.status in ("left", "quarantined")
+    if message.incarnation != learner.incarnation or has_ended:
+        return Ignored("sent by an incarnation that has ended")
+    if isinstance(message, LearnerLeft):
+        error = offer_gates.leave_error(state, learner, message)
+        if error is not None:
+            return InvalidMessage(subject, error)
+    elif message.step > state.step or message.learner_step < learner.joined_step:
+        return InvalidMessage(subject, "a checkpoint of a step that was not")
+    return Admitted(message)
+
+
+def _admit_offer(state: RunState, learner: Learner, message: DeltaOffered) -> AdmissionResult:
+    reason = offer_gates.refusal_reason(state, learner, message)
+    if reason is None:
+        return Admitted(message)
+    return Admitted(
+        DeltaRefused(
+            learner=message.learner,
+            incarnation=message.incarnation,
+            said=message.said,
+            round=message.round,
+            fragment=message.fragment,
+            learner_step=message.learner_step,
+            inner_steps=message.inner_steps,
+            tokens=message.tokens,
+            tokens_trained=message.tokens_trained,
+            reason=reason[:200],
+        )
+    )

@@ -1,0 +1,396 @@
+"""The commands that follow from a state: what the leader has to do next.
+
+A command has a stable key. It is due `after_seconds` after the record at position `since`, on the
+leader's clock; a new leader starts the wait again.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from functools import lru_cache
+from typing import Literal
+
+from decodiloco.config import RunConfig
+from decodiloco.fragments.schedule import fragment_of_round
+from decodiloco.merge.fragment import Contribution, MergeOrder, MergeSettings
+from decodiloco.protocol import horizon
+from decodiloco.protocol.pace import Pace, pace_of
+from decodiloco.protocol.penalties import is_due_for_quarantine
+from decodiloco.protocol.pending_offers import PendingOffer
+from decodiloco.protocol.quorum import decide_window, wanted_quorum
+from decodiloco.protocol.state import Round, RunState
+from decodiloco.store.keys import delta_key
+
+__all__ = [
+    "BeginClosing",
+    "ChangeQuorum",
+    "CloseRun",
+    "CloseWindow",
+    "Command",
+    "DeclareLost",
+    "MergeFragment",
+    "OpenRound",
+    "RaiseHorizon",
+    "StoreSnapshot",
+    "SweepStore",
+    "merge_order",
+    "pending_commands",
+]
+
+INCARNATIONS_CACHED_MAX = 4096  # at most 1,024 learners are live at the same time
+
+
+@dataclass(frozen=True, slots=True)
+class OpenRound:
+    """Open the next round."""
+
+    round: int
+    fragment: int
+    version: int
+    pace_seconds: float
+    grace_seconds_max: float
+    since: int
+    after_seconds: float
+
+    @property
+    def key(self) -> str:
+        return f"open round {self.round}"
+
+
+@dataclass(frozen=True, slots=True)
+class CloseWindow:
+    """Close a round's window with the offers that are on the tape by then."""
+
+    round: int
+    reason: str
+    quorum_at: int
+    since: int
+    after_seconds: float
+
+    @property
+    def key(self) -> str:
+        return f"close window {self.round}"
+
+
+@dataclass(frozen=True, slots=True)
+class MergeFragment:
+    """Merge a closed round from the stored deltas."""
+
+    round: int
+    closed_at: int
+    since: int = 0
+    after_seconds: float = 0.0
+
+    @property
+    def key(self) -> str:
+        return f"merge round {self.round} closed at {self.closed_at}"
+
+
+@dataclass(frozen=True, slots=True)
+class DeclareLost:
+    """Declare a learner lost after `after_seconds` without a heartbeat, or quarantine it now."""
+
+    learner: str
+    incarnation: int
+    since: int
+    after_seconds: float
+    reason: Literal["silent", "quarantined"] = "silent"
+    why: str = ""
+
+    @property
+    def key(self) -> str:
+        return f"lose {self.learner} of incarnation {self.incarnation}"
+
+
+@dataclass(frozen=True, slots=True)
+class ChangeQuorum:
+    """Lower the quorum after a quarantine, or raise it again."""
+
+    quorum: int
+    since: int = 0
+    after_seconds: float = 0.0
+
+    @property
+    def key(self) -> str:
+        return f"change quorum to {self.quorum}"
+
+
+@dataclass(frozen=True, slots=True)
+class StoreSnapshot:
+    """Store a snapshot of the state; the last one was recorded at `last_step`."""
+
+    last_step: int
+    since: int = 0
+    after_seconds: float = 0.0
+
+    @property
+    def key(self) -> str:
+        return f"snapshot after that of step {self.last_step}"
+
+
+@dataclass(frozen=True, slots=True)
+class RaiseHorizon:
+    """Raise the retention horizon to the snapshot of this position."""
+
+    position: int
+    since: int = 0
+    after_seconds: float = 0.0
+
+    @property
+    def key(self) -> str:
+        return f"raise horizon to {self.position}"
+
+
+@dataclass(frozen=True, slots=True)
+class SweepStore:
+    """Delete the blobs below the horizon at this position."""
+
+    position: int
+    since: int = 0
+    after_seconds: float = 0.0
+
+    @property
+    def key(self) -> str:
+        return f"sweep below {self.position}"
+
+
+@dataclass(frozen=True, slots=True)
+class BeginClosing:
+    """Begin to close the run: its configured end is reached."""
+
+    reason: Literal["steps", "tokens"]
+    since: int = 0
+    after_seconds: float = 0.0
+
+    @property
+    def key(self) -> str:
+        return "begin closing"
+
+
+@dataclass(frozen=True, slots=True)
+class CloseRun:
+    """Close the run with the versions of this step."""
+
+    step: int
+    since: int
+    after_seconds: float
+
+    @property
+    def key(self) -> str:
+        return f"close run at step {self.step}, as of {self.since}"
+
+
+Command = (
+    OpenRound
+    | CloseWindow
+    | MergeFragment
+    | DeclareLost
+    | ChangeQuorum
+    | StoreSnapshot
+    | RaiseHorizon
+    | SweepStore
+    | BeginClosing
+    | CloseRun
+)
+
+
+def pending_commands(state: RunState) -> tuple[Command, ...]:
+    """All commands that follow from a state, in a fixed order. Caches the last result."""
+    for known, commands in tuple(_last_result):
+        if known is state:
+            return commands
+    commands = tuple(_find_commands(state))
+    _last_result.append((state, commands))
+    return commands
+
+
+_last_result: deque[tuple[RunState, tuple[Command, ...]]] = deque(maxlen=1)
+
+
+def _find_commands(state: RunState) -> Iterator[Command]:
+    if state.position == 0:
+        return
+    yield from _learner_commands(state)
+    if state.closed is not None:
+        return
+    if (quorum := wanted_quorum(state)) != state.quorum:
+        yield ChangeQuorum(quorum)
+    for number in sorted(state.rounds):
+        yield from _round_commands(state, number)
+    if state.closing is None:
+        yield from _pace_commands(state)
+    else:
+        yield from _closing_commands(state)
+    if state.step - state.snapshot_step >= state.config.snapshot_every_merges:
+        yield StoreSnapshot(state.snapshot_step)
+    yield from _retention_commands(state)
+
+
+def _retention_commands(state: RunState) -> Iterator[Command]:
+    """The next horizon is raised after the last one was swept, and not while the run closes."""
+    found = state.retention
+    if found.horizon is not None and not found.horizon.swept:
+        yield SweepStore(found.horizon.position)
+    elif found.next is not None and horizon.can_raise_horizon(state) and state.closing is None:
+        yield RaiseHorizon(found.next.position)
+
+
+def _learner_commands(state: RunState) -> Iterator[Command]:
+    """Silent learners are declared lost, and learners with too many strikes are quarantined."""
+    lost_seconds = state.config.times.lost_seconds
+    for name in sorted(state.learners):
+        learner = state.learners[name]
+        incarnation = learner.incarnation
+        if learner.status not in ("live", "lost"):
+            continue
+        if learner.marks and state.closed is None and is_due_for_quarantine(state, learner):
+            why = learner.marked_for
+            yield DeclareLost(name, incarnation, incarnation, 0.0, "quarantined", why)
+        elif learner.status == "live":
+            yield _declare_lost_when_silent(name, incarnation, lost_seconds)
+
+
+@lru_cache(INCARNATIONS_CACHED_MAX)
+def _declare_lost_when_silent(name: str, incarnation: int, lost_seconds: float) -> DeclareLost:
+    """Cached, because every state has the same command for every live learner."""
+    return DeclareLost(name, incarnation, incarnation, lost_seconds)
+
+
+def _round_commands(state: RunState, number: int) -> Iterator[Command]:
+    round_ = state.rounds[number]
+    if not round_.is_open:
+        yield MergeFragment(number, round_.closed_at)
+        return
+    found = decide_window(state, round_)
+    if found.action == "close":
+        yield CloseWindow(number, found.reason, found.quorum_at, round_.since, 0.0)
+    elif found.action == "later":
+        yield CloseWindow(
+            number, found.reason, found.quorum_at, round_.since, round_.grace_seconds_max
+        )
+
+
+def _pace_commands(state: RunState) -> Iterator[Command]:
+    end = state.config.end
+    if end.steps is not None and state.step >= end.steps:
+        yield BeginClosing("steps")
+        return
+    if end.tokens is not None and state.tokens >= end.tokens:
+        yield BeginClosing("tokens")
+        return
+    needed = max(state.config.quorum, state.config.learners_min)
+    if len(state.learners) < needed or not state.live_learners:
+        return
+    pace = pace_of(state)
+    if len(state.rounds) >= pace.overlap:
+        return
+    wait = pace.pace_seconds if state.last_opened else 0.0
+    yield from _open_next_round(state, pace, wait)
+
+
+def _closing_commands(state: RunState) -> Iterator[Command]:
+    """A last pass opens one round per fragment; then the run is closed.
+
+    With fewer live learners than the quorum, the run is closed after `lost_seconds`, once every
+    round that has its quorum is merged.
+    """
+    more = state.next_round <= state.closing_rounds[-1]
+    if not more and not state.rounds:
+        yield CloseRun(state.step, state.closing_at, 0.0)
+    elif len(state.live_learners) >= state.quorum:
+        if more:
+            yield from _open_next_round(state, pace_of(state), 0.0)
+    elif not any(_needs_no_more_offers(state, round_) for round_ in state.rounds.values()):
+        since = max(state.closing_at, state.liveness_changed)
+        yield CloseRun(state.step, since, state.config.times.lost_seconds)
+
+
+def _needs_no_more_offers(state: RunState, round_: Round) -> bool:
+    """Whether a round is being merged or has its quorum."""
+    return not round_.is_open or decide_window(state, round_).action != "wait"
+
+
+def _open_next_round(state: RunState, pace: Pace, wait_seconds: float) -> Iterator[Command]:
+    fragment = fragment_of_round(state.next_round, len(state.fragments))
+    if state.round_of(fragment) is not None:
+        return
+    yield OpenRound(
+        round=state.next_round,
+        fragment=fragment,
+        version=state.fragments[fragment].version + 1,
+        pace_seconds=pace.pace_seconds,
+        grace_seconds_max=pace.window_seconds,
+        since=state.last_opened,
+        after_seconds=wait_seconds,
+    )
+
+
+# Builds the order for a merge: offers in learner-id order, and the previous version.
+
+
+def merge_order(
+    state: RunState, round_number: int, contributions: Sequence[int] | None = None
+) -> MergeOrder:
+    """Everything that the merge of a closed round depends on.
+
+    With `contributions` (positions, as in FragmentMerged) only these offers take part; this is how
+    a recorded merge is recomputed. An offer's weight is tokens² / steps (paper section 3.2).
+    """
+    round_ = state.rounds[round_number]
+    assert not round_.is_open, f"round {round_number} is not closed"
+    chosen = round_.offers if contributions is None else tuple(contributions)
+    offers = sorted((state.offers[position] for position in chosen), key=lambda o: o.learner)
+    assert len({offer.learner for offer in offers}) == len(offers), "one contribution a learner"
+    before = state.fragments[round_.fragment]
+    config = state.config
+    return MergeOrder(
+        run=state.run,
+        round=round_number,
+        fragment=round_.fragment,
+        version=round_.version,
+        tensors=state.layout.tensors_of(round_.fragment),
+        quorum=state.merge_quorum(round_number),
+        contributions=tuple(_contribution(state, round_, offer) for offer in offers),
+        parameters=before.parameters,
+        momentum=before.momentum,
+        report=before.report,
+        report_round=before.round if before.report else None,
+        settings=merge_settings(config),
+        rules=state.rules,
+    )
+
+
+def merge_settings(run: RunConfig) -> MergeSettings:
+    """The settings of the run that affect a merge."""
+    lr, momentum = run.outer.lr_and_momentum
+    return MergeSettings(
+        lr=lr,
+        mu=momentum,
+        norm_clip=None if run.merge.norm_clip == "none" else run.merge.norm_clip,
+        direction=None if run.gates.direction == "none" else run.gates.direction,
+        norm_extreme=None if run.gates.norm_extreme == "none" else run.gates.norm_extreme,
+        delta_codec=run.codecs.delta,
+        fragment_codec=run.codecs.fragment,
+        fetch_seconds_max=run.times.fetch_seconds_max,
+    )
+
+
+def _contribution(state: RunState, round_: Round, offer: PendingOffer) -> Contribution:
+    return Contribution(
+        position=offer.position,
+        learner=offer.learner,
+        tokens=offer.tokens,
+        inner_steps=offer.inner_steps,
+        key=delta_key(
+            state.run,
+            offer.learner,
+            offer.incarnation,
+            offer.fragment,
+            offer.learner_step,
+            offer.manifest,
+        ),
+        manifest=offer.manifest,
+        distrusted=offer.position in round_.distrusted,
+    )

@@ -1,0 +1,274 @@
+"""Creates event drafts from commands, their results and inbox messages.
+
+A draft is decided when it is its turn in the batch, and gives no event if the state has changed so
+that the event no longer applies.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+
+from decodiloco.config.times import INVALID_MESSAGES_SECONDS
+from decodiloco.merge.order import AbandonedMerge, StoredMerge
+from decodiloco.protocol.admission import Admitted, InvalidMessage, admit
+from decodiloco.protocol.batches import EventDraft
+from decodiloco.protocol.commands import (
+    BeginClosing,
+    ChangeQuorum,
+    CloseWindow,
+    Command,
+    DeclareLost,
+    MergeFragment,
+    OpenRound,
+    RaiseHorizon,
+    SweepStore,
+    pending_commands,
+)
+from decodiloco.protocol.snapshot import state_digest
+from decodiloco.protocol.state import RunState
+from streams.events import (
+    Event,
+    FragmentMerged,
+    HorizonRaised,
+    LearnerLost,
+    MergeAbandoned,
+    MessageRefused,
+    QuorumChanged,
+    RoundOpened,
+    RunClosed,
+    RunClosing,
+    SnapshotStored,
+    StoreSwept,
+    WindowClosed,
+)
+from streams.inbox import InboxMessage
+from streams.manifest import Manifest
+
+LEFT_OUT_MAX = 24  # with reasons and a thousand contributions they fill an event
+SUPERSEDED_MAX = 512
+
+TimedCommand = OpenRound | CloseWindow | DeclareLost | ChangeQuorum | BeginClosing
+
+SUBJECTS_MAX = 1000
+
+
+@dataclass(frozen=True, slots=True)
+class MeasuredWaits:
+    """Measured durations: from a round's opening to its quorum, and how long a command waited."""
+
+    quorum_seconds: float = 0.0
+    waited_seconds: float = 0.0
+
+
+def from_message(
+    message: InboxMessage, on_invalid: Callable[[InboxMessage, InvalidMessage], None]
+) -> EventDraft:
+    """Admits an inbox message. `on_invalid` is called for one that cannot be accepted."""
+
+    def decide(state: RunState) -> Event | None:
+        result = admit(state, message)
+        if isinstance(result, InvalidMessage):
+            on_invalid(message, result)
+        return result.event if isinstance(result, Admitted) else None
+
+    return EventDraft(decide, message.source)
+
+
+def from_invalid_messages(
+    message: InboxMessage, reason: str, count: int, subject: str
+) -> EventDraft:
+    """Records the number of invalid messages on one subject, up to this message."""
+    event = MessageRefused(source=subject, reason=reason, count=count)
+    return EventDraft(lambda state: event, message.source)
+
+
+def from_timed_command(command: TimedCommand, waited: MeasuredWaits, syncer: str) -> EventDraft:
+    """The event of a due command, if it is still pending."""
+
+    def decide(state: RunState) -> Event | None:
+        for pending in pending_commands(state):
+            if pending.key == command.key and isinstance(pending, type(command)):
+                return _timed_event(state, pending, waited, syncer)
+        return None
+
+    return EventDraft(decide)
+
+
+def from_merge(
+    command: MergeFragment, result: StoredMerge | AbandonedMerge, merge_seconds: float
+) -> EventDraft:
+    """The result of a merge, if the round's window has not been reopened since.
+
+    If more offers were left out than fit into one event, the merge is abandoned: the event names
+    the first of them, and the round continues without these.
+    """
+
+    def decide(state: RunState) -> Event | None:
+        round_ = state.rounds.get(command.round)
+        if round_ is None or round_.closed_at != command.closed_at or state.closed is not None:
+            return None
+        if isinstance(result, AbandonedMerge) or len(result.left_out) > LEFT_OUT_MAX:
+            return MergeAbandoned(round=command.round, left_out=result.left_out[:LEFT_OUT_MAX])
+        return FragmentMerged(
+            round=command.round,
+            fragment=round_.fragment,
+            version=round_.version,
+            step=state.step + 1,
+            contributions=result.contributions,
+            doubted=result.doubted,
+            left_out=result.left_out,
+            parameters=result.parameters,
+            momentum=result.momentum,
+            report=result.report,
+            outer_gradient_norm=result.outer_gradient_norm,
+            merge_seconds=merge_seconds,
+            state_digest=state_digest(state),
+        )
+
+    return EventDraft(decide)
+
+
+def from_snapshot(position: int, manifest: Manifest) -> EventDraft:
+    """A stored snapshot of the state at `position`."""
+    event = SnapshotStored(position=position, manifest=manifest)
+    return EventDraft(lambda state: event if state.closed is None else None)
+
+
+def from_horizon(command: RaiseHorizon, snapshot: Manifest, kept: tuple[int, ...]) -> EventDraft:
+    """A new horizon and the events below it that are kept."""
+    event = HorizonRaised(position=command.position, snapshot=snapshot, kept=kept)
+    return while_pending(command, EventDraft(lambda _: event))
+
+
+def from_sweep(command: SweepStore, blobs: int, size_bytes: int) -> EventDraft:
+    """A finished sweep: how many blobs it deleted, and their size."""
+    event = StoreSwept(position=command.position, blobs=blobs, bytes=size_bytes)
+    return while_pending(command, EventDraft(lambda _: event))
+
+
+def from_close(versions: tuple[int, ...], digest: bytes) -> EventDraft:
+    """The end of the run, if the versions are still those of the digest."""
+
+    def decide(state: RunState) -> Event | None:
+        if state.closed is not None or state.closing is None or state.versions != versions:
+            return None
+        return RunClosed(
+            reason=state.closing,
+            step=state.step,
+            tokens=state.tokens,
+            versions=versions,
+            digest=digest,
+        )
+
+    return EventDraft(decide)
+
+
+def while_pending(command: Command, draft: EventDraft) -> EventDraft:
+    """The same draft, if exactly this command is still pending."""
+    return EventDraft(
+        lambda state: draft.decide(state) if command in pending_commands(state) else None,
+        draft.source,
+    )
+
+
+def _timed_event(
+    state: RunState, command: object, waited: MeasuredWaits, syncer: str
+) -> Event | None:
+    match command:
+        case OpenRound():
+            return RoundOpened(
+                round=command.round,
+                fragment=command.fragment,
+                version=command.version,
+                pace_seconds=command.pace_seconds,
+                grace_seconds_max=command.grace_seconds_max,
+                tokens=state.tokens,
+            )
+        case CloseWindow():
+            return _window_closed(state, command, waited)
+        case DeclareLost():
+            return LearnerLost(
+                learner=command.learner,
+                incarnation=command.incarnation,
+                reason=command.reason,
+                silent_seconds=waited.waited_seconds if command.reason == "silent" else 0.0,
+                why=command.why,
+            )
+        case ChangeQuorum():
+            return QuorumChanged(
+                quorum=command.quorum,
+                configured=state.config.quorum,
+                reason="quarantine" if command.quorum < state.quorum else "recovered",
+            )
+        case BeginClosing():
+            return RunClosing(speaker=syncer, life=0, said=0, reason=command.reason)
+        case _:
+            raise AssertionError(f"{command} is not a timed command")
+
+
+def _window_closed(state: RunState, command: CloseWindow, waited: MeasuredWaits) -> WindowClosed:
+    round_ = state.rounds[command.round]
+    return WindowClosed(
+        round=command.round,
+        fragment=round_.fragment,
+        version=round_.version,
+        offers=tuple(offer.position for offer in state.waiting_offers(round_.fragment)),
+        superseded=tuple(
+            position for position, fragment in state.superseded if fragment == round_.fragment
+        )[-SUPERSEDED_MAX:],
+        reason=command.reason,
+        quorum_seconds=waited.quorum_seconds,
+        waited_seconds=waited.waited_seconds,
+    )
+
+
+# Counts invalid inbox messages; records at most one event per subject every ten seconds.
+
+
+@dataclass(slots=True)
+class _SubjectCount:
+    message: InboxMessage
+    reason: str
+    count: int = 1
+    recorded_at: float = float("-inf")
+
+
+class InvalidMessageCounter:
+    """Counts per subject. Beyond SUBJECTS_MAX subjects, the rest share one count per inbox."""
+
+    def __init__(self, clock: Callable[[], float]) -> None:
+        self._clock = clock
+        self._counts: dict[str, _SubjectCount] = {}
+
+    def add(self, message: InboxMessage, verdict: InvalidMessage) -> None:
+        """Counts an invalid message, unless it was counted before."""
+        subject = verdict.subject
+        if subject not in self._counts and len(self._counts) >= SUBJECTS_MAX:
+            subject = ".".join([*subject.split(".")[:3], "*"])
+        known = self._counts.get(subject)
+        if known is None:
+            self._counts[subject] = _SubjectCount(message, verdict.reason)
+        elif not _is_not_newer(message, known.message):
+            known.message, known.reason = message, verdict.reason
+            known.count += 1
+
+    def due_drafts(self, limit: int) -> list[EventDraft]:
+        """Drafts for at most `limit` subjects that are due; resets their counts."""
+        now = self._clock()
+        drafts: list[EventDraft] = []
+        for subject in sorted(self._counts):
+            count = self._counts[subject]
+            if len(drafts) == limit:
+                break
+            if count.count and now - count.recorded_at >= INVALID_MESSAGES_SECONDS:
+                drafts.append(
+                    from_invalid_messages(count.message, count.reason, count.count, subject)
+                )
+                count.count, count.recorded_at = 0, now
+        return drafts
+
+
+def _is_not_newer(message: InboxMessage, other: InboxMessage) -> bool:
+    source, previous = message.source, other.source
+    return source.life == previous.life and source.sequence <= previous.sequence

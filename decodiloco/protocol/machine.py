@@ -1,0 +1,264 @@
+"""Folds the events of the tape into a `RunState`.
+
+Leader, standbys, `replay` and the simulator use the same `fold`. It checks the hash chain and
+fences, and relies on admission having validated every message before it was recorded. `TRANSITIONS`
+maps each event type to its handler.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from typing import Any, Literal
+
+from decodiloco.fragments.schedule import fragment_of_round
+from decodiloco.protocol import horizon, offers, quorum, rounds
+from decodiloco.protocol.state import FragmentVersion, Learner, RunState
+from decodiloco.protocol.token_accounts import FragmentAccount
+from decodiloco.store.run.opening import Opening
+from streams.chain import check_follows
+from streams.envelope import Envelope, Source, genesis_digest
+from streams.errors import ChainBroken
+from streams.events import (
+    CheckpointStored,
+    DeltaOffered,
+    DeltaRefused,
+    EvaluationReported,
+    Event,
+    EventBase,
+    EventsGivenUp,
+    FragmentMerged,
+    HardshipInjected,
+    HorizonRaised,
+    LearnerJoined,
+    LearnerLeft,
+    LearnerLost,
+    MergeAbandoned,
+    MessageRefused,
+    QuorumChanged,
+    RetentionAsked,
+    RoundOpened,
+    RunClosed,
+    RunClosing,
+    RunOpened,
+    SnapshotStored,
+    StoreSwept,
+    SyncerTookOver,
+    WindowClosed,
+)
+from streams.fast_dataclass import replace
+
+NonLearnerMessage = EvaluationReported | HardshipInjected | RetentionAsked | RunClosing
+
+
+def initial_state(opening: Opening) -> RunState:
+    """The state before the first event: version 0 of every fragment, no learners."""
+    return RunState(
+        opening=opening,
+        run=opening.run.name,
+        fragments=tuple(FragmentVersion(0, manifest) for manifest in opening.fragments),
+    )
+
+
+def fold(state: RunState, envelope: Envelope) -> RunState:
+    """The state after this record. Raises ChainBroken if it does not follow the previous one."""
+    tip = state.digest if state.position else genesis_digest(state.run)
+    check_follows(envelope, state.position, tip)
+    _check_fence(state, envelope)
+    inboxes = (
+        _advance_inbox(state, envelope.source) if envelope.source is not None else state.inboxes
+    )
+    state = replace(state, position=envelope.position, digest=envelope.digest, inboxes=inboxes)
+    return apply_event(state, envelope.event)
+
+
+def apply_event(state: RunState, event: Event) -> RunState:
+    """The state after this event, whose position is `state.position`."""
+    return TRANSITIONS[type(event)](state, event)
+
+
+def _check_fence(state: RunState, envelope: Envelope) -> None:
+    event = envelope.event
+    kind = type(event)
+    if (kind is RunOpened) != (envelope.position == 1):
+        raise ChainBroken(envelope.position, "RunOpened must be the first event and only the first")
+    if kind is RunOpened and envelope.fence != 0:
+        raise ChainBroken(envelope.position, "RunOpened must have fence 0")
+    if kind is SyncerTookOver:
+        assert isinstance(event, SyncerTookOver)
+        if not event.fence == envelope.fence == state.fence + 1:
+            raise ChainBroken(
+                envelope.position, f"takeover with fence {event.fence} after {state.fence}"
+            )
+        if event.rules != state.rules:
+            raise ChainBroken(
+                envelope.position, f"rules {event.rules}; the run has rules {state.rules}"
+            )
+    elif envelope.fence != state.fence:
+        raise ChainBroken(
+            envelope.position,
+            f"written with fence {envelope.fence}, but the current fence is {state.fence}",
+        )
+
+
+def _advance_inbox(state: RunState, source: Source) -> Mapping[str, tuple[str, int]]:
+    inbox_id, sequence = state.inboxes.get(source.inbox, (source.life, 0))
+    sequence = max(sequence, source.sequence) if inbox_id == source.life else source.sequence
+    return {**state.inboxes, source.inbox: (source.life, sequence)}
+
+
+def _on_run_opened(state: RunState, event: RunOpened) -> RunState:
+    return replace(state, store=event.store, rules=event.rules)
+
+
+def _on_syncer_took_over(state: RunState, event: SyncerTookOver) -> RunState:
+    return replace(state, fence=event.fence, leader=event.syncer)
+
+
+def _unchanged(state: RunState, _: MessageRefused | EventsGivenUp) -> RunState:
+    return state
+
+
+def _on_learner_joined(state: RunState, event: LearnerJoined) -> RunState:
+    state = _end_incarnation(state, event.learner)
+    before = state.learners.get(event.learner)
+    fragments = len(state.fragments)
+    learner = Learner(
+        id=event.learner,
+        slot=event.slot,
+        incarnation=state.position,
+        nonce=event.nonce,
+        region=event.region,
+        status="live",
+        said=0,
+        joined_step=event.learner_step,
+        joined_tokens=event.tokens_trained,
+        learner_step=event.learner_step,
+        tokens_trained=event.tokens_trained,
+        cursor=event.cursor,
+        loss=before.loss if before else None,
+        step_seconds=before.step_seconds if before else None,
+        upload_seconds=before.upload_seconds if before else None,
+        fetch_seconds=before.fetch_seconds if before else None,
+        adopted=event.versions,
+        anchor_steps=(event.learner_step,) * fragments,
+        accounts=before.accounts if before else (FragmentAccount(),) * fragments,
+    )
+    return replace(
+        state,
+        learners={**state.learners, event.learner: learner},
+        liveness_changed=state.position,
+    )
+
+
+def _on_learner_left(state: RunState, event: LearnerLeft) -> RunState:
+    learner = state.learners[event.learner]
+    # A learner that finishes overwrites its parameters, also with adoption.carry.
+    carry = state.config.adoption.carry and event.reason != "finished"
+    learner = offers.with_adoptions(learner, event.adopted, carry)
+    learner = replace(
+        learner,
+        said=event.said,
+        learner_step=max(learner.learner_step, event.learner_step),
+        tokens_trained=max(learner.tokens_trained, event.tokens_trained),
+        cursor=event.cursor,
+    )
+    state = replace(state, learners={**state.learners, event.learner: learner})
+    return _end_incarnation(state, event.learner)
+
+
+def _on_learner_lost(state: RunState, event: LearnerLost) -> RunState:
+    """Marks a learner as lost; its next message makes it live again, so no tokens are settled.
+
+    Quarantine ends the incarnation instead, and removes its offers from later windows.
+    """
+    if event.reason == "quarantined":
+        return offers.drop_quarantined_offers(_end_incarnation(state, event.learner, "quarantined"))
+    learner = replace(state.learners[event.learner], status="lost")
+    return replace(
+        state,
+        learners={**state.learners, event.learner: learner},
+        liveness_changed=state.position,
+    )
+
+
+def _end_incarnation(
+    state: RunState, name: str, status: Literal["left", "quarantined"] = "left"
+) -> RunState:
+    """Ends an incarnation: work that exists only in its live parameters is lost."""
+    learner = state.learners.get(name)
+    if learner is None:
+        return state
+    learner = replace(
+        learner,
+        status=status,
+        accounts=tuple(
+            account.with_incarnation_ended(learner.tokens_trained) for account in learner.accounts
+        ),
+    )
+    return replace(
+        state,
+        learners={**state.learners, name: learner},
+        liveness_changed=state.position,
+    )
+
+
+def _on_checkpoint_stored(state: RunState, event: CheckpointStored) -> RunState:
+    return offers.record_message_number(state, event.learner, event.said)
+
+
+def _on_retention_asked(state: RunState, event: RetentionAsked) -> RunState:
+    return horizon.on_retention_asked(_on_non_learner_message(state, event), event)
+
+
+def _on_non_learner_message(state: RunState, event: NonLearnerMessage) -> RunState:
+    last_message = (event.life, event.said)
+    return replace(state, speakers={**state.speakers, event.speaker: last_message})
+
+
+def _on_run_closing(state: RunState, event: RunClosing) -> RunState:
+    if event.said:
+        state = _on_non_learner_message(state, event)
+    if state.closing is not None:
+        return state
+    first = state.next_round
+    ours = range(first, first + len(state.fragments))
+    assert sorted(fragment_of_round(number, len(state.fragments)) for number in ours) == list(
+        range(len(state.fragments))
+    )
+    return replace(
+        state, closing=event.reason, closing_at=state.position, closing_rounds=tuple(ours)
+    )
+
+
+def _on_run_closed(state: RunState, event: RunClosed) -> RunState:
+    """Settles the waiting offers, which were too late for the last merge of their fragment."""
+    state = offers.settle_offers(state, ((position, "left_out") for position in state.offers))
+    return replace(state, closed=event, rounds={})
+
+
+TRANSITIONS: dict[type[EventBase], Callable[[RunState, Any], RunState]] = {
+    RunOpened: _on_run_opened,
+    SyncerTookOver: _on_syncer_took_over,
+    LearnerJoined: _on_learner_joined,
+    LearnerLeft: _on_learner_left,
+    LearnerLost: _on_learner_lost,
+    QuorumChanged: quorum.on_quorum_changed,
+    RoundOpened: rounds.on_round_opened,
+    DeltaOffered: offers.on_delta_offered,
+    DeltaRefused: offers.on_delta_refused,
+    WindowClosed: rounds.on_window_closed,
+    FragmentMerged: rounds.on_fragment_merged,
+    MergeAbandoned: rounds.on_merge_abandoned,
+    CheckpointStored: _on_checkpoint_stored,
+    EvaluationReported: _on_non_learner_message,
+    HardshipInjected: _on_non_learner_message,
+    SnapshotStored: horizon.on_snapshot_stored,
+    HorizonRaised: horizon.on_horizon_raised,
+    StoreSwept: horizon.on_store_swept,
+    RetentionAsked: _on_retention_asked,
+    RunClosing: _on_run_closing,
+    RunClosed: _on_run_closed,
+    MessageRefused: _unchanged,
+    EventsGivenUp: _unchanged,
+}
+"""The handler of each event type."""

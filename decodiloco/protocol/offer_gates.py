@@ -1,0 +1,266 @@
+"""Checks an offer's message before it is admitted; the merge checks the delta itself.
+
+The first failing gate gives the reason of the DeltaRefused event. Programs match these reasons by
+prefix, so their texts must not change. The counters of an incarnation are points (step, tokens) on
+a rising line; an offer off this line is refused, because it would corrupt the token accounts.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from itertools import pairwise
+
+from decodiloco.fragments.layout import Layout
+from decodiloco.fragments.schedule import fragment_of_round
+from decodiloco.protocol.offers import with_adoptions
+from decodiloco.protocol.state import Learner, RunState
+from decodiloco.store.formats.codecs import encoded_bytes
+from streams.events import DeltaOffered, LearnerLeft
+
+HEADER_BYTES_MAX = 16 * 1024 * 1024
+DURATION_SECONDS_MAX = 24 * 3600.0  # of a step, upload or fetch; they set the pace of the run
+
+CounterPoint = tuple[int, int]  # a learner's step, and the tokens trained up to it
+Gate = Callable[[RunState, Learner, DeltaOffered], str | None]
+
+
+def refusal_reason(state: RunState, learner: Learner, message: DeltaOffered) -> str | None:
+    """Why this offer is refused, or None if it is valid."""
+    for gate in GATES:
+        reason = gate(state, learner, message)
+        if reason is not None:
+            return reason
+    return None
+
+
+def adoption_error(
+    state: RunState, learner: Learner, message: DeltaOffered | LearnerLeft
+) -> str | None:
+    """Why the adoptions are invalid: unknown fragments, or decreasing versions or counters."""
+    versions, steps = list(learner.adopted), list(learner.anchor_steps)
+    for adoption in message.adopted:
+        fragment, version = adoption.fragment, adoption.version
+        if fragment >= len(versions):
+            return f"adopted: no fragment {fragment}"
+        if version < versions[fragment]:  # equal is valid: adopting again repairs parameters
+            return f"adopted: version {version} of fragment {fragment} goes back"
+        if version > state.versions[fragment]:
+            return f"adopted: no version {version} of fragment {fragment}"
+        if adoption.learner_step < learner.joined_step:
+            return "adopted: before this life began"
+        if adoption.learner_step < steps[fragment]:
+            return f"adopted: version {version} of fragment {fragment} before an older one"
+        if adoption.fetch_seconds > DURATION_SECONDS_MAX:
+            return f"adopted: fetched for {adoption.fetch_seconds:.3g} seconds"
+        versions[fragment], steps[fragment] = version, adoption.learner_step
+    points = [(each.learner_step, each.tokens_trained) for each in message.adopted]
+    error = _counter_error(state, learner, [*points, *_counter_points(message)])
+    return None if error is None else f"adopted: {error}"
+
+
+def leave_error(state: RunState, learner: Learner, message: LearnerLeft) -> str | None:
+    """Why this LearnerLeft is invalid, or None."""
+    if (
+        message.learner_step < learner.learner_step
+        or message.tokens_trained < learner.tokens_trained
+    ):
+        return "counters go back"
+    error = _counter_error(state, learner, _counter_points(message))
+    if error is not None:
+        return f"counters: {error}"
+    if message.reason == "finished" and state.closed is None:
+        return "finished, but the run is not closed"
+    return adoption_error(state, learner, message)
+
+
+def _counter_points(message: DeltaOffered | LearnerLeft) -> list[CounterPoint]:
+    """The counters at the begin and end of the work that a message reports."""
+    end = (message.learner_step, message.tokens_trained)
+    if isinstance(message, LearnerLeft):
+        return [end]
+    return [
+        (message.learner_step - message.inner_steps, message.tokens_trained - message.tokens),
+        end,
+    ]
+
+
+def _counter_error(state: RunState, learner: Learner, points: list[CounterPoint]) -> str | None:
+    """Why these points are not on the rising line of this incarnation, or None.
+
+    The line begins at the join and contains the last admitted point. A step trains at most
+    `tokens_per_step_max` tokens.
+    """
+    begin = (learner.joined_step, learner.joined_tokens)
+    line = sorted([begin, (learner.learner_step, learner.tokens_trained), *points])
+    if line[0] != begin:
+        return f"{line[0][1]} tokens at step {line[0][0]}, before this life began"
+    for (step, tokens), (next_step, next_tokens) in pairwise(line):
+        most = (next_step - step) * state.config.merge.tokens_per_step_max
+        if not 0 <= next_tokens - tokens <= most:
+            return f"{tokens} tokens at step {step}, {next_tokens} at step {next_step}"
+    return None
+
+
+def _check_incarnation(state: RunState, learner: Learner, message: DeltaOffered) -> str | None:
+    if message.incarnation < learner.incarnation:
+        return f"old incarnation {message.incarnation}; {learner.incarnation} is the newest"
+    if message.incarnation > learner.incarnation:
+        return f"unknown incarnation {message.incarnation}"
+    return None
+
+
+def _check_status(state: RunState, learner: Learner, message: DeltaOffered) -> str | None:
+    if learner.status == "quarantined":
+        return f"quarantined ({learner.marked_for})"[:200]
+    if learner.status == "left":
+        return "this life has left"
+    return None if state.closed is None else "the run is closed"
+
+
+def _check_counters(state: RunState, learner: Learner, message: DeltaOffered) -> str | None:
+    per_step = state.config.merge.tokens_per_step_max
+    if not 1 <= message.inner_steps <= message.learner_step <= 2**53:
+        return f"counters: inner_steps {message.inner_steps} of learner_step {message.learner_step}"
+    if not 1 <= message.tokens <= message.tokens_trained <= 2**53:
+        return f"counters: tokens {message.tokens} of {message.tokens_trained}"
+    if message.tokens > message.inner_steps * per_step:
+        return f"counters: {message.tokens} tokens in {message.inner_steps} steps"
+    lived = message.learner_step - learner.joined_step
+    trained = message.tokens_trained - learner.joined_tokens
+    if message.inner_steps > lived:
+        return f"counters: {message.inner_steps} steps in a life of {lived}"
+    if not message.tokens <= trained <= lived * per_step:
+        return f"counters: {trained} tokens in a life of {lived} steps"
+    error = _counter_error(state, learner, _counter_points(message))
+    return None if error is None else f"counters: {error}"
+
+
+def _check_durations(state: RunState, learner: Learner, message: DeltaOffered) -> str | None:
+    longest = max(message.step_seconds, message.upload_seconds)
+    return f"counters: {longest:.3g} seconds" if longest > DURATION_SECONDS_MAX else None
+
+
+def _check_round(state: RunState, learner: Learner, message: DeltaOffered) -> str | None:
+    fragments = len(state.fragments)
+    if not 1 <= message.round < state.next_round:
+        return f"unknown round {message.round}"
+    if message.fragment != fragment_of_round(message.round, fragments):
+        return f"fragment {message.fragment} is not that of round {message.round}"
+    return None
+
+
+def _check_adoptions(state: RunState, learner: Learner, message: DeltaOffered) -> str | None:
+    return adoption_error(state, learner, message)
+
+
+def _check_held_back(state: RunState, learner: Learner, message: DeltaOffered) -> str | None:
+    """Adoptions that are held back do not change the state, but must be possible."""
+    for adoption in message.held:
+        if adoption.fragment >= len(state.versions):
+            return f"held: no fragment {adoption.fragment}"
+        if adoption.version > state.versions[adoption.fragment]:
+            return f"held: no version {adoption.version} of fragment {adoption.fragment}"
+        if adoption.learner_step < learner.joined_step:
+            return "held: before this life began"
+    points = [(each.learner_step, each.tokens_trained) for each in message.held]
+    error = _counter_error(state, learner, [*points, *_counter_points(message)])
+    return None if error is None else f"held: {error}"
+
+
+def _check_residuals(state: RunState, learner: Learner, message: DeltaOffered) -> str | None:
+    """Residuals do not change the state; they must be distinct, sorted positions on the tape."""
+    if not message.residuals:
+        return None
+    if not state.config.codecs.feeds_back:
+        return "residuals: this run feeds none back"
+    if sorted(set(message.residuals)) != list(message.residuals):
+        return "residuals: not in order, each once"
+    if message.residuals[-1] > state.position:
+        return f"residuals: nothing is at position {message.residuals[-1]} yet"
+    return None
+
+
+def _check_base(state: RunState, learner: Learner, message: DeltaOffered) -> str | None:
+    begin = message.learner_step - message.inner_steps
+    earlier = (a for a in message.adopted if a.learner_step < message.learner_step)
+    then = with_adoptions(learner, earlier, state.config.adoption.carry)
+    if message.base_version != then.adopted[message.fragment]:
+        return (
+            f"unknown base version {message.base_version}; "
+            f"this learner holds {then.adopted[message.fragment]}"
+        )
+    if begin < then.anchor_steps[message.fragment] and not state.config.adoption.carry:
+        return f"counters: begins at step {begin}, before its base was adopted"
+    return None
+
+
+def _check_staleness(state: RunState, learner: Learner, message: DeltaOffered) -> str | None:
+    """Staleness: versions between the offer's base and the next merge that can include it."""
+    pending = state.round_of(message.fragment)
+    version = state.versions[message.fragment] + 1
+    if pending is not None and not pending.is_open:
+        version += 1
+    stale = version - 1 - message.base_version
+    if stale > state.config.merge.staleness_versions_max:
+        return f"too old: {stale} versions behind"
+    return None
+
+
+def _check_manifest(state: RunState, learner: Learner, message: DeltaOffered) -> str | None:
+    codec = state.config.codecs.delta
+    if message.manifest.codec != codec:
+        return f"codec {message.manifest.codec}; this run uses {codec}"
+    least = payload_bytes(state.layout, message.fragment, codec)
+    if not least < message.manifest.bytes <= least + HEADER_BYTES_MAX:
+        return f"size {message.manifest.bytes}: the fragment takes {least} bytes and a header"
+    return None
+
+
+def _check_loss(state: RunState, learner: Learner, message: DeltaOffered) -> str | None:
+    """From rules 2 on, only the bytes of a delta say whether it is finite."""
+    if state.rules >= 2 or math.isfinite(message.loss):
+        return None
+    return f"not finite: loss {message.loss}"
+
+
+def _check_overlap(state: RunState, learner: Learner, message: DeltaOffered) -> str | None:
+    """No step of a learner may be merged twice or be in two closed windows."""
+    begin, account = message.learner_step - message.inner_steps, learner.accounts[message.fragment]
+    merging = [
+        state.offers[position]
+        for round_ in state.rounds.values()
+        if round_.fragment == message.fragment
+        for position in round_.offers
+        if state.offers[position].learner == message.learner
+    ]
+    taken = max([account.merged_step, *(offer.learner_step for offer in merging)])
+    if begin < taken:
+        return f"overlaps: begins at step {begin}; merged or merging up to {taken}"
+    first = message.tokens_trained - message.tokens
+    settled = account.last_taken_token([offer.position for offer in merging])
+    if first < settled:
+        return f"overlaps: begins at token {first}; settled or merging up to {settled}"
+    return None
+
+
+def payload_bytes(layout: Layout, fragment: int, codec: str) -> int:
+    """Size of a fragment's delta in bytes, without the header."""
+    return sum(encoded_bytes(tensor.elements, codec) for tensor in layout.tensors_of(fragment))
+
+
+GATES: tuple[Gate, ...] = (
+    _check_incarnation,
+    _check_counters,
+    _check_durations,
+    _check_status,
+    _check_round,
+    _check_adoptions,
+    _check_held_back,
+    _check_residuals,
+    _check_base,
+    _check_staleness,
+    _check_manifest,
+    _check_loss,
+    _check_overlap,
+)

@@ -1,0 +1,67 @@
+"""Decides which quorum is in effect, and whether the window of a round may close."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from decodiloco.protocol.rounds import offers_for_round
+from decodiloco.protocol.state import Learner, Round, RunState
+from streams.events import QuorumChanged
+from streams.fast_dataclass import replace
+
+
+@dataclass(frozen=True, slots=True)
+class WindowDecision:
+    """`wait` for the quorum, `close` now, or close `later` when the grace window ends.
+
+    `quorum_at` is the position of the K-th learner's offer, or 0 below the quorum. `missed` are
+    live learners without an offer.
+    """
+
+    action: str
+    reason: str
+    quorum_at: int
+    missed: tuple[str, ...]
+
+
+def decide_window(state: RunState, round_: Round) -> WindowDecision:
+    """Counts the offers made for this round; late offers for earlier rounds do not count."""
+    found = offers_for_round(state, round_)
+    positions = sorted(offer.position for offer in found)
+    answered = {offer.learner for offer in found}
+    missed = tuple(learner.id for learner in state.live_learners if learner.id not in answered)
+    needed = state.quorum
+    if len(positions) < needed:
+        return WindowDecision("wait", f"{len(positions)} of {needed} answered", 0, missed)
+    quorum_at = positions[needed - 1]
+    if not missed:
+        return WindowDecision("close", "all answered", quorum_at, missed)
+    return WindowDecision("later", "grace ended", quorum_at, missed)
+
+
+def wanted_quorum(state: RunState) -> int:
+    """The quorum that should be in effect.
+
+    It falls to the number of live learners, by at most one per quarantined learner. It rises with
+    the live learners that have had a delta merged: a broken machine that is restarted again and
+    again must not stop the run each time. Under rules 1 it never changes.
+    """
+    configured = state.config.quorum
+    if state.rules == 1 or configured == 1:
+        return configured
+    quarantined = sum(each.status == "quarantined" for each in state.learners.values())
+    if not (quarantined or state.lowered_quorum):
+        return configured
+    live = state.live_learners
+    if 0 < len(live) < state.quorum:
+        return min(state.quorum, max(len(live), configured - quarantined))
+    return max(state.quorum, min(configured, sum(map(_has_contributed, live))))
+
+
+def on_quorum_changed(state: RunState, event: QuorumChanged) -> RunState:
+    """Sets the quorum of the windows that close from now on."""
+    return replace(state, lowered_quorum=event.quorum if event.quorum < state.config.quorum else 0)
+
+
+def _has_contributed(learner: Learner) -> bool:
+    return any(account.merged_step > learner.joined_step for account in learner.accounts)

@@ -1,0 +1,130 @@
+"""Event handlers for rounds: opened, closed, merged or abandoned."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping
+
+from decodiloco.protocol import offers, penalties
+from decodiloco.protocol.pace import moving_average
+from decodiloco.protocol.pending_offers import PendingOffer
+from decodiloco.protocol.state import FragmentVersion, Round, RunState
+from decodiloco.protocol.token_accounts import TokenFate
+from streams.event_parts import LeftOut
+from streams.events import FragmentMerged, MergeAbandoned, RoundOpened, WindowClosed
+from streams.fast_dataclass import replace
+
+
+def on_round_opened(state: RunState, event: RoundOpened) -> RunState:
+    """Starts collecting offers for a round."""
+    assert event.round == state.next_round, "rounds open in order"
+    assert state.round_of(event.fragment) is None, "a fragment has one round at a time"
+    assert event.version == state.fragments[event.fragment].version + 1
+    round_ = Round(
+        number=event.round,
+        fragment=event.fragment,
+        version=event.version,
+        since=state.position,
+        grace_seconds_max=event.grace_seconds_max,
+    )
+    return replace(
+        state,
+        rounds={**state.rounds, event.round: round_},
+        next_round=event.round + 1,
+        last_opened=state.position,
+    )
+
+
+def on_window_closed(state: RunState, event: WindowClosed) -> RunState:
+    """Fixes the offers of a round. The event also reports superseded offers."""
+    round_ = state.rounds[event.round]
+    assert round_.is_open, "a window closes once"
+    held = state.offers.of_fragment(round_.fragment)
+    assert all(position in held for position in event.offers), "offers are of this fragment"
+    distrusted = tuple(
+        position for position in event.offers if penalties.is_distrusted(state, held[position])
+    )
+    reported = frozenset(event.superseded)
+    return replace(
+        state,
+        rounds={
+            **state.rounds,
+            event.round: replace(
+                round_,
+                offers=event.offers,
+                distrusted=distrusted,
+                closed_at=state.position,
+                lowered_quorum=state.lowered_quorum,
+            ),
+        },
+        superseded=tuple(pair for pair in state.superseded if pair[0] not in reported),
+        timings=replace(
+            state.timings,
+            quorum_seconds=moving_average(state.timings.quorum_seconds, event.quorum_seconds),
+        ),
+    )
+
+
+def on_fragment_merged(state: RunState, event: FragmentMerged) -> RunState:
+    """Sets the new version of a fragment and settles the round's offers."""
+    round_ = state.rounds[event.round]
+    assert not round_.is_open, "only a closed round is merged"
+    assert event.version == state.fragments[event.fragment].version + 1
+    assert event.step == state.step + 1
+    assert frozenset(event.doubted) <= frozenset(event.contributions)
+    state = penalties.apply_penalties(state, event.contributions, event.doubted, event.left_out)
+    state = offers.settle_offers(state, _offer_fates(event.contributions, event.left_out))
+    fragments = list(state.fragments)
+    fragments[event.fragment] = FragmentVersion(
+        version=event.version,
+        parameters=event.parameters,
+        momentum=event.momentum,
+        report=event.report,
+        round=event.round,
+    )
+    return replace(
+        state,
+        step=event.step,
+        fragments=tuple(fragments),
+        rounds=_without_round(state.rounds, event.round),
+        timings=replace(
+            state.timings,
+            merge_seconds=moving_average(state.timings.merge_seconds, event.merge_seconds),
+        ),
+    )
+
+
+def on_merge_abandoned(state: RunState, event: MergeAbandoned) -> RunState:
+    """Reopens a round in which too few offers passed the checks.
+
+    Offers that passed still count, unless their learner has made a newer one.
+    """
+    round_ = state.rounds[event.round]
+    assert not round_.is_open, "only a closed round is abandoned"
+    state = penalties.apply_penalties(state, (), (), event.left_out)
+    state = offers.settle_offers(state, _offer_fates((), event.left_out))
+    again = replace(
+        round_, offers=(), distrusted=(), closed_at=0, lowered_quorum=0, since=state.position
+    )
+    state = replace(state, rounds={**state.rounds, event.round: again})
+    return offers.drop_quarantined_offers(offers.keep_newest_offers(state, round_.fragment))
+
+
+def offers_for_round(state: RunState, round_: Round) -> tuple[PendingOffer, ...]:
+    """The waiting offers made for this round; they count for its quorum."""
+    return tuple(
+        offer for offer in state.waiting_offers(round_.fragment) if offer.round == round_.number
+    )
+
+
+def _offer_fates(
+    merged: Iterable[int], left_out: Iterable[LeftOut]
+) -> Iterator[tuple[int, TokenFate]]:
+    """The fate of each offer of a merge."""
+    for position in merged:
+        yield position, "merged"
+    for each in left_out:
+        yield each.position, "left_out"
+
+
+def _without_round(open_rounds: Mapping[int, Round], number: int) -> dict[int, Round]:
+    return {key: round_ for key, round_ in open_rounds.items() if key != number}

@@ -1,0 +1,136 @@
+"""Encodes a `RunState` as a snapshot, and computes its digest.
+
+Snapshots contain the Python field names of the state's dataclasses.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import fields
+from operator import attrgetter
+from typing import Any
+
+from blake3 import blake3
+from pydantic import BaseModel, TypeAdapter, ValidationError
+
+from decodiloco.errors import BlobCorrupt
+from decodiloco.protocol.state import Learner, RetentionState, Round, RunState
+from decodiloco.store.run.opening import Opening
+from streams.codec import pack, pack_plain, unpack
+from streams.errors import Unreadable
+from streams.sanitize import describe_first_error, sanitize
+
+SCHEMA = 1
+SNAPSHOT_BYTES_MAX = 64 * 1024 * 1024  # the limit of small blobs
+SNAPSHOT_DEPTH_MAX = 12
+
+_OPTIONAL_FIELDS = {
+    "retention": RetentionState(),
+    "lowered_quorum": 0,
+    "marked_step": 0,
+    "marks_max": 0,
+}
+_NO_DEFAULT = object()
+_MAPPING_FIELDS = ("rounds", "offers", "learners", "speakers", "inboxes")
+_PLAIN_TYPES = frozenset((bool, int, float, str, bytes, type(None)))
+_STATE = TypeAdapter(RunState)
+
+
+def state_digest(state: RunState) -> bytes:
+    """The state digest: blake3 of canonical msgpack of integers, strings and bytes only.
+
+    It covers run, next position, fence, step, versions, digests of parameters and momentum, open
+    rounds with their offers, inbox cursors, and for each learner the incarnation, message number,
+    penalty points, last merged steps and token fates. FragmentMerged carries the digest of the
+    state before it. Caching the encoded rows of unchanged accounts costs more than it saves (205
+    instead of 127 µs per merge). Rules 2 add the quorums and the penalized stretches.
+    """
+    plain: tuple[Any, ...] = (
+        state.rules,
+        state.run,
+        state.position + 1,
+        state.fence,
+        state.step,
+        state.versions,
+        [each.parameters.digest for each in state.fragments],
+        [b"" if each.momentum is None else each.momentum.digest for each in state.fragments],
+        [_round_values(state, state.rounds[number]) for number in sorted(state.rounds)],
+        [_learner_values(state.learners[name]) for name in sorted(state.learners)],
+        [(inbox, *state.inboxes[inbox]) for inbox in sorted(state.inboxes)],
+    )
+    if state.rules >= 2:
+        learners = [state.learners[name] for name in sorted(state.learners)]
+        plain += (
+            state.lowered_quorum,
+            [state.rounds[number].lowered_quorum for number in sorted(state.rounds)],
+            [(each.id, each.marked_step, each.marks_max) for each in learners if each.marks_max],
+        )
+    return blake3(pack_plain(plain)).digest()
+
+
+def _round_values(state: RunState, round_: Round) -> tuple[Any, ...]:
+    """An open round has all offers of its fragment, in learner-id order as in a closed window."""
+    positions: Sequence[int] = round_.offers
+    if not positions:
+        held = state.offers.of_fragment(round_.fragment).values()
+        positions = [offer.position for offer in sorted(held, key=_by_learner)]
+    return round_.number, round_.fragment, round_.version, round_.closed_at, positions
+
+
+_by_learner = attrgetter("learner")
+
+
+def _learner_values(learner: Learner) -> tuple[Any, ...]:
+    """Unsettled tokens are open, or lost if the learner is lost."""
+    trained = learner.tokens_trained
+    accounts: list[tuple[int, ...]] = [
+        (account.merged_step, *account.counts, trained - account.settled_tokens)
+        if len(account.spans) < 2
+        else (account.merged_step, *account.settled_counts, trained - sum(account.settled_counts))
+        for account in learner.accounts
+    ]
+    if learner.status == "lost":
+        accounts = [(*counts[:-2], counts[-2] + counts[-1], 0) for counts in accounts]
+    return learner.id, learner.incarnation, learner.said, learner.marks, accounts
+
+
+def encode_state(state: RunState) -> bytes:
+    """Encodes all of the state except its opening as canonical msgpack.
+
+    Fields that were added later are omitted at their default, so that older snapshots keep their
+    bytes.
+    """
+    payload = pack([SCHEMA, _to_plain(state)])
+    assert len(payload) <= SNAPSHOT_BYTES_MAX
+    return payload
+
+
+def decode_state(opening: Opening, payload: bytes) -> RunState:
+    """Decodes a snapshot. Raises BlobCorrupt."""
+    try:
+        schema, plain = unpack(payload, SNAPSHOT_BYTES_MAX, SNAPSHOT_DEPTH_MAX)
+        if schema != SCHEMA:
+            raise BlobCorrupt(
+                f"snapshot of schema {sanitize(str(schema)[:20])}; this build reads {SCHEMA}"
+            )
+        values = {
+            name: dict(plain[name]) if name in _MAPPING_FIELDS else plain[name] for name in plain
+        }
+        return _STATE.validate_python({**values, "opening": opening})
+    except (Unreadable, ValidationError, ValueError, TypeError, KeyError) as error:
+        raise BlobCorrupt(f"the snapshot cannot be read: {describe_first_error(error)}") from None
+
+
+def _to_plain(value: Any) -> Any:
+    if isinstance(value, BaseModel) or type(value) in _PLAIN_TYPES:
+        return value
+    if isinstance(value, tuple):
+        return [_to_plain(item) for item in value]
+    if isinstance(value, Mapping):
+        return [[key, _to_plain(value[key])] for key in sorted(value)]
+    return {
+        field.name: _to_plain(item)
+        for field in fields(value)
+        if field.name != "opening"
+        and (item := getattr(value, field.name)) != _OPTIONAL_FIELDS.get(field.name, _NO_DEFAULT)
+    }

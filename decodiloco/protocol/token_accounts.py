@@ -1,0 +1,246 @@
+"""Accounts for every token that a learner trained, per fragment.
+
+Tokens are numbered by the learner: 1, 2, 3 ... An account keeps unsettled tokens as spans and
+settled ones as totals. The fate of a token is, in this order:
+
+- merged, if a merged offer covers it;
+- once its work was overwritten, the fate of the last offer that covered it, or dropped if none did;
+- lost, if the incarnation that trained it ended;
+- open.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterable, Iterator
+from dataclasses import dataclass
+from typing import Literal
+
+from streams.fast_dataclass import construct, replace
+
+TokenFate = Literal["merged", "left_out", "refused", "superseded", "dropped", "lost"]
+SpanUpdate = Callable[["TokenSpan"], "TokenSpan"]
+TOKEN_FATES: tuple[TokenFate, ...] = (
+    "merged",
+    "left_out",
+    "refused",
+    "superseded",
+    "dropped",
+    "lost",
+)
+_FATE_INDEX = {fate: place for place, fate in enumerate(TOKEN_FATES)}
+
+
+@dataclass(frozen=True)
+class TokenSpan:
+    """Tokens `begin + 1 .. end`, which share the same history.
+
+    `offer` is the position of the pending offer that covers them, or 0. `fate` is that of the last
+    settled offer that covered them, and `by` its position if it is newer than the pending one.
+    `gone` says how their work left the live parameters; empty if it did not.
+    """
+
+    begin: int
+    end: int
+    offer: int = 0
+    fate: TokenFate | None = None
+    by: int = 0
+    gone: Literal["", "merged", "overwritten", "died"] = ""
+
+    @property
+    def settled_fate(self) -> TokenFate | None:
+        """The final fate, or None if it can still change."""
+        if self.gone == "merged":
+            return "merged"
+        if self.gone == "" or self.offer:
+            return None
+        if self.gone == "died":
+            return "lost"
+        return self.fate or "dropped"
+
+
+@dataclass(frozen=True)
+class FragmentAccount:
+    """A learner's tokens for one fragment. `merged_step`: its step in the last merged offer."""
+
+    merged_step: int = 0
+    settled_tokens: int = 0
+    counts: tuple[int, ...] = (0,) * len(TOKEN_FATES)
+    spans: tuple[TokenSpan, ...] = ()
+
+    def with_offer(self, begin: int, end: int, position: int) -> FragmentAccount:
+        """Records an admitted offer at `position` that covers tokens begin + 1 .. end."""
+        if begin == self._last_known_token and begin < end:  # the common case: only new tokens
+            span = construct(
+                TokenSpan, begin=begin, end=end, offer=position, fate=None, by=0, gone=""
+            )
+            return self._with_spans((*self.spans, span))
+        return self._update_spans(begin, end, lambda span: replace(span, offer=position))
+
+    def with_refusal(self, begin: int, end: int, position: int) -> FragmentAccount:
+        """Records a refused offer; a pending offer for the same tokens can still be merged."""
+        return self._update_spans(
+            begin,
+            end,
+            lambda span: replace(span, fate="refused", by=position if span.offer else 0),
+        )
+
+    def settle(self, offer: int, fate: TokenFate, learner_step: int = 0) -> FragmentAccount:
+        """Settles a pending offer as merged, left out or superseded."""
+        step = max(self.merged_step, learner_step) if fate == "merged" else self.merged_step
+        if fate == "merged" and len(self.spans) == 1 and self.spans[0].offer == offer:
+            return self._settle_up_to("merged", self.spans[0].end, step)
+        return self._compact([_settle_span(span, offer, fate) for span in self.spans], step)
+
+    def with_adoption(self, tokens: int) -> FragmentAccount:
+        """Records that a merged version overwrote all work up to this token."""
+        if not self.spans and tokens > self.settled_tokens:  # the common case: nothing was offered
+            return self._settle_up_to("dropped", tokens, self.merged_step)
+        return self._update_spans(
+            self.settled_tokens,
+            tokens,
+            lambda span: span if span.gone else replace(span, gone="overwritten"),
+        )
+
+    def with_incarnation_ended(self, trained: int) -> FragmentAccount:
+        """Records that the incarnation ended after `trained` tokens; its open work is lost."""
+        account = self._update_spans(
+            self.settled_tokens,
+            trained,
+            lambda span: span if span.gone else replace(span, gone="died"),
+        )
+        kept = [span for span in account.spans if span.end <= trained]
+        return account._compact(kept, account.merged_step)
+
+    def last_taken_token(self, merging: Collection[int]) -> int:
+        """The last token that is settled, merged, or in one of the `merging` offers.
+
+        A valid offer begins after it, so that no token is merged twice.
+        """
+        ends = [span.end for span in self.spans if span.gone == "merged" or span.offer in merging]
+        return max(self.settled_tokens, *ends) if ends else self.settled_tokens
+
+    def totals(self) -> dict[TokenFate, int]:
+        """Settled tokens by fate; all other trained tokens are open."""
+        return dict(zip(TOKEN_FATES, self.settled_counts, strict=True))
+
+    @property
+    def settled_counts(self) -> tuple[int, ...]:
+        """Settled tokens by fate, in the order of TOKEN_FATES."""
+        if len(self.spans) < 2:  # the first span is never settled: it would have been counted
+            return self.counts
+        return _add_counts(
+            self.counts, [span for span in self.spans if span.settled_fate is not None]
+        )
+
+    @property
+    def _last_known_token(self) -> int:
+        """The last token that is settled or in a span."""
+        return self.spans[-1].end if self.spans else self.settled_tokens
+
+    def _with_spans(self, spans: tuple[TokenSpan, ...]) -> FragmentAccount:
+        return construct(
+            FragmentAccount,
+            merged_step=self.merged_step,
+            settled_tokens=self.settled_tokens,
+            counts=self.counts,
+            spans=spans,
+        )
+
+    def _settle_up_to(self, fate: TokenFate, end: int, merged_step: int) -> FragmentAccount:
+        """Settles all unsettled tokens up to `end` with this fate."""
+        counts = list(self.counts)
+        counts[_FATE_INDEX[fate]] += end - self.settled_tokens
+        return construct(
+            FragmentAccount,
+            merged_step=merged_step,
+            settled_tokens=end,
+            counts=tuple(counts),
+            spans=(),
+        )
+
+    def _update_spans(self, begin: int, end: int, paint: SpanUpdate) -> FragmentAccount:
+        begin = max(begin, self.settled_tokens)
+        if end <= begin:
+            return self
+
+        def painted(span: TokenSpan) -> TokenSpan:
+            inside = begin <= span.begin and span.end <= end
+            return paint(span) if inside and span.gone != "merged" else span
+
+        return self._compact(
+            [painted(span) for span in self._split_at(begin, end)], self.merged_step
+        )
+
+    def _split_at(self, begin: int, end: int) -> Iterator[TokenSpan]:
+        """The spans up to at least `end`, split at `begin` and `end`."""
+        reach = self._last_known_token
+        borders = (begin, end)
+        for span in self.spans:
+            yield from _split_span(span, borders)
+        if reach < end:
+            yield from _split_span(TokenSpan(reach, end), borders)
+
+    def _compact(self, spans: list[TokenSpan], merged_step: int) -> FragmentAccount:
+        """The account with these spans: counts settled ones at the front and joins equal ones."""
+        done = 0
+        while done < len(spans) and spans[done].settled_fate is not None:
+            done += 1
+        counts, settled_tokens = self.counts, self.settled_tokens
+        if done:
+            counts, settled_tokens = _add_counts(counts, spans[:done]), spans[done - 1].end
+        rest = _join_equal_spans(spans[done:])
+        assert not rest or rest[0].begin == settled_tokens, "an account has a gap"
+        return construct(
+            FragmentAccount,
+            merged_step=merged_step,
+            settled_tokens=settled_tokens,
+            counts=counts,
+            spans=rest,
+        )
+
+
+def _add_counts(counts: Iterable[int], settled: Iterable[TokenSpan]) -> tuple[int, ...]:
+    """Adds the tokens of settled spans to the counts."""
+    sums = list(counts)
+    for span in settled:
+        assert span.settled_fate is not None
+        sums[_FATE_INDEX[span.settled_fate]] += span.end - span.begin
+    return tuple(sums)
+
+
+def _settle_span(span: TokenSpan, offer: int, fate: TokenFate) -> TokenSpan:
+    if span.offer != offer:
+        return span
+    if fate == "merged":
+        return replace(span, offer=0, gone="merged")
+    return replace(span, offer=0, fate=fate if offer > span.by else span.fate, by=0)
+
+
+def _split_span(span: TokenSpan, borders: tuple[int, ...]) -> Iterator[TokenSpan]:
+    for border in borders:
+        if span.begin < border < span.end:
+            yield replace(span, end=border)
+            span = replace(span, begin=border)
+    yield span
+
+
+def _join_equal_spans(spans: list[TokenSpan]) -> tuple[TokenSpan, ...]:
+    if len(spans) < 2:
+        return tuple(spans)
+    kept: list[TokenSpan] = []
+    for span in spans:
+        if kept and _have_same_history(kept[-1], span):
+            kept[-1] = replace(kept[-1], end=span.end)
+        else:
+            kept.append(span)
+    return tuple(kept)
+
+
+def _have_same_history(span: TokenSpan, next_: TokenSpan) -> bool:
+    """Whether two adjacent spans can be joined."""
+    return (
+        span.offer == next_.offer
+        and span.fate == next_.fate
+        and span.by == next_.by
+        and span.gone == next_.gone
+    )

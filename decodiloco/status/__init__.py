@@ -1,1 +1,0 @@
-"""The state of a run as people see it, read from the tape and from heartbeats."""

@@ -1,0 +1,1 @@
+"""Blob stores in memory, in a folder and on S3."""

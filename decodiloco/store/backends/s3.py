@@ -1,0 +1,257 @@
+"""A blob store in an S3 bucket. Imported only for s3:// URLs.
+
+A PUT carries `If-None-Match` as an extra safeguard: keys are content-addressed, so a server that
+ignores or rejects it overwrites a blob with the same bytes.
+"""
+
+from __future__ import annotations
+
+import math
+import time
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from itertools import islice
+from typing import Any, TypeVar
+
+from decodiloco.config.times import (
+    S3_TOTAL_SECONDS_MAX,
+)
+from decodiloco.errors import BlobCorrupt, BlobMissing, StoreDenied, StoreUnreachable
+from decodiloco.store.backends.s3_client import Credentials, S3Client, parse_s3_url
+from decodiloco.store.backends.s3_errors import AlreadyExists, RequestRefused, server_time
+from decodiloco.store.blobs import (
+    JoinedParts,
+    Part,
+    check_range,
+    check_same_size,
+    checked_key,
+    checked_prefix,
+    is_key,
+)
+from streams.errors import Failure
+
+__all__ = ["Credentials", "S3Store", "parse_s3_url"]
+
+PART_BYTES = 16 * 1024 * 1024
+SINGLE_PUT_BYTES_MAX = 2 * PART_BYTES
+PARTS_MAX = 9_000
+RANGE_BYTES_MAX = 8 * 1024 * 1024
+PAGE_KEYS_MAX = 1000
+UPLOAD_MARKERS = ("KeyMarker", "UploadIdMarker")
+THREADS = 4
+
+T = TypeVar("T")
+
+
+class S3Store:
+    """A store under a prefix of a bucket.
+
+    A request is retried for `limit_seconds` while the server is unreachable or throttling. A
+    running attempt is not interrupted, so a call may exceed that by the read timeout plus the
+    transfer time. A denial is raised at once: the caller knows whether to wait.
+    """
+
+    def __init__(
+        self,
+        url: str,
+        endpoint: str | None = None,
+        credentials: Credentials | None = None,
+        limit_seconds: float = S3_TOTAL_SECONDS_MAX,
+    ) -> None:
+        self.bucket, self._prefix = parse_s3_url(url)
+        self.url = f"s3://{self.bucket}/{self._prefix}".rstrip("/")
+        self._client = S3Client(self.bucket, endpoint, credentials, limit_seconds)
+        self._endpoint = endpoint or "AWS"
+        self._has_conditional_puts = True
+        self._threads = ThreadPoolExecutor(THREADS, thread_name_prefix="s3")
+
+    def put(self, key: str, parts: Sequence[Part]) -> None:
+        path = self._object_key(key)
+        body = JoinedParts(parts)
+        if body.nbytes <= SINGLE_PUT_BYTES_MAX:
+            data = body.copy_range(0, body.nbytes)
+            created = self._create_object(key, "put_object", Key=path, Body=data)
+            if not created and data and self.size(key) == 0:
+                # Some servers leave an empty object behind after an interrupted PUT.
+                self._call(key, "put_object", Key=path, Body=data)
+        else:
+            # Check first: a merge recomputed after a failover may be uploaded already.
+            created = self.size(key) is None and self._put_multipart(key, path, body)
+        if not created:
+            stored_bytes = self.size(key)
+            if stored_bytes is None:
+                raise StoreUnreachable(f"{self._describe(key)}: PUT says it exists, HEAD does not")
+            check_same_size(key, stored_bytes, body.nbytes)
+
+    def read(self, key: str, start: int, stop: int, bypass_cache: bool = False) -> Part:
+        path = self._object_key(key)
+        if start == stop:
+            stored_bytes = self.size(key)
+            if stored_bytes is None:
+                raise BlobMissing(f"blob {key} is not in {self.url}")
+            check_range(key, start, stop, stored_bytes)
+            return b""
+        assert 0 <= start < stop, (start, stop)
+        if stop - start <= RANGE_BYTES_MAX:
+            return self._read_range(key, path, start, stop, bypass_cache)
+        data = memoryview(bytearray(stop - start))
+
+        def fill(begin: int) -> None:
+            end = min(begin + RANGE_BYTES_MAX, stop)
+            data[begin - start : end - start] = self._read_range(
+                key, path, begin, end, bypass_cache
+            )
+
+        self._map_threads(fill, range(start, stop, RANGE_BYTES_MAX))
+        return data.toreadonly()
+
+    def size(self, key: str) -> int | None:
+        path = self._object_key(key)
+        try:
+            response = self._call(key, "head_object", Key=path)
+        except (BlobMissing, StoreDenied, RequestRefused):
+            # A HEAD response has no body. Only a GET names a missing bucket, the cause of a
+            # denial, or the server's region, which botocore uses from then on.
+            try:
+                with suppress(BlobCorrupt):  # the blob is empty
+                    self._read_range(key, path, 0, 1)
+                response = self._call(key, "head_object", Key=path)
+            except BlobMissing:
+                return None
+        return int(response["ContentLength"])
+
+    def keys(self, prefix: str) -> list[str]:
+        return sorted(self._list(prefix, "", PAGE_KEYS_MAX))
+
+    def keys_after(self, prefix: str, after: str, limit: int) -> list[str]:
+        return list(islice(self._list(prefix, after, min(limit, PAGE_KEYS_MAX)), limit))
+
+    def delete(self, key: str) -> None:
+        with suppress(BlobMissing):  # unlike AWS, some servers report a missing key
+            self._call(key, "delete_object", Key=self._object_key(key))
+
+    def close(self) -> None:
+        self._threads.shutdown()
+        self._client.close()
+
+    def abort_uploads(self, prefix: str, idle_seconds: float) -> int:
+        """See `StagingStore`. Ages are measured on the server's clock."""
+        path = self._object_key(checked_prefix(prefix)[:-1]) + "/"
+        count, page = 0, dict[str, str]()
+        while True:
+            response = self._call(prefix, "list_multipart_uploads", Prefix=path, **page)
+            before = (server_time(response) or time.time()) - idle_seconds
+            for upload in response.get("Uploads", ()):
+                if not upload["Key"].startswith(path):
+                    continue
+                request = {"Key": upload["Key"], "UploadId": upload["UploadId"]}
+                with suppress(BlobMissing):  # completed or aborted meanwhile
+                    if not idle_seconds or self._last_activity(prefix, upload) <= before:
+                        self._call(prefix, "abort_multipart_upload", **request)
+                        count += 1
+            last_page, page = (
+                page,
+                {name: response.get(f"Next{name}", "") for name in UPLOAD_MARKERS},
+            )
+            if not response.get("IsTruncated") or page == last_page:
+                return count
+
+    def _last_activity(self, prefix: str, upload: dict[str, Any]) -> float:
+        """Unix time of an upload's start or newest part; infinite if the server gives neither."""
+        times = [upload.get("Initiated")]
+        request = {"Key": upload["Key"], "UploadId": upload["UploadId"]}
+        while True:
+            response = self._call(prefix, "list_parts", **request)
+            times += [part.get("LastModified") for part in response.get("Parts", ())]
+            if not response.get("IsTruncated"):
+                return max((float(each.timestamp()) for each in times if each), default=math.inf)
+            request["PartNumberMarker"] = response["NextPartNumberMarker"]
+
+    def _list(self, prefix: str, after: str, page_keys: int) -> Iterator[str]:
+        """The keys in the server's order. A page is requested only when it is needed."""
+        path = self._object_key(checked_prefix(prefix)[:-1]) + "/"
+        start = len(path) - len(prefix)
+        page = {"StartAfter": path + after} if after else {}
+        while True:
+            response = self._call(prefix, "list_objects_v2", Prefix=path, MaxKeys=page_keys, **page)
+            names = (str(entry["Key"])[start:] for entry in response.get("Contents", ()))
+            yield from (name for name in names if is_key(name) and name > prefix + after)
+            if not response.get("IsTruncated"):
+                return
+            page = {"ContinuationToken": response["NextContinuationToken"]}
+
+    def _put_multipart(self, key: str, path: str, body: JoinedParts) -> bool:
+        """Upload in equal parts; False if the object exists. A failed upload is aborted."""
+        part_bytes, size_bytes = PART_BYTES, body.nbytes
+        while part_bytes * PARTS_MAX < size_bytes:
+            part_bytes *= 2
+        upload = self._call(key, "create_multipart_upload", Key=path)["UploadId"]
+        request = {"Key": path, "UploadId": upload}
+
+        def send(start: int) -> dict[str, Any]:
+            part = body.copy_range(start, min(start + part_bytes, size_bytes))
+            number = start // part_bytes + 1
+            response = self._call(key, "upload_part", PartNumber=number, Body=part, **request)
+            return {"PartNumber": number, "ETag": response["ETag"]}
+
+        try:
+            sent = self._map_threads(send, range(0, size_bytes, part_bytes))
+            complete = {"MultipartUpload": {"Parts": sent}, **request}
+            created = self._create_object(key, "complete_multipart_upload", **complete)
+        except BlobMissing:
+            if self.size(key) is None:
+                raise StoreUnreachable(f"{self._describe(key)}: its upload was aborted") from None
+            return False  # our own request, whose answer was lost, completed it
+        except BaseException:
+            with suppress(Failure):
+                self._call(key, "abort_multipart_upload", **request)
+            raise
+        if not created:
+            with suppress(Failure):
+                self._call(key, "abort_multipart_upload", **request)
+        return created
+
+    def _create_object(self, key: str, method: str, **request: Any) -> bool:
+        """Send a request that creates an object; False if it exists already."""
+        condition = {"IfNoneMatch": "*"} if self._has_conditional_puts else {}
+        try:
+            self._call(key, method, **request, **condition)
+        except AlreadyExists:
+            return False
+        except RequestRefused:  # 501 or 400, depending on the maker
+            if not condition:
+                raise
+            self._call(key, method, **request)
+            self._has_conditional_puts = False
+        return True
+
+    def _read_range(
+        self, key: str, path: str, start: int, stop: int, uncached: bool = False
+    ) -> bytes:
+        data = self._client.get(self._describe(key), path, start, stop, uncached)
+        if len(data) > stop - start:
+            raise StoreUnreachable(f"{self._describe(key)}: this server does not read ranges")
+        check_range(key, start, stop, start + len(data))
+        return data
+
+    def _call(self, key: str, method: str, **request: Any) -> Any:
+        return self._client.call(self._describe(key), method, **request)
+
+    def _map_threads(self, work: Callable[[int], T], starts: Iterable[int]) -> list[T]:
+        """Map `work` over `starts` in the thread pool. A failure cancels work not yet started."""
+        futures = [self._threads.submit(work, start) for start in starts]
+        try:
+            return [future.result() for future in futures]
+        finally:
+            for future in futures:
+                future.cancel()
+            for future in futures:
+                if not future.cancelled():
+                    future.exception()
+
+    def _object_key(self, key: str) -> str:
+        return f"{self._prefix}/{checked_key(key)}" if self._prefix else checked_key(key)
+
+    def _describe(self, key: str) -> str:
+        return f"blob {key} of {self.url} at {self._endpoint}"

@@ -1,0 +1,240 @@
+"""Requests to one S3 bucket through s3fs's blocking API, with retries and changing credentials.
+
+Only `_retry` retries; botocore's and s3fs's retries are off because they would multiply.
+"""
+
+from __future__ import annotations
+
+import math
+import random
+import re
+import threading
+import time
+from collections.abc import Callable
+from typing import Any, NamedTuple, TypeVar
+from urllib.parse import urlsplit
+
+from aiobotocore.session import AioSession
+from botocore.exceptions import BotoCoreError, ClientError
+from fsspec.asyn import sync
+from s3fs import S3FileSystem
+
+from decodiloco.config.times import (
+    S3_CONNECT_SECONDS_MAX,
+    S3_CREDENTIALS_SECONDS,
+    S3_PAUSE_SECONDS_MAX,
+    S3_PAUSE_SECONDS_MIN,
+    S3_SILENCE_SECONDS_MAX,
+)
+from decodiloco.errors import ConfigInvalid
+from decodiloco.store.backends.s3_errors import ErrorKind, classify_error, to_store_error
+from decodiloco.store.blobs import hide_credentials
+
+BYTES_PER_SECOND_MIN = 256 * 1024
+"""Slower attempts time out: aiohttp waits for `100 Continue` without a limit."""
+
+T = TypeVar("T")
+
+# Wider than AWS's rule for new buckets: other makers allow `_` and longer names.
+_BUCKET = re.compile(r"[a-z0-9][a-z0-9._-]{1,253}[a-z0-9]")
+_PREFIX = re.compile(r"[A-Za-z0-9][\w.-]*(/[A-Za-z0-9][\w.-]*)*", re.ASCII)
+_HOST = re.compile(r"[a-z0-9.:%-]+")  # botocore rejects `_`
+_HOST_LABEL = re.compile(r"[a-z0-9][a-z0-9-]{1,61}[a-z0-9]")
+
+
+class Credentials(NamedTuple):
+    """An access key. Without one, botocore's default chain finds and refreshes credentials."""
+
+    key: str
+    secret: str
+
+    def __repr__(self) -> str:
+        return f"Credentials(key={self.key!r}, secret=...)"
+
+
+class S3Client:
+    """Sends requests and raises store errors, whose texts begin with the caller's `where`."""
+
+    def __init__(
+        self,
+        bucket: str,
+        endpoint: str | None,
+        credentials: Credentials | None,
+        limit_seconds: float,
+    ) -> None:
+        self._bucket = bucket
+        self._endpoint, self._addressing = parse_endpoint(endpoint, bucket)
+        self._credentials = credentials
+        self._limit_seconds = limit_seconds
+        self._read_timeout_seconds = max(1.0, min(S3_SILENCE_SECONDS_MAX, limit_seconds))
+        self._reload_lock = threading.Lock()
+        self._reloaded_seconds = -math.inf
+        self._files = self._connect(AioSession())
+
+    def call(self, where: str, method: str, **request: Any) -> Any:
+        """The response to a method of botocore's client."""
+        timeout = self._attempt_seconds(len(request.get("Body", b"")))
+        request |= {"Bucket": self._bucket, "timeout": timeout}
+        return self._retry(where, lambda files: files.call_s3(method, **request))
+
+    def get(self, where: str, path: str, start: int, stop: int, uncached: bool) -> bytes:
+        """A range. `uncached` adds `response-cache-control=no-cache`, for a proxy to match on."""
+        request = {"Bucket": self._bucket, "Key": path, "Range": f"bytes={start}-{stop - 1}"}
+        if uncached:
+            request["ResponseCacheControl"] = "no-cache"
+        timeout = self._attempt_seconds(stop - start)
+        data: bytes = self._retry(
+            where, lambda files: sync(files.loop, _get_object, files, request, timeout=timeout)
+        )
+        return data
+
+    def close(self) -> None:
+        client = getattr(self._files, "_s3", None)  # the public attribute would connect first
+        if client is not None:
+            self._files.close_session(self._files.loop, client)
+
+    def _connect(self, session: AioSession) -> S3FileSystem:
+        credentials = self._credentials
+        files = S3FileSystem(
+            key=credentials.key if credentials else None,
+            secret=credentials.secret if credentials else None,
+            endpoint_url=self._endpoint,
+            session=session,
+            use_listings_cache=False,
+            skip_instance_cache=True,
+            config_kwargs={
+                "connect_timeout": S3_CONNECT_SECONDS_MAX,
+                "read_timeout": self._read_timeout_seconds,
+                "max_pool_connections": 32,
+                "tcp_keepalive": True,
+                "retries": {"mode": "standard", "total_max_attempts": 1},
+                "s3": {"addressing_style": self._addressing},
+                "request_checksum_calculation": "when_required",
+                "response_checksum_validation": "when_required",
+            },
+        )
+        files.retries = 1
+        return files
+
+    def _attempt_seconds(self, size_bytes: int) -> float:
+        return self._read_timeout_seconds + size_bytes / BYTES_PER_SECOND_MIN
+
+    def _retry(self, where: str, attempt: Callable[[S3FileSystem], T]) -> T:
+        """Retry transient errors with exponential backoff and jitter until the time limit.
+
+        A denied request is repeated once, and only with other credentials.
+        """
+        deadline = time.monotonic() + self._limit_seconds
+        wait_seconds: float = S3_PAUSE_SECONDS_MIN
+        may_reload = self._credentials is None
+        while True:
+            files = self._files
+            try:
+                return attempt(files)
+            except Exception as error:
+                kind = classify_error(error)
+                if kind is ErrorKind.DENIED and may_reload and self._reload_credentials(files):
+                    may_reload = False
+                    continue
+                pause_seconds = random.uniform(0.5, 1.0) * wait_seconds
+                expired = time.monotonic() + pause_seconds > deadline
+                if kind is not ErrorKind.RETRY or expired:
+                    raise to_store_error(error, kind, where) from error
+            time.sleep(pause_seconds)
+            wait_seconds = min(2 * wait_seconds, S3_PAUSE_SECONDS_MAX)
+
+    def _reload_credentials(self, denied: S3FileSystem) -> bool:
+        """Whether there are newer credentials. botocore itself reads a key file only once.
+
+        s3fs closes the replaced client when the last request has released it.
+        """
+        with self._reload_lock:
+            is_due = time.monotonic() - self._reloaded_seconds >= S3_CREDENTIALS_SECONDS
+            if self._files is denied and is_due:
+                session = AioSession()
+                found = self._key_of(session)
+                if found is not None and found != self._key_of(denied.session):
+                    self._files = self._connect(session)
+                self._reloaded_seconds = time.monotonic()
+            return self._files is not denied
+
+    def _key_of(self, session: AioSession) -> object | None:
+        """None if there is no key at the moment, such as while its file is being written."""
+
+        async def resolve() -> object | None:
+            found = await session.get_credentials()
+            return None if found is None else await found.get_frozen_credentials()
+
+        try:
+            key: object | None = sync(self._files.loop, resolve, timeout=self._read_timeout_seconds)
+        except (BotoCoreError, ClientError, OSError, RuntimeError, ValueError):
+            return None
+        return key
+
+
+async def _get_object(files: S3FileSystem, request: dict[str, str]) -> bytes:
+    body = (await files._call_s3("get_object", **request))["Body"]
+    try:
+        data: bytes = await body.read()
+    finally:
+        body.close()
+    return data
+
+
+# Parses the address and the endpoint of an S3 store.
+
+
+def parse_s3_url(url: str) -> tuple[str, str]:
+    """Bucket and prefix of an s3 address; raises ConfigInvalid."""
+    _, at, location = url.removeprefix("s3://").rpartition("@")  # a secret may hold slashes
+    if at:
+        raise ConfigInvalid(
+            f"store {'s3://' + location!r}: keep credentials out of the address; "
+            "set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY"
+        )
+    bucket, _, prefix = url.removeprefix("s3://").partition("/")
+    if not _BUCKET.fullmatch(bucket):
+        raise ConfigInvalid(
+            f"store {url!r}: {bucket!r} is no bucket; use s3://bucket/prefix, with a-z, 0-9, ., - "
+            "and _ in the bucket's name"
+        )
+    prefix = prefix.strip("/")
+    if prefix and not _PREFIX.fullmatch(prefix):
+        raise ConfigInvalid(
+            f"store s3://{bucket}/...: use letters, digits, ., - and _ between single slashes in "
+            "its prefix"
+        )
+    return bucket, prefix
+
+
+def parse_endpoint(endpoint: str | None, bucket: str) -> tuple[str | None, str]:
+    """The endpoint for botocore and its addressing style; raises ConfigInvalid.
+
+    The bucket goes into the path, unless the host begins with the text `{bucket}.`.
+    """
+    if endpoint is None:
+        return None, "auto"
+    url, shown = endpoint.replace("://{bucket}.", "://", 1), hide_credentials(endpoint)
+    if not _is_http_url(url):
+        raise ConfigInvalid(
+            f"store endpoint {shown!r}: use http://host:port or https://host, or "
+            "https://{bucket}.host for virtual-host addressing"
+        )
+    if url == endpoint:
+        return url, "path"
+    if not _HOST_LABEL.fullmatch(bucket):
+        raise ConfigInvalid(
+            f"store endpoint {shown!r}: bucket {bucket!r} cannot be part of a host name; "
+            "remove {bucket}. from the endpoint"
+        )
+    return url, "virtual"
+
+
+def _is_http_url(url: str) -> bool:
+    try:
+        parts = urlsplit(url)
+        port = parts.port
+    except ValueError:  # an unclosed bracket, or a port that is no number
+        return False
+    has_host = _HOST.fullmatch(parts.hostname or "") is not None
+    return parts.scheme in ("http", "https") and has_host and port != 0 and not parts.username

@@ -1,0 +1,1 @@
+"""How tensors become bytes: header, codecs and checked ranges."""

@@ -1,0 +1,369 @@
+"""Encodes tensors as a safetensors blob whose ranges can be verified independently.
+
+The manifest has the blake3 of the header, and the header has the blake3 of each 8 MiB chunk of
+payload. A read that fails its digest is retried once, bypassing caches; nothing else is retried.
+Error texts are recorded on the tape as reasons for leaving a delta out: do not reword them.
+"""
+
+from __future__ import annotations
+
+import math
+import threading
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any, Protocol
+
+import numpy as np
+import numpy.typing as npt
+from blake3 import blake3
+
+from decodiloco.errors import BlobCorrupt
+from decodiloco.exact import square_sum
+from decodiloco.store.byte_buffer import allocate_bytes
+from decodiloco.store.formats.codecs import (
+    LOSSLESS,
+    QUANTIZERS,
+    decode,
+    encoded_bytes,
+    encoded_view,
+)
+from decodiloco.store.formats.header import (
+    CHUNK_BYTES,
+    HEADER_BYTES_MAX,
+    LENGTH_BYTES,
+    BlobHeader,
+    TensorEntry,
+    lay_out,
+    parse_header,
+    render_header,
+)
+from streams.manifest import Manifest
+
+FIRST_READ_BYTES = 64 * 1024
+RAW = "raw"
+
+_DTYPE_OF_CODEC = {"fp32": "F32", "bf16": "BF16", "int8": "U8", "int4": "U8"}
+_RAW_DTYPES: dict[str, np.dtype[Any]] = {
+    "F32": np.dtype("<f4"),
+    "I64": np.dtype("<i8"),
+    "U8": np.dtype("u1"),
+}
+
+Part = bytes | memoryview
+Floats = npt.NDArray[np.float32]
+
+
+class RangeReader(Protocol):
+    """The read method of a BlobStore."""
+
+    def read(self, key: str, start: int, stop: int, bypass_cache: bool = False) -> Part:
+        """See `BlobStore.read`."""
+
+
+@dataclass(frozen=True, slots=True)
+class PreparedBlob:
+    """A blob ready to be stored: its parts in order, and the manifest that names it.
+
+    Parts may share memory with the source arrays: do not modify those until the blob is stored.
+    """
+
+    parts: Sequence[Part]
+    manifest: Manifest
+
+
+def encode_tensors(
+    tensors: Mapping[str, Floats], codec: str, squares: bool = False
+) -> PreparedBlob:
+    """Encode float32 tensors, sorted by name, as one blob.
+
+    `codec` is any of `codecs`. With `squares` (deltas) the header carries the sum
+    of squares of each tensor as it will be decoded. The same tensors give the same bytes on any
+    machine.
+    """
+    names = sorted(tensors)
+    encoded = [(name, encoded_view(tensors[name], codec)) for name in names]
+    sums = None
+    if squares:
+        sums = [square_sum(decode(part, codec, tensors[name].size)) for name, part in encoded]
+    return blob_of_encoded({name: tensors[name].shape for name in names}, encoded, codec, sums)
+
+
+def encode_raw(arrays: Mapping[str, npt.NDArray[Any]]) -> PreparedBlob:
+    """Encode float32, int64 or uint8 arrays without conversion, for checkpoints.
+
+    Wider elements come first, so that all are aligned; within one width, sorted by name.
+    """
+    dtypes = {name: raw_dtype(name, array) for name, array in arrays.items()}
+    names = sorted(arrays, key=lambda name: (-arrays[name].dtype.itemsize, name))
+    payload = [np.ascontiguousarray(arrays[name]).reshape(-1).view(np.uint8).data for name in names]
+    specs = [(name, dtypes[name], arrays[name].shape) for name in names]
+    return _build_blob(specs, payload, RAW, None)
+
+
+def build_header(
+    specs: Sequence[tuple[str, str, tuple[int, ...]]],
+    chunks: tuple[bytes, ...],
+    codec: str,
+    sums: Sequence[float] | None = None,
+    shapes: tuple[tuple[int, ...], ...] | None = None,
+) -> tuple[bytes, Manifest]:
+    """Header and manifest for (name, dtype, shape) in payload order and the chunks' digests."""
+    header = BlobHeader(lay_out(specs), chunks, None if sums is None else tuple(sums), shapes)
+    start = render_header(header)
+    assert len(start) <= HEADER_BYTES_MAX, f"a header of {len(start)} bytes"
+    size_bytes, digest = len(start) + header.payload_bytes, blake3(start).digest()
+    return start, Manifest(bytes=size_bytes, digest=digest, codec=codec)
+
+
+def open_tensors(store: RangeReader, key: str, manifest: Manifest) -> TensorBlob:
+    """Read and check a blob's header; the payload is read on demand.
+
+    Raises BlobMissing, or BlobCorrupt when it is not the blob that the manifest names.
+    """
+    try:
+        start = _read_header(store, key, manifest, bypass_cache=False)
+    except BlobCorrupt:
+        start = _read_header(store, key, manifest, bypass_cache=True)
+    size = len(start)
+    header = parse_header(start, key)
+    if size + header.payload_bytes != manifest.bytes:
+        raise BlobCorrupt(f"blob {key}: its tensors do not fill {manifest.bytes} bytes")
+    wanted = _DTYPE_OF_CODEC.get(manifest.codec)
+    known = _RAW_DTYPES if manifest.codec == RAW else (wanted,)
+    has_known_dtypes = all(entry.dtype in known for entry in header.entries)
+    if not has_known_dtypes or not _has_matching_shapes(header, manifest):
+        raise BlobCorrupt(f"blob {key}: its tensors are not coded in {manifest.codec}")
+    return TensorBlob(store, key, manifest, header)
+
+
+def _read_header(store: RangeReader, key: str, manifest: Manifest, bypass_cache: bool) -> bytes:
+    """Read the header's bytes and verify them against the manifest's digest."""
+    start = bytes(store.read(key, 0, min(FIRST_READ_BYTES, manifest.bytes), bypass_cache))
+    size = LENGTH_BYTES + int.from_bytes(start[:LENGTH_BYTES], "little")
+    if size > min(manifest.bytes, HEADER_BYTES_MAX) or len(start) < LENGTH_BYTES:
+        raise BlobCorrupt(f"blob {key}: a header of {size} bytes in {manifest.bytes}")
+    if size > len(start):
+        start += bytes(store.read(key, len(start), size, bypass_cache))
+    if blake3(start[:size]).digest() != manifest.digest:
+        raise BlobCorrupt(f"blob {key}: its header does not match {manifest.digest.hex()[:16]}")
+    return start[:size]
+
+
+def read_tensors(store: RangeReader, key: str, manifest: Manifest) -> dict[str, Floats]:
+    """Read and check a whole blob of float32 tensors, in the order of their names."""
+    blob = open_tensors(store, key, manifest)
+    return {name: blob.read(name) for name in blob.names}
+
+
+def read_raw(store: RangeReader, key: str, manifest: Manifest) -> dict[str, npt.NDArray[Any]]:
+    """Read and check a whole blob that `encode_raw` made, in payload order."""
+    blob = open_tensors(store, key, manifest)
+    return {name: blob.read_raw(name) for name in blob.names}
+
+
+class TensorBlob:
+    """An opened blob whose header was checked. Safe to read from several threads.
+
+    It keeps the last chunk it read, so a pass over the tensors in order reads each chunk once.
+    """
+
+    def __init__(
+        self,
+        store: RangeReader,
+        key: str,
+        manifest: Manifest,
+        header: BlobHeader,
+        source: Callable[[int], memoryview] | None = None,
+    ) -> None:
+        self.key = key
+        self.codec = manifest.codec
+        self._store = store
+        self._manifest = manifest
+        self._header = header
+        self._chunk_source = self.read_chunk if source is None else source
+        self._payload_start = manifest.bytes - header.payload_bytes
+        self._entries = {entry.name: index for index, entry in enumerate(header.entries)}
+        self._lock = threading.Lock()
+        self._cached_chunk: tuple[int, memoryview] | None = None
+
+    @property
+    def names(self) -> tuple[str, ...]:
+        """The tensors' names, in payload order."""
+        return tuple(self._entries)
+
+    def shape(self, name: str) -> tuple[int, ...]:
+        index, shapes = self._entries[name], self._header.shapes
+        return self._header.entries[index].shape if shapes is None else shapes[index]
+
+    def squares(self, name: str) -> float | None:
+        """The tensor's sum of squares according to the header, if the header has sums."""
+        sums = self._header.squares
+        return None if sums is None else sums[self._entries[name]]
+
+    def iter_elements(self, name: str, elements_max: int) -> Iterator[Floats]:
+        """The tensor's elements, float32 and 1-D, in order, `elements_max` at a time.
+
+        Only verified data is yielded. Raises BlobMissing or BlobCorrupt.
+        """
+        blocks = QUANTIZERS.get(self.codec)
+        assert blocks is None or elements_max % blocks.elements == 0, "whole blocks at a time"
+        elements = math.prod(self.shape(name))
+        for first in range(0, elements, elements_max):
+            yield self._read_elements(name, first, min(first + elements_max, elements))
+
+    def iter_bf16_bits(self, name: str, elements_max: int) -> Iterator[npt.NDArray[np.uint16]]:
+        """Like `iter_elements`, but yields the undecoded bit patterns of a bf16 blob."""
+        assert self.codec == "bf16", self.codec
+        entry = self._entry(name)
+        for start in range(entry.start, entry.stop, elements_max * 2):
+            stop = min(start + elements_max * 2, entry.stop)
+            yield np.frombuffer(self._read_payload(start, stop), np.uint16)
+
+    def read(self, name: str) -> Floats:
+        """The whole tensor in its shape, as a new array."""
+        if self.codec == LOSSLESS:
+            return self.read_raw(name)
+        shape = self.shape(name)
+        return self._read_elements(name, 0, math.prod(shape)).reshape(shape).copy()
+
+    def read_raw(self, name: str) -> npt.NDArray[Any]:
+        """The whole array in its own dtype, as a new array."""
+        entry = self._entry(name)
+        payload = self.read_bytes(name, 0, self.size_bytes(name))
+        values: npt.NDArray[Any] = payload.view(_RAW_DTYPES[entry.dtype])
+        return values.reshape(entry.shape)
+
+    def size_bytes(self, name: str) -> int:
+        """The stored size of a tensor."""
+        entry = self._entry(name)
+        return entry.stop - entry.start
+
+    def read_bytes(self, name: str, start: int, stop: int) -> npt.NDArray[np.uint8]:
+        """A range of a tensor's stored bytes, as a new array. Holds one chunk at a time."""
+        assert 0 <= start <= stop <= self.size_bytes(name), (name, start, stop)
+        origin, done = self._entry(name).start + start, 0
+        if start < stop:  # a blob that is shorter than its header claims fails before allocation
+            self._read_cached_chunk(origin // CHUNK_BYTES)
+        result = allocate_bytes(stop - start)
+        while done < result.size:
+            index, offset = divmod(origin + done, CHUNK_BYTES)
+            size = min(CHUNK_BYTES - offset, result.size - done)
+            result[done : done + size] = self._read_cached_chunk(index)[offset : offset + size]
+            done += size
+        return result
+
+    def _read_elements(self, name: str, first: int, last: int) -> Floats:
+        """Decode elements [first, last). For int8 and int4, `first` must start a block."""
+        origin = self._entry(name).start
+        start, stop = (origin + encoded_bytes(count, self.codec) for count in (first, last))
+        try:
+            return decode(self._read_payload(start, stop), self.codec, last - first)
+        except ValueError as error:
+            raise BlobCorrupt(f"blob {self.key}: {name}: {error}") from None
+
+    def _entry(self, name: str) -> TensorEntry:
+        return self._header.entries[self._entries[name]]
+
+    def _read_payload(self, start: int, stop: int) -> Part:
+        """Verified payload bytes: a view if they are within one chunk, else a copy."""
+        first, last = start // CHUNK_BYTES, max(start, stop - 1) // CHUNK_BYTES
+        if start == stop:
+            return b""
+        parts = []
+        for index in range(first, last + 1):
+            origin = index * CHUNK_BYTES
+            parts.append(self._read_cached_chunk(index)[max(0, start - origin) : stop - origin])
+        return parts[0] if len(parts) == 1 else b"".join(parts)
+
+    @property
+    def chunk_count(self) -> int:
+        return len(self._header.chunks)
+
+    def with_chunk_source(self, source: Callable[[int], memoryview]) -> TensorBlob:
+        """A new reader of this blob that gets its verified chunks from `source(index)`."""
+        return TensorBlob(self._store, self.key, self._manifest, self._header, source)
+
+    def read_chunk(self, index: int, store: RangeReader | None = None) -> memoryview:
+        """Read and verify one chunk without caching it, from `store` if given.
+
+        Retries a digest mismatch once, since the network or a cache may be at fault. Raises
+        BlobMissing or BlobCorrupt.
+        """
+        start = index * CHUNK_BYTES
+        stop = min(start + CHUNK_BYTES, self._header.payload_bytes)
+        for bypass_cache in (False, True):
+            read = (store or self._store).read(
+                self.key, self._payload_start + start, self._payload_start + stop, bypass_cache
+            )
+            if blake3(read).digest() == self._header.chunks[index]:
+                return memoryview(read)
+        raise BlobCorrupt(f"blob {self.key}: chunk {index} does not match its digest")
+
+    def _read_cached_chunk(self, index: int) -> memoryview:
+        with self._lock:
+            if self._cached_chunk is None or self._cached_chunk[0] != index:
+                self._cached_chunk = None  # free the old chunk before loading the next
+                self._cached_chunk = index, self._chunk_source(index)
+            return self._cached_chunk[1]
+
+
+def blob_of_encoded(
+    shape_of: Mapping[str, tuple[int, ...]],
+    encoded: Sequence[tuple[str, memoryview]],
+    codec: str,
+    sums: Sequence[float] | None,
+) -> PreparedBlob:
+    """Assemble encoded tensors. The header of a quantized blob also has the decoded shapes."""
+    dtype, payload = _DTYPE_OF_CODEC[codec], [part for _, part in encoded]
+    shapes = tuple(shape_of[name] for name, _ in encoded)
+    if codec not in QUANTIZERS:
+        specs = [(name, dtype, shape_of[name]) for name, _ in encoded]
+        return _build_blob(specs, payload, codec, sums)
+    return _build_blob(
+        [(name, dtype, (part.nbytes,)) for name, part in encoded], payload, codec, sums, shapes
+    )
+
+
+def _has_matching_shapes(header: BlobHeader, manifest: Manifest) -> bool:
+    """Whether exactly the quantized blobs have decoded shapes, and these fit their sizes."""
+    if manifest.codec not in QUANTIZERS:
+        return header.shapes is None
+    return header.shapes is not None and all(
+        entry.shape == (encoded_bytes(math.prod(shape), manifest.codec),)
+        for entry, shape in zip(header.entries, header.shapes, strict=True)
+    )
+
+
+def _build_blob(
+    specs: Sequence[tuple[str, str, tuple[int, ...]]],
+    payload: Sequence[memoryview],
+    codec: str,
+    sums: Sequence[float] | None,
+    shapes: tuple[tuple[int, ...], ...] | None = None,
+) -> PreparedBlob:
+    start, manifest = build_header(specs, chunk_digests(payload), codec, sums, shapes)
+    return PreparedBlob((start, *(part for part in payload if part.nbytes)), manifest)
+
+
+def chunk_digests(payload: Iterable[memoryview]) -> tuple[bytes, ...]:
+    """The digest of each chunk of the concatenated parts."""
+    digests, hasher, remaining = [], blake3(), CHUNK_BYTES
+    for part in payload:
+        while part.nbytes:
+            piece, part = part[:remaining], part[remaining:]
+            hasher.update(piece)
+            remaining -= piece.nbytes
+            if remaining == 0:
+                digests.append(hasher.digest())
+                hasher, remaining = blake3(), CHUNK_BYTES
+    if remaining < CHUNK_BYTES:
+        digests.append(hasher.digest())
+    return tuple(digests)
+
+
+def raw_dtype(name: str, array: npt.NDArray[Any]) -> str:
+    """The header's name for the dtype of a raw array."""
+    for tag, dtype in _RAW_DTYPES.items():
+        if array.dtype == dtype:
+            return tag
+    raise AssertionError(f"{name}: {array.dtype} is not one of {', '.join(_RAW_DTYPES)}")

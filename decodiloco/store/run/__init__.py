@@ -1,0 +1,1 @@
+"""What a run keeps in its store: the opening, model files, and what may be deleted."""

@@ -1,1 +1,0 @@
-"""`decodiloco track`: sends the metrics of a run to an experiment tracker."""

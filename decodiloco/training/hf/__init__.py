@@ -1,1 +1,0 @@
-"""Hugging Face models in the built-in trainer. Needs the extra `hf`."""

@@ -1,0 +1,108 @@
+"""Builds a causal language model of transformers in float32, without remote code or pickles."""
+
+from __future__ import annotations
+
+import json
+import tempfile
+from pathlib import Path
+from typing import Any
+
+import safetensors.torch
+import torch
+from torch import nn
+
+from decodiloco.training.text.hf_source import WEIGHT_FILES, import_hf, refusing
+from streams.errors import AskedWrongly
+
+CONFIG_FILE = "config.json"
+_ADVICE = "run.model.from must be a causal language model that the installed transformers includes"
+_KEYS_THAT_LOAD = ("attn_implementation", "experts_implementation", "transformers_weights")
+
+
+def parse_model_config(payload: bytes) -> Any:
+    """The config of transformers, without the keys that can name hub kernels or other files."""
+
+    def without_loaders(table: dict[str, Any]) -> dict[str, Any]:
+        return {key: table[key] for key in table if not key.lstrip("_").startswith(_KEYS_THAT_LOAD)}
+
+    loader = import_hf("transformers").AutoConfig
+    with (
+        tempfile.TemporaryDirectory() as folder,
+        refusing("the model's config.json cannot be used", f"{_ADVICE}; remote code is never run"),
+    ):
+        values = json.loads(payload, object_hook=without_loaders)
+        if values.get("quantization_config"):
+            raise AskedWrongly(
+                "run.model.from is quantized and cannot be trained; use its original"
+            )
+        Path(folder, CONFIG_FILE).write_text(json.dumps(values), encoding="utf-8")
+        config = loader.from_pretrained(folder, trust_remote_code=False)
+        config.get_text_config().use_cache = False
+        return config
+
+
+def fresh_model(config: bytes, seed: int) -> Any:
+    """A model with weights drawn from `seed`. The global random state is unchanged."""
+    loader, parsed = import_hf("transformers").AutoModelForCausalLM, parse_model_config(config)
+    with refusing("the model cannot be built", _ADVICE), torch.random.fork_rng(devices=()):
+        torch.default_generator.manual_seed(seed)
+        return loader.from_config(parsed, dtype=torch.float32, trust_remote_code=False)
+
+
+def pretrained_model(config: bytes, folder: Path) -> Any:
+    """A model with the weights in a folder. Raises AskedWrongly unless it has all of them."""
+    loader = import_hf("transformers").AutoModelForCausalLM
+    if not any(folder.glob(WEIGHT_FILES)):
+        raise AskedWrongly(
+            f"run.model.from: {folder} has no model.safetensors, and pickled weights are not "
+            'loaded; convert them, or set model.weights = "fresh"'
+        )
+    with refusing(f"the model in {folder} cannot be loaded", _ADVICE):
+        for index in folder.glob("model.safetensors.index.json"):
+            for name in json.loads(index.read_bytes())["weight_map"].values():
+                if not name.endswith(".safetensors"):
+                    raise AskedWrongly(f"{index} names {name!r}; convert it to safetensors")
+        if (folder / "adapter_config.json").exists():
+            raise AskedWrongly(f"run.model.from: {folder} has an adapter; merge it into the model")
+        model, report = loader.from_pretrained(
+            folder,
+            config=parse_model_config(config),
+            dtype=torch.float32,
+            use_safetensors=True,
+            trust_remote_code=False,
+            local_files_only=True,
+            output_loading_info=True,
+        )
+    if missing := sorted(report["missing_keys"]):
+        raise AskedWrongly(
+            f"run.model.from: the weights in {folder} lack {len(missing)} tensors, such as "
+            f'{missing[0]}; use a complete language model, or set model.weights = "fresh"'
+        )
+    return model
+
+
+def check_causal(model: nn.Module) -> None:
+    """Transformers also loads encoders such as BERT, which would see the token to predict."""
+    with refusing("the model fails on a short text", _ADVICE), torch.no_grad():
+        first, second = model.eval()(torch.tensor([[3, 4, 5, 6], [3, 7, 8, 9]])).logits
+    if (first[0] - second[0]).norm() > 1e-3 * (first[1] - second[1]).norm():
+        raise AskedWrongly(f"{type(model).__name__} attends to later tokens; {_ADVICE}")
+
+
+def frozen_tensors(model: nn.Module) -> bytes:
+    """What the state dict has besides the trained parameters, as safetensors."""
+    state = model.state_dict(keep_vars=True).items()
+    frozen = {
+        name: each.detach().clone().contiguous() for name, each in state if not each.requires_grad
+    }
+    return safetensors.torch.save(frozen)
+
+
+def stored_model(config: bytes, frozen: bytes) -> nn.Module:
+    """The model of a run, ready to take the run's parameters."""
+    model: nn.Module = fresh_model(config, 0)
+    tensors = safetensors.torch.load(frozen)
+    model.load_state_dict(tensors, strict=False)
+    for name, parameter in model.named_parameters():
+        parameter.requires_grad_(name not in tensors)
+    return model

@@ -1,0 +1,1 @@
+"""Training text: files, documents, tokenizers, shards and batches."""

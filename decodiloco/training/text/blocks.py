@@ -1,0 +1,161 @@
+"""The training tokens of a run, block by block: from the store, or else tokenized and stored.
+
+Any process computes the same bytes for a block, so writers need no lock, and a store that fails or
+refuses costs only time. An empty blob marks the end of a shard.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator
+from contextlib import closing
+from itertools import islice
+
+import numpy as np
+from blake3 import blake3
+from pydantic import TypeAdapter
+from rich.console import Console
+from rich.progress import track
+
+from decodiloco.config import Config
+from decodiloco.config.times import TRAINER_LOG_SECONDS
+from decodiloco.errors import BlobCorrupt, BlobMissing, StoreDenied, StoreUnreachable
+from decodiloco.process.logs import get_logger
+from decodiloco.store.backends.open_store import open_store
+from decodiloco.store.blobs import BlobStore
+from decodiloco.store.keys import prefixes_of
+from decodiloco.store.run.model_files import ModelFiles
+from decodiloco.training.text.documents import Document
+from decodiloco.training.text.encoding import (
+    END_TOKEN_FILE,
+    TOKENIZER_FILE,
+    TextEncoder,
+    TokenIds,
+    select_texts,
+)
+from decodiloco.training.text.files import TextFile
+from decodiloco.training.text.plan import PLAN_FILE, PlannedFile, TextPlan, find_text
+from streams.errors import AskedWrongly, Failure
+from streams.sanitize import sanitize
+
+_STORE_ERRORS = (BlobCorrupt, BlobMissing, StoreDenied, StoreUnreachable)
+
+
+class TokenBlocks:
+    """For one thread at a time. With `must_store`, errors of the store are raised, not logged."""
+
+    def __init__(self, config: Config, store: BlobStore, must_store: bool = False) -> None:
+        run = config.run
+        files = ModelFiles(store, run)
+        planned = TypeAdapter(list[PlannedFile]).validate_json(files.read(PLAN_FILE))
+        self._plan = TextPlan(planned, run.training.text_field)
+        self._encoder = TextEncoder(files.read(TOKENIZER_FILE), int(files.read(END_TOKEN_FILE)))
+        self._config = config
+        self._store = store
+        self._must_store = must_store
+        self._prefix = f"{prefixes_of(run.name)['tokens']}{str(run.model.files)[:16]}/"
+        self._log = get_logger("trainer")
+        self._warned: set[type] = set()
+        self._reader: Iterator[list[Document]] = iter(())
+        self._reader_at = -1, 0
+        self._found: dict[str, TextFile] = {}
+        self.shards = self._plan.shards
+        self.tokenized = 0
+        try:
+            self._found = self._find_text()
+        except Failure as error:
+            self._log.warning("only cached tokens can be read", reason=str(error))
+
+    def read(self, shard: int, block: int) -> TokenIds | None:
+        """The tokens of a block, or None after the shard's last one."""
+        prefix = f"{self._prefix}{shard}-{block}/"
+        payload = None
+        try:
+            payload = self._cached(prefix)
+        except _STORE_ERRORS as error:
+            self._tolerate(error)
+        if payload is None:
+            payload = self._tokenize(shard, block)
+            try:
+                self._store.put(prefix + blake3(payload).hexdigest(8), [payload])
+            except _STORE_ERRORS as error:
+                self._tolerate(error)
+        return np.frombuffer(payload, self._encoder.dtype) if payload else None
+
+    def _cached(self, prefix: str) -> bytes | None:
+        for key in self._store.keys_after(prefix, "", 1):
+            size = self._store.size(key)
+            payload = bytes(self._store.read(key, 0, size)) if size else b""
+            if key != prefix + blake3(payload).hexdigest(8):
+                raise BlobCorrupt(
+                    f"blob {key} in {self._store.url} does not match its digest; delete it"
+                )
+            return payload
+        return None
+
+    def _tokenize(self, shard: int, block: int) -> bytes:
+        """Keeps the shard's reader, since a compressed file would have to be read again."""
+        self._found = self._found or self._find_text()
+        (open_shard, following), self._reader_at = self._reader_at, (-1, 0)  # an error ends it
+        if open_shard != shard or following > block:
+            self._reader, following = self._plan.blocks(shard, self._found), 0
+        documents = next(islice(self._reader, block - following, None), None)
+        self._reader_at = shard, block + 1
+        if documents is None:
+            return b""
+        self.tokenized += 1
+        share = self._config.run.training.held_out_share
+        texts = list(select_texts(documents, share, held_out=False))
+        return self._encoder.encode(texts or [""]).tobytes()
+
+    def _find_text(self) -> dict[str, TextFile]:
+        """The files on this machine, compared with the plan by name and size."""
+        data = self._config.run.training.data
+        found = find_text(data)
+        for file in self._plan.files:
+            where = f"training.data {data!r}: {sanitize(file.name)}"
+            if file.name not in found:
+                raise AskedWrongly(f"{where} is missing; restore it, or open a new run")
+            if (size := found[file.name].stored_bytes) != file.stored_bytes:
+                change = f"{where} has {size:,} bytes, and had {file.stored_bytes:,} at the opening"
+                if not self._config.here.accept_changed_text:
+                    raise AskedWrongly(
+                        f"{change}; restore it, open a new run, or set here.accept_changed_text = "
+                        "true, which may leak held-out text"
+                    )
+                self._log.warning("the text has changed; cached tokens stay in use", reason=change)
+        if added := len(found) - len(self._plan.files):
+            self._log.warning("files added after the opening are not trained on", files=added)
+        return found
+
+    def _tolerate(self, error: Failure) -> None:
+        if self._must_store:
+            raise error
+        if type(error) not in self._warned:
+            self._warned.add(type(error))
+            self._log.warning(
+                "tokenizing without the cache; the operator can fill it with `decodiloco tokenize`",
+                reason=str(error),
+            )
+
+
+# `decodiloco tokenize`: fills a run's token cache ahead of its learners.
+
+
+def fill_cache(config: Config) -> dict[str, int]:
+    """Tokenizes the missing blocks of an open run, checks the others, and counts them."""
+    if not config.run.model.source:
+        raise AskedWrongly(f"run {config.run.name} has no model.from, and so no tokenizer")
+    console, tokens, count = Console(stderr=True), 0, 0
+    log_at_seconds = time.monotonic() + TRAINER_LOG_SECONDS
+    with closing(open_store(config.here.store, config.here.store_endpoint)) as store:
+        blocks = TokenBlocks(config, store, must_store=True)
+        shards, is_piped = range(blocks.shards), not console.is_terminal
+        for shard in track(shards, "tokenizing", console=console, disable=is_piped):
+            number = 0
+            while (block := blocks.read(shard, number)) is not None:
+                tokens, count, number = tokens + len(block), count + 1, number + 1
+                if is_piped and time.monotonic() >= log_at_seconds:
+                    get_logger("trainer").info("tokenizing", shard=shard, shards=len(shards))
+                    log_at_seconds = time.monotonic() + TRAINER_LOG_SECONDS
+    return {"tokens": tokens, "blocks": count, "new_blocks": blocks.tokenized}

@@ -1,0 +1,285 @@
+"""Streams the documents in text, JSON lines and Parquet files, compressed or not.
+
+Memory does not grow with the size of a file. Nothing here knows about tokens or the held-out part.
+"""
+
+from __future__ import annotations
+
+import bz2
+import codecs
+import gzip
+import importlib
+import io
+import json
+import lzma
+import re
+import zlib
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from typing import IO, Any
+
+from decodiloco.training.text.files import TextFile
+from streams.errors import AskedWrongly, Trouble
+from streams.sanitize import sanitize
+
+PIECE_CHARACTERS = 2**20
+RECORD_CHARACTERS_MAX = 2**26
+HEAD_BYTES = 512
+WORD_BYTES_MAX = 4096
+PARQUET_BATCH_ROWS = 256
+BYTE_ORDER_MARKS = {  # UTF-32 first: its mark begins with that of UTF-16
+    "utf-32": (codecs.BOM_UTF32_LE, codecs.BOM_UTF32_BE),
+    "utf-16": (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE),
+}
+OTHER_FORMATS = {
+    rb"PK\x03\x04": "a zip archive or an office document; extract its text",
+    rb"(?s).{257}ustar( {2})?\x00": "a tar archive; unpack it",
+    rb"%PDF-": "a PDF; extract its text",
+    rb"PAR1\x15": "a compressed Parquet file; decompress it",
+    rb"version https://git-lfs": "a Git LFS pointer; fetch the file with `git lfs pull`",
+}
+_JSON_NAME = re.compile(r"\.(jsonl?|ndjson)(\.(gz|bz2|xz|zstd?))?$", re.IGNORECASE)
+_PACKED_NAME = re.compile(r"\.(gz|bz2|xz|zstd?|parquet)$", re.IGNORECASE)
+_CONTROL_BYTES = bytes([*range(1, 7), *range(14, 27), *range(28, 32)])  # not those of terminals
+
+
+@dataclass(frozen=True, slots=True)
+class Document:
+    """A record or a plain file; never empty. `record` is the line or row from 1, else None.
+
+    A long plain file comes in pieces of one to two `PIECE_CHARACTERS`, which end with a line if
+    they can. All pieces but the first have `is_continuation`.
+    """
+
+    file: str
+    text: str
+    record: int | None = None
+    is_continuation: bool = False
+
+
+class _NotText(Exception):
+    """Why a file cannot be trained on, and what to do."""
+
+
+def read_documents(files: Iterable[TextFile], field: str = "text") -> Iterator[Document]:
+    """Yields the documents of the files in order; `field` holds the text of a record.
+
+    Compression, Parquet and encoding are recognized by content, JSON lines by name. Raises
+    AskedWrongly for a file that is damaged or not text, and Trouble for one that cannot be read.
+    """
+    for file in files:
+        with _opened(file) as stream:
+            yield from _documents(stream, file.name, field)
+
+
+def can_seek(file: TextFile) -> bool:
+    """Whether a file is uncompressed UTF-8, so that `read_span` can begin anywhere in it."""
+    if _PACKED_NAME.search(file.name):
+        return False
+    with _opened(file, block_size=WORD_BYTES_MAX) as stream:
+        head = stream.read(WORD_BYTES_MAX)
+        if head.startswith(b"PAR1\x15"):
+            return False
+        _check_format(head)
+        try:
+            codecs.getincrementaldecoder("utf-8")().decode(head)
+        except UnicodeDecodeError:
+            return False
+        return b"\0" not in head and (b"\n" in head or b"\r" not in head)
+
+
+def read_span(file: TextFile, start: int, stop: int, field: str) -> Iterator[Document]:
+    """The documents between two byte offsets, each moved forward to the start of a line.
+
+    Adjacent spans give all text once. Lines and records are counted from the span's start.
+    """
+    is_json = bool(_JSON_NAME.search(file.name))
+    with _opened(file, block_size=stop - start + 2 * WORD_BYTES_MAX) as raw:
+        first = _boundary(raw, start, is_json, stop - start + 1) if start else 0
+        if is_json and first >= stop:
+            return
+        last = _boundary(raw, stop, is_json, 4 * RECORD_CHARACTERS_MAX + 1)
+        raw.seek(first)
+        span = io.BytesIO(raw.read(max(0, last - first)))
+        encoding = "utf-8" if start else "utf-8-sig"
+        text = io.TextIOWrapper(span, encoding, "surrogateescape", newline="")
+        try:
+            yield from _json_lines(text, file.name, field) if is_json else _pieces(text, file.name)
+        except _NotText as error:
+            raise _NotText(f"counting from byte {first}, {error}" if first else error) from None
+
+
+def _boundary(stream: IO[bytes], offset: int, is_json: bool, bytes_max: int) -> int:
+    """The first start of a line from `offset` on; in a long plain line, of a word or character."""
+    position = offset - 1
+    stream.seek(position)
+    while position < offset + bytes_max and (ahead := stream.read(WORD_BYTES_MAX)):
+        if b"\n" in ahead:
+            return position + ahead.index(b"\n") + 1
+        if not is_json:
+            found = re.search(rb" ", ahead[1:]) or re.search(rb"[^\x80-\xbf]|\Z", ahead[1:])
+            assert found is not None
+            return offset + found.start()
+        position += len(ahead)
+    return position
+
+
+@contextmanager
+def _opened(file: TextFile, **options: int) -> Iterator[IO[bytes]]:
+    """Opens a file, and names it in the errors of reading and decoding."""
+    where = f"training text {sanitize(file.path)}"
+    try:
+        with file.filesystem.open(file.path, "rb", **options) as stream:
+            yield stream
+    except _NotText as error:
+        raise AskedWrongly(f"{where}: {error}, or leave it out of training.data") from None
+    except Exception as error:  # each fsspec backend and each codec has its own error classes
+        reason = sanitize(str(error))
+        if _is_damage(error):
+            raise AskedWrongly(
+                f"{where}: damaged or cut short ({reason}); get the file again"
+            ) from None
+        raise Trouble(f"{where}: {type(error).__name__}: {reason}") from None
+
+
+def _is_damage(error: Exception) -> bool:
+    """bz2 and pyarrow report bad data as a plain OSError without a number."""
+    kinds = (EOFError, ValueError, NotImplementedError, zlib.error, lzma.LZMAError)
+    is_codec = type(error) in (OSError, gzip.BadGzipFile) and len(error.args) == 1
+    return is_codec or isinstance(error, kinds)
+
+
+def _documents(stored: IO[bytes], name: str, field: str) -> Iterator[Document]:
+    head, stream = _peek(stored)
+    if head.startswith(b"PAR1\x15"):
+        return _parquet_rows(stored, name, field)
+    head, stream = _peek(_decompress(stream, head))
+    _check_format(head)
+    if name.lower().endswith(".parquet"):
+        raise _NotText("not a Parquet file despite its name; get the file again")
+    marked = (encoding for encoding, marks in BYTE_ORDER_MARKS.items() if head.startswith(marks))
+    text = io.TextIOWrapper(stream, next(marked, "utf-8-sig"), "surrogateescape", newline="")
+    return _json_lines(text, name, field) if _JSON_NAME.search(name) else _pieces(text, name)
+
+
+def _check_format(head: bytes) -> None:
+    for signature, reason in OTHER_FORMATS.items():
+        if re.match(signature, head):
+            raise _NotText(reason)
+
+
+def _decompress(stream: IO[bytes], head: bytes) -> Any:
+    if head.startswith(b"\x1f\x8b"):
+        return gzip.open(stream)
+    if re.match(rb"BZh[1-9](1AY&SY|\x17rE8P)", head):
+        return bz2.open(stream)
+    if head.startswith(b"\xfd7zXZ\x00"):
+        return lzma.open(stream)
+    if re.match(rb"\x28\xb5\x2f\xfd|[\x50-\x5f]\x2a\x4d\x18", head):  # or a skippable frame
+        return _import_extra("pyarrow", "Zstandard").CompressedInputStream(stream, "zstd")
+    return stream
+
+
+def _pieces(text: IO[str], name: str) -> Iterator[Document]:
+    line, is_continuation = 1, False
+    while piece := text.read(PIECE_CHARACTERS) + text.readline(PIECE_CHARACTERS):
+        _check_text(piece, line)
+        yield Document(name, piece, None, is_continuation)
+        line, is_continuation = line + piece.count("\n"), True
+
+
+def _check_text(text: str, first_line: int) -> None:
+    binary = "binary data, or UTF-16 without a byte order mark; convert it to UTF-8"
+    if "\0" in text:
+        line = first_line + text.count("\n", 0, text.index("\0"))
+        raise _NotText(f"line {line} has a NUL byte: {binary}")
+    try:
+        encoded = text.encode()
+    except UnicodeEncodeError as error:  # a byte that the decoder has escaped
+        line = first_line + text.count("\n", 0, error.start)
+        raise _NotText(
+            f"line {line} is not UTF-8; convert it (such as `iconv -f cp1252 -t utf-8`)"
+        ) from None
+    if len(encoded.translate(None, _CONTROL_BYTES)) < 0.9 * len(encoded):
+        raise _NotText(f"over a tenth of it is control characters: {binary}")
+
+
+def _json_lines(text: IO[str], name: str, field: str) -> Iterator[Document]:
+    for number, line in enumerate(iter(lambda: text.readline(RECORD_CHARACTERS_MAX + 1), ""), 1):
+        if len(line) > RECORD_CHARACTERS_MAX:
+            raise _NotText(f"line {number} has over {RECORD_CHARACTERS_MAX:,} characters; split it")
+        if line.isspace():
+            continue
+        _check_text(line, number)
+        try:
+            record = json.loads(line.removeprefix("\ufeff"), strict=False)
+        except (ValueError, RecursionError):
+            record = None
+        if not isinstance(record, dict):
+            raise _NotText(
+                f"line {number} is not a JSON object; write one a line (`jq -c '.[]'` converts "
+                "an array)"
+            )
+        if field not in record:
+            raise _no_field(f"line {number} has no field", field, record)
+        yield from _record(name, number, field, record[field])
+
+
+def _parquet_rows(stream: IO[bytes], name: str, field: str) -> Iterator[Document]:
+    parquet = _import_extra("pyarrow.parquet", "Parquet")
+    table = parquet.ParquetFile(stream, buffer_size=PIECE_CHARACTERS, pre_buffer=False)
+    if field not in table.schema_arrow.names:
+        raise _no_field("it has no column", field, table.schema_arrow.names)
+    batches = table.iter_batches(PARQUET_BATCH_ROWS, columns=[field], use_threads=False)
+    values = (value for batch in batches for value in batch.column(0).to_pylist())
+    for number, value in enumerate(values, 1):
+        yield from _record(name, number, field, value)
+
+
+def _record(name: str, number: int, field: str, value: object) -> Iterator[Document]:
+    """The record's document, unless its text is empty or null."""
+    if not isinstance(value, str | None):
+        raise _NotText(
+            f"{field!r} of record {number} is of type {type(value).__name__}, not text; "
+            "set training.text_field"
+        )
+    if value:
+        try:
+            value.encode()
+        except UnicodeEncodeError:  # JSON allows half an emoji, and scraped text has them
+            value = re.sub("[\ud800-\udfff]", "\ufffd", value)
+        yield Document(name, value, number)
+
+
+def _no_field(what: str, field: str, known: Iterable[str]) -> _NotText:
+    names = sanitize(", ".join(known)[:200])
+    return _NotText(f"{what} {field!r} (there are: {names}); set training.text_field")
+
+
+def _import_extra(module: str, kind: str) -> Any:
+    try:
+        return importlib.import_module(module)
+    except ImportError:
+        raise _NotText(f'{kind} needs pyarrow; pip install "decodiloco[data]"') from None
+
+
+def _peek(stream: IO[bytes]) -> tuple[bytes, IO[bytes]]:
+    """The first bytes of a stream that may not be able to seek, and a stream of all its bytes."""
+    buffered = io.BufferedReader(_RawStream(stream), 2**16)
+    return buffered.peek(HEAD_BYTES)[:HEAD_BYTES], buffered
+
+
+class _RawStream(io.RawIOBase):
+    """Adapts anything with `read` to `BufferedReader`, and leaves it open."""
+
+    def __init__(self, stream: IO[bytes]) -> None:
+        self._stream = stream
+
+    def readable(self) -> bool:
+        return True
+
+    def readinto(self, buffer: Any) -> int:
+        chunk = self._stream.read(len(buffer))
+        buffer[: len(chunk)] = chunk
+        return len(chunk)

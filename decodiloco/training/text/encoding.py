@@ -1,0 +1,68 @@
+"""Separates training text from held-out text, and packs either into one row of token ids."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Iterator
+from itertools import groupby, islice
+from typing import Any
+
+import numpy as np
+from blake3 import blake3
+from numpy.typing import NDArray
+
+from decodiloco.training.text.documents import Document
+from decodiloco.training.text.hf_source import import_hf
+
+TOKENIZER_FILE = "data/tokenizer.json"
+END_TOKEN_FILE = "data/end-token"
+WHOLE_RECORD_CHARACTERS = 2**14
+PASSAGES_JOINED_MAX = 256  # the tokenizer needs about 100 bytes for each character of a text
+TEXTS_AT_ONCE = 256
+_PASSAGE = re.compile(r".{1,2048}\Z|.{1024,2048}\n|.{1024,2048}(?= )|.{1,2048}", re.DOTALL)
+
+TokenIds = NDArray[np.unsignedinteger[Any]]
+
+
+class TextEncoder:
+    """A tokenizer in the format of the `tokenizers` package, and the token that ends a text."""
+
+    def __init__(self, tokenizer: bytes, end_token: int) -> None:
+        self._tokenizer = import_hf("tokenizers").Tokenizer.from_buffer(tokenizer)
+        self._tokenizer.no_truncation()
+        self._tokenizer.no_padding()
+        self._end_token = end_token
+        self.vocabulary: int = max(self._tokenizer.get_vocab().values()) + 1
+        self.dtype = np.dtype("<u2" if self.vocabulary <= 2**16 else "<u4")
+
+    def encode(self, texts: Iterable[str]) -> TokenIds:
+        """The texts in a row, each with the tokenizer's own special tokens and one end token."""
+        rows, rest = [np.empty(0, self.dtype)], iter(texts)
+        while batch := list(islice(rest, TEXTS_AT_ONCE)):
+            for encoding in self._tokenizer.encode_batch_fast(batch):  # releases the GIL
+                ids = encoding.ids
+                if ids[-1:] != [self._end_token]:
+                    ids.append(self._end_token)
+                rows.append(np.array(ids, self.dtype))
+        return np.concatenate(rows)
+
+
+def select_texts(documents: Iterable[Document], share: float, held_out: bool) -> Iterator[str]:
+    """The held-out texts of the documents, or all the others.
+
+    A short record is on one side as a whole; of other documents, evenly spaced passages are held
+    out. A hash of the text decides, so copies of a record are split alike.
+    """
+    for document in documents:
+        text = document.text
+        phase = int.from_bytes(blake3(text.encode()).digest(6), "big") / 2**48
+        is_whole = document.record is not None and len(text) <= WHOLE_RECORD_CHARACTERS
+        sides = [
+            (int(phase + (number + 1) * share) > int(phase + number * share), passage)
+            for number, passage in enumerate([text] if is_whole else _PASSAGE.findall(text))
+        ]
+        for is_held, neighbours in groupby(sides, lambda side: side[0]):
+            if is_held == held_out:
+                passages = [passage for _, passage in neighbours]
+                for first in range(0, len(passages), PASSAGES_JOINED_MAX):
+                    yield "".join(passages[first : first + PASSAGES_JOINED_MAX])

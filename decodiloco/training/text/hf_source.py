@@ -1,0 +1,130 @@
+"""Fetches a model's folder and reads its config and tokenizer. Only the opener does this.
+
+Transformers is only ever given local folders, and runs no code from them.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
+from importlib import import_module
+from importlib.util import find_spec
+from pathlib import Path
+from typing import Any
+
+from streams.errors import AskedWrongly, Failure, Trouble
+from streams.sanitize import sanitize
+
+SMALL_FILES = ("*.json", "*.txt", "*.model", "*.jinja")
+WEIGHT_FILES = "model*.safetensors"
+TOKENIZER_FILES = (
+    "tokenizer.json",
+    "tokenizer_config.json",
+    "special_tokens_map.json",
+    "added_tokens.json",
+    "chat_template.jinja",
+)
+
+
+def fetch_folder(setting: str, source: str, with_weights: bool) -> Path:
+    """The folder `source`, or a download of one revision from the hub."""
+    if (folder := Path(source).expanduser()).is_dir():
+        return folder
+    if source.startswith((".", "/", "~")) or folder.exists():
+        raise AskedWrongly(f"{setting} {source!r} is not a folder; name one with a config.json")
+    name, _, revision = source.partition("@")
+    download = import_hf("huggingface_hub").snapshot_download
+    wanted = [*SMALL_FILES, WEIGHT_FILES] if with_weights else [*SMALL_FILES]
+    try:
+        return Path(
+            download(name, revision=revision or None, allow_patterns=wanted, ignore_patterns="*/*")
+        )
+    except Exception as error:  # of the hub's client, its HTTP library or the disk
+        responses = (getattr(each, "response", None) for each in (error, error.__cause__))
+        is_refused = any(getattr(each, "status_code", 0) in (401, 403, 404) for each in responses)
+        if is_refused or isinstance(error, import_hf("huggingface_hub.errors").HFValidationError):
+            raise AskedWrongly(
+                f"{setting} {source!r} is neither a folder nor available on the hub "
+                f"({summary_of(error)}); check the name; a gated model needs `hf auth login`"
+            ) from None
+        raise Trouble(
+            f"{setting} {source!r} cannot be downloaded ({summary_of(error)}); try again, or name "
+            "a folder"
+        ) from None
+
+
+def read_files(folder: Path, names: Iterable[str]) -> dict[str, bytes]:
+    """Those of the files that exist, unchanged: older releases cannot read what newer ones save."""
+    return {name: (folder / name).read_bytes() for name in names if (folder / name).is_file()}
+
+
+def read_tokenizer(folder: Path, source: str) -> tuple[Any, dict[str, bytes]]:
+    """The tokenizer of a folder, and its files."""
+    advice = "set training.tokenizer to a hub name or a folder with a tokenizer.json"
+    with refusing(f"{source!r} has no usable tokenizer", advice):
+        loader = import_hf("transformers").AutoTokenizer
+        tokenizer = loader.from_pretrained(folder, trust_remote_code=False, local_files_only=True)
+        vocabulary = read_files(folder, ("tokenizer.json", *tokenizer.vocab_files_names.values()))
+        if not vocabulary or not hasattr(tokenizer, "backend_tokenizer"):
+            raise AskedWrongly(f"{source!r} has no usable tokenizer; {advice}")
+        if tokenizer.eos_token_id is None:
+            raise AskedWrongly(
+                f"the tokenizer of {source!r} has no eos_token to separate documents; set one in "
+                "its tokenizer_config.json"
+            )
+        return tokenizer, {**vocabulary, **read_files(folder, TOKENIZER_FILES)}
+
+
+def training_tokenizer(tokenizer: Any, rows: int) -> bytes:
+    """The tokenizer as JSON, without added tokens beyond the `rows` of the model's embedding."""
+    if max(tokenizer.vocab_size, tokenizer.eos_token_id + 1) > rows:
+        raise AskedWrongly(
+            f"the tokenizer has {len(tokenizer):,} tokens, the model only {rows:,}; set "
+            "training.tokenizer to the model's own"
+        )
+    values = json.loads(tokenizer.backend_tokenizer.to_str())
+    values["added_tokens"] = [token for token in values["added_tokens"] if token["id"] < rows]
+    return json.dumps(values).encode()
+
+
+def config_for_tokenizer(config: bytes, tokenizer: Any) -> bytes:
+    """A config.json with the vocabulary size and special tokens of another tokenizer."""
+    values = json.loads(config)
+    text = values.get("text_config") or values
+    text["vocab_size"] = max(tokenizer.get_vocab().values()) + 1
+    for key in ("bos_token_id", "eos_token_id", "pad_token_id"):
+        text[key] = getattr(tokenizer, key)
+    return json.dumps(values, indent=2).encode()
+
+
+# Imports the packages of the extra `hf`, and translates their errors.
+
+
+def check_installed() -> None:
+    """Raises AskedWrongly without the extra. Imports nothing."""
+    if find_spec("transformers") is None:
+        raise AskedWrongly('run.model.from needs transformers; pip install "decodiloco[hf]"')
+
+
+def import_hf(package: str) -> Any:
+    """Imports a package on first use: transformers takes seconds."""
+    check_installed()
+    return import_module(package)
+
+
+@contextmanager
+def refusing(what: str, advice: str) -> Iterator[None]:
+    """Raises AskedWrongly for any error: these packages report bad files with many classes."""
+    try:
+        yield
+    except Failure:
+        raise
+    except Exception as error:
+        raise AskedWrongly(f"{what} ({summary_of(error)}); {advice}") from None
+
+
+def summary_of(error: Exception) -> str:
+    """An error's class and first line."""
+    first_line = str(error).strip().partition("\n")[0]
+    return f"{type(error).__name__}: {sanitize(first_line[:240])}"

@@ -1,0 +1,117 @@
+"""Divides the training text into shards that can be read independently, without reading it all.
+
+Files that can seek are cut into spans, and a shard takes spans from all over the text. A large
+compressed or Parquet file is read from its start; if there are few, each gives several shards,
+which take its blocks in turn. The numbers here are part of the stored format: cursors and cached
+tokens depend on them.
+"""
+
+from __future__ import annotations
+
+import math
+import sysconfig
+from bisect import bisect_right
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from itertools import accumulate, chain, islice
+from typing import Literal
+
+from pydantic import BaseModel, ConfigDict
+
+from decodiloco.training.text.corpus import STDLIB
+from decodiloco.training.text.documents import Document, can_seek, read_documents, read_span
+from decodiloco.training.text.files import TextFile, find_files
+from streams.errors import AskedWrongly
+
+PLAN_FILE = "data/plan.json"
+SPAN_BYTES = 2**17
+SHARD_BYTES = 2**20
+BLOCK_CHARACTERS = 2**21
+SHARDS_WANTED = 16
+
+
+class PlannedFile(BaseModel):
+    """A file at the opening. `parts` counts its spans, or the shards of a `stream`."""
+
+    model_config = ConfigDict(frozen=True, extra="forbid")
+
+    name: str
+    stored_bytes: int
+    access: Literal["whole", "spans", "stream"]
+    parts: int
+
+
+class TextPlan:
+    """The shards of a run's text: first those made of spans, then those of streams."""
+
+    def __init__(self, files: Sequence[PlannedFile], field: str) -> None:
+        self.files = files
+        self._field = field
+        self._cut = [file for file in files if file.access != "stream"]
+        self._first_spans = [0, *accumulate(file.parts for file in self._cut)]
+        self._cut_shards = math.ceil(sum(file.stored_bytes for file in self._cut) / SHARD_BYTES)
+        self._streams = [
+            (file, part) for file in files if file.access == "stream" for part in range(file.parts)
+        ]
+        self.shards = self._cut_shards + len(self._streams)
+
+    def blocks(self, shard: int, found: Mapping[str, TextFile]) -> Iterator[list[Document]]:
+        """The documents of a shard, in blocks of about `BLOCK_CHARACTERS` at most."""
+        if shard < self._cut_shards:
+            spans = range(shard, self._first_spans[-1], self._cut_shards)
+            return _blocks(chain.from_iterable(self._span(span, found) for span in spans))
+        file, part = self._streams[shard - self._cut_shards]
+        blocks = _blocks(read_documents([found[file.name]], self._field))
+        return islice(blocks, part, None, file.parts)
+
+    def _span(self, span: int, found: Mapping[str, TextFile]) -> Iterator[Document]:
+        index = bisect_right(self._first_spans, span) - 1
+        file = self._cut[index]
+        if file.access == "whole":
+            return read_documents([found[file.name]], self._field)
+        start = (span - self._first_spans[index]) * SPAN_BYTES
+        return read_span(found[file.name], start, start + SPAN_BYTES, self._field)
+
+
+def plan_text(found: Mapping[str, TextFile], field: str, learners: int) -> TextPlan:
+    """Reads the head of each large file, and of all streams together a few dozen blocks."""
+    large = {name: can_seek(file) for name, file in found.items() if file.stored_bytes > SPAN_BYTES}
+    streams = sum(not seeks for seeks in large.values())
+    wanted = math.ceil(learners * math.ceil(SHARDS_WANTED / learners) / max(1, streams))
+    planned = []
+    for name, file in found.items():
+        access: Literal["whole", "spans", "stream"] = "stream" if name in large else "whole"
+        parts = 1
+        if large.get(name):
+            access, parts = "spans", math.ceil(file.stored_bytes / SPAN_BYTES)
+        elif access == "stream" and wanted > 1:
+            parts = sum(1 for _ in islice(_blocks(read_documents([file], field)), wanted))
+        planned.append(
+            PlannedFile(name=name, stored_bytes=file.stored_bytes, access=access, parts=parts)
+        )
+    return TextPlan(planned, field)
+
+
+def find_text(data: str) -> dict[str, TextFile]:
+    """The files of a glob or a folder, by name. Raises as `find_files`."""
+    pattern = f"{sysconfig.get_path('stdlib')}/*.py" if data == STDLIB else data
+    try:
+        files = find_files(pattern)
+    except AskedWrongly as error:
+        try:
+            files = find_files(f"{pattern.rstrip('/')}/**" if pattern else pattern)
+        except AskedWrongly:
+            raise error from None
+    return {file.name.encode(errors="backslashreplace").decode(): file for file in files}
+
+
+def _blocks(documents: Iterable[Document]) -> Iterator[list[Document]]:
+    block: list[Document] = []
+    characters = 0
+    for document in documents:
+        block.append(document)
+        characters += len(document.text)
+        if characters >= BLOCK_CHARACTERS:
+            yield block
+            block, characters = [], 0
+    if block:
+        yield block

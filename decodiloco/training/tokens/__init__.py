@@ -1,1 +1,0 @@
-"""Training text for a model with a tokenizer: tokenized on demand, cached in the store."""

@@ -1,0 +1,94 @@
+"""The options and output of `replay export`."""
+
+from __future__ import annotations
+
+import re
+from contextlib import closing
+from enum import StrEnum
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from decodiloco.process.command_line import AsJson, StoreEndpoint
+from replay.cli.options import StoreOption, TapeArgument, print_json, print_note
+from replay.progress import progress
+from streams.errors import AskedWrongly
+
+LikeOption = Annotated[
+    str | None,
+    typer.Option(
+        metavar="MODEL",
+        help="For a run of your own loop: the hub name or folder of its transformers model, the "
+        "source of all that the run does not train.",
+    ),
+]
+
+
+class WeightDtype(StrEnum):
+    """The choices of `--dtype`."""
+
+    float32 = "float32"
+    bfloat16 = "bfloat16"
+    float16 = "float16"
+
+
+def export(
+    place: TapeArgument,
+    output: Annotated[Path, typer.Option("-o", "--output", help="A new or empty folder.")],
+    step: Annotated[int | None, typer.Option(min=0, help="After this merge; 0: opening.")] = None,
+    position: Annotated[
+        int | None, typer.Option("--at", min=1, metavar="POSITION", help="After this position.")
+    ] = None,
+    like: LikeOption = None,
+    dtype: Annotated[
+        WeightDtype, typer.Option(help="Of the weights; float32 is exact.")
+    ] = WeightDtype.float32,
+    max_shard_size: Annotated[
+        str, typer.Option(metavar="SIZE", help="Split the weights into files of this size.")
+    ] = "5GB",
+    store: StoreOption = None,
+    store_endpoint: StoreEndpoint = None,
+    as_json: AsJson = False,
+) -> None:
+    """Write the merged model, by default the newest, as a folder that `from_pretrained` loads.
+
+    The folder has the weights, config and tokenizer. The built-in decoder is written as a GPT-2.
+    """
+    from replay.export.choice import exported_model
+    from replay.export.folder import staged_folder, write_model
+    from replay.state.moment import parse_moment
+    from replay.state.rebuild import rebuild_state
+    from replay.tape.source import find_source
+
+    shard_bytes_max = _parse_size(max_shard_size)
+    moment = parse_moment(position, step, None, None)
+    source = find_source(place, store, store_endpoint)
+    print_note(source.note)
+    with progress("folding") as report_progress:
+        state = rebuild_state(source, moment, report_progress, print_note)
+    with closing(state), staged_folder(output) as staging:
+        model = exported_model(state, like, print_note).as_dtype(dtype.value)
+        with progress("writing") as report_progress:
+            files = write_model(staging, model, state.origin, shard_bytes_max, report_progress)
+    if not any(re.search("token|vocab|processor", name) for name in files):
+        print_note(f"the model came without a tokenizer or processor; save yours into {output}")
+    architecture = model.config["architectures"][0]
+    size_bytes = sum(tensor.size_bytes for tensor in model.tensors)
+    if as_json:
+        fields = {"dir": str(output), "architecture": architecture, "dtype": dtype.value}
+        print_json({**state.origin, **fields, "bytes": size_bytes, "files": files})
+        return
+    print(f"run {state.run} at step {state.step}, {state.tokens:,} tokens trained")
+    print(f"{architecture} written to {output}: {size_bytes / 1e6:,.1f} MB in {dtype.value}")
+
+
+def _parse_size(text: str) -> int:
+    from pydantic import ByteSize, TypeAdapter
+
+    try:
+        if size_bytes := TypeAdapter(ByteSize).validate_python(text):
+            return size_bytes
+    except (ValueError, OverflowError):
+        pass
+    raise AskedWrongly(f"--max-shard-size must be a size such as 500MB or 5GB, got {text!r}")

@@ -1,0 +1,200 @@
+"""`replay simulate`: parses the options, plays the seeds and prints the results.
+
+Heavy imports are inside the functions, so that `replay --help` answers at once.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import subprocess
+import time
+from collections.abc import Iterator
+from difflib import get_close_matches
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from replay.progress import progress
+from replay.times import GIT_SECONDS_MAX
+from replay.world.fault_plan import FAULT_KINDS
+from streams.errors import AskedWrongly
+from streams.json_text import to_json
+
+if TYPE_CHECKING:
+    from replay.world.campaign import Campaign
+
+SEEDS = re.compile(r"(\d{1,15})\.\.(\d{1,15})")
+SEED_MAX = 10**15
+SEEDS_PER_CAMPAIGN_MAX = 1_000_000
+
+
+def simulate(
+    seed: Annotated[int | None, typer.Option(min=0, max=SEED_MAX, help="Simulate one run.")] = None,
+    seeds: Annotated[
+        str | None, typer.Option(metavar="A..B", help="Simulate many runs: seeds A to B - 1.")
+    ] = None,
+    faults: Annotated[
+        str | None,
+        typer.Option(
+            metavar="NAMES",
+            help="Inject only these faults, separated by commas: kinds (cut-off) or single faults "
+            "(cut-off.1). `none` injects none; `list` prints all kinds.",
+        ),
+    ] = None,
+    old_faults: Annotated[str | None, typer.Option("--hardships", hidden=True)] = None,
+    merges: Annotated[int, typer.Option(min=1, max=100_000, help="Merges per run.")] = 200,
+    folder: Annotated[
+        Path, typer.Option("--dir", help="Folder for the tape and log of failing seeds.")
+    ] = Path("runs/simulated"),
+    keep: Annotated[
+        bool, typer.Option("--keep", help="With --seed: also save a run that passes.")
+    ] = False,
+    processes: Annotated[
+        int | None, typer.Option(min=1, max=1024, help="Runs in parallel; all cores by default.")
+    ] = None,
+    as_json: Annotated[
+        bool, typer.Option("--json", help="One JSON object as the last line of stdout.")
+    ] = False,
+) -> None:
+    """Run syncers, mergers and learners in virtual time with faults, and check every invariant.
+
+    Exits 1 if an invariant breaks, or if 200 seeds or more never took a rare branch. A failing seed
+    is reduced to the faults that it needs, and saved for the other commands.
+    """
+    faults = old_faults if faults is None else faults
+    if faults == "list":
+        _print_kinds()
+        return
+    wanted = _parse_faults(faults)
+    asked = _parse_seeds(seed, seeds)
+    if not next(path for path in (folder, *folder.absolute().parents) if path.exists()).is_dir():
+        raise AskedWrongly(f"--dir {folder}: a file is in the way; choose another folder")
+    from replay.world import campaign
+    from replay.world.world import World
+
+    if keep and seed is None:
+        typer.echo("--keep needs --seed: only failing seeds are saved", err=True)
+    if wanted and seed is not None:
+        planned = World(seed, wanted, merges).faults
+        for name in wanted:
+            if not any(name in (fault.kind, fault.name) for fault in planned):
+                typer.echo(f"seed {seed} has no fault {name}: it is not injected", err=True)
+    count = processes or os.cpu_count() or 1
+    began = time.monotonic()
+    with progress("simulating") as report:
+        result = campaign.run_campaign(asked, wanted, folder, count, report, merges)
+    seconds = time.monotonic() - began
+    if keep and seed is not None and result.ok:
+        world = World(seed, wanted, merges)
+        world.play()
+        print(f"record: {campaign.save_record(world, folder / f'seed-{seed}')}")
+    for line in _lines(result, seconds):
+        print(line)
+    if as_json:
+        print(to_json(_as_json(result, seconds)), flush=True)
+    if not result.ok:
+        raise typer.Exit(1)
+
+
+def _parse_seeds(seed: int | None, seeds: str | None) -> range:
+    if (seed is None) == (seeds is None):
+        raise AskedWrongly("pass either --seed N or --seeds A..B")
+    if seed is not None:
+        return range(seed, seed + 1)
+    match = SEEDS.fullmatch(seeds or "")
+    if match is None or int(match[1]) >= int(match[2]):
+        raise AskedWrongly(f"--seeds {seeds}: write it as A..B, such as 0..200; B is excluded")
+    chosen = range(int(match[1]), int(match[2]))
+    if len(chosen) > SEEDS_PER_CAMPAIGN_MAX:
+        raise AskedWrongly(f"--seeds {seeds}: at most {SEEDS_PER_CAMPAIGN_MAX:,} seeds at a time")
+    return chosen
+
+
+def _parse_faults(faults: str | None) -> tuple[str, ...] | None:
+    if faults is None:
+        return None
+    names = () if faults in ("none", "") else tuple(faults.rstrip(",").split(","))
+    for name in names:
+        kind, dot, number = name.partition(".")
+        if kind not in FAULT_KINDS or (dot and not number.isdecimal()):
+            (nearest,) = get_close_matches(kind, FAULT_KINDS, n=1, cutoff=0.0)
+            raise AskedWrongly(
+                f"unknown fault {name!r}; did you mean {nearest}? `--faults list` prints all kinds"
+            )
+    return names
+
+
+def _print_kinds() -> None:
+    for name, kind in sorted(FAULT_KINDS.items()):
+        print(f"{name:16} {kind.description}")
+
+
+def _lines(result: Campaign, seconds: float) -> Iterator[str]:
+    rate = 60 * result.seeds / max(seconds, 1e-9)
+    yield (
+        f"{result.seeds} seeds, {result.events:,} events, {result.merges:,} merges "
+        f"(at least {result.merges_min or 0} in each), "
+        f"{result.checked.total():,} checks in {seconds:.0f} s ({rate:.0f} seeds a minute)"
+    )
+    for name in sorted(result.checked):
+        yield f"  {result.checked[name]:>12,}  {name}"
+    for branch in result.missed:
+        yield f"NEVER TAKEN: {branch}"
+    if result.missed:
+        yield "  try more seeds; if none takes a branch, no fault leads to it any more"
+    for failed in result.failed:
+        yield f"FAILED seed {failed.seed}, commit {code_version()}: {failed.what}"
+        yield f"  reproduce: {failed.command}"
+        yield f"  record: {failed.folder}"
+    yield f"tape digest {result.tape_digest.hex()[:16]}" + (
+        "" if result.failed else "; all invariants held"
+    )
+
+
+def _as_json(result: Campaign, seconds: float) -> dict[str, object]:
+    return {
+        "ok": result.ok,
+        "seeds": result.seeds,
+        "failed": [
+            {
+                "seed": failed.seed,
+                "invariant": failed.invariant,
+                "what": failed.what,
+                "command": failed.command,
+                "record": failed.folder,
+            }
+            for failed in result.failed
+        ],
+        "events": result.events,
+        "merges": result.merges,
+        "merges_min": result.merges_min or 0,
+        "tape_digest": result.tape_digest.hex(),
+        "checked": dict(result.checked),
+        "branches": dict(result.branches),
+        "never_taken": list(result.missed),
+        "commit": code_version(),
+        "seconds": round(seconds, 2),
+    }
+
+
+# Identifies the running code, so that results and failures can be reproduced.
+
+
+def code_version() -> str:
+    """The git commit, with `-dirty` for local changes; outside a clone, the package version."""
+    try:
+        process = subprocess.run(
+            ["git", "describe", "--always", "--dirty", "--abbrev=12"],
+            cwd=Path(__file__).resolve().parent,
+            capture_output=True,
+            text=True,
+            check=True,
+            timeout=GIT_SECONDS_MAX,
+        )
+    except (OSError, subprocess.SubprocessError):
+        from importlib.metadata import version
+
+        return f"version {version('decodiloco')}"
+    return process.stdout.strip()

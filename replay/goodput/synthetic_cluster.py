@@ -1,0 +1,202 @@
+"""The cluster of a synthetic run: learners, speeds, network, failures and extra capacity.
+
+Failures come from the goodput model, in seconds of the big cluster. `big_steps` scales time: it is
+the number of big-cluster steps that one inner step of the small model represents.
+
+Any scale preserves each learner's goodput and share of active slices, the ratios of MTBF to
+recovery and reconfiguration time, and the ratio of transfer time to step time. At scale 1, a pause
+also costs as many rounds as on the big cluster. At scale b, a run has b times as many failures per
+step, and each pause lasts 1/b as many steps.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from blake3 import blake3
+
+from decodiloco.config import RunConfig
+from decodiloco.config.availability import Availability
+from decodiloco.errors import ConfigInvalid
+from decodiloco.protocol.offer_gates import payload_bytes
+from decodiloco.store.formats.tensors import PreparedBlob
+from decodiloco.store.run.opening import Opening
+from replay.goodput.settings import Scenario
+from streams.manifest import Manifest
+
+MESSAGE_SHARE = 0.01  # message latency in steps: negligible as time, but it affects event order
+LEARNERS_MAX = 256
+
+HEADER_BYTES = 512  # approximate; only the size checks use it
+
+
+@dataclass(frozen=True, slots=True)
+class SyntheticCluster:
+    """Base learners, which may fail, and extra learners, which are preempted but never fail.
+
+    `step_seconds`: the step time of each of the M base learners. Extra learners use the median.
+    `upload_seconds`: storing a delta or checkpoint. `fetch_seconds`: downloading a fragment.
+    `message_seconds`: the latency between a learner and the tape, in either direction.
+    `jitter`: the random relative variation of each step and transfer.
+    `answers_while_paused`: whether a reconfiguring learner still offers, fetches and sends.
+    `failures`: the failure model for M learners, if any. Step and network times of the run do not
+    come from it.
+    `availability`: the number of extra learners over time, if any.
+    """
+
+    step_seconds: tuple[float, ...]
+    upload_seconds: float = 1.0
+    fetch_seconds: float = 1.0
+    merge_seconds: float = 0.5
+    message_seconds: float = 0.05
+    jitter: float = 0.05
+    answers_while_paused: bool = False
+    failures: Scenario | None = None
+    availability: Availability | None = None
+
+    def __post_init__(self) -> None:
+        assert len(self.step_seconds) >= 1 and min(self.step_seconds) > 0.0
+        assert min(self.upload_seconds, self.fetch_seconds, self.merge_seconds) >= 0.0
+        assert self.message_seconds >= 0.0 and 0.0 <= self.jitter < 1.0
+        if self.failures is not None:
+            assert self.failures.cluster.learners == len(self.step_seconds)
+
+    @property
+    def learners(self) -> int:
+        """M, the number of base learners."""
+        return len(self.step_seconds)
+
+    @property
+    def median_step_seconds(self) -> float:
+        """The lower median over the base learners."""
+        return sorted(self.step_seconds)[(self.learners - 1) // 2]
+
+
+def cluster_of(
+    scenario: Scenario,
+    big_steps: float = 1.0,
+    failing: bool = True,
+    availability: Availability | None = None,
+) -> SyntheticCluster:
+    """The cluster of a goodput scenario; `availability` is in seconds of the scaled run.
+
+    Raises ConfigInvalid for settings that a synthetic tape cannot represent: lost failing steps,
+    syncer failures and learners that wait for merges.
+    """
+    _check_scenario(scenario)
+    assert big_steps > 0.0
+    sync, count = scenario.sync, scenario.cluster.learners
+    return SyntheticCluster(
+        step_seconds=tuple(scenario.step_seconds(m) * big_steps for m in range(count)),
+        upload_seconds=sync.upload_seconds * big_steps,
+        fetch_seconds=sync.fetch_seconds * big_steps,
+        merge_seconds=sync.merge_seconds * big_steps,
+        message_seconds=MESSAGE_SHARE * scenario.costs.step_seconds * big_steps,
+        jitter=sync.jitter,
+        answers_while_paused=sync.answer_while_paused,
+        failures=scenario if failing else None,
+        availability=availability,
+    )
+
+
+def big_steps_for(scenario: Scenario, failures: float, steps: float) -> float:
+    """The time scale at which the cluster has about `failures` failures in `steps` steps.
+
+    Counts stepping time only, as the paper does. The wall clock yields slightly more failures.
+    """
+    per_second = scenario.failures_per_second() * scenario.cluster.learners
+    return failures / (per_second * scenario.costs.step_seconds * steps)
+
+
+def inner_steps_of(run: RunConfig, learners: int) -> float:
+    """Estimates the inner steps per learner until the run ends, assuming no failures."""
+    if run.end.tokens is not None:
+        return run.end.tokens / (learners * run.training.batch_sequences * run.model.context)
+    if run.end.steps is not None:
+        return run.end.steps * run.inner_steps / run.fragments
+    raise ConfigInvalid(
+        f"run {run.name} has no end; a synthetic tape needs one: set run.end.tokens or "
+        "run.end.steps"
+    )
+
+
+def check_run_fits(run: RunConfig, cluster: SyntheticCluster) -> None:
+    """Raises ConfigInvalid if the run cannot be simulated on the cluster."""
+    inner_steps_of(run, cluster.learners)
+    needed = max(run.quorum, run.learners_min)
+    if needed > cluster.learners:
+        raise ConfigInvalid(
+            f"run {run.name} has learners_min {run.learners_min} and quorum {run.quorum}, but "
+            f"the cluster has {cluster.learners} learners: lower run.quorum and run.learners_min, "
+            "or raise --learners"
+        )
+    if cluster.learners > LEARNERS_MAX:
+        raise ConfigInvalid(
+            f"a synthetic tape supports at most {LEARNERS_MAX} learners, got {cluster.learners}"
+        )
+
+
+def _check_scenario(scenario: Scenario) -> None:
+    if scenario.costs.failing_step == "lost":
+        raise ConfigInvalid("costs.failing_step is lost; on a tape a failing step is always kept")
+    if scenario.sync.syncer_mtbf_hours:
+        raise ConfigInvalid("sync.syncer_mtbf_hours is set; on a synthetic tape no syncer fails")
+    if scenario.sync.run_on_seconds is not None:
+        raise ConfigInvalid("sync.run_on_seconds is set; learners of a run never wait for a merge")
+
+
+def check_same_rounds(run: RunConfig, scenario: Scenario) -> None:
+    """Raises ConfigInvalid if an explicit `sync.*` setting contradicts the run's config."""
+    of_run = {
+        "quorum": run.quorum,
+        "gamma": run.window.gamma,
+        "inner_steps": run.inner_steps,
+        "fragments": run.fragments,
+        "overlap": run.window.overlap,
+    }
+    for name in sorted(scenario.sync.model_fields_set & of_run.keys()):
+        value = getattr(scenario.sync, name)
+        if value != of_run[name]:
+            raise ConfigInvalid(
+                f"sync.{name} is {value}, but run {run.name} has {of_run[name]}; a tape uses the "
+                "run's config: remove the setting or change the run"
+            )
+
+
+# Manifests for blobs that do not exist. Each digest is the hash of a label.
+
+
+class PlaceholderManifests:
+    """The manifests of one synthetic run. Digests depend on the run name and the seed."""
+
+    def __init__(self, opening: Opening, seed: int) -> None:
+        self._opening = opening
+        self._run: RunConfig = opening.run
+        self._seed = seed
+
+    def digest(self, label: str) -> bytes:
+        """Changing a label changes the bytes of every synthetic tape."""
+        return blake3(f"synthetic {self._run.name} {self._seed} {label}".encode()).digest()
+
+    def delta(self, learner: str, incarnation: int, fragment: int, learner_step: int) -> Manifest:
+        """A delta's manifest, with a realistic size."""
+        codec = self._run.codecs.delta
+        payload = payload_bytes(self._opening.layout, fragment, codec)
+        label = f"delta {learner} life {incarnation} f{fragment} step {learner_step}"
+        return Manifest(bytes=payload + HEADER_BYTES, digest=self.digest(label), codec=codec)
+
+    def checkpoint(self, learner: str, incarnation: int, learner_step: int) -> Manifest:
+        """A checkpoint's manifest, sized for two float32 moments per parameter."""
+        elements = sum(tensor.elements for tensor in self._opening.layout.tensors)
+        label = f"checkpoint {learner} life {incarnation} step {learner_step}"
+        return Manifest(
+            bytes=2 * 4 * elements + HEADER_BYTES, digest=self.digest(label), codec="raw"
+        )
+
+    def merged(self, round_number: int, fragment: int, version: int, kind: str) -> PreparedBlob:
+        """Parameters, momentum or report of a merge, without any bytes."""
+        codec = "msgpack" if kind == "report" else self._run.codecs.fragment
+        size = 4 * self._opening.layout.elements(fragment) if kind != "report" else 0
+        label = f"{kind} f{fragment} version {version} round {round_number}"
+        manifest = Manifest(bytes=size + HEADER_BYTES, digest=self.digest(label), codec=codec)
+        return PreparedBlob((), manifest)

@@ -1,0 +1,57 @@
+"""The inputs of the syncer and the learners of a synthetic run."""
+
+from __future__ import annotations
+
+import heapq
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+
+from decodiloco.store.run.opening import Opening
+from replay.goodput.synthetic_cluster import PlaceholderManifests, SyntheticCluster
+from replay.goodput.synthetic_schedule import StepSchedule
+
+CALLBACKS_MAX = 5_000_000  # more than this indicates a livelock
+
+
+class SyntheticContext:
+    """The settings, clock and manifests that all processes share."""
+
+    def __init__(self, opening: Opening, cluster: SyntheticCluster, seed: int) -> None:
+        self.opening, self.config, self.cluster = opening, opening.run, cluster
+        self.scheduler = Scheduler()
+        self.manifests = PlaceholderManifests(opening, seed)
+
+
+@dataclass(frozen=True, slots=True)
+class LearnerPlan:
+    """The inputs of one learner. Its incarnations share the random stream `draws`."""
+
+    learner: str
+    region: str
+    step_seconds: float
+    schedule: StepSchedule
+    draws: Iterator[float]
+
+
+# A discrete-event scheduler. Callbacks for the same time run in the order they were added.
+
+
+class Scheduler:
+    """`now` is the simulated time in seconds since the start."""
+
+    def __init__(self) -> None:
+        self.now = 0.0
+        self._queue: list[tuple[float, int, Callable[[], None]]] = []
+        self._count = 0
+
+    def call_later(self, seconds: float, callback: Callable[[], None]) -> None:
+        assert seconds >= 0.0, seconds
+        self._count += 1
+        heapq.heappush(self._queue, (self.now + seconds, self._count, callback))
+
+    def run_until(self, end_seconds: float) -> None:
+        """Runs every callback that is due by `end_seconds`, including those added meanwhile."""
+        while self._queue and self._queue[0][0] <= end_seconds:
+            assert self._count < CALLBACKS_MAX, "the simulation does not terminate"
+            self.now, _, callback = heapq.heappop(self._queue)
+            callback()

@@ -1,0 +1,304 @@
+"""One incarnation of a synthetic learner: the production state machine, driven by a schedule."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from functools import partial
+
+from decodiloco.fragments.schedule import pace_steps, rounds_ahead
+from decodiloco.learner.machine import fold as machine
+from decodiloco.learner.machine.commands import background_commands, boundary_commands
+from decodiloco.learner.machine.local_events import (
+    CheckpointCaptured,
+    CheckpointSaved,
+    FetchCompleted,
+    FetchStarted,
+    FragmentsCopied,
+    LeaveRequested,
+    LocalEvent,
+    MessageSent,
+    ModelLoaded,
+    OfferStarted,
+    OfferStored,
+    ResidualsRestored,
+    StepTrained,
+    VersionsAdopted,
+)
+from decodiloco.learner.machine.outbox import join_message, next_message
+from decodiloco.learner.machine.residuals import to_store
+from decodiloco.learner.machine.state import (
+    AdoptVersions,
+    CopyFragments,
+    FetchVersion,
+    LearnerState,
+    Leave,
+    Leaving,
+    OfferDelta,
+    StoreCheckpoint,
+)
+from replay.goodput.synthetic_context import LearnerPlan, SyntheticContext
+from replay.goodput.synthetic_schedule import Lifetime
+from replay.goodput.synthetic_syncer import SyntheticSyncer
+from replay.tape.synthetic_marker import NAME
+from streams.envelope import Envelope
+from streams.event_parts import Moments
+from streams.events import LearnerMessage, RoundOpened, learner_of
+
+END_DELAY_SECONDS = 1e-6  # an incarnation ends after other callbacks for the same time
+
+
+class SyntheticLearner:
+    """Carries out each of the machine's commands as a delay followed by its local event."""
+
+    def __init__(
+        self,
+        context: SyntheticContext,
+        plan: LearnerPlan,
+        state: LearnerState,
+        number: int,
+        send: Callable[[LearnerMessage], None],
+    ) -> None:
+        self.state = state
+        self._context, self._plan, self._number, self._send = context, plan, number, send
+        self._schedule, self._scheduler = plan.schedule, context.scheduler
+        self.is_dead = False
+        self._round_seen_at = self._stepped_at = self._scheduler.now
+        self._resume_check_at = -math.inf
+
+    def begin(self) -> None:
+        """Fetches the newest version of every fragment in parallel, then joins."""
+        versions = tuple(fragment.newest for fragment in self.state.fragments)
+        self._call_later(
+            self._jittered(self._context.cluster.fetch_seconds), lambda: self._join(versions)
+        )
+
+    def receive(self, envelope: Envelope) -> None:
+        """Folds one tape record and reacts to it."""
+        joined = self.state.incarnation
+        if isinstance(envelope.event, RoundOpened):
+            self._round_seen_at = self._scheduler.now
+        self.state = machine.fold(self.state, envelope)
+        if self.state.incarnation and not joined:
+            self._stepped_at = self._scheduler.now
+            first = next(self._plan.draws) if self._number == 1 else 1.0
+            self._step(first * self._plan.step_seconds)
+        if self.state.left or (self.state.closed is not None and not self.state.incarnation):
+            self.kill()
+            return
+        self._work_in_background()
+
+    def leave(self) -> None:
+        """Handles a preemption notice: sends the pending messages, then leaves."""
+        if not self.state.incarnation:
+            self.kill()
+        elif self.state.is_active and not self.state.closed:
+            self._apply_local(LeaveRequested(Leaving("preempted")))
+            self._work_in_background()
+
+    def kill(self) -> None:
+        """Cancels all pending callbacks. Messages already sent still arrive."""
+        self.is_dead = True
+
+    def _join(self, versions: tuple[int, ...]) -> None:
+        if self.state.closed is not None:
+            self.kill()
+            return
+        nonce = self._context.manifests.digest(f"{self.state.learner} life {self._number}")[:16]
+        self._apply_local(ModelLoaded(versions, nonce))
+        moments = optimizer_moments(self.state)
+        if moments.source == "own":
+            self._apply_local(
+                ResidualsRestored(self.state.checkpoints[self.state.learner].residuals)
+            )
+        self._send(join_message(self.state, self._plan.region, NAME, moments))
+
+    # Training.
+
+    def _step(self, seconds: float) -> None:
+        """Starts a step that needs `seconds` of stepping time, not counting pauses."""
+        started_at = self._scheduler.now
+        end = self._schedule.step_end(started_at, seconds)
+        if end < math.inf:
+            self._call_later(end - started_at, lambda: self._finish_step(started_at))
+
+    def _finish_step(self, started_at: float) -> None:
+        """Runs the step-boundary commands and starts the next step."""
+        if not self.state.is_active:
+            return
+        now, run = self._scheduler.now, self._context.config
+        share = self._schedule.share_between(started_at, now)
+        tokens = batch_with_share(run.training.batch_sequences, share) * run.model.context
+        self._apply_local(StepTrained(tokens, 0.0, b"", now - self._stepped_at))
+        self._stepped_at = now
+        for command in boundary_commands(self.state, self._next_rounds()):
+            match command:
+                case CopyFragments():
+                    self._apply_local(FragmentsCopied(command.fragments))
+                case AdoptVersions():
+                    self._apply_local(VersionsAdopted(command.versions, command.refresh))
+                case StoreCheckpoint():
+                    self._checkpoint(command)
+                case Leave():
+                    raise AssertionError("a learner must not step after it has the final model")
+        if self.state.final:
+            digest = self._context.manifests.digest("model")
+            self._apply_local(LeaveRequested(Leaving("finished", digest)))
+        self._work_in_background()
+        self._step(self._jittered(self._plan.step_seconds))
+
+    def _next_rounds(self) -> range:
+        state, run = self.state, self._context.config
+        mean_seconds, pace_seconds = state.step_seconds or 0.0, state.pace_seconds
+        if not state.round:
+            pace_seconds = mean_seconds * pace_steps(run.inner_steps, run.fragments)
+        since_seconds = self._scheduler.now - self._round_seen_at
+        return rounds_ahead(state.round, pace_seconds, since_seconds, mean_seconds, run.fragments)
+
+    def _checkpoint(self, command: StoreCheckpoint) -> None:
+        state = self.state
+        manifest = self._context.manifests.checkpoint(
+            state.learner, state.incarnation, command.learner_step
+        )
+        self._apply_local(CheckpointCaptured(command.learner_step))
+        residuals = tuple(residual.position for residual in to_store(state))
+        saved = CheckpointSaved(command.learner_step, state.step, manifest, residuals)
+        self._apply_later(self._jittered(self._context.cluster.upload_seconds), saved)
+
+    # Background work.
+
+    def _work_in_background(self) -> None:
+        """Starts pending transfers and sends the next message, unless paused."""
+        if self.is_dead or not self.state.incarnation or self._is_paused():
+            return
+        for command in background_commands(self.state):
+            if isinstance(command, OfferDelta):
+                self._offer(command)
+            else:
+                self._fetch(command)
+        message = next_message(self.state)
+        if message is not None:
+            self._apply_local(MessageSent(message))
+            self._send(message)
+
+    def _is_paused(self) -> bool:
+        """Whether the learner is reconfiguring. If so, schedules background work for afterwards."""
+        if self._context.cluster.answers_while_paused or self.state.leaving is not None:
+            return False
+        resumes = self._schedule.resumes_at(self._scheduler.now)
+        if resumes <= self._scheduler.now:
+            return False
+        if self._resume_check_at < resumes < math.inf:
+            self._resume_check_at = resumes
+            self._call_later(resumes - self._scheduler.now, self._work_in_background)
+        return True
+
+    def _offer(self, command: OfferDelta) -> None:
+        self._apply_local(OfferStarted(command.round, command.copy))
+        manifest = self._context.manifests.delta(
+            self.state.learner,
+            self.state.incarnation,
+            command.copy.fragment,
+            command.copy.learner_step,
+        )
+        seconds = self._jittered(self._context.cluster.upload_seconds)
+        self._apply_later(seconds, OfferStored(command.round, command.copy, manifest, seconds))
+
+    def _fetch(self, command: FetchVersion) -> None:
+        self._apply_local(FetchStarted(command.fragment, command.version))
+        seconds = self._jittered(self._context.cluster.fetch_seconds)
+        self._apply_later(seconds, FetchCompleted(command.fragment, command.version, seconds))
+
+    def _apply_later(self, seconds: float, event: LocalEvent) -> None:
+        def callback() -> None:
+            self._apply_local(event)
+            self._work_in_background()
+
+        self._call_later(seconds, callback)
+
+    def _apply_local(self, event: LocalEvent) -> None:
+        self.state = machine.fold(self.state, event)
+
+    def _call_later(self, seconds: float, callback: Callable[[], None]) -> None:
+        self._scheduler.call_later(seconds, lambda: None if self.is_dead else callback())
+
+    def _jittered(self, seconds: float) -> float:
+        jitter = self._context.cluster.jitter
+        return seconds * (1.0 + jitter * (2.0 * next(self._plan.draws) - 1.0))
+
+
+def batch_with_share(batch_sequences: int, share: float) -> int:
+    """The batch size for a share of active slices: rounded, and at least 1."""
+    return max(1, round(batch_sequences * share))
+
+
+def optimizer_moments(state: LearnerState) -> Moments:
+    """Chooses the source of a joining learner's optimizer state, as a real learner does."""
+    from decodiloco.learner.joining import checkpoint_candidates  # local: it imports torch
+
+    candidates = checkpoint_candidates(state)
+    return candidates[0][1] if candidates else Moments(source="zero", age_steps=0)
+
+
+# One learner id in a synthetic run, across all its incarnations.
+
+
+class LearnerSlot:
+    """Starts and stops incarnations on schedule, and connects the current one to the syncer."""
+
+    def __init__(
+        self, context: SyntheticContext, plan: LearnerPlan, syncer: SyntheticSyncer
+    ) -> None:
+        self._context, self._plan, self._syncer = context, plan, syncer
+        self._scheduler = context.scheduler
+        self._incarnations = 0
+        self._process: SyntheticLearner | None = None
+        self._state_before_join = machine.begin(context.opening, plan.learner)
+
+    def begin(self) -> None:
+        """Schedules the start of every incarnation."""
+        for lifetime in self._plan.schedule.lifetimes:
+            self._scheduler.call_later(lifetime.begins_seconds, partial(self._start, lifetime))
+
+    def receive(self, envelope: Envelope) -> None:
+        if self._process and not self._process.is_dead and self._is_relevant(envelope):
+            self._process.receive(envelope)
+
+    def _start(self, lifetime: Lifetime) -> None:
+        state = self._catch_up()
+        if state.closed is not None:
+            return
+        self._incarnations += 1
+        process = SyntheticLearner(self._context, self._plan, state, self._incarnations, self._send)
+        self._process = process
+        seconds = lifetime.ends_seconds - self._scheduler.now + END_DELAY_SECONDS
+        if lifetime.ends == "killed":
+            self._scheduler.call_later(seconds, partial(self._kill, process))
+        elif lifetime.ends == "preempted":
+            self._scheduler.call_later(seconds, process.leave)
+        process.begin()
+
+    def _send(self, message: LearnerMessage) -> None:
+        """The message arrives even if its sender dies meanwhile."""
+        deliver = partial(self._syncer.receive, message, self._plan.region)
+        self._scheduler.call_later(self._context.cluster.message_seconds, deliver)
+
+    def _kill(self, process: SyntheticLearner) -> None:
+        """The syncer notices only after the heartbeat timeout."""
+        process.kill()
+        time_out = partial(self._syncer.declare_lost, self._plan.learner, self._is_running)
+        self._scheduler.call_later(self._context.config.times.lost_seconds, time_out)
+
+    def _is_running(self, incarnation: int) -> bool:
+        process = self._process
+        return bool(process and not process.is_dead and process.state.incarnation == incarnation)
+
+    def _catch_up(self) -> LearnerState:
+        """The state of a new process that has read the whole tape."""
+        for envelope in self._syncer.tape[self._state_before_join.position :]:
+            if self._is_relevant(envelope):
+                self._state_before_join = machine.fold(self._state_before_join, envelope)
+        return self._state_before_join
+
+    def _is_relevant(self, envelope: Envelope) -> bool:
+        return learner_of(envelope.event) in (None, self._plan.learner)

@@ -1,0 +1,121 @@
+"""Rules that every run satisfies, each stated once.
+
+Each function returns what is wrong with an event, or "". `replay verify` applies them to the state
+that it folds, `replay.invariants` to an independent ledger.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+
+from decodiloco.protocol.draft_events import LEFT_OUT_MAX
+from decodiloco.protocol.pending_offers import PendingOffer
+from streams.events import (
+    DeltaOffered,
+    FragmentMerged,
+    LearnerLeft,
+    MergeAbandoned,
+    RunClosed,
+    SyncerTookOver,
+    WindowClosed,
+)
+
+Offers = Mapping[int, DeltaOffered] | Mapping[int, PendingOffer]
+"""Unsettled offers by position."""
+
+
+def self_test_fault(event: SyncerTookOver, expected: bytes) -> str:
+    """A syncer's merge arithmetic gives the known answer."""
+    if event.self_test == expected:
+        return ""
+    return (
+        f"merge self-test of syncer {event.syncer} gave {event.self_test.hex()[:16]}, "
+        f"expected {expected.hex()[:16]}"
+    )
+
+
+def window_fault(event: WindowClosed, offers: Offers, quorum: int) -> str:
+    """A window holds offers for its fragment, one per learner; a quorum answered its round."""
+    known = [offers[each] for each in event.offers if each in offers]
+    if len(known) < len(event.offers) or any(each.fragment != event.fragment for each in known):
+        return (
+            f"the window of round {event.round} names a position that is not a pending offer for "
+            f"fragment {event.fragment}"
+        )
+    if len({each.learner for each in known}) < len(known):
+        return f"the window of round {event.round} holds two offers of one learner"
+    answered = sum(each.round == event.round for each in known)
+    if answered < quorum:
+        return f"round {event.round} closed with {answered} answers; the quorum is {quorum}"
+    return ""
+
+
+def merge_fault(event: FragmentMerged, window: Sequence[int], quorum: int) -> str:
+    """A merge takes or leaves out each offer of its closed window once, and takes a quorum."""
+    judged = sorted((*event.contributions, *(each.position for each in event.left_out)))
+    if not window:
+        return f"round {event.round} has no closed window to merge"
+    if judged != sorted(window):
+        return (
+            f"the merge of round {event.round} accounts for the offers {judged}; its window holds "
+            f"{sorted(window)}"
+        )
+    if len(event.contributions) < quorum:
+        return f"{len(event.contributions)} contributions were merged; the quorum is {quorum}"
+    return ""
+
+
+def abandon_fault(event: MergeAbandoned, window: Sequence[int], quorum: int) -> str:
+    """A merge is abandoned only when fewer offers of its window than the quorum are usable."""
+    left_out = {each.position for each in event.left_out}
+    if not window or not left_out <= set(window) or len(left_out) < len(event.left_out):
+        return f"round {event.round} has no closed window with the offers {sorted(left_out)}"
+    usable = len(window) - len(left_out)
+    if usable >= quorum and len(left_out) < LEFT_OUT_MAX:  # a full event does not list them all
+        return f"round {event.round} was abandoned with {usable} usable offers, quorum {quorum}"
+    return ""
+
+
+def version_fault(event: FragmentMerged, version: int, step: int) -> str:
+    """A merge increments its fragment's `version` and the run's `step` by one."""
+    if (event.version, event.step) == (version + 1, step + 1):
+        return ""
+    return (
+        f"creates version {event.version} at step {event.step}; expected version {version + 1} at "
+        f"step {step + 1}"
+    )
+
+
+def close_fault(event: RunClosed, step: int, versions: Sequence[int], tokens: int) -> str:
+    """A run closes at its current step, versions and token count."""
+    recorded = event.step, event.versions, event.tokens
+    expected = step, tuple(versions), tokens
+    if recorded == expected:
+        return ""
+    return f"closed at (step, versions, tokens) {recorded}; expected {expected}"
+
+
+def final_model_fault(event: LearnerLeft, closed: RunClosed | None) -> str:
+    """A learner that finishes holds the model that the run closed with."""
+    if event.reason != "finished":
+        return ""
+    if closed is None:
+        return f"learner {event.learner} finished, but the run is not closed"
+    if event.digest != closed.digest:
+        return (
+            f"learner {event.learner} finished with model {event.digest.hex()[:16]}; the run "
+            f"closed with {closed.digest.hex()[:16]}"
+        )
+    return ""
+
+
+def token_fault(
+    learner: str, fragment: int, outcomes: Mapping[str, int], trained: int, merged: int
+) -> str:
+    """Tokens by outcome add up to those `trained`; those counted as merged are in merges."""
+    where = f"tokens of learner {learner}, fragment {fragment}"
+    if sum(outcomes.values()) != trained or min(outcomes.values()) < 0:
+        return f"{where}: {dict(outcomes)} does not add up to {trained}"
+    if outcomes["merged"] != merged:
+        return f"{where}: {outcomes['merged']} are counted as merged, but merges hold {merged}"
+    return ""

@@ -1,0 +1,84 @@
+"""The data inside a report: the timeline, and the moments at which its slider stops.
+
+Every position would not fit: the state digests alone take 32 bytes each.
+"""
+
+from __future__ import annotations
+
+import base64
+import gzip
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+from replay.page.indexed_run import NO_REPORT, IndexedRun
+from replay.page.moments import Plain
+from replay.progress import ReportProgress, ignore_progress
+from streams.json_text import to_json
+
+BUNDLE_BYTES = 138_000  # with the page, under 200 kB
+STOPS_MIN, STOPS_MAX = 8, 256  # of merges, and as many of other events
+LEARNER_ROWS_MAX = 16_384  # more never fit, so they are not computed
+STORE_FAILURES_MAX = 3
+
+
+@dataclass(frozen=True, slots=True)
+class Bundle:
+    """`text` is JSON, compressed with gzip, in base64. `note` is a failure of the store."""
+
+    text: str
+    moments: int
+    note: str
+
+
+async def make_bundle(
+    run: IndexedRun,
+    arguments: str,
+    wanted: Sequence[int] = (),
+    report_progress: ReportProgress = ignore_progress,
+) -> Bundle:
+    """Has both ends of the tape, the `wanted` positions, and as many merges and marks as fit."""
+    history, now = run.history, await run.now()
+    count = LEARNER_ROWS_MAX // (2 * len(history.view.state.learners) + 1)
+    count = max(STOPS_MIN, min(STOPS_MAX, count))
+    fixed = [*wanted, 1, history.position]
+    merges = _spread([each.slowest for each in history.index.columns.complete], count)
+    marks = _spread([each.position for each in history.index.lanes.marks.values()], count)
+    moments, rounds, note = await _read_stops(run, [*fixed, *merges, *marks], report_progress)
+    moments[history.position] = now
+    data = {"timeline": history.timeline(), "arguments": arguments, "notice": run.feed.notice}
+    while True:
+        positions = sorted({*fixed, *_spread(merges, count), *_spread(marks, count)})
+        kept = [moments[each] for each in positions]
+        steps = {each["step"]: rounds[each["step"]] for each in kept if each["step"]}
+        text = _pack({**data, "moments": kept, "rounds": steps, "at": next(iter(wanted), None)})
+        if len(text) <= BUNDLE_BYTES or count == STOPS_MIN:
+            return Bundle(text, len(kept), note)
+        count = max(STOPS_MIN, 3 * count // 4)
+
+
+async def _read_stops(
+    run: IndexedRun, positions: Sequence[int], report_progress: ReportProgress
+) -> tuple[dict[int, Plain], dict[int, Plain], str]:
+    """Moments by position, their newest rounds by step, and the first failure of the store."""
+    moments: dict[int, Plain] = {}
+    rounds: dict[int, Plain] = {}
+    failures: list[str] = []
+    for done, position in enumerate(positions, 1):
+        moments[position] = await run.moment(position)
+        if (step := moments[position]["step"]) and step not in rounds:
+            rounds[step] = await run.round(step, with_norms=len(failures) < STORE_FAILURES_MAX)
+            if rounds[step]["note"] not in ("", NO_REPORT):
+                failures.append(rounds[step]["note"])
+        report_progress(done, len(positions))
+    return moments, rounds, next(iter(failures), "")
+
+
+def _spread(positions: list[int], count: int) -> list[int]:
+    """At most `count` of them, evenly spaced."""
+    count = min(count, len(positions))
+    return [positions[index * len(positions) // count] for index in range(count)]
+
+
+def _pack(data: Plain) -> str:
+    text = to_json(data, separators=(",", ":"))
+    return base64.b64encode(gzip.compress(text.encode(), mtime=0)).decode()

@@ -1,0 +1,139 @@
+"""The merges of a run as a bounded number of columns, and its evaluations.
+
+A column has one merge at first. When there are too many, each two become one, which keeps the
+extremes of both: a slow round or a spike of the loss stays visible in a run of any length.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Container
+from dataclasses import dataclass, field
+
+from decodiloco.monitor.status.run_view import RunView
+from replay.page.moments import recorded_status
+from replay.tables.rounds import RoundRecord
+from streams.events import DeltaOffered, EvaluationReported
+
+COLUMNS_MAX = 256
+FRAGMENT_ROWS_MAX = 32
+RATE_COLUMNS = 6  # learners report tokens only with offers, so one column is too short for a rate
+
+
+@dataclass(slots=True)
+class Gauges:
+    """The run after the last merge of a column."""
+
+    time_seconds: float = 0.0
+    tokens: int = 0
+    goodput: float | None = None
+    share_merged: float | None = None
+    store_bytes: float = 0.0
+
+
+@dataclass(slots=True)
+class MergeColumn:
+    """Consecutive merges, the last of them at `position`.
+
+    `seconds` are quorum, grace and merge time of the slowest, which is at `slowest`. `merged`
+    counts each learner's contributions, `losses` has its highest loss, and `fragments` the fewest
+    contributions to a merge in each row of fragments.
+    """
+
+    position: int
+    step: int
+    slowest: int
+    seconds: tuple[float, float, float]
+    merged: dict[str, int]
+    losses: dict[str, float]
+    fragments: dict[int, int]
+    merges: int = 1
+    gauges: Gauges = field(default_factory=Gauges)
+
+    def extend(self, later: MergeColumn) -> MergeColumn:
+        self.position, self.step, self.gauges = later.position, later.step, later.gauges
+        self.merges += later.merges
+        if sum(later.seconds) > sum(self.seconds):
+            self.slowest, self.seconds = later.slowest, later.seconds
+        for learner, count in later.merged.items():
+            self.merged[learner] = self.merged.get(learner, 0) + count
+        for learner, loss in later.losses.items():
+            self.losses[learner] = max(loss, self.losses.get(learner, loss))
+        for row, count in later.fragments.items():
+            self.fragments[row] = min(count, self.fragments.get(row, count))
+        return self
+
+
+@dataclass(slots=True)
+class MergeColumns:
+    """Each of the `complete` columns has `merges_each` merges."""
+
+    complete: list[MergeColumn] = field(default_factory=list)
+    partial: MergeColumn | None = None
+    merges_each: int = 1
+
+    def add(self, record: RoundRecord, view: RunView, learners: Container[str]) -> None:
+        """Takes a merged round, the view after its merge, and the learners that are drawn."""
+        column = _column_of(record, fragments_per_row(len(view.state.fragments)), learners)
+        column = self.partial = self.partial.extend(column) if self.partial else column
+        if column.merges < self.merges_each:
+            return
+        status = recorded_status(view)
+        shares, size = (status["goodput"], status["share_merged"]), status["disk"]["store_bytes"]
+        column.gauges = Gauges(view.time_seconds, status["tokens"], *shares, float(size))
+        self.complete.append(column)
+        self.partial = None
+        if len(self.complete) == COLUMNS_MAX:
+            pairs = zip(self.complete[::2], self.complete[1::2], strict=True)
+            self.complete = [first.extend(second) for first, second in pairs]
+            self.merges_each *= 2
+
+    def token_rates(self) -> list[float | None]:
+        """Tokens a second at each column."""
+        back = max(1, RATE_COLUMNS // self.merges_each)
+        rates: list[float | None] = []
+        for index, column in enumerate(self.complete):
+            then, now = self.complete[max(0, index - back)].gauges, column.gauges
+            seconds = now.time_seconds - then.time_seconds
+            rates.append((now.tokens - then.tokens) / seconds if seconds > 0 else None)
+        return rates
+
+
+@dataclass(slots=True)
+class EvaluationCurve:
+    """Every `stride`-th evaluation and the newest: position, step, loss, digest of the text."""
+
+    points: list[tuple[int, int, float, str]] = field(default_factory=list)
+    count: int = 0
+    stride: int = 1
+
+    def add(self, position: int, event: EvaluationReported) -> None:
+        if (self.count - 1) % self.stride:
+            self.points.pop()
+        if len(self.points) == COLUMNS_MAX:
+            self.points, self.stride = self.points[::2], 2 * self.stride
+        self.points.append((position, event.step, event.loss, event.dataset_digest.hex()[:8]))
+        self.count += 1
+
+
+def fragments_per_row(fragments: int) -> int:
+    return math.ceil(fragments / FRAGMENT_ROWS_MAX)
+
+
+def _column_of(record: RoundRecord, per_row: int, learners: Container[str]) -> MergeColumn:
+    assert record.merged is not None
+    position, merge = record.merged.position, record.merged.event
+    offers = [each for each in record.offers if each.event.learner in learners]
+    return MergeColumn(
+        position=position,
+        step=merge.step,
+        slowest=position,
+        seconds=(record.quorum_seconds or 0.0, record.grace_seconds or 0.0, merge.merge_seconds),
+        merged={each.event.learner: 1 for each in offers if each.fate == "merged"},
+        losses={
+            each.event.learner: each.event.loss
+            for each in offers
+            if isinstance(each.event, DeltaOffered) and math.isfinite(each.event.loss)
+        },
+        fragments={record.fragment // per_row: len(merge.contributions)},
+    )

@@ -1,0 +1,147 @@
+"""A tape with its history and its store: answers what a run was like at any position."""
+
+from __future__ import annotations
+
+import asyncio
+import shlex
+from collections.abc import AsyncIterator
+from contextlib import AsyncExitStack, asynccontextmanager, closing
+
+from decodiloco.errors import BlobMissing
+from decodiloco.monitor.status.run_view import RunView
+from decodiloco.process.threads import DaemonExecutor
+from decodiloco.store.blobs import BlobStore, hide_credentials
+from replay.errors import NotReached, PlaceSilent
+from replay.page.feeds import Feed, open_feed
+from replay.page.history import RunHistory
+from replay.page.index_file import IndexFile
+from replay.page.keyframes import SPACING_EVENTS
+from replay.page.moments import Plain, plain_moment, plain_round, recorded_status
+from replay.progress import ReportProgress, ignore_progress
+from replay.state.rebuild import opening_event, read_opening
+from replay.tables.norms import read_norms
+from replay.tables.rounds import RoundFold
+from replay.tape.source import TapeSource
+from replay.times import PAGE_PROBE_SECONDS
+from streams.address import strip_credentials
+from streams.envelope import Envelope
+from streams.errors import Failure
+from streams.sanitize import sanitize
+
+BATCH_EVENTS = 2000
+NO_REPORT = "No norms: the store does not have this merge's report; retention deletes old ones."
+
+
+class IndexedRun:
+    """A moment is folded from the keyframe before it, a round from its first event."""
+
+    def __init__(self, feed: Feed, store: BlobStore, history: RunHistory) -> None:
+        self.feed = feed
+        self.history = history
+        self._store = store
+        self._last_view: RunView | None = None  # a short move forward continues from it
+        self._threads = DaemonExecutor(2, "norms")  # a store that hangs must not delay the exit
+
+    async def catch_up(self, report_progress: ReportProgress = ignore_progress) -> None:
+        """Applies the events that are on the tape now."""
+        last = await self.feed.last()
+        if last < self.history.position:
+            raise PlaceSilent(f"the tape ends at position {last}; it had {self.history.position}")
+        async for batch in self._batches(self.history.cursor, last):
+            for envelope in batch:
+                self.history.apply(envelope)
+            report_progress(self.history.position, last)
+
+    async def now(self) -> Plain:
+        """The newest moment; of a live run, with what its heartbeats and probes add."""
+        view = self.history.view
+        return plain_moment(view, await self.feed.status(view))
+
+    async def moment(self, position: int) -> Plain:
+        """What the tape knew after this position. Raises NotReached."""
+        history = self.history
+        _check_reached("position", position, history.position)
+        view, self._last_view = self._last_view, None
+        if view is None or not 0 <= position - view.state.position <= SPACING_EVENTS:
+            view = history.index.keyframes.nearest(history.view.state.opening, position)
+        async for batch in self._batches(view.state.position, position):
+            for envelope in batch:
+                view.apply(envelope)
+        self._last_view = view
+        return plain_moment(view, recorded_status(view))
+
+    def round_positions(self, step: int) -> tuple[int, int]:
+        """The first event and the merge of the round that made this step. Raises NotReached."""
+        _check_reached("step", step, len(self.history.index.rounds))
+        return self.history.index.rounds[step - 1]
+
+    async def round(self, step: int, with_norms: bool = True) -> Plain:
+        """The round that made this step. If the store fails, it has a note instead of norms."""
+        (first, last), fold = self.round_positions(step), RoundFold()
+        async for batch in self._batches(first - 1, last):
+            *_, record = map(fold.apply, batch)
+        assert record is not None and record.merged is not None
+        if not with_norms:
+            return plain_round(record, {}, "No norms: the store failed.")
+        run, merge = self.history.view.state.run, record.merged.event
+        reading = asyncio.wrap_future(self._threads.submit(read_norms, self._store, run, merge))
+        try:
+            return plain_round(record, await asyncio.wait_for(reading, PAGE_PROBE_SECONDS), "")
+        except BlobMissing:
+            return plain_round(record, {}, NO_REPORT)
+        except (Failure, TimeoutError) as error:
+            return plain_round(record, {}, f"No norms: {str(error) or 'the store is silent'}.")
+
+    def close(self) -> None:
+        self._threads.shutdown()
+
+    async def _batches(self, after: int, last: int) -> AsyncIterator[list[Envelope]]:
+        for begin in range(after, last, BATCH_EVENTS):
+            yield await self.feed.read(begin, min(last, begin + BATCH_EVENTS))
+
+
+@asynccontextmanager
+async def open_indexed_run(
+    source: TapeSource, index: IndexFile, known: RunHistory | None = None
+) -> AsyncIterator[IndexedRun]:
+    """Continues the `known` or the saved history if it is that of this tape; saves it on exit."""
+    async with open_feed(source) as feed, AsyncExitStack() as stack:
+        first = await feed.read(0, min(1, await feed.last()))
+        opened = opening_event(first[0] if first else None, source)
+        store = await asyncio.to_thread(source.open_store, opened)
+        stack.push_async_callback(asyncio.to_thread, store.close)  # S3's close fails in a loop
+        if known is None or not await _is_prefix(known, feed):
+            opening = await asyncio.to_thread(read_opening, store, opened)
+            known = index.load(opening)
+            if known and not await _is_prefix(known, feed):
+                index.reject("it belongs to another tape, or a longer one")
+                known = None
+            known = known or RunHistory(opening)
+        with closing(IndexedRun(feed, store, known)) as run:
+            try:
+                yield run
+            finally:
+                index.save(known)
+
+
+def shell_arguments(place: str, store: str | None, endpoint: str | None) -> str:
+    """The arguments that name this run in a `replay` command: quoted, and without credentials."""
+    words = [strip_credentials(place) if "://" in place else place]
+    if place.startswith("-"):
+        words = [f"./{place}"]
+    words += ["--store", hide_credentials(store)] if store else []
+    words += ["--store-endpoint", strip_credentials(endpoint)] if endpoint else []
+    return sanitize(shlex.join(words))
+
+
+async def _is_prefix(history: RunHistory, feed: Feed) -> bool:
+    """The digest of a record covers all records before it."""
+    if not 0 < history.position <= await feed.last():
+        return False
+    (record,) = await feed.read(history.position - 1, history.position)
+    return record.digest == history.view.state.digest
+
+
+def _check_reached(what: str, wanted: int, last: int) -> None:
+    if not 1 <= wanted <= last:
+        raise NotReached(f"{what} {wanted} is not on this tape, which ends at {what} {last}")

@@ -1,0 +1,102 @@
+"""What the page shows of one position and of one round, as plain values."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import TYPE_CHECKING, Any
+
+from decodiloco.monitor.status.report import StatusReport, status_report
+from decodiloco.monitor.status.run_view import RunView
+from decodiloco.protocol.snapshot import state_digest
+from replay.tables.rounds import RoundRecord
+from streams.heartbeats import Heartbeat
+from streams.sanitize import sanitize
+
+if TYPE_CHECKING:
+    from replay.tables.norms import ContributionNorm
+
+Plain = dict[str, Any]
+
+_STATUS_KEYS = (
+    *("position", "phase", "step", "end_steps", "tokens", "versions", "leader", "quorum"),
+    *("tokens_per_second", "goodput", "share_merged", "loss_first", "loss_last", "disk"),
+)
+_LEARNER_KEYS = ("learner", "state", "incarnation", "step", "tokens", "loss", "lag_versions")
+
+
+def recorded_status(view: RunView) -> StatusReport:
+    """The status as the tape alone tells it. Heartbeats are not recorded, so the leader and every
+    learner that the tape has as live count as heard.
+    """
+    state = view.state
+    heard = [Heartbeat("learner", each.id, {}) for each in state.live_learners]
+    if state.leader:
+        heard.append(Heartbeat("syncer", state.leader, {"leading": 1}))
+    heartbeats = {f"{each.role}/{each.sender}": each for each in heard}
+    return {**status_report(view, heartbeats, view.time_seconds), "tokens_per_second": None}
+
+
+def plain_moment(view: RunView, status: StatusReport) -> Plain:
+    """The part of a view's status that the page shows, with the time and the state digest."""
+    return {
+        **{key: rounded(status[key]) for key in _STATUS_KEYS},
+        "time": round(view.time_seconds, 1),
+        "digest": state_digest(view.state).hex(),
+        "problems": [
+            {key: each[key] for key in ("kind", "severity", "text", "advice")}
+            for each in status["problems"]
+        ],
+        "learners": [
+            {**{key: rounded(each[key]) for key in _LEARNER_KEYS}, "why": _why(view, each)}
+            for each in status["learners"]
+        ],
+    }
+
+
+def plain_round(record: RoundRecord, norms: Mapping[int, ContributionNorm], note: str) -> Plain:
+    """A merged round. `note` says why `norms` is empty, if it is."""
+    assert record.merged is not None
+    merge, weights = record.merged.event, record.weights()
+    seconds = record.quorum_seconds, record.grace_seconds, merge.merge_seconds
+    return {
+        "round": record.round,
+        "fragment": record.fragment,
+        "version": record.version,
+        "seconds": [rounded(each, 3) for each in seconds],
+        "closed_for": [sanitize(each.closed.event.reason) for each in record.attempts],
+        "norm": rounded(merge.outer_gradient_norm, 3),
+        "note": sanitize(note),
+        "offers": [
+            {
+                "learner": offer.event.learner,
+                "fate": offer.fate,
+                "reason": sanitize(offer.reason),
+                "doubted": offer.doubted,
+                "clipped": norm.clipped_tensors if (norm := norms.get(offer.position)) else 0,
+                "tokens": offer.event.tokens,
+                "weight": rounded(weights.get(offer.position), 3),
+                "norm": rounded(norm.norm, 3) if norm else None,
+            }
+            for offer in sorted(
+                record.offers, key=lambda each: (each.fate == "merged", each.event.learner)
+            )
+        ],
+    }
+
+
+def rounded(value: Any, digits: int = 4) -> Any:
+    """A float with the significant digits that the page shows; any other value as it is."""
+    return float(f"{value:.{digits}g}") if isinstance(value, float) else value
+
+
+def _why(view: RunView, learner: StatusReport) -> str:
+    """Why a learner does not train."""
+    match learner["state"]:
+        case "left":
+            return view.departures[learner["learner"]].reason
+        case "waiting":
+            return f"for the {learner['waiting']}"
+        case "lost" | "silent":
+            return "no heartbeat"
+        case _:
+            return sanitize(learner["quarantined_for"] or "")

@@ -1,0 +1,159 @@
+"""Follows a run wherever its tape is: on its server, in its file when that stops, and back."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import AsyncIterator, Callable
+from contextlib import suppress
+
+from replay.errors import PlaceSilent, TapeCorrupt
+from replay.page.bundle import make_bundle
+from replay.page.history import RunHistory
+from replay.page.index_file import IndexFile
+from replay.page.indexed_run import IndexedRun, open_indexed_run
+from replay.page.moments import Plain, plain_moment, recorded_status
+from replay.progress import Notify, progress
+from replay.tape.source import TapeSource
+from replay.times import (
+    PAGE_PROBE_SECONDS,
+    PAGE_READER_SECONDS,
+    PAGE_REFRESH_SECONDS,
+    PAGE_STOP_SECONDS,
+)
+from streams.errors import AskedWrongly, ChainBroken, Failure, Trouble
+from streams.json_text import to_json
+from streams.sanitize import sanitize
+
+KEEP_ALIVE = b": no change\n\n"
+
+
+class RunWatcher:
+    """Publishes updates whose `mode` is indexing, live, recorded, unreachable or stopped.
+
+    `find` resolves the run's place anew; `arguments` name it in the commands that the page shows.
+    """
+
+    def __init__(self, find: Callable[[], TapeSource], arguments: str, note: Notify) -> None:
+        self.updates = Broadcast()
+        self.history: RunHistory | None = None
+        self._find = find
+        self._arguments = arguments
+        self._note = note
+        self._run: IndexedRun | None = None
+        self._trouble = "the tape is being indexed"
+
+    @property
+    def run(self) -> IndexedRun:
+        """Raises PlaceSilent while the tape cannot be read."""
+        if self._run is None:
+            raise PlaceSilent(self._trouble)
+        return self._run
+
+    async def follow(self, source: TapeSource | None, at: int | None = None) -> None:
+        """Runs until cancelled. Once the tape was read up to `at`, only a corrupt one raises."""
+        while True:
+            try:
+                if source is None:
+                    source = await asyncio.to_thread(self._find)
+                assert source is not None
+                await self._follow_source(source, at)
+            except (Trouble, AskedWrongly, OSError) as error:
+                if self.history is None:
+                    raise
+                if self._trouble != (trouble := sanitize(str(error))):
+                    self._note(f"{trouble}; trying again")
+                self._trouble, view = trouble, self.history.view
+                self._publish("unreachable", trouble, plain_moment(view, recorded_status(view)))
+                await asyncio.sleep(PAGE_REFRESH_SECONDS)
+            source = at = None
+
+    async def _follow_source(self, source: TapeSource, at: int | None) -> None:
+        self._note(source.note)
+        index = IndexFile(source, self._note)
+        async with open_indexed_run(source, index, self.history) as run:
+            await self._index(run)
+            index.save(run.history)
+            if at is not None:
+                await run.moment(at)
+            self._run, self.history = run, run.history
+            try:
+                await self._publish_until_moved(source, run)
+            except asyncio.CancelledError:
+                await self._leave_copy(run)
+                raise
+            except (ChainBroken, TapeCorrupt) as error:
+                # A restore may have replaced the tape. If it is damaged, indexing it again raises.
+                raise PlaceSilent(f"the tape has changed: {error}") from None
+            finally:
+                self._run, self._trouble = None, "the tape is being opened again"
+
+    async def _index(self, run: IndexedRun) -> None:
+        with progress("indexing") as report_progress:
+
+            def report(done: int, total: int) -> None:
+                report_progress(done, total)
+                self.updates.publish({"mode": "indexing", "done": done, "total": total})
+
+            await run.catch_up(report)
+
+    async def _publish_until_moved(self, source: TapeSource, run: IndexedRun) -> None:
+        """Returns when the server is back that this source stands in for."""
+        view, looked_seconds = run.history.view, time.monotonic()
+        while True:
+            fallback = "" if view.state.closed else source.note
+            mode = "live" if source.url else "unreachable" if fallback else "recorded"
+            moment = await run.now()
+            self._publish(mode, sanitize(fallback or run.feed.notice), moment)
+            await asyncio.sleep(PAGE_REFRESH_SECONDS)
+            await run.catch_up()
+            if fallback and time.monotonic() - looked_seconds > PAGE_PROBE_SECONDS:
+                if (await asyncio.to_thread(self._find)).url:
+                    return
+                looked_seconds = time.monotonic()
+
+    def _publish(self, mode: str, notice: str, moment: Plain) -> None:
+        update = {"mode": mode, "notice": notice, "arguments": self._arguments, "moment": moment}
+        self.updates.publish(update)
+
+    async def _leave_copy(self, run: IndexedRun) -> None:
+        """Sends the data of a report, so that open pages outlive `demo` and `up`."""
+        if self.updates.readers:
+            with suppress(Failure, TimeoutError):
+                async with asyncio.timeout(PAGE_STOP_SECONDS):
+                    await run.catch_up()
+                    bundle = await make_bundle(run, self._arguments)
+                self.updates.publish({"mode": "stopped", "bundle": bundle.text}, is_last=True)
+
+
+# The newest update for all browsers, as a server-sent event.
+#
+# An update is complete, not a difference. So nothing is queued: a slow browser skips updates, and
+# one that reconnects needs only the newest.
+
+
+class Broadcast:
+    """`readers` counts the connected browsers."""
+
+    def __init__(self) -> None:
+        self.readers = 0
+        self._message = KEEP_ALIVE
+        self._is_last = False
+        self._changed = asyncio.Event()
+
+    def publish(self, update: Plain, is_last: bool = False) -> None:
+        message = f"retry: 1000\ndata: {to_json(update)}\n\n".encode()
+        if message != self._message and not self._is_last:
+            self._message, self._is_last = message, is_last
+            self._changed.set()
+            self._changed = asyncio.Event()
+
+    async def messages(self) -> AsyncIterator[bytes]:
+        """The newest message, then later ones up to the last."""
+        sent = b""
+        while not (self._is_last and sent is self._message):
+            if sent is self._message:
+                with suppress(TimeoutError):
+                    await asyncio.wait_for(self._changed.wait(), PAGE_READER_SECONDS)
+            is_new, sent = sent is not self._message, self._message
+            yield sent if is_new else KEEP_ALIVE

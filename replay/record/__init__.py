@@ -1,1 +1,0 @@
-"""`replay record`: a live tape copied into a file."""

@@ -1,1 +1,0 @@
-"""`replay report`: the page with its data, in one file."""

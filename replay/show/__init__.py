@@ -1,1 +1,0 @@
-"""`replay show`: the events of a tape as text."""

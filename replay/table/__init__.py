@@ -1,1 +1,0 @@
-"""`replay table`: merges, offers, learners or evaluations as CSV or Parquet."""

@@ -1,0 +1,261 @@
+"""Copies a live tape into a file. A recorder may be killed; the next one continues the file."""
+
+from __future__ import annotations
+
+import asyncio
+import signal
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+
+from replay.errors import Differs, NotReached
+from replay.progress import ReportProgress, ignore_progress
+from replay.tape.file import TapeFileHeader
+from replay.tape.file_writer import TapeFileWriter, open_writer
+from replay.tape.source import find_live_run
+from replay.times import CATCH_UP_SECONDS, QUIET_SECONDS, SYNC_SECONDS
+from streams.envelope import Envelope
+from streams.errors import ChainBroken, Trouble
+from streams.events import RunClosed, RunOpened
+from streams.nats.connection import connect
+from streams.tape import BATCH_MAX, Tape, read_existing
+
+QUEUE_MAX = 4 * BATCH_MAX
+
+CLIENT = "replay record"
+
+
+@dataclass(frozen=True, slots=True)
+class RecordOutput:
+    """A recorder's callbacks for notes and progress."""
+
+    note: Callable[[str], None]
+    progress: ReportProgress = ignore_progress
+
+
+@dataclass(frozen=True, slots=True)
+class Recording:
+    """A sealed file with `events` records, of which this call appended `added`."""
+
+    run: str
+    path: Path
+    events: int
+    added: int
+    digest: bytes
+
+
+async def record_tape(tape: Tape, path: Path, output: RecordOutput) -> Recording:
+    """Writes the current tape to a sealed file, or appends the new records to an existing one."""
+    last = await tape.last()
+    if last == 0:
+        raise NotReached(f"run {tape.run}: the tape is empty; `decodiloco open` writes its opening")
+    writer = await _open_writer(tape, path, output)
+    try:
+        start = writer.chain.position
+        while writer.chain.position < last:
+            batch = await read_existing(tape, writer.chain.position)
+            await asyncio.to_thread(writer.append, batch)
+            output.progress(writer.chain.position, last)
+        return await _seal(writer, start)
+    finally:
+        writer.close()
+
+
+async def record_until_closed(
+    tape: Tape,
+    path: Path,
+    stop: asyncio.Event,
+    output: RecordOutput,
+    quiet_seconds: float = QUIET_SECONDS,
+) -> Recording:
+    """Follows the tape into the file until the run is closed and quiet, or `stop` is set.
+
+    Records are durable within SYNC_SECONDS. A kill loses at most that tail, which the next
+    recorder copies again.
+    """
+    arrivals: asyncio.Queue[Envelope] = asyncio.Queue(QUEUE_MAX)
+    if not await _wait_until_opened(tape, stop):
+        raise NotReached(f"run {tape.run}: stopped before the run was opened; no file was written")
+    writer = await _open_writer(tape, path, output)
+    start = writer.chain.position
+    reader = asyncio.create_task(_follow_into(tape, writer.chain.position, arrivals))
+    stopped = asyncio.create_task(stop.wait())
+    closed = start > 0 and await _has_run_closed(tape, start)
+    try:
+        while True:
+            timeout_seconds = quiet_seconds if closed else None
+            batch = await _next_batch(arrivals, (reader, stopped), timeout_seconds)
+            if batch:
+                await asyncio.to_thread(_append_durably, writer, batch)
+                output.progress(writer.chain.position, 0)
+                closed = closed or any(isinstance(each.event, RunClosed) for each in batch)
+                await asyncio.wait((stopped,), timeout=SYNC_SECONDS)  # one fsync serves many
+            if reader.done():
+                reader.result()
+                raise AssertionError("the tape subscription ended without an error")
+            if stopped.done():
+                reader.cancel()
+                await _catch_up(tape, writer, output)
+            if stopped.done() or not batch:
+                return await _seal(writer, start)
+    finally:
+        for task in (reader, stopped):
+            task.cancel()
+            with suppress(asyncio.CancelledError, Exception):
+                await task
+        writer.close()
+
+
+async def _open_writer(tape: Tape, path: Path, output: RecordOutput) -> TapeFileWriter:
+    """Opens the file for appending, after checking that it holds a prefix of this tape."""
+    first = await tape.read(0, 1)
+    if not first or not isinstance(first[0].event, RunOpened):
+        raise ChainBroken(1, f"the tape of run {tape.run} does not begin with its opening")
+    header = TapeFileHeader(tape.run, first[0].event.store)
+    writer = await asyncio.to_thread(open_writer, path, header)
+    try:
+        await _check_same_tape(tape, writer)
+        if writer.torn_bytes:
+            output.note(
+                f"{path}: removing {writer.torn_bytes} bytes of an incomplete record; "
+                f"continuing after position {writer.chain.position}"
+            )
+    except BaseException:
+        writer.close()
+        raise
+    return writer
+
+
+async def _check_same_tape(tape: Tape, writer: TapeFileWriter) -> None:
+    position = writer.chain.position
+    if writer.header.run != tape.run:
+        raise Differs(
+            f"{writer.path} holds run {writer.header.run}, not {tape.run}; "
+            "name another file with -o"
+        )
+    if position == 0:
+        return
+    on_tape = await tape.read(position - 1, 1)
+    if not on_tape or on_tape[0].digest != writer.chain.digest:
+        raise Differs(
+            f"{writer.path} holds another run named {tape.run}: its last record is not on this "
+            "tape; name another file with -o",
+            position,
+        )
+
+
+async def _wait_until_opened(tape: Tape, stop: asyncio.Event) -> bool:
+    """Waits for the tape's first record; False when `stop` came first."""
+    if await tape.last() > 0:
+        return True
+    stopped = asyncio.create_task(stop.wait())
+    follower = tape.follow(0)
+    first = asyncio.ensure_future(anext(follower))
+    try:
+        await asyncio.wait((first, stopped), return_when=asyncio.FIRST_COMPLETED)
+        if first.done():
+            first.result()
+        return first.done()
+    finally:
+        stopped.cancel()
+        first.cancel()
+        with suppress(asyncio.CancelledError, Exception):
+            await first
+        await follower.aclose()
+
+
+async def _has_run_closed(tape: Tape, last: int) -> bool:
+    """Whether RunClosed is at or before `last`. Few events follow it, so one batch is enough."""
+    recent = await tape.read(max(0, last - BATCH_MAX))
+    return any(isinstance(each.event, RunClosed) for each in recent if each.position <= last)
+
+
+async def _follow_into(tape: Tape, after: int, arrivals: asyncio.Queue[Envelope]) -> None:
+    follower = tape.follow(after)
+    try:
+        async for envelope in follower:
+            await arrivals.put(envelope)
+    finally:
+        await follower.aclose()
+
+
+async def _next_batch(
+    arrivals: asyncio.Queue[Envelope],
+    ends: tuple[asyncio.Task[None], asyncio.Task[bool]],
+    timeout_seconds: float | None,
+) -> list[Envelope]:
+    """The queued records; empty if a task of `ends` finishes or the timeout expires first."""
+    if arrivals.empty():
+        getter = asyncio.create_task(arrivals.get())
+        await asyncio.wait(
+            (getter, *ends), timeout=timeout_seconds, return_when=asyncio.FIRST_COMPLETED
+        )
+        if not getter.done():
+            getter.cancel()
+            with suppress(asyncio.CancelledError):
+                await getter
+            return []
+        batch = [getter.result()]
+    else:
+        batch = []
+    while not arrivals.empty() and len(batch) < QUEUE_MAX:
+        batch.append(arrivals.get_nowait())
+    return batch
+
+
+async def _catch_up(tape: Tape, writer: TapeFileWriter, output: RecordOutput) -> None:
+    """Appends the remaining records on a stop request, if the server still responds."""
+    try:
+        async with asyncio.timeout(CATCH_UP_SECONDS):
+            last = await tape.last()
+            while writer.chain.position < last:
+                batch = await tape.read(writer.chain.position)
+                await asyncio.to_thread(writer.append, batch)
+    except (Trouble, TimeoutError) as error:
+        output.note(
+            f"{writer.path}: stopping, but the server no longer answers ({error}); sealed at "
+            f"position {writer.chain.position}"
+        )
+
+
+def _append_durably(writer: TapeFileWriter, batch: list[Envelope]) -> None:
+    writer.append(batch)
+    writer.sync()
+
+
+async def _seal(writer: TapeFileWriter, start: int) -> Recording:
+    await asyncio.to_thread(writer.seal)
+    chain = writer.chain
+    return Recording(
+        writer.header.run, writer.path, chain.position, chain.position - start, chain.tip
+    )
+
+
+# The `replay record` process: connection and signal handling around one recording.
+
+
+def record_run(run: str, path: Path, follow: bool, output: RecordOutput) -> Recording:
+    """Records a live run into a tape file; with `follow` until it is closed or a signal arrives.
+
+    Raises what `find_live_run` and the server raise; the file then stays unsealed, to be continued.
+    """
+    source = find_live_run(run)
+    assert source.url is not None
+    return asyncio.run(_record(source.url, source.run, path, follow, output))
+
+
+async def _record(url: str, run: str, path: Path, follow: bool, output: RecordOutput) -> Recording:
+    stop = asyncio.Event()
+    if follow:
+        loop = asyncio.get_running_loop()
+        for number in (signal.SIGTERM, signal.SIGINT):
+            loop.add_signal_handler(number, stop.set)
+    connection = await connect(url, CLIENT)
+    try:
+        tape = connection.tape(run)
+        if follow:
+            return await record_until_closed(tape, path, stop, output)
+        return await record_tape(tape, path, output)
+    finally:
+        await connection.close()

@@ -1,1 +1,0 @@
-"""`replay trace`: a run as a timeline for Perfetto."""

@@ -1,0 +1,291 @@
+"""The loop of `replay follow --verify`: runs checks in threads, takes results in tape order.
+
+Reading pauses while checks are behind, which bounds memory.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+import time
+from collections import deque
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import aclosing, suppress
+from dataclasses import dataclass
+
+from decodiloco.errors import StoreDenied, StoreUnreachable
+from decodiloco.merge.self_test import self_test
+from replay.errors import BlobGone
+from replay.tape.horizon import NO_HORIZON
+from replay.times import (
+    BEHIND_SECONDS,
+    LAG_SECONDS,
+    QUIET_SECONDS,
+    SHADOW_STATUS_SECONDS,
+    SHADOW_STORE_SECONDS,
+)
+from replay.verify.check_pool import QUEUED_CHECKS_PER_THREAD_MAX, difference_from
+from replay.verify.event_blobs import BlobCheck
+from replay.verify.live_report import FollowResult, Lag, format_lag, make_alarm
+from replay.verify.shadow import PendingChecks, ShadowSyncer
+from streams.envelope import Envelope
+from streams.errors import Corrupt, ServerUnreachable, Trouble
+from streams.events import SyncerTookOver
+from streams.tape import BATCH_MAX, Tape
+
+RUNNING_EVENTS_MAX = 10 * BATCH_MAX
+
+
+@dataclass(frozen=True, slots=True)
+class FollowOutput:
+    """Callbacks for notes and, on a terminal, for a status line every LAG_SECONDS."""
+
+    note: Callable[[str], None]
+    status: Callable[[str], None] | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class _RunningChecks:
+    """An event whose checks have been started."""
+
+    pending: PendingChecks
+    futures: tuple[asyncio.Future[tuple[int, int]], ...]
+
+    @property
+    def running_count(self) -> int:
+        return sum(not future.done() for future in self.futures)
+
+
+class LiveVerifier:
+    """Follows one live run to its close, its first difference, or `stop`.
+
+    Continues across server and store outages, takeovers, and periods without a leader.
+    """
+
+    def __init__(
+        self, tape: Tape, shadow: ShadowSyncer, threads: int, output: FollowOutput
+    ) -> None:
+        self.stop = asyncio.Event()
+        self.result = FollowResult(tape.run, first=shadow.state.position + 1)
+        self.result.position = shadow.state.position
+        self._tape = tape
+        self._shadow = shadow
+        self._running_max = QUEUED_CHECKS_PER_THREAD_MAX * threads
+        self._output = output
+        self._arrivals: asyncio.Queue[Envelope] = asyncio.Queue(BATCH_MAX)
+        self._wakeup = asyncio.Event()
+        self._running: deque[_RunningChecks] = deque()
+        self._abandoned: list[_RunningChecks] = []
+        self._difference: tuple[Corrupt, Envelope | None] | None = None
+        self._is_stopping = threading.Event()
+        self._is_store_down = False
+        self._lag = Lag()
+        self._pool = ThreadPoolExecutor(threads, "shadow", initializer=self_test)
+
+    async def run(self) -> FollowResult:
+        """Raises Trouble where the tape cannot be read at all, RulesUnknown for unknown rules."""
+        reader = asyncio.create_task(self._read(), name="follow the tape")
+        tasks = [
+            reader,
+            asyncio.create_task(self._measure_lag(), name="measure the lag"),
+            asyncio.create_task(self.stop.wait(), name="wait to be stopped"),
+        ]
+        for task in tasks:
+            task.add_done_callback(lambda _: self._wakeup.set())
+        try:
+            await self._check(reader)
+        finally:
+            self._is_stopping.set()
+            for task in tasks:
+                task.cancel()
+            await asyncio.gather(*tasks, return_exceptions=True)
+            await asyncio.to_thread(self._pool.shutdown, wait=True, cancel_futures=True)
+            left = [
+                future for work in (*self._running, *self._abandoned) for future in work.futures
+            ]
+            await asyncio.gather(*left, return_exceptions=True)
+        return self.result
+
+    async def _check(self, reader: asyncio.Task[None]) -> None:
+        arrival_seconds = time.monotonic()
+        while not self.stop.is_set():
+            self._wakeup.clear()
+            self._collect_results()
+            if self._difference is not None:
+                if not self._running:  # all earlier events passed
+                    await self._check_horizon(*self._difference)
+                    self._raise_alarm(*self._difference)
+                    return
+            elif not self._arrivals.empty() and self._has_capacity():
+                arrival_seconds = time.monotonic()
+                await self._fold_arrivals()
+                continue
+            elif reader.done() and self._arrivals.empty() and not self._running:
+                self._handle_reader_end(reader)
+                continue
+            quiet_seconds = time.monotonic() - arrival_seconds
+            if self._is_over(quiet_seconds):
+                self._finish()
+                return
+            await self._wait_for_wakeup(QUIET_SECONDS - quiet_seconds)
+
+    def _has_capacity(self) -> bool:
+        """Whether running checks, and events that wait for them, are below their limits."""
+        running = sum(work.running_count for work in self._running)
+        return running < self._running_max and len(self._running) < RUNNING_EVENTS_MAX
+
+    async def _fold_arrivals(self) -> None:
+        """Folds the queued records and starts their checks."""
+        records = [self._arrivals.get_nowait()]
+        while not self._arrivals.empty() and len(records) < BATCH_MAX:
+            records.append(self._arrivals.get_nowait())
+        folded = await asyncio.to_thread(self._shadow.fold, records)
+        self.result.unchecked_snapshots = self._shadow.unchecked_snapshots
+        self._running.extend(
+            _RunningChecks(pending, tuple(map(self._start, pending.checks)))
+            for pending in folded.pending
+        )
+        if folded.error is not None:
+            self._difference = folded.error, folded.failed_at
+
+    def _start(self, check: BlobCheck) -> asyncio.Future[tuple[int, int]]:
+        future = asyncio.get_running_loop().run_in_executor(self._pool, self._run_check, check)
+        future.add_done_callback(lambda _: self._wakeup.set())
+        return future
+
+    def _run_check(self, check: BlobCheck) -> tuple[int, int]:
+        """Returns the merges and bytes checked. Retries while the store is unavailable."""
+        while True:
+            try:
+                size_bytes = check.run()
+            except (StoreUnreachable, StoreDenied) as error:
+                if not self._is_store_down:
+                    self._is_store_down = True
+                    self._output.note(f"waiting for the store: {error}")
+                if self._is_stopping.wait(SHADOW_STORE_SECONDS):
+                    raise
+                continue
+            if self._is_store_down:
+                self._is_store_down = False
+                self._output.note("the store answers again")
+            return int(check.is_merge), size_bytes
+
+    def _collect_results(self) -> None:
+        """Takes the results of the oldest events whose checks have all finished."""
+        result = self.result
+        while self._running and not self._running[0].running_count:
+            work = self._running[0]
+            try:
+                for future in work.futures:
+                    merges, size_bytes = future.result()
+                    result.merges_checked += merges
+                    result.bytes_checked += size_bytes
+            except Corrupt as error:
+                self._difference = error, work.pending.envelope
+                self._abandoned.extend(self._running)
+                self._running.clear()
+                return
+            self._running.popleft()
+            result.events += 1
+            result.checkpoints_deleted = self._shadow.deleted.count
+            result.takeovers += isinstance(work.pending.envelope.event, SyncerTookOver)
+            result.position, result.step = work.pending.envelope.position, work.pending.step
+
+    def _handle_reader_end(self, reader: asyncio.Task[None]) -> None:
+        """Records the reader's error as a difference if the tape is corrupt; else raises it."""
+        try:
+            reader.result()
+        except Corrupt as error:
+            self._difference = error, None
+            return
+        raise AssertionError("the tape subscription ended without an error")
+
+    async def _check_horizon(self, error: Corrupt, envelope: Envelope | None) -> None:
+        """Raises BeyondHorizon if retention deleted a blob before it was checked.
+
+        A difference in readable data remains a difference, even below the horizon.
+        """
+        if envelope is None or not isinstance(error, BlobGone):
+            return
+        horizon = NO_HORIZON
+        with suppress(Trouble, Corrupt):
+            after = envelope.position
+            while records := await self._tape.read(after):
+                for record in records:
+                    after, horizon = record.position, horizon.after(record)
+        if not horizon.is_complete_at(envelope.position):
+            raise horizon.beyond_horizon(
+                self.result.run, f"position {envelope.position}"
+            ) from error
+
+    def _is_over(self, quiet_seconds: float) -> bool:
+        """Whether the run is closed, and all learners have left or the tape is quiet.
+
+        After RunClosed, learners still report the digest of their final model.
+        """
+        state = self._shadow.state
+        if state.closed is None or self._running or not self._arrivals.empty():
+            return False
+        return not state.live_learners or quiet_seconds >= QUIET_SECONDS
+
+    def _finish(self) -> None:
+        try:
+            self._shadow.check_tokens()
+        except Corrupt as error:
+            self._raise_alarm(error, None)
+            return
+        self.result.ended = "closed"
+
+    def _raise_alarm(self, error: Corrupt, envelope: Envelope | None) -> None:
+        found = difference_from(error)
+        where = envelope or found.position
+        alarm = make_alarm(self.result.run, found.what, where, found.key, time.time())
+        self.result.alarm = alarm
+        self.result.ended = "alarm"
+
+    async def _wait_for_wakeup(self, seconds: float) -> None:
+        """Waits for anything new; once the run is closed and checked, at most `seconds`."""
+        ends = self._shadow.state.closed is not None and not self._running
+        with suppress(TimeoutError):
+            async with asyncio.timeout(max(0.01, seconds) if ends else None):
+                await self._wakeup.wait()
+
+    async def _read(self) -> None:
+        async with aclosing(self._tape.follow(self._shadow.state.position)) as records:
+            async for envelope in records:
+                await self._arrivals.put(envelope)
+                self._wakeup.set()
+
+    async def _measure_lag(self) -> None:
+        """Reports the lag periodically, and once each on falling behind and on catching up."""
+        noted_seconds, is_late, is_down = time.monotonic(), False, False
+        while True:
+            try:
+                last = await self._tape.last()
+            except ServerUnreachable as error:
+                if not is_down:
+                    self._output.note(f"waiting for the server: {error}")
+                is_down = True
+            else:
+                if is_down:
+                    self._output.note("the server answers again")
+                is_down = False
+                self._lag.record_end(last, time.monotonic())
+            now_seconds = time.monotonic()
+            events, seconds = self._lag.behind(self.result.position, now_seconds)
+            self.result.lag_events_max = max(self.result.lag_events_max, events)
+            self.result.lag_seconds_max = max(self.result.lag_seconds_max, seconds)
+            line = format_lag(self.result, events, seconds)
+            if self._output.status is not None:
+                self._output.status(line)
+            has_changed = seconds < LAG_SECONDS if is_late else seconds > BEHIND_SECONDS
+            if has_changed:
+                is_late = not is_late
+                self._output.note(("falling behind: " if is_late else "caught up: ") + line)
+            elif (
+                self._output.status is None and now_seconds - noted_seconds >= SHADOW_STATUS_SECONDS
+            ):
+                noted_seconds = now_seconds
+                self._output.note(line)
+            await asyncio.sleep(LAG_SECONDS)

@@ -1,1 +1,0 @@
-"""`replay watch`: follows a tape and serves the page."""

@@ -1,0 +1,108 @@
+"""Reads and writes key files: an NKey seed, and comments that name its owner.
+
+NATS' own tools can read them, too. Seeds are never printed or logged, and only this module handles
+them.
+"""
+
+from __future__ import annotations
+
+import base64
+import os
+import re
+import secrets
+from dataclasses import dataclass, field
+from pathlib import Path
+
+import nkeys
+
+from streams.access.permissions import Identity, Role
+from streams.errors import AskedWrongly
+
+KEY_BYTES_MAX = 4096
+MODE = 0o600
+OTHER_USERS_MODE = 0o077
+
+_IDENTITY_FIELDS = re.compile(r"^# (run|role|id|regions): (.*)$", re.MULTILINE)
+_SEED = re.compile(r"^(SU[A-Z2-7]{56})\s*$", re.MULTILINE)
+
+
+@dataclass(frozen=True, slots=True)
+class Key:
+    """A key and its owner. Keep the seed out of messages."""
+
+    identity: Identity
+    path: str
+    public: str
+    seed: str = field(repr=False)
+
+    def __str__(self) -> str:
+        return f"{self.path} ({self.identity})"
+
+
+def key_path(folder: Path, identity: Identity) -> Path:
+    """`learner-a.nk`, or `operator.nk` if the id equals the role."""
+    role, id_ = identity.role, identity.id
+    return folder / (f"{role}.nk" if role == id_ else f"{role}-{id_}.nk")
+
+
+def make_key(folder: Path, identity: Identity) -> Key:
+    """Writes a new key file. Raises AskedWrongly if the file exists."""
+    path = key_path(folder, identity)
+    seed = nkeys.encode_seed(secrets.token_bytes(32), nkeys.PREFIX_BYTE_USER).decode()
+    text = (
+        f"# Key of {identity}. Anyone who has it can act as {identity.id}: keep it secret.\n"
+        f"# run: {identity.run}\n"
+        f"# role: {identity.role}\n"
+        f"# id: {identity.id}\n"
+        f"# regions: {' '.join(identity.regions)}\n"
+        f"{seed}\n"
+    )
+    try:
+        descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW, MODE)
+    except FileExistsError:
+        raise AskedWrongly(f"{path} already exists: keys are never overwritten") from None
+    except OSError as error:
+        raise AskedWrongly(f"{path} cannot be written: {error.strerror}") from None
+    with os.fdopen(descriptor, "w") as file:
+        file.write(text)
+    return Key(identity, str(path), _public(seed), seed)
+
+
+def read_key(path: str) -> Key:
+    """Reads a key file. Raises AskedWrongly if it is invalid or readable by other users."""
+    try:
+        if Path(path).stat().st_mode & OTHER_USERS_MODE:
+            raise AskedWrongly(f"key {path} is readable by other users: chmod 600 {path}")
+        with Path(path).open(encoding="utf-8") as file:
+            text = file.read(KEY_BYTES_MAX)
+    except OSError as error:
+        raise AskedWrongly(f"key {path}: {error.strerror}; check here.nats_key") from None
+    except UnicodeDecodeError:
+        text = ""
+    seed = _SEED.search(text)
+    owner = dict(_IDENTITY_FIELDS.findall(text))
+    if seed is None or not {"run", "role", "id"} <= owner.keys():
+        raise AskedWrongly(f"{path} is no key file: create one with `decodiloco keys`")
+    role: Role = owner["role"]  # Identity checks it
+    regions = tuple(owner.get("regions", "").split())
+    try:
+        identity = Identity(owner["run"], role, owner["id"], regions)
+    except AskedWrongly:  # do not show the value: a seed may be on the wrong line
+        raise AskedWrongly(
+            f"{path} is no key file: its run, role, id or regions are invalid"
+        ) from None
+    try:
+        return Key(identity, path, _public(seed[1]), seed[1])
+    except nkeys.NkeysError:
+        raise AskedWrongly(f"{path} holds a broken key: create a new one") from None
+
+
+def _public(seed: str) -> str:
+    raw = base64.b32decode(f"{seed}======")
+    if nkeys.crc16_checksum(bytearray(raw[:-2])) != raw[-2:]:  # the library does not check it
+        raise nkeys.ErrInvalidSeed
+    pair = nkeys.from_seed(bytearray(seed.encode()))
+    try:
+        return str(pair.public_key.decode())
+    finally:
+        pair.wipe()

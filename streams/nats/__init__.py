@@ -1,0 +1,1 @@
+"""Tape, inboxes, heartbeats and calls on NATS JetStream, and a local server."""

@@ -1,0 +1,400 @@
+"""One NATS client on one socket. It closes once, with a reason, and is never reopened.
+
+The client's own reconnecting is off: it would keep publishes that have timed out and send them
+later, and a client whose read loop has died claims to be connected forever.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import re
+import secrets
+import ssl
+from collections import deque
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import Any, cast
+
+import nats.errors
+from nats.aio.msg import Msg
+from nats.aio.subscription import Subscription
+
+from streams.access.permissions import API, domain_api_prefix
+from streams.errors import PermissionDenied, ServerUnreachable, Trouble
+from streams.full_disk import INSUFFICIENT_RESOURCES, explain_full
+from streams.nats.client import TolerantClient
+from streams.nats.endpoint import Endpoint, describe_error
+from streams.times import API_RETRY_SECONDS, API_SECONDS, CLOSE_SECONDS, CONNECT_SECONDS
+
+VERSION_NEEDED = (2, 14)
+"""Keys need consumer reset, regions a mirror's durable consumer, our configs `feature_flags`."""
+
+VERSION_MIN = (2, 12)
+"""Every tape needs atomic batches. A run without keys and regions needs nothing newer."""
+
+_VERSION = re.compile(r"v?([0-9]{1,9})\.([0-9]{1,9})")
+
+PENDING_BYTES_MAX = 256 * 1024
+STREAM_NOT_FOUND = 10059
+# Errors of a cluster in which a server is down; the request may succeed later.
+UNAVAILABLE_CODES = (10008, 10118, 10119)  # no leader; stream offline; consumer offline
+
+_AUTH_ERROR = re.compile(r"authorization|nkeys? not supported|nonce")
+_PERMISSION_ERROR = re.compile(r"permissions violation for (publish|subscription) to \"([^\"]*)\"")
+
+
+# The versions of nats-server that the log needs.
+
+
+def is_older(version: str, than: tuple[int, int]) -> bool:
+    """Compares a version such as 2.14.0-RC.1. One that is unreadable does not count as older."""
+    match = _VERSION.match(version)
+    return match is not None and (int(match[1]), int(match[2])) < than
+
+
+def check_version(address: str, version: str, needed: tuple[int, int], feature: str) -> None:
+    """Raises Trouble if the server is too old for a feature."""
+    if is_older(version, needed):
+        raise Trouble(
+            f"nats-server {version} at {address} is too old for {feature}: "
+            f"upgrade it to {VERSION_NEEDED[0]}.{VERSION_NEEDED[1]} or newer"
+        )
+
+
+# One NATS client on one socket. It closes once, with a reason, and is never reopened.
+
+
+class NoAnswer(ServerUnreachable):
+    """No reply came: the request may have been carried out or not."""
+
+
+class NoResponders(NoAnswer):
+    """The server answers, but nothing subscribes to the subject: no such stream or consumer."""
+
+
+class ApiError(Trouble):
+    """The JetStream API refused a request, with its error code."""
+
+    def __init__(self, subject: str, code: int, description: str) -> None:
+        text = f"NATS refused {subject}: {description} (error {code})"
+        cause = explain_full(code, description)
+        super().__init__(f"{text}; {cause}" if cause else text)
+        self.is_full = bool(cause)
+        self.code = code
+        self.description = description
+
+
+@dataclass(frozen=True, slots=True)
+class Message:
+    """A message to publish."""
+
+    subject: str
+    payload: bytes
+    headers: Mapping[str, str] | None = None
+
+
+class SubscriptionQueue:
+    """Messages of one subscription, in order. When `limit` wait, the oldest are dropped."""
+
+    def __init__(self, subject: str, limit: int) -> None:
+        self.subject = subject
+        self._messages: deque[Msg] = deque(maxlen=limit)
+        self._changed = asyncio.Event()
+        self._end_error: Trouble | None = None
+        self.subscription: Subscription | None = None
+        self.required_subjects = {
+            subject.lower()
+        }  # if one of these is denied, no message will come
+
+    async def put(self, message: Msg) -> None:
+        self._messages.append(message)
+        self._changed.set()
+
+    def end(self, error: Trouble) -> None:
+        self._end_error = self._end_error or error
+        self._changed.set()
+
+    async def take(self, seconds: float | None) -> Msg | None:
+        """The next message; None after `seconds` without one.
+
+        Raises NoAnswer when the link closes, and PermissionDenied if the server denied the
+        subscription.
+        """
+        while not self._messages:
+            if self._end_error is not None:
+                raise type(self._end_error)(str(self._end_error))
+            self._changed.clear()
+            try:
+                async with asyncio.timeout(seconds):
+                    await self._changed.wait()
+            except TimeoutError:
+                return None
+        return self._messages.popleft()
+
+
+class Link:
+    """See the module's docstring."""
+
+    def __init__(self, name: str, endpoint: Endpoint, on_end: Callable[[], None]) -> None:
+        self.client = TolerantClient()
+        self.ended = asyncio.Event()
+        self.reason = ""
+        self.endpoint = endpoint
+        self._name = name
+        self._on_end = on_end
+        self._inbox = ""
+        self._pending_requests: dict[str, tuple[frozenset[str], asyncio.Future[Msg]]] = {}
+        self._queues: list[SubscriptionQueue] = []
+        self._denied_messages: dict[str, str] = {}
+
+    async def open(self, servers: Sequence[str]) -> None:
+        """Connects to the first server that accepts a link, in one attempt.
+
+        A server that accepts the link and then hangs uses up the whole time, so let another be the
+        first next time. Raises ServerUnreachable, PermissionDenied, or Trouble if it is too old.
+        """
+        shown = self.endpoint.address.redacted
+        options: dict[str, Any] = {
+            "allow_reconnect": False,
+            "max_reconnect_attempts": 1,
+            "reconnect_time_wait": 0.05,
+            "dont_randomize": True,  # the caller sets the order
+            "connect_timeout": CONNECT_SECONDS,
+            "ping_interval": 3600,  # ReconnectingLink pings
+            "pending_size": PENDING_BYTES_MAX,
+            "error_cb": self._on_error,
+            "closed_cb": self._on_closed,
+            **self.endpoint.client_options(),
+        }
+        task = asyncio.current_task()
+        cancels = task.cancelling() if task else 0
+        try:
+            async with asyncio.timeout(CONNECT_SECONDS):
+                await self.client.connect(servers=list(servers), name=self._name, **options)
+                self._inbox = self.client.new_inbox()
+                await self.client.subscribe(f"{self._inbox}.*", cb=self._on_reply)
+        except (OSError, nats.errors.Error, TimeoutError) as error:
+            reason = self.reason or _describe_connect_error(error)
+            await self.close()
+            if task and task.cancelling() > cancels:  # the client swallows it while connecting
+                raise asyncio.CancelledError from None
+            if _AUTH_ERROR.search(f"{reason} {error}".lower()):
+                raise PermissionDenied(self.endpoint.unknown_key_message()) from None
+            raise ServerUnreachable(
+                f"no NATS server answers at {shown} ({reason}): start one there, or correct the "
+                f"address{_tls_hint(error, reason)}"
+            ) from None
+        try:
+            self.require_version("a tape", VERSION_MIN)
+        except Trouble:
+            await self.close()
+            raise
+
+    def require_version(self, feature: str, needed: tuple[int, int] = VERSION_NEEDED) -> None:
+        """Raises Trouble if the server is too old for a feature."""
+        check_version(self.endpoint.address.redacted, self.client.server_version, needed, feature)
+
+    async def publish(self, message: Message, reply: str = "") -> None:
+        """Writes a message to the socket, without confirmation."""
+        task = asyncio.current_task()
+        cancels = task.cancelling() if task else 0
+        headers = dict(message.headers) if message.headers else None
+        try:
+            await self.client.publish(message.subject, message.payload, reply, headers)
+        except nats.errors.MaxPayloadError:
+            raise Trouble(
+                f"{len(message.payload)} bytes are more than the NATS server accepts in one "
+                "message: raise `max_payload` in its configuration"
+            ) from None
+        except (OSError, nats.errors.Error) as error:
+            raise NoAnswer(self.reason or str(error)) from None
+        if task and task.cancelling() > cancels:  # the client swallows cancellation in a flush
+            raise asyncio.CancelledError
+
+    async def request(
+        self,
+        *messages: Message,
+        seconds: float = API_SECONDS,
+        again_seconds: float | None = None,
+    ) -> Msg:
+        """Publishes the messages in order; returns the reply to the last.
+
+        With `again_seconds` the last message is published again after each such period without a
+        reply, and the first reply counts. Raises NoAnswer without a reply in time, NoResponders,
+        and PermissionDenied for any of the messages.
+        """
+        token = secrets.token_hex(16)  # random, so that others cannot forge a reply
+        future: asyncio.Future[Msg] = asyncio.get_running_loop().create_future()
+        self._pending_requests[token] = (
+            frozenset(item.subject.lower() for item in messages),
+            future,
+        )
+        last = messages[-1]
+        try:
+            async with asyncio.timeout(seconds):
+                for message in messages[:-1]:
+                    await self.publish(message)
+                while not future.done():
+                    await self.publish(last, f"{self._inbox}.{token}")
+                    await asyncio.wait({future}, timeout=again_seconds)
+                reply = future.result()
+        except TimeoutError:
+            raise NoAnswer(f"no reply on {last.subject} within {seconds:.0f} s") from None
+        finally:
+            del self._pending_requests[token]
+            if future.done() and not future.cancelled():
+                future.exception()  # mark it as retrieved, also if a publish failed first
+        if not reply.data and (reply.headers or {}).get("Status") == "503":
+            raise NoResponders(f"nothing listens on {last.subject}")
+        return reply
+
+    def api_prefix_for(self, region: str) -> str:
+        """Prefix of JetStream requests for a region, which may have its own JetStream domain.
+
+        It is the server's own prefix if the server is in that domain or in none. Clients with their
+        own account use one prefix for all; the account's imports add the domain.
+        """
+        is_own = not region or self.client.domain in ("", region)
+        if is_own or self.endpoint.api_prefix != API:
+            return self.endpoint.api_prefix
+        return domain_api_prefix(region)
+
+    async def api_request(
+        self,
+        call: str,
+        body: Mapping[str, Any] | None = None,
+        seconds: float = API_SECONDS,
+        again_seconds: float | None = None,
+        region: str = "",
+    ) -> dict[str, Any]:
+        """A JetStream API request and its reply. Raises ApiError, NoAnswer, PermissionDenied."""
+        subject = f"{self.api_prefix_for(region)}.{call}"
+        message = Message(subject, b"" if body is None else json.dumps(body).encode())
+        try:
+            reply = await self.request(message, seconds=seconds, again_seconds=again_seconds)
+        except NoResponders:
+            if not subject.startswith(self.endpoint.api_prefix):
+                raise NoResponders(
+                    f"a NATS server answers, but not that of region {region} ({subject}): is its "
+                    "leaf server running and connected to this one?"
+                ) from None
+            raise NoResponders(
+                f"a NATS server answers, but no JetStream ({subject}): start nats-server with -js, "
+                "or turn JetStream on for this account; a server that has just reloaded new "
+                "accounts must be reloaded again"
+            ) from None
+        return parse_api_reply(subject, reply)
+
+    async def idempotent_request(
+        self, call: str, body: Mapping[str, Any] | None = None, region: str = ""
+    ) -> dict[str, Any]:
+        """An API request that may be carried out twice. Raises what `api_request` raises.
+
+        It is repeated until there is a reply, because in a cluster the server that received it may
+        die, and its successor does not know of it.
+        """
+        return await self.api_request(call, body, again_seconds=API_RETRY_SECONDS, region=region)
+
+    async def subscribe(self, subject: str, limit: int) -> SubscriptionQueue:
+        self.check_allowed(subject)
+        mailbox = SubscriptionQueue(subject, limit)
+        self._queues.append(mailbox)
+        try:
+            mailbox.subscription = await self.client.subscribe(subject, cb=mailbox.put)
+        except (OSError, nats.errors.Error) as error:
+            self._queues.remove(mailbox)
+            raise NoAnswer(self.reason or str(error)) from None
+        if self.ended.is_set():
+            raise NoAnswer(self.reason)
+        return mailbox
+
+    async def unsubscribe(self, mailbox: SubscriptionQueue) -> None:
+        if mailbox in self._queues:
+            self._queues.remove(mailbox)
+        if mailbox.subscription is not None:
+            with suppress(OSError, nats.errors.Error):
+                await mailbox.subscription.unsubscribe()
+
+    def check_allowed(self, subject: str) -> None:
+        """Raises PermissionDenied if the server has denied us this subject."""
+        if subject.lower() in self._denied_messages:
+            raise PermissionDenied(self._denied_messages[subject.lower()])
+
+    def end(self, reason: str) -> None:
+        if self.ended.is_set():
+            return
+        self.reason = reason
+        self.ended.set()
+        self._on_end()
+        for _, answer in self._pending_requests.values():
+            if not answer.done():
+                answer.set_exception(NoAnswer(reason))
+        for mailbox in self._queues:
+            mailbox.end(NoAnswer(reason))
+
+    async def close(self) -> None:
+        """Closes the link and its socket, whatever their state."""
+        self.end(self.reason or "the connection was closed")
+        with suppress(Exception):
+            async with asyncio.timeout(CLOSE_SECONDS):
+                await self.client.close()
+
+    async def _on_reply(self, message: Msg) -> None:
+        asked = self._pending_requests.get(message.subject.rpartition(".")[2])
+        if asked is not None and not asked[1].done():
+            asked[1].set_result(message)
+
+    async def _on_error(self, error: Exception) -> None:
+        match = _PERMISSION_ERROR.search(str(error).lower())
+        if match is None:
+            self.reason = self.reason or describe_error(error)
+            return
+        verb = "publish to" if match[1] == "publish" else "subscribe to"
+        subject = match[2]
+        text = self.endpoint.denied_message(self._name, f"{verb} {subject}")
+        self._denied_messages[subject] = text
+        for mailbox in self._queues:
+            if subject in mailbox.required_subjects:
+                mailbox.end(PermissionDenied(text))
+        for subjects, answer in self._pending_requests.values():
+            mine = subject in subjects or subject == f"{self._inbox}.*".lower()
+            if mine and not answer.done():
+                answer.set_exception(PermissionDenied(text))
+
+    async def _on_closed(self) -> None:
+        self.end(self.reason or "the server closed the connection")
+
+
+def parse_api_reply(subject: str, reply: Msg) -> dict[str, Any]:
+    """The JSON in a JetStream reply. Raises ApiError, or NoAnswer if a cluster's server is down."""
+    try:
+        answer = json.loads(reply.data)
+    except ValueError:
+        answer = None
+    if not isinstance(answer, dict):
+        raise Trouble(f"the answer to {subject} is no JSON: is this a JetStream server?")
+    if "error" in answer:
+        error = answer["error"]
+        code, description = int(error.get("err_code", 0)), str(error.get("description", ""))
+        if code in UNAVAILABLE_CODES or (
+            code == INSUFFICIENT_RESOURCES
+            and ".CONSUMER.CREATE." in subject  # its stream is offline
+        ):
+            raise NoAnswer(f"a server of the cluster is down for {subject}: {description}")
+        raise ApiError(subject, code, description)
+    return cast(dict[str, Any], answer)
+
+
+def _describe_connect_error(error: Exception) -> str:
+    if isinstance(error, TimeoutError):
+        return f"no answer within {CONNECT_SECONDS:.0f} s"
+    return describe_error(error)
+
+
+def _tls_hint(error: Exception, why: str) -> str:
+    """What else to check if a certificate is not trusted, or TLS was not expected."""
+    if isinstance(error, ssl.SSLError) or "ssl" in why.lower() or "tls" in why.lower():
+        return "; its certificate must be signed by what here.nats_ca names, for this host name"
+    return ""

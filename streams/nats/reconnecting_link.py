@@ -1,0 +1,182 @@
+"""Keeps a link to a NATS server open: checks it with pings and opens a new one when it fails."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import random
+import time
+from collections.abc import Mapping
+from typing import Any
+
+from streams.errors import ServerUnreachable, Trouble
+from streams.nats.endpoint import Endpoint
+from streams.nats.link import Link
+from streams.times import (
+    API_SECONDS,
+    FIRST_CONNECT_SECONDS,
+    HEALTHY_SECONDS,
+    PING_SECONDS,
+    PONG_SECONDS_MAX,
+    RECONNECT_PAUSE_SECONDS_MAX,
+)
+
+
+class ReconnectingLink:
+    """A link to one address, opened again when it fails. Belongs to one event loop."""
+
+    def __init__(self, url: str, name: str) -> None:
+        self.endpoint = Endpoint.from_url(url)
+        self.address = self.endpoint.address.redacted
+        self.name = name
+        self._link: Link | None = None
+        self._ready = asyncio.Event()
+        self._last_pong_seconds = float("-inf")
+        self._reconnect_task: asyncio.Task[None] | None = None
+        self._last_error = ""
+        self._closed = False
+        self._server_index = random.randrange(len(self.endpoint.address.servers))
+
+    async def open(self) -> None:
+        """Connects for the first time. Raises ServerUnreachable after a few seconds at most.
+
+        Each server is tried once, because one of several may hang. A single server is tried twice,
+        because one stalled attempt uses up the time for retries.
+        """
+        deadline = time.monotonic() + FIRST_CONNECT_SECONDS
+        attempts_min = max(2, len(self.endpoint.address.servers))
+        for attempts in itertools.count(1):
+            try:
+                self._use_link(await self._open_link())
+                break
+            except ServerUnreachable:
+                if attempts >= attempts_min and time.monotonic() > deadline:
+                    raise
+            await asyncio.sleep(0.1)
+        self._reconnect_task = asyncio.create_task(
+            self._keep_connected(), name=f"nats link of {self.name}"
+        )
+        self._reconnect_task.add_done_callback(lambda _: self._ready.set())  # wakes `live_link`
+
+    async def close(self) -> None:
+        """Closes the link; its followers raise Trouble."""
+        self._closed = True
+        if self._reconnect_task is not None:
+            self._reconnect_task.cancel()
+            await asyncio.wait({self._reconnect_task})
+        if self._link is not None:
+            await self._link.close()
+        self._ready.set()
+
+    def is_healthy(self) -> bool:
+        """Whether the server has answered a ping recently."""
+        return (
+            self.live_link_now() is not None
+            and time.monotonic() - self._last_pong_seconds < HEALTHY_SECONDS
+        )
+
+    def live_link_now(self) -> Link | None:
+        """The live link, or None if there is none at the moment."""
+        link = self._link
+        return None if self._closed or link is None or link.ended.is_set() else link
+
+    async def live_link(self, seconds: float | None = API_SECONDS) -> Link:
+        """Waits for a live link, at most `seconds`, then raises ServerUnreachable.
+
+        Raises Trouble once the link is closed.
+        """
+        try:
+            async with asyncio.timeout(seconds):
+                await self._ready.wait()
+        except TimeoutError:
+            reason = self._last_error or "no connection"
+            raise ServerUnreachable(
+                f"no NATS server answers at {self.address} ({reason}): is it running?"
+            ) from None
+        self._check_open()
+        assert self._link is not None
+        return self._link
+
+    def _check_open(self) -> None:
+        if not self._closed and self._reconnect_task is not None and self._reconnect_task.done():
+            self._reconnect_task.result()  # raises the bug that ended it
+        if self._closed:
+            raise Trouble(f"the connection to {self.address} was closed")
+
+    async def api_request(
+        self,
+        call: str,
+        body: Mapping[str, Any] | None = None,
+        seconds: float = API_SECONDS,
+        region: str = "",
+    ) -> dict[str, Any]:
+        """See `Link.api_request`."""
+        return await (await self.live_link(seconds)).api_request(call, body, seconds, region=region)
+
+    async def idempotent_request(
+        self, call: str, body: Mapping[str, Any] | None = None, region: str = ""
+    ) -> dict[str, Any]:
+        """See `Link.idempotent_request`."""
+        return await (await self.live_link()).idempotent_request(call, body, region)
+
+    async def _open_link(self) -> Link:
+        servers = self.endpoint.address.servers
+        first = self._server_index = (self._server_index + 1) % len(servers)
+        link = Link(self.name, self.endpoint, self._ready.clear)
+        await link.open([*servers[first:], *servers[:first]])
+        return link
+
+    def _use_link(self, link: Link) -> None:
+        self._link = link
+        self._last_pong_seconds = time.monotonic()
+        if not link.ended.is_set():
+            self._ready.set()
+
+    async def _keep_connected(self) -> None:
+        while True:
+            link = self._link
+            assert link is not None
+            self._last_error = await self._watch(link)
+            link.end(self._last_error)
+            await link.close()
+            pause_seconds = 0.02
+            while not self._closed:
+                try:
+                    self._use_link(await self._open_link())
+                    break
+                except Trouble as error:
+                    if not isinstance(error, ServerUnreachable):
+                        self._last_error = str(error)
+                await asyncio.sleep(pause_seconds * random.uniform(0.5, 1.5))
+                pause_seconds = min(2 * pause_seconds, RECONNECT_PAUSE_SECONDS_MAX)
+            if self._closed:
+                return
+
+    async def _watch(self, link: Link) -> str:
+        """Pings until the link fails; returns the reason."""
+        ended = asyncio.create_task(link.ended.wait())
+        ping: asyncio.Task[float] | None = None
+        try:
+            while True:
+                ping = asyncio.create_task(link.client.rtt(3600))
+                # Waits twice, because this process may have been paused.
+                for timeout_seconds in (PONG_SECONDS_MAX, 0.2):
+                    done, _ = await asyncio.wait(
+                        {ping, ended},
+                        timeout=timeout_seconds,
+                        return_when=asyncio.FIRST_COMPLETED,
+                    )
+                    if done:
+                        break
+                if ended.done():
+                    return link.reason
+                if not ping.done():
+                    return f"no answer to a ping in {PONG_SECONDS_MAX:.0f} s"
+                if ping.exception() is not None:
+                    return f"the ping failed: {ping.exception()}"
+                self._last_pong_seconds = time.monotonic()
+                await asyncio.wait({ended}, timeout=PING_SECONDS)
+        finally:
+            ended.cancel()
+            if ping is not None:
+                ping.cancel()

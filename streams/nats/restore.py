@@ -1,0 +1,111 @@
+"""Recreates the stream of a lost tape, marked as incomplete until its last record is restored.
+
+Writers and joining learners ask for the end of the tape first, which raises StreamUnfit while the
+mark is set.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from streams.errors import StreamExists, StreamUnfit
+from streams.nats.connection import Connection
+from streams.nats.inbox import inbox_id_of
+from streams.nats.provision import (
+    create_stream,
+    find_stream,
+    provision,
+    provision_inboxes,
+    tape_settings,
+)
+from streams.nats.tape import RESTORING
+from streams.subjects import inbox_stream, tape_stream
+from streams.times import STREAM_SECONDS
+
+
+async def begin_restore(connection: Connection, run: str, replicas: int) -> int:
+    """Creates the tape's stream with the mark; returns how many records it already has.
+
+    There are some only if an earlier restore was interrupted. Raises StreamExists for a tape that
+    has events but no mark: it is not lost, and stays unchanged.
+    """
+    settings = _marked_settings(run, replicas)
+    name = tape_stream(run)
+    info = await find_stream(connection, name) or await create_stream(connection, settings)
+    if not _is_marked(info):
+        last = int(info["state"]["last_seq"])
+        if last:
+            raise StreamExists(
+                f"run {run} already has a tape of {last} events at {connection.address}, which is "
+                "not overwritten. If it is an old copy or damaged, stop the run's processes and "
+                f"add --replace, which deletes the stream {name}"
+            )
+        info = await connection.link.api_request(f"STREAM.UPDATE.{name}", settings, STREAM_SECONDS)
+    return int(info["state"]["last_seq"])
+
+
+async def end_restore(
+    connection: Connection, run: str, regions: Sequence[str], replicas: int
+) -> None:
+    """Creates the inboxes that are missing and removes the mark, so that the run can continue."""
+    await provision_inboxes(connection, run, regions)
+    settings = tape_settings(run, replicas)
+    await connection.link.api_request(f"STREAM.UPDATE.{settings['name']}", settings, STREAM_SECONDS)
+    await provision(connection, run, regions, replicas)  # checks every setting
+
+
+async def delete_tape(connection: Connection, run: str, archived: int) -> None:
+    """Deletes the tape's stream. Raises StreamExists if it goes beyond the archived position."""
+    name = tape_stream(run)
+    info = await find_stream(connection, name)
+    if info is None:
+        return
+    if info["config"].get("mirror"):
+        raise StreamUnfit(
+            f"{name} at {connection.address} is a mirror: set here.nats to the hub's servers"
+        )
+    last = int(info["state"]["last_seq"])
+    if last > archived:
+        raise StreamExists(
+            f"run {run}: the tape ends at position {last} and the archive at {archived}, so the "
+            "tape is not replaced. Archive the rest with `decodiloco archive RUN --once`; if it "
+            f"is unreadable, give it up with `nats stream rm {name}`. Then restore again"
+        )
+    await _delete(connection, name)
+
+
+async def delete_old_inboxes(
+    connection: Connection, run: str, cursors: Mapping[str, tuple[str, int]]
+) -> None:
+    """Deletes inboxes that end before the tape's cursor (inbox id and sequence, by region).
+
+    They are old copies, and would number new messages like those that were already read.
+    """
+    for region, (inbox_id, sequence) in sorted(cursors.items()):
+        name = inbox_stream(run, region)
+        info = await find_stream(connection, name, region)
+        if info and inbox_id_of(info) == inbox_id and int(info["state"]["last_seq"]) < sequence:
+            await _delete(connection, name, region)
+
+
+async def delete_mirrors(connection: Connection, run: str, regions: Sequence[str]) -> None:
+    """Deletes the regions' mirrors, which may hold events that the tape has lost."""
+    for region in regions:
+        info = await find_stream(connection, tape_stream(run), region)
+        if info and info["config"].get("mirror"):
+            await _delete(connection, tape_stream(run), region)
+
+
+async def _delete(connection: Connection, name: str, region: str = "") -> None:
+    call = f"STREAM.DELETE.{name}"
+    await connection.link.api_request(call, seconds=STREAM_SECONDS, region=region)
+
+
+def _marked_settings(run: str, replicas: int) -> dict[str, Any]:
+    settings = tape_settings(run, replicas)
+    return {**settings, "metadata": {**settings["metadata"], RESTORING: "1"}}
+
+
+def _is_marked(info: dict[str, Any]) -> bool:
+    return RESTORING in (info["config"].get("metadata") or {})
