@@ -2,6 +2,9 @@
 
 Any number of threads gives the same bits: each tile has its own part of the result and its own
 rows in the table of sums. `decodiloco.merge.tensor_numpy` defines the results.
+
+The kernels are imported where they are called: importing this module must not load numba, since a
+syncer starts without it (`decodiloco.merge.kernel_loading`).
 """
 
 from __future__ import annotations
@@ -10,14 +13,17 @@ from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from functools import partial
+from typing import TYPE_CHECKING
 
 import numpy as np
 
 from decodiloco.exact import BLOCK_ELEMENTS, TILE_ELEMENTS, Doubles, Floats, to_float32, tree_sum
-from decodiloco.merge.compiled import EncodedElements, step_tile, sum_tile
 from decodiloco.merge.direction import DirectionSums
 from decodiloco.merge.plan import MergePlan, SquareSums
 from decodiloco.merge.tensor_buffer import TensorBuffer
+
+if TYPE_CHECKING:
+    from decodiloco.merge.compiled import EncodedElements
 
 _NO_MOMENTUM = np.empty(0, np.float32)
 
@@ -92,6 +98,8 @@ def _sum_tile(
     span: tuple[int, int],
     rows: Doubles,
 ) -> None:
+    from decodiloco.merge.compiled import sum_tile
+
     tile = out.reserve(*span)
     sum_tile(parts, scales, unit_scales, momentum, tile, rows)
     out.commit(span[0], tile)
@@ -104,6 +112,8 @@ def _step_tile(
     factor: float,
     rates: tuple[float, float],
 ) -> None:
+    from decodiloco.merge.compiled import step_tile
+
     parameter, momentum = buffers
     stepped, gradient = parameter.reserve(*span), momentum.read(*span)
     is_finite = step_tile(*before, gradient, factor, rates, stepped)

@@ -31,7 +31,7 @@ def imported_by(program, modules):
     [
         ("import streams, decodiloco, replay", (*HEAVY, "s3fs")),
         ("import decodiloco.cli", (*HEAVY, "rich", "s3fs")),
-        ("import decodiloco; decodiloco.merge.merge_tensor", ("torch",)),
+        ("import decodiloco; decodiloco.merge.merge_tensor", HEAVIEST),
         (f"import {', '.join(ROLES)}", HEAVIEST),
     ],
     ids=["packages", "cli", "merge", "roles that do not train"],
