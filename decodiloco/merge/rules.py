@@ -8,11 +8,19 @@ from fractions import Fraction
 
 import numpy as np
 
-from decodiloco.exact import Floats, square_sum
-from decodiloco.merge import kernel_loading, tensor_numpy
+from decodiloco.exact import Floats
+from decodiloco.merge import kernel_loading, tensor_compiled, tensor_numpy
 from decodiloco.merge.geometric import gram_matrix
 from decodiloco.merge.outer import rescale
-from decodiloco.merge.plan import NORM_MAX, Clipping, Rule, compute_factor_and_norm, plan_merge
+from decodiloco.merge.plan import (
+    NORM_MAX,
+    Clipping,
+    MergePlan,
+    Rule,
+    SquareSums,
+    compute_factor_and_norm,
+    plan_merge,
+)
 from decodiloco.merge.tensor_buffer import ArrayBuffer, split_tiles
 from decodiloco.merge.tensor_compiled import TileExecutor
 
@@ -47,26 +55,34 @@ def merge_tensor(
     finite.
     """
     flat = _flatten_checked(deltas)
-    squares = [square_sum(delta) for delta in flat]
-    if not all(math.isfinite(value) and value <= NORM_MAX**2 for value in squares):
-        raise ValueError("a delta is not finite, or its norm exceeds 2^64")
     exact_weights = [Fraction(weight) for weight in weights]
     if len(flat) != len(exact_weights) or min(exact_weights) < 0 or not any(exact_weights):
         raise ValueError("weights must be one per delta, >= 0 and not all zero")
+    gradient = np.empty(flat[0].size, np.float32)
+    # A plan needs the norms, which the syncer reads from headers. Here a first pass gives them. It
+    # sums the plain mean, whose scales need no norms.
+    plain = plan_merge("mean", exact_weights, [0.0] * len(flat), Clipping(None))
+    sums = _sum_arrays(flat, plain, gradient)
+    if not all(math.isfinite(value) and value <= NORM_MAX**2 for value in sums.delta_squares):
+        raise ValueError("a delta is not finite, or its norm exceeds 2^64")
     gram = None
     if rule == "median" and len(flat) > 1:
         gram = gram_matrix([split_tiles(delta) for delta in flat], flat[0].size)
-    plan = plan_merge(rule, exact_weights, squares, Clipping(norm_clip), gram)
-    gradient = np.empty(flat[0].size, np.float32)
+    plan = plan_merge(rule, exact_weights, sums.delta_squares, Clipping(norm_clip), gram)
+    if plan.is_trimmed or plan.scales != plain.scales:
+        sums = _sum_arrays(flat, plan, gradient)
+    factor, _ = compute_factor_and_norm(plan, sums)
+    return (gradient if factor == 1.0 else rescale(gradient, factor)).reshape(deltas[0].shape)
+
+
+def _sum_arrays(flat: Sequence[Floats], plan: MergePlan, gradient: Floats) -> SquareSums:
+    """One pass into `gradient`, through the kernels wherever the syncer uses them."""
     streams, out = [split_tiles(delta) for delta in flat], ArrayBuffer(gradient)
     if plan.is_trimmed or not kernel_loading.are_ready():
         sums, _ = tensor_numpy.sum_deltas(streams, plan, out)
     else:
-        from decodiloco.merge import tensor_compiled  # loads the kernels
-
         sums, _ = tensor_compiled.sum_deltas(streams, plan, out, TileExecutor())
-    factor, _ = compute_factor_and_norm(plan, sums)
-    return rescale(gradient, factor).reshape(deltas[0].shape)
+    return sums
 
 
 def _flatten_checked(deltas: Sequence[Floats]) -> list[Floats]:

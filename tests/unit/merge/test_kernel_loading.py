@@ -6,7 +6,8 @@ from fractions import Fraction
 import numpy as np
 import pytest
 
-from decodiloco.merge import kernel_loading, merge_pass, merge_tensor, outer_step
+from decodiloco.exact import DotSum
+from decodiloco.merge import compiled, kernel_loading, merge_pass, merge_tensor, outer_step
 from decodiloco.merge.self_test import EXPECTED_DIGEST, self_test
 from streams.errors import Trouble
 from tests.support.merge_orders import FragmentBench, digests, filled, tensor
@@ -110,3 +111,15 @@ def test_kernels_that_load_mid_merge_are_self_tested_and_change_no_bit(monkeypat
             late = LateKernels(monkeypatch, after)
             assert digests(bench.merge(order)) == expected, f"ready after {after} checks"
             assert late.self_tests == (["numpy", "kernels"] if after < ready.checks else ["numpy"])
+
+
+@pytest.mark.parametrize(("rule", "passes"), [("mean", 1), ("radial", 2)])
+def test_merge_tensor_reads_its_deltas_only_through_the_kernels(monkeypatch, rule, passes):
+    deltas, calls = [np.linspace(-k, k, 99, dtype=np.float32) for k in (1, 2, 3)], []
+    sum_tile = compiled.sum_tile
+    monkeypatch.setattr(compiled, "sum_tile", lambda *given: calls.append(sum_tile(*given)))
+    monkeypatch.setattr(DotSum, "add_products", fail)
+
+    merge_tensor(deltas, [1, 2, 3], rule)
+
+    assert len(calls) == passes
