@@ -42,6 +42,7 @@ from decodiloco.merge.report import (
 from decodiloco.merge.self_test import self_test
 from decodiloco.merge.tensor_buffer import TensorBuffer
 from decodiloco.merge.tensor_compiled import TileExecutor
+from decodiloco.rules_versions import rules_of
 from decodiloco.store.formats.blob_builder import BlobBuilder
 from decodiloco.store.formats.codecs import LOSSLESS
 from decodiloco.store.formats.tensors import PreparedBlob, TensorBlob
@@ -117,7 +118,9 @@ class MergePass:
         self._unit_scales = direction.unit_scales(norms)
         is_small = len(self._deltas) < COHORT_SIZE_MIN
         self._is_momentum_compared = (
-            order.rules == 1 and len(self._deltas) == 2 and previous.momentum is not None
+            rules_of(order.rules).compares_pair_with_momentum
+            and len(self._deltas) == 2
+            and previous.momentum is not None
         )
         self._is_direction_compared = (
             order.settings.direction is not None

@@ -13,6 +13,7 @@ from decodiloco.exact import TILE_ELEMENTS, ordered_sum, square_sum
 from decodiloco.merge.order import MergeOrder
 from decodiloco.merge.plan import COHORT_SIZE_MIN, HISTORY_VERSIONS, median
 from decodiloco.merge.report import Report, append_version
+from decodiloco.rules_versions import rules_of
 from decodiloco.store.formats.tensors import TensorBlob
 
 WARM_UP_GROWTH = 5.0  # times `norm_clip`: how far a single delta may outgrow a short history
@@ -38,7 +39,7 @@ class WindowNorms:
     def needs_scale(self) -> bool:
         """Whether a delta has neither another one nor a full history to be compared with."""
         is_alone = len(self.norms) < COHORT_SIZE_MIN and not self._is_pair
-        return self.rules >= 2 and is_alone and self._is_early
+        return rules_of(self.rules).guards_small_windows and is_alone and self._is_early
 
     @property
     def is_converged(self) -> bool:
@@ -50,7 +51,7 @@ class WindowNorms:
         count = len(self.norms)
         if count >= COHORT_SIZE_MIN:
             found = [median(self.norms)] * count
-        elif self.rules == 1:
+        elif not rules_of(self.rules).guards_small_windows:
             found = [0.0 if self._is_early else median(self.history)] * count
         else:
             found = [self._reference(index) for index in range(count)]
@@ -59,7 +60,7 @@ class WindowNorms:
     def early_clips(self, norm_clip: float | None) -> tuple[float, ...]:
         """Factors for whole deltas while tensors have no limit of their own; otherwise none."""
         is_guarded = len(self.norms) >= COHORT_SIZE_MIN or not self._is_early
-        if self.rules == 1 or norm_clip is None or is_guarded:
+        if not rules_of(self.rules).guards_small_windows or norm_clip is None or is_guarded:
             return ()
         limits = [norm_clip * self._clip_reference(index) for index in range(len(self.norms))]
         return tuple(
@@ -72,7 +73,7 @@ class WindowNorms:
         clips = self.early_clips(norm_clip) or (1.0,) * len(self.norms)
         newest = median([norm * clip for norm, clip in zip(self.norms, clips, strict=True)])
         history = append_version(self.history, newest)
-        if self.rules == 1 or len(history) < COHORT_SIZE_MIN:
+        if not rules_of(self.rules).tracks_peak_norm or len(history) < COHORT_SIZE_MIN:
             return history, self.peak
         return history, max(self.peak, median(history))
 

@@ -15,6 +15,7 @@ from decodiloco.fragments.layout import Layout
 from decodiloco.fragments.schedule import fragment_of_round
 from decodiloco.protocol.offers import with_adoptions
 from decodiloco.protocol.state import Learner, RunState
+from decodiloco.rules_versions import rules_of
 from decodiloco.store.formats.codecs import encoded_bytes
 from streams.events import DeltaOffered, LearnerLeft
 
@@ -218,8 +219,8 @@ def _check_manifest(state: RunState, learner: Learner, message: DeltaOffered) ->
 
 
 def _check_loss(state: RunState, learner: Learner, message: DeltaOffered) -> str | None:
-    """From rules 2 on, only the bytes of a delta say whether it is finite."""
-    if state.rules >= 2 or math.isfinite(message.loss):
+    """The merge checks the bytes of a delta in any case; this gate is for older runs."""
+    if not rules_of(state.rules).refuses_non_finite_loss or math.isfinite(message.loss):
         return None
     return f"not finite: loss {message.loss}"
 

@@ -2,7 +2,7 @@
 
 - A delta that was left out because of its contents adds 4 points, which are one strike.
 - A merged delta whose direction was doubted adds 1 point; any other merged delta removes 1.
-- From rules 2 on, one stretch of work adds at most 4 points, however many offers contain it.
+- With `one_strike_per_stretch`, a stretch of work adds at most 4 points over all its offers.
 - From 8 points on, deltas with a doubtful direction are left out.
 - After `gates.strikes` strikes the incarnation is quarantined.
 - A new incarnation starts without points.
@@ -15,6 +15,7 @@ from collections.abc import Iterable
 from decodiloco.merge.gates import STORE_REASONS
 from decodiloco.protocol.pending_offers import PendingOffer
 from decodiloco.protocol.state import Learner, RunState
+from decodiloco.rules_versions import rules_of
 from streams.event_parts import LeftOut
 from streams.fast_dataclass import replace
 
@@ -60,7 +61,7 @@ def _add_points(state: RunState, position: int, points: int, why: str) -> RunSta
     learner = state.learners[offer.learner]
     if learner.incarnation != offer.incarnation or not (points > 0 or learner.marks):
         return state
-    if state.rules >= 2 and points > 0:
+    if rules_of(state.rules).one_strike_per_stretch and points > 0:
         if _is_new_stretch(learner, offer, state.config.inner_steps):
             marks_max = learner.marks + STRIKE_POINTS
             learner = replace(learner, marked_step=offer.learner_step, marks_max=marks_max)

@@ -6,6 +6,7 @@ from dataclasses import dataclass
 
 from decodiloco.protocol.rounds import offers_for_round
 from decodiloco.protocol.state import Learner, Round, RunState
+from decodiloco.rules_versions import rules_of
 from streams.events import QuorumChanged
 from streams.fast_dataclass import replace
 
@@ -44,10 +45,10 @@ def wanted_quorum(state: RunState) -> int:
 
     It falls to the number of live learners, by at most one per quarantined learner. It rises with
     the live learners that have had a delta merged: a broken machine that is restarted again and
-    again must not stop the run each time. Under rules 1 it never changes.
+    again must not stop the run each time.
     """
     configured = state.config.quorum
-    if state.rules == 1 or configured == 1:
+    if not rules_of(state.rules).quorum_follows_quarantines or configured == 1:
         return configured
     quarantined = sum(each.status == "quarantined" for each in state.learners.values())
     if not (quarantined or state.lowered_quorum):

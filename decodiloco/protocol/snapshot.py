@@ -15,6 +15,7 @@ from pydantic import BaseModel, TypeAdapter, ValidationError
 
 from decodiloco.errors import BlobCorrupt
 from decodiloco.protocol.state import Learner, RetentionState, Round, RunState
+from decodiloco.rules_versions import rules_of
 from decodiloco.store.run.opening import Opening
 from streams.codec import pack, pack_plain, unpack
 from streams.errors import Unreadable
@@ -43,7 +44,7 @@ def state_digest(state: RunState) -> bytes:
     rounds with their offers, inbox cursors, and for each learner the incarnation, message number,
     penalty points, last merged steps and token fates. FragmentMerged carries the digest of the
     state before it. Caching the encoded rows of unchanged accounts costs more than it saves (205
-    instead of 127 µs per merge). Rules 2 add the quorums and the penalized stretches.
+    instead of 127 µs per merge).
     """
     plain: tuple[Any, ...] = (
         state.rules,
@@ -58,7 +59,7 @@ def state_digest(state: RunState) -> bytes:
         [_learner_values(state.learners[name]) for name in sorted(state.learners)],
         [(inbox, *state.inboxes[inbox]) for inbox in sorted(state.inboxes)],
     )
-    if state.rules >= 2:
+    if rules_of(state.rules).digests_quorums_and_stretches:
         learners = [state.learners[name] for name in sorted(state.learners)]
         plain += (
             state.lowered_quorum,

@@ -16,12 +16,13 @@ from decodiloco.config import RunConfig
 from decodiloco.fragments.layout import Layout
 from decodiloco.protocol.pending_offers import PendingOffer, PendingOffers
 from decodiloco.protocol.token_accounts import FragmentAccount
+from decodiloco.rules_versions import RULE_SETS
 from decodiloco.store.run.opening import Opening
 from streams.events import RunClosed
 from streams.manifest import Manifest
 
-RULES_VERSION = 2  # of fold, merge and digest in new runs; a run keeps those of its RunOpened
-KNOWN_RULES = (1, 2)
+KNOWN_RULES = tuple(RULE_SETS)
+RULES_VERSION = max(KNOWN_RULES)  # of new runs; a run keeps the version in its RunOpened
 TOKENS_MAX = 2**53  # the largest count in an event; sums of false counts are capped to it
 
 

@@ -26,6 +26,7 @@ from decodiloco.learner.machine.state import (
     RunClock,
     moving_average,
 )
+from decodiloco.rules_versions import rules_of
 from streams.event_parts import Adoption
 from streams.events import (
     DeltaOffered,
@@ -212,7 +213,7 @@ def needs_healing(rules: int, reason: str, is_abandoned: bool = False) -> bool:
 
     After an abandoned merge no new version overwrites the bad work, which would be offered again.
     """
-    if rules == 1:
+    if not rules_of(rules).heals_finite_deltas:
         return reason.startswith(NOT_FINITE)
     if is_abandoned:
         return not reason.startswith(STORE_REASONS)

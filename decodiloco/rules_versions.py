@@ -1,0 +1,82 @@
+"""What differs between the versions of the rules for fold, merge and digest.
+
+A run keeps the version in its `RunOpened` under every build, so a released row never changes. Code
+asks `rules_of` for a property and never compares version numbers. `replay.invariants` does not use
+this table, so that it can detect a mistake in it. docs/explanation/gates.md has the thresholds.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from types import MappingProxyType
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class RuleSet:
+    """The behaviour of one version. No field has a default: each version decides all of them."""
+
+    refuses_non_finite_loss: bool
+    """Admission refuses an offer whose loss is NaN or infinite, even if its delta is finite."""
+
+    guards_small_windows: bool
+    """The length of one or two deltas is limited from the first merge on, by the other delta, the
+    history so far or the size of the parameters. Otherwise only a full history limits it."""
+
+    tracks_peak_norm: bool
+    """Merge reports keep the peak norm, so that a converged fragment neither judges the direction
+    of noise nor leaves out the longer delta of a fresh optimizer."""
+
+    compares_pair_with_momentum: bool
+    """The outer momentum is the third direction in a window of two deltas. It sides with the
+    learner that was merged last, so a sound one with other data can be left out repeatedly."""
+
+    heals_finite_deltas: bool
+    """A learner also heals after an extreme norm, and after any verdict on its content in an
+    abandoned merge. Otherwise it heals only after `not finite`."""
+
+    one_strike_per_stretch: bool
+    """One stretch of work adds at most one strike. Otherwise one bad step, which is in the delta of
+    every fragment, adds a strike for each of them."""
+
+    quorum_follows_quarantines: bool
+    """The quorum falls when quarantines leave too few live learners, so that the run goes on."""
+
+    digests_quorums_and_stretches: bool
+    """The state digest covers the lowered quorums and the penalized stretches."""
+
+
+RULE_SETS: Mapping[int, RuleSet] = MappingProxyType(
+    {
+        1: RuleSet(
+            refuses_non_finite_loss=True,
+            guards_small_windows=False,
+            tracks_peak_norm=False,
+            compares_pair_with_momentum=True,
+            heals_finite_deltas=False,
+            one_strike_per_stretch=False,
+            quorum_follows_quarantines=False,
+            digests_quorums_and_stretches=False,
+        ),
+        2: RuleSet(
+            refuses_non_finite_loss=False,
+            guards_small_windows=True,
+            tracks_peak_norm=True,
+            compares_pair_with_momentum=False,
+            heals_finite_deltas=True,
+            one_strike_per_stretch=True,
+            quorum_follows_quarantines=True,
+            digests_quorums_and_stretches=True,
+        ),
+    }
+)
+_NEWEST = RULE_SETS[max(RULE_SETS)]
+
+
+def rules_of(version: int) -> RuleSet:
+    """The row of this version, or the newest row if this build does not know the version.
+
+    Syncers, mergers and `replay verify` refuse an unknown version when they read it. A learner does
+    not check it, so the lookup must not fail.
+    """
+    return RULE_SETS.get(version, _NEWEST)
