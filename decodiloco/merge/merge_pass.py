@@ -1,6 +1,9 @@
 """One pass over a fragment with a fixed set of deltas: sums, comparison of directions, outer step.
 
 The pass reports unfit deltas; `decodiloco.merge.fragment` decides whether another pass follows.
+Norms come from the deltas' headers, so that clipping is planned before any element is read, and are
+checked while the elements are summed. Directions are known only at the end, so the result is
+computed on the assumption that all deltas pass, and discarded if one does not.
 """
 
 from __future__ import annotations
@@ -86,7 +89,8 @@ class TensorResult:
 class PassInputs:
     """Blobs that one pass reads from start to end.
 
-    `compared_momentum` is the momentum once more, if deltas are compared with it.
+    `compared_momentum` is the momentum once more, if deltas are compared with it: the comparison
+    and the outer step each read it in order.
     """
 
     deltas: Sequence[TensorBlob]
@@ -108,6 +112,7 @@ class MergePass:
         self._order = order
         self._previous = previous
         self._read_pool = read_pool
+        # In the order of learner ids, which fixes the order of every float sum.
         self._offers = [offer for offer in order.contributions if offer.position in deltas]
         self._deltas = [deltas[offer.position] for offer in self._offers]
         self._weights = [offer.weight for offer in self._offers]
@@ -122,6 +127,7 @@ class MergePass:
             and len(self._deltas) == 2
             and previous.momentum is not None
         )
+        # Of two vectors that disagree, neither is the outlier; at convergence all are noise.
         self._is_direction_compared = (
             order.settings.direction is not None
             and not self._window.is_converged
@@ -135,6 +141,7 @@ class MergePass:
     def find_extreme_norms(self) -> dict[int, str]:
         """Deltas whose norm per inner step is extreme, by position, as their headers have it."""
         ratio_max = self._order.settings.norm_extreme
+        # A settled order repeats a recorded merge, whose verdicts must not change.
         if ratio_max is None or self._order.settled:
             return {}
         norms, references = self._window.norms, self._window.references()
@@ -145,7 +152,10 @@ class MergePass:
         }
 
     def find_misdirected(self, tensors: Sequence[TensorResult], left_out: int) -> dict[int, str]:
-        """The one delta, by position, that points elsewhere than the others, if there is one."""
+        """The one delta, by position, that points elsewhere than the others, if there is one.
+
+        Only the worst is named: it lowers the agreement of all others, which are judged again.
+        """
         share = self._order.settings.direction
         if share is None or self._order.settled:
             return {}
@@ -154,6 +164,7 @@ class MergePass:
         ):
             return {}
         agreements = self._agreements(tensors)
+        # A delta must oppose the others to be left out; a distrusted one need only look random.
         limits = [direction.DOUBT_SHARE if offer.distrusted else -share for offer in self._offers]
         index = direction.find_outlier(agreements, limits, self._order.elements)
         if index is None:
@@ -168,6 +179,7 @@ class MergePass:
         if threads == 1:
             executor = TileExecutor()
             return [self._merge_tensor(tensor, inputs, executor) for tensor in self._order.tensors]
+        # Each thread has its own floating-point mode, so each runs the self-test.
         pool = ThreadPoolExecutor(threads, "merge", initializer=check_this_thread)
         try:
             executor = TileExecutor(pool, threads)
@@ -180,6 +192,7 @@ class MergePass:
     ) -> MergedFragment:
         """The blobs of the new version, after `run`."""
         order = self._order
+        assert len(tensors) == len(order.tensors), "a version has every tensor of its fragment"
         agreements = self._agreements(tensors)
         doubted = direction.find_doubted(agreements, len(self._deltas), order.elements)
         payload, manifest = encode_report(
@@ -203,6 +216,8 @@ class MergePass:
         )
 
     def _contributors(self, agreements: Sequence[Agreement | None]) -> tuple[Contributor, ...]:
+        # The momentum, if it was compared, has the last agreement and is no contributor.
+        assert 0 <= len(agreements) - len(self._offers) <= 1
         weights = normalize_weights(self._weights)
         return tuple(
             Contributor(
@@ -226,6 +241,7 @@ class MergePass:
         return direction.compute_agreements(fragment_sums, self._unit_scales, self._squares)
 
     def _open_inputs(self) -> PassInputs:
+        # The deltas share the read-ahead with the parameters and the momentum.
         chunks = chunks_ahead_per_blob(len(self._deltas) + 2)
         read_ahead = partial(self._read_pool.read_ahead, chunks=chunks)
         deltas, momentum = [read_ahead(delta) for delta in self._deltas], self._previous.momentum
@@ -243,6 +259,7 @@ class MergePass:
         history = self._previous.median_norms(name)
         squares = [_header_squares(delta, name) for delta in self._deltas]
         gram = None
+        # The weights of the median depend on all dot products, which takes an extra read.
         if tensor.rule == "median" and len(self._deltas) > 1:
             gram = gram_matrix(self._tile_streams(name, self._deltas), tensor.elements)
         clipping = Clipping(
@@ -250,6 +267,8 @@ class MergePass:
         )
         plan = plan_merge(tensor.rule, self._weights, squares, clipping, gram)
         parameter, momentum = self._parameters.tensor(name), self._momentum.tensor(name)
+        # The buffer of the new momentum holds the sum until the outer step overwrites it, which
+        # saves a third buffer.
         sums, direction_sums = self._sum_deltas(name, plan, inputs, momentum, executor)
         self._check_squares(name, squares, sums.delta_squares)
         factor, norm = compute_factor_and_norm(plan, sums)
@@ -285,6 +304,7 @@ class MergePass:
     ) -> tuple[SquareSums, DirectionSums | None]:
         unit_scales = self._unit_scales if self._is_direction_compared else ()
         momentum = _tiles_of(inputs.compared_momentum, name)
+        # The kernels compute weighted sums only, and may still be loading; numpy has the same bits.
         if plan.is_trimmed or not _has_kernels():
             deltas = self._tile_streams(name, inputs.deltas)
             return tensor_numpy.sum_deltas(deltas, plan, out, unit_scales, momentum)

@@ -62,6 +62,7 @@ AdmissionResult = Admitted | Ignored | InvalidMessage
 
 def admit(state: RunState, received: InboxMessage) -> AdmissionResult:
     """Validates an inbox message against the state of the run."""
+    # The sender chooses its own name, and the subject may end up in an event and in logs.
     subject = f"in.{state.run}.{received.source.inbox}.{sanitize(received.sender)}"[:300]
     inbox_id, sequence = state.inboxes.get(received.source.inbox, ("", 0))
     if inbox_id == received.source.life and received.source.sequence <= sequence:
@@ -70,6 +71,7 @@ def admit(state: RunState, received: InboxMessage) -> AdmissionResult:
         message = decode_message(received.payload)
     except Unreadable as error:
         return InvalidMessage(subject, str(error)[:200])
+    # The server's permissions apply to the subject only, so the payload must agree with it.
     if sender_of(message) != received.sender or message.kind != received.kind:
         return InvalidMessage(subject, "said under another's id or kind")
     return _admit_decoded(state, message, received, subject)
@@ -93,6 +95,7 @@ def _admit_decoded(
             learner = state.learners.get(message.learner)
             if learner is None:
                 return InvalidMessage(subject, "this learner has not joined")
+            # A learner resends until it reads its message back, so the inbox may hold it twice.
             if message.incarnation == learner.incarnation and message.said <= learner.said:
                 return Ignored("already on the tape")
             if isinstance(message, DeltaOffered):
@@ -144,6 +147,7 @@ def _admit_non_learner_message(
     subject: str,
 ) -> AdmissionResult:
     incarnation, last_number = state.speakers.get(message.speaker, (0, 0))
+    # The number 0 marks the leader's own RunClosing, which no sender may imitate.
     if message.said < 1 or message.life < 1:
         return InvalidMessage(subject, "life and said begin at 1")
     if incarnation == message.life and message.said <= last_number:
@@ -175,6 +179,7 @@ def _could_have_existed(state: RunState, message: EvaluationReported) -> bool:
 def _admit_leave_or_checkpoint(
     state: RunState, learner: Learner, message: LearnerLeft | CheckpointStored, subject: str
 ) -> AdmissionResult:
+    # A lost learner has not ended: it may have been paused or cut off.
     has_ended = learner.status in ("left", "quarantined")
     if message.incarnation != learner.incarnation or has_ended:
         return Ignored("sent by an incarnation that has ended")

@@ -63,6 +63,7 @@ def plan_batch(
         if event is None:
             continue
         chain = Chain(state.run, state.position, state.digest)
+        # A takeover is the first record under its own, higher fence.
         fence = event.fence if isinstance(event, SyncerTookOver) else writer.fence
         envelope = make_envelope(
             state.position + 1, chain.tip, fence, writer.writer, draft.source, time_seconds, event

@@ -1,7 +1,9 @@
 """The commands that follow from a state: what the leader has to do next.
 
 A command has a stable key. It is due `after_seconds` after the record at position `since`, on the
-leader's clock; a new leader starts the wait again.
+leader's clock; a new leader starts the wait again. Commands are derived and never stored, so a new
+leader finds the unfinished work of the last one in the state. `merge_order` builds the input of a
+`MergeFragment`.
 """
 
 from __future__ import annotations
@@ -65,7 +67,7 @@ class CloseWindow:
 
     round: int
     reason: str
-    quorum_at: int
+    quorum_at: int  # position of the K-th offer, to measure how long the quorum took
     since: int
     after_seconds: float
 
@@ -79,7 +81,7 @@ class MergeFragment:
     """Merge a closed round from the stored deltas."""
 
     round: int
-    closed_at: int
+    closed_at: int  # in the key, since a reopened round needs another merge
     since: int = 0
     after_seconds: float = 0.0
 
@@ -127,7 +129,7 @@ class StoreSnapshot:
 
     @property
     def key(self) -> str:
-        return f"snapshot after that of step {self.last_step}"
+        return f"snapshot after that of merge {self.last_step}"
 
 
 @dataclass(frozen=True, slots=True)
@@ -179,7 +181,7 @@ class CloseRun:
 
     @property
     def key(self) -> str:
-        return f"close run at step {self.step}, as of {self.since}"
+        return f"close run at merge {self.step}, as of {self.since}"
 
 
 Command = (
@@ -198,6 +200,7 @@ Command = (
 
 def pending_commands(state: RunState) -> tuple[Command, ...]:
     """All commands that follow from a state, in a fixed order. Caches the last result."""
+    # The cache is shared by all threads, so iterate over a copy.
     for known, commands in tuple(_last_result):
         if known is state:
             return commands
@@ -212,6 +215,7 @@ _last_result: deque[tuple[RunState, tuple[Command, ...]]] = deque(maxlen=1)
 def _find_commands(state: RunState) -> Iterator[Command]:
     if state.position == 0:
         return
+    # Also after the run is closed: a learner may die before it sends LearnerLeft.
     yield from _learner_commands(state)
     if state.closed is not None:
         return
@@ -243,6 +247,7 @@ def _learner_commands(state: RunState) -> Iterator[Command]:
     for name in sorted(state.learners):
         learner = state.learners[name]
         incarnation = learner.incarnation
+        # A lost learner can return with its points, so it can still be quarantined.
         if learner.status not in ("live", "lost"):
             continue
         if learner.marks and state.closed is None and is_due_for_quarantine(state, learner):
@@ -280,12 +285,15 @@ def _pace_commands(state: RunState) -> Iterator[Command]:
     if end.tokens is not None and state.tokens >= end.tokens:
         yield BeginClosing("tokens")
         return
+    # Counts ids that ever joined: `learners_min` delays the start, and a later loss does not stop
+    # the rounds.
     needed = max(state.config.quorum, state.config.learners_min)
     if len(state.learners) < needed or not state.live_learners:
         return
     pace = pace_of(state)
     if len(state.rounds) >= pace.overlap:
         return
+    # The first round has no predecessor to be paced from.
     wait = pace.pace_seconds if state.last_opened else 0.0
     yield from _open_next_round(state, pace, wait)
 
@@ -314,6 +322,7 @@ def _needs_no_more_offers(state: RunState, round_: Round) -> bool:
 
 def _open_next_round(state: RunState, pace: Pace, wait_seconds: float) -> Iterator[Command]:
     fragment = fragment_of_round(state.next_round, len(state.fragments))
+    # A version builds on the previous one, so the merge of the last round must come first.
     if state.round_of(fragment) is not None:
         return
     yield OpenRound(
@@ -327,9 +336,6 @@ def _open_next_round(state: RunState, pace: Pace, wait_seconds: float) -> Iterat
     )
 
 
-# Builds the order for a merge: offers in learner-id order, and the previous version.
-
-
 def merge_order(
     state: RunState, round_number: int, contributions: Sequence[int] | None = None
 ) -> MergeOrder:
@@ -341,6 +347,7 @@ def merge_order(
     round_ = state.rounds[round_number]
     assert not round_.is_open, f"round {round_number} is not closed"
     chosen = round_.offers if contributions is None else tuple(contributions)
+    # Float sums depend on their order, which therefore must not be the order of arrival.
     offers = sorted((state.offers[position] for position in chosen), key=lambda o: o.learner)
     assert len({offer.learner for offer in offers}) == len(offers), "one contribution a learner"
     before = state.fragments[round_.fragment]

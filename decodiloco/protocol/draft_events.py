@@ -1,7 +1,8 @@
 """Creates event drafts from commands, their results and inbox messages.
 
 A draft is decided when it is its turn in the batch, and gives no event if the state has changed so
-that the event no longer applies.
+that the event no longer applies. Invalid messages are counted and not recorded one by one, so that
+a faulty sender cannot flood the tape.
 """
 
 from __future__ import annotations
@@ -46,11 +47,10 @@ from streams.inbox import InboxMessage
 from streams.manifest import Manifest
 
 LEFT_OUT_MAX = 24  # with reasons and a thousand contributions they fill an event
-SUPERSEDED_MAX = 512
+SUPERSEDED_MAX = 512  # in one WindowClosed; the others wait for the next window
+SUBJECTS_MAX = 1000  # senders choose their subjects, so the counts need a limit
 
 TimedCommand = OpenRound | CloseWindow | DeclareLost | ChangeQuorum | BeginClosing
-
-SUBJECTS_MAX = 1000
 
 
 @dataclass(frozen=True, slots=True)
@@ -88,6 +88,8 @@ def from_timed_command(command: TimedCommand, waited: MeasuredWaits, syncer: str
 
     def decide(state: RunState) -> Event | None:
         for pending in pending_commands(state):
+            # Compared by key: an earlier record of the batch may have changed the other fields,
+            # such as the pace, and the event takes the current ones.
             if pending.key == command.key and isinstance(pending, type(command)):
                 return _timed_event(state, pending, waited, syncer)
         return None
@@ -213,6 +215,7 @@ def _window_closed(state: RunState, command: CloseWindow, waited: MeasuredWaits)
         round=command.round,
         fragment=round_.fragment,
         version=round_.version,
+        # Late offers of earlier rounds are merged too, though they gave no quorum.
         offers=tuple(offer.position for offer in state.waiting_offers(round_.fragment)),
         superseded=tuple(
             position for position, fragment in state.superseded if fragment == round_.fragment
@@ -223,19 +226,19 @@ def _window_closed(state: RunState, command: CloseWindow, waited: MeasuredWaits)
     )
 
 
-# Counts invalid inbox messages; records at most one event per subject every ten seconds.
-
-
 @dataclass(slots=True)
 class _SubjectCount:
-    message: InboxMessage
+    message: InboxMessage  # the newest: the event takes its source and moves the inbox cursor
     reason: str
     count: int = 1
     recorded_at: float = float("-inf")
 
 
 class InvalidMessageCounter:
-    """Counts per subject. Beyond SUBJECTS_MAX subjects, the rest share one count per inbox."""
+    """Counts invalid messages, for at most one event per subject every ten seconds.
+
+    Beyond SUBJECTS_MAX subjects, the rest share one count per inbox.
+    """
 
     def __init__(self, clock: Callable[[], float]) -> None:
         self._clock = clock

@@ -15,6 +15,8 @@ def on_snapshot_stored(state: RunState, event: SnapshotStored) -> RunState:
     """Records a snapshot. The first one after the horizon becomes the next horizon later."""
     state = replace(state, snapshot_step=state.step)
     found, before = state.retention, horizon_position(state)
+    # A candidate is not replaced by a newer snapshot: if snapshots come more often than
+    # `keep_merges`, none would ever be old enough.
     if not state.keep_merges or found.next is not None or event.position <= before:
         return state
     snapshot = SnapshotReference(event.position, state.step, event.manifest)
@@ -52,6 +54,7 @@ def on_store_swept(state: RunState, event: StoreSwept) -> RunState:
 def on_retention_asked(state: RunState, event: RetentionAsked) -> RunState:
     """Sets how many merges to keep, as requested by an operator."""
     found = replace(state.retention, asked=event.keep_merges)
+    # 0 means "keep everything", so the candidate for the next horizon is dropped.
     return replace(state, retention=found if event.keep_merges else replace(found, next=None))
 
 

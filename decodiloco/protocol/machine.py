@@ -89,6 +89,7 @@ def _check_fence(state: RunState, envelope: Envelope) -> None:
             raise ChainBroken(
                 envelope.position, f"takeover with fence {event.fence} after {state.fence}"
             )
+        # A newer build that takes over must continue under the rules of the run.
         if event.rules != state.rules:
             raise ChainBroken(
                 envelope.position, f"rules {event.rules}; the run has rules {state.rules}"
@@ -102,6 +103,8 @@ def _check_fence(state: RunState, envelope: Envelope) -> None:
 
 def _advance_inbox(state: RunState, source: Source) -> Mapping[str, tuple[str, int]]:
     inbox_id, sequence = state.inboxes.get(source.inbox, (source.life, 0))
+    # A recreated inbox has a new id and counts from the start. Within one id the cursor never goes
+    # back, although a MessageRefused may be recorded after later messages.
     sequence = max(sequence, source.sequence) if inbox_id == source.life else source.sequence
     return {**state.inboxes, source.inbox: (source.life, sequence)}
 
@@ -115,10 +118,15 @@ def _on_syncer_took_over(state: RunState, event: SyncerTookOver) -> RunState:
 
 
 def _unchanged(state: RunState, _: MessageRefused | EventsGivenUp) -> RunState:
+    """These events only inform readers; `fold` has moved the position and the inbox cursor."""
     return state
 
 
 def _on_learner_joined(state: RunState, event: LearnerJoined) -> RunState:
+    """Starts an incarnation. A killed process sends no LearnerLeft, so this also ends the last one.
+
+    Durations carry over, so that a restart does not disturb the pace. Penalty points do not.
+    """
     state = _end_incarnation(state, event.learner)
     before = state.learners.get(event.learner)
     fragments = len(state.fragments)
@@ -186,6 +194,7 @@ def _end_incarnation(
 ) -> RunState:
     """Ends an incarnation: work that exists only in its live parameters is lost."""
     learner = state.learners.get(name)
+    # The first join of an id has no incarnation to end.
     if learner is None:
         return state
     learner = replace(
@@ -216,10 +225,12 @@ def _on_non_learner_message(state: RunState, event: NonLearnerMessage) -> RunSta
 
 
 def _on_run_closing(state: RunState, event: RunClosing) -> RunState:
+    # An operator's request is a numbered message; the leader's own event has the number 0.
     if event.said:
         state = _on_non_learner_message(state, event)
     if state.closing is not None:
         return state
+    # Rounds that are open already do not count: the last pass asks for every fragment again.
     first = state.next_round
     ours = range(first, first + len(state.fragments))
     assert sorted(fragment_of_round(number, len(state.fragments)) for number in ours) == list(

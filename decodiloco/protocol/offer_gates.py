@@ -184,6 +184,8 @@ def _check_residuals(state: RunState, learner: Learner, message: DeltaOffered) -
 
 def _check_base(state: RunState, learner: Learner, message: DeltaOffered) -> str | None:
     begin = message.learner_step - message.inner_steps
+    # At one step boundary the copy precedes the adoptions, so those of its own step are not its
+    # base.
     earlier = (a for a in message.adopted if a.learner_step < message.learner_step)
     then = with_adoptions(learner, earlier, state.config.adoption.carry)
     if message.base_version != then.adopted[message.fragment]:
@@ -191,6 +193,7 @@ def _check_base(state: RunState, learner: Learner, message: DeltaOffered) -> str
             f"unknown base version {message.base_version}; "
             f"this learner holds {then.adopted[message.fragment]}"
         )
+    # Under carry, work from before the adoption is still in the parameters and may be offered.
     if begin < then.anchor_steps[message.fragment] and not state.config.adoption.carry:
         return f"counters: begins at step {begin}, before its base was adopted"
     return None
@@ -200,6 +203,7 @@ def _check_staleness(state: RunState, learner: Learner, message: DeltaOffered) -
     """Staleness: versions between the offer's base and the next merge that can include it."""
     pending = state.round_of(message.fragment)
     version = state.versions[message.fragment] + 1
+    # A closed window takes no more offers, so this one waits for the merge after it.
     if pending is not None and not pending.is_open:
         version += 1
     stale = version - 1 - message.base_version
@@ -238,6 +242,7 @@ def _check_overlap(state: RunState, learner: Learner, message: DeltaOffered) -> 
     taken = max([account.merged_step, *(offer.learner_step for offer in merging)])
     if begin < taken:
         return f"overlaps: begins at step {begin}; merged or merging up to {taken}"
+    # Accounts are kept in tokens, and a message can claim new steps with old tokens.
     first = message.tokens_trained - message.tokens
     settled = account.last_taken_token([offer.position for offer in merging])
     if first < settled:
@@ -250,6 +255,9 @@ def payload_bytes(layout: Layout, fragment: int, codec: str) -> int:
     return sum(encoded_bytes(tensor.elements, codec) for tensor in layout.tensors_of(fragment))
 
 
+# The order matters. Incarnation and counters come first, because the fold trusts the counters of an
+# offer that most later gates refuse (`offers.UNTRUSTED_COUNTER_REASONS`). Round and adoptions come
+# before the gates that index by fragment.
 GATES: tuple[Gate, ...] = (
     _check_incarnation,
     _check_counters,

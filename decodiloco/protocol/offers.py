@@ -38,6 +38,7 @@ def on_delta_offered(state: RunState, event: DeltaOffered) -> RunState:
         tokens_trained=max(
             before.tokens_trained, event.tokens_trained, _tokens_trained_max(adoptions)
         ),
+        # Uploads of different fragments finish in any order; the cursor must not go back.
         cursor=event.cursor if step >= before.learner_step else before.cursor,
         loss=event.loss if math.isfinite(event.loss) else None,
         step_seconds=moving_average(before.step_seconds, event.step_seconds),
@@ -81,6 +82,7 @@ def _older_offers(state: RunState, event: DeltaOffered) -> list[int]:
     ours = [offer.position for offer in held if offer.learner == event.learner]
     if not ours:  # the common case
         return ours
+    # An offer in a closed window is being merged and cannot be superseded.
     waiting = [offer.position for offer in state.waiting_offers(event.fragment)]
     return [position for position in ours if position in waiting]
 
@@ -107,6 +109,7 @@ def on_delta_refused(state: RunState, event: DeltaRefused) -> RunState:
     It is a sign of life as well.
     """
     before = state.learners.get(event.learner)
+    # The offer of a replaced process says nothing about the incarnation that runs now.
     if before is None or event.incarnation != before.incarnation:
         return state
     revived = before.status == "lost"
@@ -116,6 +119,7 @@ def on_delta_refused(state: RunState, event: DeltaRefused) -> RunState:
         status="live" if revived else before.status,
     )
     is_trusted = not event.reason.startswith(UNTRUSTED_COUNTER_REASONS)
+    # An offer may have been refused for naming a fragment that does not exist.
     if is_trusted and event.fragment < len(learner.accounts):
         account = learner.accounts[event.fragment].with_refusal(
             event.tokens_trained - event.tokens, event.tokens_trained, state.position
@@ -204,7 +208,10 @@ def supersede_offers(state: RunState, fragment: int, positions: Iterable[int]) -
 
 
 def drop_quarantined_offers(state: RunState) -> RunState:
-    """Leaves out the waiting offers of quarantined learners."""
+    """Leaves out the waiting offers of quarantined learners.
+
+    Offers in a closed window stay: its merge is under way and will name each of them.
+    """
     inside = frozenset(position for each in state.rounds.values() for position in each.offers)
     removed = [
         position

@@ -63,6 +63,7 @@ def pace_of(state: RunState) -> Pace:
     upload = _quantile_of_known(
         [learner.upload_seconds for learner in live], 0.5, config.window.upload_seconds
     )
+    # Until they are measured, a fetch counts as an upload, and a quorum as a step and an upload.
     fetch = _quantile_of_known([learner.fetch_seconds for learner in live], 0.5, upload)
     quorum = state.timings.quorum_seconds
     quorum = step + upload if quorum is None else quorum
@@ -95,5 +96,6 @@ def _rounds_in_flight_max(state: RunState, needed_seconds: float, pace_seconds: 
 
 
 def _quantile_of_known(values: list[float | None], share: float, first: float) -> float:
+    # A learner reports 0 for a duration that it has not measured yet.
     known = [value for value in values if value is not None and value > 0]
     return quantile(known, share) if known else first

@@ -38,6 +38,7 @@ def apply_penalties(
         else:
             state = _add_points(state, position, -1, "")
     for each in left_out:
+        # A blob that is missing, unreachable or corrupt may be the fault of the store.
         if not each.reason.startswith(STORE_REASONS):
             state = _add_points(state, each.position, STRIKE_POINTS, each.reason)
     return state
@@ -59,6 +60,7 @@ def _add_points(state: RunState, position: int, points: int, why: str) -> RunSta
     """Adds points if the offer is from the learner's newest incarnation."""
     offer = state.offers[position]
     learner = state.learners[offer.learner]
+    # An offer can outlive its incarnation, and the restarted learner begins without points.
     if learner.incarnation != offer.incarnation or not (points > 0 or learner.marks):
         return state
     if rules_of(state.rules).one_strike_per_stretch and points > 0:

@@ -21,15 +21,15 @@ from streams.manifest import Manifest
 class PendingOffer:
     """An admitted offer that is neither merged nor discarded yet."""
 
-    position: int
+    position: int  # of its DeltaOffered; windows and merges name an offer by it
     learner: str
-    incarnation: int
-    round: int
+    incarnation: int  # may have ended since: the stored delta can still be merged
+    round: int  # the one that it answers, and the only one whose quorum it counts for
     fragment: int
     base_version: int
-    learner_step: int
+    learner_step: int  # it covers the `inner_steps` that end here
     inner_steps: int
-    tokens: int
+    tokens: int  # with `inner_steps`, its weight in the merge
     manifest: Manifest
 
 
@@ -76,6 +76,7 @@ class PendingOffers(Mapping[int, PendingOffer]):
         left = dict(self._by_fragment)
         for offer in gone:
             held = left[offer.fragment]
+            # Earlier states share this dict, so copy it before its first change.
             if held is self._by_fragment[offer.fragment]:
                 held = left[offer.fragment] = dict(held)
             del held[offer.position]

@@ -35,6 +35,7 @@ def decide_window(state: RunState, round_: Round) -> WindowDecision:
     if len(positions) < needed:
         return WindowDecision("wait", f"{len(positions)} of {needed} answered", 0, missed)
     quorum_at = positions[needed - 1]
+    # The grace window is for learners that have not answered; here there are none.
     if not missed:
         return WindowDecision("close", "all answered", quorum_at, missed)
     return WindowDecision("later", "grace ended", quorum_at, missed)
@@ -51,9 +52,11 @@ def wanted_quorum(state: RunState) -> int:
     if not rules_of(state.rules).quorum_follows_quarantines or configured == 1:
         return configured
     quarantined = sum(each.status == "quarantined" for each in state.learners.values())
+    # Learners that were only lost or have left never lower the quorum: the run waits for them.
     if not (quarantined or state.lowered_quorum):
         return configured
     live = state.live_learners
+    # With no live learner the quorum stays, since a merge needs at least one delta.
     if 0 < len(live) < state.quorum:
         return min(state.quorum, max(len(live), configured - quarantined))
     return max(state.quorum, min(configured, sum(map(_has_contributed, live))))
@@ -65,4 +68,5 @@ def on_quorum_changed(state: RunState, event: QuorumChanged) -> RunState:
 
 
 def _has_contributed(learner: Learner) -> bool:
+    """Whether this incarnation had a delta merged; accounts also cover the earlier ones."""
     return any(account.merged_step > learner.joined_step for account in learner.accounts)

@@ -71,6 +71,7 @@ def on_fragment_merged(state: RunState, event: FragmentMerged) -> RunState:
     assert event.version == state.fragments[event.fragment].version + 1
     assert event.step == state.step + 1
     assert frozenset(event.doubted) <= frozenset(event.contributions)
+    # Penalties look up the offers, which settling removes.
     state = penalties.apply_penalties(state, event.contributions, event.doubted, event.left_out)
     state = offers.settle_offers(state, _offer_fates(event.contributions, event.left_out))
     fragments = list(state.fragments)
@@ -106,6 +107,7 @@ def on_merge_abandoned(state: RunState, event: MergeAbandoned) -> RunState:
         round_, offers=(), distrusted=(), closed_at=0, lowered_quorum=0, since=state.position
     )
     state = replace(state, rounds={**state.rounds, event.round: again})
+    # While the window was closed, its offers were exempt from superseding and from quarantine.
     return offers.drop_quarantined_offers(offers.keep_newest_offers(state, round_.fragment))
 
 

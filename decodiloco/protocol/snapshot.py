@@ -25,6 +25,7 @@ SCHEMA = 1
 SNAPSHOT_BYTES_MAX = 64 * 1024 * 1024  # the limit of small blobs
 SNAPSHOT_DEPTH_MAX = 12
 
+# Omitted at these values, so that a state that does not use them keeps its stored bytes.
 _OPTIONAL_FIELDS = {
     "retention": RetentionState(),
     "lowered_quorum": 0,
@@ -90,6 +91,7 @@ def _learner_values(learner: Learner) -> tuple[Any, ...]:
         else (account.merged_step, *account.settled_counts, trained - sum(account.settled_counts))
         for account in learner.accounts
     ]
+    # The last two counts are the lost and the open tokens, as in `Learner.token_fates`.
     if learner.status == "lost":
         accounts = [(*counts[:-2], counts[-2] + counts[-1], 0) for counts in accounts]
     return learner.id, learner.incarnation, learner.said, learner.marks, accounts
@@ -128,6 +130,7 @@ def _to_plain(value: Any) -> Any:
     if isinstance(value, tuple):
         return [_to_plain(item) for item in value]
     if isinstance(value, Mapping):
+        # Sorted pairs: the bytes must not depend on the order of insertion.
         return [[key, _to_plain(value[key])] for key in sorted(value)]
     return {
         field.name: _to_plain(item)

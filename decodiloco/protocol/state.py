@@ -3,6 +3,9 @@
 Snapshots store the field names of these classes, so a field must not be renamed. As msgspec
 structs the states would save 3 to 4 µs per event; snapshots, `replay diff` and the tests rely on
 dataclasses.
+
+A position is the number of an event on the tape. The first is 1, so 0 means "none". The run's
+`step` counts merges; a `learner_step` counts optimizer steps.
 """
 
 from __future__ import annotations
@@ -30,35 +33,33 @@ TOKENS_MAX = 2**53  # the largest count in an event; sums of false counts are ca
 class Learner:
     """A learner id: its newest incarnation, progress, and what became of its tokens.
 
-    `said` is the number of its last message. `adopted` and `anchor_steps` hold, per fragment, the
-    version in the live parameters and the learner step at which it was adopted. `marks` are
-    penalty points, `marked_for` the last reason. The last penalized stretch of work ended at
-    `marked_step` and can raise the points to `marks_max` (see `decodiloco.protocol.penalties`).
+    An id is never removed, so that a restarted process continues its data and its accounts.
     """
 
     id: str
-    slot: int
-    incarnation: int
-    nonce: bytes
+    slot: int  # selects the data shard, so it stays the same across incarnations
+    incarnation: int  # position of its LearnerJoined; tells a replaced process from the new one
+    nonce: bytes  # identifies the join, which is resent until it is on the tape
     region: str
+    # "lost" ends with the next message; "left" and "quarantined" end only with a new join.
     status: Literal["live", "left", "lost", "quarantined"]
-    said: int
-    joined_step: int
+    said: int  # number of its last message; a resent one has no higher number
+    joined_step: int  # with `joined_tokens`, the origin that claimed counters are checked against
     joined_tokens: int
-    learner_step: int
+    learner_step: int  # with `tokens_trained` and `cursor`, where the next incarnation continues
     tokens_trained: int
     cursor: bytes
-    loss: float | None
-    step_seconds: float | None
+    loss: float | None  # for display only; None if unknown or not finite
+    step_seconds: float | None  # this and the next two are moving averages that set the pace
     upload_seconds: float | None
     fetch_seconds: float | None
-    adopted: tuple[int, ...]
-    anchor_steps: tuple[int, ...]
-    accounts: tuple[FragmentAccount, ...]
-    marks: int = 0
-    marked_for: str = ""
-    marked_step: int = 0
-    marks_max: int = 0
+    adopted: tuple[int, ...]  # per fragment, the version in its parameters: an offer's base
+    anchor_steps: tuple[int, ...]  # per fragment, the learner step of that adoption
+    accounts: tuple[FragmentAccount, ...]  # per fragment; they keep a token from being merged twice
+    marks: int = 0  # penalty points; see `decodiloco.protocol.penalties`
+    marked_for: str = ""  # the last reason for points, which a quarantine reports
+    marked_step: int = 0  # where the last penalized stretch of work ended
+    marks_max: int = 0  # the points that this stretch may lead to; 0 before the first stretch
 
     def token_fates(self, fragment: int) -> dict[str, int]:
         """Tokens of one fragment by fate, including `open`; they add up to all trained tokens."""
@@ -72,21 +73,18 @@ class Learner:
 
 @dataclass(frozen=True)
 class Round:
-    """A round that is not merged yet. `since` is the position at which it was last opened.
-
-    `offers`, `distrusted` and `closed_at` are set while its window is closed. `distrusted` are the
-    offers whose learner had too many penalty points when the window closed. `lowered_quorum` is
-    that of the run at that moment.
-    """
+    """A round that is not merged yet. An abandoned merge opens it again."""
 
     number: int
     fragment: int
-    version: int
-    since: int
-    grace_seconds_max: float
+    version: int  # the one that its merge will create
+    since: int  # position at which it was last opened; the grace window is timed from there
+    grace_seconds_max: float  # from the opening, not from the quorum; fixed by RoundOpened
+    # The remaining fields are set when the window closes. The merge reads them and not the current
+    # points or quorum, so later events cannot change the result of a merge that is under way.
     offers: tuple[int, ...] = ()
-    distrusted: tuple[int, ...] = ()
-    closed_at: int = 0
+    distrusted: tuple[int, ...] = ()  # offers whose learner had too many penalty points
+    closed_at: int = 0  # tells two windows of the same round apart; 0 while open
     lowered_quorum: int = 0
 
     @property
@@ -102,8 +100,8 @@ class FragmentVersion:
     version: int
     parameters: Manifest
     momentum: Manifest | None = None
-    report: Manifest | None = None
-    round: int = 0
+    report: Manifest | None = None  # holds the history of norms that the next merge needs
+    round: int = 0  # part of the report's key in the store
 
 
 @dataclass(frozen=True)
@@ -148,47 +146,49 @@ class RetentionState:
 class Timings:
     """Exponential moving averages (factor 0.5) of durations; None before the first measurement."""
 
-    quorum_seconds: float | None = None
+    quorum_seconds: float | None = None  # from a round's opening to its K-th offer
     merge_seconds: float | None = None
 
 
 @dataclass(frozen=True)
 class RunState:
-    """A run up to `position`. `digest` is that of the last record, the tip of the hash chain.
+    """A run up to `position`."""
 
-    `speakers` maps other senders to the incarnation and number of their last message, `inboxes`
-    each inbox to its id and the last sequence read. `superseded` are offers (position, fragment)
-    that were replaced and are not yet reported in a WindowClosed event. `lowered_quorum` is 0
-    while the configured quorum applies.
-    """
-
-    opening: Opening
+    opening: Opening  # config and layout; constant, so snapshots omit it
     run: str
     position: int = 0
-    digest: bytes = b""
-    fence: int = 0
+    digest: bytes = b""  # of the last record; the next one must name it, which chains the tape
+    fence: int = 0  # rises with each takeover; a former leader that reads it stands down
     leader: str = ""
-    rules: int = RULES_VERSION
-    store: str = ""
-    step: int = 0
+    rules: int = RULES_VERSION  # from RunOpened; see `decodiloco.rules_versions`
+    store: str = ""  # URL from RunOpened
+    step: int = 0  # merges so far, of all fragments together
     fragments: tuple[FragmentVersion, ...] = ()
-    rounds: Mapping[int, Round] = field(default_factory=dict)
+    rounds: Mapping[int, Round] = field(default_factory=dict)  # unmerged ones, by number
     next_round: int = 1
-    last_opened: int = 0
-    offers: PendingOffers = field(default_factory=PendingOffers)
+    last_opened: int = 0  # position of the last RoundOpened; the next round is paced from there
+    offers: PendingOffers = field(default_factory=PendingOffers)  # waiting or in a closed window
+    # Position and fragment of replaced offers. The next WindowClosed of the fragment names them, so
+    # that their learners stop tracking them.
     superseded: tuple[tuple[int, int], ...] = ()
     learners: Mapping[str, Learner] = field(default_factory=dict)
+    # Incarnation and number of the last message of each sender that is not a learner, to ignore
+    # resent messages.
     speakers: Mapping[str, tuple[int, int]] = field(default_factory=dict)
+    # Id and last recorded sequence of each inbox. They move with the event that a message became,
+    # so a new leader neither skips a valid message nor admits one twice.
     inboxes: Mapping[str, tuple[str, int]] = field(default_factory=dict)
     timings: Timings = field(default_factory=Timings)
-    snapshot_step: int = 0
+    snapshot_step: int = 0  # `step` at the last SnapshotStored; the next one is due from there
     retention: RetentionState = field(default_factory=RetentionState)
+    # Position of the last join, leave, loss or return. A closing run without a quorum waits from
+    # there, so that a restarting learner can still take part in the last pass.
     liveness_changed: int = 0
-    closing: Literal["steps", "tokens", "asked"] | None = None
-    closing_at: int = 0
-    closing_rounds: tuple[int, ...] = ()
+    closing: Literal["steps", "tokens", "asked"] | None = None  # why the last pass has begun
+    closing_at: int = 0  # position of RunClosing
+    closing_rounds: tuple[int, ...] = ()  # the last pass: one round for each fragment
     closed: RunClosed | None = None
-    lowered_quorum: int = 0
+    lowered_quorum: int = 0  # 0 while the configured quorum applies, and then not in snapshots
 
     @property
     def config(self) -> RunConfig:

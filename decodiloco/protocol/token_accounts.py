@@ -51,6 +51,7 @@ class TokenSpan:
         """The final fate, or None if it can still change."""
         if self.gone == "merged":
             return "merged"
+        # Work in the live parameters can be offered again, and a pending offer can be merged.
         if self.gone == "" or self.offer:
             return None
         if self.gone == "died":
@@ -60,12 +61,12 @@ class TokenSpan:
 
 @dataclass(frozen=True)
 class FragmentAccount:
-    """A learner's tokens for one fragment. `merged_step`: its step in the last merged offer."""
+    """A learner's tokens for one fragment."""
 
-    merged_step: int = 0
-    settled_tokens: int = 0
-    counts: tuple[int, ...] = (0,) * len(TOKEN_FATES)
-    spans: tuple[TokenSpan, ...] = ()
+    merged_step: int = 0  # its step in the last merged offer; no offer may begin before it
+    settled_tokens: int = 0  # tokens up to here are only counted, which keeps the account small
+    counts: tuple[int, ...] = (0,) * len(TOKEN_FATES)  # of those, in the order of TOKEN_FATES
+    spans: tuple[TokenSpan, ...] = ()  # the tokens after them, without gaps
 
     def with_offer(self, begin: int, end: int, position: int) -> FragmentAccount:
         """Records an admitted offer at `position` that covers tokens begin + 1 .. end."""
@@ -108,6 +109,8 @@ class FragmentAccount:
             trained,
             lambda span: span if span.gone else replace(span, gone="died"),
         )
+        # A refused offer can reach beyond `trained`, and the next incarnation uses those token
+        # numbers again.
         kept = [span for span in account.spans if span.end <= trained]
         return account._compact(kept, account.merged_step)
 
@@ -213,6 +216,7 @@ def _settle_span(span: TokenSpan, offer: int, fate: TokenFate) -> TokenSpan:
         return span
     if fate == "merged":
         return replace(span, offer=0, gone="merged")
+    # The last offer decides the fate, and a refused one may be newer than the one settled here.
     return replace(span, offer=0, fate=fate if offer > span.by else span.fate, by=0)
 
 

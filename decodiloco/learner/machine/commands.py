@@ -1,4 +1,8 @@
-"""Derives a learner's pending commands from its state."""
+"""Derives a learner's pending commands from its state.
+
+Only boundary commands touch the live tensors, so training needs no lock on them. Background
+commands work on host copies while the next step runs.
+"""
 
 from __future__ import annotations
 
@@ -100,6 +104,7 @@ def adoptable_versions(state: LearnerState) -> tuple[tuple[int, int], ...]:
             for fragment, version in zip(state.fragments, state.closed.versions, strict=True)
         )
         return _all_fetched(state) if ready else ()
+    # Any version will do, even the one that is held: only the local parameters are bad.
     if state.refresh == "heal":
         ready = all(
             fragment.fetched >= max(0, fragment.anchor.version) for fragment in state.fragments
@@ -116,10 +121,13 @@ def _at_boundary(state: LearnerState, ahead: tuple[int, ...]) -> Iterator[Bounda
     if state.final:
         yield Leave()
         return
+    # Also with no fragments, which frees the last copies. Work that a refresh will overwrite is not
+    # offered.
     yield CopyFragments(() if state.refresh or state.closed else fragments_to_copy(state, ahead))
     versions = adoptable_versions(state)
     if versions:
         yield AdoptVersions(versions, state.refresh)
+    # A checkpoint before the healing would keep the optimizer state that it is to reset.
     is_busy = state.checkpointing or state.closed or state.refresh
     if not is_busy and (_is_checkpoint_due(state) or _must_prove_alive(state)):
         yield StoreCheckpoint(state.learner_step)
@@ -129,6 +137,7 @@ def _is_checkpoint_due(state: LearnerState) -> bool:
     """Requires a merge since the last checkpoint, so that a stalled run does not fill the store."""
     if state.learner_step - state.checkpointed_step < state.opening.run.checkpoint_steps:
         return False
+    # The run asks for all checkpoints.
     if state.opening.run.retention.keep_checkpoints == 0:
         return True
     steps = [draft.step for draft in state.drafts if draft.copy is None]
@@ -151,6 +160,7 @@ def _all_fetched(state: LearnerState) -> tuple[tuple[int, int], ...]:
 def _fetches(state: LearnerState) -> Iterator[FetchVersion]:
     for index, fragment in enumerate(state.fragments):
         held = fragment.fetched
+        # A refresh downloads even the version that the model holds, to undo the steps since.
         if not state.refresh:
             held = max(held, fragment.anchor.version)
         if fragment.fetching < 0 and fragment.newest > held:

@@ -1,8 +1,8 @@
 """A learner's state machine: one function from a state and an input to the next state.
 
-Inputs are the records of the tape and local events: a trained step, a finished upload. `rounds`
-and `versions` have the handlers of offers and of merged versions; this module has the others.
-`commands` and `outbox` derive from a state what to do and what to send next.
+Inputs are the records of the tape and local events: a trained step, a finished upload. `rounds` has
+the handlers of offers and of merged versions; this module has the others. Before the join, records
+of this learner's id are those of earlier incarnations, and say where it continues.
 """
 
 from __future__ import annotations
@@ -11,7 +11,6 @@ from typing import assert_never
 
 from decodiloco.learner.machine import local_events as local
 from decodiloco.learner.machine import outbox, residuals, rounds
-from decodiloco.learner.machine import rounds as versions
 from decodiloco.learner.machine.state import (
     Anchor,
     CheckpointRecord,
@@ -57,9 +56,9 @@ def fold(state: LearnerState, event: Envelope | local.LocalEvent) -> LearnerStat
         case local.OfferStarted() | local.OfferStored() | local.OfferFailed():
             return rounds.on_upload(state, event)
         case local.FetchStarted() | local.FetchCompleted() | local.FetchFailed():
-            return versions.on_fetch(state, event)
+            return rounds.on_fetch(state, event)
         case local.VersionsAdopted():
-            return versions.on_versions_adopted(state, event)
+            return rounds.on_versions_adopted(state, event)
         case local.CheckpointCaptured():
             return replace(state, checkpointing=True, checkpointed_step=event.learner_step)
         case local.CheckpointSaved():
@@ -72,6 +71,7 @@ def fold(state: LearnerState, event: Envelope | local.LocalEvent) -> LearnerStat
             assert state.leaving and not isinstance(state.in_flight, events.LearnerLeft)
             return replace(state, in_flight=None)
         case local.LeaveRequested():
+            # The first reason stands. Uploads are given up, but stored deltas are still offered.
             if state.leaving is not None:
                 return state
             return replace(state, leaving=event.leaving, making=(), refresh="")
@@ -93,6 +93,7 @@ def _fold_record(state: LearnerState, event: events.Event) -> LearnerState:
             return rounds.on_delta_refused(state, event)
         case events.CheckpointStored():
             return _on_checkpoint_stored(state, event)
+        # The source is the subject in.RUN.REGION.SENDER.
         case events.MessageRefused() if event.source.split(".")[3:4] == [state.learner]:
             return replace(state, complaint=event.reason)
         case events.RunOpened():
@@ -108,6 +109,7 @@ def _fold_record(state: LearnerState, event: events.Event) -> LearnerState:
         case events.RunClosing():
             return replace(state, closing=True)
         case events.RunClosed():
+            # Nothing is merged any more. A learner that is leaving needs no final model.
             state = replace(state, closing=True, closed=event, making=(), drafts=())
             return state if state.leaving else replace(state, refresh="close")
         case _:
@@ -148,6 +150,8 @@ def _on_learner_joined(state: LearnerState, event: events.LearnerJoined) -> Lear
     """This incarnation begins, or a newer one ends it; earlier ones change nothing."""
     if event.nonce != state.nonce:
         return replace(state, ended_by=state.position) if state.incarnation else state
+    # Admission sets the counters, which a late message of the last incarnation may have moved since
+    # the model was loaded. The anchors follow them.
     state = residuals.keep_restored(state)
     fragments = tuple(
         replace(
@@ -220,6 +224,7 @@ def _on_checkpoint_saved(state: LearnerState, event: local.CheckpointSaved) -> L
     )
     offers = tuple(other for other in state.drafts if other.copy is not None)
     drafts = state.drafts if state.closed else (*offers, draft)
+    # A leave captures a checkpoint even while an older one is stored, and waits for the newer.
     is_newest = event.learner_step == state.checkpointed_step
     return replace(state, checkpointing=state.checkpointing and not is_newest, drafts=drafts)
 

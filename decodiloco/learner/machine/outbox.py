@@ -18,7 +18,7 @@ from streams.events import (
 )
 from streams.fast_dataclass import replace
 
-ADOPTIONS_MAX = 64
+ADOPTIONS_MAX = 64  # in one field of a message
 
 
 def next_message(state: LearnerState) -> LearnerMessage | None:
@@ -49,6 +49,7 @@ def join_message(
     """
     return LearnerJoined(
         learner=state.learner,
+        # Admission fills in the slot.
         slot=0,
         nonce=state.nonce,
         seen=state.position,
@@ -80,6 +81,7 @@ def on_message_sent(state: LearnerState, message: LearnerMessage) -> LearnerStat
 
 def on_message_recorded(state: LearnerState, number: int) -> LearnerState:
     """A message of this incarnation, or its refusal, is on the tape: the next may be sent."""
+    # A leaving learner may have sent its next message already (`InFlightReleased`).
     is_in_flight = state.in_flight is not None and getattr(state.in_flight, "said", 0) == number
     return replace(state, in_flight=None if is_in_flight else state.in_flight, lost=False)
 
@@ -103,6 +105,7 @@ def _delta_offered(state: LearnerState, draft: DraftMessage, copy: FragmentCopy)
         loss=copy.loss,
         cursor=copy.cursor,
         adopted=adopted,
+        # For readers of the tape only: the syncer checks these, but does not apply them.
         held=tuple(each for each in state.adoptions if each not in adopted)[:ADOPTIONS_MAX],
         residuals=copy.residuals,
         manifest=draft.manifest,

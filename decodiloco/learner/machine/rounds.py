@@ -1,4 +1,8 @@
-"""How a learner's state follows the rounds, its own offers in them, and merged versions."""
+"""How a learner's state follows a round: its offer, the verdict, the fetch and the adoption.
+
+A verdict against the content of an offer can start a healing: the learner overwrites all fragments
+with merged versions and resets its optimizer.
+"""
 
 from __future__ import annotations
 
@@ -42,8 +46,7 @@ NOT_FINITE = "not finite"
 EXTREME_NORM = "extreme norm"
 STORE_REASONS = ("missing", "unreachable", "corrupt")
 REFUSALS_PER_ROUND_MAX = 3  # then the learner waits H steps before it offers the fragment again
-
-UNREPORTED_ADOPTIONS_MAX = 64
+UNREPORTED_ADOPTIONS_MAX = 64  # bounds the state while no message is admitted
 
 
 def on_fragments_copied(state: LearnerState, event: FragmentsCopied) -> LearnerState:
@@ -70,6 +73,8 @@ def on_upload(state: LearnerState, event: OfferStarted | OfferStored | OfferFail
     copy = event.copy
     fragment = state.fragments[copy.fragment]
     if isinstance(event, OfferStarted):
+        busy = [other.fragment for other in state.making]
+        assert copy.fragment not in busy, "one upload per fragment at a time"
         state = replace(state, making=(*state.making, copy))
         fragment = replace(fragment, answered=event.round, offered_step=copy.learner_step)
         return state.with_fragment(copy.fragment, fragment)
@@ -82,6 +87,7 @@ def on_upload(state: LearnerState, event: OfferStarted | OfferStored | OfferFail
             upload_seconds=moving_average(state.upload_seconds, event.upload_seconds),
             drafts=(*state.drafts, DraftMessage(event.manifest, round=event.round, copy=copy)),
         )
+    # The upload failed: a newer copy may answer the round, if it is still open.
     if fragment.answered == event.round:
         return state.with_fragment(copy.fragment, replace(fragment, answered=0))
     return state
@@ -93,6 +99,7 @@ def on_delta_refused(state: LearnerState, event: DeltaRefused) -> LearnerState:
         return state
     message = state.in_flight
     if isinstance(message, DeltaOffered) and message.said == event.said:
+        # Adoptions that caused the refusal would get every later offer refused too.
         unreported = () if event.reason.startswith("adopted") else message.adopted
         adoptions = sorted((*unreported, *state.adoptions), key=lambda each: each.learner_step)
         state = replace(state, adoptions=tuple(adoptions))
@@ -223,7 +230,7 @@ def needs_healing(rules: int, reason: str, is_abandoned: bool = False) -> bool:
 def _heal_if_needed(
     state: LearnerState, reason: str, learner_step: int, is_abandoned: bool = False
 ) -> LearnerState:
-    """Offers from before the last healing are ignored."""
+    """Heals once per fault: one bad step is in several offers, whose verdicts come one by one."""
     if needs_healing(state.rules, reason, is_abandoned) and learner_step > state.healed_step:
         return start_healing(state)
     return state
@@ -258,6 +265,7 @@ def on_versions_adopted(state: LearnerState, event: VersionsAdopted) -> LearnerS
     for index, version in event.versions:
         fragment = state.fragments[index]
         assert version >= fragment.anchor.version >= 0, "versions never decrease"
+        # Healing overwrites work even if the version stays, and the token accounts need that.
         if version > fragment.anchor.version or event.refresh == "heal":
             adoption = Adoption(
                 fragment=index,
@@ -270,7 +278,9 @@ def on_versions_adopted(state: LearnerState, event: VersionsAdopted) -> LearnerS
         fragment = replace(
             fragment,
             anchor=_anchor(state, fragment, version, event.refresh),
+            # A newer version may have arrived while this one was written.
             fetched=-1 if fragment.fetched <= version else fragment.fetched,
+            # Except after a refresh, the overwritten work can still be offered from the copy.
             copy=None if event.refresh else fragment.copy,
         )
         state = state.with_fragment(index, fragment)
@@ -280,6 +290,7 @@ def on_versions_adopted(state: LearnerState, event: VersionsAdopted) -> LearnerS
         adoptions=unreported_adoptions(state),
         healed_step=state.learner_step if event.refresh == "heal" else state.healed_step,
         final=state.final or event.refresh == "close",
+        # The run may have closed during the write; that refresh is still to be done.
         refresh="" if event.refresh == state.refresh else state.refresh,
     )
 
@@ -289,6 +300,7 @@ def start_healing(state: LearnerState) -> LearnerState:
     if state.refresh or state.leaving:
         return state
     fragments = tuple(replace(fragment, copy=None, answered=0) for fragment in state.fragments)
+    # Queued offers come from the same bad parameters, so only checkpoints are still sent.
     checkpoints = tuple(draft for draft in state.drafts if draft.copy is None)
     return replace(state, refresh="heal", fragments=fragments, making=(), drafts=checkpoints)
 

@@ -1,6 +1,8 @@
 """A learner's state as frozen values, and the commands that it can ask for.
 
 Holds steps, versions and manifests only: `LearnerCore` has the tensors, the session the clocks.
+An offer moves through the state in this order: `FragmentState.copy`, `making`, `drafts`,
+`in_flight`, `sent`. It is forgotten when it is merged, left out, superseded or refused.
 """
 
 from __future__ import annotations
@@ -64,7 +66,7 @@ class FragmentCopy:
     learner_step: int
     tokens_trained: int
     loss: float
-    cursor: bytes
+    cursor: bytes  # as of the copy: training has moved on when the offer is sent
     residuals: tuple[int, ...] = ()
 
     @property
@@ -114,32 +116,27 @@ class Residual:
 
 @dataclass(frozen=True)
 class FragmentState:
-    """One fragment as this learner sees it. A version of -1 means none.
+    """One fragment as this learner sees it. A version of -1 means none."""
 
-    - `newest`, `manifest`, `clock`: the newest merged version.
-    - `answered`: the last round that was answered; `refusals`: refused answers in this round.
-    - `offered_step`: step of the newest copy that was offered; the next copy may be made
-      `wait_steps` later.
-    - `merged_step`, `merged_tokens`, `merged_version`: this learner's last merged offer.
-    - `fetching`, `fetched`: the version being downloaded, and the one downloaded.
-    """
-
-    newest: int
+    newest: int  # with `manifest` and `clock`, the newest version on the tape
     manifest: Manifest
     clock: RunClock = RUN_START
-    anchor: Anchor = Anchor(-1, 0, 0)
+    anchor: Anchor = Anchor(-1, 0, 0)  # the version in the live parameters
+    # Made at the last step boundary, so that a round which opens during a step is answered at once.
     copy: FragmentCopy | None = None
     round: PendingRound | None = None
-    answered: int = 0
-    refusals: int = 0
-    offered_step: int = -1
-    wait_steps: int = 1
+    answered: int = 0  # the last round that was answered; reset to 0 to answer it again
+    refusals: int = 0  # in this round; limits how often a refused offer is repeated
+    offered_step: int = -1  # of the newest offered copy, so that no copy is offered twice
+    wait_steps: int = 1  # from `offered_step` to the next copy; H after too many refusals
+    # This learner's last merged offer, and the version that contains it. Until that version is
+    # adopted, a new delta would repeat merged steps.
     merged_step: int = -1
     merged_tokens: int = 0
     merged_version: int = -1
-    fetching: int = -1
-    fetched: int = -1
-    fetch_seconds: float = 0.0
+    fetching: int = -1  # being downloaded; one download per fragment at a time
+    fetched: int = -1  # in host memory, waiting for a step boundary
+    fetch_seconds: float = 0.0  # reported with the adoption, for the pace of the run
 
     def merged_step_since_anchor(self, version: int) -> int | None:
         """The step of the last copy made since the anchor, if merged in a version up to this."""
@@ -187,64 +184,56 @@ class CheckpointRecord:
 
 @dataclass(frozen=True)
 class LearnerState:
-    """Everything that decides what a learner does next.
-
-    - `incarnation`: position of its `LearnerJoined`, 0 before; `ended_by`: position of the event
-      that ended this incarnation, `quarantined_for`: the reason if that was a quarantine.
-    - `lost`: the tape declares the learner silent and has no message of it since.
-    - `making`: offers being uploaded; `drafts`: messages to send; `in_flight`: the message that was
-      sent and is not on the tape yet; `sent`: offers on the tape; `adoptions`: not reported yet.
-    - `step`: the newest merge on the tape; `clock`: that of the newest merge in the model, which
-      changes at adoptions only.
-    - `refresh`: every fragment is to be fetched and overwritten at once, to *heal* parameters that
-      are not finite or to *close*; `final`: the model holds the run's last versions.
-    - `complaint`: why the syncer could not read messages of this learner.
-    - `residuals`, `restored`, `earlier`: error feedback. `earlier` are offers of previous
-      incarnations that may still be merged.
-    """
+    """Everything that decides what a learner does next."""
 
     opening: Opening
     learner: str
     fragments: tuple[FragmentState, ...]
     rules: int = 1  # of the run, from RunOpened
-    nonce: bytes = b""
-    position: int = 0
-    incarnation: int = 0
-    joined: LearnerJoined | None = None
-    ended_by: int = 0
-    quarantined_for: str = ""
-    lost: bool = False
-    learner_step: int = 0
+    nonce: bytes = b""  # tells this process's LearnerJoined from others under the same id
+    position: int = 0  # of the last folded record, so that one delivered twice changes nothing
+    incarnation: int = 0  # position of its LearnerJoined; 0 before
+    joined: LearnerJoined | None = None  # as admitted, with the slot and counters of the tape
+    ended_by: int = 0  # position of a newer join or a quarantine; nothing is sent after it
+    quarantined_for: str = ""  # the reason, if it was a quarantine
+    lost: bool = False  # declared silent, and no message of it is on the tape since
+    learner_step: int = 0  # with tokens and cursor; before the join, as on the tape
     tokens_trained: int = 0
     cursor: bytes = b""
     loss: float = 0.0
     step_seconds: float | None = None
     steady_steps: int = 0  # since the last step that took far longer than `step_seconds`
     upload_seconds: float | None = None
-    said: int = 0
-    making: tuple[FragmentCopy, ...] = ()
-    drafts: tuple[DraftMessage, ...] = ()
-    in_flight: LearnerMessage | None = None
+    said: int = 0  # number of the last message sent
+    making: tuple[FragmentCopy, ...] = ()  # being uploaded; removing one cancels its offer
+    drafts: tuple[DraftMessage, ...] = ()  # their blobs are durable; sent in this order
+    in_flight: LearnerMessage | None = None  # resent until it is on the tape
+    # Merges name offers by position only, so the learner remembers which ones are its own.
     sent: tuple[SentOffer, ...] = ()
-    adoptions: tuple[Adoption, ...] = ()
-    step: int = 0
+    adoptions: tuple[Adoption, ...] = ()  # not reported yet; the next offer or leave carries them
+    step: int = 0  # the newest merge on the tape
+    # Of the newest merge in the model. It changes at joins and adoptions only, so that the learning
+    # rate of every step can be recomputed from the tape.
     clock: RunClock = RUN_START
-    round: int = 0
+    round: int = 0  # with `pace_seconds`, predicts the next rounds, to copy ahead of them
     pace_seconds: float = 0.0
     closing: bool = False
     closed: RunClosed | None = None
+    # All fragments are to be fetched and overwritten at once: to heal after a bad delta, or to take
+    # the last versions of a closed run.
     refresh: Refresh = ""
-    healed_step: int = 0
-    final: bool = False
-    complaint: str = ""
-    leaving: Leaving | None = None
-    left: bool = False
-    checkpointed_step: int = 0
-    checkpointing: bool = False
+    healed_step: int = 0  # verdicts on offers up to this step do not heal again
+    final: bool = False  # the model holds the run's last versions and must not be trained
+    complaint: str = ""  # why the syncer refused its messages; shown while it waits
+    leaving: Leaving | None = None  # LearnerLeft is to be sent
+    left: bool = False  # LearnerLeft is on the tape
+    checkpointed_step: int = 0  # of the last attempt, so that a failed one is not retried at once
+    checkpointing: bool = False  # one is being stored; the next one and LearnerLeft wait for it
+    # The newest of every learner: one that joins without its own borrows another's.
     checkpoints: Mapping[str, CheckpointRecord] = field(default_factory=dict)
-    residuals: tuple[Residual, ...] = ()
-    restored: tuple[int, ...] = ()
-    earlier: tuple[SentOffer, ...] = ()
+    residuals: tuple[Residual, ...] = ()  # error feedback: coding errors that no merge contains yet
+    restored: tuple[int, ...] = ()  # positions of those whose tensors the checkpoint had
+    earlier: tuple[SentOffer, ...] = ()  # offers of past incarnations, which may still be merged
 
     @property
     def versions(self) -> tuple[int, ...]:
