@@ -110,14 +110,14 @@ services:
         PIP_EXTRA_INDEX_URL: ${PIP_EXTRA_INDEX_URL:-}
         PIP_FIND_LINKS: ${PIP_FIND_LINKS:-}
     restart: "no"
-    command: ["open", "--config", "/etc/decodiloco/run.toml", "--exist-ok"]
+    command: ["open", "/etc/decodiloco/run.toml", "--exist-ok"]
 
   syncer-1:
     <<: *spilling
-    command: ["syncer", "--config", "/etc/decodiloco/run.toml", "--id", "syncer-1"]
+    command: ["syncer", "/etc/decodiloco/run.toml", "--id", "syncer-1"]
   syncer-2:
     <<: *spilling
-    command: ["syncer", "--config", "/etc/decodiloco/run.toml", "--id", "syncer-2"]
+    command: ["syncer", "/etc/decodiloco/run.toml", "--id", "syncer-2"]
 
   # docker compose --profile mergers up -d: computes the syncer's merges with more threads.
   merger:
@@ -125,7 +125,6 @@ services:
     profiles: [mergers]
     command:
       - merger
-      - "--config"
       - /etc/decodiloco/run.toml
       - "--id"
       - m1
@@ -134,20 +133,20 @@ services:
 
   learner-a:
     <<: *spilling
-    command: ["learner", "--config", "/etc/decodiloco/run.toml", "--id", "a"]
+    command: ["learner", "/etc/decodiloco/run.toml", "--id", "a"]
   learner-b:
     <<: *spilling
-    command: ["learner", "--config", "/etc/decodiloco/run.toml", "--id", "b"]
+    command: ["learner", "/etc/decodiloco/run.toml", "--id", "b"]
   learner-c:
     <<: *spilling
-    command: ["learner", "--config", "/etc/decodiloco/run.toml", "--id", "c"]
+    command: ["learner", "/etc/decodiloco/run.toml", "--id", "c"]
   learner-d:
     <<: *spilling
-    command: ["learner", "--config", "/etc/decodiloco/run.toml", "--id", "d"]
+    command: ["learner", "/etc/decodiloco/run.toml", "--id", "d"]
 
   evaluator:
     <<: *role
-    command: ["evaluator", "--config", "/etc/decodiloco/run.toml"]
+    command: ["evaluator", "/etc/decodiloco/run.toml"]
 
   # Copies the tape to the object store, so that the run survives the loss of all NATS servers.
   archive:
@@ -208,7 +207,7 @@ services:
     command: ["status", "/etc/decodiloco/run.toml"]
   doctor:
     <<: *tool
-    command: ["doctor", "--config", "/etc/decodiloco/run.toml"]
+    command: ["doctor", "/etc/decodiloco/run.toml"]
   close:
     <<: *tool
     command: ["close", "/etc/decodiloco/run.toml"]

@@ -18,6 +18,7 @@ from pydantic import BaseModel
 from decodiloco.config import ConfigTable, HereConfig, RunConfig, TimesConfig
 from decodiloco.config import times as run_times
 from decodiloco.config.time_constraints import FIXED_CONSTRAINTS, SETTING_CONSTRAINTS
+from decodiloco.config.validation_messages import key_of
 from decodiloco.monitor.metrics.families import FAMILIES
 from replay import times as replay_times
 from replay.goodput.settings import Scenario
@@ -135,8 +136,9 @@ def commands_page() -> str:
         "# Commands\n",
         GENERATED,
         "Exit codes: 0 success, 1 a difference or a violated invariant, 2 invalid request, 3",
-        "server or store unreachable. `RUN` is a run folder, a `run.toml` or",
-        "`nats://host:port/run`; `TAPE` is one of these or a tape file.",
+        "server or store unreachable, or a crash. The first argument of a command is the run.",
+        "The default is `run.toml`; if that names no store and `decodiloco up` has run it, its",
+        "folder `runs/NAME`. `init`, `demo`, `goodput` and `simulate` take none, `diff` two.",
         "[JSON output](json.md) lists the keys of `--json`.\n",
     ]
     lines += ["`decodiloco --version` and `replay --version` print the installed version.\n"]
@@ -398,8 +400,9 @@ def _settings(path: str, table: type[ConfigTable]) -> list[str]:
             inner += _settings(f"{path}.{name}", kind)
             continue
         default = "required" if field.is_required() else f"`{_toml(field.get_default())}`"
-        allowed = _allowed(table, name)
-        rows.append(f"| `{name}` | {default} | {allowed} | {field.description} |")
+        key = key_of(name, field)
+        allowed = _allowed(table, key)
+        rows.append(f"| `{key}` | {default} | {allowed} | {field.description} |")
     head = [f"## [{path}]\n", _doc(table), ""]
     return [*head, "| setting | default | allowed | |", "|---|---|---|---|", *rows, "", *inner]
 
@@ -484,7 +487,7 @@ def _options(command: Any) -> list[str]:
             continue
         names = ", ".join(f"`{name}`" for name in (*option.opts, *option.secondary_opts))
         if option.param_type_name == "argument":
-            names = f"`{option.name.upper()}`"
+            names = f"`{option.metavar or option.name.upper()}`"
         help_text = " ".join((getattr(option, "help", None) or "").split())
         rows.append(f"| {names} | {_default(option)} | {help_text} |".replace("  ", " "))
     if not rows:

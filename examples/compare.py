@@ -78,6 +78,6 @@ def local_run(path, model):
         here = f'\n[here]\nnats = "{server.url}"\nstore = "file://{folder}/store"\n'
         config.write_text(Path(path).read_text() + here)
         decodiloco.open_run(config, model)
-        command = [sys.executable, "-m", "decodiloco", "syncer", "--config", config, "--id", "s"]
+        command = [sys.executable, "-m", "decodiloco", "syncer", config, "--id", "s"]
         stack.callback(stack.enter_context(subprocess.Popen(command)).terminate)
         yield config

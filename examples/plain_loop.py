@@ -2,7 +2,7 @@
 
 Start a NATS server, then the first learner, which opens the run; then a syncer:
 python examples/plain_loop.py examples/plain_loop.toml a        (b, c, ... from other terminals)
-decodiloco syncer --config examples/plain_loop.toml --id s
+decodiloco syncer examples/plain_loop.toml --id s
 """
 
 import sys

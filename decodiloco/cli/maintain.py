@@ -1,20 +1,29 @@
-"""The `archive` and `restore` commands. Imports are deferred to keep --help fast."""
+"""The commands that maintain a run. Imports are deferred to keep --help fast."""
 
 from __future__ import annotations
 
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, Any
 
 import typer
 
-from decodiloco.cli.options import ConfigFile, RunArgument, Settings, WaitForOpen
+from decodiloco.cli.options import (
+    ConfigArgument,
+    ConfigOption,
+    RunArgument,
+    Settings,
+    WaitForOpen,
+    find_config,
+    find_run_config,
+)
 from decodiloco.config.times import ARCHIVE_AGE_SECONDS, OPEN_WAIT_SECONDS
-from decodiloco.process.command_line import StoreEndpoint
+from decodiloco.process.command_line import DEFAULT_RUN, AsJson, StoreEndpoint
 from streams.errors import AskedWrongly
+from streams.json_text import to_json
 
 
 def archive(
-    run: RunArgument,
+    run: RunArgument = DEFAULT_RUN,
     seconds: Annotated[
         float, typer.Option(min=0.0, help="Maximum delay before an event is archived.")
     ] = ARCHIVE_AGE_SECONDS,
@@ -44,7 +53,8 @@ def archive(
 
 
 def restore(
-    config: ConfigFile,
+    run: ConfigArgument = None,
+    config: ConfigOption = None,
     keys: Annotated[
         Path | None, typer.Option(help="The run's key folder; recreates learners' consumers.")
     ] = None,
@@ -76,15 +86,109 @@ def restore(
 
     if replace and give_up:
         raise AskedWrongly("give either --replace or --give-up-lost-events, not both")
-    loaded = load_config(config, settings or ())
+    path = find_run_config(run, config)
+    loaded = load_config(path, settings or ())
     from decodiloco.local.run_folder import embedded_server
     from decodiloco.operate.restore import restore_run
 
-    with embedded_server(config.parent, loaded.here.nats, local):
+    with embedded_server(path.parent, loaded.here.nats, local):
         for line in restore_run(
             loaded,
-            config.parent,
+            path.parent,
             keys,
             "continue" if give_up else "replace" if replace else "refuse",
         ):
             typer.echo(line)
+
+
+def close(run: RunArgument = DEFAULT_RUN, store_endpoint: StoreEndpoint = None) -> None:
+    """Close a run gracefully, after one last round for each fragment."""
+    import asyncio
+
+    from decodiloco.connect.close import close_run
+    from decodiloco.connect.run_connection import resolve_run
+
+    typer.echo(asyncio.run(close_run(resolve_run(run, store_endpoint))))
+
+
+def retain(
+    run: RunArgument = DEFAULT_RUN,
+    *,
+    keep_merges: Annotated[
+        int, typer.Option(min=0, help="Keep the blobs of at least this many merges; 0 keeps all.")
+    ],
+    apply: Annotated[bool, typer.Option("--apply", help="Send the setting to the syncer.")] = False,
+    as_json: AsJson = False,
+    store_endpoint: StoreEndpoint = None,
+) -> None:
+    """Show which blobs a retention setting would delete; with --apply, set it."""
+    import asyncio
+
+    from decodiloco.connect.run_connection import resolve_run
+    from decodiloco.operate.retain import retain as retain_run
+
+    plan = asyncio.run(retain_run(resolve_run(run, store_endpoint), keep_merges, apply))
+    typer.echo(to_json(plan.as_plain()) if as_json else "\n".join(plan.lines()))
+
+
+def _key_option(role: str) -> Any:
+    return typer.Option(f"--{role}", metavar="ID", help=f"Make a key for this {role}; repeatable.")
+
+
+def keys(
+    run: ConfigArgument = None,
+    *,
+    out: Annotated[Path, typer.Option("--out", help="The folder of keys.")],
+    learners: Annotated[list[str] | None, _key_option("learner")] = None,
+    syncers: Annotated[list[str] | None, _key_option("syncer")] = None,
+    evaluators: Annotated[list[str] | None, _key_option("evaluator")] = None,
+    viewers: Annotated[list[str] | None, _key_option("viewer")] = None,
+    mergers: Annotated[list[str] | None, _key_option("merger")] = None,
+    leaves: Annotated[
+        list[str] | None,
+        typer.Option(
+            "--leaf", metavar="REGION", help="A region whose leaf server gets a key; repeatable."
+        ),
+    ] = None,
+    apply: Annotated[
+        bool,
+        typer.Option("--apply", help="Create the learners' NATS consumers; the run must be open."),
+    ] = False,
+    s3_policies: Annotated[
+        bool, typer.Option("--s3-policies", help="Print an S3 policy for each key, as JSON.")
+    ] = False,
+    settings: Settings = None,
+) -> None:
+    """Create the NATS keys of a run and the accounts file for its servers.
+
+    The first call also creates keys for the operator, syncers s1 and s2, an evaluator and a viewer.
+    A learner sends to one region: here.region, or REGION in ID@REGION. A region with a leaf key has
+    its inbox and a mirror of the tape on its own NATS server (docs/how-to/regions.md).
+    """
+    import asyncio
+
+    from decodiloco.config import load_config
+    from decodiloco.operate import keys as command
+    from streams.errors import AskedWrongly
+
+    loaded = load_config(find_config(run), settings or ())
+    wanted = [command.KeyRequest("learner", text) for text in learners or ()]
+    wanted += [command.KeyRequest("syncer", text) for text in syncers or ()]
+    wanted += [command.KeyRequest("evaluator", text) for text in evaluators or ()]
+    wanted += [command.KeyRequest("viewer", text) for text in viewers or ()]
+    wanted += [command.KeyRequest("merger", text) for text in mergers or ()]
+    wanted += [command.KeyRequest("leaf", text) for text in leaves or ()]
+    if s3_policies:
+        if wanted or apply:
+            raise AskedWrongly("--s3-policies only prints; create and apply the keys first")
+        typer.echo(to_json(command.store_policies(loaded, out), indent=1))
+        return
+    if wanted or not apply:
+        for path in command.make_keys(loaded, out, wanted):
+            typer.echo(f"{path}  (secret: give it only to its owner)")
+        typer.echo(
+            f"{out / command.ACCOUNTS_FILE}  (for the NATS servers: include it, then reload them)"
+        )
+    if apply:
+        ids = asyncio.run(command.apply_keys(loaded, out))
+        typer.echo(f"run {loaded.run.name} has consumers for {', '.join(ids) or 'no learner'}")

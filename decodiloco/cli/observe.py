@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import os
 import shlex
+import sys
 from dataclasses import asdict
 from enum import StrEnum
 from math import isnan
@@ -11,14 +13,21 @@ from typing import Annotated
 
 import typer
 
-from decodiloco.cli.options import ConfigFile, RunArgument, Settings, WaitForOpen
+from decodiloco.cli.options import (
+    ConfigArgument,
+    ConfigOption,
+    RunArgument,
+    Settings,
+    WaitForOpen,
+    find_run_config,
+)
 from decodiloco.config.times import OPEN_WAIT_SECONDS
-from decodiloco.process.command_line import AsJson, StoreEndpoint
+from decodiloco.process.command_line import DEFAULT_RUN, AsJson, StoreEndpoint
 from streams.json_text import to_json
 
 
 def status(
-    run: RunArgument,
+    run: RunArgument = DEFAULT_RUN,
     watch: Annotated[bool, typer.Option("--watch", help="Refresh every second.")] = False,
     as_json: AsJson = False,
     store_endpoint: StoreEndpoint = None,
@@ -54,7 +63,7 @@ def status(
 
 
 def exporter(
-    run: RunArgument,
+    run: RunArgument = DEFAULT_RUN,
     listen: Annotated[
         str, typer.Option(help="HOST:PORT to serve /metrics on; port 0 chooses one.")
     ] = "127.0.0.1:9464",
@@ -96,7 +105,8 @@ class TrackerName(StrEnum):
 
 
 def track(
-    run: RunArgument,
+    run: RunArgument = DEFAULT_RUN,
+    *,
     to: Annotated[TrackerName, typer.Option(help="The tracker; its package must be installed.")],
     folder: Annotated[
         Path, typer.Option("--dir", help="For cursors, and the files of TensorBoard and W&B.")
@@ -111,7 +121,7 @@ def track(
 ) -> None:
     """Send a run's losses, tokens and round times to a tracker, until the run is closed.
 
-    The x axis is the syncer's step. After a kill, the same command continues. A run whose server is
+    The x axis counts merges. After a kill, the same command continues. A run whose server is
     down is read from its archive. Servers and logins come from the tracker's own settings.
     """
     from decodiloco.connect.run_connection import resolve_run
@@ -125,18 +135,30 @@ def track(
     run_until_stopped(follower.run())
     result = follower.result
     text = (
-        f"run {result.run} up to step {result.step}: sent {result.points:,} merges and evaluations"
+        f"run {result.run} up to merge {result.step}: sent {result.points:,} merges and evaluations"
     )
     typer.echo(to_json(asdict(result)) if as_json else f"{text} to {result.where or to}")
     if to == TrackerName.TENSORBOARD and result.where and not as_json:
         typer.echo(f"view them with: tensorboard --logdir {shlex.quote(str(folder / to))}")
 
 
-def doctor(config: ConfigFile, settings: Settings = None, as_json: AsJson = False) -> None:
+def doctor(
+    run: ConfigArgument = None,
+    config: ConfigOption = None,
+    settings: Settings = None,
+    as_json: AsJson = False,
+) -> None:
     """Check the installation, time-outs, NATS server, store and permissions from this machine."""
     from decodiloco.config import load_config
 
-    loaded = load_config(config, settings or ())
+    loaded = load_config(find_run_config(run, config), settings or ())
     from decodiloco.operate.doctor import print_report, run_checks
 
     raise typer.Exit(print_report(run_checks(loaded), as_json))
+
+
+def run_replay(context: typer.Context) -> None:
+    """Becomes the command of `replay` that has this name. That package imports this one."""
+    debug = ["--debug"] if "--debug" in sys.argv else []
+    arguments = ["-m", "replay.cli", str(context.info_name), *context.args, *debug]
+    os.execv(sys.executable, [sys.executable, *arguments])

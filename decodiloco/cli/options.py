@@ -2,37 +2,33 @@
 
 from __future__ import annotations
 
+import os
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from decodiloco.process.command_line import DEFAULT_RUN, default_config, default_run, run_argument
 from streams.errors import AskedWrongly
 
 if TYPE_CHECKING:
     from decodiloco.config import Config
 
 
-def find_config(given: Path | None) -> Path:
-    """The file that --config names, or run.toml in the current folder."""
-    if given is None and not Path("run.toml").exists():
-        raise AskedWrongly("no run.toml here; write one with `decodiloco init`, or give --config")
-    return given or Path("run.toml")
-
-
-LocalConfigFile = Annotated[
-    Path | None, typer.Option("--config", help="The run's TOML file; default run.toml.")
+ConfigArgument = Annotated[
+    Path | None,
+    typer.Argument(
+        metavar="RUN", help="The run's TOML file, or a folder with a run.toml. Default: run.toml."
+    ),
 ]
+ConfigOption = Annotated[Path | None, typer.Option("--config", hidden=True)]  # released for RUN
 RunFolder = Annotated[Path | None, typer.Option("--dir", help="The run folder; default runs/NAME.")]
-ConfigFile = Annotated[Path, typer.Option("--config", help="The run's TOML file.")]
 Settings = Annotated[
     list[str] | None,
     typer.Option("--set", help="Override a setting, such as outer.lr=0.4 or here.threads=2."),
 ]
 ProcessId = Annotated[str | None, typer.Option("--id", help="Id of this process; default here.id.")]
-RunArgument = Annotated[
-    str, typer.Argument(metavar="RUN", help="A run folder, a run.toml or nats://host:port/run.")
-]
+RunArgument = Annotated[str, run_argument("A run folder, a run.toml or nats://host:port/run.")]
 WaitForOpen = Annotated[
     float,
     typer.Option(
@@ -41,7 +37,17 @@ WaitForOpen = Annotated[
 ]
 
 
-# What every process of a run does first. Imports are deferred to keep --help fast.
+def find_config(run: Path | None, option: Path | None = None) -> Path:
+    """The TOML file that RUN or --config names, or run.toml in the current folder."""
+    if run is not None and option is not None:
+        raise AskedWrongly(f"the run is named twice, as {run} and by --config {option}; give one")
+    path = run or option or default_config()
+    return path / DEFAULT_RUN if os.path.isdir(path) else path  # noqa: PTH112 (never raises)
+
+
+def find_run_config(run: Path | None, option: Path | None) -> Path:
+    """As `find_config`, for a command that needs the addresses of the run's servers."""
+    return find_config(run if run or option else Path(default_run()), option)
 
 
 def prepare_process(

@@ -6,12 +6,21 @@ from typing import Annotated
 
 import typer
 
-from decodiloco.cli.options import ConfigFile, ProcessId, Settings, WaitForOpen, prepare_process
+from decodiloco.cli.options import (
+    ConfigArgument,
+    ConfigOption,
+    ProcessId,
+    Settings,
+    WaitForOpen,
+    find_run_config,
+    prepare_process,
+)
 from decodiloco.config.times import OPEN_WAIT_SECONDS
 
 
 def learner(
-    config: ConfigFile,
+    run: ConfigArgument = None,
+    config: ConfigOption = None,
     id_: ProcessId = None,
     settings: Settings = None,
     wait_seconds: WaitForOpen = OPEN_WAIT_SECONDS,
@@ -20,27 +29,29 @@ def learner(
 
     Under `torchrun -m decodiloco learner`, all ranks together are one learner.
     """
-    loaded, process_id = prepare_process(config, settings, "learner", id_)
+    loaded, process_id = prepare_process(find_run_config(run, config), settings, "learner", id_)
     from decodiloco.training.trainer import run_learner
 
     run_learner(loaded, process_id, wait_seconds)
 
 
 def evaluator(
-    config: ConfigFile,
+    run: ConfigArgument = None,
+    config: ConfigOption = None,
     id_: Annotated[str, typer.Option("--id", help="Id of this process.")] = "evaluator",
     settings: Settings = None,
     wait_seconds: WaitForOpen = OPEN_WAIT_SECONDS,
 ) -> None:
     """Report the merged model's loss on held-out text until the run is closed."""
-    loaded, process_id = prepare_process(config, settings, "evaluator", id_)
+    loaded, process_id = prepare_process(find_run_config(run, config), settings, "evaluator", id_)
     from decodiloco.training.evaluator import run_evaluator
 
     run_evaluator(loaded, process_id, wait_seconds)
 
 
 def tokenize(
-    config: ConfigFile,
+    run: ConfigArgument = None,
+    config: ConfigOption = None,
     settings: Settings = None,
     wait_seconds: WaitForOpen = OPEN_WAIT_SECONDS,
 ) -> None:
@@ -48,7 +59,7 @@ def tokenize(
 
     Optional: learners tokenize what they miss. Afterwards they need no access to the text.
     """
-    loaded, _ = prepare_process(config, settings, "open", "opener")
+    loaded, _ = prepare_process(find_run_config(run, config), settings, "open", "opener")
     import asyncio
 
     from decodiloco.training.opened_config import opened_config
@@ -58,3 +69,39 @@ def tokenize(
     typer.echo(
         "{tokens:,} training tokens in {blocks:,} blocks, {new_blocks:,} new".format(**counts)
     )
+
+
+def syncer(
+    run: ConfigArgument = None,
+    config: ConfigOption = None,
+    id_: ProcessId = None,
+    settings: Settings = None,
+    wait_seconds: WaitForOpen = OPEN_WAIT_SECONDS,
+) -> None:
+    """Run a syncer: it leads, or stands by to take over, until the run is closed."""
+    loaded, process_id = prepare_process(find_run_config(run, config), settings, "syncer", id_)
+    from decodiloco.connect.wait_for_open import wait_for_open
+    from decodiloco.merge import kernel_loading
+    from decodiloco.process.signals import run_until_stopped
+    from decodiloco.syncer.service import run_syncer
+
+    wait_for_open(loaded, "syncer", wait_seconds)
+    kernel_loading.defer()  # a standby needs no kernels, and a leader must not wait for the JIT
+    run_until_stopped(run_syncer(loaded, process_id))
+
+
+def merger(
+    run: ConfigArgument = None,
+    config: ConfigOption = None,
+    id_: ProcessId = None,
+    settings: Settings = None,
+    wait_seconds: WaitForOpen = OPEN_WAIT_SECONDS,
+) -> None:
+    """Compute merges for the leading syncer, on any host, until the run is closed."""
+    loaded, process_id = prepare_process(find_run_config(run, config), settings, "merger", id_)
+    from decodiloco.connect.wait_for_open import wait_for_open
+    from decodiloco.merger.service import run_merger
+    from decodiloco.process.signals import run_until_stopped
+
+    wait_for_open(loaded, "merger", wait_seconds)
+    run_until_stopped(run_merger(loaded, process_id))

@@ -10,7 +10,15 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from decodiloco.cli.options import LocalConfigFile, RunFolder, Settings, find_config
+from decodiloco.cli.options import (
+    ConfigArgument,
+    ConfigOption,
+    RunFolder,
+    Settings,
+    find_config,
+    find_run_config,
+    prepare_process,
+)
 from decodiloco.config.times import CONFIG_STORE_SECONDS_MAX
 from decodiloco.process.command_line import AsJson, StoreEndpoint
 from streams.errors import AskedWrongly, Failure, Trouble
@@ -34,8 +42,8 @@ def demo(
     kill: Annotated[
         list[str] | None,
         typer.Option(
-            help="kill -9 at a syncer step: learner@40, syncer@60 or an id, b@40; or `none`. "
-            "Default: a learner after a quarter of the steps, the leading syncer after a half."
+            help="kill -9 at a merge: learner@40, syncer@60 or an id, b@40; or `none`. "
+            "Default: a learner after a quarter of the merges, the leading syncer after a half."
         ),
     ] = None,
     store: Annotated[str | None, typer.Option(help="Object store; default DIR/store.")] = None,
@@ -44,7 +52,8 @@ def demo(
         str | None, typer.Option(help="A running NATS server; default an embedded one.")
     ] = None,
     folder: Annotated[Path, typer.Option("--dir", help="The run folder.")] = Path("runs/demo"),
-    steps: Annotated[int, typer.Option(min=4, help="Number of merges in the run.")] = 150,
+    merges: Annotated[int, typer.Option(min=4, help="Number of merges in the run.")] = 150,
+    steps: Annotated[int | None, typer.Option(min=4, hidden=True)] = None,  # released for --merges
     data: Annotated[
         str | None,
         typer.Option(help="Text to train on, a glob; default Python's standard library."),
@@ -68,7 +77,7 @@ def demo(
     options = local_demo.DemoOptions(
         folder,
         learners,
-        steps,
+        steps or merges,
         tuple(kill or ()),
         data,
         store,
@@ -82,7 +91,8 @@ def demo(
 
 
 def up(
-    config: LocalConfigFile = None,
+    run: ConfigArgument = None,
+    config: ConfigOption = None,
     learners: Annotated[int, typer.Option(help="Number of learners.")] = 3,
     syncers: Annotated[int, typer.Option(help="Number of syncers: a leader and standbys.")] = 2,
     mergers: Annotated[
@@ -117,7 +127,7 @@ def up(
     size = ClusterSize(
         learners, syncers, mergers, read_trace(spot) if spot else None, ranks, page, page_port
     )
-    raise typer.Exit(local_demo.up(find_config(config), settings or (), folder, size, as_json))
+    raise typer.Exit(local_demo.up(find_config(run, config), settings or (), folder, size, as_json))
 
 
 def init(
@@ -163,7 +173,8 @@ def _create(path: Path, text: str) -> bool:
 
 
 def show_config(
-    config: LocalConfigFile = None,
+    run: ConfigArgument = None,
+    config: ConfigOption = None,
     settings: Settings = None,
     folder: RunFolder = None,
     offline: Annotated[bool, typer.Option("--offline", help="Do not read the store.")] = False,
@@ -185,7 +196,7 @@ def show_config(
     if schema:
         typer.echo(to_json(config_schema(), indent=None if as_json else 1))
         return
-    path, overrides = find_config(config), settings or ()
+    path, overrides = find_config(run, config), settings or ()
     file = read_tables(path)
     loaded, _ = local_config(file, str(path), overrides, folder)
     opened, note = (None, "the store was not read") if offline else _find_opening(loaded)
@@ -214,6 +225,7 @@ def _find_opening(config: Config) -> tuple[RunConfig | None, str]:
 
 
 def _lines(settings: Sequence[Setting], has_source: bool) -> Iterator[str]:
+    from decodiloco.config.table import setting_name
     from decodiloco.config.training import FITTED_KEYS
 
     width = max(len(setting.key) for setting in settings)
@@ -224,9 +236,25 @@ def _lines(settings: Sequence[Setting], has_source: bool) -> Iterator[str]:
             default = "fits the model"
         elif has_source and name in _DECODER_KEYS:
             default, value = "-", "unused with model.from"
-        line = f"{each.key:{width}}  {each.origin:7}  {default:23}  {value}"
+        line = f"{setting_name(each.key):{width}}  {each.origin:7}  {default:23}  {value}"
         yield f"{line}  CONFLICT: the run has {_text(each.opened)}" if each.conflict else line
 
 
 def _text(value: object) -> str:
     return "-" if value is None else to_json(value)
+
+
+def open_(
+    run: ConfigArgument = None,
+    config: ConfigOption = None,
+    settings: Settings = None,
+    exist_ok: Annotated[
+        bool, typer.Option("--exist-ok", help="Succeed if the run is open with the same config.")
+    ] = False,
+) -> None:
+    """Open a run: store the config's model as version 0 and write the first event. Run it once."""
+    loaded, _ = prepare_process(find_run_config(run, config), settings, "open", "opener")
+    from decodiloco.training.opening import open_built_in_run
+
+    open_built_in_run(loaded, exist_ok)
+    typer.echo(f"run {loaded.run.name} is open; learners may join")

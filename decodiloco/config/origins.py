@@ -11,6 +11,7 @@ from decodiloco.config.overrides import apply_override
 from decodiloco.config.recipe import with_recipe
 from decodiloco.config.resolving import OUTER_KEYS, flatten
 from decodiloco.config.settings import Config, HereConfig, RunConfig
+from decodiloco.config.table import STORED_KEYS
 from decodiloco.config.training import FITTED_KEYS
 from streams.address import strip_credentials
 
@@ -38,8 +39,8 @@ def list_settings(
         apply_override(overridden, override)
     given = flatten(config.model_dump(mode="json", exclude_unset=True))
     origins: dict[str, Origin] = dict.fromkeys(given, "auto")  # the addresses that `up` chooses
-    origins.update({key: "file" for key in flatten(file) if key in given})
-    origins.update({key: "--set" for key in flatten(overridden) if key in given})
+    origins.update({key: "file" for key in _stored_keys(file) if key in given})
+    origins.update({key: "--set" for key in _stored_keys(overridden) if key in given})
     stored = flatten(opened.model_dump(mode="json"), "run.") if opened else {}
     defaults, fitted = _defaults(), _fitted_keys(config.run)
     recipe = flatten(with_recipe(config.run).model_dump(mode="json"), "run.")
@@ -63,6 +64,10 @@ def list_settings(
 def redacted_text(text: str) -> str:
     """A message without the credentials of the addresses in it."""
     return re.sub(r"\w+://\S+", lambda found: _redacted("", found[0]), text)
+
+
+def _stored_keys(tables: Mapping[str, Any]) -> list[str]:
+    return [STORED_KEYS.get(key, key) for key in flatten(tables)]
 
 
 def _defaults() -> dict[str, Any]:

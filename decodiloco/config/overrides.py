@@ -6,6 +6,7 @@ import tomllib
 from typing import Any
 
 from decodiloco.config.settings import Config
+from decodiloco.config.table import STORED_KEYS
 from decodiloco.config.validation_messages import takes_text
 from decodiloco.errors import ConfigInvalid
 from streams.address import strip_credentials
@@ -30,6 +31,10 @@ def apply_override(tables: dict[str, Any], setting: str) -> None:
             raise ConfigInvalid(
                 f"--set {strip_credentials(setting)!r}: {key} is a value, not a table"
             )
+    for spellings in STORED_KEYS.items():  # either spelling overrides the other
+        if ".".join(keys) in spellings:
+            for spelling in spellings:
+                table.pop(spelling.rpartition(".")[2], None)
     table[keys[-1]] = value
 
 

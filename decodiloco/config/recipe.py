@@ -23,7 +23,7 @@ FRAGMENTS, INNER_STEPS = 6, 12
 
 LONG_STEPS_MIN = 1500  # from here on, merging twice as often gains less than 1 %
 SHORT_RUN: Mapping[str, Any] = {
-    # Half of both, so that a learner takes as many steps until `end.steps`.
+    # Half of both, so that a learner takes as many steps until `end.merges`.
     "fragments": FRAGMENTS // 2,
     "inner_steps": INNER_STEPS // 2,
     # Their defaults follow H and P, and would double their cost.

@@ -10,7 +10,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from decodiloco.config.settings import Config, RunConfig
-from decodiloco.config.table import STORED
+from decodiloco.config.table import STORED, setting_name
 from decodiloco.errors import ConfigDiffers
 
 RELEASED_VALUES: Mapping[str, Any] = {
@@ -41,7 +41,7 @@ def first_difference(ours: RunConfig, opened: RunConfig) -> str | None:
             advice = "every config of a run must list its regions"
         elif key == "retention.keep_merges":
             advice = "leave it out, and change it with `decodiloco retain`"
-        return f"run.{key} is {here!r} here and {there!r} in the run; {advice}"
+        return f"{setting_name(f'run.{key}')} is {here!r} here and {there!r} in the run; {advice}"
     return None
 
 
@@ -59,7 +59,7 @@ def folder_differences(existing: Config, requested: Config) -> list[str]:
     so `RELEASED_VALUES` are left to the comparison with the opening.
     """
     found = [
-        (f"run.{key}", here, there)
+        (setting_name(f"run.{key}"), here, there)
         for key, here, there in _differences(requested.run, existing.run)
         if key not in RELEASED_VALUES
     ]

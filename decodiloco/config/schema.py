@@ -18,4 +18,6 @@ def config_schema() -> dict[str, Any]:
             if setting.get("default", "") is None:  # TOML has no null
                 del setting["default"]
                 setting["anyOf"].remove({"type": "null"})
+    end = tables["EndConfig"]["properties"]
+    end["steps"] = {**end["merges"], "description": "The released name of `merges`."}
     return {"$schema": "http://json-schema.org/draft-07/schema#", **schema, "title": "run.toml"}

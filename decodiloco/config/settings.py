@@ -9,7 +9,7 @@ from __future__ import annotations
 from typing import Annotated, Literal
 
 from blake3 import blake3
-from pydantic import Field, field_validator, model_validator
+from pydantic import AliasChoices, Field, field_validator, model_validator
 
 from decodiloco.config.run_times import TimesConfig
 from decodiloco.config.table import (
@@ -200,7 +200,11 @@ class CodecsConfig(ConfigTable):
 class EndConfig(ConfigTable):
     """When the run ends; without a limit it ends with `decodiloco close`."""
 
-    steps: WholePositive | None = Field(None, description="End after this many merges.")
+    steps: WholePositive | None = Field(
+        None,
+        validation_alias=AliasChoices("merges", "steps"),
+        description="End after this many merges.",
+    )
     tokens: WholePositive | None = Field(None, description="End after this many trained tokens.")
 
 

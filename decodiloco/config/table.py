@@ -14,6 +14,14 @@ FLOAT32_MAX = 3.4e38
 STORED = "stored"
 """The validation context for the settings of a run that is open already."""
 
+STORED_KEYS = {"run.end.merges": "run.end.steps"}
+"""Settings whose released name differs. Openings and `--json` keep it; configs may use either."""
+
+
+def setting_name(key: str) -> str:
+    """The name that users read for a stored dotted key."""
+    return next((name for name, stored in STORED_KEYS.items() if stored == key), key)
+
 
 class ConfigTable(BaseModel):
     """A table of the config: frozen; unknown keys are refused."""

@@ -221,7 +221,7 @@ CONFIG_STORE_SECONDS_MAX = Timeout(
 PORT_CHECK_SECONDS = Timeout(1.0, "a local port to answer", "the port counts as free")
 FADED_SECONDS = Timeout(2.0, "a heartbeat, on the demo's screen", "the lane is dimmed")
 PROGRESS_LOG_SECONDS = Timeout(4.0, "the next progress line without a terminal", "a line")
-KILL_POLL_SECONDS = Timeout(0.02, "the step of a planned kill", "another look")
+KILL_POLL_SECONDS = Timeout(0.02, "the merge of a planned kill", "another look")
 KILL_TARGET_SECONDS_MAX = Timeout(
     20.0, "a process to kill", "the request is invalid: there is none"
 )

@@ -7,7 +7,8 @@ from collections.abc import Iterator, Sequence
 from difflib import SequenceMatcher
 from typing import Any, cast, get_args
 
-from pydantic import BaseModel, ValidationError
+from pydantic import AliasChoices, BaseModel, ValidationError
+from pydantic.fields import FieldInfo
 
 from streams.sanitize import sanitize
 from streams.subjects import NAME_RULE
@@ -63,7 +64,10 @@ def _spelling_hint(kind: str, value: Any) -> str:
 
 
 def _unknown_setting_message(loc: Sequence[Any], root: type[BaseModel], is_table: bool) -> str:
-    known = sorted(_table_at(loc[:-1], root).model_fields)
+    fields = _table_at(loc[:-1], root).model_fields
+    known = sorted(key_of(name, field) for name, field in fields.items())
+    if loc[-1] in fields:  # the released name, beside today's
+        return f"another name of {key_of(loc[-1], fields[loc[-1]])}; give only one of them"
     near = nearest_paths(root, tuple(map(str, loc)), is_table)
     hint = f"did you mean {' or '.join(near)}?" if near else f"known are {', '.join(known)}"
     return f"no such setting; {hint}"
@@ -105,11 +109,17 @@ def _table_at(keys: Sequence[Any], root: type[BaseModel]) -> type[BaseModel]:
 # The full paths of all settings and tables, and the nearest ones to a path that does not exist.
 
 
+def key_of(name: str, field: FieldInfo) -> str:
+    """The key of a field in a TOML file."""
+    alias = field.validation_alias
+    return str(alias.choices[0]) if isinstance(alias, AliasChoices) else name
+
+
 def key_paths(table: type[BaseModel], prefix: KeyPath = ()) -> Iterator[tuple[KeyPath, Any]]:
     """Path and type of everything in a table and the tables below it."""
     for name, field in table.model_fields.items():
         annotation: Any = field.annotation
-        yield (*prefix, name), annotation
+        yield (*prefix, key_of(name, field)), annotation
         if _is_table(annotation):
             yield from key_paths(annotation, (*prefix, name))
 
@@ -122,7 +132,7 @@ def takes_text(root: type[BaseModel], path: Sequence[str]) -> bool:
 
 
 def nearest_paths(root: type[BaseModel], path: KeyPath, is_table: bool) -> list[str]:
-    """The best matches in all tables, as `run.end.steps` or `[run.outer]`; none if all are far.
+    """The best matches in all tables, as `run.end.merges` or `[run.outer]`; none if all are far.
 
     Of equally similar names, those of the same kind win, then those in the same table.
     """

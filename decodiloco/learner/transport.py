@@ -133,7 +133,7 @@ class Transport:
         return (
             self._inbox_error
             or self.core.state.complaint
-            or ("no syncer has admitted it yet; start one with `decodiloco syncer --config ...`")
+            or ("no syncer has admitted it yet; start one with `decodiloco syncer --id ID`")
         )
 
     async def fetch(self, jobs: list[FetchJob] | list[FetchCheckpointJob]) -> list[Result | None]:

@@ -192,7 +192,7 @@ class LocalCluster:
         state = progress.state
         if state.position > 1:
             self._display.note(
-                f"continuing run {state.run} at step {state.step} (position {state.position})"
+                f"continuing run {state.run} at merge {state.step} (position {state.position})"
             )
         progress.leader = None
 

@@ -184,7 +184,7 @@ def run_cluster(
     if not is_complete or progress is None:
         step = progress.state.step if progress else 0
         with suppress(OSError):  # the terminal may be gone
-            print(f"stopped at step {step}; run the same command to continue", file=sys.stderr)
+            print(f"stopped at merge {step}; run the same command to continue", file=sys.stderr)
         return None
     summary = summarize(progress, str(folder))
     write_summary(folder, summary)
@@ -349,7 +349,7 @@ def next_commands(
         f"{replay} watch {folder}": "see the run in a browser",
         f"{replay} verify {folder}": "recompute every merge from the stored deltas",
         f"{replay} show {folder}": "print the recorded events",
-        f"{replay} state {folder} --step {middle} -o m.safetensors": "write the model at this step",
+        f"{replay} state {folder} --merge {middle} -o m.safetensors": "write the model as of then",
     }
     if with_export:
         commands[f"{replay} export {folder} -o model"] = "write a Hugging Face folder"
@@ -372,9 +372,9 @@ def _loss_lines(summary: Mapping[str, Any]) -> list[str]:
         return [line]
     return [
         f"held-out loss of the merged model ROSE: {first:.3f} at the start, best {best:.3f} at "
-        f"step {step}, {last:.3f} at the end",
-        "  it overfits or diverges: use more text, fewer steps or a lower training.lr",
-        f"  the best model: replay state {summary['dir']} --step {step} -o best.safetensors",
+        f"merge {step}, {last:.3f} at the end",
+        "  it overfits or diverges: use more text, fewer merges or a lower training.lr",
+        f"  the best model: replay state {summary['dir']} --merge {step} -o best.safetensors",
     ]
 
 
@@ -392,7 +392,7 @@ def _end_lines(summary: Mapping[str, Any]) -> list[str]:
 def _kill_lines(summary: Mapping[str, Any]) -> list[str]:
     if not summary["kills"]:
         return []  # kills from outside are not on the tape
-    kills = ", ".join(f"{kill['target']} at step {kill['step']}" for kill in summary["struck"])
+    kills = ", ".join(f"{kill['target']} at merge {kill['step']}" for kill in summary["struck"])
     lines = [f"killed with kill -9: {kills}"]
     if summary["takeover_seconds"] is not None:
         lines.append(f"a standby syncer took over within {summary['takeover_seconds']:.1f} s")

@@ -175,8 +175,8 @@ def _learner_table(report: StatusReport) -> Table:
 
 def _step_text(report: StatusReport) -> str:
     if report["phase"] != "open":
-        return f"step {report['step']} ({report['phase']})"
-    return f"step {report['step']}" + (f" of {report['end_steps']}" if report["end_steps"] else "")
+        return f"merge {report['step']} ({report['phase']})"
+    return f"merge {report['step']}" + (f" of {report['end_steps']}" if report["end_steps"] else "")
 
 
 def _progress_bar(report: StatusReport) -> str:

@@ -61,7 +61,7 @@ class KillInjector:
         if pid is None:
             raise Disagreement(f"kill of {target}: the process ended just before the kill")
         self._progress.record_kill(target, asyncio.get_running_loop().time())
-        self._note(f"kill -9 {target} (pid {pid}) at step {self._progress.state.step}")
+        self._note(f"kill -9 {target} (pid {pid}) at merge {self._progress.state.step}")
 
     async def _wait_for_target(self, kill: Kill) -> str:
         await _wait_until(
@@ -71,7 +71,7 @@ class KillInjector:
         target = self._target(kill)
         if target is None:
             raise AskedWrongly(
-                f"kill {kill.target}@{kill.step}: no such process was running at step "
+                f"kill {kill.target}@{kill.step}: no such process was running at merge "
                 f"{self._progress.state.step}"
             )
         return target

@@ -45,7 +45,7 @@ def parse_kill(text: str, end_steps: int) -> Kill:
         raise ConfigInvalid(f"--kill {text!r}: write it as learner@40, syncer@60 or an id, b@40")
     kill = Kill(match[1], int(match[2]))
     if kill.step >= end_steps:
-        raise ConfigInvalid(f"--kill {text}: the run ends at step {end_steps}; use an earlier step")
+        raise ConfigInvalid(f"--kill {text}: the run ends at merge {end_steps}; use an earlier one")
     return kill
 
 
@@ -166,7 +166,7 @@ def page_process(folder: str, port: int | None) -> ProcessSpec:
 
 
 def opener_process(folder: str) -> ProcessSpec:
-    return ProcessSpec("open", "open", "decodiloco.cli", ("open", "--config", f"{folder}/run.toml"))
+    return ProcessSpec("open", "open", "decodiloco.cli", ("open", f"{folder}/run.toml"))
 
 
 def _learner_process(folder: str, id_: str, ranks: int) -> ProcessSpec:
@@ -177,7 +177,7 @@ def _learner_process(folder: str, id_: str, ranks: int) -> ProcessSpec:
 
 
 def _command_process(command: str, folder: str, name: str, id_: str) -> ProcessSpec:
-    arguments: tuple[str, ...] = (command, "--config", f"{folder}/run.toml")
+    arguments: tuple[str, ...] = (command, f"{folder}/run.toml")
     if command != "evaluator":
         arguments = (*arguments, "--id", id_)
     return ProcessSpec(name, id_, "decodiloco.cli", arguments)

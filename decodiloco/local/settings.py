@@ -38,7 +38,7 @@ def demo_tables(
             "outer": {"momentum": 0.5},
             "times": {"lost_seconds": 5.0},
             "retention": {"keep_merges": 0},  # so that `replay verify` can check every merge
-            "end": {"steps": steps},
+            "end": {"merges": steps},
             "model": {"layers": 4, "width": 128, "heads": 4, "context": 64},
             "training": training,
         },

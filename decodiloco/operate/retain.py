@@ -55,7 +55,7 @@ class RetentionPlan:
         """The plan as text."""
         before = _format_merges(self.keep_merges_before)
         yield (
-            f"run {self.run} at step {self.step}, position {self.position}: keeps {before}, "
+            f"run {self.run} at merge {self.step}, position {self.position}: keeps {before}, "
             f"replayable from position {self.horizon or 1}; {self.blobs:,} blobs, "
             f"{_format_size(self.bytes)}"
         )

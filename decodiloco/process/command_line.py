@@ -8,19 +8,57 @@ from __future__ import annotations
 import os
 import sys
 import traceback
+from pathlib import Path
 from typing import Annotated, Any
 
 import typer
 
-from streams.errors import Failure
+from streams.errors import AskedWrongly, Failure
 from streams.sanitize import sanitize_lines
 
 INTERRUPTED = 130  # the shell's code for SIGINT
+DEFAULT_RUN = "run.toml"
 
 AsJson = Annotated[bool, typer.Option("--json", help="One JSON object as the last line of stdout.")]
 StoreEndpoint = Annotated[
     str | None, typer.Option("--store-endpoint", metavar="URL", help="S3 endpoint, if not AWS.")
 ]
+
+
+def default_config() -> Path:
+    """run.toml in the current folder. Raises AskedWrongly if there is none."""
+    if not Path(DEFAULT_RUN).exists():
+        raise AskedWrongly(
+            "no run.toml here; name the run as the first argument, or write one with "
+            "`decodiloco init`"
+        )
+    return Path(DEFAULT_RUN)
+
+
+def default_run() -> str:
+    """The run of a command that names none.
+
+    The run.toml of `decodiloco init` has no addresses: `up` chooses them, and writes them into the
+    run's folder. That folder is then the run.
+    """
+    from decodiloco.config.loading import read_tables
+
+    match read_tables(default_config()):
+        case {"here": {"store": _}}:
+            pass
+        case {"run": {"name": str(name)}} if os.path.isfile(f"runs/{name}/{DEFAULT_RUN}"):  # noqa: PTH113
+            return f"runs/{name}"
+    return DEFAULT_RUN
+
+
+def run_argument(text: str) -> Any:
+    """The first argument of a command, whose default must be DEFAULT_RUN."""
+
+    def find(context: typer.Context, parameter: typer.CallbackParam, run: str) -> str:
+        source = context.get_parameter_source(str(parameter.name))
+        return default_run() if source and source.name == "DEFAULT" else run
+
+    return typer.Argument(metavar="RUN", help=text, callback=find)
 
 
 def examples(*lines: str) -> str:

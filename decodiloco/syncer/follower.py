@@ -109,9 +109,7 @@ async def catch_up(backends: Backends) -> RunState:
     """The state at the tape's end, folded from the newest usable snapshot or the start."""
     first = await backends.tape.read(0, 1)
     if not first or not isinstance(first[0].event, RunOpened):
-        raise AskedWrongly(
-            f"run {backends.tape.run} is not opened yet: `decodiloco open --config run.toml` first"
-        )
+        raise AskedWrongly(f"run {backends.tape.run} is not opened yet: `decodiloco open` first")
     opening = await asyncio.to_thread(read_opening, backends.store, first[0].event)
     last = await backends.tape.last()
     check_rules(first[0].event.rules, f"run {backends.tape.run}")

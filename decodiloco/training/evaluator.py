@@ -161,7 +161,7 @@ class Evaluator:
         inbox = self._backends.inboxes[self._config.here.region]
         await self._retry(lambda: inbox.send(message))
         schedule.reported.add(model.step)
-        self._log.info("evaluated", step=model.step, tokens=model.tokens, loss=round(loss, 4))
+        self._log.info("evaluated", merge=model.step, tokens=model.tokens, loss=round(loss, 4))
 
     async def _catch_up(self) -> None:
         """Waits until all current records are folded."""
@@ -205,7 +205,7 @@ class Evaluator:
                     await self._new_record.wait()
         except TimeoutError:
             raise Trouble(
-                f"run {self._config.run.name}: the last evaluation (step {schedule.newest.step}) "
+                f"run {self._config.run.name}: the last evaluation (merge {schedule.newest.step}) "
                 f"was not admitted within {EVALUATION_RECORDED_SECONDS_MAX:.0f} s; is a syncer "
                 "running?"
             ) from None

@@ -45,7 +45,7 @@ run: |
     )
   fi
   trap stopping=1 TERM
-  "${launcher[@]}" learner --config run.toml --id "$LEARNER" \
+  "${launcher[@]}" learner run.toml --id "$LEARNER" \
     --set here.device=cuda --set here.threads=8
   code=$?
   [ -z "$stopping" ] || exit 143

@@ -43,13 +43,13 @@ trap 'wait; exit 143' TERM
 
 # Some versions of SLURM before 23.11 do not pass --cpus-per-task on to srun.
 srun --cpus-per-task="$cpus" --kill-on-bad-exit=0 --wait=60 "${launcher[@]}" learner \
-  --config "$run" --id "learner-$SLURM_ARRAY_TASK_ID" --set "here.threads=$OMP_NUM_THREADS" &
+  "$run" --id "learner-$SLURM_ARRAY_TASK_ID" --set "here.threads=$OMP_NUM_THREADS" &
 wait $! || code=$?
 wait # the first wait also ends with a signal
 
 # torchrun exits with 1 whatever went wrong. doctor exits with 3 while NATS or the store fail.
 if [[ -z $stopping && ${launcher[0]} == torchrun ]] && ((code == 1 && SECONDS < 600)); then
-  decodiloco doctor --config "$run" || code=$?
+  decodiloco doctor "$run" || code=$?
 fi
 
 # 0: the run is closed. 2: usage error. 1: damaged data, or any failure under torchrun; if that

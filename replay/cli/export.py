@@ -10,8 +10,15 @@ from typing import Annotated
 
 import typer
 
-from decodiloco.process.command_line import AsJson, StoreEndpoint
-from replay.cli.options import StoreOption, TapeArgument, print_json, print_note
+from decodiloco.process.command_line import DEFAULT_RUN, AsJson, StoreEndpoint
+from replay.cli.options import (
+    MergeOption,
+    StepOption,
+    StoreOption,
+    TapeArgument,
+    print_json,
+    print_note,
+)
 from replay.progress import progress
 from streams.errors import AskedWrongly
 
@@ -34,9 +41,11 @@ class WeightDtype(StrEnum):
 
 
 def export(
-    place: TapeArgument,
+    place: TapeArgument = DEFAULT_RUN,
+    *,
     output: Annotated[Path, typer.Option("-o", "--output", help="A new or empty folder.")],
-    step: Annotated[int | None, typer.Option(min=0, help="After this merge; 0: opening.")] = None,
+    merge: MergeOption = None,
+    step: StepOption = None,
     position: Annotated[
         int | None, typer.Option("--at", min=1, metavar="POSITION", help="After this position.")
     ] = None,
@@ -62,7 +71,7 @@ def export(
     from replay.tape.source import find_source
 
     shard_bytes_max = _parse_size(max_shard_size)
-    moment = parse_moment(position, step, None, None)
+    moment = parse_moment(position, step if merge is None else merge, None, None)
     source = find_source(place, store, store_endpoint)
     print_note(source.note)
     with progress("folding") as report_progress:
@@ -79,7 +88,7 @@ def export(
         fields = {"dir": str(output), "architecture": architecture, "dtype": dtype.value}
         print_json({**state.origin, **fields, "bytes": size_bytes, "files": files})
         return
-    print(f"run {state.run} at step {state.step}, {state.tokens:,} tokens trained")
+    print(f"run {state.run} at merge {state.step}, {state.tokens:,} tokens trained")
     print(f"{architecture} written to {output}: {size_bytes / 1e6:,.1f} MB in {dtype.value}")
 
 

@@ -10,6 +10,8 @@ from typing import Annotated
 
 import typer
 
+from decodiloco.process.command_line import run_argument
+from streams.errors import AskedWrongly
 from streams.json_text import to_json
 
 TAPE_HELP = "A run folder, run.toml, nats://host:port/run, tape file, or archive: s3://bucket/run."
@@ -17,8 +19,17 @@ RUN_HELP = "A live run: a run folder, its run.toml, or nats://host:port/run."
 STORE_HELP = "Blob store to use instead of the one on the tape: file:///folder or s3://bucket."
 THREADS_MAX = 256
 
-TapeArgument = Annotated[str, typer.Argument(metavar="TAPE", help=TAPE_HELP)]
+TapeArgument = Annotated[str, run_argument(TAPE_HELP)]
+LiveRunArgument = Annotated[str, run_argument(RUN_HELP)]
+MergeOption = Annotated[int | None, typer.Option(min=0, help="After this merge; 0: opening.")]
+StepOption = Annotated[int | None, typer.Option(min=0, hidden=True)]  # released for --merge
 StoreOption = Annotated[str | None, typer.Option("--store", metavar="URL", help=STORE_HELP)]
+
+
+def refuse_options(why: str, given: Mapping[str, object]) -> None:
+    """Raises AskedWrongly if any of these options, by name, has a value."""
+    if names := [name for name, value in given.items() if value is not None and value is not False]:
+        raise AskedWrongly(f"{', '.join(names)}: {why}")
 
 
 def print_note(text: str) -> None:

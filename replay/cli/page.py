@@ -9,15 +9,32 @@ from typing import Annotated
 
 import typer
 
-from decodiloco.process.command_line import AsJson, StoreEndpoint
-from replay.cli.options import StoreOption, TapeArgument, print_json, print_note
+from decodiloco.process.command_line import DEFAULT_RUN, AsJson, StoreEndpoint
+from replay.cli.options import (
+    StoreOption,
+    TapeArgument,
+    print_json,
+    print_note,
+    refuse_options,
+)
 from replay.progress import progress
+
+LOOPBACK = "127.0.0.1"
 
 
 def watch(
-    place: TapeArgument,
+    place: TapeArgument = DEFAULT_RUN,
     at: Annotated[
-        int | None, typer.Option(min=1, metavar="POSITION", help="Open the page at this position.")
+        list[int] | None,
+        typer.Option(
+            min=1,
+            metavar="POSITION",
+            help="Open the page at this position. With -o: repeatable; the file includes each.",
+        ),
+    ] = None,
+    output: Annotated[
+        Path | None,
+        typer.Option("-o", "--output", help="Serve nothing: write the page as one HTML file."),
     ] = None,
     port: Annotated[
         int | None,
@@ -25,7 +42,7 @@ def watch(
     ] = None,
     host: Annotated[
         str, typer.Option(help="Address to listen on. Any but loopback implies --token.")
-    ] = "127.0.0.1",
+    ] = LOOPBACK,
     token: Annotated[
         bool, typer.Option("--token", help="Require a random token, printed in the address.")
     ] = False,
@@ -36,7 +53,17 @@ def watch(
     """Serve a page that shows a run, live and at any earlier position, until stopped.
 
     It only reads the run. A long tape gets an index, TAPE.index, which may be deleted at any time.
+
+    The file of -o needs no network. Its slider stops at merges and notable events: as many as fit
+    into 200 kB.
     """
+    if output is not None:
+        server = {"--port": port, "--host": host != LOOPBACK, "--token": token}
+        refuse_options("not with -o, which starts no server", server)
+        report(
+            place, output=output, at=at, store=store, store_endpoint=store_endpoint, as_json=as_json
+        )
+        return
     from decodiloco.process.signals import run_until_stopped
     from replay.page.feeds import find_source_now
     from replay.page.indexed_run import shell_arguments
@@ -45,7 +72,8 @@ def watch(
 
     find = partial(find_source_now, place, store, store_endpoint)
     source, listener = find(), listen(host, port, token)
-    url = listener.url + (f"#at={at}" if at else "")
+    position = at[-1] if at else None
+    url = listener.url + (f"#at={position}" if position else "")
 
     async def serve() -> None:
         watcher = RunWatcher(find, shell_arguments(place, store, store_endpoint), print_note)
@@ -54,7 +82,7 @@ def watch(
                 print_json({"url": url, "run": source.run})
             else:
                 print(f"run {source.run}: {url}  (Ctrl-C stops the page)", flush=True)
-            await watcher.follow(source, at)
+            await watcher.follow(source, position)
 
     gc.freeze()  # a full collection of the imported modules would stall a move of the slider
     with listener.socket:
@@ -62,7 +90,8 @@ def watch(
 
 
 def report(
-    place: TapeArgument,
+    place: TapeArgument = DEFAULT_RUN,
+    *,
     output: Annotated[Path, typer.Option("-o", "--output", help="The HTML file.")],
     at: Annotated[
         list[int] | None,
@@ -76,10 +105,7 @@ def report(
     store_endpoint: StoreEndpoint = None,
     as_json: AsJson = False,
 ) -> None:
-    """Write the page of `replay watch` with its data into one file that needs no network.
-
-    Its slider stops at merges and notable events: as many as fit into 200 kB.
-    """
+    """The same as `replay watch -o`."""
     import asyncio
 
     from replay.page.bundle import Bundle, make_bundle

@@ -7,8 +7,13 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from decodiloco.process.command_line import AsJson, StoreEndpoint
-from replay.cli.options import StoreOption, TapeArgument, print_json, print_note
+from decodiloco.process.command_line import DEFAULT_RUN, AsJson, StoreEndpoint
+from replay.cli.options import (
+    StoreOption,
+    TapeArgument,
+    print_json,
+    print_note,
+)
 from replay.progress import progress
 
 if TYPE_CHECKING:
@@ -19,7 +24,7 @@ if TYPE_CHECKING:
 
 
 def retrain(
-    place: TapeArgument,
+    place: TapeArgument = DEFAULT_RUN,
     data: Annotated[
         str | None,
         typer.Option(metavar="GLOB", help="The run's training text, if it has moved."),

@@ -9,8 +9,14 @@ from typing import Annotated
 
 import typer
 
-from decodiloco.process.command_line import AsJson, StoreEndpoint
-from replay.cli.options import StoreOption, TapeArgument, print_json, print_note
+from decodiloco.process.command_line import DEFAULT_RUN, AsJson, StoreEndpoint
+from replay.cli.options import (
+    StoreOption,
+    TapeArgument,
+    print_json,
+    print_note,
+    refuse_options,
+)
 from replay.progress import progress
 from streams.errors import AskedWrongly
 
@@ -22,29 +28,57 @@ class TableName(StrEnum):
     OFFERS = "offers"
     LEARNERS = "learners"
     EVALUATIONS = "evaluations"
+    TRACE = "trace"
 
 
 def table(
-    place: TapeArgument,
-    output: Annotated[Path, typer.Option("-o", "--output", help="A .csv or .parquet file.")],
+    place: TapeArgument = DEFAULT_RUN,
+    *,
+    output: Annotated[
+        Path,
+        typer.Option(
+            "-o", "--output", help="A .csv or .parquet file; a trace is .json or .json.gz."
+        ),
+    ],
     what: Annotated[TableName, typer.Option(help="What a row is.")] = TableName.MERGES,
     norms: Annotated[
         bool, typer.Option("--norms", help="For offers: read the deltas' norms from the store.")
     ] = False,
+    first: Annotated[
+        int | None, typer.Option("--from", min=1, help="For a trace: first position.")
+    ] = None,
+    last: Annotated[
+        int | None, typer.Option("--to", min=1, help="For a trace: last position.")
+    ] = None,
     store: StoreOption = None,
     store_endpoint: StoreEndpoint = None,
     as_json: AsJson = False,
 ) -> None:
-    """Write a run's merges, offers, learners or evaluations as CSV or Parquet.
+    """Write a run's merges, offers, learners or evaluations as CSV or Parquet, or a trace.
 
     In CSV, text that a spreadsheet would take for a formula gets a leading apostrophe. Parquet has
     the unchanged values. The columns are listed in docs/how-to/tables-and-trackers.md.
+
+    A trace is a timeline for Perfetto: a track of rounds for each fragment, a track of incarnations
+    and offers for each learner, and an arrow from each contribution to its merge.
     """
     from replay.tables.write import write_table
     from replay.tape.source import SinglePass, find_source
 
     if norms and what != TableName.OFFERS:
         raise AskedWrongly("--norms fills columns of the offers; add --what offers")
+    if what == TableName.TRACE:
+        refuse_options("a trace reads no blobs", {"--store": store})
+        trace(
+            place,
+            output=output,
+            first=first or 1,
+            last=last,
+            store_endpoint=store_endpoint,
+            as_json=as_json,
+        )
+        return
+    refuse_options("only with --what trace", {"--from": first, "--to": last})
     source = find_source(place, store, store_endpoint)
     print_note(source.note)
     with progress("reading") as report_progress:
@@ -58,18 +92,15 @@ def table(
 
 
 def trace(
-    place: TapeArgument,
+    place: TapeArgument = DEFAULT_RUN,
+    *,
     output: Annotated[Path, typer.Option("-o", "--output", help="A .json or .json.gz file.")],
     first: Annotated[int, typer.Option("--from", min=1, help="First position.")] = 1,
     last: Annotated[int | None, typer.Option("--to", min=1, help="Last position.")] = None,
     store_endpoint: StoreEndpoint = None,
     as_json: AsJson = False,
 ) -> None:
-    """Write a run as a timeline for Perfetto.
-
-    It has a track of rounds for each fragment, a track of incarnations and offers for each learner,
-    and an arrow from each contribution to its merge.
-    """
+    """The same as `replay table --what trace`."""
     from replay.tables.write import write_trace
     from replay.tape.source import SinglePass, find_source
 

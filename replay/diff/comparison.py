@@ -39,7 +39,7 @@ def summarize_state(state: RunState) -> StateSummary:
     """One line each for the run, its versions, its digest, every round and every learner."""
     lines = {
         "run": (
-            f"step {state.step}, {format_count(state.tokens)} tokens trained, fence {state.fence}"
+            f"merge {state.step}, {format_count(state.tokens)} tokens trained, fence {state.fence}"
             + (f", led by {state.leader}" if state.leader else "")
             + _format_closing(state)
         ),

@@ -78,7 +78,7 @@ def _format_side(side: ComparedTape) -> str:
     loss = "" if side.loss is None else f", loss {side.loss:.4f}"
     closed = ", closed" if side.closed else ""
     return (
-        f"run {side.run}, {_format_event_count(side.event_count)}, step {side.step}{loss}{closed}"
+        f"run {side.run}, {_format_event_count(side.event_count)}, merge {side.step}{loss}{closed}"
     )
 
 
@@ -92,7 +92,7 @@ def _format_agreement(comparison: Comparison) -> str:
         return "nothing after the openings is the same"
     what = "both agree" if comparison.same_run else "after the openings, both have the same events"
     when = format_time_of_day(agreed.time_seconds)
-    return f"{what} up to position {agreed.position} ({when}, step {agreed.step})"
+    return f"{what} up to position {agreed.position} ({when}, merge {agreed.step})"
 
 
 def _end_lines(comparison: Comparison) -> Iterator[str]:
@@ -159,7 +159,7 @@ def _merge_lines(merge: ComparedMerge | None) -> dict[str, str]:
         return {"merge": "not made"}
     event = merge.event
     lines = {
-        "merge": f"at position {merge.position}, r{event.round}, step {event.step}, "
+        "merge": f"at position {merge.position}, r{event.round}, merge {event.step}, "
         f"|g| {event.outer_gradient_norm:.3g}",
         "parameters": event.parameters.digest.hex()[:16],
         "momentum": event.momentum.digest.hex()[:16],

@@ -58,7 +58,7 @@ def _note_copied(names: Sequence[str], template: Template, note: Notify) -> None
     if any(name.endswith(".running_mean") for name in names):
         note(
             f"BatchNorm statistics are those of {template.description}, since a run does not merge "
-            "them. Unless a learner saved that model near this step, recompute them with "
+            "them. Unless a learner saved that model near this merge, recompute them with "
             "torch.optim.swa_utils.update_bn"
         )
 

@@ -116,7 +116,7 @@ def inner_steps_of(run: RunConfig, learners: int) -> float:
         return run.end.steps * run.inner_steps / run.fragments
     raise ConfigInvalid(
         f"run {run.name} has no end; a synthetic tape needs one: set run.end.tokens or "
-        "run.end.steps"
+        "run.end.merges"
     )
 
 

@@ -81,8 +81,8 @@ def version_fault(event: FragmentMerged, version: int, step: int) -> str:
     if (event.version, event.step) == (version + 1, step + 1):
         return ""
     return (
-        f"creates version {event.version} at step {event.step}; expected version {version + 1} at "
-        f"step {step + 1}"
+        f"creates version {event.version} at merge {event.step}; expected version {version + 1} at "
+        f"merge {step + 1}"
     )
 
 

@@ -195,6 +195,6 @@ class DataCursorContinues(Invariant):
         cursor, step = (before.cursor, before.cursor_step) if before else (b"", 0)
         fault = (
             f"{event.learner} continues its data at {event.cursor!r:.60}; expected {cursor!r:.60} "
-            f"of step {step}"
+            f"of merge {step}"
         )
         self.require(event.cursor == cursor, fault, envelope.position)

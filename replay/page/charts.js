@@ -99,7 +99,7 @@ function drawLoss(plot, timeline) {
     dataset,
     x: plot.x(position),
     y: y(loss),
-    text: `Held-out loss ${real(loss)} at step ${step}`,
+    text: `Held-out loss ${real(loss)} at merge ${step}`,
   }));
   // Losses on different held-out texts are not comparable, so no line joins them.
   plot.add(
@@ -125,7 +125,7 @@ function lossTables({ evaluations }, position) {
   const rows = evaluations
     .filter(([at]) => at <= position)
     .map(([, step, loss]) => [whole(step), real(loss)]);
-  return [table("Held-out loss", ["step", "merged model"], rows)];
+  return [table("Held-out loss", ["merge", "merged model"], rows)];
 }
 
 function drawRounds(plot, { columns }) {

@@ -72,7 +72,7 @@ class IndexedRun:
 
     def round_positions(self, step: int) -> tuple[int, int]:
         """The first event and the merge of the round that made this step. Raises NotReached."""
-        _check_reached("step", step, len(self.history.index.rounds))
+        _check_reached("merge", step, len(self.history.index.rounds))
         return self.history.index.rounds[step - 1]
 
     async def round(self, step: int, with_norms: bool = True) -> Plain:

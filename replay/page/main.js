@@ -139,7 +139,7 @@ function showMoment(moment) {
   showEvents(moment, timeline, axis);
   for (const plot of plots) plot.show(past ? position : timeline.position);
   if (!slider.matches(":active")) slider.value = past ? axis.share(position) : 1;
-  slider.ariaValueText = `position ${position}, step ${moment.step}`;
+  slider.ariaValueText = `position ${position}, merge ${moment.step}`;
   if (document.activeElement !== byId("position")) byId("position").value = position;
   byId("latest").disabled = !past;
   setText("time", `${elapsed(moment.time - timeline.began)} into the run · ${date(moment.time)}`);

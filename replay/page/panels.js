@@ -32,7 +32,7 @@ const figure = (id, name, value, detail) =>
 export function showFigures(moment, timeline) {
   const from = moment.loss_first === null ? "not evaluated" : `from ${precise(moment.loss_first)}`;
   fill(byId("figures"), [
-    figure("step", "Step", whole(moment.step), stepDetail(moment)),
+    figure("step", "Merge", whole(moment.step), stepDetail(moment)),
     figure("loss", "Held-out loss", precise(moment.loss_last), from),
     figure("tokens", "Tokens", whole(moment.tokens), rateDetail(moment, timeline)),
     figure("goodput", "Goodput", percent(moment.goodput), "of learner time"),

@@ -71,7 +71,7 @@ export class Plot {
       ]);
     fill(this.values, [
       ...(this.chart.tables?.(this.timeline, position) ?? []),
-      table(this.chart.title, ["step", ...this.series.map(([name]) => name)], rows),
+      table(this.chart.title, ["merge", ...this.series.map(([name]) => name)], rows),
     ]);
   }
 
@@ -94,7 +94,7 @@ export class Plot {
       .map(([name, values, format]) => `${name}: ${format(values[at])}`);
     if (lines.length > TIP_LINES_MAX)
       lines.splice(TIP_LINES_MAX - 1, Infinity, "more in the table");
-    const title = count > 1 ? `Steps ${whole(step - count + 1)} to ${whole(step)}` : `Step ${step}`;
+    const title = count > 1 ? `Merges ${whole(step - count + 1)} to ${whole(step)}` : `Merge ${step}`;
     return { position: columns.slowest[at], text: [title, ...lines].join("\n") };
   }
 

@@ -13,9 +13,9 @@ from streams.events import FragmentMerged
 
 @dataclass(frozen=True, slots=True)
 class Moment:
-    """A position, a syncer step, or a fragment's version; the end of the tape, where all are None.
+    """A position, a merge, or a fragment's version; the end of the tape, where all are None.
 
-    Step T and version V are the moments right after the merge that made them; 0 is the opening.
+    Merge T and version V are the moments right after that merge; 0 is the opening.
     """
 
     position: int | None = None
@@ -32,7 +32,7 @@ class Moment:
         if self.position is not None:
             return f"position {self.position}"
         if self.step is not None:
-            return f"step {self.step}"
+            return f"merge {self.step}"
         if self.fragment is not None:
             return f"version {self.version} of fragment {self.fragment}"
         return "the end"
@@ -96,5 +96,5 @@ def parse_moment(
     if (fragment is None) != (version is None):
         raise NotReached("give both --fragment and --version, or neither")
     if sum(each is not None for each in (position, step, fragment)) > 1:
-        raise NotReached("give a position, a step or a fragment's version: only one of them")
+        raise NotReached("give a position, a merge or a fragment's version: only one of them")
     return Moment(position, step, fragment, version)

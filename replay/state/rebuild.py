@@ -325,7 +325,7 @@ def _check_reached(source: TapeSource, moment: Moment, found: RunState) -> None:
     if not moment.is_end and not moment.matches(found):
         raise NotReached(
             f"run {source.run}: {moment.description} is not on this tape, which ends at position "
-            f"{found.position}, step {found.step}, with {len(found.versions)} fragments at "
+            f"{found.position}, merge {found.step}, with {len(found.versions)} fragments at "
             f"versions {min(found.versions)} to {max(found.versions)}"
         )
 

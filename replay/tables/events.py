@@ -206,7 +206,7 @@ def fit_to_terminal(columns: int, learners: int) -> ColumnWidths:
 
 def format_heading(learners: Iterable[str], clocks: bool, widths: ColumnWidths) -> str:
     """The first line: names of the columns."""
-    names = [f"{'position':>8} {'time':8} {'step':>5}", widths.fit("run", widths.run)]
+    names = [f"{'position':>8} {'time':8} {'merge':>5}", widths.fit("run", widths.run)]
     names += [widths.fit(name, widths.cell) for name in learners]
     return GAP.join([*names, "clock"] if clocks else names).rstrip()
 

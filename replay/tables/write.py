@@ -69,7 +69,7 @@ def _offers_with_norms(tape: SinglePass) -> Iterator[rows.OfferRow]:
         yield from rows.offer_rows(envelopes, norms_of)
     if missing:
         tape.notify(
-            f"merges without norms: {len(missing)}, from step {missing[0]} to {missing[-1]}. Their "
+            f"merges without norms: {len(missing)}, from {missing[0]} to {missing[-1]}. Their "
             f"reports are not in {store.url}; retention deletes old ones"
         )
 

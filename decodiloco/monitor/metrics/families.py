@@ -79,7 +79,7 @@ FAMILIES: tuple[Family, ...] = (
     _gauge("learners", "Learners by state: live, left, lost or quarantined.", "state"),
     _gauge("learners_needed", "Learners that must join before the first round opens."),
     _gauge("quorum_size", "K, the number of learners that a merge needs."),
-    _gauge("step", "The syncer step: merges so far."),
+    _gauge("step", "Merges so far."),
     _gauge("fragment_version", "The fragment's version: its merges so far.", "fragment"),
     _gauge("last_merge_timestamp_seconds", "Time of the newest merge."),
     _gauge("rounds_open", "Rounds that are open or being merged."),

@@ -83,7 +83,7 @@ def describe(event: Event) -> Description:
             text = f"messages refused from {event.source} ({event.count}): {event.reason}"
             return Description(text, "alarm")
         case EvaluationReported():
-            return Description(f"held-out loss {event.loss:.4f} at step {event.step}", "notice")
+            return Description(f"held-out loss {event.loss:.4f} at merge {event.step}", "notice")
         case SyncerTookOver():
             return Description(f"{event.syncer} leads (fence {event.fence})", "alarm")
         case EventsGivenUp():
@@ -96,11 +96,13 @@ def describe(event: Event) -> Description:
         case RunOpened():
             return Description(f"run {event.run} opened, store {event.store}", "notice")
         case RunClosing():
-            text = f"run closing ({event.reason}): one last round of each fragment"
+            text = f"run closing ({_end_reason(event.reason)}): one last round of each fragment"
             return Description(text, "notice")
         case RunClosed():
             size = f"{event.step} merges, {format_count(event.tokens)} tokens"
-            text = f"run closed ({event.reason}): {size}, model {event.digest.hex()[:8]}"
+            text = (
+                f"run closed ({_end_reason(event.reason)}): {size}, model {event.digest.hex()[:8]}"
+            )
             return Description(text, "notice")
         case _:
             assert_never(event)
@@ -216,3 +218,8 @@ def _retention_text(event: SnapshotStored | HorizonRaised | StoreSwept | Retenti
 
 def _merged_text(offer: DeltaOffered) -> str:
     return f"merged {offer.inner_steps} steps {format_count(offer.tokens)} tokens"
+
+
+def _end_reason(reason: str) -> str:
+    """The tape has the released name of the setting `end.merges`."""
+    return "merges" if reason == "steps" else reason

@@ -120,7 +120,7 @@ def format_report(report: StatusReport) -> list[str]:
     is_open = report["phase"] == "open"
     of = f" of {report['end_steps']}" if report["end_steps"] and is_open else ""
     return [
-        f"run        {report['run']}: {report['phase']} at step {report['step']}{of}, "
+        f"run        {report['run']}: {report['phase']} at merge {report['step']}{of}, "
         f"position {report['position']}",
         f"syncer     {_syncer_text(report)}",
         *_merger_lines(report),
@@ -142,7 +142,7 @@ def format_report(report: StatusReport) -> list[str]:
 def _partial_lines(report: StatusReport) -> list[str]:
     if report["position"] is None:
         return [f"run        {report['run']}: its state is unknown until its log is restored"]
-    step = "" if report["step"] is None else f"step {report['step']}, "
+    step = "" if report["step"] is None else f"merge {report['step']}, "
     return [
         f"run        {report['run']}: {report['phase']} at {step}position {report['position']} "
         "(from NATS alone)",
@@ -265,4 +265,4 @@ def _loss_text(report: StatusReport) -> str:
         return "not evaluated yet"
     first, last, step = report["loss_first"], report["loss_last"], report["loss_step"]
     before = "" if first == last else f"{first:.3f} -> "
-    return f"{before}{last:.3f} at step {step} (held-out)"
+    return f"{before}{last:.3f} at merge {step} (held-out)"

@@ -41,7 +41,7 @@ spec:
               wait "$pid"
               exit 143
             - decodiloco
-          args: ["evaluator", "--config", "/etc/decodiloco/run.toml"]
+          args: ["evaluator", "/etc/decodiloco/run.toml"]
           env:
             - name: OMP_NUM_THREADS
               value: "1"

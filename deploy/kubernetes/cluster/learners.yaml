@@ -41,7 +41,7 @@ spec:
               wait "$pid"
               exit 143
             - decodiloco
-          args: ["learner", "--config", "/etc/decodiloco/run.toml", "--id", "learner-$(JOB_COMPLETION_INDEX)"]
+          args: ["learner", "/etc/decodiloco/run.toml", "--id", "learner-$(JOB_COMPLETION_INDEX)"]
           env:
             - name: OMP_NUM_THREADS
               value: "1"

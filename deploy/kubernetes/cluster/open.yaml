@@ -27,7 +27,7 @@ spec:
       containers:
         - name: open
           image: decodiloco:local
-          args: ["open", "--config", "/etc/decodiloco/run.toml", "--exist-ok"]
+          args: ["open", "/etc/decodiloco/run.toml", "--exist-ok"]
           env:
             - name: OMP_NUM_THREADS
               value: "1"

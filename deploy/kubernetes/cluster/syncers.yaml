@@ -41,7 +41,7 @@ spec:
               wait "$pid"
               exit 143
             - decodiloco
-          args: ["syncer", "--config", "/etc/decodiloco/run.toml", "--id", "syncer-$(JOB_COMPLETION_INDEX)"]
+          args: ["syncer", "/etc/decodiloco/run.toml", "--id", "syncer-$(JOB_COMPLETION_INDEX)"]
           env:
             - name: OMP_NUM_THREADS
               value: "1"

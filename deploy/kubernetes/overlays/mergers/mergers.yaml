@@ -41,7 +41,7 @@ spec:
               wait "$pid"
               exit 143
             - decodiloco
-          args: ["merger", "--config", "/etc/decodiloco/run.toml", "--id", "m$(JOB_COMPLETION_INDEX)", "--set", "here.threads=4"]
+          args: ["merger", "/etc/decodiloco/run.toml", "--id", "m$(JOB_COMPLETION_INDEX)", "--set", "here.threads=4"]
           env:
             - name: OMP_NUM_THREADS
               value: "1"

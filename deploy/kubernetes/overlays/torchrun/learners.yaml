@@ -23,7 +23,7 @@ spec:
                 --rdzv-conf "is_host=$((JOB_COMPLETION_INDEX == first)),read_timeout=900,join_timeout=900" \
                 --local-addr "$POD_IP" -m decodiloco "$@" --id "learner-$learner"
             - torchrun
-          args: ["learner", "--config", "/etc/decodiloco/run.toml", "--set", "here.device=cuda"]
+          args: ["learner", "/etc/decodiloco/run.toml", "--set", "here.device=cuda"]
           env:
             - {name: HOSTS, value: "2"}
             # Without this, restarted ranks connect to dead ones.

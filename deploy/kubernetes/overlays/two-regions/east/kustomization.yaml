@@ -13,4 +13,4 @@ patches:
     patch: |
       - op: replace
         path: /spec/template/spec/containers/0/args
-        value: ["learner", "--config", "/etc/decodiloco/run.toml", "--id", "east-$(JOB_COMPLETION_INDEX)", "--set", "here.region=east"]
+        value: ["learner", "/etc/decodiloco/run.toml", "--id", "east-$(JOB_COMPLETION_INDEX)", "--set", "here.region=east"]

@@ -13,4 +13,4 @@ patches:
     patch: |
       - op: replace
         path: /spec/template/spec/containers/0/args
-        value: ["learner", "--config", "/etc/decodiloco/run.toml", "--id", "west-$(JOB_COMPLETION_INDEX)", "--set", "here.region=west"]
+        value: ["learner", "/etc/decodiloco/run.toml", "--id", "west-$(JOB_COMPLETION_INDEX)", "--set", "here.region=west"]

@@ -1,0 +1,158 @@
+"""`replay record`, `show` and `state`. Imports are deferred to keep --help fast."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from decodiloco.process.command_line import DEFAULT_RUN, AsJson, StoreEndpoint
+from replay.cli.export import LikeOption
+from replay.cli.options import (
+    LiveRunArgument,
+    MergeOption,
+    StepOption,
+    StoreOption,
+    TapeArgument,
+    ignore_broken_pipe,
+    print_json,
+    print_note,
+    refuse_options,
+)
+from replay.cli.verify import follow
+from replay.progress import progress
+from streams.errors import AskedWrongly
+
+
+def record(
+    run: LiveRunArgument = DEFAULT_RUN,
+    *,
+    output: Annotated[Path, typer.Option("-o", "--output", help="The tape file.")],
+    follow: Annotated[
+        bool, typer.Option("--follow", help="Continue until the run is closed, or SIGTERM.")
+    ] = False,
+    as_json: AsJson = False,
+) -> None:
+    """Write a live run's tape to a file, or append new events to a file of the same run.
+
+    A complete file ends with a seal (a checksum). If the recorder is killed, run the same command
+    again to continue the unsealed file.
+    """
+    from replay.tape.recording import RecordOutput, record_run
+
+    with progress("recording") as report_progress:
+        recorded = record_run(run, output, follow, RecordOutput(print_note, report_progress))
+    fields = {"tape": str(output), "run": recorded.run, "events": recorded.events}
+    if as_json:
+        print_json({**fields, "added": recorded.added, "digest": recorded.digest.hex()})
+        return
+    print(f"{output}: run {recorded.run}, {recorded.events} events ({recorded.added} new), sealed")
+
+
+def show(
+    place: TapeArgument = DEFAULT_RUN,
+    learner: Annotated[str | None, typer.Option(help="Only events of this learner.")] = None,
+    fragment: Annotated[int | None, typer.Option(min=0, help="Only this fragment.")] = None,
+    first: Annotated[
+        str,
+        typer.Option(
+            "--from", metavar="POSITION", help="First position; with --follow also `now`."
+        ),
+    ] = "1",
+    last: Annotated[int | None, typer.Option("--to", min=1, help="Last position.")] = None,
+    clocks: Annotated[
+        bool, typer.Option("--clocks", help="Add vector clocks: what each sender had seen.")
+    ] = False,
+    following: Annotated[
+        bool,
+        typer.Option(
+            "--follow", help="Print a live run's events as they arrive, until it is closed."
+        ),
+    ] = False,
+    as_json: Annotated[
+        bool, typer.Option("--json", help="With --follow: end with one JSON object.")
+    ] = False,
+) -> None:
+    """Print the tape as a table: one row per event, one column per learner."""
+    from replay.tables.events import TableFilter
+    from replay.tables.printing import print_tape
+    from replay.tape.source import find_source
+
+    if following:
+        filters = {"--learner": learner, "--fragment": fragment, "--to": last, "--clocks": clocks}
+        refuse_options("not with --follow, which prints all events", filters)
+        follow(place, first=first, as_json=as_json)
+        return
+    refuse_options("only with --follow; `replay table` writes data", {"--json": as_json})
+    try:
+        position = int(first)
+    except ValueError:
+        position = 0
+    if position < 1:
+        raise AskedWrongly(f"--from must be a position >= 1, or `now` with --follow; got {first!r}")
+    source = find_source(place)
+    print_note(source.note)
+    with ignore_broken_pipe():
+        print_tape(source, TableFilter(learner, fragment, position, last, clocks))
+
+
+def state(
+    place: TapeArgument = DEFAULT_RUN,
+    position: Annotated[
+        int | None, typer.Option("--at", min=1, metavar="POSITION", help="After this position.")
+    ] = None,
+    merge: MergeOption = None,
+    step: StepOption = None,
+    fragment: Annotated[int | None, typer.Option(min=0, help="With --version.")] = None,
+    version: Annotated[int | None, typer.Option(min=0, help="After this version's merge.")] = None,
+    output: Annotated[
+        Path | None, typer.Option("-o", "--output", help="Write the model (safetensors).")
+    ] = None,
+    like: LikeOption = None,
+    from_start: Annotated[
+        bool,
+        typer.Option(
+            "--from-start",
+            help="Replay from the first event and check the whole tape; use no snapshot.",
+        ),
+    ] = False,
+    store: StoreOption = None,
+    store_endpoint: StoreEndpoint = None,
+    as_json: AsJson = False,
+) -> None:
+    """Rebuild the merged model and the run's state at any moment.
+
+    Replays the tape from the newest snapshot before that moment, and checks the result against the
+    state digest of the next merge.
+    """
+    from replay.export.choice import save_state
+    from replay.state.moment import parse_moment
+    from replay.state.rebuild import rebuild_state, state_as_json
+    from replay.tape.source import find_source
+
+    if like is not None and output is None:
+        raise AskedWrongly("--like describes the model file; name that file with -o")
+    source = find_source(place, store, store_endpoint)
+    print_note(source.note)
+    moment = parse_moment(position, step if merge is None else merge, fragment, version)
+    with progress("folding") as report_progress:
+        rebuilt = rebuild_state(source, moment, report_progress, print_note, from_start)
+    try:
+        if output is not None:
+            save_state(rebuilt, output, like, print_note)
+        fields = state_as_json(rebuilt)
+    finally:
+        rebuilt.close()
+    if as_json:
+        print_json(fields)
+        return
+    print(
+        f"run {rebuilt.run} at position {rebuilt.position}: merge {rebuilt.step}, "
+        f"{rebuilt.tokens:,} tokens trained"
+    )
+    print(f"versions {' '.join(map(str, rebuilt.versions))}")
+    print(f"state digest {rebuilt.digest}")
+    print(rebuilt.begun.description)
+    if output is not None:
+        print(f"model written to {output}")

@@ -1,0 +1,256 @@
+"""`replay verify`, once or following a live run. Imports are deferred to keep --help fast."""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from decodiloco.process.command_line import DEFAULT_RUN, AsJson, StoreEndpoint
+from replay.cli.options import (
+    THREADS_MAX,
+    LiveRunArgument,
+    StoreOption,
+    TapeArgument,
+    ignore_broken_pipe,
+    print_json,
+    print_note,
+    refuse_options,
+)
+from replay.progress import progress
+from streams.errors import AskedWrongly, Corrupt
+from streams.json_text import to_json
+
+if TYPE_CHECKING:
+    from replay.tape.source import TapeSource
+    from replay.verify.live_report import Alarm, FollowResult
+    from replay.verify.live_verifier import FollowOutput
+
+
+def verify(
+    place: TapeArgument = DEFAULT_RUN,
+    threads: Annotated[
+        int | None,
+        typer.Option(
+            min=1,
+            max=THREADS_MAX,
+            help="Merges to recompute in parallel; each needs its own memory. The result is the "
+            "same. Default: the number of usable cores, or 1 with --follow.",
+            show_default=False,
+        ),
+    ] = None,
+    fragments: Annotated[
+        bool, typer.Option("--fragments", help="Break the token table down by fragment.")
+    ] = False,
+    invariants: Annotated[
+        bool,
+        typer.Option("--invariants", help="Also check every invariant and print the counts."),
+    ] = False,
+    following: Annotated[
+        bool, typer.Option("--follow", help="Verify a live run as it goes, until it is closed.")
+    ] = False,
+    first: Annotated[
+        str | None,
+        typer.Option(
+            "--from",
+            metavar="POSITION",
+            help="With --follow: start from the nearest snapshot before this position, or `now`.",
+        ),
+    ] = None,
+    alarm: Annotated[
+        Path | None,
+        typer.Option(
+            metavar="FILE", help="With --follow: also write an alarm to this file, as JSON."
+        ),
+    ] = None,
+    store: StoreOption = None,
+    store_endpoint: StoreEndpoint = None,
+    as_json: AsJson = False,
+) -> None:
+    """Verify a run: check its hash chain and every digest, and recompute every merge.
+
+    Reads every blob that the tape names. Reports the first difference and exits with 1.
+
+    --follow continues across server and syncer restarts, and exits with 0 on SIGTERM. It only
+    reads: a viewer's key is enough.
+    """
+    if following:
+        refuse_options("not with --follow", {"--fragments": fragments, "--invariants": invariants})
+        follow(place, True, first or "1", threads or 1, alarm, store, store_endpoint, as_json)
+    else:
+        refuse_options("only with --follow", {"--from": first, "--alarm": alarm})
+        _verify_once(place, (store, store_endpoint), threads, fragments, invariants, as_json)
+
+
+def _verify_once(
+    place: str,
+    store: tuple[str | None, str | None],
+    threads: int | None,
+    fragments: bool,
+    invariants: bool,
+    as_json: bool,
+) -> None:
+    from replay.tape.source import find_source
+    from replay.verify.check_pool import difference_from
+    from replay.verify.report import report_lines, result_as_json
+    from replay.verify.verification import VerificationResult, verify_run
+
+    try:
+        source = find_source(place, *store)
+    except Corrupt as error:  # the tape file's header is corrupt
+        if as_json:
+            result = VerificationResult("", place, first_difference=difference_from(error))
+            print_json(result_as_json(result))
+        raise
+    print_note(source.note)
+    with progress("verifying") as report_progress:
+        result = verify_run(source, threads or usable_cores(), report_progress)
+    for line in report_lines(result, by_fragment=fragments):
+        print(line)
+    fields = dict(result_as_json(result))
+    if invariants and result.ok:
+        fields["ok"], fields["invariants"] = _check_invariants(source, not result.synthetic)
+    if as_json:
+        print_json(fields)
+    if not fields["ok"]:
+        raise typer.Exit(1)
+
+
+def usable_cores() -> int:
+    """The number of cores that this process may run on."""
+    try:
+        cores = len(os.sched_getaffinity(0))
+    except AttributeError:  # not Linux
+        cores = os.cpu_count() or 1
+    return min(cores, THREADS_MAX)
+
+
+def _check_invariants(source: TapeSource, with_bytes: bool) -> tuple[bool, dict[str, int]]:
+    """Checks and prints every invariant. Returns whether all held, and the counts by name."""
+    from replay.invariants.recorded_run import check_recorded_run
+
+    with progress("invariants") as report_progress:
+        invariants, broken = check_recorded_run(source, report_progress, with_bytes)
+    for each in invariants.all:
+        if each.checked:
+            print(f"{each.checked:>12,}  {each.name}: {each.description()}")
+    if broken is not None:
+        print(f"BROKEN: {broken}")
+    return broken is None, {each.name: each.checked for each in invariants.all if each.checked}
+
+
+def follow(
+    run: LiveRunArgument = DEFAULT_RUN,
+    verify: Annotated[
+        bool, typer.Option("--verify", help="Recompute every merge; stop at a difference.")
+    ] = False,
+    first: Annotated[
+        str,
+        typer.Option(
+            "--from",
+            metavar="POSITION",
+            help="First position, or `now`. --verify starts from the nearest snapshot before it.",
+        ),
+    ] = "1",
+    threads: Annotated[
+        int, typer.Option(min=1, max=THREADS_MAX, help="Merges to recompute in parallel.")
+    ] = 1,
+    alarm: Annotated[
+        Path | None,
+        typer.Option(metavar="FILE", help="Also write an alarm to this file, as JSON."),
+    ] = None,
+    store: StoreOption = None,
+    store_endpoint: StoreEndpoint = None,
+    as_json: AsJson = False,
+) -> None:
+    """Follow a live run: print its events as they arrive, or verify them.
+
+    Continues across server and syncer restarts until the run is closed (exit 0), something differs
+    (exit 1), or SIGTERM (exit 0). Read-only: a viewer's key is enough.
+    """
+    import asyncio
+
+    from replay.tape.source import find_live_run
+
+    if not verify and (alarm or store or store_endpoint or threads != 1):
+        raise AskedWrongly("--alarm, --store, --store-endpoint and --threads require --verify")
+    source = find_live_run(run, store, store_endpoint)
+    if not verify:
+        from replay.tables.printing import print_live
+
+        with ignore_broken_pipe():
+            fields = asyncio.run(print_live(source, first))
+        if as_json:
+            print_json(fields)
+        return
+    result = asyncio.run(_verify(source, first, threads))
+    if result.alarm is not None:
+        _report_alarm(result.alarm, alarm, as_json)
+    if as_json:
+        print_json(result.as_json())
+    else:
+        print(result.format())
+    if result.alarm is not None:
+        raise typer.Exit(1)
+
+
+async def _verify(source: TapeSource, start: str, threads: int) -> FollowResult:
+    import asyncio
+
+    from decodiloco.connect.run_connection import whole_tape
+    from replay.verify.live_verifier import LiveVerifier
+    from replay.verify.startup import CLIENT, open_blobs, parse_first, start_shadow, stop_on_signal
+    from streams.nats.connection import connect
+
+    assert source.url is not None
+    stop = asyncio.Event()
+    stop_on_signal(stop)
+    connection = await connect(source.url, CLIENT)
+    try:
+        tape = whole_tape(connection, source.run)
+        blobs, opened = await open_blobs(tape, source)
+        try:
+            first = await parse_first(tape, start)
+            with _open_output() as output:
+                shadow = await start_shadow(tape, blobs, opened, first, output.note)
+                verifier = LiveVerifier(tape, shadow, threads, output)
+                verifier.stop = stop
+                return await verifier.run()
+        finally:
+            await asyncio.to_thread(blobs.close)
+    finally:
+        await connection.close()
+
+
+@contextmanager
+def _open_output() -> Iterator[FollowOutput]:
+    """Notes go to stderr; a terminal also gets a status line that updates in place."""
+    from replay.verify.live_verifier import FollowOutput
+
+    if not sys.stderr.isatty():
+        yield FollowOutput(print_note)
+        return
+    from rich.console import Console
+
+    with Console(stderr=True).status("following") as status:
+        yield FollowOutput(print_note, lambda line: status.update(line))
+
+
+def _report_alarm(alarm: Alarm, path: Path | None, as_json: bool) -> None:
+    """Reports the alarm on stderr, with --json on stdout, and atomically in the alarm file."""
+    print_note(alarm.format())
+    if as_json:
+        print_json(alarm.as_json())
+    if path is None:
+        return
+    temporary = path.with_name(f".{path.name}.aside")
+    try:
+        temporary.write_text(to_json(alarm.as_json()) + "\n", encoding="utf-8")
+        temporary.replace(path)
+    except OSError as error:
+        print_note(f"alarm file {path}: {error.strerror or error}; it was not written")
