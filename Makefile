@@ -6,6 +6,8 @@ TORCH ?= torch==2.13.0
 TORCH_INDEX ?=
 MINUTES ?= 30
 SEED ?=
+STAND_INS ?=
+COVERAGE ?=
 
 VENV := .venv
 BIN := $(VENV)/bin
@@ -13,12 +15,15 @@ PIP := $(BIN)/python -m pip --disable-pip-version-check
 INSTALLED := $(VENV)/.installed
 PYTEST_PARALLEL := $(BIN)/python -m pytest tests --ignore tests/containers --ignore tests/geo \
   -n 2 --dist loadgroup --no-loadscope-reorder --durations=25
+# STAND_INS=1 pulls no image: podman builds stand-ins from Debian and Python packages.
+PYTEST_CONTAINERS := $(BIN)/python -m pytest --long -s $(if $(STAND_INS),--stand-ins)
 
 # One thread per process: results must not depend on it, and the tests share two cores.
 export OMP_NUM_THREADS ?= 1
 
-.PHONY: setup demo check test test-long chaos soak compose-test compose-chaos geo-test fuzz audit \
-  bench bench-quick docs study clean
+.PHONY: setup demo check test test-long chaos soak compose-test compose-small compose-chaos \
+  geo-test geo-short fuzz audit bench bench-quick docs study clean \
+  check-format check-lint check-types check-imports check-tidy
 
 setup: $(INSTALLED)
 
@@ -44,19 +49,31 @@ $(INSTALLED): pyproject.toml constraints.txt $(VENV)/.torch
 demo: $(VENV)/.local
 	$(BIN)/decodiloco demo --dir $(DIR)
 
-check: setup
+# `make -k check` goes on after a failure.
+check: check-format check-lint check-types check-imports check-tidy
+
+check-format: setup
 	$(BIN)/ruff format --check .
+
+check-lint: setup
 	$(BIN)/ruff check .
+
+check-types: setup
 	$(BIN)/mypy
+
+check-imports: setup
 	$(BIN)/lint-imports
+
+check-tidy: setup
 	$(BIN)/python -m pytest tests/tidy
 
-# The tests that are not marked long, with coverage of the pure files. `check` runs tests/tidy.
+# The tests that are not marked long; `check` runs tests/tidy. COVERAGE=1, as in CI, also checks
+# the coverage of the pure files, which about doubles the time of the tests that it traces.
 test: setup
 	$(PYTEST_PARALLEL) --ignore tests/tidy \
-	  --cov --cov-config=tests/pure.coverage.ini --cov-report=term:skip-covered
+	  $(if $(COVERAGE),--cov --cov-config=tests/pure.coverage.ini --cov-report=term:skip-covered)
 
-# The tests marked long, except those of compose-test, compose-chaos and geo-test.
+# The tests marked long, except those in tests/containers and tests/geo.
 test-long: setup
 	$(PYTEST_PARALLEL) --long -m long
 
@@ -71,14 +88,22 @@ soak: setup
 # Builds the images, runs the compose cluster and kills one container of each kind, then the
 # contract suite on servers in containers; needs docker, or podman as root.
 compose-test: setup
-	$(BIN)/python -m pytest tests/containers --long -s --ignore tests/containers/test_chaos.py
+	$(PYTEST_CONTAINERS) tests/containers --full-size --ignore tests/containers/test_chaos.py
+
+# As in CI: builds the images, and trains two learners through a kill of the leading syncer.
+compose-small: setup
+	$(PYTEST_CONTAINERS) tests/containers/test_compose.py
 
 # Crash, pause, disconnect, restart of each service of the compose cluster; about ten minutes.
 compose-chaos: setup
-	$(BIN)/python -m pytest tests/containers/test_chaos.py --long -s
+	$(PYTEST_CONTAINERS) tests/containers/test_chaos.py
 
 # A hub and two regions in network namespaces, one of them cut off; needs root, ip, tc and nginx.
 geo-test: setup
+	$(BIN)/python -m pytest tests/geo --long -s --full-size
+
+# As in CI: the same with a short cut, and without the tight bounds on durations.
+geo-short: setup
 	$(BIN)/python -m pytest tests/geo --long -s
 
 # Fuzzes every parser of untrusted input. For one of them: FUZZ="--target messages --seconds 60".

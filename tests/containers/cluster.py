@@ -27,6 +27,8 @@ ROOT = Path(__file__).resolve().parents[2]
 NATS = ("nats-1", "nats-2", "nats-3")
 SERVERS = (*NATS, "object-store")
 WATCHER = "exporter"
+LEARNERS = 4
+ENDLESS = 100_000  # merges of a run that the test closes
 RUN = "compose"
 SENDER = "breaker"
 SECRETS = {"AWS_ACCESS_KEY_ID": "containers", "AWS_SECRET_ACCESS_KEY": "containers-secret"}
@@ -51,8 +53,9 @@ STATUS_POLL_SECONDS = 2.0  # each poll starts a process, which competes with the
 class ComposeCluster:
     """A running compose cluster. `outside` is a run.toml that reaches it from the host."""
 
-    def __init__(self, project: Project, outside: Path, nats: str) -> None:
+    def __init__(self, project: Project, outside: Path, nats: str, roles: tuple[str, ...]) -> None:
         self.project = project
+        self.roles = roles
         self.outside = outside
         self._nats = nats
         self._incarnation = os.getpid()
@@ -67,6 +70,11 @@ class ComposeCluster:
                 return json.loads(done.stdout.splitlines()[-1])
             progress.check(None, done.stderr[-2000:])
             progress.pause(STATUS_POLL_SECONDS)
+
+    def close(self) -> None:
+        """Asks the run to end."""
+        done = self.run_cli("decodiloco.cli", "close", str(self.outside))
+        assert done.returncode == 0, done.stderr
 
     def verified(self) -> dict[str, Any]:
         """The report of `replay verify --invariants` on the live servers."""
@@ -136,30 +144,31 @@ class ComposeCluster:
         return subprocess.run(command, env=env, capture_output=True, text=True)
 
 
-def roles() -> tuple[str, ...]:
-    """The services that `up` starts beside the servers."""
+def roles(learners: int) -> tuple[str, ...]:
+    """The services that `up` starts beside the servers, with only so many of the learners."""
+    spare = [name for name in services() if name.startswith("learner-")][learners:]
     return tuple(
         name
         for name, service in services().items()
-        if name not in SERVERS and not service.get("profiles")
+        if name not in (*SERVERS, *spare) and not service.get("profiles")
     )
 
 
 @contextmanager
 def running(
-    engine: Engine, folder: Path, images: Mapping[str, str], steps: int
+    engine: Engine, folder: Path, images: Mapping[str, str], steps: int, learners: int = LEARNERS
 ) -> Iterator[ComposeCluster]:
     """Start the cluster. On exit, remove it with its volumes and check that nothing is left."""
     ports = dict(zip(SERVERS, free_ports(len(SERVERS)), strict=True))
-    copy = _prepare(folder, images, steps, ports)
+    copy = _prepare(folder, images, steps, learners, ports)
     project = Project(engine, copy, f"decodiloco-trial-{os.getpid()}")
-    everybody = (*roles(), WATCHER)
+    everybody = (*roles(learners), WATCHER)
     try:
         project.compose("up", "-d", "--no-build", *SERVERS)
         project.wait_until_healthy(SERVERS)
         project.compose("--profile", "watch", "up", "-d", "--no-build", *everybody, seconds=300)
         nats = ",".join(f"nats://127.0.0.1:{ports[name]}" for name in NATS)
-        yield ComposeCluster(project, copy / "outside.toml", nats)
+        yield ComposeCluster(project, copy / "outside.toml", nats, roles(learners))
     except BaseException:
         for service in (*SERVERS, *everybody):
             print(f"--- {service}\n{project.log(service)[-2000:]}")
@@ -170,7 +179,9 @@ def running(
     assert not left, f"still there after `down -v`: {left}"
 
 
-def _prepare(folder: Path, images: Mapping[str, str], steps: int, ports: Mapping[str, int]) -> Path:
+def _prepare(
+    folder: Path, images: Mapping[str, str], steps: int, learners: int, ports: Mapping[str, int]
+) -> Path:
     """A copy of deploy/ with secrets, images, a shorter run, and ports open on 127.0.0.1.
 
     Learners get few CPU shares, since four of them would starve the observers. `outside.toml`
@@ -184,10 +195,15 @@ def _prepare(folder: Path, images: Mapping[str, str], steps: int, ports: Mapping
     opened: dict[str, Any] = {
         name: {"ports": [f"127.0.0.1:{port}:{inner[name]}"]} for name, port in ports.items()
     }
-    last = {role: {"cpu_shares": 64} for role in roles() if role.startswith("learner")}
+    last = {role: {"cpu_shares": 64} for role in roles(learners) if role.startswith("learner")}
     _write(copy / "compose.override.yaml", yaml.safe_dump({"services": opened | last}))
     run, here = (copy / "run.toml").read_text(encoding="utf-8").split("[here]")
-    for was, becomes in (("inner_steps = 12", "inner_steps = 96"), ("= 180", f"= {steps}")):
+    changes = {
+        "inner_steps = 12": "inner_steps = 96",
+        "= 180": f"= {steps}",
+        f"learners_min = {LEARNERS}": f"learners_min = {learners}",
+    }
+    for was, becomes in changes.items():
         assert run.count(was) == 1
         run = run.replace(was, becomes)
     run += SMALL

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import os
+
 import pytest
 
 from tests.containers.engine import Engine, find_engine
@@ -9,15 +11,19 @@ from tests.containers.images import prepare_images
 
 
 @pytest.fixture(scope="session")
-def engine() -> Engine:
-    """The container engine; skips, with the reason, where none answers."""
-    found = find_engine()
+def engine(pytestconfig: pytest.Config) -> Engine:
+    """The container engine. Where none answers this skips, or fails under REQUIRE_DEPLOYMENTS."""
+    found = find_engine(podman_only=pytestconfig.getoption("--stand-ins"))
     if isinstance(found, str):
-        pytest.skip(found)
+        (pytest.fail if os.environ.get("REQUIRE_DEPLOYMENTS") else pytest.skip)(found)
     return found
 
 
 @pytest.fixture(scope="session")
-def images(engine: Engine, tmp_path_factory: pytest.TempPathFactory) -> dict[str, str]:
+def images(
+    engine: Engine, tmp_path_factory: pytest.TempPathFactory, pytestconfig: pytest.Config
+) -> dict[str, str]:
     """The compose file's image variables; the images are pulled or built first."""
-    return prepare_images(engine, tmp_path_factory.mktemp("images"))
+    return prepare_images(
+        engine, tmp_path_factory.mktemp("images"), pytestconfig.getoption("--stand-ins")
+    )

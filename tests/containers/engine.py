@@ -103,10 +103,10 @@ class Project:
         return self.engine.run("inspect", "--format", form, self.container(service)).strip()
 
 
-def find_engine() -> Engine | str:
+def find_engine(podman_only: bool) -> Engine | str:
     """The engine of this machine, or the reason why there is none."""
     podman_compose = Path(sys.executable).with_name("podman-compose")
-    if shutil.which("docker") and _succeeds(["docker", "info"]):
+    if not podman_only and shutil.which("docker") and _succeeds(["docker", "info"]):
         if _succeeds(["docker", "compose", "version"]):
             return Engine("docker", ("docker", "compose"))
         return "docker answers, but `docker compose` is not installed"
@@ -114,7 +114,7 @@ def find_engine() -> Engine | str:
         if podman_compose.exists():
             return Engine("podman", (str(podman_compose),))
         return 'podman answers, but podman-compose is not here: pip install "decodiloco[dev]"'
-    return "neither docker nor podman answers on this machine"
+    return "podman does not answer" if podman_only else "neither docker nor podman answers"
 
 
 def run_command(

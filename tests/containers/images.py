@@ -16,7 +16,6 @@ from tests.containers.engine import Engine, run_command
 from tests.tidy.compose import variables
 
 ROOT = Path(__file__).resolve().parents[2]
-DEBIAN = "bookworm"
 OURS = "localhost/decodiloco:test"
 STAND_INS = {
     "BASE_IMAGE": "localhost/decodiloco-base:bookworm",
@@ -32,18 +31,18 @@ files = sorted(file for package in packages for file in (root / package).rglob("
 print(hashlib.sha256(b"".join(file.read_bytes() for file in files)).hexdigest())
 """
 PULL_SECONDS_MAX = 300.0
-BUILD_SECONDS_MAX = 900.0
+BUILD_SECONDS_MAX = 1800.0
 
 
-def prepare_images(engine: Engine, folder: Path) -> dict[str, str]:
+def prepare_images(engine: Engine, folder: Path, stand_ins: bool) -> dict[str, str]:
     """Pull or build all images and return the compose file's image variables."""
     public = {name: value or "" for name, value in variables().items() if name in STAND_INS}
-    unreachable = _pull(engine, public)
-    if unreachable:
-        assert engine.program == "podman", f"{unreachable}; stand-ins are built with podman only"
-        print(f"stand-ins are built from packages: {unreachable}")
+    why = "--stand-ins is given" if stand_ins else _pull(engine, public)
+    if why:
+        assert engine.program == "podman", f"{why}; stand-ins are built with podman only"
+        print(f"stand-ins are built from packages: {why}")
         images, wheels = STAND_INS, _wheels(folder / "wheels")
-        _build_base(engine, folder / "debian")
+        _run(str(Path(__file__).with_name("base_image.sh")))
         _with_binary(engine, folder, STAND_INS["NATS_IMAGE"], Path(find_binary()))
         weed = Path(sys.executable).with_name("weed")
         _with_binary(engine, folder, STAND_INS["OBJECT_STORE_IMAGE"], weed)
@@ -67,19 +66,6 @@ def _pull(engine: Engine, public: dict[str, str]) -> str:
         except (AssertionError, subprocess.TimeoutExpired) as error:
             return f"{image} cannot be pulled ({str(error).splitlines()[-1][-120:]})"
     return ""
-
-
-def _build_base(engine: Engine, folder: Path) -> None:
-    """Build a Debian image with Python from the package mirror, unless it exists."""
-    if engine.has(STAND_INS["BASE_IMAGE"]):
-        return
-    include = "python3,python3-venv,wget,ca-certificates"
-    _run("debootstrap", "--variant=minbase", f"--include={include}", DEBIAN, str(folder))
-    archive = folder.with_suffix(".tar")
-    _run("tar", "-C", str(folder), "-cf", str(archive), ".")
-    shutil.rmtree(folder)
-    engine.run("import", str(archive), STAND_INS["BASE_IMAGE"], seconds=BUILD_SECONDS_MAX)
-    archive.unlink()
 
 
 def _with_binary(engine: Engine, folder: Path, image: str, binary: Path) -> None:

@@ -8,18 +8,16 @@ import time
 import pytest
 
 from tests.containers.checks import assert_clean_finish, wait_until_running
-from tests.containers.cluster import SERVERS, WATCHER, roles, running
+from tests.containers.cluster import ENDLESS, LEARNERS, SERVERS, WATCHER, roles, running
 from tests.containers.faults import crashed, cut_off, inject, paused, restarted, start_if_exited
-
-STEPS = 100_000  # the test closes the run
 
 
 @pytest.mark.long
 @pytest.mark.timeout(7200)
 def test_merges_continue_after_every_fault_in_every_container(engine, images, tmp_path_factory):
-    services = (*SERVERS, *(role for role in roles() if role != "open"), WATCHER)
+    services = (*SERVERS, *(role for role in roles(LEARNERS) if role != "open"), WATCHER)
     done = 0
-    with running(engine, tmp_path_factory.mktemp("chaos"), images, STEPS) as cluster:
+    with running(engine, tmp_path_factory.mktemp("chaos"), images, ENDLESS) as cluster:
         cluster.until(lambda status: status["step"] >= 4, "four merges")
         for fault in (restarted, crashed, paused, cut_off):
             for service in services:
@@ -32,6 +30,5 @@ def test_merges_continue_after_every_fault_in_every_container(engine, images, tm
                 print(f"{time.monotonic() - began:5.1f} s  {line}", flush=True)
         for service in services:
             start_if_exited(cluster, service)
-        result = cluster.run_cli("decodiloco.cli", "close", str(cluster.outside))
-        assert result.returncode == 0, result.stderr
+        cluster.close()
         assert_clean_finish(cluster, faults=done)

@@ -1,6 +1,7 @@
 """The compose cluster trains to the end while containers are killed, and its tape verifies.
 
-`make compose-test` runs it. It needs docker, or podman and podman-compose; the images are built.
+It needs docker, or podman and podman-compose; the images are built. `make compose-test` kills one
+container of each kind. Without `--full-size`, as in CI, there are two learners and one kill.
 """
 
 import shutil
@@ -9,7 +10,7 @@ import pytest
 import yaml
 
 from tests.containers.checks import assert_clean_finish
-from tests.containers.cluster import WATCHER, running
+from tests.containers.cluster import ENDLESS, LEARNERS, WATCHER, running
 from tests.containers.engine import run_command
 from tests.containers.faults import inject, killed
 from tests.tidy.compose import VARIABLE, services
@@ -21,13 +22,16 @@ ONE_OF_EACH_KIND = ("learner-c", "evaluator", "archive", WATCHER, "nats-2", "obj
 
 @pytest.mark.long
 @pytest.mark.timeout(3600)  # only against a run without end: the waits follow progress
-def test_a_run_survives_the_kill_of_one_container_of_each_kind(engine, images, tmp_path_factory):
-    with running(engine, tmp_path_factory.mktemp("kills"), images, STEPS) as cluster:
-        cluster.until(lambda status: status["step"] >= 4, "four merges")
-        for service in (cluster.status()["leader"], *ONE_OF_EACH_KIND):
+def test_a_run_survives_killed_containers(engine, images, tmp_path_factory, full_size):
+    steps, learners, others = (STEPS, LEARNERS, ONE_OF_EACH_KIND) if full_size else (ENDLESS, 2, ())
+    with running(engine, tmp_path_factory.mktemp("kills"), images, steps, learners) as cluster:
+        cluster.until(lambda status: status["step"] >= 4, "four merges are made")
+        for service in (cluster.status()["leader"], *others):
             print(inject(cluster, killed, service), flush=True)
             cluster.merge(2)
-        assert_clean_finish(cluster, faults=1 + len(ONE_OF_EACH_KIND))
+        if steps == ENDLESS:
+            cluster.close()
+        assert_clean_finish(cluster, faults=1 + len(others))
 
 
 def test_compose_accepts_the_file_with_its_public_images(engine, tmp_path):

@@ -22,6 +22,7 @@ from tests.support.s3_server import S3Server
 
 REGIONS = ("east", "west")
 STOP_SECONDS_MAX = 40.0
+LOST_SECONDS = 150.0
 LEARNERS = {"east": ("e1", "e2"), "west": ("w1", "w2")}
 
 
@@ -91,7 +92,7 @@ class GeoCluster:
     def _config(self, name: str, here: dict[str, str]) -> Config:
         tables = demo_tables("geo", 4, 1, None, here)
         run = tables["run"] | {"regions": ["hub", *REGIONS], "inner_steps": 24, "quorum": 1}
-        run["times"] = {"lost_seconds": 150.0, "takeover_seconds": 4.0}
+        run["times"] = {"lost_seconds": LOST_SECONDS, "takeover_seconds": 4.0}
         del run["end"]
         folder = self.folder / f"at-{name}"
         folder.mkdir()

@@ -1,7 +1,7 @@
 """Hub and two regions on one machine: a region is cut off and heals, the hub's server restarts.
 
 Prints what it measured; docs/explanation/reliability.md keeps a run of it. Without
-`--full-size`, as in CI, the cut is short and no bound on a duration is checked.
+`--full-size`, as in CI, the cut is short and the tight bounds on durations are not checked.
 """
 
 import asyncio
@@ -20,7 +20,7 @@ from streams.events import DeltaOffered, FragmentMerged, HardshipInjected, Round
 from streams.nats.connection import connect
 from tests.bench.bandwidth import by_utilisation, gradients_reduced, ours, streamed
 from tests.geo import net, store_cache
-from tests.geo.cluster import LEARNERS, REGIONS, GeoCluster
+from tests.geo.cluster import LEARNERS, LOST_SECONDS, REGIONS, GeoCluster
 from tests.geo.net import LinkBytes
 from tests.support.progress import STALL_SECONDS_MAX, until_none_remain
 
@@ -282,6 +282,7 @@ def test_a_partitioned_region_keeps_training_and_loses_no_message(cluster, full_
                 assert each.version > seen[each.fragment], "a version went back"
                 seen[each.fragment] = each.version
     assert max(shares.values()) <= SHARE_MAX, "of two learners' fragments one copy should cross"
+    assert gap < LOST_SECONDS / 2, "merges must not wait until the region is given up"
     if full_size:
         ratio = statistics.geometric_mean(result.ratios)
         print(f"step time, shaped over plain: {ratio:.3f}, {[round(r, 3) for r in result.ratios]}")

@@ -7,7 +7,7 @@ import threading
 import time
 from collections.abc import Callable
 
-STALL_SECONDS_MAX = 120.0
+STALL_SECONDS_MAX = 300.0  # on a crowded machine a container can take 100 s to import torch
 POLL_SECONDS = 0.2
 
 
