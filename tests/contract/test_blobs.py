@@ -11,10 +11,10 @@ import numpy as np
 import pytest
 
 from decodiloco.errors import BlobCorrupt, BlobMissing, StoreUnreachable
+from decodiloco.local.s3_server import S3Server
 from decodiloco.store.backends.open_store import open_store
 from decodiloco.store.blobs import LazyParts
 from streams.errors import BadName
-from tests.support.s3_server import S3Server
 
 MIB = 1024 * 1024
 

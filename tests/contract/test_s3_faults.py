@@ -9,12 +9,12 @@ import pytest
 from s3fs import S3FileSystem
 
 from decodiloco.errors import BlobCorrupt, StoreDenied, StoreUnreachable
+from decodiloco.local.s3_server import S3Server
 from decodiloco.store.backends import s3
 from decodiloco.store.backends.s3 import Credentials, S3Store
 from decodiloco.store.blobs import put_small, read_small
 from streams.manifest import Manifest
 from tests.contract.proxy import ReplyFault
-from tests.support.s3_server import S3Server
 
 MIB = 1024 * 1024
 LIMIT_SECONDS = 3.0

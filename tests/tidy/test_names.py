@@ -120,14 +120,19 @@ def test_tests_neither_sleep_nor_mock():
 
 
 def test_settings_come_from_the_config_and_not_from_the_environment():
-    """decodiloco/local may pass the environment on to its child processes.
+    """local/ and launch_ranks.py pass the environment on to their child processes.
 
     ranks/failures.py only warns about variables of torchrun.
     """
+    allowed = (
+        "decodiloco/local/",
+        "decodiloco/cli/launch_ranks.py",
+        "decodiloco/learner/ranks/failures.py",
+    )
     bad = [
         f"{path}:{node.lineno} {ast.unparse(node)}"
         for path in python_files(*PACKAGES)
-        if not path.startswith(("decodiloco/local/", "decodiloco/learner/ranks/failures.py"))
+        if not path.startswith(allowed)
         for node in nodes_of(path)
         if dotted_name(node) in {"os.environ", "os.getenv", "environ", "getenv"}
     ]
