@@ -85,11 +85,8 @@ def _wheels(folder: Path) -> Path:
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())
     torch = variables()["TORCH"] or "torch"
     pip = (sys.executable, "-m", "pip", "download", "--quiet", "--dest", str(folder))
-    constraints = ("--constraint", str(ROOT / "constraints.txt"))
-    _run(*pip, *constraints, torch, *project["build-system"]["requires"])
-    _run(
-        *pip, *constraints, "--find-links", str(folder), torch, *project["project"]["dependencies"]
-    )
+    needed = (torch, *project["build-system"]["requires"], *project["project"]["dependencies"])
+    _run(*pip, "--constraint", str(ROOT / "constraints.txt"), *needed)
     return folder
 
 
