@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-import os
 import shlex
-import sys
 from dataclasses import asdict
 from enum import StrEnum
+from importlib import import_module
 from math import isnan
 from pathlib import Path
 from typing import Annotated
@@ -158,7 +157,9 @@ def doctor(
 
 
 def run_replay(context: typer.Context) -> None:
-    """Becomes the command of `replay` that has this name. That package imports this one."""
-    debug = ["--debug"] if "--debug" in sys.argv else []
-    arguments = ["-m", "replay.cli", str(context.info_name), *context.args, *debug]
-    os.execv(sys.executable, [sys.executable, *arguments])
+    """Runs the command of `replay` that has this name.
+
+    That package builds on this one, so it is named here like a plug-in and not imported.
+    """
+    app = import_module("replay.cli").app
+    app([context.info_name, *context.args], prog_name="decodiloco")

@@ -13,7 +13,6 @@ import replay.cli
 from decodiloco.config import load_config
 from decodiloco.errors import ConfigInvalid
 from decodiloco.process.command_line import default_run
-from tests.tidy.programs import output_of
 from tests.tidy.repository import ROOT
 
 TAPE = ROOT / "tests/golden/tapes/live.tape"
@@ -137,7 +136,7 @@ def test_an_option_of_the_other_mode_is_refused(run, line):
 
 
 @pytest.mark.parametrize("command", ["watch", "verify", "export"])
-def test_decodiloco_passes_a_command_on_to_replay(command):
-    output = output_of(sys.executable, "-m", "decodiloco", command, "--help")
+def test_decodiloco_passes_a_command_on_to_replay(run, command):
+    ours, theirs = (run(f"{program} {command} --help")[1] for program in ("decodiloco", "replay"))
 
-    assert output.startswith(f"Usage: replay {command} ")
+    assert ours.replace("decodiloco", "replay", 1) == theirs
