@@ -89,6 +89,20 @@ def apply_outer_step(
     executor.wait()
 
 
+def step_tile(
+    parameter: Floats,
+    momentum: Floats | None,
+    gradient: Floats,
+    factor: float,
+    rates: tuple[float, float],
+    stepped: Floats,
+) -> bool:
+    """`decodiloco.merge.compiled.step_tile`, loaded on first use."""
+    from decodiloco.merge import compiled
+
+    return compiled.step_tile(parameter, momentum, gradient, factor, rates, stepped)
+
+
 def _sum_tile(
     parts: Sequence[EncodedElements],
     scales: Doubles,
@@ -112,8 +126,6 @@ def _step_tile(
     factor: float,
     rates: tuple[float, float],
 ) -> None:
-    from decodiloco.merge.compiled import step_tile
-
     parameter, momentum = buffers
     stepped, gradient = parameter.reserve(*span), momentum.read(*span)
     is_finite = step_tile(*before, gradient, factor, rates, stepped)
