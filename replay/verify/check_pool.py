@@ -1,4 +1,4 @@
-"""Runs blob checks in threads and takes their results in the order of the tape."""
+"""Runs the blob checks of a recorded or a live run in threads, with results in tape order."""
 
 from __future__ import annotations
 
@@ -6,10 +6,11 @@ from collections import deque
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass
-from typing import Self
+from itertools import dropwhile
 
 from decodiloco.merge.merge_pass import check_this_thread
-from replay.errors import Differs, TapeCorrupt
+from replay.errors import BlobGone, Differs, TapeCorrupt
+from replay.tape.horizon import BlobHorizon
 from replay.verify.event_blobs import BlobCheck
 from streams.errors import ChainBroken, Corrupt
 
@@ -37,6 +38,12 @@ def difference_from(error: Corrupt) -> Difference:
             return Difference(str(error))
 
 
+def check_horizon(run: str, gone: BlobGone, horizon: BlobHorizon) -> None:
+    """Raises BeyondHorizon if retention deleted the blob: that is not a difference."""
+    if gone.position is not None and not horizon.is_complete_at(gone.position):
+        raise horizon.beyond_horizon(run, f"position {gone.position}") from gone
+
+
 class CheckPool:
     """Blob checks in a bounded number of threads, with counts of what agreed.
 
@@ -47,31 +54,40 @@ class CheckPool:
     def __init__(self, threads: int) -> None:
         self.merges_checked = 0
         self.bytes_checked = 0
-        self._queued_max = QUEUED_CHECKS_PER_THREAD_MAX * threads
+        self.queued_max = QUEUED_CHECKS_PER_THREAD_MAX * threads
         self._pool = ThreadPoolExecutor(threads, "verify", initializer=check_this_thread)
         self._pending: deque[tuple[BlobCheck, Future[int]]] = deque()
         self._deferred: dict[int, Callable[[], int]] = {}
 
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(self, *exc: object) -> None:
+    def close(self) -> None:
         """Cancels queued checks and waits for running ones."""
         self._pool.shutdown(cancel_futures=True)
 
-    def submit(self, check: BlobCheck) -> None:
-        """Queues a check; blocks while the queue is full. Raises as `collect` does."""
-        self._pending.append((check, self._pool.submit(check.run)))
-        self.collect(self._queued_max)
+    def submit(self, check: BlobCheck) -> Future[int]:
+        """Queues a check. The caller keeps the queue near `queued_max`."""
+        self._pending.append((check, future := self._pool.submit(check.run)))
+        return future
+
+    def is_full(self) -> bool:
+        return sum(not future.done() for _, future in self._pending) >= self.queued_max
+
+    def has_passed(self, position: int) -> bool:
+        """Whether all submitted checks up to this position were collected."""
+        return not self._pending or self._pending[0][0].position > position
+
+    def collect_ready(self) -> None:
+        """Like `collect`, but stops at the first check that has not finished."""
+        self.collect(len(list(dropwhile(lambda each: each[1].done(), self._pending))))
 
     def collect(self, pending_max: int = 0) -> None:
         """Takes the oldest results until at most `pending_max` checks are pending.
 
-        Raises the Corrupt of the first check that failed.
+        Raises the error of the first check that failed, which stays pending.
         """
         while len(self._pending) > pending_max:
-            check, result = self._pending.popleft()
+            check, result = self._pending[0]
             self.bytes_checked += result.result()
+            self._pending.popleft()
             self.merges_checked += check.is_merge
             if check.deferred is not None:
                 self._deferred[check.position] = check.deferred
@@ -79,10 +95,15 @@ class CheckPool:
                 self._deferred.pop(position, None)
 
     def first_difference(self, error: Corrupt) -> Corrupt:
-        """The first difference on the tape, given the first that `collect` raised.
+        """The first difference on the tape, given one that `collect` or the fold raised.
 
-        An earlier blob may differ that the failed merge, or a later one, would have read.
+        Pending checks cover events before the fold's. And an earlier blob may differ that the
+        failed merge, or a later one, would have read.
         """
+        try:
+            self.collect()
+        except Corrupt as earlier:
+            error = earlier
         failed_at = difference_from(error).position
         for position, check_deferred in self._deferred.items():
             if failed_at is None or position < failed_at:

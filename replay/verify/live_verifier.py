@@ -1,4 +1,4 @@
-"""The loop of `replay follow --verify`: runs checks in threads, takes results in tape order.
+"""The loop of `replay verify --follow`: runs checks in threads, takes results in tape order.
 
 Reading pauses while checks are behind, which bounds memory.
 """
@@ -10,12 +10,11 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import aclosing, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from functools import partial
 
 from decodiloco.errors import StoreDenied, StoreUnreachable
-from decodiloco.merge.self_test import self_test
 from replay.errors import BlobGone
 from replay.tape.horizon import NO_HORIZON
 from replay.times import (
@@ -25,7 +24,7 @@ from replay.times import (
     SHADOW_STATUS_SECONDS,
     SHADOW_STORE_SECONDS,
 )
-from replay.verify.check_pool import QUEUED_CHECKS_PER_THREAD_MAX, difference_from
+from replay.verify.check_pool import CheckPool, check_horizon, difference_from
 from replay.verify.event_blobs import BlobCheck
 from replay.verify.live_report import FollowResult, Lag, format_lag, make_alarm
 from replay.verify.shadow import PendingChecks, ShadowSyncer
@@ -45,18 +44,6 @@ class FollowOutput:
     status: Callable[[str], None] | None = None
 
 
-@dataclass(frozen=True, slots=True)
-class _RunningChecks:
-    """An event whose checks have been started."""
-
-    pending: PendingChecks
-    futures: tuple[asyncio.Future[tuple[int, int]], ...]
-
-    @property
-    def running_count(self) -> int:
-        return sum(not future.done() for future in self.futures)
-
-
 class LiveVerifier:
     """Follows one live run to its close, its first difference, or `stop`.
 
@@ -71,17 +58,15 @@ class LiveVerifier:
         self.result.position = shadow.state.position
         self._tape = tape
         self._shadow = shadow
-        self._running_max = QUEUED_CHECKS_PER_THREAD_MAX * threads
         self._output = output
         self._arrivals: asyncio.Queue[Envelope] = asyncio.Queue(BATCH_MAX)
         self._wakeup = asyncio.Event()
-        self._running: deque[_RunningChecks] = deque()
-        self._abandoned: list[_RunningChecks] = []
+        self._running: deque[PendingChecks] = deque()
         self._difference: tuple[Corrupt, Envelope | None] | None = None
         self._is_stopping = threading.Event()
         self._is_store_down = False
         self._lag = Lag()
-        self._pool = ThreadPoolExecutor(threads, "shadow", initializer=self_test)
+        self._pool = CheckPool(threads)
 
     async def run(self) -> FollowResult:
         """Raises Trouble where the tape cannot be read at all, RulesUnknown for unknown rules."""
@@ -100,11 +85,7 @@ class LiveVerifier:
             for task in tasks:
                 task.cancel()
             await asyncio.gather(*tasks, return_exceptions=True)
-            await asyncio.to_thread(self._pool.shutdown, wait=True, cancel_futures=True)
-            left = [
-                future for work in (*self._running, *self._abandoned) for future in work.futures
-            ]
-            await asyncio.gather(*left, return_exceptions=True)
+            await asyncio.to_thread(self._pool.close)
         return self.result
 
     async def _check(self, reader: asyncio.Task[None]) -> None:
@@ -114,7 +95,7 @@ class LiveVerifier:
             self._collect_results()
             if self._difference is not None:
                 if not self._running:  # all earlier events passed
-                    await self._check_horizon(*self._difference)
+                    await self._check_horizon(self._difference[0])
                     self._raise_alarm(*self._difference)
                     return
             elif not self._arrivals.empty() and self._has_capacity():
@@ -132,8 +113,7 @@ class LiveVerifier:
 
     def _has_capacity(self) -> bool:
         """Whether running checks, and events that wait for them, are below their limits."""
-        running = sum(work.running_count for work in self._running)
-        return running < self._running_max and len(self._running) < RUNNING_EVENTS_MAX
+        return not self._pool.is_full() and len(self._running) < RUNNING_EVENTS_MAX
 
     async def _fold_arrivals(self) -> None:
         """Folds the queued records and starts their checks."""
@@ -142,20 +122,16 @@ class LiveVerifier:
             records.append(self._arrivals.get_nowait())
         folded = await asyncio.to_thread(self._shadow.fold, records)
         self.result.unchecked_snapshots = self._shadow.unchecked_snapshots
-        self._running.extend(
-            _RunningChecks(pending, tuple(map(self._start, pending.checks)))
-            for pending in folded.pending
-        )
+        self._running.extend(folded.pending)
+        loop = asyncio.get_running_loop()
+        for check in (check for pending in folded.pending for check in pending.checks):
+            future = self._pool.submit(replace(check, run=partial(self._run_check, check)))
+            future.add_done_callback(lambda _: loop.call_soon_threadsafe(self._wakeup.set))
         if folded.error is not None:
             self._difference = folded.error, folded.failed_at
 
-    def _start(self, check: BlobCheck) -> asyncio.Future[tuple[int, int]]:
-        future = asyncio.get_running_loop().run_in_executor(self._pool, self._run_check, check)
-        future.add_done_callback(lambda _: self._wakeup.set())
-        return future
-
-    def _run_check(self, check: BlobCheck) -> tuple[int, int]:
-        """Returns the merges and bytes checked. Retries while the store is unavailable."""
+    def _run_check(self, check: BlobCheck) -> int:
+        """Returns the bytes checked. Retries while the store is unavailable."""
         while True:
             try:
                 size_bytes = check.run()
@@ -169,28 +145,25 @@ class LiveVerifier:
             if self._is_store_down:
                 self._is_store_down = False
                 self._output.note("the store answers again")
-            return int(check.is_merge), size_bytes
+            return size_bytes
 
     def _collect_results(self) -> None:
         """Takes the results of the oldest events whose checks have all finished."""
-        result = self.result
-        while self._running and not self._running[0].running_count:
-            work = self._running[0]
-            try:
-                for future in work.futures:
-                    merges, size_bytes = future.result()
-                    result.merges_checked += merges
-                    result.bytes_checked += size_bytes
-            except Corrupt as error:
-                self._difference = error, work.pending.envelope
-                self._abandoned.extend(self._running)
-                self._running.clear()
-                return
-            self._running.popleft()
+        result, pool, failed = self.result, self._pool, None
+        try:
+            pool.collect_ready()
+        except Corrupt as error:
+            failed = error
+        result.merges_checked, result.bytes_checked = pool.merges_checked, pool.bytes_checked
+        while self._running and pool.has_passed(self._running[0].envelope.position):
+            passed = self._running.popleft()
             result.events += 1
             result.checkpoints_deleted = self._shadow.deleted.count
-            result.takeovers += isinstance(work.pending.envelope.event, SyncerTookOver)
-            result.position, result.step = work.pending.envelope.position, work.pending.step
+            result.takeovers += isinstance(passed.envelope.event, SyncerTookOver)
+            result.position, result.step = passed.envelope.position, passed.step
+        if failed is not None:
+            self._difference = failed, self._running[0].envelope
+            self._running.clear()
 
     def _handle_reader_end(self, reader: asyncio.Task[None]) -> None:
         """Records the reader's error as a difference if the tape is corrupt; else raises it."""
@@ -201,23 +174,20 @@ class LiveVerifier:
             return
         raise AssertionError("the tape subscription ended without an error")
 
-    async def _check_horizon(self, error: Corrupt, envelope: Envelope | None) -> None:
+    async def _check_horizon(self, error: Corrupt) -> None:
         """Raises BeyondHorizon if retention deleted a blob before it was checked.
 
         A difference in readable data remains a difference, even below the horizon.
         """
-        if envelope is None or not isinstance(error, BlobGone):
+        if not isinstance(error, BlobGone):
             return
         horizon = NO_HORIZON
         with suppress(Trouble, Corrupt):
-            after = envelope.position
+            after = self.result.position
             while records := await self._tape.read(after):
                 for record in records:
                     after, horizon = record.position, horizon.after(record)
-        if not horizon.is_complete_at(envelope.position):
-            raise horizon.beyond_horizon(
-                self.result.run, f"position {envelope.position}"
-            ) from error
+        check_horizon(self.result.run, error, horizon)
 
     def _is_over(self, quiet_seconds: float) -> bool:
         """Whether the run is closed, and all learners have left or the tape is quiet.

@@ -7,7 +7,9 @@ merges run in parallel. The result does not depend on the number of threads.
 from __future__ import annotations
 
 from collections.abc import Iterator
+from contextlib import closing
 from dataclasses import dataclass, field
+from itertools import islice
 
 from decodiloco.merge.self_test import self_test
 from decodiloco.protocol.state import RunState
@@ -22,7 +24,7 @@ from replay.tape.checkpoints import DeletedCheckpoints
 from replay.tape.horizon import NO_HORIZON, BlobHorizon, horizon_of
 from replay.tape.source import TapeSource
 from replay.tape.synthetic_marker import SyntheticMarker
-from replay.verify.check_pool import CheckPool, Difference, difference_from
+from replay.verify.check_pool import CheckPool, Difference, check_horizon, difference_from
 from replay.verify.event_blobs import BlobCheck, CheckContext, blob_checks
 from replay.verify.event_checks import EventChecker, TokenAccount
 from streams.envelope import Envelope
@@ -160,29 +162,24 @@ def _run_checks(
 ) -> None:
     """Runs all checks and fills in `result`. Raises the difference that is first on the tape."""
     checks = _all_checks(source, store, opening, survey, result, report_progress)
-    with CheckPool(threads) as pool:
+    with closing(CheckPool(threads)) as pool:
         try:
-            for check in _collect_before_error(checks, pool):
+            for check in checks:
                 pool.submit(check)
+                pool.collect(pool.queued_max)
             pool.collect()
         except Corrupt as error:
             result.token_accounts, result.closed = (), False
             first = pool.first_difference(error)
-            _check_horizon(source, survey, first)
+            if isinstance(first, BlobGone):  # retention may have gone on since the first pass
+                horizon = horizon_of(source.envelopes())
+                if horizon != survey.horizon:
+                    check_horizon(source.run, first, horizon)
             raise first from None
         finally:
             result.merges_checked = pool.merges_checked
             result.bytes_checked = pool.bytes_checked
             result.checkpoints_deleted = survey.deleted.count
-
-
-def _collect_before_error(checks: Iterator[BlobCheck], pool: CheckPool) -> Iterator[BlobCheck]:
-    """Yields `checks`. On Corrupt, finishes pending checks first: they cover earlier events."""
-    try:
-        yield from checks
-    except Corrupt:
-        pool.collect()
-        raise
 
 
 def _all_checks(
@@ -206,7 +203,7 @@ def _all_checks(
     )
     states: dict[int, RunState] = {}
     last: RunState | None = None
-    records = _take_until(source.envelopes(), survey.events)
+    records = islice(source.envelopes(), survey.events)  # a live tape may have grown
     for folded in fold_checked(records, opening, checker.check):
         last, event = folded.after, folded.envelope.event
         if last.position in survey.snapshots:
@@ -222,26 +219,8 @@ def _all_checks(
     result.closed = last.closed is not None
 
 
-def _check_horizon(source: TapeSource, survey: TapeSurvey, error: Corrupt) -> None:
-    """Raises BeyondHorizon if retention deleted the missing blob after the first pass."""
-    position = difference_from(error).position
-    if position is None or not isinstance(error, BlobGone):
-        return
-    horizon = horizon_of(source.envelopes())
-    if horizon != survey.horizon and not horizon.is_complete_at(position):
-        raise horizon.beyond_horizon(source.run, f"position {position}") from error
-
-
 def _check_synthetic(store: BlobStore, run: str, position: int, event: FragmentMerged) -> None:
     """Raises Differs when a merge of a synthetic tape has a blob: the tape is a real run's."""
     key = global_key(run, event.fragment, event.version, event.parameters)
     if store.size(key) is not None:
         raise Differs(f"the tape claims to be synthetic, but blob {key} exists", position)
-
-
-def _take_until(envelopes: Iterator[Envelope], last: int) -> Iterator[Envelope]:
-    """Yields records up to position `last`: a live tape may have grown since the first pass."""
-    for envelope in envelopes:
-        if envelope.position > last:
-            return
-        yield envelope
