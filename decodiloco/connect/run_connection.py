@@ -59,17 +59,16 @@ class RunConnection:
 
 
 def resolve_run(location: str, store_endpoint: str | None = None) -> RunAddress:
-    """Parse the RUN argument. Raises AskedWrongly if it does not refer to a run."""
+    """Parse the RUN argument of both programs. Raises AskedWrongly if it does not refer to a run.
+
+    No server is contacted. `replay.tape.source` adds the fallbacks: tape file, then archive.
+    """
     if "://" in location:
         url, run = parse_run_address(location)
         return RunAddress(url, run, store_endpoint=store_endpoint)
     path = Path(location)
-    try:
-        toml = path / "run.toml" if path.is_dir() else path
-        exists = toml.is_file()
-    except OSError:  # a name that no file can have
-        exists = False
-    if not exists:
+    toml = path if _is_file(path) else path / "run.toml"
+    if not _is_file(toml):
         raise AskedWrongly(
             f"{strip_credentials(location)}: no run found; give a run folder, a run.toml or "
             "nats://host:port/run"
@@ -77,7 +76,7 @@ def resolve_run(location: str, store_endpoint: str | None = None) -> RunAddress:
     config = load_config(toml)
     here = config.here
     endpoint = store_endpoint or here.store_endpoint
-    recorded = toml.parent if (toml.parent / "run.tape").exists() else None
+    recorded = toml.parent if _is_file(toml.parent / "run.tape") else None
     nats = toml.parent / "nats"
     return RunAddress(
         here.nats_endpoint,
@@ -86,9 +85,16 @@ def resolve_run(location: str, store_endpoint: str | None = None) -> RunAddress:
         endpoint,
         here.region,
         recorded,
-        nats if (nats / "nats-server.conf").exists() else None,
+        nats if _is_file(nats / "nats-server.conf") else None,
         config.run.times,
     )
+
+
+def _is_file(path: Path) -> bool:
+    try:
+        return path.is_file()
+    except OSError:  # a name that no file can have, or another user's folder
+        return False
 
 
 async def connect_server(address: RunAddress, name: str) -> Connection:

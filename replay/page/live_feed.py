@@ -7,9 +7,10 @@ import time
 from collections import OrderedDict
 from collections.abc import AsyncIterator
 from contextlib import aclosing, asynccontextmanager
+from dataclasses import replace
 
 from decodiloco.config.times import STATUS_SLOW_STORE_SECONDS, listen_seconds
-from decodiloco.connect.run_connection import RunAddress, whole_tape
+from decodiloco.connect.run_connection import whole_tape
 from decodiloco.monitor.status.reader import StatusReader, open_reader
 from decodiloco.monitor.status.report import NO_PROBES, StatusReport, status_report
 from decodiloco.monitor.status.run_view import RunView
@@ -73,16 +74,10 @@ class LiveFeed:
 @asynccontextmanager
 async def open_live_feed(source: TapeSource) -> AsyncIterator[LiveFeed]:
     """Raises ServerUnreachable, PermissionDenied or StreamMissing."""
-    assert source.url is not None
-    stores = source.stores
-    nats = stores.beside.with_name("nats") if stores.beside else None
-    address = RunAddress(
-        source.url,
-        source.run,
-        stores.requested or stores.configured,
-        stores.endpoint,
-        nats_folder=nats if nats and (nats / "nats-server.conf").exists() else None,
-    )
+    assert source.address is not None
+    store = source.stores.requested or source.stores.configured
+    # Without `recorded_folder`, an outage does not advise `replay show`: the page reads the file.
+    address = replace(source.address, store=store, recorded_folder=None)
     async with (
         open_reader(address, STATUS_SLOW_STORE_SECONDS) as reader,
         aclosing(LiveFeed(reader, source.run)) as feed,

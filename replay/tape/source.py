@@ -1,6 +1,7 @@
 """Resolves a `place` (run folder, run.toml, address, archive, tape file) to a tape source.
 
-A fallback to another source is reported in a note; an error lists everything that was tried.
+`resolve_run` reads addresses and configs. A run with a config is read from its server, else from
+its tape file, else from its archive; a note reports a fallback, an error all that was tried.
 """
 
 from __future__ import annotations
@@ -21,14 +22,14 @@ from replay.progress import Notify, ReportProgress
 from replay.tape.file import MAGIC, read_header, read_tape_file
 from replay.tape.file_reader import TapeFileReader
 from replay.tape.reader import TapeReader
-from streams.address import parse_run_address, redacted_address, strip_credentials
+from streams.address import redacted_address, strip_credentials
 from streams.envelope import Envelope
 from streams.errors import AskedWrongly, BadName, Failure, ServerUnreachable, Trouble
 from streams.events import RunOpened
 from streams.subjects import check_name
 
 if TYPE_CHECKING:
-    from decodiloco.config import Config
+    from decodiloco.connect.run_connection import RunAddress
 
 SOURCE_KINDS = (
     "a run folder, a run.toml, nats://host:port/run, a tape file, or an archive, s3://bucket/run"
@@ -54,7 +55,7 @@ class StoreCandidates:
 class TapeSource:
     """Where a run's tape is read: a live server (`url`), a file (`path`) or an `archive` URL.
 
-    `note` explains to the user why a preferred source was skipped.
+    `note` explains to the user why a preferred source was skipped. `address` is the live run's.
     """
 
     run: str
@@ -63,6 +64,7 @@ class TapeSource:
     stores: StoreCandidates = field(default_factory=StoreCandidates)
     archive: str | None = None
     note: str = ""
+    address: RunAddress | None = None
 
     @property
     def description(self) -> str:
@@ -135,11 +137,11 @@ def find_source(
     if text.startswith(("file://", "s3://")):
         return _from_archive_url(text, store, endpoint)
     if "://" in text:
-        return _from_address(text, store, endpoint)
+        return find_live_run(text, store, endpoint)
     path = Path(place)
     match _path_kind(path):
         case "folder":
-            return _from_folder(path, store, endpoint)
+            path = _file_in_folder(path)
         case "nothing":
             raise PlaceUnknown(
                 f"{strip_credentials(text)}: there is no such file or folder; name {SOURCE_KINDS}"
@@ -149,7 +151,7 @@ def find_source(
                 f"{strip_credentials(text)} is neither a file nor a folder; name {SOURCE_KINDS}"
             )
     if path.suffix == ".toml":
-        return _from_config(path, store, endpoint)
+        return _first_readable(find_live_run(path, store, endpoint), path)
     return _from_tape_file(path, store, endpoint)
 
 
@@ -157,50 +159,43 @@ def find_live_run(
     place: str | Path, store: str | None = None, endpoint: str | None = None
 ) -> TapeSource:
     """Like `find_source`, but accepts only a live run, and does not contact its server."""
-    text = str(place)
-    if "://" in text:
-        return _from_address(text, store, endpoint)
-    path = Path(place)
-    config_path = path / CONFIG_NAME if _path_kind(path) == "folder" else path
-    if config_path.suffix != ".toml" or _path_kind(config_path) != "file":
-        raise PlaceUnknown(
-            f"{strip_credentials(text)}: a live run is a folder with a {CONFIG_NAME}, a run.toml, "
-            "or nats://host:port/run"
-        )
-    config = _load_config(config_path)
-    stores = _store_candidates(config, config_path, store, endpoint)
-    return TapeSource(config.run.name, url=config.here.nats_endpoint, stores=stores)
+    from decodiloco.connect.run_connection import resolve_run  # a tape file needs no config
 
-
-def _from_address(text: str, store: str | None, endpoint: str | None) -> TapeSource:
+    text, beside = str(place), None
+    if "://" not in text:
+        path = Path(place, CONFIG_NAME) if _path_kind(Path(place)) == "folder" else Path(place)
+        if path.suffix != ".toml" or _path_kind(path) != "file":
+            raise PlaceUnknown(
+                f"{strip_credentials(text)}: a live run is a folder with a {CONFIG_NAME}, a "
+                "run.toml, or nats://host:port/run"
+            )
+        beside = path.parent / STORE_NAME
     try:
-        url, run = parse_run_address(text)
-    except BadName:
-        raise
+        address = resolve_run(text, endpoint)
     except AskedWrongly as error:
+        if beside is not None or isinstance(error, BadName):
+            raise
         raise PlaceUnknown(str(error)) from None
-    return TapeSource(run, url=url, stores=StoreCandidates(requested=store, endpoint=endpoint))
+    stores = StoreCandidates(store, beside, address.store, address.store_endpoint)
+    return TapeSource(address.run, url=address.nats, stores=stores, address=address)
 
 
-def _from_folder(folder: Path, store: str | None, endpoint: str | None) -> TapeSource:
-    if _path_kind(folder / CONFIG_NAME) == "file":
-        return _from_config(folder / CONFIG_NAME, store, endpoint)
-    if _path_kind(folder / TAPE_NAME) == "file":
-        return _from_tape_file(folder / TAPE_NAME, store, endpoint)
+def _file_in_folder(folder: Path) -> Path:
+    for name in (CONFIG_NAME, TAPE_NAME):
+        if _path_kind(folder / name) == "file":
+            return folder / name
     raise PlaceUnknown(
         f"{folder}: neither {CONFIG_NAME} nor {TAPE_NAME} is in this folder; name {SOURCE_KINDS}"
     )
 
 
-def _from_config(path: Path, store: str | None, endpoint: str | None) -> TapeSource:
+def _first_readable(live: TapeSource, path: Path) -> TapeSource:
     """The live server if it has this run, else the tape file beside the config, or the archive."""
-    config = _load_config(path)
-    run, url = config.run.name, config.here.nats_endpoint
-    tape = path.parent / TAPE_NAME
-    stores = _store_candidates(config, path, store, endpoint)
+    assert live.url is not None
+    run, url, stores, tape = live.run, live.url, live.stores, path.parent / TAPE_NAME
     why_not = _why_not_live(url, run, tape)
     if why_not is None:
-        return TapeSource(run, url=url, stores=stores)
+        return live
     if _path_kind(tape) != "file":
         return _from_store_archive(
             TapeSource(run, stores=stores, note=f"{why_not}; there is no {tape}")
@@ -255,23 +250,6 @@ def _from_archive_url(text: str, store: str | None, endpoint: str | None) -> Tap
 def _has_archive(source: TapeSource) -> bool:
     with closing(source.open_archive()) as store:
         return bool(list_segments(store, source.run))
-
-
-def _load_config(path: Path) -> Config:
-    from decodiloco.config import load_config  # a tape file is read without any config
-
-    return load_config(path)
-
-
-def _store_candidates(
-    config: Config, path: Path, store: str | None, endpoint: str | None
-) -> StoreCandidates:
-    return StoreCandidates(
-        requested=store,
-        beside=path.parent / STORE_NAME,
-        configured=config.here.store,
-        endpoint=endpoint or config.here.store_endpoint,
-    )
 
 
 def _why_not_live(url: str, run: str, tape: Path) -> str | None:
