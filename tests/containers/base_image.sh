@@ -9,6 +9,6 @@ podman image exists "$image" && exit 0
 folder=$(mktemp -d)
 trap 'rm -rf --one-file-system "$folder"' EXIT
 debootstrap --variant=minbase --include=python3,python3-venv,wget,ca-certificates \
-  bookworm "$folder/root"
-tar -C "$folder/root" --exclude './var/cache/apt/archives/*.deb' -cf "$folder/root.tar" .
-podman import --quiet "$folder/root.tar" "$image"
+  bookworm "$folder/debian"
+tar -C "$folder/debian" --exclude './var/cache/apt/archives/*.deb' -cf "$folder/debian.tar" .
+podman import --quiet "$folder/debian.tar" "$image"
