@@ -10,6 +10,7 @@ from typing import Any, cast, get_args
 from pydantic import AliasChoices, BaseModel, ValidationError
 from pydantic.fields import FieldInfo
 
+from decodiloco.config.table import STORED_KEYS
 from streams.sanitize import sanitize
 from streams.subjects import NAME_RULE
 
@@ -139,7 +140,9 @@ def nearest_paths(root: type[BaseModel], path: KeyPath, is_table: bool) -> list[
     given = path[-1][:100].lower().replace("-", "_")
     ranked: dict[tuple[float, bool, bool], list[str]] = {}
     for known, annotation in key_paths(root):
-        spellings = known[-1], "_".join(known[-2:])  # `outer_lr` for `outer.lr`
+        spellings = [known[-1], "_".join(known[-2:])]  # `outer_lr` for `outer.lr`
+        if stored := STORED_KEYS.get(".".join(known)):
+            spellings.append(stored.rpartition(".")[2])
         similarity = max(SequenceMatcher(None, given, each).ratio() for each in spellings)
         if known[-1].startswith(f"{given}_"):  # without its unit
             similarity = max(similarity, SIMILARITY_ELSEWHERE_MIN)

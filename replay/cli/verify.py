@@ -181,7 +181,7 @@ def follow(
         raise AskedWrongly("--alarm, --store, --store-endpoint and --threads require --verify")
     source = find_live_run(run, store, store_endpoint)
     if not verify:
-        from replay.tables.printing import print_live
+        from replay.tables.live import print_live
 
         with ignore_broken_pipe():
             fields = asyncio.run(print_live(source, first))

@@ -47,7 +47,7 @@ async def test_a_broken_store_is_named_beside_what_nats_knows(tmp_path):
         async for name, cluster in cases:
             options = ("--wait", 6) if name == "wrong credentials" else ()
             text = check_status(cluster, *expected.pop(name), *options)
-            assert re.search(r"tiny: open at step \d+, position \d+ \(from NATS alone\)", text)
+            assert re.search(r"tiny: open at merge \d+, position \d+ \(from NATS alone\)", text)
     assert not expected
 
 

@@ -64,7 +64,7 @@ def test_a_demo_outlives_a_killed_learner_and_a_killed_syncer(tmp_path):
     assert json_output(demo(folder, *KILLED)) == summary
     done = demo(folder, "--steps", 50)
     assert (done.returncode, done.stdout) == (2, "")
-    assert "run.end.steps: 80 in the folder, 50 requested" in done.stderr
+    assert "run.end.merges: 80 in the folder, 50 requested" in done.stderr
 
 
 async def test_a_demo_that_is_stopped_leaves_nothing_running_and_is_continued(tmp_path):

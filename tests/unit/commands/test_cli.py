@@ -58,7 +58,8 @@ def test_help_ends_with_examples(command):
     result = CliRunner().invoke(cli.app, [command, "--help"])
     examples = result.stdout.partition("Examples:")[2].strip().splitlines()
     assert result.exit_code == 0 and len(examples) >= 2
-    assert all(line.strip().startswith(f"decodiloco {command}") for line in examples)
+    program = "replay" if command in ("watch", "verify", "export") else "decodiloco"
+    assert all(line.strip().startswith(f"{program} {command}") for line in examples)
 
 
 def test_version_is_that_of_the_installed_package():
@@ -128,7 +129,7 @@ def test_an_invalid_store_creates_no_folder(error_of, store, hint):
         ("outer.lr=-1", "run.outer.lr: -1 should be greater than"),
         ("outer=3", "run.outer: expected a table of settings, got 3"),
         ("name=Trial_1", "run.name: 'Trial_1': use 1 to 48 of a-z, 0-9 and -, beginning with a"),
-        ("end.step=9", "run.end.step: no such setting; did you mean run.end.steps?"),
+        ("end.step=9", "run.end.step: no such setting; did you mean run.end.merges?"),
         ("here.nast=x", "here.nast: no such setting; did you mean here.nats?"),
         ("window.overlap=most", "run.window.overlap: 'most' should be 'auto', or: 'most' should"),
         ("times.lost_seconds=1", "run.times: lost_seconds must be at least takeover_seconds"),
@@ -214,7 +215,7 @@ def test_a_demo_with_an_unreachable_server_creates_no_folder(error_of, url):
     ("options", "line"),
     [
         (("--kill", "learner"), "write it as learner@40"),
-        (("--kill", "learner@9999"), "the run ends at step 150; use an earlier step"),
+        (("--kill", "learner@9999"), "the run ends at merge 150; use an earlier one"),
         (("--kill", "z@4"), "z@4: no such target"),
         (("--learners", "0"), "run.learners_min: 0 should be greater than or equal to 1"),
         (("--learners", "201"), "one machine runs 1 to 200"),

@@ -181,7 +181,7 @@ def test_a_character_that_toml_forbids_is_named(tmp_path, payload, message):
 @pytest.mark.parametrize(
     ("text", "meant"),
     [
-        ("[run]\nsteps = 200", "run.end.steps"),
+        ("[run]\nsteps = 200", "run.end.merges"),
         ("[outer]\nmomentum = 0.5", "[run.outer]"),
         ("[Run]\nquorum = 1", "[run]"),
         ("[run.here]\nthreads = 1", "[here]"),

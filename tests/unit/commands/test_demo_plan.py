@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from decodiloco import cli
+from decodiloco.cli import start
 from decodiloco.config import Config, load_config, parse_config
 from decodiloco.config.resolving import folder_differences
 from decodiloco.errors import ConfigDiffers, ConfigInvalid
@@ -73,7 +73,7 @@ def test_an_invalid_kill_is_refused(text):
 
 
 def test_a_kill_after_the_end_is_refused():
-    with pytest.raises(ConfigInvalid, match="ends at step 90"):
+    with pytest.raises(ConfigInvalid, match="ends at merge 90"):
         plan_kills(("learner@90",), 90, IDS)
 
 
@@ -111,10 +111,10 @@ def test_every_role_runs_a_command_on_the_run_folder():
     roles.append(evaluator_process("r"))
     roles += [recorder_process("r"), archive_process("r"), archive_process("r", follow=False)]
     assert [(role.name, role.module, " ".join(role.arguments)) for role in roles] == [
-        ("syncer-1", "decodiloco.cli", "syncer --config r/run.toml --id syncer-1"),
-        ("merger-m1", "decodiloco.cli", "merger --config r/run.toml --id m1"),
-        ("learner-a", "decodiloco.cli", "learner --config r/run.toml --id a"),
-        ("evaluator", "decodiloco.cli", "evaluator --config r/run.toml"),
+        ("syncer-1", "decodiloco.cli", "syncer r/run.toml --id syncer-1"),
+        ("merger-m1", "decodiloco.cli", "merger r/run.toml --id m1"),
+        ("learner-a", "decodiloco.cli", "learner r/run.toml --id a"),
+        ("evaluator", "decodiloco.cli", "evaluator r/run.toml"),
         ("recorder", "replay.cli", "record r -o r/run.tape --follow"),
         ("archive", "decodiloco.cli", "archive r"),
         ("archive", "decodiloco.cli", "archive r --once"),
@@ -151,14 +151,14 @@ def test_other_settings_for_a_run_that_exists_are_refused_by_name(tmp_path):
     with pytest.raises(ConfigDiffers) as refusal:
         check_same_run(tmp_path, config_in(tmp_path, steps=90, learners=2))
     message = str(refusal.value)
-    assert "run.end.steps: 150 in the folder, 90 requested" in message
+    assert "run.end.merges: 150 in the folder, 90 requested" in message
     assert "run.learners_min: 3 in the folder, 2 requested" in message
     assert refusal.value.exit_code == 2
 
 
 def test_the_command_has_the_defaults_of_the_settings():
-    defaults = inspect.signature(cli.demo).parameters
-    assert (defaults["learners"].default, defaults["steps"].default) == (LEARNERS, STEPS)
+    defaults = inspect.signature(start.demo).parameters
+    assert (defaults["learners"].default, defaults["merges"].default) == (LEARNERS, STEPS)
 
 
 def test_another_store_is_a_difference():

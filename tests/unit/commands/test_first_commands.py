@@ -11,6 +11,7 @@ from typer.testing import CliRunner
 from decodiloco import cli
 from decodiloco.config import Config, ModelConfig, load_config
 from decodiloco.config.loading import read_tables
+from decodiloco.config.table import setting_name
 from decodiloco.config.validation_messages import key_paths
 from decodiloco.errors import ConfigInvalid
 from decodiloco.fragments.trained_tensors import trained_tensors
@@ -85,7 +86,9 @@ def test_only_a_config_without_a_store_gets_the_folders_server(tmp_path):
 def test_config_lists_every_setting_with_its_origin_and_writes_nothing():
     settings = listed("--set=quorum=2", "--set=model.from=a/b@c")
     paths = [path for path, _ in key_paths(Config)]
-    assert set(settings) == set(map(".".join, set(paths) - {path[:-1] for path in paths}))
+    assert set(map(setting_name, settings)) == set(
+        map(".".join, set(paths) - {path[:-1] for path in paths})
+    )
     assert settings["run.end.steps"] == (240, None, "file")
     assert settings["run.quorum"] == (2, 1, "--set")
     assert settings["run.model.from"] == ("a/b@c", None, "--set")
@@ -131,7 +134,7 @@ def test_a_demo_of_another_model_leaves_its_sizes_to_the_opening():
     run = demo_config(DemoOptions(Path("demo"), data="*.md", overrides=overrides)).run
     assert run.model.model_dump(exclude_unset=True) == {"from": "a/b", "context": 16}
     assert run.training.model_fields_set == {"data", "evaluate_merges"}
-    with pytest.raises(ConfigInvalid, match="the run ends at step 9"):
+    with pytest.raises(ConfigInvalid, match="the run ends at merge 9"):
         output_of("demo", "--model=a/b", "--set=end.steps=9", "--kill=a@20")
 
 

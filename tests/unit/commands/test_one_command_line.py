@@ -108,7 +108,7 @@ def test_both_names_of_the_end_in_one_file_are_refused(tmp_path):
     ],
 )
 def test_a_released_spelling_does_what_its_successor_does(run, tmp_path, released, today):
-    zipfile.ZipFile(TAPE.with_suffix(".zip")).extractall(tmp_path / "store")
+    zipfile.ZipFile(TAPE.with_suffix(".zip")).extractall(tmp_path)
     place = str(TAPE) if "trace" in released else f"{TAPE} --store file://{tmp_path}/store"
 
     results = [run(f"replay {line.format(place)} --json") for line in (released, today)]

@@ -166,7 +166,7 @@ def test_without_a_terminal_the_display_prints_plain_lines():
     display.end()
     lines = out.getvalue().splitlines()
     assert lines[0] == "   0.0 s  learner a joins [sic]"
-    assert lines[1].startswith("   4.5 s  step 0 of 90") and len(lines) == 2
+    assert lines[1].startswith("   4.5 s  merge 0 of 90") and len(lines) == 2
 
 
 def test_a_closed_pipe_does_not_stop_the_display():
@@ -206,8 +206,8 @@ def test_a_loss_that_rose_again_is_not_called_lower():
     for step, loss in enumerate((5.5, 2.5, 3.8)):
         progress.view.evaluations.append(evaluated(step=step, loss=loss))
     text = "\n".join(summary_lines(summarize(progress, "runs/demo")))
-    assert "ROSE: 5.500 at the start, best 2.500 at step 1, 3.800 at the end" in text
-    assert "% lower" not in text and "replay state runs/demo --step 1" in text
+    assert "ROSE: 5.500 at the start, best 2.500 at merge 1, 3.800 at the end" in text
+    assert "% lower" not in text and "replay state runs/demo --merge 1" in text
 
 
 def test_the_summary_names_who_rejoined_and_does_not_deny_a_kill():

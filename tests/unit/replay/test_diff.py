@@ -87,7 +87,7 @@ def test_a_recording_that_is_behind_agrees_as_far_as_it_goes():
         found = compared(one, other)
         assert found.agrees
         assert lines(found)[-2:] == [
-            "both agree up to position 7 (00:00:07, step 0)",
+            "both agree up to position 7 (00:00:07, merge 0)",
             f"{names[1]} ends there; {names[0]} continues for {len(tape) - 7} events",
         ]
 
@@ -200,7 +200,7 @@ def test_two_runs_of_one_config_agree_while_their_events_are_equal():
     assert (found.agreed.position, found.divergence is not None) == (3, True)
     report = lines(found)
     assert (
-        "after the openings, both have the same events up to position 3 (00:00:03, step 0)"
+        "after the openings, both have the same events up to position 3 (00:00:03, merge 0)"
         in report
     )
 
@@ -215,7 +215,7 @@ def test_a_tape_without_its_opening_has_no_state():
     )
 
     at = report.index("state of each syncer before it:")
-    assert report[at + 1].startswith("-   run           step 0")
+    assert report[at + 1].startswith("-   run           merge 0")
     assert "    B's state cannot be rebuilt" in report
 
 
@@ -266,9 +266,9 @@ def test_a_state_summary_names_closed_windows_and_the_end():
     known = summarize_state(driver.state)
 
     assert known["r1"] == "f0 for v1 closed at 8 with a @6 b @7"
-    assert known["run"] == "step 0, 1.2k tokens trained, fence 1, led by syncer-1"
+    assert known["run"] == "merge 0, 1.2k tokens trained, fence 1, led by syncer-1"
     ending = replace(driver.state, closing="asked", leader="")
-    assert summarize_state(ending)["run"] == "step 0, 1.2k tokens trained, fence 1, closing: asked"
+    assert summarize_state(ending)["run"] == "merge 0, 1.2k tokens trained, fence 1, closing: asked"
     over = replace(ending, closed=closed("steps"))
     assert summarize_state(over)["run"].endswith("fence 1, closed: steps")
 
@@ -280,7 +280,7 @@ def test_a_learner_named_like_another_label_gets_its_own_line():
     driver.answer("run", 1), driver.answer("r1", 1)
 
     known = summarize_state(driver.state)
-    assert known["run"].startswith("step 0") and known["learner run"].startswith("live")
+    assert known["run"].startswith("merge 0") and known["learner run"].startswith("live")
     assert known["r1"].startswith("f0 for v1") and known["learner r1"].startswith("live")
 
 

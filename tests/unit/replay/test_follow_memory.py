@@ -28,7 +28,7 @@ def test_the_lag_counts_from_the_moment_that_the_end_was_seen():
     assert lag.behind(12, 104.0) == (0, 0.0)
     assert lag.behind(13, 104.0) == (0, 0.0)
     assert format_lag(FollowResult("demo", position=10), 2, 2.0) == (
-        "position 10, step 0: 0 merges recomputed; behind by 2 events, 2.0 s"
+        "position 10, merge 0: 0 merges recomputed; behind by 2 events, 2.0 s"
     )
 
 

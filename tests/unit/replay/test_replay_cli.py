@@ -94,7 +94,7 @@ def test_a_state_is_printed_as_json_and_written_to_a_file(replay, tape, tmp_path
         (("verify", "URL/demo"), 3, "URL"),
         (("verify", "URL"), 2, "nats://host:port/run"),
         (("record", "/nowhere", "-o", "x.tape"), 2, "a live run is"),
-        (("state", "TAPE", "--step", 99), 2, "step 99 is not on this tape"),
+        (("state", "TAPE", "--step", 99), 2, "merge 99 is not on this tape"),
         (("show", "TAPE", "--learner", "zoe"), 2, "known: a, b, c"),
         (("verify", "TAPE", "--store", "ftp://x"), 2, "ftp://x"),
         (("verify", "TAPE", "--store", "file:///nowhere"), 1, "not in file:///nowhere"),

@@ -206,7 +206,7 @@ FORGERIES = {
     "closing reason": (with_fields(RunClosing, reason="tokens"), "reason steps; the tape"),
     "snapshot codec": (recoded_snapshot, "codec raw, not msgpack"),
     "abandoned round": (abandoned_for_less, "abandoned with 2 usable offers"),
-    "future evaluation": (with_event(7, evaluated(step=3, tokens=0)), "evaluates step 3"),
+    "future evaluation": (with_event(7, evaluated(step=3, tokens=0)), "evaluates merge 3"),
 }
 
 

@@ -324,7 +324,7 @@ def test_the_command_prints_where_the_fold_started(replay, run, tape):
 def test_a_moment_is_described():
     moment = (Moment(7), Moment(step=2), Moment(fragment=1, version=3), Moment())
     assert [each.description for each in moment] == [
-        "position 7", "step 2", "version 3 of fragment 1", "the end"
+        "position 7", "merge 2", "version 3 of fragment 1", "the end"
     ]  # fmt: skip
     assert [each.is_end for each in moment] == [False, False, False, True]
 

@@ -92,7 +92,7 @@ def test_iterating_a_tape_gives_its_envelopes(run, tape):
     ("moment", "message"),
     [
         ({"position": 10_000}, "position 10000 is not on this tape"),
-        ({"step": 99}, "step 99 is not on this tape"),
+        ({"step": 99}, "merge 99 is not on this tape"),
         ({"fragment": 7, "version": 1}, "version 1 of fragment 7"),
         ({"fragment": 1}, "both --fragment and --version"),
         ({"position": 3, "step": 1}, "one of them"),

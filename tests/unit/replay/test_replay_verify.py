@@ -156,7 +156,7 @@ FORGERIES = [
     ),
     ("manifest", with_fields(FragmentMerged, report=manifest()), "recomputed report: digest"),
     ("contributions", with_fields(FragmentMerged, contributions=(8, 9)), "accounts for the offers"),
-    ("step", with_fields(FragmentMerged, step=2), "creates version 1 at step 2"),
+    ("step", with_fields(FragmentMerged, step=2), "creates version 1 at merge 2"),
     ("round of a merge", with_fields(FragmentMerged, round=2), "round 2 has no closed window"),
     ("unknown fragment", with_fields(FragmentMerged, fragment=9), "round 1 has no closed window"),
     (

@@ -122,7 +122,7 @@ def test_a_deleted_report_leaves_its_norms_empty_with_a_note(replay, own_run, tm
 
     output = replay("table", tmp_path, "--what", "offers", "--norms", "-o", tmp_path / "o.csv")
 
-    assert "merges without norms: 1, from step 1 to 1" in output.stderr
+    assert "merges without norms: 1, from 1 to 1" in output.stderr
     merged = [row for row in read_csv(tmp_path / "o.csv") if row["fate"] == "merged"]
     assert {row["step"] for row in merged if not row["norm"]} == {"1"}
 
