@@ -33,7 +33,7 @@ from streams.events import (
 Version = tuple[int, int]  # a fragment and its version
 
 
-# What one incarnation did at each step. Built by `history`, run by `retrained_learner`.
+# What one incarnation did at each step. `retrained_learner` runs it.
 
 
 @dataclass(frozen=True, slots=True)

@@ -52,7 +52,7 @@ async def start_shadow(
     return await asyncio.to_thread(ShadowSyncer, store, opening, state, first)
 
 
-# Graceful shutdown of `replay follow` on a signal.
+# Graceful shutdown of `--follow` on a signal.
 
 
 def stop_on_signal(stop: asyncio.Event) -> None:

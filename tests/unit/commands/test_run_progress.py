@@ -192,7 +192,7 @@ def test_the_screen_fits_a_small_terminal_and_names_every_state():
     lines = [line.rstrip() for line in text.splitlines()]
     first_words = [line.split()[0] for line in lines if line]
     assert first_words == [
-        *("step", "loss", "syncer"),
+        *("merge", "loss", "syncer"),
         *("learner", "a", "b"),
         *("versions", "answers", "an"),
     ]  # nothing is wrapped, and the long event is cut
