@@ -1,7 +1,8 @@
-"""Runs the commands of docs/tutorial/read-a-tape.md on a real demo and compares the output."""
+"""Runs the commands of the tutorials and how-to guides on a real demo and compares the output."""
 
 from __future__ import annotations
 
+import json
 import os
 import re
 import shutil
@@ -13,11 +14,23 @@ from pathlib import Path
 
 import pytest
 
-from tests.tidy.repository import ROOT
+from decodiloco.local.demo import next_commands, summary_lines
+from tests.support.documented_commands import commands_in
+from tests.tidy.repository import ROOT, text_of
 
 PAGE = ROOT / "docs" / "tutorial" / "read-a-tape.md"
 BLOCK = re.compile(r"^```console\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 STATUS = "echo $?"
+FIRST_RUN = "docs/tutorial/first-run.md"
+GUIDES = ("status", "watch", "tables-and-trackers", "export", "configure")
+# The guides speak of longer runs than the test's demo, and of files that a reader would have.
+ON_THE_DEMO = {
+    r"\bRUN\b|runs/monday|runs/tuesday": "runs/demo",
+    r"backup/run\.tape": "runs/demo/run.tape",
+    r"--merge \d+": "--merge 12",
+    r"--from \d+ --to \d+": "--from 20 --to 40",
+}
+NEEDS_A_LIVE_RUN = re.compile(r"decodiloco (status|track|up)|--follow|replay watch \S+$")
 
 
 @dataclass(frozen=True)
@@ -50,12 +63,62 @@ def missing(shown: tuple[str, ...], printed: str) -> str | None:
     return None
 
 
+def run_in(folder: Path, line: str) -> subprocess.CompletedProcess[str]:
+    """Runs a line in a shell that finds this environment's programs."""
+    path = os.pathsep.join([str(Path(sys.executable).parent), os.environ["PATH"]])
+    return subprocess.run(
+        ["bash", "-c", line],
+        cwd=folder,
+        env={**os.environ, "PATH": path, "OMP_NUM_THREADS": "1"},
+        capture_output=True,
+        text=True,
+        timeout=120,
+    )
+
+
+def masked(line: str) -> str:
+    """The line without its numbers, digests and alignment."""
+    return " ".join(re.sub(r"\b[0-9a-f]{16}\b|\d[\d,.]*", "N", line).split())
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("page", [FIRST_RUN, *(f"docs/how-to/{name}.md" for name in GUIDES)])
+def test_the_commands_of_a_guide_succeed_on_a_finished_demo(page, finished_demo, tmp_path):
+    shutil.copytree(finished_demo, tmp_path / "runs" / "demo")
+    lines = [typed.line for typed in commands_in(page) if typed.is_complete]
+    for placeholder, value in ON_THE_DEMO.items():
+        lines = [re.sub(placeholder, value, line) for line in lines]
+    lines = [line for line in dict.fromkeys(lines) if not NEEDS_A_LIVE_RUN.search(line)]
+    assert lines
+
+    for line in lines:
+        done = run_in(tmp_path, line)
+        assert done.returncode == 0, f"$ {line}\n{done.stdout}{done.stderr}"
+
+
+@pytest.mark.long
+def test_the_first_tutorial_quotes_the_summary_of_a_demo(finished_demo):
+    page = text_of(FIRST_RUN)
+    quoted = page[page.index("3 learners trained") :].partition("```")[0].splitlines()
+    summary = json.loads((finished_demo / "summary.json").read_text()) | {
+        "dir": "runs/demo",
+        "learner_steps": dict.fromkeys("abc", 1),
+        "kills": 2,
+        "struck": [{"target": target, "step": 1} for target in ("c", "syncer-1")],
+        "takeover_seconds": 2.0,
+        "outages": [{"syncer": "syncer-1", "learners_stepped": dict.fromkeys("ab", 1)}],
+    }
+
+    printed = [*summary_lines(summary), *next_commands(summary, ".venv/bin/replay")]
+
+    wanted = {masked(line) for line in quoted if line and not line.startswith("The run is in")}
+    assert wanted - {masked(line) for line in printed} == set()
+
+
 @pytest.mark.long
 def test_every_line_of_the_tutorial_does_what_the_page_says(finished_demo, tmp_path):
     shutil.copytree(finished_demo, tmp_path / "runs" / "demo")
     (tmp_path / "tests").symlink_to(ROOT / "tests")
-    path = os.pathsep.join([str(Path(sys.executable).parent), os.environ["PATH"]])
-    environment = {**os.environ, "PATH": path, "OMP_NUM_THREADS": "1"}
     commands = list(typed_in(PAGE.read_text(encoding="utf-8")))
     assert len(commands) > 12
 
@@ -63,14 +126,7 @@ def test_every_line_of_the_tutorial_does_what_the_page_says(finished_demo, tmp_p
     for number, typed in enumerate(commands):
         prints_status = typed.command == STATUS
         is_followed = number + 1 < len(commands) and commands[number + 1].command == STATUS
-        done = subprocess.run(
-            ["bash", "-c", f"(exit {code}); {typed.command}"],
-            cwd=tmp_path,
-            env=environment,
-            capture_output=True,
-            text=True,
-            timeout=120,
-        )
+        done = run_in(tmp_path, f"(exit {code}); {typed.command}")
         output = f"$ {typed.command}\n{done.stdout}{done.stderr}"
         assert "Traceback" not in output, output
         assert prints_status or is_followed or done.returncode == 0, output
