@@ -21,7 +21,7 @@ from decodiloco.protocol.commands import merge_order
 from decodiloco.protocol.machine import fold, initial_state
 from decodiloco.store.backends.open_store import open_store
 from decodiloco.store.blobs import BlobStore
-from replay.cli import usable_cores
+from replay.cli.verify import usable_cores
 from replay.progress import ignore_progress
 from replay.tape.file_reader import TapeFileReader
 from replay.tape.source import find_source
