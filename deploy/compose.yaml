@@ -68,7 +68,8 @@ services:
     environment: {SERVER_NAME: nats-3}
     volumes: ["./nats:/etc/nats:ro", "nats-3:/data"]
 
-  # Any S3 store will do: change store_endpoint in run.toml, and leave this service out.
+  # Any S3 store will do: change store_endpoint in run.toml, and remove this service and its
+  # line under `depends_on`.
   object-store:
     image: ${OBJECT_STORE_IMAGE:-chrislusf/seaweedfs:4.48}
     command:

@@ -10,7 +10,7 @@ Failure
 ├── AskedWrongly            2
 │   ├── PlaceUnknown           the argument is not a run, a server address or a tape file
 │   ├── NotExportable          a run does not fit a transformers model, or none is named
-│   └── NotReached             a position, step or version is not on the tape
+│   └── NotReached             a position, merge or version is not on the tape
 └── Trouble                 3
     ├── PlaceSilent            no source of a known run can be read
     ├── BeyondHorizon          retention deleted the requested blobs
@@ -70,7 +70,7 @@ class NotExportable(AskedWrongly):
 
 
 class NotReached(AskedWrongly):
-    """A position, step or version is not on the tape."""
+    """A position, merge or version is not on the tape."""
 
 
 class PlaceSilent(Trouble):

@@ -61,7 +61,7 @@ class PassedOver(EventPart):
 
 
 class Moments(EventPart):
-    """Where a joining learner took its optimizer moments from, and their age in run steps.
+    """Where a joining learner took its optimizer moments from, and their age in merges.
 
     `passed_over` lists better checkpoints that could not be used, best first.
     """

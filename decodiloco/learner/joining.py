@@ -74,7 +74,7 @@ def read_opening(store: BlobStore, run: RunConfig, opened: RunOpened | None) -> 
 def checkpoint_candidates(state: LearnerState) -> list[tuple[CheckpointRecord, Moments]]:
     """Checkpoints to restore moments from, best first.
 
-    The learner's own, then those of others that are at most H run steps old, by age and then id.
+    The learner's own, then those of others that are at most H merges old, by age and then id.
     """
     own = state.checkpoints.get(state.learner)
     found: list[tuple[CheckpointRecord, Moments]] = []

@@ -73,7 +73,7 @@ def join(
     """Joins a run as `learner` and overwrites the model with the run's newest parameters.
 
     The optimizer's state comes from this learner's last checkpoint, else from the newest one of any
-    learner within the last H run steps, else it starts fresh. A later join with the same id ends
+    learner within the last H merges, else it starts fresh. A later join with the same id ends
     this session. If the run is closed, the model gets its final parameters and `finished` is true.
 
     Under `torch.distributed`, call it on every rank with the same id: all ranks, or those of

@@ -68,6 +68,8 @@ def table(
     if norms and what != TableName.OFFERS:
         raise AskedWrongly("--norms fills columns of the offers; add --what offers")
     if what == TableName.TRACE:
+        if output.suffix.lower() in (".csv", ".parquet"):
+            raise AskedWrongly(f"-o {output}: a trace is JSON; name a .json or .json.gz file")
         refuse_options("a trace reads no blobs", {"--store": store})
         trace(
             place,

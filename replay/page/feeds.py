@@ -17,7 +17,7 @@ from decodiloco.monitor.status.run_view import RunView
 from replay.errors import PlaceUnknown
 from replay.page.moments import recorded_status
 from replay.tape.file import UNSEALED
-from replay.tape.file_reader import GrowingFileReader
+from replay.tape.growing_reader import GrowingFileReader
 from replay.tape.source import TAPE_NAME, TapeSource, find_live_run, find_source, tape_file_note
 from replay.times import PAGE_ARCHIVE_SECONDS
 from streams.address import redacted_address

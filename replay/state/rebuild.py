@@ -228,9 +228,9 @@ def state_at(
     store: str | None = None,
     from_start: bool = False,
 ) -> StateAt:
-    """The state after a position, a syncer step or a fragment's version; by default the last.
+    """The state after a position, a merge (`step`) or a fragment's version; by default the last.
 
-    A step or version means the state right after the merge that created it; 0 is the opening. The
+    A merge or version means the state right after that merge; 0 is the opening. The
     fold starts at the newest snapshot before that moment and is checked against the next merge.
     `from_start` folds from the first event and checks the whole tape, including later events.
     Raises NotReached when the moment is not on the tape, and the errors of `open_tape`.

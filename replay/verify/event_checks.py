@@ -135,7 +135,7 @@ class EventChecker:
         """The evaluated versions are those right after the evaluated step."""
         if event.step > before.step or event.tokens > before.tokens:
             return (
-                f"evaluates step {event.step}, {event.tokens} tokens; the run is at step "
+                f"evaluates merge {event.step}, {event.tokens} tokens; the run is at merge "
                 f"{before.step}, {before.tokens} tokens"
             )
         if event.step < self._first_step:
@@ -146,7 +146,7 @@ class EventChecker:
         )
         if event.versions == versions:
             return ""
-        return f"evaluates versions {event.versions} at step {event.step}, which had {versions}"
+        return f"evaluates versions {event.versions} at merge {event.step}, which had {versions}"
 
 
 def _closed_window(state: RunState, number: int, fragment: int | None = None) -> tuple[int, ...]:

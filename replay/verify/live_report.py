@@ -1,4 +1,4 @@
-"""The output of `replay follow --verify`: alarm, lag and final result."""
+"""The output of `replay verify --follow`: alarm, lag and final result."""
 
 from __future__ import annotations
 
@@ -109,7 +109,7 @@ class FollowResult:
     alarm: Alarm | None = None
 
     def as_json(self) -> Mapping[str, object]:
-        """The one object at the end of `replay follow --verify --json`."""
+        """The one object at the end of `replay verify --follow --json`."""
         return {
             "ok": self.alarm is None,
             "run": self.run,
@@ -149,7 +149,7 @@ class FollowResult:
 def format_lag(result: FollowResult, events: int, seconds: float) -> str:
     """The status line: the verifier's position and its lag."""
     return (
-        f"position {result.position}, step {result.step}: {result.merges_checked} merges "
+        f"position {result.position}, merge {result.step}: {result.merges_checked} merges "
         f"recomputed; behind by {events} events, {seconds:.1f} s"
     )
 

@@ -13,7 +13,7 @@ import msgspec
 from replay.errors import TapeCorrupt
 from replay.page.history import RunHistory
 from replay.page.index_file import decode_index, with_checksum
-from replay.tape.file_reader import GrowingFileReader
+from replay.tape.growing_reader import GrowingFileReader
 from streams.errors import ChainBroken, Unreadable
 from tests.fuzz.mutation import Mutator
 from tests.support.forged_tapes import saved_run, tape_path

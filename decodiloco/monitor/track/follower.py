@@ -141,7 +141,9 @@ class TrackFollower:
                 if fold.evaluated_step in (None, fold.state.step):
                     return
                 if self._feed.outage is not None or waited_seconds >= TRACK_EVALUATION_SECONDS:
-                    self._log.warning("the last step has no evaluation; track again if it gets one")
+                    self._log.warning(
+                        "the last merge has no evaluation; track again if it gets one"
+                    )
                     return
                 if not waited_seconds:
                     self._log.info("the run is closed; waiting for its last evaluation")

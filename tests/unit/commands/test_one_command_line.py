@@ -135,6 +135,12 @@ def test_an_option_of_the_other_mode_is_refused(run, line):
     assert code == 2 and re.findall("--[a-z]+", line)[-1] in output
 
 
+def test_a_trace_is_not_written_under_the_name_of_a_table(run):
+    code, output = run(f"replay table {TAPE} --what trace -o t.parquet")
+
+    assert code == 2 and "a trace is JSON" in output
+
+
 @pytest.mark.parametrize("command", ["watch", "verify", "export"])
 def test_decodiloco_passes_a_command_on_to_replay(run, command):
     ours, theirs = (run(f"{program} {command} --help")[1] for program in ("decodiloco", "replay"))

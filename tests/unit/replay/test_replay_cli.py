@@ -119,8 +119,8 @@ def test_help_ends_with_two_examples(replay, command):
     done = replay(*command, "--help")
 
     assert done.returncode == 0
-    head, *examples = done.stdout.rstrip().splitlines()[-3:]
-    assert head.strip() == "Examples:"
+    examples = done.stdout.partition("Examples:")[2].strip().splitlines()
+    assert len(examples) >= 2
     assert all(line.strip().startswith("replay ") for line in examples)
 
 

@@ -173,7 +173,7 @@ def test_an_evaluation_of_other_versions_is_a_difference(run, tmp_path):
     result = verified_with(tmp_path, evaluation(run, 1, versions=(0, 1, 0)))
 
     assert (
-        "evaluates versions (0, 1, 0) at step 1, which had (1, 0, 0)"
+        "evaluates versions (0, 1, 0) at merge 1, which had (1, 0, 0)"
         in result.first_difference.what
     )
 

@@ -11,7 +11,7 @@ import pytest
 
 from replay.errors import PlaceSilent
 from replay.page.indexed_run import NO_REPORT, shell_arguments
-from replay.tape.file_reader import GrowingFileReader
+from replay.tape.growing_reader import GrowingFileReader
 from streams.events import DeltaOffered, FragmentMerged, LearnerJoined
 from tests.support import forged_tapes as forged
 

@@ -67,7 +67,7 @@ def table(replay, tmp_path):
     return rows
 
 
-@pytest.mark.parametrize("what", TableName)
+@pytest.mark.parametrize("what", [name for name in TableName if name != "trace"])
 def test_csv_and_parquet_have_the_same_documented_columns_and_values(table, hostile, what):
     place = hostile if what == "evaluations" else FOLDER / "world-2.tape"
     rows = table(place, what)

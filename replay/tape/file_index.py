@@ -1,0 +1,82 @@
+"""Finds the records of a sealed tape file without decoding them, and checks the seal."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+from typing import BinaryIO
+
+import numpy as np
+import numpy.typing as npt
+from blake3 import blake3
+
+from replay.errors import TapeCorrupt
+from replay.tape.file import TapeFileScan, read_tape_file
+from streams.codec import ENVELOPE_BYTES_MAX, digest_of
+from streams.framing import COUNT, LENGTH, SEAL_BYTES, encode_seal
+
+Offsets = npt.NDArray[np.uint64]
+
+PIECE_BYTES = 8 << 20
+LENGTH_BYTES = LENGTH.size
+
+
+def checked_offsets(file: BinaryIO, path: Path) -> Offsets:
+    """The offset of each record, then that of the seal. Raises what `read_tape_file` raises."""
+    scan = TapeFileScan(file, path)
+    seal_at = os.fstat(file.fileno()).st_size - SEAL_BYTES
+    starts = _record_offsets(file, scan.offset, seal_at, scan.hasher)
+    records = len(starts) - 1
+    seal = file.read(SEAL_BYTES + 1)
+    if (
+        starts[-1] != seal_at
+        or not _are_valid_lengths(starts)
+        or not _is_valid_seal(seal, records, scan.hasher)
+    ):
+        raise _find_corruption(path, records)
+    tip = scan.chain.tip  # the digest of an empty tape
+    if records:
+        last = os.pread(file.fileno(), seal_at - int(starts[-2]), int(starts[-2]))
+        tip = digest_of(last[LENGTH_BYTES:])
+    if tip != _last_digest(seal):
+        raise _find_corruption(path, records)
+    return starts
+
+
+def _record_offsets(file: BinaryIO, begin: int, end: int, hasher: blake3) -> Offsets:
+    """Follows the length prefixes up to `end` and hashes the bytes. The caller validates them."""
+    found: list[Offsets] = []
+    length_at, at, base, tail = LENGTH.unpack_from, 0, begin, b""
+    while piece := file.read(max(0, min(PIECE_BYTES, end - base - len(tail)))):
+        hasher.update(piece)
+        data = tail + piece
+        offsets: list[int] = []
+        append, stop = offsets.append, len(data) - LENGTH_BYTES
+        while at <= stop:
+            append(at)
+            at += length_at(data, at)[0] + LENGTH_BYTES
+        found.append(np.array(offsets, np.uint64) + np.uint64(base))
+        kept = min(at, len(data))
+        at, base, tail = at - kept, base + kept, data[kept:]
+    return np.concatenate([*found, np.array([base + at], np.uint64)])
+
+
+def _are_valid_lengths(starts: Offsets) -> bool:
+    lengths = np.diff(starts).astype(np.int64) - LENGTH_BYTES
+    return bool(((lengths > 0) & (lengths <= ENVELOPE_BYTES_MAX)).all())
+
+
+def _is_valid_seal(seal: bytes, records: int, hasher: blake3) -> bool:
+    return len(seal) == SEAL_BYTES and seal == encode_seal(records, _last_digest(seal), hasher)
+
+
+def _last_digest(seal: bytes) -> bytes:
+    begin = LENGTH_BYTES + COUNT.size
+    return seal[begin : begin + 32]
+
+
+def _find_corruption(path: Path, records: int) -> TapeCorrupt:
+    """Parses the whole file, which raises an error with the exact position."""
+    for _ in read_tape_file(path):
+        pass
+    return TapeCorrupt(records + 1, f"{path} was written to while it was read; read it again")

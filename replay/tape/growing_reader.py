@@ -1,0 +1,60 @@
+"""Reads a tape file by position while a recorder may still append to it."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+
+import numpy as np
+
+from replay.errors import PlaceSilent, TapeCorrupt
+from replay.tape.file import TapeFileScan
+from replay.tape.file_index import PIECE_BYTES
+from replay.tape.file_reader import TapeFileReader
+from streams.codec import ENVELOPE_BYTES_MAX
+from streams.framing import LENGTH, SEAL_BYTES, encode_seal
+
+
+class GrowingFileReader(TapeFileReader):
+    """Has the records that were complete at the last `refresh`. A seal, if any, is checked."""
+
+    def __init__(self, path: Path) -> None:
+        super().__init__(path)
+        scan = TapeFileScan(self._file, path)
+        self.is_sealed = False
+        self._hasher, self._genesis = scan.hasher, scan.chain.tip
+        self._starts = np.array([scan.offset], np.uint64)
+
+    def refresh(self) -> None:
+        """Raises TapeCorrupt, and PlaceSilent if the file was deleted, replaced or shortened."""
+        descriptor = self._file.fileno()
+        opened = os.fstat(descriptor)
+        is_in_place = self._path.exists() and os.path.samestat(opened, self._path.stat())
+        if not is_in_place or opened.st_size < self._starts[-1]:
+            raise PlaceSilent(f"{self._path} was deleted, replaced or shortened")
+        while self._add_records(rest := os.pread(descriptor, PIECE_BYTES, int(self._starts[-1]))):
+            pass
+        self.is_sealed = len(rest) >= SEAL_BYTES and not any(rest[: LENGTH.size]) and any(rest)
+        if self.is_sealed:
+            tip = next(self.read(self.last - 1)).digest if self.last else self._genesis
+            if rest != encode_seal(self.last, tip, self._hasher):
+                for _ in self.read_all():  # raises an error with the exact position
+                    pass
+                raise PlaceSilent(f"{self._path} was overwritten")
+
+    def _add_records(self, piece: bytes) -> bool:
+        """Whether the piece begins with a complete record."""
+        ends: list[int] = []
+        at, size, length_at = 0, len(piece) - LENGTH.size, LENGTH.unpack_from
+        while at <= size and (length := length_at(piece, at)[0]):
+            if length > ENVELOPE_BYTES_MAX:
+                why = f"its length of {length} bytes is above the limit"
+                raise TapeCorrupt(self.last + len(ends) + 1, why)
+            if at + length > size:
+                break
+            at += LENGTH.size + length
+            ends.append(at)
+        if ends:
+            self._hasher.update(memoryview(piece)[:at])
+            self._starts = np.append(self._starts, np.array(ends, np.uint64) + self._starts[-1])
+        return bool(ends)
