@@ -103,7 +103,7 @@ def test_steps_and_versions_are_found_without_a_fold(run, tape):
 
 def test_a_file_is_read_forwards_and_backwards_from_any_position(run, tape, monkeypatch):
     monkeypatch.setattr("replay.tape.file_reader.BLOCK_RECORDS", 4)
-    monkeypatch.setattr("replay.tape.file_reader.PIECE_BYTES", 1000)
+    monkeypatch.setattr("replay.tape.file_index.PIECE_BYTES", 1000)
     merges = positions(run, FragmentMerged)
     with closing(TapeFileReader(tape)) as reader:
         assert reader.last == len(run.tape)
