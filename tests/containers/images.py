@@ -42,7 +42,7 @@ def prepare_images(engine: Engine, folder: Path, stand_ins: bool) -> dict[str, s
         assert engine.program == "podman", f"{why}; stand-ins are built with podman only"
         print(f"stand-ins are built from packages: {why}")
         images, wheels = STAND_INS, _wheels(folder / "wheels")
-        _run(str(Path(__file__).with_name("base_image.sh")))
+        _run(str(Path(__file__).with_name("debian_image.sh")))
         _with_binary(engine, folder, STAND_INS["NATS_IMAGE"], Path(find_binary()))
         weed = Path(sys.executable).with_name("weed")
         _with_binary(engine, folder, STAND_INS["OBJECT_STORE_IMAGE"], weed)

@@ -23,7 +23,7 @@ LIMIT_SECONDS = 60.0
 
 @pytest.fixture(autouse=True)
 def short_wait_after_close(monkeypatch):
-    monkeypatch.setattr("replay.tables.printing.QUIET_SECONDS", 0.5)
+    monkeypatch.setattr("replay.tables.live.QUIET_SECONDS", 0.5)
 
 
 def merge_positions(tape: Sequence[Envelope]) -> list[int]:

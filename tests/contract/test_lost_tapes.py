@@ -46,7 +46,7 @@ ERROR_BY_DAMAGE = {
 @pytest.fixture(autouse=True)
 def short_end_checks(monkeypatch):
     """The pauses allow for a leader change, which a single server does not have."""
-    for module in ("tape", "jetstream_tape"):
+    for module in ("tape", "nats.tape"):
         monkeypatch.setattr(f"streams.{module}.END_CHECK_PAUSE_SECONDS", 0.01)
 
 

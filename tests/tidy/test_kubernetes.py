@@ -120,7 +120,7 @@ def test_a_pod_runs_a_valid_command(name, pod, owner):
         if container["image"] != "decodiloco:local":
             continue
         params = parse_arguments(container)
-        assert RUN_TOML in (str(params.get("config")), params.get("run"))
+        assert str(params["run"]) == RUN_TOML
         if "$(JOB_COMPLETION_INDEX)" in " ".join(container["args"]):
             assert owner["spec"]["completionMode"] == "Indexed"
 

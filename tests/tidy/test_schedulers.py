@@ -98,7 +98,7 @@ def test_a_unit_runs_a_valid_command(unit):
     service = settings["Service"]
     context = parsed(service["ExecStart"].replace("/opt/decodiloco/bin/", ""))
     assert context.info_name in unit and context.params["id_"] == "7"
-    assert str(context.params["config"]) == "/etc/decodiloco/run.toml"
+    assert str(context.params["run"]) == "/etc/decodiloco/run.toml"
     assert service["RestartPreventExitStatus"] == "1 2"
     assert int(service["TimeoutStopSec"]) >= 30
 

@@ -1,0 +1,169 @@
+"""The `decodiloco` command line: parses options, calls the implementation, sets the exit code.
+
+Only typer loads here. Each command imports its own code, so that --help is fast, and checks its
+config before it loads torch, so that mistakes are reported immediately.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+from typer.core import TyperGroup
+
+from decodiloco.cli import maintain, observe, roles, start
+from decodiloco.process.command_line import examples, new_program, run_program
+
+_SECTIONS: dict[str, list[str]] = {}
+
+
+class _InSections(TyperGroup):
+    """Lists the commands under the headings of `_SECTIONS`."""
+
+    def format_commands(self, ctx: Any, formatter: Any) -> None:
+        width = max(map(len, self.commands))
+        for heading, names in _SECTIONS.items():
+            with formatter.section(heading):
+                formatter.write_dl([(n.ljust(width), self.commands[n].short_help) for n in names])
+
+
+app = new_program(
+    "decodiloco",
+    "Decoupled DiLoCo: train one model on machines that may fail. The first argument of a command "
+    "is the run, by default run.toml.",
+    cls=_InSections,
+)
+
+
+def _add(section: str, name: str, function: Callable[..., None], summary: str, *uses: str) -> None:
+    options: dict[str, Any] = {"epilog": examples(*(f"decodiloco {use}" for use in uses))}
+    if function is observe.run_replay:  # it gets all arguments, --help too
+        passed_on = {"allow_extra_args": True, "ignore_unknown_options": True}
+        options |= {"help": summary, "add_help_option": False, "context_settings": passed_on}
+    app.command(name, short_help=summary, **options)(function)
+    _SECTIONS.setdefault(section, []).append(name)
+
+
+_add(
+    "Start", "demo", start.demo, "Train a small model locally, with injected faults.",
+    "demo",
+    "demo --kill learner@20 --kill syncer@45 --dir runs/mine",
+    "demo --model distilbert/distilgpt2 --set inner_steps=6 --dir runs/gpt2",
+)  # fmt: skip
+_add(
+    "Start", "init", start.init, "Write a run.toml to start from.",
+    "init",
+    "init my-project",
+)  # fmt: skip
+_add(
+    "Start", "config", start.show_config, "Print all settings, with defaults and origins.",
+    "config --set outer.lr=0.4",
+    "config runs/demo --json",
+    "config --schema",
+)  # fmt: skip
+_add(
+    "Start", "up", start.up, "Run a whole cluster for your config on this machine.",
+    "up --learners 2 --syncers 1 --set end.merges=50",
+    "up run.toml --learners 2 --mergers 1 --spot nights.csv",
+)  # fmt: skip
+_add(
+    "Start", "open", start.open_, "Open a run with the model of its config.",
+    "open",
+    "open run.toml --set name=second",
+)  # fmt: skip
+
+_add(
+    "Roles", "syncer", roles.syncer, "Run a syncer, as leader or standby.",
+    "syncer --id syncer-1",
+    "syncer run.toml --id syncer-2 --set here.nats=nats://10.0.0.5:4222",
+)  # fmt: skip
+_add(
+    "Roles", "learner", roles.learner, "Train with the built-in trainer.",
+    "learner --id a",
+    "learner run.toml --id b --set here.threads=2",
+)  # fmt: skip
+_add(
+    "Roles", "merger", roles.merger, "Compute merges for the leading syncer.",
+    "merger --id m1",
+    "merger run.toml --id m2 --set here.threads=16",
+)  # fmt: skip
+_add(
+    "Roles", "evaluator", roles.evaluator, "Report the merged model's validation loss.",
+    "evaluator",
+    "evaluator runs/demo --set here.region=home",
+)  # fmt: skip
+_add(
+    "Roles", "tokenize", roles.tokenize, "Tokenize a run's text ahead of its learners.",
+    "tokenize",
+    "tokenize run.toml --set name=second",
+)  # fmt: skip
+
+_add(
+    "Observe", "status", observe.status, "Show the learners and progress of a live run.",
+    "status --watch",
+    "status runs/demo --json",
+)  # fmt: skip
+_add(
+    "Observe", "watch", observe.run_replay, "Show a run in a browser; the same as `replay watch`.",
+    "watch",
+    "watch runs/demo -o run.html",
+)  # fmt: skip
+_add(
+    "Observe", "verify", observe.run_replay, "Recompute every merge; the same as `replay verify`.",
+    "verify",
+    "verify runs/demo --follow",
+)  # fmt: skip
+_add(
+    "Observe", "doctor", observe.doctor, "Check the installation, NATS server and store.",
+    "doctor",
+    "doctor run.toml --set here.nats=nats://10.0.0.5:4222 --json",
+)  # fmt: skip
+_add(
+    "Observe", "exporter", observe.exporter, "Serve a run's metrics to Prometheus.",
+    "exporter runs/demo",
+    "exporter nats://127.0.0.1:4222/demo --listen 0.0.0.0:9464",
+)  # fmt: skip
+_add(
+    "Observe", "track", observe.track, "Send metrics to TensorBoard, W&B, MLflow or Trackio.",
+    "track runs/demo --to tensorboard",
+    "track nats://127.0.0.1:4222/demo --to wandb --project pretraining",
+)  # fmt: skip
+
+_add(
+    "Maintain", "export", observe.run_replay, "Write the model; the same as `replay export`.",
+    "export -o model",
+    "export runs/demo -o model --merge 100",
+)  # fmt: skip
+_add(
+    "Maintain", "close", maintain.close, "Close a run after one last round for each fragment.",
+    "close runs/demo",
+    "close nats://127.0.0.1:4222/demo",
+)  # fmt: skip
+_add(
+    "Maintain", "retain", maintain.retain, "Preview or set the deletion of old blobs.",
+    "retain runs/demo --keep-merges 500",
+    "retain nats://127.0.0.1:4222/demo --keep-merges 500 --apply",
+    "retain runs/demo --keep-merges 0 --apply",
+)  # fmt: skip
+_add(
+    "Maintain", "archive", maintain.archive, "Copy the tape to the object store.",
+    "archive runs/demo",
+    "archive runs/demo --once",
+)  # fmt: skip
+_add(
+    "Maintain", "restore", maintain.restore, "Restore a run's tape from its archive.",
+    "restore",
+    "restore run.toml --keys keys",
+    "restore runs/demo --local",
+)  # fmt: skip
+_add(
+    "Maintain", "keys", maintain.keys, "Create the NATS keys and accounts file of a run.",
+    "keys --out keys --learner a --learner b@east",
+    "keys run.toml --out keys --apply",
+    "keys run.toml --out keys --s3-policies",
+)  # fmt: skip
+
+
+def main() -> None:
+    """The console script."""
+    run_program(app)
