@@ -89,6 +89,8 @@ class Archiver:
         Raises ChainBroken if a record that was seen or archived is gone or altered, and TapeBehind
         if the store proves events that the tape does not have.
         """
+        if self._is_mirror:  # it may fall back and catch up, while the tape has lost nothing
+            self._seen = self.chain
         self._seen = await self._read_end()
         has_gap = self._clock() - self._polled_at >= GAP_POLLS * ARCHIVE_POLL_SECONDS
         if has_gap and not self._is_mirror:

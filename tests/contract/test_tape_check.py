@@ -227,3 +227,12 @@ async def test_an_archiver_bears_a_mirror_that_lags(run):
     result = await archive(mirror.tape, run.store, asyncio.Event(), 0.0, once=True, is_mirror=True)
 
     assert result.position == 5
+
+
+async def test_an_archiver_bears_a_mirror_that_falls_back_and_catches_up(run):
+    running, tape, _ = await archiver_at(run, archived=5, seen=9)
+    running._is_mirror = True
+
+    tape.stale = [(await copy_of(run, 6)).tape] * 2 * archiver.END_READS_MAX
+
+    assert await running.count_pending() == 1
