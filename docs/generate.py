@@ -137,8 +137,10 @@ def commands_page() -> str:
         GENERATED,
         "Exit codes: 0 success, 1 a difference or a violated invariant, 2 invalid request, 3",
         "server or store unreachable, or a crash. The first argument of a command is the run.",
-        "The default is `run.toml`; if that names no store and `decodiloco up` has run it, its",
-        "folder `runs/NAME`. `init`, `demo`, `goodput` and `simulate` take none, `diff` two.",
+        "The default is `run.toml`. If that names no store and `decodiloco up` has run it,",
+        "commands that look at or maintain a run use `runs/NAME` and say so; roles and `keys` do",
+        "not.",
+        "`init`, `demo`, `goodput` and `simulate` take none, `diff` two.",
         "[JSON output](json.md) lists the keys of `--json`.\n",
     ]
     lines += ["`decodiloco --version` and `replay --version` print the installed version.\n"]

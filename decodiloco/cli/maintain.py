@@ -86,7 +86,7 @@ def restore(
 
     if replace and give_up:
         raise AskedWrongly("give either --replace or --give-up-lost-events, not both")
-    path = find_run_config(run, config)
+    path = find_run_config(run, config, settings)
     loaded = load_config(path, settings or ())
     from decodiloco.local.run_folder import embedded_server
     from decodiloco.operate.restore import restore_run

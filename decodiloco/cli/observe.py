@@ -150,7 +150,7 @@ def doctor(
     """Check the installation, time-outs, NATS server, store and permissions from this machine."""
     from decodiloco.config import load_config
 
-    loaded = load_config(find_run_config(run, config), settings or ())
+    loaded = load_config(find_run_config(run, config, settings), settings or ())
     from decodiloco.operate.doctor import print_report, run_checks
 
     raise typer.Exit(print_report(run_checks(loaded), as_json))

@@ -45,9 +45,17 @@ def find_config(run: Path | None, option: Path | None = None) -> Path:
     return path / DEFAULT_RUN if os.path.isdir(path) else path  # noqa: PTH112 (never raises)
 
 
-def find_run_config(run: Path | None, option: Path | None) -> Path:
-    """As `find_config`, for a command that needs the addresses of the run's servers."""
-    return find_config(run if run or option else Path(default_run()), option)
+def find_run_config(run: Path | None, option: Path | None, settings: list[str] | None) -> Path:
+    """As `find_config`, for a command about an existing run. `--set` may describe another one."""
+    path = find_config(run, option)
+    return find_config(Path(default_run())) if path == Path(DEFAULT_RUN) and not settings else path
+
+
+def find_folder(run: Path | None, given: Path | None) -> Path | None:
+    """The folder of `up`: --dir, or RUN if that is the folder of an earlier `up` or `demo`."""
+    return given or (
+        run if run is not None and (run / "logs").is_dir() and (run / "lock").exists() else None
+    )
 
 
 def prepare_process(

@@ -12,7 +12,7 @@ from decodiloco.cli.options import (
     ProcessId,
     Settings,
     WaitForOpen,
-    find_run_config,
+    find_config,
     prepare_process,
 )
 from decodiloco.config.times import OPEN_WAIT_SECONDS
@@ -29,7 +29,7 @@ def learner(
 
     Under `torchrun -m decodiloco learner`, all ranks together are one learner.
     """
-    loaded, process_id = prepare_process(find_run_config(run, config), settings, "learner", id_)
+    loaded, process_id = prepare_process(find_config(run, config), settings, "learner", id_)
     from decodiloco.training.trainer import run_learner
 
     run_learner(loaded, process_id, wait_seconds)
@@ -43,7 +43,7 @@ def evaluator(
     wait_seconds: WaitForOpen = OPEN_WAIT_SECONDS,
 ) -> None:
     """Report the merged model's loss on held-out text until the run is closed."""
-    loaded, process_id = prepare_process(find_run_config(run, config), settings, "evaluator", id_)
+    loaded, process_id = prepare_process(find_config(run, config), settings, "evaluator", id_)
     from decodiloco.training.evaluator import run_evaluator
 
     run_evaluator(loaded, process_id, wait_seconds)
@@ -59,7 +59,7 @@ def tokenize(
 
     Optional: learners tokenize what they miss. Afterwards they need no access to the text.
     """
-    loaded, _ = prepare_process(find_run_config(run, config), settings, "open", "opener")
+    loaded, _ = prepare_process(find_config(run, config), settings, "open", "opener")
     import asyncio
 
     from decodiloco.training.opened_config import opened_config
@@ -79,7 +79,7 @@ def syncer(
     wait_seconds: WaitForOpen = OPEN_WAIT_SECONDS,
 ) -> None:
     """Run a syncer: it leads, or stands by to take over, until the run is closed."""
-    loaded, process_id = prepare_process(find_run_config(run, config), settings, "syncer", id_)
+    loaded, process_id = prepare_process(find_config(run, config), settings, "syncer", id_)
     from decodiloco.connect.wait_for_open import wait_for_open
     from decodiloco.merge import kernel_loading
     from decodiloco.process.signals import run_until_stopped
@@ -98,7 +98,7 @@ def merger(
     wait_seconds: WaitForOpen = OPEN_WAIT_SECONDS,
 ) -> None:
     """Compute merges for the leading syncer, on any host, until the run is closed."""
-    loaded, process_id = prepare_process(find_run_config(run, config), settings, "merger", id_)
+    loaded, process_id = prepare_process(find_config(run, config), settings, "merger", id_)
     from decodiloco.connect.wait_for_open import wait_for_open
     from decodiloco.merger.service import run_merger
     from decodiloco.process.signals import run_until_stopped

@@ -16,11 +16,11 @@ from decodiloco.cli.options import (
     RunFolder,
     Settings,
     find_config,
-    find_run_config,
+    find_folder,
     prepare_process,
 )
 from decodiloco.config.times import CONFIG_STORE_SECONDS_MAX
-from decodiloco.process.command_line import AsJson, StoreEndpoint
+from decodiloco.process.command_line import AsJson, StoreEndpoint, either_spelling
 from streams.errors import AskedWrongly, Failure, Trouble
 from streams.json_text import to_json
 
@@ -34,6 +34,7 @@ PagePort = Annotated[
     typer.Option(min=0, max=65535, help="Its port. Default: 8642, or any if that is in use."),
 ]
 
+DEMO_MERGES = 150
 _DECODER_KEYS = ("model.layers", "model.width", "model.heads", "model.tied")
 
 
@@ -52,7 +53,9 @@ def demo(
         str | None, typer.Option(help="A running NATS server; default an embedded one.")
     ] = None,
     folder: Annotated[Path, typer.Option("--dir", help="The run folder.")] = Path("runs/demo"),
-    merges: Annotated[int, typer.Option(min=4, help="Number of merges in the run.")] = 150,
+    merges: Annotated[
+        int | None, typer.Option(min=4, help=f"Number of merges in the run; default {DEMO_MERGES}.")
+    ] = None,
     steps: Annotated[int | None, typer.Option(min=4, hidden=True)] = None,  # released for --merges
     data: Annotated[
         str | None,
@@ -77,7 +80,7 @@ def demo(
     options = local_demo.DemoOptions(
         folder,
         learners,
-        steps or merges,
+        either_spelling({"--merges": merges, "--steps": steps}) or DEMO_MERGES,
         tuple(kill or ()),
         data,
         store,
@@ -127,6 +130,7 @@ def up(
     size = ClusterSize(
         learners, syncers, mergers, read_trace(spot) if spot else None, ranks, page, page_port
     )
+    folder = find_folder(run, folder)
     raise typer.Exit(local_demo.up(find_config(run, config), settings or (), folder, size, as_json))
 
 
@@ -198,7 +202,7 @@ def show_config(
         return
     path, overrides = find_config(run, config), settings or ()
     file = read_tables(path)
-    loaded, _ = local_config(file, str(path), overrides, folder)
+    loaded, _ = local_config(file, str(path), overrides, find_folder(run, folder))
     opened, note = (None, "the store was not read") if offline else _find_opening(loaded)
     listed = list_settings(loaded, file, overrides, opened)
     if as_json:
@@ -253,7 +257,7 @@ def open_(
     ] = False,
 ) -> None:
     """Open a run: store the config's model as version 0 and write the first event. Run it once."""
-    loaded, _ = prepare_process(find_run_config(run, config), settings, "open", "opener")
+    loaded, _ = prepare_process(find_config(run, config), settings, "open", "opener")
     from decodiloco.training.opening import open_built_in_run
 
     open_built_in_run(loaded, exist_ok)

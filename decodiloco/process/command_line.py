@@ -36,7 +36,7 @@ def default_config() -> Path:
 
 
 def default_run() -> str:
-    """The run of a command that names none.
+    """The run that run.toml in the current folder stands for.
 
     The run.toml of `decodiloco init` has no addresses: `up` chooses them, and writes them into the
     run's folder. That folder is then the run.
@@ -47,6 +47,8 @@ def default_run() -> str:
         case {"here": {"store": _}}:
             pass
         case {"run": {"name": str(name)}} if os.path.isfile(f"runs/{name}/{DEFAULT_RUN}"):  # noqa: PTH113
+            note = f"{DEFAULT_RUN} names no store; using runs/{name}, where `up` ran it"
+            typer.echo(sanitize_lines(note), err=True)
             return f"runs/{name}"
     return DEFAULT_RUN
 
@@ -54,11 +56,18 @@ def default_run() -> str:
 def run_argument(text: str) -> Any:
     """The first argument of a command, whose default must be DEFAULT_RUN."""
 
-    def find(context: typer.Context, parameter: typer.CallbackParam, run: str) -> str:
-        source = context.get_parameter_source(str(parameter.name))
-        return default_run() if source and source.name == "DEFAULT" else run
+    def find(run: str) -> str:
+        return default_run() if run == DEFAULT_RUN else run
 
     return typer.Argument(metavar="RUN", help=text, callback=find)
+
+
+def either_spelling(values: dict[str, int | None]) -> int | None:
+    """The value of an option that has a released spelling too. Raises AskedWrongly for both."""
+    given = [value for value in values.values() if value is not None]
+    if len(given) > 1:
+        raise AskedWrongly(f"{' and '.join(values)} mean the same; give only one of them")
+    return given[0] if given else None
 
 
 def examples(*lines: str) -> str:

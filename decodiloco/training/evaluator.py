@@ -161,7 +161,7 @@ class Evaluator:
         inbox = self._backends.inboxes[self._config.here.region]
         await self._retry(lambda: inbox.send(message))
         schedule.reported.add(model.step)
-        self._log.info("evaluated", merge=model.step, tokens=model.tokens, loss=round(loss, 4))
+        self._log.info("evaluated", step=model.step, tokens=model.tokens, loss=round(loss, 4))
 
     async def _catch_up(self) -> None:
         """Waits until all current records are folded."""

@@ -104,9 +104,9 @@ def _train(
         loss, tokens = train_on_batch(model, optimizer, batch, run.training, ranks)
         session.step(tokens=tokens, loss=loss, cursor=batches.cursor, leave=stop.reason)
         if ranks.rank == 0 and time.monotonic() >= log_at_seconds:
-            logger.info("training", merge=clock.step, loss=round(float(loss), 4))
+            logger.info("training", run_step=clock.step, loss=round(float(loss), 4))
             log_at_seconds = time.monotonic() + TRAINER_LOG_SECONDS
-    logger.info("finished: this model is the run's last", merge=session.clock.step)
+    logger.info("finished: this model is the run's last", run_step=session.clock.step)
 
 
 def _leave(session: Session, reason: LeaveReason, stop: StopNotice, run: RunConfig) -> NoReturn:

@@ -10,7 +10,7 @@ from typing import Annotated
 
 import typer
 
-from decodiloco.process.command_line import DEFAULT_RUN, AsJson, StoreEndpoint
+from decodiloco.process.command_line import DEFAULT_RUN, AsJson, StoreEndpoint, either_spelling
 from replay.cli.options import (
     MergeOption,
     StepOption,
@@ -71,7 +71,7 @@ def export(
     from replay.tape.source import find_source
 
     shard_bytes_max = _parse_size(max_shard_size)
-    moment = parse_moment(position, step if merge is None else merge, None, None)
+    moment = parse_moment(position, either_spelling({"--merge": merge, "--step": step}), None, None)
     source = find_source(place, store, store_endpoint)
     print_note(source.note)
     with progress("folding") as report_progress:

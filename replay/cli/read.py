@@ -7,7 +7,7 @@ from typing import Annotated
 
 import typer
 
-from decodiloco.process.command_line import DEFAULT_RUN, AsJson, StoreEndpoint
+from decodiloco.process.command_line import DEFAULT_RUN, AsJson, StoreEndpoint, either_spelling
 from replay.cli.export import LikeOption
 from replay.cli.options import (
     LiveRunArgument,
@@ -135,7 +135,9 @@ def state(
         raise AskedWrongly("--like describes the model file; name that file with -o")
     source = find_source(place, store, store_endpoint)
     print_note(source.note)
-    moment = parse_moment(position, step if merge is None else merge, fragment, version)
+    moment = parse_moment(
+        position, either_spelling({"--merge": merge, "--step": step}), fragment, version
+    )
     with progress("folding") as report_progress:
         rebuilt = rebuild_state(source, moment, report_progress, print_note, from_start)
     try:

@@ -158,7 +158,7 @@ def test_other_settings_for_a_run_that_exists_are_refused_by_name(tmp_path):
 
 def test_the_command_has_the_defaults_of_the_settings():
     defaults = inspect.signature(start.demo).parameters
-    assert (defaults["learners"].default, defaults["merges"].default) == (LEARNERS, STEPS)
+    assert (defaults["learners"].default, start.DEMO_MERGES) == (LEARNERS, STEPS)
 
 
 def test_another_store_is_a_difference():

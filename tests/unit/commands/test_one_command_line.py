@@ -10,6 +10,7 @@ import typer.main
 
 import decodiloco.cli
 import replay.cli
+from decodiloco.cli.options import find_folder
 from decodiloco.config import load_config
 from decodiloco.errors import ConfigInvalid
 from decodiloco.process.command_line import default_run
@@ -78,6 +79,17 @@ def test_after_init_and_up_the_default_is_the_run_folder(run, tmp_path):
     (tmp_path / "runs/first").mkdir(parents=True)
     (tmp_path / "runs/first/run.toml").touch()
     assert default_run() == "runs/first"
+    assert "using runs/first" in run("replay verify run.toml")[1]
+    for other_run in ("learner --id a", "open", "doctor --set name=second"):
+        assert "using runs/first" not in run(f"decodiloco {other_run}")[1]
+
+
+def test_a_run_folder_as_the_run_of_up_is_its_folder(tmp_path):
+    assert find_folder(tmp_path, None) is None
+
+    (tmp_path / "logs").mkdir()
+    (tmp_path / "lock").touch()
+    assert find_folder(tmp_path, None) == tmp_path
 
 
 @pytest.mark.parametrize("in_file", ["merges", "steps"])
@@ -126,8 +138,10 @@ def test_a_released_spelling_does_what_its_successor_does(run, tmp_path, release
         "show x --follow --fragment 0",
         "show x --from now",
         "table x -o t.csv --to 5",
+        f"state {TAPE} --merge 2 --step 4",
         "watch x -o t.html --port 0",
     ],
+    ids=lambda line: line.replace(str(TAPE), "x"),
 )
 def test_an_option_of_the_other_mode_is_refused(run, line):
     code, output = run(f"replay {line}")
