@@ -136,7 +136,7 @@ def _key_option(role: str) -> Any:
 
 
 def keys(
-    run: ConfigArgument = None,
+    config: ConfigArgument = None,
     *,
     out: Annotated[Path, typer.Option("--out", help="The folder of keys.")],
     learners: Annotated[list[str] | None, _key_option("learner")] = None,
@@ -171,7 +171,7 @@ def keys(
     from decodiloco.operate import keys as command
     from streams.errors import AskedWrongly
 
-    loaded = load_config(find_config(run), settings or ())
+    loaded = load_config(find_config(config), settings or ())
     wanted = [command.KeyRequest("learner", text) for text in learners or ()]
     wanted += [command.KeyRequest("syncer", text) for text in syncers or ()]
     wanted += [command.KeyRequest("evaluator", text) for text in evaluators or ()]
