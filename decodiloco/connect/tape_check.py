@@ -26,22 +26,24 @@ FIRST_READ_RECORDS = 32
 READS_MAX = 100
 
 
-async def check_tape(backends: Backends, may_read_archive: bool = False) -> None:
+async def check_tape(backends: Backends, may_read_archive: bool = False) -> int:
     """Raises TapeBehind or TapeLost if the store proves events that the tape does not have.
 
     Raises ChainBroken if the tape has lost its beginning. A run that was never opened passes. So
     does a region's mirror, which may lag for any time: the syncers check the tape itself.
+    Returns the last position that was compared, or 0.
     """
-    if not await _is_mirror(backends.connections, backends.tape.run):
-        await compare_with_store(backends.tape, backends.store, may_read_archive)
+    if await _is_mirror(backends.connections, backends.tape.run):
+        return 0
+    return await compare_with_store(backends.tape, backends.store, may_read_archive)
 
 
-async def compare_with_store(tape: Tape, store: BlobStore, may_read_archive: bool) -> None:
+async def compare_with_store(tape: Tape, store: BlobStore, may_read_archive: bool) -> int:
     """`check_tape` for a tape that is no mirror."""
     if not await last_position(tape):
         key = await asyncio.to_thread(key_after_opening, store, tape.run)
         if key is None:
-            return
+            return 0
         if await _end_behind(tape, Evidence(1, 0, 0)):
             raise await asyncio.to_thread(_lost_error, store, tape.run, key, may_read_archive)
     await read_existing(tape, 0, 1)
@@ -50,6 +52,7 @@ async def compare_with_store(tape: Tape, store: BlobStore, may_read_archive: boo
     evidence = await asyncio.to_thread(find, searches=False)
     if evidence.is_beyond(end) and (behind := await _end_behind(tape, evidence)):
         raise _behind_error(store, tape.run, behind, await asyncio.to_thread(find))
+    return end.position
 
 
 async def last_position(tape: Tape) -> int:

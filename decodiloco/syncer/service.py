@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import platform
+from functools import partial
 
 import numpy as np
 
@@ -208,8 +209,11 @@ async def run_syncer(config: Config, name: str, backends: Backends | None = None
     backends = backends or await open_backends(config, f"syncer-{name}")
     try:
         log = backends.host.logger("syncer")
-        await retry_denied(lambda: check_tape(backends, may_read_archive=True), log)
+        check = partial(check_tape, backends, may_read_archive=True)
+        checked = await retry_denied(check, log)
         state = await retry_denied(lambda: catch_up(backends), log)
+        if state.position < checked:  # the server may have come up on an old copy in between
+            await retry_denied(check, log)
         config = resolve_config(config, state.config)
         await Syncer(config, name, backends, TapeFollower(backends, state)).run()
     except ExceptionGroup as group:  # a task group wraps the error of its failed task

@@ -196,3 +196,10 @@ def test_a_campaign_in_two_processes_keeps_every_invariant(tmp_path, full_size):
     campaign = run_campaign(seeds, None, tmp_path, 2, ignore_progress, MERGES)
     assert (campaign.seeds, campaign.failed, campaign.missed) == (len(seeds), [], ())
     assert set(branches.LOGGED_BRANCHES.values()) - set(campaign.branches) == set()
+
+
+def test_a_log_that_is_replaced_while_a_syncer_starts_is_not_written_to():
+    """The old copy appears after the syncer's check, and before it has read a record."""
+    faults = ["late-open.0", "store-unknown.0", "kill-all.0", "old-log.0"]
+
+    assert World(900831, faults, 40).play().broken is None
