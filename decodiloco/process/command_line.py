@@ -56,8 +56,10 @@ def default_run() -> str:
 def run_argument(text: str) -> Any:
     """The first argument of a command, whose default must be DEFAULT_RUN."""
 
-    def find(run: str) -> str:
-        return default_run() if run == DEFAULT_RUN else run
+    def find(context: typer.Context, parameter: typer.CallbackParam, run: str) -> str:
+        source = context.get_parameter_source(str(parameter.name))
+        is_left_out = source is not None and source.name == "DEFAULT"
+        return default_run() if is_left_out or (run == DEFAULT_RUN and Path(run).exists()) else run
 
     return typer.Argument(metavar="RUN", help=text, callback=find)
 

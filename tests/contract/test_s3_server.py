@@ -8,9 +8,9 @@ from pathlib import Path
 import psutil
 import pytest
 
+from decodiloco.local import s3_server as module
 from decodiloco.local.s3_server import S3Server
 from streams.errors import Trouble
-from tests.support import s3_server as module
 
 
 @pytest.mark.long
