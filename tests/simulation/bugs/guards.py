@@ -18,7 +18,7 @@ STANDS, EXITS, STRIKES = "acknowledged stands", "expected exits", "quarantined f
 @bug(STANDS)
 def syncer_trusts_the_log():
     """Restart: a syncer starts without comparing the tape with the store."""
-    yield service, "check_tape", lambda *_, **__: asyncio.sleep(0)
+    yield service, "check_tape", lambda *_, **__: asyncio.sleep(0, result=0)
 
 
 @bug(EXITS)
