@@ -23,6 +23,7 @@ from decodiloco.process.host import REAL_HOST, Host
 from decodiloco.protocol.state import RULES_VERSION
 from decodiloco.store.backends.open_store import open_store
 from decodiloco.store.blobs import BlobStore
+from decodiloco.store.formats.codecs import LOSSLESS
 from decodiloco.store.formats.tensors import encode_tensors
 from decodiloco.store.keys import global_key, opening_key
 from decodiloco.store.run.opening import Opening, encode_opening, run_opened_event
@@ -152,7 +153,7 @@ def store_opening(run: RunConfig, trained: TrainedTensors, store: BlobStore) -> 
     manifests: list[Manifest] = []
     for fragment in range(layout.fragments):
         names = [tensor.name for tensor in layout.tensors_of(fragment)]
-        encoded = encode_tensors({name: trained.read(name) for name in names}, run.codecs.fragment)
+        encoded = encode_tensors({name: trained.read(name) for name in names}, LOSSLESS)
         store.put(global_key(run.name, fragment, 0, encoded.manifest), encoded.parts)
         manifests.append(encoded.manifest)
     opening = Opening(run, layout, tuple(manifests))

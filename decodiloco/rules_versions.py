@@ -45,6 +45,10 @@ class RuleSet:
     digests_quorums_and_stretches: bool
     """The state digest covers the lowered quorums and the penalized stretches."""
 
+    spares_the_line: bool
+    """Learners keep checkpoints on their own disks, unless `checkpoint_steps` is set, and report
+    their traffic. Older builds cannot read these messages."""
+
 
 RULE_SETS: Mapping[int, RuleSet] = MappingProxyType(
     {
@@ -57,6 +61,7 @@ RULE_SETS: Mapping[int, RuleSet] = MappingProxyType(
             one_strike_per_stretch=False,
             quorum_follows_quarantines=False,
             digests_quorums_and_stretches=False,
+            spares_the_line=False,
         ),
         2: RuleSet(
             refuses_non_finite_loss=False,
@@ -67,6 +72,18 @@ RULE_SETS: Mapping[int, RuleSet] = MappingProxyType(
             one_strike_per_stretch=True,
             quorum_follows_quarantines=True,
             digests_quorums_and_stretches=True,
+            spares_the_line=False,
+        ),
+        3: RuleSet(
+            refuses_non_finite_loss=False,
+            guards_small_windows=True,
+            tracks_peak_norm=True,
+            compares_pair_with_momentum=False,
+            heals_finite_deltas=True,
+            one_strike_per_stretch=True,
+            quorum_follows_quarantines=True,
+            digests_quorums_and_stretches=True,
+            spares_the_line=True,
         ),
     }
 )

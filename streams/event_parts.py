@@ -60,6 +60,16 @@ class PassedOver(EventPart):
     reason: Reason
 
 
+class Traffic(EventPart):
+    """Bytes of blobs that a learner id has moved to and from the store, over all incarnations."""
+
+    deltas_up: Count
+    checkpoints_up: Count
+    patches_down: Count
+    versions_down: Count
+    checkpoints_down: Count
+
+
 class Moments(EventPart):
     """Where a joining learner took its optimizer moments from, and their age in merges.
 

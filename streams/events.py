@@ -22,6 +22,7 @@ from streams.event_parts import (
     Moments,
     Name,
     Reason,
+    Traffic,
 )
 from streams.event_parts import EventBase as EventBase
 from streams.manifest import Digest, Manifest
@@ -66,6 +67,7 @@ class LearnerLeft(EventBase):
     cursor: Cursor
     adopted: Annotated[tuple[Adoption, ...], Field(max_length=64)]
     digest: Annotated[bytes, Field(max_length=32)]
+    traffic: Traffic | None = None
 
 
 class LearnerLost(EventBase):
@@ -113,6 +115,7 @@ class DeltaOffered(EventBase):
     held: Annotated[tuple[Adoption, ...], Field(max_length=64)] = ()
     residuals: Annotated[tuple[Count, ...], Field(max_length=RESIDUALS_MAX)] = ()
     manifest: Manifest
+    traffic: Traffic | None = None
 
     def __eq__(self, other: object) -> bool:
         """Two copies of an offer are equal even if its loss is NaN."""
@@ -211,7 +214,9 @@ class WindowClosed(EventBase):
 class FragmentMerged(EventBase):
     """A new version of a fragment: its parameters, momentum and merge report are stored.
 
-    `doubted` are contributions that agree with the others no more than by chance.
+    `doubted` are contributions that agree with the others no more than by chance. With a `patch`,
+    the parameters are those of the last version plus the decoded patch, and `residual` is what the
+    patch lacks of the outer step.
     """
 
     kind = "fragment_merged"
@@ -225,6 +230,8 @@ class FragmentMerged(EventBase):
     parameters: Manifest
     momentum: Manifest
     report: Manifest
+    patch: Manifest | None = None
+    residual: Manifest | None = None
     outer_gradient_norm: Finite
     merge_seconds: Duration
     state_digest: Digest

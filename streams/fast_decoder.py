@@ -146,7 +146,7 @@ def _resolve_refs(schema: Any, definitions: Mapping[str, Any]) -> Any:
     while schema["type"] == "definition-ref":
         schema = definitions[schema["schema_ref"]]
     match schema["type"]:
-        case "default":
+        case "default" | "nullable":
             return {**schema, "schema": _resolve_refs(schema["schema"], definitions)}
         case "tuple":
             items = [_resolve_refs(item, definitions) for item in schema["items_schema"]]
@@ -164,6 +164,7 @@ _SUPPORTED_KEYS = {
     "literal": {"expected"},
     "model": {"cls", "schema", "config", "root_model", "custom_init"},
     "default": {"schema", "default"},
+    "nullable": {"schema"},
 }
 _IGNORED_KEYS = {"type", "metadata", "ref", "strict"}
 
@@ -177,6 +178,8 @@ def _field_type(schema: Mapping[str, Any]) -> Any:
     match kind:
         case "default":
             return _field_type(schema["schema"])
+        case "nullable":
+            return _field_type(schema["schema"]) | None
         case "model":
             return _struct_for(schema["cls"])
         case "literal":
@@ -222,6 +225,8 @@ def _converter_for(model: type[BaseModel]) -> Converter:
         if schema["type"] == "default":
             defaults.append((name, schema["default"]))
             schema = schema["schema"]
+        if schema["type"] == "nullable":
+            schema = schema["schema"]
         if schema["type"] == "model":
             single.append((name, _converter_for(schema["cls"])))
         elif schema["type"] == "tuple" and schema["items_schema"][0]["type"] == "model":
@@ -231,7 +236,8 @@ def _converter_for(model: type[BaseModel]) -> Converter:
     def convert_nested(struct: Any) -> Any:
         fields = asdict(struct)
         for name, part in single:
-            fields[name] = part(fields[name])
+            if fields[name] is not None:
+                fields[name] = part(fields[name])
         for name, part in many:
             if fields[name]:
                 fields[name] = tuple([part(item) for item in fields[name]])

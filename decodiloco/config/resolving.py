@@ -14,6 +14,8 @@ from decodiloco.config.table import STORED, setting_name
 from decodiloco.errors import ConfigDiffers
 
 RELEASED_VALUES: Mapping[str, Any] = {
+    "codecs.delta": "bf16",
+    "codecs.fragment": "fp32",
     "retention.keep_merges": 0,
     "retention.keep_checkpoints": 0,
     "training.reader": "bytes",

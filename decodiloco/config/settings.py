@@ -175,20 +175,36 @@ class RetentionConfig(ConfigTable):
 class CodecsConfig(ConfigTable):
     """How tensors are encoded in the store."""
 
-    delta: Literal["fp32", "bf16", "int8", "int4"] = Field(
-        "bf16", description="Codec of the learners' deltas."
+    delta: Literal["q4", "q2", "fp32", "bf16", "int8", "int4"] = Field(
+        "q4",
+        description="Codec of the learners' deltas. Left out, it is that of `fragment`, and bf16 "
+        "beside fp32.",
     )
-    fragment: Literal["fp32"] = Field("fp32", description="Codec of merged fragments.")
+    fragment: Literal["q4", "q2", "fp32"] = Field(
+        "q4",
+        description="How learners get merged versions: as patches in q4 or q2, or whole in fp32. "
+        "Left out, it is that of `delta` if that is q4 or q2, and otherwise fp32.",
+    )
     feedback: bool | None = Field(
         None,
         description="Error feedback: a learner adds the coding error of its last merged delta to "
-        "the next one. Default: only with int4.",
+        "the next one. Default: only with q4, q2 and int4.",
     )
 
     @property
     def feeds_back(self) -> bool:
         """Whether learners use error feedback."""
-        return self.delta == "int4" if self.feedback is None else self.feedback
+        return self.delta in ("q4", "q2", "int4") if self.feedback is None else self.feedback
+
+    @model_validator(mode="after")
+    def _follow_named_codec(self) -> CodecsConfig:
+        """The value does not count as given, so a run that was opened with another one fits."""
+        given = self.model_fields_set
+        if "fragment" not in given:
+            self.__dict__["fragment"] = self.delta if self.delta in ("q4", "q2") else "fp32"
+        elif "delta" not in given:
+            self.__dict__["delta"] = "bf16" if self.fragment == "fp32" else self.fragment
+        return self
 
     @model_validator(mode="after")
     def _check_feedback(self) -> CodecsConfig:

@@ -74,6 +74,7 @@ class MergeOrder:
     settings: MergeSettings
     settled: bool = False
     rules: int = 1
+    residual: Manifest | None = None
 
     @property
     def elements(self) -> int:
@@ -129,6 +130,8 @@ class StoredMerge:
     report: Manifest
     outer_gradient_norm: float
     doubted: tuple[int, ...]
+    patch: Manifest | None = None
+    residual: Manifest | None = None
 
 
 @dataclass(frozen=True, slots=True)

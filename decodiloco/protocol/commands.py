@@ -362,6 +362,7 @@ def merge_order(
         contributions=tuple(_contribution(state, round_, offer) for offer in offers),
         parameters=before.parameters,
         momentum=before.momentum,
+        residual=before.residual,
         report=before.report,
         report_round=before.round if before.report else None,
         settings=merge_settings(config),

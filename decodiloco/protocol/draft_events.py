@@ -123,6 +123,8 @@ def from_merge(
             parameters=result.parameters,
             momentum=result.momentum,
             report=result.report,
+            patch=result.patch,
+            residual=result.residual,
             outer_gradient_norm=result.outer_gradient_norm,
             merge_seconds=merge_seconds,
             state_digest=state_digest(state),

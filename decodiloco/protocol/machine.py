@@ -150,6 +150,7 @@ def _on_learner_joined(state: RunState, event: LearnerJoined) -> RunState:
         adopted=event.versions,
         anchor_steps=(event.learner_step,) * fragments,
         accounts=before.accounts if before else (FragmentAccount(),) * fragments,
+        traffic=before.traffic if before else None,
     )
     return replace(
         state,
@@ -169,6 +170,7 @@ def _on_learner_left(state: RunState, event: LearnerLeft) -> RunState:
         learner_step=max(learner.learner_step, event.learner_step),
         tokens_trained=max(learner.tokens_trained, event.tokens_trained),
         cursor=event.cursor,
+        traffic=event.traffic or learner.traffic,
     )
     state = replace(state, learners={**state.learners, event.learner: learner})
     return _end_incarnation(state, event.learner)

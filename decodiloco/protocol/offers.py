@@ -47,6 +47,7 @@ def on_delta_offered(state: RunState, event: DeltaOffered) -> RunState:
         adopted=versions,
         anchor_steps=anchor_steps,
         accounts=_updated_accounts(before, event, adoptions, state.position, carry),
+        traffic=event.traffic or before.traffic,
     )
     older = _older_offers(state, event)
     state = replace(

@@ -81,6 +81,7 @@ def on_fragment_merged(state: RunState, event: FragmentMerged) -> RunState:
         momentum=event.momentum,
         report=event.report,
         round=event.round,
+        residual=event.residual,
     )
     return replace(
         state,

@@ -31,6 +31,8 @@ _OPTIONAL_FIELDS = {
     "lowered_quorum": 0,
     "marked_step": 0,
     "marks_max": 0,
+    "traffic": None,
+    "residual": None,
 }
 _NO_DEFAULT = object()
 _MAPPING_FIELDS = ("rounds", "offers", "learners", "speakers", "inboxes")
@@ -41,8 +43,9 @@ _STATE = TypeAdapter(RunState)
 def state_digest(state: RunState) -> bytes:
     """The state digest: blake3 of canonical msgpack of integers, strings and bytes only.
 
-    It covers run, next position, fence, step, versions, digests of parameters and momentum, open
-    rounds with their offers, inbox cursors, and for each learner the incarnation, message number,
+    It covers run, next position, fence, step, versions, digests of parameters, momentum and
+    residual, open rounds with their offers,
+    inbox cursors, and for each learner the incarnation, message number,
     penalty points, last merged steps and token fates. FragmentMerged carries the digest of the
     state before it. Caching the encoded rows of unchanged accounts costs more than it saves (205
     instead of 127 µs per merge).
@@ -67,6 +70,8 @@ def state_digest(state: RunState) -> bytes:
             [state.rounds[number].lowered_quorum for number in sorted(state.rounds)],
             [(each.id, each.marked_step, each.marks_max) for each in learners if each.marks_max],
         )
+    # Only runs with patches have any.
+    plain += tuple(each.residual.digest for each in state.fragments if each.residual is not None)
     return blake3(pack_plain(plain)).digest()
 
 

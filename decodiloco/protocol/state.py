@@ -21,6 +21,7 @@ from decodiloco.protocol.pending_offers import PendingOffer, PendingOffers
 from decodiloco.protocol.token_accounts import FragmentAccount
 from decodiloco.rules_versions import RULE_SETS
 from decodiloco.store.run.opening import Opening
+from streams.event_parts import Traffic
 from streams.events import RunClosed
 from streams.manifest import Manifest
 
@@ -60,6 +61,7 @@ class Learner:
     marked_for: str = ""  # the last reason for points, which a quarantine reports
     marked_step: int = 0  # where the last penalized stretch of work ended
     marks_max: int = 0  # the points that this stretch may lead to; 0 before the first stretch
+    traffic: Traffic | None = None  # as last reported, for display only
 
     def token_fates(self, fragment: int) -> dict[str, int]:
         """Tokens of one fragment by fate, including `open`; they add up to all trained tokens."""
@@ -102,6 +104,7 @@ class FragmentVersion:
     momentum: Manifest | None = None
     report: Manifest | None = None  # holds the history of norms that the next merge needs
     round: int = 0  # part of the report's key in the store
+    residual: Manifest | None = None  # what patches have lost so far; the next one adds it
 
 
 @dataclass(frozen=True)

@@ -72,6 +72,16 @@ def global_key(run: str, fragment: int, version: int, manifest: Manifest) -> str
     return f"{check_name(run, 'run')}/global/f{fragment}/{version}-{_digest_prefix(manifest)}"
 
 
+def patch_key(run: str, fragment: int, version: int, manifest: Manifest) -> str:
+    """The patch from the version before to this one. Who may read versions may read patches."""
+    return f"{prefixes_of(run)['global']}f{fragment}/{version}-patch-{_digest_prefix(manifest)}"
+
+
+def residual_key(run: str, fragment: int, version: int, manifest: Manifest) -> str:
+    """What the patches up to this version lack of the outer steps."""
+    return f"{prefixes_of(run)['outer']}f{fragment}/{version}-residual-{_digest_prefix(manifest)}"
+
+
 def outer_key(run: str, fragment: int, version: int, manifest: Manifest) -> str:
     """Outer momentum of a fragment at a version (from 1 on; before, it is zero)."""
     return f"{check_name(run, 'run')}/outer/f{fragment}/{version}-{_digest_prefix(manifest)}"
@@ -122,10 +132,12 @@ def blobs_named_by(
         case DeltaOffered():
             return ((key_of_offer(run, event), event.manifest),)
         case FragmentMerged(fragment=fragment, version=version):
+            coded = ((patch_key, event.patch), (residual_key, event.residual))
             return (
                 (global_key(run, fragment, version, event.parameters), event.parameters),
                 (outer_key(run, fragment, version, event.momentum), event.momentum),
                 (report_key(run, event.round, event.report), event.report),
+                *((key_of(run, fragment, version, each), each) for key_of, each in coded if each),
             )
         case CheckpointStored(learner=learner, learner_step=step):
             manifests = (event.manifest, *event.parts)
