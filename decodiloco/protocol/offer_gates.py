@@ -16,7 +16,7 @@ from decodiloco.fragments.schedule import fragment_of_round
 from decodiloco.protocol.offers import with_adoptions
 from decodiloco.protocol.state import Learner, RunState
 from decodiloco.rules_versions import rules_of
-from decodiloco.store.formats.codecs import encoded_bytes
+from decodiloco.store.formats.codecs import tensor_bytes
 from streams.events import DeltaOffered, LearnerLeft
 
 HEADER_BYTES_MAX = 16 * 1024 * 1024
@@ -252,7 +252,7 @@ def _check_overlap(state: RunState, learner: Learner, message: DeltaOffered) -> 
 
 def payload_bytes(layout: Layout, fragment: int, codec: str) -> int:
     """Size of a fragment's delta in bytes, without the header."""
-    return sum(encoded_bytes(tensor.elements, codec) for tensor in layout.tensors_of(fragment))
+    return sum(tensor_bytes(codec, tensor.shape) for tensor in layout.tensors_of(fragment))
 
 
 # The order matters. Incarnation and counters come first, because the fold trusts the counters of an

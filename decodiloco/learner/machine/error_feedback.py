@@ -15,7 +15,7 @@ import numpy.typing as npt
 from decodiloco.errors import BlobCorrupt
 from decodiloco.fragments.layout import Layout
 from decodiloco.learner.machine.state import Residual
-from decodiloco.store.formats.codecs import decode, encoded_bytes
+from decodiloco.store.formats.codecs import decode, encoded_bytes, tensor_codec
 
 CodedResidual = Mapping[str, bytes]  # a residual: the coded elements of each tensor
 
@@ -67,7 +67,7 @@ def residuals_from_arrays(
         for tensor in layout.tensors_of(entry.fragment):
             array_name = f"{RESIDUAL_PREFIX}{entry.position}/{tensor.name}"
             payload = arrays[array_name].tobytes() if array_name in arrays else b""
-            if not _is_valid(payload, codec, tensor.elements):
+            if not _is_valid(payload, tensor_codec(codec, tensor.shape), tensor.elements):
                 raise BlobCorrupt(f"a checkpoint without a sound {array_name}")
             residual[tensor.name] = payload
         found[entry.position] = residual

@@ -11,7 +11,7 @@ from decodiloco.exact import TILE_ELEMENTS, SquareSum
 from decodiloco.learner.machine.error_feedback import CodedResidual
 from decodiloco.learner.tensors.host_copies import HostCopy
 from decodiloco.store.byte_buffer import allocate_bytes
-from decodiloco.store.formats.codecs import decode, encoded_bytes, encoded_view
+from decodiloco.store.formats.codecs import decode, encoded_bytes, encoded_view, tensor_codec
 from decodiloco.store.formats.tensors import Floats, PreparedBlob, blob_of_encoded
 
 Shapes = Mapping[str, tuple[int, ...]]
@@ -58,7 +58,7 @@ def _encode(
         held = None if residuals is None else [residual[name] for residual in residuals]
         with np.errstate(all="ignore"):  # the merge detects and records non-finite values
             payload, squares, lost[name] = _encode_tensor(
-                tiles_of(name), math.prod(shapes[name]), codec, held
+                tiles_of(name), math.prod(shapes[name]), tensor_codec(codec, shapes[name]), held
             )
         encoded.append((name, payload))
         sums.append(squares)

@@ -26,6 +26,8 @@ from decodiloco.store.formats.codecs import (
     decode,
     encoded_bytes,
     encoded_view,
+    tensor_bytes,
+    tensor_codec,
 )
 from decodiloco.store.formats.header import (
     CHUNK_BYTES,
@@ -42,7 +44,7 @@ from streams.manifest import Manifest
 FIRST_READ_BYTES = 64 * 1024
 RAW = "raw"
 
-_DTYPE_OF_CODEC = {"fp32": "F32", "bf16": "BF16", "int8": "U8", "int4": "U8"}
+_DTYPE_OF_CODEC = {"fp32": "F32", "bf16": "BF16", **dict.fromkeys(QUANTIZERS, "U8")}
 _RAW_DTYPES: dict[str, np.dtype[Any]] = {
     "F32": np.dtype("<f4"),
     "I64": np.dtype("<i8"),
@@ -81,10 +83,13 @@ def encode_tensors(
     machine.
     """
     names = sorted(tensors)
-    encoded = [(name, encoded_view(tensors[name], codec)) for name in names]
+    codecs = {name: tensor_codec(codec, tensors[name].shape) for name in names}
+    encoded = [(name, encoded_view(tensors[name], codecs[name])) for name in names]
     sums = None
     if squares:
-        sums = [square_sum(decode(part, codec, tensors[name].size)) for name, part in encoded]
+        sums = [
+            square_sum(decode(part, codecs[name], tensors[name].size)) for name, part in encoded
+        ]
     return blob_of_encoded({name: tensors[name].shape for name in names}, encoded, codec, sums)
 
 
@@ -205,7 +210,7 @@ class TensorBlob:
 
         Only verified data is yielded. Raises BlobMissing or BlobCorrupt.
         """
-        blocks = QUANTIZERS.get(self.codec)
+        blocks = QUANTIZERS.get(tensor_codec(self.codec, self.shape(name)))
         assert blocks is None or elements_max % blocks.elements == 0, "whole blocks at a time"
         elements = math.prod(self.shape(name))
         for first in range(0, elements, elements_max):
@@ -253,11 +258,11 @@ class TensorBlob:
         return result
 
     def _read_elements(self, name: str, first: int, last: int) -> Floats:
-        """Decode elements [first, last). For int8 and int4, `first` must start a block."""
-        origin = self._entry(name).start
-        start, stop = (origin + encoded_bytes(count, self.codec) for count in (first, last))
+        """Decode elements [first, last). In a quantized tensor, `first` must start a block."""
+        origin, codec = self._entry(name).start, tensor_codec(self.codec, self.shape(name))
+        start, stop = (origin + encoded_bytes(count, codec) for count in (first, last))
         try:
-            return decode(self._read_payload(start, stop), self.codec, last - first)
+            return decode(self._read_payload(start, stop), codec, last - first)
         except ValueError as error:
             raise BlobCorrupt(f"blob {self.key}: {name}: {error}") from None
 
@@ -329,7 +334,7 @@ def _has_matching_shapes(header: BlobHeader, manifest: Manifest) -> bool:
     if manifest.codec not in QUANTIZERS:
         return header.shapes is None
     return header.shapes is not None and all(
-        entry.shape == (encoded_bytes(math.prod(shape), manifest.codec),)
+        entry.shape == (tensor_bytes(manifest.codec, shape),)
         for entry, shape in zip(header.entries, header.shapes, strict=True)
     )
 
