@@ -42,12 +42,12 @@ def planned_runs(cases: Sequence[AnyCase], seeds: int | None = None) -> list[tup
 
 
 def _default_seeds(case: AnyCase) -> int:
-    """Other lengths than 500 steps get one seed to save hours, except for the main comparison."""
+    """Other lengths than 500 steps get one seed to save hours, except for the main comparisons."""
     if case in OPTIONAL:
         return 0
     if isinstance(case, StudyCase):
         return NOISE_SEEDS if case in ALL_PARTS["learners"] else 1
-    if case.steps == RECIPE.steps:
+    if case.steps == RECIPE.steps or case in ALL_PARTS["patches"]:
         return SEEDS
     compared = (RECIPE, UNTUNED, PARALLEL, PARALLEL_ADAMW)
     return SEEDS if case in (each.at(8000) for each in compared) else 1

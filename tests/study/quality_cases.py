@@ -35,7 +35,8 @@ class QualityCase:
 
     `lr_factor` multiplies the inner rate. `is_full_size` takes the model and the batch of
     `decodiloco init` in place of the study's. `is_tuned_for_parallel` takes the inner momentum and
-    decay that suit data parallelism in place of the recipe's.
+    decay that suit data parallelism in place of the recipe's. `codec` is that of the deltas; q4 and
+    q2 also code the patches.
     """
 
     method: Method = "decoupled"
@@ -46,6 +47,7 @@ class QualityCase:
     lr_factor: float = 1.0
     is_full_size: bool = False
     is_tuned_for_parallel: bool = False
+    codec: str = "bf16"
 
     @cached_property
     def name(self) -> str:
@@ -59,10 +61,13 @@ class QualityCase:
         )
         if self.method == "parallel":
             return inner
+        codecs = (
+            "" if self.codec == "bf16" else f" up={run.codecs.delta} down={run.codecs.fragment}"
+        )
         return (
             f"{inner} H={run.inner_steps} P={run.fragments} {merge.rule}/{merge.embedding_rule} "
             f"outer={run.outer.lr}/{run.outer.momentum} carry={run.adoption.carry} "
-            f"chips={self.chips}"
+            f"chips={self.chips}{codecs}"
         )
 
     @property
@@ -82,6 +87,7 @@ class QualityCase:
         sized = run_of(self.cluster, seed, self.settings(study))
         tables = tomllib.loads(FIRST_RUN)
         tables["run"] |= sized.model_dump(include={"learners_min", "window", "end", "model"})
+        tables["run"]["codecs"] = {"delta": self.codec}
         tables["run"]["training"] |= sized.training.model_dump(
             include={"batch_sequences", "evaluate_tokens"}
         )

@@ -1,4 +1,4 @@
-"""The rows of the tables in study.md."""
+"""The rows of the tables in study.md and codecs.md."""
 
 from __future__ import annotations
 
@@ -88,6 +88,14 @@ LONG_ADAMW = {
     for mu in (0.5, 0.9)
 }
 
+CODED = ("q4", "q2")
+UNCODED_ROWS = {
+    "Muon, the recipe": QualityCase(steps=2000, codec="fp32"),
+    "AdamW, rate 0.004": QualityCase(
+        steps=2000, overrides="training.optimizer=adamw training.lr=0.004", codec="fp32"
+    ),
+}
+
 
 def auto_case(row: QualityCase, column: QualityCase) -> QualityCase:
     return replace(
@@ -111,4 +119,7 @@ QUALITY_PARTS = {
     "candidates": [*CANDIDATE_ROWS.values(), SYNCHRONOUS],
     "auto": [auto_case(row, each) for each in AUTO_COLUMNS.values() for row in AUTO_ROWS.values()],
     "adamw": list(LONG_ADAMW.values()),
+    "patches": [
+        replace(row, codec=codec) for row in UNCODED_ROWS.values() for codec in ("fp32", *CODED)
+    ],
 }
