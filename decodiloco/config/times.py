@@ -182,6 +182,9 @@ ROUND_STALLED_SECONDS = Timeout(
 RATE_WINDOW_SECONDS = Timeout(
     10.0, "more steps for the token rate of a learner", "older steps no longer count"
 )
+TRAFFIC_WINDOW_SECONDS = Timeout(
+    300.0, "more reports for the traffic rate of a learner", "the window before no longer counts"
+)
 GROWTH_WINDOW_SECONDS = Timeout(
     3600.0, "more events for the growth of store and log", "older events no longer count"
 )
