@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from functools import lru_cache
 from pathlib import Path
 
 import torch
@@ -151,9 +152,13 @@ def store_opening(run: RunConfig, trained: TrainedTensors, store: BlobStore) -> 
     run = with_chosen_outer(with_fitted_fragments(run, trained.specs))
     layout = trained.layout(run)
     manifests: list[Manifest] = []
+    read_split = lru_cache(maxsize=2)(trained.read)  # consecutive fragments have its pieces
     for fragment in range(layout.fragments):
-        names = [tensor.name for tensor in layout.tensors_of(fragment)]
-        encoded = encode_tensors({name: trained.read(name) for name in names}, LOSSLESS)
+        arrays = {
+            each.name: (read_split if each.rows_of else trained.read)(each.model_name)[each.rows]
+            for each in layout.tensors_of(fragment)
+        }
+        encoded = encode_tensors(arrays, LOSSLESS)
         store.put(global_key(run.name, fragment, 0, encoded.manifest), encoded.parts)
         manifests.append(encoded.manifest)
     opening = Opening(run, layout, tuple(manifests))

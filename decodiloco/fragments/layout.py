@@ -3,12 +3,16 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Iterable
 from functools import cached_property
+from types import EllipsisType
 from typing import Annotated, Any, Literal
 
+import numpy as np
 from blake3 import blake3
 from pydantic import Field, StringConstraints, model_validator
 
+from decodiloco.exact import Floats
 from streams.codec import pack
 from streams.event_parts import EventPart
 
@@ -23,6 +27,9 @@ class LayoutTensor(EventPart):
 
     `dtype` is that of the live parameter; deltas and merged fragments are float32 always.
     `aliases` are further names of the same memory (tied weights).
+
+    A tensor that is split has one entry for each piece. A piece is the rows of the model's tensor
+    `rows_of` from `first_row` on; blobs and merges treat it like any other tensor.
     """
 
     name: TensorName
@@ -31,6 +38,18 @@ class LayoutTensor(EventPart):
     fragment: Annotated[int, Field(ge=0)]
     rule: Literal["radial", "mean", "trimmed", "median"]
     aliases: tuple[TensorName, ...] = ()
+    rows_of: TensorName | None = None
+    first_row: Annotated[int, Field(ge=0)] = 0
+
+    @property
+    def model_name(self) -> str:
+        """The name of the model's tensor that this is, or is a piece of."""
+        return self.rows_of or self.name
+
+    @property
+    def rows(self) -> slice | EllipsisType:
+        """The index that selects this from the model's tensor."""
+        return slice(self.first_row, self.first_row + self.shape[0]) if self.rows_of else ...
 
     @property
     def elements(self) -> int:
@@ -51,7 +70,34 @@ class Layout(EventPart):
             raise ValueError("tensors must be sorted by name, each once")
         if {tensor.fragment for tensor in self.tensors} != set(range(self.fragments)):
             raise ValueError("every fragment must hold a tensor, and every tensor a fragment")
+        for name, pieces in self._by_model_name.items():
+            if not _is_one_tensor(pieces):
+                raise ValueError(f"the pieces of {name} must be its rows, in order of fragments")
         return self
+
+    @cached_property
+    def model_tensors(self) -> tuple[LayoutTensor, ...]:
+        """The tensors as the model has them, sorted by name, each with its first fragment."""
+        return tuple(_joined(self.pieces_of(name)) for name in sorted(self._by_model_name))
+
+    def pieces_of(self, name: str) -> tuple[LayoutTensor, ...]:
+        """The entries of a model's tensor, in the order of its rows; one if it is not split."""
+        return tuple(self._by_model_name[name])
+
+    def join(self, arrays: Iterable[tuple[str, Floats]]) -> dict[str, Floats]:
+        """The model's tensors, from the arrays of all entries by name."""
+        found, joined = dict(arrays), {}
+        for name in self._by_model_name:
+            pieces = [found.pop(piece.name) for piece in self.pieces_of(name)]
+            joined[name] = pieces[0] if len(pieces) == 1 else np.concatenate(pieces)
+        return joined
+
+    @cached_property
+    def _by_model_name(self) -> dict[str, list[LayoutTensor]]:
+        groups: dict[str, list[LayoutTensor]] = {}
+        for tensor in sorted(self.tensors, key=lambda tensor: tensor.fragment):
+            groups.setdefault(tensor.model_name, []).append(tensor)
+        return groups
 
     def tensors_of(self, fragment: int) -> tuple[LayoutTensor, ...]:
         """The tensors of one fragment, sorted by name; empty for an index out of range."""
@@ -75,5 +121,29 @@ class Layout(EventPart):
         return blake3(pack(self.as_plain())).digest()
 
     def as_plain(self) -> dict[str, Any]:
-        """The layout as stored in the run's opening."""
-        return self.model_dump()
+        """The layout as stored in the run's opening. Only pieces have the fields of pieces."""
+        plain = self.model_dump()
+        for tensor in plain["tensors"]:
+            if tensor["rows_of"] is None:
+                del tensor["rows_of"], tensor["first_row"]
+        return plain
+
+
+def _is_one_tensor(pieces: list[LayoutTensor]) -> bool:
+    first, row = pieces[0], 0
+    if len(pieces) == 1 and first.rows_of is None:
+        return first.first_row == 0
+    for piece in pieces:
+        is_alike = (piece.shape[1:], piece.dtype) == (first.shape[1:], first.dtype)
+        if not (piece.rows_of and piece.shape and is_alike and piece.first_row == row):
+            return False
+        row += piece.shape[0]
+    return True
+
+
+def _joined(pieces: tuple[LayoutTensor, ...]) -> LayoutTensor:
+    first = pieces[0]
+    if first.rows_of is None:
+        return first
+    shape = (sum(piece.shape[0] for piece in pieces), *first.shape[1:])
+    return first.model_copy(update={"name": first.rows_of, "shape": shape, "rows_of": None})

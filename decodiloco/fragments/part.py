@@ -13,6 +13,8 @@ import numpy as np
 import numpy.typing as npt
 import torch
 
+from decodiloco.fragments.layout import LayoutTensor
+
 if TYPE_CHECKING:
     from torch.distributed.tensor import DTensor
 
@@ -72,6 +74,23 @@ def part_of(tensor: torch.Tensor) -> Part:
         tensor.shape, tensor.device_mesh, tensor.placements
     )
     return Part(tuple(start), tuple(shape))
+
+
+def part_in_piece(part: Part, piece: LayoutTensor) -> Part:
+    """What a rank with this part of a tensor holds of one entry of the layout, within the entry."""
+    if piece.rows_of is None:
+        return part
+    first = part.start[0] - piece.first_row
+    start, stop = (min(max(0, row), piece.shape[0]) for row in (first, first + part.shape[0]))
+    return Part((start, *part.start[1:]), (stop - start, *part.shape[1:]))
+
+
+def local_piece(tensor: torch.Tensor, piece: LayoutTensor) -> torch.Tensor:
+    """Like `local_tensor`, for one entry of the layout. It may have no rows."""
+    if piece.rows_of is None:
+        return local_tensor(tensor)
+    first = piece.first_row - part_of(tensor).start[0]
+    return local_tensor(tensor)[max(0, first) : max(0, first + piece.shape[0])]
 
 
 def is_first_replica(tensor: torch.Tensor, rank: int) -> bool:

@@ -5,10 +5,15 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
+from itertools import accumulate
 
 from decodiloco.config import RunConfig
 from decodiloco.errors import ConfigInvalid
 from decodiloco.fragments.layout import Dtype, Layout, LayoutTensor
+
+SPLIT_ELEMENTS_MIN = 2**18  # smaller tensors hold up no line: 139 kB in 4 bits
+SPLIT_NAME_LENGTH_MAX = 260  # leaves room for the rows in the name of a piece
+UNEVEN_MAX = 1.1  # a whole tensor may fill a fragment to this multiple of the mean
 
 
 @dataclass(frozen=True, slots=True)
@@ -27,27 +32,82 @@ class TensorSpec:
         return math.prod(self.shape)
 
 
-def partition(specs: Sequence[TensorSpec], run: RunConfig) -> Layout:
+def partition(
+    specs: Sequence[TensorSpec], run: RunConfig, split_elements_min: int = SPLIT_ELEMENTS_MIN
+) -> Layout:
     """Gives each tensor a fragment and a merge rule, independently of the order of `specs`.
 
+    With the partition `balanced`, large tensors are split by rows where that evens the fragments.
     Raises ConfigInvalid, naming the maximum, if `run.fragments` would leave a fragment empty.
     """
     ordered = sorted(specs, key=lambda spec: spec.name)
-    assign = _STRATEGIES[run.partition]
-    fragments = assign(ordered, run.fragments)
-    return Layout(
-        fragments=run.fragments,
-        tensors=tuple(
-            LayoutTensor(
-                name=spec.name,
-                shape=spec.shape,
-                dtype=spec.dtype,
-                fragment=fragments[spec.name],
-                rule=run.merge.embedding_rule if spec.is_embedding else run.merge.rule,
-                aliases=spec.aliases,
-            )
-            for spec in ordered
-        ),
+    fragments = _STRATEGIES[run.partition](ordered, run.fragments)
+    tensors = [_entry(spec, fragments[spec.name], run) for spec in ordered]
+    if run.partition == "balanced":
+        split = _split(ordered, run, split_elements_min)
+        # A tensor of a few long rows cannot fill all the fragments that were left for it.
+        sizes = _sizes(split, run.fragments)
+        if min(sizes) and max(sizes) < max(_sizes(tensors, run.fragments)):
+            tensors = sorted(split, key=lambda tensor: tensor.name)
+    return Layout(fragments=run.fragments, tensors=tuple(tensors))
+
+
+def _entry(spec: TensorSpec, fragment: int, run: RunConfig) -> LayoutTensor:
+    return LayoutTensor(
+        name=spec.name,
+        shape=spec.shape,
+        dtype=spec.dtype,
+        fragment=fragment,
+        rule=run.merge.embedding_rule if spec.is_embedding else run.merge.rule,
+        aliases=spec.aliases,
+    )
+
+
+def _sizes(tensors: Sequence[LayoutTensor], fragments: int) -> list[int]:
+    sizes = [0] * fragments
+    for tensor in tensors:
+        sizes[tensor.fragment] += tensor.elements
+    return sizes
+
+
+def _split(specs: Sequence[TensorSpec], run: RunConfig, elements_min: int) -> list[LayoutTensor]:
+    """Like `_balanced`, but large tensors that do not fit are set aside, and then fill the room."""
+    size_max = UNEVEN_MAX * sum(spec.elements for spec in specs) / run.fragments
+    sizes, tensors, aside = [0] * run.fragments, [], []
+    for spec in sorted(specs, key=lambda spec: (-spec.elements, spec.name)):
+        smallest = sizes.index(min(sizes))
+        may_split = spec.elements >= elements_min and len(spec.name) <= SPLIT_NAME_LENGTH_MAX
+        if may_split and spec.shape and sizes[smallest] + spec.elements > size_max:
+            aside.append(spec)
+        else:
+            tensors.append(_entry(spec, smallest, run))
+            sizes[smallest] += spec.elements
+    # The tensors that were set aside lie end to end; each fragment takes them up to its `end`.
+    ends, start = _fill_ends(sizes, sum(spec.elements for spec in aside)), 0
+    for spec in aside:
+        rows, first = spec.shape[0], 0
+        for fragment, end in enumerate(ends):
+            stop = min(rows, round((end - start) * rows / spec.elements))
+            if stop > first:
+                tensors.append(_piece(_entry(spec, fragment, run), first, stop))
+                first = stop
+        start += spec.elements
+    return tensors
+
+
+def _fill_ends(sizes: Sequence[int], elements: int) -> list[int]:
+    """Running totals of what each fragment gets when `elements` raise the smallest to one level."""
+    lowest = accumulate(sorted(sizes))
+    level = min(-(-(elements + total) // count) for count, total in enumerate(lowest, 1))
+    return list(accumulate(max(0, level - size) for size in sizes))
+
+
+def _piece(whole: LayoutTensor, first: int, stop: int) -> LayoutTensor:
+    if stop - first == whole.shape[0]:
+        return whole
+    name, shape = f"{whole.name}[{first}:{stop}]", (stop - first, *whole.shape[1:])
+    return whole.model_copy(
+        update={"name": name, "shape": shape, "rows_of": whole.name, "first_row": first}
     )
 
 

@@ -4,9 +4,8 @@ from __future__ import annotations
 
 import itertools
 import sys
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
-from typing import cast
 
 import numpy as np
 import numpy.typing as npt
@@ -164,12 +163,13 @@ def _check_one_device(parameters: dict[str, nn.Parameter]) -> None:
 
 
 def layout_difference(ours: Layout, theirs: Layout) -> str | None:
-    """None if two layouts are the same; else one line that names the first difference."""
-    if ours == theirs:
-        return None
-    mine = {tensor.name: tensor for tensor in ours.tensors}
-    other = {tensor.name: tensor for tensor in theirs.tensors}
-    for tensor in theirs.tensors:
+    """None if two layouts are of the same model; else one line that names the first difference.
+
+    Where a tensor lies and how it is split is the run's choice, which differs between releases.
+    """
+    mine = {tensor.name: tensor for tensor in ours.model_tensors}
+    other = {tensor.name: tensor for tensor in theirs.model_tensors}
+    for tensor in theirs.model_tensors:
         if untied := sorted(mine.keys() & set(tensor.aliases)):
             return (
                 f"the run ties {untied[0]} to {tensor.name}, this model does not "
@@ -180,12 +180,11 @@ def layout_difference(ours: Layout, theirs: Layout) -> str | None:
             return f"the run has {name}, this model does not"
         if name not in other:
             return f"this model has {name}, the run does not"
-        if mine[name] != other[name]:
-            for field in cast(Iterable[str], type(mine[name]).model_fields):
-                here, there = getattr(mine[name], field), getattr(other[name], field)
-                if here != there:
-                    return f"{name}: {field} is {here} here and {there} in the run"
-    return f"{ours.fragments} fragments here and {theirs.fragments} in the run"
+        for field in ("shape", "dtype", "rule", "aliases"):
+            here, there = getattr(mine[name], field), getattr(other[name], field)
+            if here != there:
+                return f"{name}: {field} is {here} here and {there} in the run"
+    return None
 
 
 # The wrappers that users put around a model: which are transparent, and which are refused.

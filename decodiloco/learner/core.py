@@ -211,7 +211,7 @@ class LearnerCore:
 
     def digest(self) -> bytes:
         """The digest of the live tensors, to compare with that of `RunClosed`."""
-        names = (tensor.name for tensor in self.layout.tensors)
+        names = (tensor.name for tensor in self.layout.model_tensors)
         return model_digest(self.layout, ((name, self.tensors.read(name)) for name in names))
 
     # Jobs, beside the training thread.

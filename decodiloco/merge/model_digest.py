@@ -5,6 +5,7 @@ Casts round half to even, like torch's `.to()`, which is not used here.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable
 from typing import Any
 
@@ -22,19 +23,24 @@ def model_digest(layout: Layout, tensors: Iterable[tuple[str, npt.NDArray[np.flo
 
     The digest is the blake3 over the tensors sorted by name, each as canonical msgpack of (name,
     dtype, shape, blake3 of its little-endian elements cast to `dtype`). `tensors` yields each of
-    the layout's tensors once, as float32, in any order; only one has to be in memory.
+    the model's tensors once, as float32, in any order; only one has to be in memory. A split one
+    may come as its pieces, in the order of their fragments; the digest is the same.
     """
-    known = {tensor.name: tensor for tensor in layout.tensors}
-    elements: dict[str, bytes] = {}
+    known = {tensor.name: tensor for tensor in (*layout.tensors, *layout.model_tensors)}
+    elements = {tensor.name: blake3() for tensor in layout.model_tensors}
+    counts = dict.fromkeys(elements, 0)
     for name, array in tensors:
         tensor = known[name]
         assert array.dtype == np.float32 and array.shape == tensor.shape, name
-        assert name not in elements, f"duplicate tensor {name}"
-        elements[name] = blake3(live_bytes(array, tensor.dtype)).digest()
-    assert len(elements) == len(known), "a tensor of the layout is missing"
+        before = tensor.first_row * math.prod(tensor.shape[1:])
+        assert counts[tensor.model_name] == before, f"duplicate tensor {name}, or out of order"
+        elements[tensor.model_name].update(live_bytes(array, tensor.dtype))
+        counts[tensor.model_name] += tensor.elements
     hasher = blake3()
-    for tensor in layout.tensors:
-        hasher.update(pack([tensor.name, tensor.dtype, tensor.shape, elements[tensor.name]]))
+    for tensor in layout.model_tensors:
+        assert counts[tensor.name] == tensor.elements, "a tensor of the layout is missing"
+        digest = elements[tensor.name].digest()
+        hasher.update(pack([tensor.name, tensor.dtype, tensor.shape, digest]))
     return hasher.digest()
 
 

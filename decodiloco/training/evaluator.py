@@ -92,6 +92,7 @@ class Evaluator:
             raise ChainBroken(envelope.position, "the first record opens no run")
         opening = await asyncio.to_thread(read_opening, self._backends.store, run, opened)
         self._position = envelope.position
+        self._layout = opening.layout
         model = MergedModel(0, (0,) * run.fragments, 0, opening.fragments)
         return EvaluationSchedule(run.evaluate_every_merges, self._task.digest, model, model)
 
@@ -193,7 +194,7 @@ class Evaluator:
         for fragment, manifest in enumerate(model.parameters):
             key = global_key(run.name, fragment, model.versions[fragment], manifest)
             arrays.update(read_tensors(self._backends.store, key, manifest))
-        load_parameters(self._task.model, arrays)
+        load_parameters(self._task.model, self._layout.join(arrays.items()))
         return mean_loss(self._task.model, self._task.windows, self._task.sequences)
 
     async def _wait_recorded(self, schedule: EvaluationSchedule) -> None:

@@ -54,7 +54,9 @@ def save_state(state: StateAt, path: Path, like: str | None, note: Notify) -> No
     state.save(path)
     if is_stored:
         note(f"wrote the parameters only; for checkpoint names and buffers, {_INSTALL}")
-    elif any(each.name.endswith(".experts.down_proj") for each in state.opening.layout.tensors):
+    elif any(
+        each.model_name.endswith(".experts.down_proj") for each in state.opening.layout.tensors
+    ):
         note("the experts are fused, as in transformers 5; for transformers 4, add --like MODEL")
 
 

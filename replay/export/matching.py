@@ -45,7 +45,7 @@ class TensorMatcher:
         self._trained = {each.name.removeprefix(prefix): each for each in trained}
         self._unused = {
             each.name: [name.removeprefix(prefix) for name in (each.name, *each.aliases)]
-            for each in layout.tensors
+            for each in layout.model_tensors
         }
         self._first_names = {name: key for key, names in self._unused.items() for name in names}
 

@@ -10,6 +10,7 @@ from dataclasses import dataclass, field
 
 import torch
 
+from decodiloco.fragments.part import local_piece
 from decodiloco.fragments.trained_tensors import layout_difference, trained_tensors
 from decodiloco.learner.checkpoint.format import RawArrays
 from decodiloco.learner.checkpoint.inner_state import InnerState
@@ -117,8 +118,12 @@ class RetrainedLearner:
         self._gpt = build_gpt(run.model)
         self._gpt.train()
         self._optimizer = build_optimizer(self._gpt, run.training)
-        self._parameters = trained_tensors(self._gpt).tensors
-        self._inner = InnerState([self._optimizer], self._parameters)
+        parameters = trained_tensors(self._gpt).tensors
+        self._inner = InnerState([self._optimizer], parameters)
+        self._parameters = {
+            each.name: local_piece(parameters[each.model_name], each)
+            for each in context.opening.layout.tensors
+        }
         self._anchors = Anchors(run.adoption)
         self._batches = _batches(incarnation, context)
         self._batch_sizes = BatchSizes(

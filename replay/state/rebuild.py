@@ -141,11 +141,11 @@ class StateAt:
 
         Raises BlobMissing or BlobCorrupt, and BeyondHorizon if retention deleted the blobs.
         """
-        return dict(self._tensors(self._parameters_of))
+        return self._state.layout.join(self._tensors(self._parameters_of))
 
     def momentum(self) -> dict[str, Array]:
         """The outer optimizer's momentum by tensor name: float32, shaped, zeros at version 0."""
-        return dict(self._tensors(self._momentum_of))
+        return self._state.layout.join(self._tensors(self._momentum_of))
 
     def lazy_parameters(self) -> list[LazyTensor]:
         """The trained tensors in stored order, read on demand; a tied one under each name."""
@@ -156,15 +156,15 @@ class StateAt:
             blob = self._open_blob(fragment, *self._parameters_of(fragment))
             return blob.with_chunk_source(blob.read_chunk)  # its cached chunk is freed with it
 
-        def pieces(fragment: int, name: str) -> Iterator[Array]:
-            blob = blob_of(fragment)
-            with self._explain_missing():  # a live run may delete the blob meanwhile
-                yield from blob.iter_elements(name, CHUNK_ELEMENTS)
+        def elements(name: str) -> Iterator[Array]:
+            for piece in layout.pieces_of(name):
+                blob = blob_of(piece.fragment)
+                with self._explain_missing():  # a live run may delete the blob meanwhile
+                    yield from blob.iter_elements(piece.name, CHUNK_ELEMENTS)
 
         return [
-            LazyTensor(name, tensor.shape, partial(pieces, fragment, tensor.name))
-            for fragment in range(layout.fragments)
-            for tensor in layout.tensors_of(fragment)
+            LazyTensor(name, tensor.shape, partial(elements, tensor.name))
+            for tensor in sorted(layout.model_tensors, key=lambda tensor: tensor.fragment)
             for name in (tensor.name, *tensor.aliases)
         ]
 

@@ -30,7 +30,7 @@ class PeerTensors:
         self.local = LearnerTensors(opening, model, wire.group.rank, 1 + len(wire.peers))
         self._wire = wire
         self._store = store
-        self._sharding = PeerSharding(wire, self.local.parameters)
+        self._sharding = PeerSharding(wire, self.local.parameters, opening.layout.tensors)
         self._handles: dict[int, Future[Handle[Any]]] = {}
         wire.start_thread(partial(self._serve, Channel.FRAGMENTS))
         wire.start_thread(partial(self._serve, Channel.CHECKPOINTS))

@@ -46,7 +46,7 @@ class RootTensors(LearnerTensors):
         self._wire = wire
         payload, manifest = encode_opening(opening)
         self._request(payload, manifest.model_dump())
-        self._sharding = RootSharding(wire, self.parameters)
+        self._sharding = RootSharding(wire, self.parameters, opening.layout.tensors)
         self._numbers = itertools.count(1)
         self._copies = itertools.count(1)
         self._released: deque[int] = deque()

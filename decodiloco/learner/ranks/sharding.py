@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
 
 import numpy as np
@@ -11,7 +11,8 @@ import torch
 
 from decodiloco.config.times import RANK_LOAD_SECONDS_MAX
 from decodiloco.errors import BlobCorrupt, ModelUnfit
-from decodiloco.fragments.part import Part, is_tiling, local_tensor, part_of
+from decodiloco.fragments.layout import LayoutTensor
+from decodiloco.fragments.part import Part, is_tiling, local_tensor, part_in_piece, part_of
 from decodiloco.fragments.trained_tensors import TrainedTensors
 from decodiloco.learner.ranks.wire import Channel, Wire
 from decodiloco.learner.tensors.host_copies import HostCopy
@@ -25,10 +26,16 @@ SLAB_ELEMENTS = 2**20  # rank 0 holds about so much of a tensor that is not its 
 class RootSharding:
     """The parts of all ranks, on rank 0. Constructed together with each `PeerSharding`.
 
-    Raises ModelUnfit unless the distinct parts of every tensor cover it exactly once.
+    It knows the model's tensors, and the pieces among `entries`, by name. Raises ModelUnfit unless
+    the distinct parts of every tensor cover it exactly once.
     """
 
-    def __init__(self, wire: Wire, parameters: Mapping[str, torch.Tensor]) -> None:
+    def __init__(
+        self,
+        wire: Wire,
+        parameters: Mapping[str, torch.Tensor],
+        entries: Sequence[LayoutTensor] = (),
+    ) -> None:
         self._wire = wire
         self.shapes = {name: tuple(parameter.shape) for name, parameter in parameters.items()}
         self.parts = [_own_parts(parameters)]
@@ -39,9 +46,11 @@ class RootSharding:
                     f"only one of {wire.group.describe([0, rank])} has {min(different)}; every "
                     "rank needs the same parameters, so pipeline stages are not supported"
                 )
-        self._sources = {name: self._find_sources(name) for name in parameters}
+        self.parts = [_with_pieces(parts, entries) for parts in self.parts]
+        self.shapes |= {entry.name: entry.shape for entry in entries}
+        self._sources = {name: self._find_sources(name) for name in self.shapes}
         for rank in wire.peers:
-            wire.send(Channel.STEP, [rank], *(n for n in parameters if rank in self._sources[n]))
+            wire.send(Channel.STEP, [rank], *(n for n in self.shapes if rank in self._sources[n]))
 
     def senders(self, name: str) -> list[int]:
         """The peers that must send their part of a tensor. Of replicas only the first does."""
@@ -107,10 +116,16 @@ class RootSharding:
 class PeerSharding:
     """The parts of a rank other than 0. It sends those in `sent`; lower ranks have the others."""
 
-    def __init__(self, wire: Wire, parameters: Mapping[str, torch.Tensor]) -> None:
+    def __init__(
+        self,
+        wire: Wire,
+        parameters: Mapping[str, torch.Tensor],
+        entries: Sequence[LayoutTensor] = (),
+    ) -> None:
         self._wire = wire
-        self.parts = _own_parts(parameters)
-        table = [(name, part.start, part.shape) for name, part in self.parts.items()]
+        own = _own_parts(parameters)
+        self.parts = _with_pieces(own, entries)
+        table = [(name, part.start, part.shape) for name, part in own.items()]
         wire.send(Channel.STEP, [0], *table)
         self.sent: frozenset[str] = frozenset(wire.receive(Channel.STEP, [0])[0])
 
@@ -162,6 +177,10 @@ def _own_parts(parameters: Mapping[str, torch.Tensor]) -> dict[str, Part]:
                 f"{part.shape}; use sizes that the mesh divides"
             )
     return parts
+
+
+def _with_pieces(parts: dict[str, Part], entries: Sequence[LayoutTensor]) -> dict[str, Part]:
+    return parts | {each.name: part_in_piece(parts[each.model_name], each) for each in entries}
 
 
 def _receive_into(wire: Wire, channel: Channel, rank: int, target: torch.Tensor) -> None:

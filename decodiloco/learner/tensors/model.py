@@ -12,7 +12,7 @@ from typing import Generic, TypeVar
 
 import torch
 
-from decodiloco.fragments.part import local_tensor, read_local
+from decodiloco.fragments.part import local_piece, read_local
 from decodiloco.learner.checkpoint.format import RawArrays
 from decodiloco.learner.checkpoint.inner_state import CapturedState, InnerState, LoadedState
 from decodiloco.learner.machine.error_feedback import CodedResidual
@@ -83,15 +83,16 @@ class LearnerTensors:
         self, fragment: int, version: Handle[Arrays], merged_step: int | None, overwrite: bool
     ) -> None:
         """Writes a version into masters and parameters; see `Anchors.adopt` and `Anchors.load`."""
-        names, live = self.names[fragment], self._live(fragment)
+        pieces, live = self.opening.layout.tensors_of(fragment), self._live(fragment)
+        names = tuple(piece.model_name for piece in pieces)
         self._watch.before_adoption(names)
         if overwrite:
             self._anchors.load(live, fragment, version.value)
         else:
             self._anchors.adopt(live, fragment, version.value, merged_step)
-        for name in names:
+        for name, piece in zip(names, pieces, strict=True):
             if self._optimized[name] is not self.parameters[name]:
-                local_tensor(self.parameters[name]).copy_(live[name])
+                local_piece(self.parameters[name], piece).copy_(live[piece.name])
         self._call_on_adopt(names)
         self._watch.after_adoption()
 
@@ -112,8 +113,9 @@ class LearnerTensors:
         """Installs a checkpoint. Raises BlobCorrupt if the optimizers refuse it."""
         with keeping_masters(self.model):
             self._inner_state.restore(loaded.value)
-        for names in self.names:  # the checkpoint may have brought old copies of the parameters
-            self._call_on_adopt(names)
+        layout = self.opening.layout
+        for fragment in range(layout.fragments):  # it may have brought old copies of the parameters
+            self._call_on_adopt(tuple(piece.model_name for piece in layout.tensors_of(fragment)))
 
     def read(self, name: str) -> Floats:
         """A copy of one parameter."""
@@ -155,4 +157,5 @@ class LearnerTensors:
                 self.model.on_adopt({name: self.parameters[name] for name in names})
 
     def _live(self, fragment: int) -> dict[str, torch.Tensor]:
-        return {name: local_tensor(self._optimized[name]) for name in self.names[fragment]}
+        pieces = self.opening.layout.tensors_of(fragment)
+        return {each.name: local_piece(self._optimized[each.model_name], each) for each in pieces}

@@ -40,7 +40,7 @@ class UserModel:
         if difference is None:
             return trained.tensors
         trained = trained_tensors(self.module, unwrap=False)
-        if trained.layout(opening.run) == opening.layout:
+        if layout_difference(trained.layout(opening.run), opening.layout) is None:
             return trained.tensors
         raise LayoutDiffers(f"run {opening.run.name} was opened with another model: {difference}")
 
