@@ -222,6 +222,7 @@ class SampleRun:
                 "inner_steps": 2 * fragments,
                 "learners_min": 3,
                 "quorum": 2,
+                "codecs": {"delta": "bf16"},
                 "window": {"overlap": 1},
                 "times": {"fetch_seconds_max": 0.01},
                 "end": {"steps": steps},
