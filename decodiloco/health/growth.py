@@ -88,7 +88,8 @@ class GrowthMeter:
                 return event.manifest.bytes
             case events.FragmentMerged():
                 self._merges += 1
-                return event.parameters.bytes + event.momentum.bytes + event.report.bytes
+                whole = event.parameters, event.momentum, event.report
+                return sum(each.bytes for each in (*whole, event.patch, event.residual) if each)
             case events.CheckpointStored():
                 size_bytes = sum(each.bytes for each in (event.manifest, *event.parts))
                 if not self.checkpoints_kept:

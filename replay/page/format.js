@@ -22,6 +22,8 @@ export const bytes = orDash((size) => {
   return `${+(size / 1000 ** power).toPrecision(3)} ${["B", "kB", "MB", "GB", "TB", "PB"][power]}`;
 });
 
+export const megabits = orDash((bytesPerSecond) => real(+(8e-6 * bytesPerSecond).toPrecision(3)));
+
 /** Time since the start of the run: 4:05, 3h 04m or 2d 03h. */
 export function elapsed(value) {
   const count = (unit) => Math.floor(Math.max(0, Math.round(value)) / unit);

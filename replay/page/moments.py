@@ -47,7 +47,11 @@ def plain_moment(view: RunView, status: StatusReport) -> Plain:
             for each in status["problems"]
         ],
         "learners": [
-            {**{key: rounded(each[key]) for key in _LEARNER_KEYS}, "why": _why(view, each)}
+            {
+                **{key: rounded(each[key]) for key in _LEARNER_KEYS},
+                "why": _why(view, each),
+                "traffic": each["traffic"] and _plain_traffic(each["traffic"]),
+            }
             for each in status["learners"]
         ],
     }
@@ -87,6 +91,11 @@ def plain_round(record: RoundRecord, norms: Mapping[int, ContributionNorm], note
 def rounded(value: Any, digits: int = 4) -> Any:
     """A float with the significant digits that the page shows; any other value as it is."""
     return float(f"{value:.{digits}g}") if isinstance(value, float) else value
+
+
+def _plain_traffic(traffic: StatusReport) -> Plain:
+    """Only the digits that are shown: the others would cost a report many of its moments."""
+    return {key: value and rounded(float(value), 3) for key, value in traffic.items()}
 
 
 def _why(view: RunView, learner: StatusReport) -> str:

@@ -5,6 +5,7 @@ import {
   bytes,
   compact,
   elapsed,
+  megabits,
   percent,
   precise,
   real,
@@ -118,6 +119,25 @@ export function showLearners({ learners }) {
   fill(byId("learners"), [
     rows.length ? table("Learners", headings, rows) : paragraph("None has joined yet."),
   ]);
+  showTraffic(learners.filter((each) => each.traffic));
+}
+
+/** Two rows for each learner that has reported its traffic. Those of older runs never do. */
+function showTraffic(learners) {
+  const rows = learners.flatMap(({ learner, traffic }) =>
+    [
+      ["up", "↑", bytes(traffic.deltas_up), ""],
+      ["down", "↓", bytes(traffic.patches_down), bytes(traffic.versions_down)],
+    ].map(([way, arrow, ...sizes]) => [
+      html("span", { "aria-label": `${learner} ${way}` }, `${arrow}\u00a0${learner}`),
+      megabits(traffic[`${way}_bytes_per_second`]),
+      ...sizes,
+      bytes(traffic[`checkpoints_${way}`]),
+    ]),
+  );
+  const headings = ["id", "Mbit/s", "↑\u00a0deltas ↓\u00a0patches", "versions", "checkpoints"];
+  byId("traffic").parentNode.hidden = !rows.length;
+  fill(byId("traffic"), rows.length ? [table("Traffic", headings, rows)] : []);
 }
 
 export function showEvents({ position }, { marks }, axis) {

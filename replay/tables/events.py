@@ -25,7 +25,7 @@ from streams.sanitize import sanitize
 Steps = Mapping[str, int]
 
 CELL_WIDTH = 46
-RUN_WIDTH = 46
+RUN_WIDTH = 58
 RUN_WIDTH_MAX = 64
 GAP = "  "
 GAP_WIDTH = len(GAP)

@@ -18,6 +18,7 @@ from decodiloco.local.display import Display
 from decodiloco.local.page import running_page
 from decodiloco.local.plan import page_process
 from decodiloco.local.supervisor import Supervisor
+from streams.event_parts import Traffic
 from streams.events import DeltaOffered, DeltaRefused, WindowClosed
 from streams.nats.server import NatsServer
 from tests.chaos.cluster import ForkedCluster, processes_of, supervised_pids, up
@@ -180,6 +181,7 @@ def test_keys_clicks_and_tables_work_in_a_report(page, tmp_path):
     saved_run(tmp_path)
     open_report(page, tmp_path, tmp_path / "run.html")
 
+    expect(page.locator("#traffic")).to_be_hidden()  # no learner has reported any
     for key, step in (("Home", 0), ("ArrowRight", 1), ("ArrowRight", 2), ("ArrowLeft", 1)):
         page.keyboard.press(key)
         expect(page.locator("#step")).to_have_text(str(step))
@@ -190,6 +192,41 @@ def test_keys_clicks_and_tables_work_in_a_report(page, tmp_path):
     page.locator("#chart-lanes .mark.refused").nth(-2).click(force=True)
 
     expect(page.locator("#round")).to_contain_text(re.compile("left out.*not finite.*60%.*40%"))
+
+
+class ReportingRun(SampleRun):
+    """Each learner moves 1 MB up and 2 MB down for each of its steps; c reports nonsense."""
+
+    def send(self, message):
+        if "traffic" in type(message).model_fields:
+            size = message.learner_step * 10**6
+            counts = {"deltas_up": size, "patches_down": 2 * size, "versions_down": 16 * 10**6}
+            other = 2**53 if message.learner == "c" else 0
+            traffic = Traffic(**dict.fromkeys(Traffic.model_fields, other) | counts)
+            message = message.model_copy(update={"traffic": traffic})
+        super().send(message)
+
+
+@pytest.mark.long
+def test_traffic_is_that_of_the_position_in_the_page_and_the_report(page, tmp_path):
+    run = saved_run(tmp_path, ReportingRun)
+    cells, last = page.locator("#traffic td"), run.learners["a"].step
+
+    def check():
+        expect(cells.nth(1)).to_have_text(f"{last} MB")
+        expect(page.locator("#traffic tr").last).to_contain_text("9.01 PB")
+        page.keyboard.press("Home")
+        expect(page.get_by_role("heading", name="Traffic")).to_be_hidden()
+        page.keyboard.press("ArrowRight")
+        # The first offer of a is refused; the one in the first merge is that of step 4.
+        for at, text in enumerate(("–", "4 MB", "", "0 B", "–", "8 MB", "16 MB", "0 B")):
+            expect(cells.nth(at)).to_have_text(text)
+
+    with watching(tmp_path, tmp_path / "watch.log") as (url, _):
+        page.goto(url)
+        check()
+    open_report(page, tmp_path, tmp_path / "run.html")
+    check()
 
 
 @pytest.mark.long

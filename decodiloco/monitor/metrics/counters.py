@@ -13,6 +13,7 @@ from dataclasses import dataclass, field
 from decodiloco.health.diagnosis import reason_class
 from decodiloco.monitor.metrics.families import FAMILY_BY_NAME
 from decodiloco.monitor.status.run_view import RunView, empty_view
+from decodiloco.monitor.status.traffic import bytes_by_kind
 from decodiloco.protocol.state import RunState
 from decodiloco.store.run.opening import Opening
 from streams.envelope import Envelope
@@ -23,6 +24,7 @@ from streams.events import (
     FragmentMerged,
     HardshipInjected,
     LearnerJoined,
+    LearnerLeft,
     LearnerLost,
     MergeAbandoned,
     MessageRefused,
@@ -65,6 +67,9 @@ class RunCounters:
         learner = learner_of(event)
         if learner is not None:
             self.last_event_seconds[learner] = now
+        if isinstance(event, DeltaOffered | LearnerLeft) and event.traffic:
+            for labels, count in bytes_by_kind(event.traffic).items():
+                self.tally.raise_to("traffic_bytes", event.learner, *labels, value=count)
         match event:
             case DeltaOffered():
                 self._count_offer(event, envelope)
@@ -184,6 +189,11 @@ class Tally:
         """Increase a counter."""
         counts = self.counts.setdefault(name, {})
         counts[labels] = counts.get(labels, 0) + by
+
+    def raise_to(self, name: str, *labels: str, value: float) -> None:
+        """Follow a reported total, but never down: Prometheus would count all of it again."""
+        counts = self.counts.setdefault(name, {})
+        counts[labels] = max(counts.get(labels, 0), value)
 
     def observe(self, name: str, value: float, bounds: tuple[float, ...]) -> None:
         """Add a value to a histogram."""

@@ -46,7 +46,7 @@ def _duration(name: str, help_: str, bounds: tuple[float, ...]) -> Family:
 
 
 FAMILIES: tuple[Family, ...] = (
-    # Tokens and steps
+    # Tokens, steps and bytes
     _counter("tokens_trained", "Tokens trained, as counted by the learner.", "learner"),
     _counter(
         "tokens_settled",
@@ -55,6 +55,14 @@ FAMILIES: tuple[Family, ...] = (
         "fate",
     ),
     _counter("inner_steps", "Inner steps over all incarnations of the learner.", "learner"),
+    _counter(
+        "traffic_bytes",
+        "Bytes of blobs that the learner reports, without protocol headers. Up: deltas, "
+        "checkpoints. Down: patches, versions, checkpoints. Absent in runs of rules 1 and 2.",
+        "learner",
+        "direction",
+        "kind",
+    ),
     # Events
     _counter("facts", "Events on the tape, by kind.", "kind"),
     _counter("offers", "Offers admitted.", "learner"),

@@ -197,6 +197,8 @@ def _describe_round(
                 f"{place} merged to v{event.version}, |g| {event.outer_gradient_norm:.3g}, "
                 f"{1000 * event.merge_seconds:.0f} ms"
             )
+            if event.patch:
+                text += f", patch {format_bytes(event.patch.bytes)}"
             if not event.left_out:
                 return Description(text)
             return Description(f"{text}; left out: {len(event.left_out)}", "alarm")

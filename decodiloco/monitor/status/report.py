@@ -17,6 +17,7 @@ from decodiloco.health.diagnosis import (
     repeated_replacements,
 )
 from decodiloco.monitor.status.run_view import RECENT_ROUNDS, RunView
+from decodiloco.monitor.status.traffic import traffic_report
 from decodiloco.monitor.status.usage import ProbeResults, disk_problems, disk_report
 from decodiloco.protocol.quorum import decide_window
 from decodiloco.protocol.rounds import offers_for_round
@@ -160,7 +161,7 @@ def _presence_report(
         "tokens": heartbeat.count("tokens_trained") if heartbeat else None,
         "tokens_per_second": _rate(heartbeat) if heartbeat and learner.status == "live" else 0.0,
         "loss": heartbeat.number("loss") if heartbeat else None,
-        **dict.fromkeys(("lag_versions", "last_round", "last_fragment")),
+        **dict.fromkeys(("lag_versions", "last_round", "last_fragment", "traffic")),
         "waiting": waiting or None,
         "quarantined_for": learner.why if learner.status == "quarantined" else None,
         "replaced": len(repeated_replacements(learner, now_seconds)),
@@ -183,7 +184,7 @@ def _learner_report(
     heard = _presence_report(learner.id, presence, heartbeat, now_seconds)
     step, loss = max(learner.learner_step, heard["step"] or 0), heard["loss"]
     answered = view.last_answers.get(learner.id)
-    newest = view.state.versions
+    newest, meter = view.state.versions, view.traffic.get(learner.id)
     return {
         **heard,
         "incarnation": learner.incarnation,
@@ -196,6 +197,7 @@ def _learner_report(
         "last_round": answered[0] if answered else None,
         "last_fragment": answered[1] if answered else None,
         "quarantined_for": learner.marked_for if learner.status == "quarantined" else None,
+        "traffic": learner.traffic and traffic_report(learner.traffic, meter),
     }
 
 

@@ -9,6 +9,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 
 from decodiloco.health.activity import RunActivity
+from decodiloco.monitor.status.traffic import TrafficMeter, add_report
 from decodiloco.protocol.machine import fold, initial_state
 from decodiloco.protocol.state import RunState
 from decodiloco.store.run.opening import Opening
@@ -40,7 +41,8 @@ class RunView:
     """The syncer's state, plus what only people look at.
 
     `opened_seconds` has the unmerged rounds and the most recent ones, `last_answers` each learner's
-    last round and fragment, `departures` how each learner left last.
+    last round and fragment, `departures` how each learner left last, `traffic` the reports of each
+    learner's newest incarnation that give its rate.
     """
 
     state: RunState
@@ -51,6 +53,7 @@ class RunView:
     active_periods: dict[str, list[ActivePeriod]] = field(default_factory=dict)
     departures: dict[str, LearnerLeft] = field(default_factory=dict)
     evaluations: list[EvaluationReported] = field(default_factory=list)
+    traffic: dict[str, TrafficMeter] = field(default_factory=dict)
 
     def apply(
         self, envelope: Envelope, next_state: Callable[[RunState, Envelope], RunState] = fold
@@ -64,12 +67,16 @@ class RunView:
             case RoundOpened(round=number):
                 self.opened_seconds[number] = envelope.time_seconds
                 self._drop_old_rounds()
-            case DeltaOffered(learner=learner, round=number, fragment=fragment):
+            case DeltaOffered(learner=learner, round=number, fragment=fragment) as offer:
                 self.last_answers[learner] = (number, fragment)
+                if offer.traffic:
+                    meter = self.traffic.get(learner)
+                    self.traffic[learner] = add_report(meter, offer.traffic, self.time_seconds)
             case EvaluationReported() as evaluation:
                 self.evaluations.append(evaluation)
             case LearnerJoined(learner=learner, learner_step=step):
                 self._end_active_period(learner)
+                self.traffic.pop(learner, None)  # neither its absence nor its join is in the rate
                 period = ActivePeriod(envelope.time_seconds, step)
                 self.active_periods.setdefault(learner, []).append(period)
             case LearnerLeft(learner=learner) | LearnerLost(learner=learner) as end:

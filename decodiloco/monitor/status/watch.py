@@ -14,8 +14,10 @@ from decodiloco.config.times import (
 from decodiloco.connect.run_connection import RunAddress
 from decodiloco.errors import StoreUnreachable
 from decodiloco.health.problems import format_size
+from decodiloco.monitor.status.describe import format_bytes
 from decodiloco.monitor.status.reader import open_reader
 from decodiloco.monitor.status.report import StatusReport
+from decodiloco.monitor.status.traffic import KINDS
 from streams.errors import Failure
 from streams.json_text import to_json
 
@@ -136,6 +138,7 @@ def format_report(report: StatusReport) -> list[str]:
         *_learner_lines(report),
         *([""] if report["rounds"] else []),
         *(_round_line(round_) for round_ in report["rounds"]),
+        *_traffic_lines(report["learners"]),
     ]
 
 
@@ -244,6 +247,32 @@ def _learner_line(learner: StatusReport, width: int) -> str:
         f"{learner['learner']:<{width}}  {state:<13}{step:>8}"
         f"{learner['tokens_per_second']:>10,.0f}{lag:>5}{loss:>8}  {answer}"
     )
+
+
+def _traffic_lines(learners: list[StatusReport]) -> list[str]:
+    """A row for each learner that has reported its traffic. Those of older runs never do."""
+    reports = {each["learner"]: each["traffic"] for each in learners if each["traffic"]}
+    if not reports:
+        return []
+    width = max(7, *map(len, reports))
+    columns, totals = [[f"{name:<{width}}" for name in ("learner", *reports)]], []
+    for way, kinds in KINDS.items():
+        rates = [_format_mbits(each[f"{way}_bytes_per_second"]) for each in reports.values()]
+        columns.append([f" {way} Mbit/s", *rates])
+        counts = {kind: [each[f"{kind}_{way}"] for each in reports.values()] for kind in kinds}
+        columns += [[kind, *map(format_bytes, counts[kind])] for kind in kinds]
+        totals.append(f"{format_bytes(sum(map(sum, counts.values())))} {way}")
+    padded = [[cell.rjust(max(7, *map(len, each))) for cell in each] for each in columns]
+    return [
+        "",
+        f"traffic    {', '.join(totals)} (bytes of blobs, without protocol headers)",
+        *(" ".join(row) for row in zip(*padded, strict=True)),
+    ]
+
+
+def _format_mbits(bytes_per_second: float | None) -> str:
+    """Three significant digits, in the unit in which lines are sold."""
+    return "-" if bytes_per_second is None else f"{float(f'{8e-6 * bytes_per_second:.3g}'):g}"
 
 
 def _round_line(round_: StatusReport) -> str:

@@ -9,6 +9,7 @@ from tests.support.builders import (
     joined,
     left_out,
     lost,
+    manifest,
     merged,
     offered,
     one_of_each,
@@ -34,6 +35,7 @@ def test_every_event_has_a_short_text():
             "alarm",
             "r3 f2 merged to v5, |g| 0.125, 250 ms; left out: 1",
         ),
+        (merged(patch=manifest()), "detail", "r0 f0 merged to v1, |g| 0.125, 250 ms, patch 4.1 kB"),
     ],
 )
 def test_an_event_reads_as_a_log_line(event, level, text):

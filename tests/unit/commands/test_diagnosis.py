@@ -158,6 +158,11 @@ def test_growth_is_that_of_the_last_hour():
     ]
 
 
+def test_patch_and_residual_count_as_stored():
+    coded = b.merged(patch=b.manifest(size_bytes=500), residual=b.manifest(size_bytes=4000))
+    assert activity_of(coded).growth.blob_bytes == activity_of(b.merged()).growth.blob_bytes + 4500
+
+
 def test_retention_bounds_size_and_growth_unless_it_fails():
     activity = activity_of(*[b.round_opened(), b.merged()] * 10)
     growth, size = activity.growth, activity.growth.blob_bytes
