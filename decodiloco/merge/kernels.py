@@ -22,8 +22,7 @@ from numba.core import cgutils
 from numba.extending import intrinsic
 
 from decodiloco.exact import BLOCK_ELEMENTS
-
-JIT_OPTIONS = {"nogil": True, "error_model": "numpy", "fastmath": False}
+from decodiloco.process.jit import JIT_OPTIONS, compile_cached
 
 ROWS = 16
 ROW_ELEMENTS = BLOCK_ELEMENTS // ROWS
@@ -36,31 +35,6 @@ _PREFETCH_READ, _PREFETCH_L2, _PREFETCH_DATA = 0, 2, 1  # arguments of `llvm.pre
 
 _INT64, _INT32 = ir.IntType(64), ir.IntType(32)
 _ADDRESS_BYTES, _FLOAT64_BYTES, _FLOAT32_BYTES = 8, 8, 4
-
-
-# How the kernels are compiled and cached.
-#
-# No option may change a bit: no fast-math, and no reductions in an order of the compiler's choice.
-# numba finds a cached kernel by the time and size of its source file, so everything that a kernel
-# calls must be in the same file.
-
-
-def compile_cached(signatures):
-    """Compile for these signatures at import and cache the result.
-
-    The cache is beside the module or in the user's cache folder; NUMBA_CACHE_DIR names another
-    one. If neither can be written to, each start compiles again, which takes seconds.
-    """
-
-    def compile_now(function):
-        try:
-            return njit(signatures, cache=True, **JIT_OPTIONS)(function)
-        except RuntimeError as error:
-            if "no locator available" not in str(error):
-                raise
-            return njit(signatures, **JIT_OPTIONS)(function)
-
-    return compile_now
 
 
 def input_array(item: Any) -> Any:

@@ -46,7 +46,7 @@ from tests.support.checkpoints import captured_arrays, restore_arrays
 from tests.support.merge_orders import FragmentBench, filled, manifest_of, tensor
 
 ENOUGH_BYTES, ENOUGH_DEPTH = 2**26, 20
-TENSORS = (tensor("bias", ()), tensor("embedding", (4, 8), rule="mean"), tensor("weight", (9, 7)))
+TENSORS = (tensor("bias", ()), tensor("embedding", (4, 8), rule="mean"), tensor("weight", (9, 37)))
 KEY = "trial/delta/b/3/f0-24-0011223344556677"
 
 
@@ -71,7 +71,7 @@ def mutate_blob(mutator: Mutator, payload: bytes, codec: str) -> tuple[bytes, Ma
     fields = {"bytes": len(whole), "digest": blake3(start).digest(), "codec": codec}
     if mutator.rng.random() < 0.05:
         fields["codec"] = mutator.rng.choice(
-            ("fp32", "bf16", "raw", "msgpack", "int8", "int4", "int2")
+            ("fp32", "bf16", "raw", "msgpack", "int8", "int4", "int2", "q4", "q2")
         )
     if mutator.rng.random() < 0.05:
         fields["bytes"] = mutator.rng.choice((0, 1, 7, 8, known, len(whole) + 1, 2**53))
@@ -86,7 +86,7 @@ def _mutate_blocks(mutator: Mutator, start: bytes, rest: bytes) -> tuple[bytes, 
     for _ in range(1 + mutator.rng.randrange(3)):
         entry = mutator.rng.choice(header.entries)
         at = mutator.rng.choice((entry.start, entry.start + 1, entry.stop - 1))
-        payload[at] = mutator.rng.choice((0, 0x7B, 0x7F, 0x80, 0xC0, 0xFF))
+        payload[at] = mutator.rng.choice((0, 0x77, 0x7B, 0x7F, 0x80, 0xC0, 0xFF))
     whole = bytes(payload)
     return render_header(replace(header, chunks=(blake3(whole).digest(),))), whole
 
@@ -150,7 +150,7 @@ class TensorTarget:
         _valid_blob("raw")  # loads torch's optimizer outside the timed cases
 
     def read(self, mutator: Mutator) -> str:
-        codec = mutator.rng.choice(("bf16", "fp32", "int4", "int8", "raw"))
+        codec = mutator.rng.choice(("bf16", "fp32", "int4", "int8", "q4", "q2", "raw"))
         payload, manifest = mutate_blob(mutator, _valid_blob(codec), codec)
         store = MemoryStore("fuzz")
         store.put(KEY, [payload])
@@ -186,7 +186,7 @@ class DeltaTarget:
             codec: self._bench.order(
                 {"a": encode_tensors(honest, codec, squares=True)}, delta_codec=codec
             )
-            for codec in ("bf16", "int8", "int4")
+            for codec in ("bf16", "int8", "int4", "q4", "q2")
         }
 
     def read(self, mutator: Mutator) -> str:

@@ -16,7 +16,7 @@ from decodiloco.exact import square_sum
 from decodiloco.merge import gates, kernel_loading, merge_tensor
 from decodiloco.merge.norms import WindowNorms
 from decodiloco.merge.plan import HISTORY_VERSIONS, NORM_MIN
-from decodiloco.store.formats.codecs import CODECS, QUANTIZERS, decode, encode
+from decodiloco.store.formats.codecs import CODECS, QUANTIZERS, decode, encode, tensor_codec
 from decodiloco.store.formats.tensors import encode_tensors, open_tensors
 from tests.support.merge_orders import FragmentBench, digests, report_of, tensor
 from tests.support.strategies import delta_of, real_cohorts, real_deltas
@@ -53,9 +53,9 @@ def error_max(flat, codec):
     return np.where(steps < 2.0**-126, peaks, steps / 2 * (1 + 2**-7))  # no scale is subnormal
 
 
-@each_codec
+@pytest.mark.parametrize("codec", ["fp32", "bf16", "int8", "int4"])
 @given(delta=real_deltas())
-def test_a_codec_keeps_zeros_and_moves_the_rest_by_its_rounding_at_most(codec, delta):
+def test_an_unrotated_codec_keeps_zeros_and_moves_the_rest_by_its_rounding_at_most(codec, delta):
     flat = delta.reshape(-1)
 
     decoded = decode(encode(delta, codec), codec, delta.size)
@@ -73,7 +73,8 @@ def test_a_sound_delta_passes_the_gates_of_its_header(codec, delta):
 
     blob = open_tensors(bench.store, offer.key, offer.manifest)
 
-    computed = square_sum(decode(encode(delta, codec), codec, delta.size))
+    stored = tensor_codec(codec, delta.shape)
+    computed = square_sum(decode(encode(delta, stored), stored, delta.size))
     assert gates.check_header(blob, bench.tensors) is None
     assert gates.check_squares("table", blob.squares("table"), computed) is None
 

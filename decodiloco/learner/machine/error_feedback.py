@@ -1,6 +1,6 @@
 """The residuals of error feedback: a delta's coding error is added to a later delta.
 
-Residuals are encoded in the run's codec to keep memory and checkpoints small.
+Residuals are encoded (`residual_codec`) to keep memory and checkpoints small.
 `decodiloco.learner.machine.residuals` decides which residual is added to which delta.
 """
 
@@ -20,6 +20,14 @@ from decodiloco.store.formats.codecs import decode, encoded_bytes, tensor_codec
 CodedResidual = Mapping[str, bytes]  # a residual: the coded elements of each tensor
 
 RESIDUAL_PREFIX = "residual/"  # of the arrays that hold residuals in a checkpoint
+
+
+def residual_codec(codec: str) -> str:
+    """The codec that holds the residual of a tensor in `codec`.
+
+    The errors of q4 and q2 have heavy tails under their own rotation, which their levels would cut.
+    """
+    return "int4" if codec in ("q4", "q2") else codec
 
 
 class ResidualStore:
@@ -67,7 +75,9 @@ def residuals_from_arrays(
         for tensor in layout.tensors_of(entry.fragment):
             array_name = f"{RESIDUAL_PREFIX}{entry.position}/{tensor.name}"
             payload = arrays[array_name].tobytes() if array_name in arrays else b""
-            if not _is_valid(payload, tensor_codec(codec, tensor.shape), tensor.elements):
+            if not _is_valid(
+                payload, residual_codec(tensor_codec(codec, tensor.shape)), tensor.elements
+            ):
                 raise BlobCorrupt(f"a checkpoint without a sound {array_name}")
             residual[tensor.name] = payload
         found[entry.position] = residual

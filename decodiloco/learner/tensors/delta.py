@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 import numpy as np
 
 from decodiloco.exact import TILE_ELEMENTS, SquareSum
-from decodiloco.learner.machine.error_feedback import CodedResidual
+from decodiloco.learner.machine.error_feedback import CodedResidual, residual_codec
 from decodiloco.learner.tensors.host_copies import HostCopy
 from decodiloco.store.byte_buffer import allocate_bytes
 from decodiloco.store.formats.codecs import decode, encoded_bytes, encoded_view, tensor_codec
@@ -68,24 +68,28 @@ def _encode(
 def _encode_tensor(
     tiles: Iterator[Floats], elements: int, codec: str, residuals: Sequence[bytes] | None
 ) -> tuple[memoryview, float, bytes]:
-    """C(x), its sum of squares, and the residual C(x - C(x)), where C is the coding of the run.
+    """C(x), its sum of squares, and the residual R(x - C(x)); C is `codec`, R its residuals'.
 
-    x = delta + residuals, added in their order, in float32. The second coding loses about a
-    fifteenth of the residual with int4, and less with the other codecs.
+    x = delta + residuals, added in their order, in float32. R errs by about a tenth of the
+    residual's norm with 4 bits, and by less with the other codecs.
     """
     payload = allocate_bytes(encoded_bytes(elements, codec)).data
-    lost = allocate_bytes(0 if residuals is None else payload.nbytes).data
+    held_codec = residual_codec(codec)
+    lost = allocate_bytes(0 if residuals is None else encoded_bytes(elements, held_codec)).data
     squares, done = SquareSum(), 0
     for tile in tiles:
-        span = slice(encoded_bytes(done, codec), encoded_bytes(done + tile.size, codec))
+        span, held = (
+            slice(encoded_bytes(done, each), encoded_bytes(done + tile.size, each))
+            for each in (codec, held_codec)
+        )
         values = tile
         for residual in residuals or ():
-            values = values + decode(residual[span], codec, tile.size)
+            values = values + decode(residual[held], held_codec, tile.size)
         payload[span] = encoded_view(values, codec)
         decoded = decode(payload[span], codec, tile.size)
         squares.add(decoded)
         if residuals is not None:
-            lost[span] = encoded_view(values - decoded, codec)
+            lost[held] = encoded_view(values - decoded, held_codec)
         done += tile.size
     assert done == elements, f"a delta of {done} elements for a tensor of {elements}"
     return payload, squares.total(), bytes(lost)

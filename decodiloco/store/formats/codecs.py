@@ -1,7 +1,7 @@
 """Encodings of float32 values in a blob: fp32, bf16, and block-quantized int8, int4, q4, q2.
 
-Decoding is exact, so every machine gets the same float32 values. `quantization`
-describes the block format.
+Decoding is exact, so every machine gets the same float32 values. `quantization` and `rotated`
+describe the block formats.
 """
 
 from __future__ import annotations
@@ -14,13 +14,18 @@ import numpy as np
 import numpy.typing as npt
 
 from decodiloco.store.formats.bf16 import from_bf16, to_bf16
-from decodiloco.store.formats.fitted import Q2, Q4
 from decodiloco.store.formats.quantization import INT4, INT8, BlockQuantizer
+from decodiloco.store.formats.rotated import Q2, Q4, RotatedQuantizer
 
 Codec = Literal["fp32", "bf16", "int8", "int4", "q4", "q2"]
 
 ELEMENT_BYTES: dict[str, int] = {"fp32": 4, "bf16": 2}
-QUANTIZERS: dict[str, BlockQuantizer] = {"int8": INT8, "int4": INT4, "q4": Q4, "q2": Q2}
+QUANTIZERS: dict[str, BlockQuantizer | RotatedQuantizer] = {
+    "int8": INT8,
+    "int4": INT4,
+    "q4": Q4,
+    "q2": Q2,
+}
 CODECS: tuple[str, ...] = (*ELEMENT_BYTES, *QUANTIZERS)
 LOSSLESS = "fp32"
 

@@ -75,7 +75,7 @@ class BlockQuantizer:
         return out
 
     def _encode_blocks(self, flat: Floats) -> Bytes:
-        rows = _pad_to_blocks(flat, self.elements)
+        rows = pad_to_blocks(flat, self.elements)
         peaks = np.maximum(rows.max(axis=1, initial=-np.inf), -rows.min(axis=1, initial=np.inf))
         # In a block of zeros the maximum may be -0.0, whose bits would count as too large below.
         peaks = np.abs(peaks)
@@ -100,12 +100,12 @@ class BlockQuantizer:
         if full:
             table = payload[:size].reshape(full, self.block_bytes)
             values = out[: full * self.elements].reshape(full, self.elements)
-            np.multiply(self._read_codes(table), _read_scales(table), out=values)
+            np.multiply(self._read_codes(table), read_scales(table), out=values)
         if rest:
             tail = payload[None, size:]
             if self.bits == 4 and rest % 2 and int(tail[0, -1]) >> 4:
                 raise ValueError("a half of a byte that belongs to no element is not zero")
-            out[full * self.elements :] = (self._read_codes(tail) * _read_scales(tail))[0, :rest]
+            out[full * self.elements :] = (self._read_codes(tail) * read_scales(tail))[0, :rest]
 
     def _read_codes(self, table: Bytes) -> Floats | npt.NDArray[np.int8]:
         codes = table[:, SCALE_BYTES:]
@@ -114,7 +114,7 @@ class BlockQuantizer:
         return _PACKED_CODE_PAIRS[codes].view(np.float32)
 
 
-def _pad_to_blocks(flat: Floats, width: int) -> Floats:
+def pad_to_blocks(flat: Floats, width: int) -> Floats:
     """One row per block; the last row is padded with zeros."""
     padding = -len(flat) % width
     if padding:
@@ -122,11 +122,11 @@ def _pad_to_blocks(flat: Floats, width: int) -> Floats:
     return flat.reshape(-1, width)
 
 
-def _read_scales(table: Bytes) -> Floats:
+def read_scales(table: Bytes, scale_max: int = SCALE_MAX) -> Floats:
     """The scale of each block as a column. Raises ValueError for an invalid scale."""
     scale_bits = np.ascontiguousarray(table[:, :SCALE_BYTES]).view(np.uint16)
     valid = (scale_bits == 0) | (scale_bits == BF16_NAN)
-    valid |= (scale_bits >= BF16_NORMAL_MIN) & (scale_bits <= SCALE_MAX)
+    valid |= (scale_bits >= BF16_NORMAL_MIN) & (scale_bits <= scale_max)
     if not valid.all():
         invalid = int(scale_bits[~valid][0])
         raise ValueError(f"a block's scale is 0x{invalid:04x}: none that is written")

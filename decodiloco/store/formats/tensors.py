@@ -120,15 +120,24 @@ def build_header(
     return start, Manifest(bytes=size_bytes, digest=digest, codec=codec)
 
 
-def open_tensors(store: RangeReader, key: str, manifest: Manifest) -> TensorBlob:
+def open_tensors(
+    store: RangeReader, key: str, manifest: Manifest, will_read_all: bool = False
+) -> TensorBlob:
     """Read and check a blob's header; the payload is read on demand.
+
+    With `will_read_all`, a blob of up to 8 MiB takes one request, and no byte is fetched twice.
+    Otherwise a larger blob's first 64 KiB are, which costs less than copying its first chunk.
 
     Raises BlobMissing, or BlobCorrupt when it is not the blob that the manifest names.
     """
+    is_small = manifest.bytes <= CHUNK_BYTES
+    first_bytes = min(
+        CHUNK_BYTES if is_small and will_read_all else FIRST_READ_BYTES, manifest.bytes
+    )
     try:
-        start = _read_header(store, key, manifest, bypass_cache=False)
+        start, rest = _read_header(store, key, manifest, first_bytes, bypass_cache=False)
     except BlobCorrupt:
-        start = _read_header(store, key, manifest, bypass_cache=True)
+        start, rest = _read_header(store, key, manifest, first_bytes, bypass_cache=True)
     size = len(start)
     header = parse_header(start, key)
     if size + header.payload_bytes != manifest.bytes:
@@ -138,31 +147,34 @@ def open_tensors(store: RangeReader, key: str, manifest: Manifest) -> TensorBlob
     has_known_dtypes = all(entry.dtype in known for entry in header.entries)
     if not has_known_dtypes or not _has_matching_shapes(header, manifest):
         raise BlobCorrupt(f"blob {key}: its tensors are not coded in {manifest.codec}")
-    return TensorBlob(store, key, manifest, header)
+    return TensorBlob(store, key, manifest, header, rest if is_small or will_read_all else b"")
 
 
-def _read_header(store: RangeReader, key: str, manifest: Manifest, bypass_cache: bool) -> bytes:
-    """Read the header's bytes and verify them against the manifest's digest."""
-    start = bytes(store.read(key, 0, min(FIRST_READ_BYTES, manifest.bytes), bypass_cache))
-    size = LENGTH_BYTES + int.from_bytes(start[:LENGTH_BYTES], "little")
+def _read_header(
+    store: RangeReader, key: str, manifest: Manifest, first_bytes: int, bypass_cache: bool
+) -> tuple[bytes, Part]:
+    """The header's verified bytes, and the unverified payload that came with them."""
+    first = memoryview(store.read(key, 0, first_bytes, bypass_cache))
+    size = LENGTH_BYTES + int.from_bytes(first[:LENGTH_BYTES], "little")
+    start = bytes(first[:size])
     if size > min(manifest.bytes, HEADER_BYTES_MAX) or len(start) < LENGTH_BYTES:
         raise BlobCorrupt(f"blob {key}: a header of {size} bytes in {manifest.bytes}")
     if size > len(start):
         start += bytes(store.read(key, len(start), size, bypass_cache))
-    if blake3(start[:size]).digest() != manifest.digest:
+    if blake3(start).digest() != manifest.digest:
         raise BlobCorrupt(f"blob {key}: its header does not match {manifest.digest.hex()[:16]}")
-    return start[:size]
+    return start, first[size:]
 
 
 def read_tensors(store: RangeReader, key: str, manifest: Manifest) -> dict[str, Floats]:
     """Read and check a whole blob of float32 tensors, in the order of their names."""
-    blob = open_tensors(store, key, manifest)
+    blob = open_tensors(store, key, manifest, will_read_all=True)
     return {name: blob.read(name) for name in blob.names}
 
 
 def read_raw(store: RangeReader, key: str, manifest: Manifest) -> dict[str, npt.NDArray[Any]]:
     """Read and check a whole blob that `encode_raw` made, in payload order."""
-    blob = open_tensors(store, key, manifest)
+    blob = open_tensors(store, key, manifest, will_read_all=True)
     return {name: blob.read_raw(name) for name in blob.names}
 
 
@@ -178,6 +190,7 @@ class TensorBlob:
         key: str,
         manifest: Manifest,
         header: BlobHeader,
+        head: Part = b"",
         source: Callable[[int], memoryview] | None = None,
     ) -> None:
         self.key = key
@@ -185,6 +198,7 @@ class TensorBlob:
         self._store = store
         self._manifest = manifest
         self._header = header
+        self._head = head  # the start of the payload, as it came with the header; not verified
         self._chunk_source = self.read_chunk if source is None else source
         self._payload_start = manifest.bytes - header.payload_bytes
         self._entries = {entry.name: index for index, entry in enumerate(header.entries)}
@@ -286,7 +300,7 @@ class TensorBlob:
 
     def with_chunk_source(self, source: Callable[[int], memoryview]) -> TensorBlob:
         """A new reader of this blob that gets its verified chunks from `source(index)`."""
-        return TensorBlob(self._store, self.key, self._manifest, self._header, source)
+        return TensorBlob(self._store, self.key, self._manifest, self._header, self._head, source)
 
     def read_chunk(self, index: int, store: RangeReader | None = None) -> memoryview:
         """Read and verify one chunk without caching it, from `store` if given.
@@ -297,9 +311,11 @@ class TensorBlob:
         start = index * CHUNK_BYTES
         stop = min(start + CHUNK_BYTES, self._header.payload_bytes)
         for bypass_cache in (False, True):
-            read = (store or self._store).read(
-                self.key, self._payload_start + start, self._payload_start + stop, bypass_cache
-            )
+            read = b"" if index or bypass_cache else self._head
+            first, last = self._payload_start + start + len(read), self._payload_start + stop
+            if first < last:
+                rest = (store or self._store).read(self.key, first, last, bypass_cache)
+                read = b"".join((read, rest)) if read else rest
             if blake3(read).digest() == self._header.chunks[index]:
                 return memoryview(read)
         raise BlobCorrupt(f"blob {self.key}: chunk {index} does not match its digest")

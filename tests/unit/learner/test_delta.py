@@ -7,9 +7,10 @@ import numpy as np
 import pytest
 
 from decodiloco.exact import TILE_ELEMENTS
+from decodiloco.learner.machine.error_feedback import residual_codec
 from decodiloco.learner.tensors.delta import encode_delta, encode_differences
 from decodiloco.learner.tensors.host_copies import HostCopy
-from decodiloco.store.formats.codecs import CODECS, decode, encode
+from decodiloco.store.formats.codecs import CODECS, decode, encode, tensor_codec
 from decodiloco.store.formats.tensors import encode_tensors
 
 SHAPES = {"tiles": (3, TILE_ELEMENTS // 2 + 11), "scalar": (), "empty": (0, 4), "odd": (7,)}
@@ -29,11 +30,15 @@ def coded(array, codec):
 def test_blob_and_residual_are_those_of_whole_tensors(codec, count):
     copy, residuals = HostCopy(drawn(0), drawn(1)), None if count is None else []
     whole = {name: copy.base[name] - copy.live[name] for name in SHAPES}
+    sent = {name: tensor_codec(codec, shape) for name, shape in SHAPES.items()}
+    held = {name: residual_codec(each) for name, each in sent.items()}
     for added in map(drawn, range(2, 2 + (count or 0))):
-        residuals.append({name: encode(added[name], codec) for name in SHAPES})
-        whole = {name: whole[name] + coded(added[name], codec) for name in SHAPES}
+        residuals.append({name: encode(added[name], held[name]) for name in SHAPES})
+        whole = {name: whole[name] + coded(added[name], held[name]) for name in SHAPES}
     expected = encode_tensors(whole, codec, squares=True)
-    lost = {name: encode(array - coded(array, codec), codec) for name, array in whole.items()}
+    lost = {
+        name: encode(array - coded(array, sent[name]), held[name]) for name, array in whole.items()
+    }
 
     def slabs(name):
         return iter(np.array_split(copy.difference(name).reshape(-1), 5))

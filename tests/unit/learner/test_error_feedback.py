@@ -8,6 +8,7 @@ from decodiloco.learner.core import LearnerCore
 from decodiloco.learner.jobs import FetchCheckpointJob
 from decodiloco.learner.machine.error_feedback import (
     CodedResidual,
+    residual_codec,
     residuals_from_arrays,
     residuals_to_arrays,
 )
@@ -21,7 +22,7 @@ from tests.support.stepped_run import SteppedRun, plain_run, small_model, train
 
 SIZE = 5000
 SHAPES = {"a": (SIZE,)}
-CODECS = ("bf16", "int8", "int4")
+CODECS = ("bf16", "int8", "int4", "q4", "q2")
 
 
 def norm(array: np.ndarray) -> float:
@@ -51,7 +52,7 @@ def test_a_residual_approximates_the_coding_error(codec):
     delta: Arrays = {"a": numbers(SIZE, 1)}
     blob, residual = encode_differences(SHAPES, delta.get, codec, ())
     lost = delta["a"] - tensors_of(blob)["a"]
-    assert norm(decode(residual["a"], codec, SIZE) - lost) < 0.12 * norm(lost)
+    assert norm(decode(residual["a"], residual_codec(codec), SIZE) - lost) < 0.12 * norm(lost)
 
 
 def run_steps(steps: int, codec: str = "int4") -> tuple[SteppedRun, LearnerCore]:

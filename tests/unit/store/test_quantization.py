@@ -20,7 +20,7 @@ finite = arrays.arrays(
 )
 
 
-@pytest.fixture(scope="module", params=QUANTIZERS)
+@pytest.fixture(scope="module", params=["int8", "int4"])
 def codec(request):
     return request.param
 

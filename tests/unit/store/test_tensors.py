@@ -151,6 +151,41 @@ def test_a_sequential_pass_yields_all_elements_and_reads_each_chunk_once():
     ]
 
 
+@pytest.mark.parametrize(("elements", "requests"), [(9, 1), (300_000, 1), (CHUNK_BYTES // 3, 3)])
+def test_a_whole_blob_is_read_in_few_requests_and_no_byte_twice(elements, requests):
+    blob = encode_tensors({"a": numbers(elements, 1)}, "fp32")
+    store = SingleBlobStore(blob_bytes(blob))
+
+    assert read_tensors(store, "blob", blob.manifest)["a"].tobytes() == bytes(blob.parts[1])
+    assert len(store.reads) == requests
+    assert sum(stop - start for start, stop in store.reads) == blob.manifest.bytes
+
+
+def test_opening_reads_little_and_a_small_blob_is_continued_from_there():
+    blob = encode_tensors({"a": numbers(300_000, 1)}, "fp32")
+    store = SingleBlobStore(blob_bytes(blob))
+
+    opened = open_tensors(store, "blob", blob.manifest)
+    assert store.reads == [(0, 65_536)]
+    assert opened.read("a").tobytes() == bytes(blob.parts[1])
+    assert store.reads[1:] == [(65_536, blob.manifest.bytes)]
+
+
+@pytest.mark.parametrize("codec", ["q4", "q2"])
+def test_only_small_tensors_of_a_rotated_blob_are_in_bf16(codec):
+    shapes = {"bias": (4096,), "flat": (4097,), "scalar": (), "tiny": (15, 17), "wide": (1, 256)}
+    tensors = {name: np.resize(numbers(5000, 1), shape) for name, shape in shapes.items()}
+    blob = encode_tensors(tensors, codec, squares=True)
+
+    opened = open_tensors(SingleBlobStore(blob_bytes(blob)), "blob", blob.manifest)
+
+    for name, array in tensors.items():
+        stored = codec if name in ("flat", "wide") else "bf16"
+        expected = decode(encode(array, stored), stored, array.size)
+        assert np.array_equal(opened.read(name), expected.reshape(array.shape))
+        assert np.array_equal(np.concatenate([*opened.iter_elements(name, 512)]), expected)
+
+
 @pytest.mark.parametrize("offset", [0, 9, 40, -1])
 def test_a_flipped_bit_anywhere_is_found(offset):
     blob = encode_tensors(SMALL, "bf16", squares=True)
@@ -163,19 +198,19 @@ def test_a_flipped_bit_anywhere_is_found(offset):
 @pytest.mark.parametrize("what", ["header", "chunk"])
 def test_corrupt_cached_bytes_are_reread_bypassing_the_cache(what):
     blob = encode_tensors(SMALL, "fp32")
-    broken_start = 0 if what == "header" else len(bytes(blob.parts[0]))
+    sound_bytes = 0 if what == "header" else len(bytes(blob.parts[0]))
 
     class CorruptCachedBlob(SingleBlobStore):
         """A store behind a cache with a broken entry."""
 
         def read(self, key, start, stop, bypass_cache=False):
             good = super().read(key, start, stop)
-            return bytes(len(good)) if start == broken_start and not bypass_cache else good
+            return good if bypass_cache else good[:sound_bytes].ljust(len(good), b"\0")
 
     store = CorruptCachedBlob(blob_bytes(blob))
     decoded = read_tensors(store, "blob", blob.manifest)
     assert decoded["attention"].tobytes() == SMALL["attention"].tobytes()
-    assert len(store.reads) == 3
+    assert len(store.reads) == 2
 
 
 def test_a_missing_blob_raises():

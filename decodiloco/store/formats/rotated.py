@@ -1,0 +1,145 @@
+"""The codecs q4 and q2: blocks are rotated, then quantized to levels that fit a Gaussian.
+
+A block of 256 elements is a bf16 scale s and one code per element; a tensor's last block is padded
+with zeros. A code is a sign bit above an index into `levels`. Byte j of n holds the codes j, j + n,
+... from its low bits up. With the signed levels l, the Hadamard matrix H and the fixed signs D,
+
+    x = s D H l.
+
+D H l is an integer of 15 bits and s has 8, so x is exact in float32 on any machine. Encoding works
+on integers too, whose sums do not depend on their order. This numpy code is the definition;
+`rotated_kernels` gives the same bits. Error texts are recorded on the tape.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from itertools import pairwise
+from typing import Any
+
+import numpy as np
+import numpy.typing as npt
+from blake3 import blake3
+
+from decodiloco.store.formats import rotated_loading
+from decodiloco.store.formats.bf16 import BF16_NAN, to_bf16
+from decodiloco.store.formats.quantization import (
+    SCALE_BYTES,
+    Bytes,
+    Floats,
+    pad_to_blocks,
+    read_scales,
+)
+
+BLOCK = 256
+BATCH_BLOCKS = 120  # numpy is fastest with these; a power of two makes transposing slow
+SIGNS = 1 - 2 * (np.frombuffer(blake3(b"decodiloco signs 1").digest(BLOCK), np.int8) & 1)
+SCALE_MAX = 0x7780  # 2^112: its product with any 15-bit integer is finite
+
+# Biased float32 exponents of a block's largest magnitude.
+EXPONENT_MIN = 127 - 100  # below: zeros. Above, subnormals round to 0, flushed or not.
+EXPONENT_MAX = 127 + 111  # above: NaN
+PEAK_BITS = 10  # the largest magnitude becomes 2^10 to 2^11, so that every sum fits into int32
+
+
+@dataclass(frozen=True, slots=True)
+class RotatedQuantizer:
+    """`levels` are the Lloyd-Max magnitudes for a Gaussian whose deviation is `deviation`."""
+
+    bits: int
+    levels: tuple[int, ...]
+    deviation: float
+    elements: int = BLOCK
+
+    @property
+    def block_bytes(self) -> int:
+        return SCALE_BYTES + BLOCK * self.bits // 8
+
+    @property
+    def borders(self) -> tuple[float, ...]:
+        """The midpoints between the levels, in deviations."""
+        return tuple((low + high) / 2 / self.deviation for low, high in pairwise(self.levels))
+
+    def encoded_bytes(self, elements: int) -> int:
+        """The encoded size of this many elements, starting at a block boundary."""
+        return -(-elements // BLOCK) * self.block_bytes
+
+    def encode(self, flat: Floats) -> Bytes:
+        """The blocks of these elements; see `encode_blocks`."""
+        table = np.empty((-(-len(flat) // BLOCK), self.block_bytes), np.uint8)
+        kernels = rotated_loading.kernels_for(len(flat))
+        batch = BATCH_BLOCKS if kernels is None else max(1, len(flat) // BLOCK)
+        for first in range(0, len(table), batch):
+            rows = pad_to_blocks(flat[first * BLOCK : (first + batch) * BLOCK], BLOCK)
+            out = table[first : first + batch]
+            if kernels is None:
+                self.encode_blocks(rows, out)
+            else:
+                kernels.encode_blocks(rows, self.bits, out)
+        return table.reshape(-1)
+
+    def decode(self, payload: Bytes, elements: int) -> Floats:
+        """Raises ValueError for a wrong length or an invalid scale."""
+        if len(payload) != self.encoded_bytes(elements):
+            raise ValueError(f"{len(payload)} bytes for {elements} elements")
+        table = payload.reshape(-1, self.block_bytes)
+        rows = np.empty((len(table), BLOCK), np.float32)
+        kernels = rotated_loading.kernels_for(elements)
+        # The kernel only reports that a scale is invalid; the definition names it.
+        if kernels is None or not kernels.decode_blocks(table, self.bits, rows):
+            for first in range(0, len(table), BATCH_BLOCKS):
+                batch = slice(first, first + BATCH_BLOCKS)
+                self.decode_blocks(table[batch], rows[batch])
+        return rows.reshape(-1)[:elements]
+
+    def encode_blocks(self, rows: Floats, table: Bytes) -> None:
+        """Writes the block of each row x to `table`.
+
+        v = rint(2^k x) and w = H D v, whose root mean square is |v|. Each w takes the nearest level
+        l at that deviation, and s = 2^-k (w . l) / (256 l . l) is the scale of least squares.
+        """
+        exponents = (rows.view(np.int32) & 0x7FFFFFFF).max(axis=1) >> 23
+        is_coded = (exponents >= EXPONENT_MIN) & (exponents <= EXPONENT_MAX)
+        factors = np.ldexp(1.0, np.where(is_coded, PEAK_BITS + 127 - exponents, 0))
+        scaled = np.where(is_coded[:, None], rows, 0) * factors.astype(np.float32)[:, None]
+        integers = np.rint(scaled).astype(np.int32).T.copy()  # a block is a column from here on
+        norms = np.sqrt((integers * integers).sum(axis=0))
+        rotated = _hadamard(integers * SIGNS[:, None])
+        magnitudes, indices = np.abs(rotated), np.zeros(rotated.shape, np.uint8)
+        for border in self.borders:
+            indices += magnitudes > (border * norms).astype(np.int32)
+        levels = np.array(self.levels, np.int32).take(indices)
+        fit = (magnitudes * levels).sum(axis=0) / (levels * levels).sum(axis=0)
+        scale_bits = to_bf16((fit / (BLOCK * factors)).astype(np.float32))
+        scale_bits[exponents > EXPONENT_MAX] = BF16_NAN
+        codes = indices | (rotated < 0) * np.uint8(len(self.levels))
+        planes = codes.reshape(8 // self.bits, -1, len(rows)) << self._shifts()
+        table[:, :SCALE_BYTES] = scale_bits.view(np.uint8).reshape(-1, SCALE_BYTES)
+        table[:, SCALE_BYTES:] = np.bitwise_or.reduce(planes).T
+
+    def decode_blocks(self, table: Bytes, rows: Floats) -> None:
+        """Writes the elements of each block to `rows`. Zeros are positive."""
+        scales = read_scales(table, SCALE_MAX)
+        codes = (table[:, SCALE_BYTES:].T.copy() >> self._shifts()) & (2**self.bits - 1)
+        levels = np.array([*self.levels, *(-level for level in self.levels)], np.int16)
+        integers = _hadamard(levels.take(codes).reshape(BLOCK, -1)) * SIGNS[:, None]
+        np.multiply(integers.T, scales, out=rows)
+        rows += np.float32(0)
+
+    def _shifts(self) -> Bytes:
+        return np.arange(0, 8, self.bits, dtype=np.uint8)[:, None, None]
+
+
+def _hadamard(columns: npt.NDArray[Any]) -> npt.NDArray[Any]:
+    """H times each column, where H[i, j] = (-1)^popcount(i & j). Overwrites its argument."""
+    other = np.empty_like(columns)
+    for stage in range(BLOCK.bit_length() - 1):
+        pairs, out = columns.reshape(2**stage, 2, -1), other.reshape(2**stage, 2, -1)
+        np.add(pairs[:, 0], pairs[:, 1], out=out[:, 0])
+        np.subtract(pairs[:, 0], pairs[:, 1], out=out[:, 1])
+        columns, other = other, columns
+    return columns
+
+
+Q4 = RotatedQuantizer(bits=4, levels=(6, 18, 31, 44, 59, 76, 97, 127), deviation=46.75)
+Q2 = RotatedQuantizer(bits=2, levels=(3, 10), deviation=6.625)

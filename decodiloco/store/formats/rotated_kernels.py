@@ -1,0 +1,208 @@
+"""Compiled loops of q4 and q2, with the bits of `rotated`; see `rotated_loading`.
+
+A block is one LLVM vector of 256 lanes, which LLVM splits as the CPU needs. Importing this module
+compiles the loops or loads them from the cache, and compares them with the definition.
+"""
+
+from __future__ import annotations
+
+import numpy as np
+from llvmlite import ir
+from numba import types
+from numba.core import cgutils
+from numba.extending import intrinsic
+
+from decodiloco.process.jit import compile_cached
+from decodiloco.store.formats.bf16 import BF16_NAN, BF16_NORMAL_MIN
+from decodiloco.store.formats.quantization import SCALE_BYTES
+from decodiloco.store.formats.rotated import (
+    BLOCK,
+    EXPONENT_MAX,
+    EXPONENT_MIN,
+    PEAK_BITS,
+    Q2,
+    Q4,
+    SCALE_MAX,
+    SIGNS,
+)
+
+_INT8, _INT16, _INT32 = ir.IntType(8), ir.IntType(16), ir.IntType(32)
+_FLOAT, _DOUBLE = ir.FloatType(), ir.DoubleType()
+
+
+def _lanes(item, count=BLOCK):
+    return ir.VectorType(item, count)
+
+
+def _constant(item, values):
+    return _lanes(item, len(values))([int(value) for value in values])
+
+
+class _BlockBuilder:
+    """Emits LLVM code on the vectors of one block."""
+
+    def __init__(self, builder, quantizer):
+        self.builder, self.quantizer = builder, quantizer
+        self.code_bytes = quantizer.block_bytes - SCALE_BYTES
+
+    def load(self, address, kind):
+        return self.builder.load(self.builder.inttoptr(address, kind.as_pointer()), align=1)
+
+    def store(self, value, address):
+        self.builder.store(value, self.builder.inttoptr(address, value.type.as_pointer()), align=1)
+
+    def call(self, name, result, argument):
+        kind = ir.FunctionType(result, [argument.type])
+        function = cgutils.get_or_insert_function(self.builder.module, kind, f"llvm.{name}")
+        return self.builder.call(function, [argument])
+
+    def pick(self, vector, lanes, second=None):
+        return self.builder.shuffle_vector(vector, second or vector, _constant(_INT32, lanes))
+
+    def broadcast(self, scalar):
+        one = self.builder.insert_element(_lanes(scalar.type, 1)(ir.Undefined), scalar, _INT32(0))
+        return self.pick(one, [0] * BLOCK)
+
+    def dot(self, left, right):
+        """The sum of the products of int32 lanes, as float64."""
+        total = self.call(f"vector.reduce.add.v{BLOCK}i32", _INT32, self.builder.mul(left, right))
+        return self.builder.sitofp(total, _DOUBLE)
+
+    def hadamard(self, vector):
+        build = self.builder
+        for stage in range(BLOCK.bit_length() - 1):
+            partners = self.pick(vector, [lane ^ 1 << stage for lane in range(BLOCK)])
+            halves = [lane + BLOCK * (lane >> stage & 1) for lane in range(BLOCK)]
+            vector = self.pick(build.add(partners, vector), halves, build.sub(partners, vector))
+        return vector
+
+    def levels_of(self, indices):
+        levels = indices.type(self.quantizer.levels[0])
+        for index, level in enumerate(self.quantizer.levels[1:], 1):
+            is_level = self.builder.icmp_unsigned("==", indices, indices.type(index))
+            levels = self.builder.select(is_level, indices.type(level), levels)
+        return levels
+
+    def encode(self, source, target, factor):
+        """Stores the codes and returns (w . l) / (l . l)."""
+        build, wide, narrow = self.builder, _lanes(_INT32), _lanes(_INT8)
+        scaled = build.fmul(self.load(source, _lanes(_FLOAT)), self.broadcast(factor))
+        integers = build.fptosi(self.call(f"rint.v{BLOCK}f32", scaled.type, scaled), wide)
+        norm = self.call("sqrt.f64", _DOUBLE, self.dot(integers, integers))
+        rotated = self.hadamard(build.mul(integers, _constant(_INT32, SIGNS)))
+        is_negative = build.icmp_signed("<", rotated, wide(0))
+        magnitudes, counts = build.select(is_negative, build.neg(rotated), rotated), wide(0)
+        for border in self.quantizer.borders:
+            limit = self.broadcast(build.fptosi(build.fmul(_DOUBLE(border), norm), _INT32))
+            counts = build.add(counts, build.zext(build.icmp_signed(">", magnitudes, limit), wide))
+        indices = build.trunc(counts, narrow)
+        signs = build.select(is_negative, narrow(len(self.quantizer.levels)), narrow(0))
+        codes, packed = build.or_(indices, signs), _lanes(_INT8, self.code_bytes)(0)
+        for plane, first in enumerate(range(0, BLOCK, self.code_bytes)):
+            part = self.pick(codes, range(first, first + self.code_bytes))
+            packed = build.or_(packed, build.shl(part, part.type(plane * self.quantizer.bits)))
+        self.store(packed, target)
+        levels = build.zext(self.levels_of(indices), wide)
+        return build.fdiv(self.dot(magnitudes, levels), self.dot(levels, levels))
+
+    def decode(self, source, target, scale):
+        build, narrow, sign_bit = self.builder, _lanes(_INT8), len(self.quantizer.levels)
+        packed = self.load(source, _lanes(_INT8, self.code_bytes))
+        shifts = [lane // self.code_bytes * self.quantizer.bits for lane in range(BLOCK)]
+        repeated = self.pick(packed, [lane % self.code_bytes for lane in range(BLOCK)])
+        codes = build.lshr(repeated, _constant(_INT8, shifts))
+        levels = self.levels_of(build.and_(codes, narrow(sign_bit - 1)))
+        is_positive = build.icmp_unsigned("==", build.and_(codes, narrow(sign_bit)), narrow(0))
+        signed = build.sext(build.select(is_positive, levels, build.neg(levels)), _lanes(_INT16))
+        integers = build.mul(self.hadamard(signed), _constant(_INT16, SIGNS))
+        values = build.fmul(build.sitofp(integers, _lanes(_FLOAT)), self.broadcast(scale))
+        self.store(build.fadd(values, values.type(0.0)), target)
+        return _DOUBLE(0.0)
+
+
+def _block_intrinsic(emit, quantizer):
+    """A function of the source's address, the target's address and a float32."""
+
+    @intrinsic
+    def on_block(_context, _source, _target, _number):
+        def generate(_context, builder, _signature, arguments):
+            return emit(_BlockBuilder(builder, quantizer), *arguments)
+
+        return types.float64(types.intp, types.intp, types.float32), generate
+
+    return on_block
+
+
+_encode_q4, _encode_q2 = (_block_intrinsic(_BlockBuilder.encode, each) for each in (Q4, Q2))
+_decode_q4, _decode_q2 = (_block_intrinsic(_BlockBuilder.decode, each) for each in (Q4, Q2))
+
+
+@intrinsic
+def _peak_exponent(_context, _source):
+    def generate(_context, builder, _signature, arguments):
+        block, wide = _BlockBuilder(builder, Q4), _lanes(_INT32)
+        magnitudes = builder.and_(block.load(arguments[0], wide), wide(0x7FFFFFFF))
+        peak = block.call(f"vector.reduce.smax.v{BLOCK}i32", _INT32, magnitudes)
+        return builder.lshr(peak, _INT32(23))
+
+    return types.int32(types.intp), generate
+
+
+def _table(item, is_input=False):
+    return types.Array(item, 2, "C", readonly=is_input, aligned=False)
+
+
+@compile_cached([types.void(_table(types.float32, True), types.intp, _table(types.uint8))])
+def encode_blocks(rows, bits, table):
+    """See `RotatedQuantizer.encode_blocks`."""
+    for block in range(len(rows)):
+        source = np.intp(rows.ctypes.data) + block * rows.strides[0]
+        target = np.intp(table.ctypes.data) + block * table.strides[0] + SCALE_BYTES
+        exponent = _peak_exponent(source)
+        if EXPONENT_MIN <= exponent <= EXPONENT_MAX:
+            factor = np.uint32((PEAK_BITS + 2 * 127 - exponent) << 23).view(np.float32)
+            if bits == 4:
+                fit = _encode_q4(source, target, factor)
+            else:
+                fit = _encode_q2(source, target, factor)
+            wide = np.int64(np.float32(fit / (BLOCK * np.float64(factor))).view(np.uint32))
+            scale_bits = (wide + 0x7FFF + (wide >> 16 & 1)) >> 16
+        else:
+            table[block] = 0
+            scale_bits = BF16_NAN if exponent > EXPONENT_MAX else 0
+        table[block, 0], table[block, 1] = scale_bits & 0xFF, scale_bits >> 8
+
+
+@compile_cached([types.boolean(_table(types.uint8, True), types.intp, _table(types.float32))])
+def decode_blocks(table, bits, rows):
+    """See `RotatedQuantizer.decode_blocks`. Returns False at the first invalid scale."""
+    for block in range(len(rows)):
+        source = np.intp(table.ctypes.data) + block * table.strides[0] + SCALE_BYTES
+        target = np.intp(rows.ctypes.data) + block * rows.strides[0]
+        scale_bits = np.int64(table[block, 0]) | np.int64(table[block, 1]) << 8
+        is_special = scale_bits == 0 or scale_bits == BF16_NAN
+        if not (is_special or BF16_NORMAL_MIN <= scale_bits <= SCALE_MAX):
+            return False
+        scale = np.uint32(scale_bits << 16).view(np.float32)
+        if bits == 4:
+            _decode_q4(source, target, scale)
+        else:
+            _decode_q2(source, target, scale)
+    return True
+
+
+def _check_against_definition(quantizer):
+    """Guards the run's bits against a compiler that errs on this CPU."""
+    rows = np.sin(np.arange(8 * BLOCK, dtype=np.float32) ** 2).reshape(-1, BLOCK)
+    tables = np.empty((2, len(rows), quantizer.block_bytes), np.uint8)
+    decoded = np.empty((2, *rows.shape), np.float32)
+    quantizer.encode_blocks(rows, tables[0])
+    quantizer.decode_blocks(tables[0], decoded[0])
+    encode_blocks(rows, quantizer.bits, tables[1])
+    decode_blocks(tables[0], quantizer.bits, decoded[1])
+    if any(defined.tobytes() != compiled.tobytes() for defined, compiled in (tables, decoded)):
+        raise ArithmeticError(f"the loops of q{quantizer.bits} differ from their definition")
+
+
+_check_against_definition(Q4)
+_check_against_definition(Q2)
