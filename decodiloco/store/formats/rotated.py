@@ -39,7 +39,8 @@ SCALE_MAX = 0x7780  # 2^112: its product with any 15-bit integer is finite
 # Biased float32 exponents of a block's largest magnitude.
 EXPONENT_MIN = 127 - 100  # below: zeros. Above, subnormals round to 0, flushed or not.
 EXPONENT_MAX = 127 + 111  # above: NaN
-PEAK_BITS = 10  # the largest magnitude becomes 2^10 to 2^11, so that every sum fits into int32
+PEAK_BITS = 10  # the largest magnitude becomes 2^10 to 2^11, so that the squares sum up in int32
+NORM = 2000  # of a block before its rotation, whose results then fit into int16
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,9 +57,9 @@ class RotatedQuantizer:
         return SCALE_BYTES + BLOCK * self.bits // 8
 
     @property
-    def borders(self) -> tuple[float, ...]:
-        """The midpoints between the levels, in deviations."""
-        return tuple((low + high) / 2 / self.deviation for low, high in pairwise(self.levels))
+    def borders(self) -> tuple[int, ...]:
+        """The midpoints between the levels, for a deviation of NORM."""
+        return tuple(int(sum(pair) / 2 / self.deviation * NORM) for pair in pairwise(self.levels))
 
     def encoded_bytes(self, elements: int) -> int:
         """The encoded size of this many elements, starting at a block boundary."""
@@ -95,22 +96,26 @@ class RotatedQuantizer:
     def encode_blocks(self, rows: Floats, table: Bytes) -> None:
         """Writes the block of each row x to `table`.
 
-        v = rint(2^k x) and w = H D v, whose root mean square is |v|. Each w takes the nearest level
-        l at that deviation, and s = 2^-k (w . l) / (256 l . l) is the scale of least squares.
+        v = rint(2^k x), g = NORM / |v| and w = H D rint(g v), whose root mean square is NORM. Each
+        w takes its nearest level l, and s = (w . l) / (l . l) / (256 2^k g) has the least error.
         """
         exponents = (rows.view(np.int32) & 0x7FFFFFFF).max(axis=1) >> 23
         is_coded = (exponents >= EXPONENT_MIN) & (exponents <= EXPONENT_MAX)
         factors = np.ldexp(1.0, np.where(is_coded, PEAK_BITS + 127 - exponents, 0))
         scaled = np.where(is_coded[:, None], rows, 0) * factors.astype(np.float32)[:, None]
-        integers = np.rint(scaled).astype(np.int32).T.copy()  # a block is a column from here on
-        norms = np.sqrt((integers * integers).sum(axis=0))
-        rotated = _hadamard(integers * SIGNS[:, None])
+        whole = np.rint(scaled)
+        squares = np.square(whole.astype(np.int32)).sum(axis=1, dtype=np.int32)
+        gains = (NORM / np.sqrt(np.maximum(squares, 1))).astype(np.float32)
+        integers = np.rint(whole * gains[:, None]).astype(np.int16) * SIGNS
+        rotated = _hadamard(integers.T.copy())  # a block is a column from here on
         magnitudes, indices = np.abs(rotated), np.zeros(rotated.shape, np.uint8)
         for border in self.borders:
-            indices += magnitudes > (border * norms).astype(np.int32)
+            indices += magnitudes > border
         levels = np.array(self.levels, np.int32).take(indices)
-        fit = (magnitudes * levels).sum(axis=0) / (levels * levels).sum(axis=0)
-        scale_bits = to_bf16((fit / (BLOCK * factors)).astype(np.float32))
+        fit = (magnitudes * levels).sum(axis=0, dtype=np.int32) / (levels * levels).sum(
+            axis=0, dtype=np.int32
+        )
+        scale_bits = to_bf16((fit / (BLOCK * factors * gains)).astype(np.float32))
         scale_bits[exponents > EXPONENT_MAX] = BF16_NAN
         codes = indices | (rotated < 0) * np.uint8(len(self.levels))
         planes = codes.reshape(8 // self.bits, -1, len(rows)) << self._shifts()

@@ -19,6 +19,7 @@ from decodiloco.store.formats.rotated import (
     BLOCK,
     EXPONENT_MAX,
     EXPONENT_MIN,
+    NORM,
     PEAK_BITS,
     Q2,
     Q4,
@@ -83,18 +84,24 @@ class _BlockBuilder:
             levels = self.builder.select(is_level, indices.type(level), levels)
         return levels
 
+    def rounded_product(self, vector, factor):
+        product = self.builder.fmul(vector, self.broadcast(factor))
+        return self.call(f"rint.v{BLOCK}f32", product.type, product)
+
     def encode(self, source, target, factor):
-        """Stores the codes and returns (w . l) / (l . l)."""
-        build, wide, narrow = self.builder, _lanes(_INT32), _lanes(_INT8)
-        scaled = build.fmul(self.load(source, _lanes(_FLOAT)), self.broadcast(factor))
-        integers = build.fptosi(self.call(f"rint.v{BLOCK}f32", scaled.type, scaled), wide)
+        """Stores the codes and returns the scale."""
+        build, wide, short, narrow = self.builder, _lanes(_INT32), _lanes(_INT16), _lanes(_INT8)
+        whole = self.rounded_product(self.load(source, _lanes(_FLOAT)), factor)
+        integers = build.fptosi(whole, wide)
         norm = self.call("sqrt.f64", _DOUBLE, self.dot(integers, integers))
-        rotated = self.hadamard(build.mul(integers, _constant(_INT32, SIGNS)))
-        is_negative = build.icmp_signed("<", rotated, wide(0))
-        magnitudes, counts = build.select(is_negative, build.neg(rotated), rotated), wide(0)
+        gain = build.fptrunc(build.fdiv(_DOUBLE(NORM), norm), _FLOAT)
+        normed = build.fptosi(self.rounded_product(whole, gain), short)
+        rotated = self.hadamard(build.mul(normed, _constant(_INT16, SIGNS)))
+        is_negative = build.icmp_signed("<", rotated, short(0))
+        magnitudes, counts = build.select(is_negative, build.neg(rotated), rotated), short(0)
         for border in self.quantizer.borders:
-            limit = self.broadcast(build.fptosi(build.fmul(_DOUBLE(border), norm), _INT32))
-            counts = build.add(counts, build.zext(build.icmp_signed(">", magnitudes, limit), wide))
+            is_above = build.icmp_signed(">", magnitudes, short(border))
+            counts = build.add(counts, build.zext(is_above, short))
         indices = build.trunc(counts, narrow)
         signs = build.select(is_negative, narrow(len(self.quantizer.levels)), narrow(0))
         codes, packed = build.or_(indices, signs), _lanes(_INT8, self.code_bytes)(0)
@@ -103,7 +110,9 @@ class _BlockBuilder:
             packed = build.or_(packed, build.shl(part, part.type(plane * self.quantizer.bits)))
         self.store(packed, target)
         levels = build.zext(self.levels_of(indices), wide)
-        return build.fdiv(self.dot(magnitudes, levels), self.dot(levels, levels))
+        fit = build.fdiv(self.dot(build.sext(magnitudes, wide), levels), self.dot(levels, levels))
+        exact_factor = build.fmul(build.fpext(factor, _DOUBLE), build.fpext(gain, _DOUBLE))
+        return build.fdiv(fit, build.fmul(_DOUBLE(BLOCK), exact_factor))
 
     def decode(self, source, target, scale):
         build, narrow, sign_bit = self.builder, _lanes(_INT8), len(self.quantizer.levels)
@@ -162,10 +171,10 @@ def encode_blocks(rows, bits, table):
         if EXPONENT_MIN <= exponent <= EXPONENT_MAX:
             factor = np.uint32((PEAK_BITS + 2 * 127 - exponent) << 23).view(np.float32)
             if bits == 4:
-                fit = _encode_q4(source, target, factor)
+                scale = _encode_q4(source, target, factor)
             else:
-                fit = _encode_q2(source, target, factor)
-            wide = np.int64(np.float32(fit / (BLOCK * np.float64(factor))).view(np.uint32))
+                scale = _encode_q2(source, target, factor)
+            wide = int(np.float32(scale).view(np.uint32))
             scale_bits = (wide + 0x7FFF + (wide >> 16 & 1)) >> 16
         else:
             table[block] = 0

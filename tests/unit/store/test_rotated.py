@@ -13,7 +13,7 @@ from decodiloco.store.formats.codecs import QUANTIZERS, decode, encode, encoded_
 from decodiloco.store.formats.rotated import BLOCK, SIGNS
 
 ERRORS_MAX = {"q4": 0.012, "q2": 0.135}  # squared, relative; a Gaussian's are 0.0094 and 0.117
-DIGESTS = {"q4": "b07550b1d2aa7901", "q2": "183c30e57d00eadd"}
+DIGESTS = {"q4": "d51cb32bf3da2602", "q2": "c79fb76bc7ecbe4a"}
 HADAMARD = np.array([[(-1) ** (i & j).bit_count() for j in range(BLOCK)] for i in range(BLOCK)])
 
 
