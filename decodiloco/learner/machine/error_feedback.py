@@ -15,7 +15,9 @@ import numpy.typing as npt
 from decodiloco.errors import BlobCorrupt
 from decodiloco.fragments.layout import Layout
 from decodiloco.learner.machine.state import Residual
-from decodiloco.store.formats.codecs import decode, encoded_bytes, tensor_codec
+from decodiloco.store.formats.codecs import decode, encoded_bytes, encoded_view, tensor_codec
+from decodiloco.store.formats.quantization import Floats, pad_to_blocks
+from decodiloco.store.formats.rotated import BLOCK, SIGNS
 
 CodedResidual = Mapping[str, bytes]  # a residual: the coded elements of each tensor
 
@@ -23,11 +25,26 @@ RESIDUAL_PREFIX = "residual/"  # of the arrays that hold residuals in a checkpoi
 
 
 def residual_codec(codec: str) -> str:
-    """The codec that holds the residual of a tensor in `codec`.
+    """The codec that holds the residual of a tensor in `codec`; q2 would lose a third of it."""
+    return "q4" if codec == "q2" else codec
 
-    The errors of q4 and q2 have heavy tails under their own rotation, which their levels would cut.
-    """
-    return "int4" if codec in ("q4", "q2") else codec
+
+def encode_residual(error: Floats, codec: str) -> memoryview:
+    """Encodes what `codec` lost of some elements that start at a block."""
+    return encoded_view(_flip_signs(error, codec), residual_codec(codec))
+
+
+def decode_residual(payload: bytes, codec: str, elements: int) -> Floats:
+    """The inverse of `encode_residual`."""
+    return _flip_signs(decode(payload, residual_codec(codec), elements), codec)
+
+
+def _flip_signs(values: Floats, codec: str) -> Floats:
+    """Changes the rotation. Under their own, errors have heavy tails, which q4 would cut off."""
+    if residual_codec(codec) != "q4":
+        return values
+    rows = pad_to_blocks(values, BLOCK)
+    return np.multiply(rows, SIGNS.astype(np.float32)).reshape(-1)[: values.size]
 
 
 class ResidualStore:

@@ -8,7 +8,12 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 import numpy as np
 
 from decodiloco.exact import TILE_ELEMENTS, SquareSum
-from decodiloco.learner.machine.error_feedback import CodedResidual, residual_codec
+from decodiloco.learner.machine.error_feedback import (
+    CodedResidual,
+    decode_residual,
+    encode_residual,
+    residual_codec,
+)
 from decodiloco.learner.tensors.host_copies import HostCopy
 from decodiloco.store.byte_buffer import allocate_bytes
 from decodiloco.store.formats.codecs import decode, encoded_bytes, encoded_view, tensor_codec
@@ -84,12 +89,12 @@ def _encode_tensor(
         )
         values = tile
         for residual in residuals or ():
-            values = values + decode(residual[held], held_codec, tile.size)
+            values = values + decode_residual(residual[held], codec, tile.size)
         payload[span] = encoded_view(values, codec)
         decoded = decode(payload[span], codec, tile.size)
         squares.add(decoded)
         if residuals is not None:
-            lost[held] = encoded_view(values - decoded, held_codec)
+            lost[held] = encode_residual(values - decoded, codec)
         done += tile.size
     assert done == elements, f"a delta of {done} elements for a tensor of {elements}"
     return payload, squares.total(), bytes(lost)

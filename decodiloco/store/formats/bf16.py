@@ -17,11 +17,14 @@ def to_bf16(flat: npt.NDArray[np.float32]) -> npt.NDArray[np.uint16]:
     carry into zero, so its quiet bit is set instead.
     """
     bits = flat.view(np.uint32)
-    upper = bits >> np.uint32(16)
-    rounded = (bits + np.uint32(0x7FFF) + (upper & np.uint32(1))) >> np.uint32(16)
+    rounded = bits >> np.uint32(16)  # in place from here on: new arrays cost more than the sums
+    rounded &= np.uint32(1)
+    rounded += bits
+    rounded += np.uint32(0x7FFF)
+    rounded >>= np.uint32(16)
     is_nan = np.isnan(flat)
     if is_nan.any():
-        rounded = np.where(is_nan, upper | np.uint32(0x40), rounded)
+        rounded = np.where(is_nan, bits >> np.uint32(16) | np.uint32(0x40), rounded)
     return rounded.astype(np.uint16)
 
 

@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 
 from decodiloco.exact import TILE_ELEMENTS
-from decodiloco.learner.machine.error_feedback import residual_codec
+from decodiloco.learner.machine.error_feedback import decode_residual, encode_residual
 from decodiloco.learner.tensors.delta import encode_delta, encode_differences
 from decodiloco.learner.tensors.host_copies import HostCopy
 from decodiloco.store.formats.codecs import CODECS, decode, encode, tensor_codec
@@ -21,6 +21,10 @@ def drawn(seed):
     return {name: draw.random(shape, np.float32) for name, shape in SHAPES.items()}
 
 
+def held(array, codec):
+    return bytes(encode_residual(array.reshape(-1), codec))
+
+
 def coded(array, codec):
     return decode(encode(array, codec), codec, array.size).reshape(array.shape)
 
@@ -31,13 +35,14 @@ def test_blob_and_residual_are_those_of_whole_tensors(codec, count):
     copy, residuals = HostCopy(drawn(0), drawn(1)), None if count is None else []
     whole = {name: copy.base[name] - copy.live[name] for name in SHAPES}
     sent = {name: tensor_codec(codec, shape) for name, shape in SHAPES.items()}
-    held = {name: residual_codec(each) for name, each in sent.items()}
     for added in map(drawn, range(2, 2 + (count or 0))):
-        residuals.append({name: encode(added[name], held[name]) for name in SHAPES})
-        whole = {name: whole[name] + coded(added[name], held[name]) for name in SHAPES}
+        residuals.append({name: held(added[name], sent[name]) for name in SHAPES})
+        for name, array in whole.items():
+            decoded = decode_residual(residuals[-1][name], sent[name], array.size)
+            whole[name] = array + decoded.reshape(array.shape)
     expected = encode_tensors(whole, codec, squares=True)
     lost = {
-        name: encode(array - coded(array, sent[name]), held[name]) for name, array in whole.items()
+        name: held(array - coded(array, sent[name]), sent[name]) for name, array in whole.items()
     }
 
     def slabs(name):

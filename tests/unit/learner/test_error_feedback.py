@@ -8,13 +8,12 @@ from decodiloco.learner.core import LearnerCore
 from decodiloco.learner.jobs import FetchCheckpointJob
 from decodiloco.learner.machine.error_feedback import (
     CodedResidual,
-    residual_codec,
+    decode_residual,
     residuals_from_arrays,
     residuals_to_arrays,
 )
 from decodiloco.learner.tensors.delta import encode_differences
 from decodiloco.learner.tensors.host_copies import Arrays
-from decodiloco.store.formats.codecs import decode
 from replay.retrain.merged_model import tensors_of
 from streams.events import CheckpointStored, DeltaOffered
 from tests.support.merge_orders import numbers
@@ -52,7 +51,7 @@ def test_a_residual_approximates_the_coding_error(codec):
     delta: Arrays = {"a": numbers(SIZE, 1)}
     blob, residual = encode_differences(SHAPES, delta.get, codec, ())
     lost = delta["a"] - tensors_of(blob)["a"]
-    assert norm(decode(residual["a"], residual_codec(codec), SIZE) - lost) < 0.12 * norm(lost)
+    assert norm(decode_residual(residual["a"], codec, SIZE) - lost) < 0.12 * norm(lost)
 
 
 def run_steps(steps: int, codec: str = "int4") -> tuple[SteppedRun, LearnerCore]:
