@@ -95,7 +95,8 @@ class QualityCase:
         for override in f"{inner if self.is_tuned_for_parallel else ''} {self.overrides}".split():
             apply_override(tables, override)
         run = with_chosen_outer(with_recipe(RunConfig.model_validate(tables["run"])))
-        training = run.training.model_copy(update={"lr": run.training.lr * self.lr_factor})
+        changes = {"lr": run.training.lr * self.lr_factor, "checkpoint_steps": run.inner_steps}
+        training = run.training.model_copy(update=changes)
         return run.model_copy(update={"training": training})
 
     def at(self, steps: int) -> QualityCase:

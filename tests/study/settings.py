@@ -89,6 +89,7 @@ def run_of(case: StudyCase, seed: int, study: Study) -> RunConfig:
         training=TrainingConfig(
             shards=case.learners_max * (study.shards_each + seed),
             lr=study.lr,
+            checkpoint_steps=case.inner_steps,
             evaluate_tokens=study.evaluate_tokens,
         ),
     )

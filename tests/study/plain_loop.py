@@ -1,0 +1,141 @@
+"""Synchronous DiLoCo in a plain loop, with the product's codecs, error feedback and outer step."""
+
+from __future__ import annotations
+
+import copy
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass, replace
+from typing import Any
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+from torch import nn
+
+from decodiloco.config import RunConfig
+from decodiloco.exact import Floats
+from decodiloco.learner.machine.error_feedback import CodedResidual
+from decodiloco.learner.tensors.delta import encode_differences
+from decodiloco.merge import merge_tensor, outer_step
+from decodiloco.store.formats.codecs import LOSSLESS, decode, encode, tensor_codec
+from decodiloco.training.evaluation import even_windows, mean_loss
+from decodiloco.training.gpt import build_gpt
+from decodiloco.training.optimizer import build_optimizer, rate_share
+from decodiloco.training.text.corpus import read_corpus
+from decodiloco.training.trainer import train_one_step
+from tests.study.quality_cases import QualityCase
+from tests.study.settings import Study
+
+PRETRAINED = "distilbert/distilgpt2"
+PRETRAINED_TEXT_BYTES = 1 << 20
+
+Observe = Callable[[str, Floats], None]
+"""Gets "delta" or "step" and a tensor before it is coded."""
+
+
+@dataclass(frozen=True, slots=True)
+class Task:
+    """A model, its settings and its tokens."""
+
+    model: nn.Module
+    run: RunConfig
+    steps: int
+    training: NDArray[Any]
+    held_out: NDArray[Any]
+
+
+def decoder_task(case: QualityCase, seed: int) -> Task:
+    """The byte decoder of a case of the study."""
+    run = case.run_config(seed, Study())
+    corpus = read_corpus(run.training, run.model.context)
+    return Task(build_gpt(run.model), run, case.steps, corpus.training, corpus.held_out)
+
+
+def pretrained_task(codec: str, steps: int) -> Task:
+    """distilgpt2 without dropout on the same text: 2 learners, each with 2 sequences of 64."""
+    from transformers import AutoModelForCausalLM, AutoTokenizer
+
+    overrides = (
+        "training.optimizer=adamw training.lr=0.0002 training.batch_sequences=2 inner_steps=4 "
+        "training.evaluate_tokens=4096 outer.lr=0.7 outer.momentum=0.5"
+    )
+    task = decoder_task(QualityCase(learners=2, steps=steps, overrides=overrides, codec=codec), 0)
+    tokenizer = AutoTokenizer.from_pretrained(PRETRAINED)
+
+    def tokens(text: NDArray[Any]) -> NDArray[Any]:
+        passages = even_windows(text, 4096, PRETRAINED_TEXT_BYTES).tobytes()
+        return np.array(tokenizer(passages.decode(errors="ignore"), verbose=False).input_ids)
+
+    model = AutoModelForCausalLM.from_pretrained(PRETRAINED).eval()
+    return replace(
+        task, model=model, training=tokens(task.training), held_out=tokens(task.held_out)
+    )
+
+
+class PlainLoop:
+    """All learners offer the whole model every H steps and adopt the new version at once."""
+
+    def __init__(self, task: Task, observe: Observe = lambda *_: None) -> None:
+        self._task, self._run, self._observe = task, task.run, observe
+        self.learners = [copy.deepcopy(task.model) for _ in range(task.run.learners_min)]
+        self.optimizers = [build_optimizer(each, task.run.training) for each in self.learners]
+        self._version = {name: p.detach().numpy() for name, p in task.model.named_parameters()}
+        self._momentum = {name: np.zeros_like(array) for name, array in self._version.items()}
+        self._patch_residual = copy.deepcopy(self._momentum)
+        self._delta_residuals: dict[tuple[int, str], CodedResidual] = {}
+
+    def loss(self) -> float:
+        """The held-out loss of the newest version."""
+        tokens, context = self._run.training.evaluate_tokens, self._run.model.context
+        return mean_loss(self._task.model, even_windows(self._task.held_out, context, tokens), 16)
+
+    def train(self) -> Iterator[int]:
+        """Yields the number of each version once the learners have adopted it."""
+        training, steps, text = self._run.training, self._task.steps, self._task.training
+        draws, window = np.random.default_rng(self._run.model.seed), self._run.model.context + 1
+        for step in range(1, steps + 1):
+            share = rate_share((step - 1) / steps, training.warmup_share, training.schedule)
+            for learner, optimizer in zip(self.learners, self.optimizers, strict=True):
+                for group in optimizer.param_groups:
+                    group["lr"] = training.lr * share
+                starts = draws.integers(len(text) - window, size=(training.batch_sequences, 1))
+                batch = torch.from_numpy(text[starts + np.arange(window)].astype(np.int64))
+                train_one_step(learner, optimizer, batch, training.clip)
+            if step % self._run.inner_steps == 0 or step == steps:
+                for name in self._version:
+                    self._merge(name)
+                yield -(-step // self._run.inner_steps)
+
+    def _merge(self, name: str) -> None:
+        version = self._version[name]
+        live = [learner.get_parameter(name).detach().numpy() for learner in self.learners]
+        deltas = [self._send(index, name, version - own) for index, own in enumerate(live)]
+        gradient = merge_tensor(deltas, [1] * len(deltas), "radial")
+        stepped, self._momentum[name] = outer_step(
+            version, self._momentum[name], gradient, *self._run.outer.lr_and_momentum
+        )
+        self._observe("step", stepped - version)
+        if self._run.codecs.fragment != LOSSLESS:
+            wanted = stepped - version + self._patch_residual[name]
+            patch = round_trip(wanted, self._run.codecs.fragment)
+            stepped, self._patch_residual[name] = version + patch, wanted - patch
+        for array in (version, *live):
+            array[...] = stepped
+
+    def _send(self, learner: int, name: str, delta: Floats) -> Floats:
+        self._observe("delta", delta)
+        codec, held = self._run.codecs.delta, self._delta_residuals.get((learner, name))
+        if not self._run.codecs.feeds_back:
+            return round_trip(delta, codec)
+        residuals = [held] if held else []
+        blob, residual = encode_differences({name: delta.shape}, lambda _: delta, codec, residuals)
+        assert residual is not None
+        self._delta_residuals[learner, name] = residual
+        sent = decode(blob.parts[1], tensor_codec(codec, delta.shape), delta.size)
+        return sent.reshape(delta.shape)
+
+
+def round_trip(array: Floats, codec: str) -> Floats:
+    """The tensor as it comes out of a blob in `codec`."""
+    codec = tensor_codec(codec, array.shape)
+    return decode(encode(array, codec), codec, array.size).reshape(array.shape)
