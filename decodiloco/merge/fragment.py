@@ -25,8 +25,9 @@ from decodiloco.merge.order import (
 from decodiloco.merge.read_ahead import ReadAheadPool
 from decodiloco.merge.report import decode_report
 from decodiloco.store.blobs import BlobStore, read_small
+from decodiloco.store.formats.codecs import LOSSLESS
 from decodiloco.store.formats.tensors import Part, RangeReader, TensorBlob, open_tensors
-from decodiloco.store.keys import global_key, outer_key, report_key
+from decodiloco.store.keys import global_key, outer_key, report_key, residual_key
 from streams.event_parts import LeftOut
 
 __all__ = [
@@ -94,6 +95,8 @@ def _check_order(order: MergeOrder) -> None:
     assert names and names == sorted(set(names)), "tensors must be sorted by name, each once"
     assert order.quorum >= 1 and order.version >= 1
     assert (order.momentum is None) == (order.version == 1), "momentum begins with version 1"
+    has_residual = order.version > 1 and order.settings.fragment_codec != LOSSLESS
+    assert (order.residual is not None) == has_residual, "each patch leaves a residual"
     assert (order.report is None) == (order.report_round is None)
 
 
@@ -106,8 +109,12 @@ def _open_previous(order: MergeOrder, store: BlobStore, retrying: RetryingStore)
     if order.momentum is not None:
         key = outer_key(run, fragment, version, order.momentum)
         momentum = open_tensors(retrying, key, order.momentum)
+    residual = None
+    if order.residual is not None:
+        key = residual_key(run, fragment, version, order.residual)
+        residual = open_tensors(retrying, key, order.residual)
     expected = tuple((tensor.name, tensor.shape) for tensor in order.tensors)
-    for blob in (parameters, momentum):
+    for blob in (parameters, momentum, residual):
         shapes = None if blob is None else tuple((name, blob.shape(name)) for name in blob.names)
         if blob is not None and shapes != expected:
             raise BlobCorrupt(f"blob {blob.key} does not hold the tensors of fragment {fragment}")
@@ -115,7 +122,7 @@ def _open_previous(order: MergeOrder, store: BlobStore, retrying: RetryingStore)
     if order.report is not None and order.report_round is not None:
         key = report_key(run, order.report_round, order.report)
         report = decode_report(read_small(store, key, order.report))
-    return PreviousVersion(parameters, momentum, report)
+    return PreviousVersion(parameters, momentum, report, residual)
 
 
 def _open_deltas(

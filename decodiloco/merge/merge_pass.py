@@ -26,6 +26,7 @@ from decodiloco.merge.direction import Agreement, DirectionSums
 from decodiloco.merge.geometric import gram_matrix
 from decodiloco.merge.norms import measure_window
 from decodiloco.merge.order import MergedFragment, MergeOrder
+from decodiloco.merge.patch import PatchBlobs, PatchedTensor
 from decodiloco.merge.plan import (
     COHORT_SIZE_MIN,
     Clipping,
@@ -43,7 +44,7 @@ from decodiloco.merge.report import (
     encode_report,
 )
 from decodiloco.merge.self_test import self_test
-from decodiloco.merge.tensor_buffer import TensorBuffer
+from decodiloco.merge.tensor_buffer import TensorBuffer, TensorSink
 from decodiloco.merge.tensor_compiled import TileExecutor
 from decodiloco.rules_versions import rules_of
 from decodiloco.store.formats.blob_builder import BlobBuilder
@@ -72,6 +73,7 @@ class PreviousVersion:
     parameters: TensorBlob
     momentum: TensorBlob | None
     report: Report | None
+    residual: TensorBlob | None = None
 
     def median_norms(self, name: str) -> tuple[float, ...]:
         return () if self.report is None else self.report.median_norms(name)
@@ -97,6 +99,7 @@ class PassInputs:
     compared_momentum: TensorBlob | None
     parameters: TensorBlob
     momentum: TensorBlob | None
+    residual: TensorBlob | None
 
 
 class MergePass:
@@ -133,10 +136,11 @@ class MergePass:
             and not self._window.is_converged
             and (self._is_momentum_compared or not is_small)
         )
-        assert order.settings.fragment_codec == LOSSLESS, "fragments are stored without loss"
         shapes = {tensor.name: tensor.shape for tensor in order.tensors}
         self._parameters = BlobBuilder(shapes, read_pool.submit)
         self._momentum = BlobBuilder(shapes, read_pool.submit)
+        codec = order.settings.fragment_codec
+        self._coded = None if codec == LOSSLESS else PatchBlobs(shapes, read_pool.submit, codec)
 
     def find_extreme_norms(self) -> dict[int, str]:
         """Deltas whose norm per inner step is extreme, by position, as their headers have it."""
@@ -213,6 +217,8 @@ class MergePass:
             PreparedBlob((payload,), manifest),
             _total_norm([tensor.report.outer_gradient_norm for tensor in tensors]),
             tuple(self._offers[index].position for index in doubted),
+            self._coded.patch.build() if self._coded else None,
+            self._coded.residual.build() if self._coded else None,
         )
 
     def _contributors(self, agreements: Sequence[Agreement | None]) -> tuple[Contributor, ...]:
@@ -249,7 +255,8 @@ class MergePass:
         compared_momentum = read_ahead(momentum) if is_compared and momentum else None
         momentum = None if momentum is None else read_ahead(momentum)
         parameters = read_ahead(self._previous.parameters)
-        return PassInputs(deltas, compared_momentum, parameters, momentum)
+        residual = self._previous.residual and read_ahead(self._previous.residual)
+        return PassInputs(deltas, compared_momentum, parameters, momentum, residual)
 
     def _merge_tensor(
         self, tensor: LayoutTensor, inputs: PassInputs, executor: TileExecutor
@@ -266,15 +273,16 @@ class MergePass:
             settings.norm_clip, history, self._window.early_clips(settings.norm_clip)
         )
         plan = plan_merge(tensor.rule, self._weights, squares, clipping, gram)
-        parameter, momentum = self._parameters.tensor(name), self._momentum.tensor(name)
+        momentum = self._momentum.tensor(name)
         # The buffer of the new momentum holds the sum until the outer step overwrites it, which
         # saves a third buffer.
         sums, direction_sums = self._sum_deltas(name, plan, inputs, momentum, executor)
         self._check_squares(name, squares, sums.delta_squares)
         factor, norm = compute_factor_and_norm(plan, sums)
         assert math.isfinite(norm), f"{name}: the norms of all deltas are limited"
+        before, parameter = self._parameter_of(name, inputs)
         _apply_outer_step(
-            inputs.parameters.iter_elements(name, TILE_ELEMENTS),
+            before,
             _tiles_of(inputs.momentum, name),
             (parameter, momentum),
             factor,
@@ -293,6 +301,14 @@ class MergePass:
             medians=append_median(history, plan),
         )
         return TensorResult(report, direction_sums)
+
+    def _parameter_of(self, name: str, inputs: PassInputs) -> tuple[Iterator[Floats], TensorSink]:
+        """What the outer step reads, and where it writes."""
+        before = inputs.parameters.iter_elements(name, TILE_ELEMENTS)
+        if self._coded is None:
+            return before, self._parameters.tensor(name)
+        patched = PatchedTensor(name, self._parameters.tensor(name), self._coded)
+        return patched.stepping_from(before, _tiles_of(inputs.residual, name)), patched
 
     def _sum_deltas(
         self,
@@ -366,7 +382,7 @@ def _has_kernels() -> bool:
 def _apply_outer_step(
     parameter: Iterator[Floats],
     momentum: Iterator[Floats] | None,
-    buffers: tuple[TensorBuffer, TensorBuffer],
+    buffers: tuple[TensorSink, TensorBuffer],
     factor: float,
     rates: tuple[float, float],
     executor: TileExecutor,

@@ -9,7 +9,7 @@ from fractions import Fraction
 from decodiloco.fragments.layout import LayoutTensor
 from decodiloco.merge.rules import token_weight
 from decodiloco.store.formats.tensors import Part, PreparedBlob
-from decodiloco.store.keys import global_key, outer_key, report_key
+from decodiloco.store.keys import VERSION_BLOBS, VersionManifests, manifests_of, version_blobs
 from streams.event_parts import LeftOut
 from streams.manifest import Manifest
 
@@ -56,8 +56,9 @@ class MergeOrder:
     `version` is the version to make. `contributions` has one entry per learner, in the order of
     learner ids. `parameters`, `momentum` and `report` name the blobs of the previous version; at
     version 1 there is no momentum (it is zero) and no report. `report_round` is the round of the
-    fragment's last merge. If `settled`, the contributions are already decided, and deltas are not
-    compared with each other again. `rules` is the run's version of the rules.
+    fragment's last merge. `residual` is that of its patch, if it had one. If `settled`, the
+    contributions are already decided, and deltas are not compared with each other again. `rules` is
+    the run's version of the rules.
     """
 
     run: str
@@ -96,15 +97,18 @@ class MergedFragment:
     report: PreparedBlob
     outer_gradient_norm: float
     doubted: tuple[int, ...] = ()
+    patch: PreparedBlob | None = None
+    residual: PreparedBlob | None = None
 
     def blobs(self, order: MergeOrder) -> list[tuple[str, Sequence[Part]]]:
-        """Keys and parts of parameters, momentum and report, in the order to store them."""
-        run, fragment, version = order.run, order.fragment, order.version
-        return [
-            (global_key(run, fragment, version, self.parameters.manifest), self.parameters.parts),
-            (outer_key(run, fragment, version, self.momentum.manifest), self.momentum.parts),
-            (report_key(run, order.round, self.report.manifest), self.report.parts),
-        ]
+        """Key and parts of each blob, in the order of `VERSION_BLOBS`."""
+        named = version_blobs(order.run, order.fragment, order.version, order.round, self.manifests)
+        made = (getattr(self, name) for name in VERSION_BLOBS)
+        return [(key, blob.parts) for (key, _), blob in zip(named, filter(None, made), strict=True)]
+
+    @property
+    def manifests(self) -> VersionManifests:
+        return manifests_of(self.to_stored())
 
     def to_stored(self) -> StoredMerge:
         """The result with manifests in place of the blobs, for when these are stored."""
@@ -116,6 +120,8 @@ class MergedFragment:
             report=self.report.manifest,
             outer_gradient_norm=self.outer_gradient_norm,
             doubted=self.doubted,
+            patch=self.patch.manifest if self.patch else None,
+            residual=self.residual.manifest if self.residual else None,
         )
 
 

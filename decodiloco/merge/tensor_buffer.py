@@ -13,22 +13,26 @@ from decodiloco.exact import TILE_ELEMENTS, Floats
 Scalar = TypeVar("Scalar", np.float32, np.uint16)
 
 
-class TensorBuffer(Protocol):
-    """Storage for a tensor's elements, in memory or in a file."""
+class TensorSink(Protocol):
+    """Takes each of a tensor's elements once."""
 
     elements: int
 
     def reserve(self, start: int, stop: int) -> Floats:
         """An array to write these elements to; `commit` or `finalize` stores them."""
 
+    def finalize(self, start: int, tile: Floats) -> None:
+        """Store an array that `reserve` or `read` returned for `start`, for the last time."""
+
+
+class TensorBuffer(TensorSink, Protocol):
+    """Storage for a tensor's elements, in memory or in a file."""
+
     def commit(self, start: int, tile: Floats) -> None:
-        """Store an array that `reserve` or `read` returned for `start`."""
+        """Like `finalize`, for elements that will change."""
 
     def read(self, start: int, stop: int) -> Floats:
         """The committed elements. They may be overwritten and committed or finalized again."""
-
-    def finalize(self, start: int, tile: Floats) -> None:
-        """Commit for the last time."""
 
 
 class ArrayBuffer:

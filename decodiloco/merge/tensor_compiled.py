@@ -20,7 +20,7 @@ import numpy as np
 from decodiloco.exact import BLOCK_ELEMENTS, TILE_ELEMENTS, Doubles, Floats, to_float32, tree_sum
 from decodiloco.merge.direction import DirectionSums
 from decodiloco.merge.plan import MergePlan, SquareSums
-from decodiloco.merge.tensor_buffer import TensorBuffer
+from decodiloco.merge.tensor_buffer import TensorBuffer, TensorSink
 
 if TYPE_CHECKING:
     from decodiloco.merge.compiled import EncodedElements
@@ -69,7 +69,7 @@ def sum_deltas(
 def apply_outer_step(
     parameter: Iterator[Floats],
     momentum: Iterator[Floats] | None,
-    buffers: tuple[TensorBuffer, TensorBuffer],
+    buffers: tuple[TensorSink, TensorBuffer],
     factor: float,
     rates: tuple[float, float],
     executor: TileExecutor,
@@ -121,7 +121,7 @@ def _sum_tile(
 
 def _step_tile(
     before: tuple[Floats, Floats | None],
-    buffers: tuple[TensorBuffer, TensorBuffer],
+    buffers: tuple[TensorSink, TensorBuffer],
     span: tuple[int, int],
     factor: float,
     rates: tuple[float, float],

@@ -21,7 +21,7 @@ from decodiloco.exact import (
 from decodiloco.merge.direction import DirectionSummer, DirectionSums
 from decodiloco.merge.outer import outer_step_tile, rescale
 from decodiloco.merge.plan import MergePlan, SquareSums
-from decodiloco.merge.tensor_buffer import TensorBuffer
+from decodiloco.merge.tensor_buffer import TensorBuffer, TensorSink
 
 TABLE_ELEMENTS = 64 * BLOCK_ELEMENTS  # values that are sorted at once, over all contributions
 
@@ -64,7 +64,7 @@ def sum_deltas(
 def apply_outer_step(
     parameter: Iterator[Floats],
     momentum: Iterator[Floats] | None,
-    buffers: tuple[TensorBuffer, TensorBuffer],
+    buffers: tuple[TensorSink, TensorBuffer],
     factor: float,
     rates: tuple[float, float],
 ) -> None:

@@ -13,7 +13,9 @@ from typing import Annotated, Literal
 from pydantic import Field, TypeAdapter, ValidationError
 
 from decodiloco.merge.order import AbandonedMerge, MergeOrder, StoredMerge
+from decodiloco.merge.patch import RESIDUAL_CODEC
 from decodiloco.protocol.state import KNOWN_RULES, RULES_VERSION
+from decodiloco.store.formats.codecs import LOSSLESS
 from streams.calls import CALL_BYTES_MAX
 from streams.codec import pack, unpack
 from streams.errors import Unreadable
@@ -73,7 +75,7 @@ _ANSWER: TypeAdapter[MergerAnswer] = TypeAdapter(
 
 def encode_order(order: MergeOrder) -> bytes:
     """The result may exceed CALL_BYTES_MAX; the caller must check."""
-    plain = asdict(order)
+    plain = asdict(order, dict_factory=_without_unused)
     return pack([SCHEMA, plain.pop("rules"), plain])
 
 
@@ -96,7 +98,7 @@ def encode_answer(answer: MergerAnswer) -> bytes:
     """The bytes of a merger's reply to the syncer."""
     if isinstance(answer, MergeFailed):
         answer = MergeFailed(sanitize(answer.why)[:WHY_LENGTH_MAX])
-    return pack([SCHEMA, asdict(answer)])
+    return pack([SCHEMA, asdict(answer, dict_factory=_without_unused)])
 
 
 def decode_answer(payload: bytes) -> MergerAnswer:
@@ -134,7 +136,16 @@ def result_error(order: MergeOrder, result: MergeResult) -> str | None:
         return "it doubts what is not in it"
     if not math.isfinite(result.outer_gradient_norm):
         return "its outer gradient is not finite"
+    codec = order.settings.fragment_codec
+    coded = tuple(each and each.codec for each in (result.patch, result.residual))
+    if coded != ((None, None) if codec == LOSSLESS else (codec, RESIDUAL_CODEC)):
+        return f"its patch and residual are not those of a run with fragments in {codec}"
     return None
+
+
+def _without_unused(fields: list[tuple[str, object]]) -> dict[str, object]:
+    """A run without patches has the messages that released mergers and syncers know."""
+    return {name: value for name, value in fields if value or name not in ("patch", "residual")}
 
 
 def _unpack_array(payload: bytes, count: int) -> tuple[object, ...]:

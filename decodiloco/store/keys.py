@@ -7,6 +7,7 @@ grouped by kind and learner, so access can be granted by prefix.
 from __future__ import annotations
 
 from collections.abc import Iterable
+from typing import NamedTuple
 
 from streams.events import (
     CheckpointStored,
@@ -116,6 +117,37 @@ def recovery_key(run: str, numbers: Iterable[int], manifest: Manifest) -> str:
     return f"{prefixes_of(run)['recovery']}{'-'.join(map(str, numbers))}-{_digest_prefix(manifest)}"
 
 
+class VersionManifests(NamedTuple):
+    """The blobs that a merge makes. Only runs with patches have the last two."""
+
+    parameters: Manifest
+    momentum: Manifest
+    report: Manifest
+    patch: Manifest | None = None
+    residual: Manifest | None = None
+
+
+VERSION_BLOBS = VersionManifests._fields
+
+
+def manifests_of(merge: object) -> VersionManifests:
+    """Those of a merge's event or stored result."""
+    return VersionManifests(*(getattr(merge, name) for name in VERSION_BLOBS))
+
+
+def version_blobs(
+    run: str, fragment: int, version: int, round_number: int, made: VersionManifests
+) -> tuple[tuple[str, Manifest], ...]:
+    """Key and manifest of each blob that exists, in the order of the fields."""
+    coded = ((patch_key, made.patch), (residual_key, made.residual))
+    return (
+        (global_key(run, fragment, version, made.parameters), made.parameters),
+        (outer_key(run, fragment, version, made.momentum), made.momentum),
+        (report_key(run, round_number, made.report), made.report),
+        *((key_of(run, fragment, version, each), each) for key_of, each in coded if each),
+    )
+
+
 def blobs_named_by(
     run: str, event: Event, first: Iterable[Manifest] = ()
 ) -> tuple[tuple[str, Manifest], ...]:
@@ -131,13 +163,9 @@ def blobs_named_by(
             return (opening_key(run, event.opening), event.opening), *fragments
         case DeltaOffered():
             return ((key_of_offer(run, event), event.manifest),)
-        case FragmentMerged(fragment=fragment, version=version):
-            coded = ((patch_key, event.patch), (residual_key, event.residual))
-            return (
-                (global_key(run, fragment, version, event.parameters), event.parameters),
-                (outer_key(run, fragment, version, event.momentum), event.momentum),
-                (report_key(run, event.round, event.report), event.report),
-                *((key_of(run, fragment, version, each), each) for key_of, each in coded if each),
+        case FragmentMerged():
+            return version_blobs(
+                run, event.fragment, event.version, event.round, manifests_of(event)
             )
         case CheckpointStored(learner=learner, learner_step=step):
             manifests = (event.manifest, *event.parts)

@@ -34,7 +34,14 @@ from decodiloco.protocol.snapshot import encode_state
 from decodiloco.protocol.state import RunState
 from decodiloco.store.blobs import BlobStore, put_small
 from decodiloco.store.formats.tensors import open_tensors
-from decodiloco.store.keys import global_key, outer_key, prefixes_of, report_key, snapshot_key
+from decodiloco.store.keys import (
+    global_key,
+    outer_key,
+    prefixes_of,
+    report_key,
+    residual_key,
+    snapshot_key,
+)
 from decodiloco.store.run.retention import (
     PositionedBlobEvent,
     RetainedVersions,
@@ -122,13 +129,15 @@ def raise_horizon(
 
 
 def _merge_input_blobs(state: RunState) -> Iterator[tuple[str, Manifest]]:
-    """Parameters, momentum and report of each fragment: the inputs of its next merge."""
+    """The blobs of each fragment that its next merge reads."""
     for fragment, merged in enumerate(state.fragments):
         version = merged.version
         yield global_key(state.run, fragment, version, merged.parameters), merged.parameters
         if merged.momentum is not None and merged.report is not None:
             yield outer_key(state.run, fragment, version, merged.momentum), merged.momentum
             yield report_key(state.run, merged.round, merged.report), merged.report
+        if merged.residual is not None:
+            yield residual_key(state.run, fragment, version, merged.residual), merged.residual
 
 
 # Runs long commands in threads: merges, snapshots, retention and the final model digest.

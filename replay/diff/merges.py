@@ -60,6 +60,8 @@ class MergePair:
             "left out": (one.left_out, other.left_out),
             "parameters": (one.event.parameters, other.event.parameters),
             "momentum": (one.event.momentum, other.event.momentum),
+            "patch": (one.event.patch, other.event.patch),
+            "residual": (one.event.residual, other.event.residual),
         }
         return tuple(name for name, (mine, theirs) in names.items() if mine != theirs)
 

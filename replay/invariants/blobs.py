@@ -17,7 +17,14 @@ from decodiloco.fragments.layout import LayoutTensor
 from decodiloco.merge.report import Report, decode_report
 from decodiloco.store.blobs import BlobStore, read_small
 from decodiloco.store.formats.tensors import read_tensors
-from decodiloco.store.keys import blobs_named_by, global_key, key_of_offer, outer_key, report_key
+from decodiloco.store.keys import (
+    blobs_named_by,
+    global_key,
+    key_of_offer,
+    outer_key,
+    report_key,
+    residual_key,
+)
 from replay.invariants.invariant import Invariant
 from replay.invariants.ledger import Ledger
 from replay.invariants.outliers import (
@@ -98,6 +105,7 @@ class MergeMatchesDeltas(Invariant):
             parameters = self._read(key, event.parameters)
             key = outer_key(run, event.fragment, event.version, event.momentum)
             momentum = self._read(key, event.momentum)
+            stepped, lost = self._undo_patch(ledger, event, before[0], parameters, position)
         except Corrupt as error:
             self.require(False, f"a blob of the merge is unreadable: {error}", position)
             return
@@ -110,7 +118,7 @@ class MergeMatchesDeltas(Invariant):
         early_clips = self._check_gates(ledger, event, deltas, before[0], position)
         for tensor in ledger.opening.layout.tensors_of(event.fragment):
             name = tensor.name
-            merged = [parameters[name], momentum[name]]
+            merged = [stepped[name], momentum[name]]
             is_finite = all(bool(np.isfinite(array).all()) for array in merged)
             self.require(is_finite, f"{name} is not finite", position)
             gradient = self._outer_gradient(
@@ -120,9 +128,34 @@ class MergeMatchesDeltas(Invariant):
             velocity = mu * before[1][name].astype(np.float64) + gradient
             step = gradient + mu * velocity
             expected = [before[0][name].astype(np.float64) - lr * step, velocity]
+            # A residual is rounded to bf16.
+            slack = 2.0**-8 * float(np.abs(lost[name]).max()) if lost else 0.0
             for array, other, what in zip(merged, expected, ("values", "momentum"), strict=True):
                 fault = f"{name}: {what} differ from the recomputed merge"
-                self.require(_is_close(array, other), fault, position)
+                self.require(_is_close(array, other, slack * (what == "values")), fault, position)
+
+    def _undo_patch(
+        self, ledger: Ledger, event: FragmentMerged, before: Tensors, after: Tensors, position: int
+    ) -> tuple[Tensors, Tensors]:
+        """The result of the exact outer step, and the residual by which the version lacks it.
+
+        Requires that the version is the last one plus the patch, to the bit.
+        """
+        run, codec = ledger.opening.run.name, ledger.opening.run.codecs.fragment
+        fault = f"a run with fragments in {codec} has the patch {event.patch}"
+        self.require((event.patch.codec if event.patch else "fp32") == codec, fault, position)
+        if event.patch is None:
+            return after, {}
+        self.require(event.residual is not None, "a patch without a residual", position)
+        patch, lost = (self._read(*each) for each in blobs_named_by(run, event)[3:])
+        owed: Tensors = {}
+        if (stored := ledger.residuals.get(event.fragment)) is not None:
+            owed = self._read(residual_key(run, event.fragment, event.version - 1, stored), stored)
+        for name, array in after.items():
+            is_sum = np.array_equal(array, before[name] + patch[name])
+            self.require(is_sum, f"{name} is not the last version plus the patch", position)
+        stepped = {name: after[name] + (lost[name] - owed.get(name, 0)) for name in after}
+        return stepped, lost
 
     def _check_gates(
         self, ledger: Ledger, event: FragmentMerged, deltas: Deltas, before: Tensors, position: int
@@ -217,6 +250,6 @@ class MergeMatchesDeltas(Invariant):
         return clips
 
 
-def _is_close(found: npt.NDArray[np.float32], expected: Float64s) -> bool:
+def _is_close(found: npt.NDArray[np.float32], expected: Float64s, slack: float) -> bool:
     scale = max(float(np.abs(expected).max()), 1e-6)
-    return bool(np.abs(found - expected).max() <= TOLERANCE * scale)
+    return bool(np.abs(found - expected).max() <= TOLERANCE * scale + slack)

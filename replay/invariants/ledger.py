@@ -111,6 +111,7 @@ class Ledger:
     merged_tokens: dict[tuple[str, int], int] = field(default_factory=dict)
     unreported_superseded: dict[int, int] = field(default_factory=dict)
     learners: dict[str, LearnerRecord] = field(default_factory=dict)
+    residuals: dict[int, Manifest | None] = field(default_factory=dict)  # by fragment
     closing_at: int = 0
     closed: RunClosed | None = None
 
@@ -299,5 +300,6 @@ class Ledger:
         self.versions[event.fragment] = event.version
         self.parameters[event.fragment] = event.parameters
         self.momentum[event.fragment] = event.momentum
+        self.residuals[event.fragment] = event.residual
         self.step = event.step
         del self.rounds[event.round]

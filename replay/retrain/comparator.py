@@ -17,9 +17,15 @@ from decodiloco.learner.machine.error_feedback import RESIDUAL_PREFIX
 from decodiloco.merge.fragment import MergedFragment, MergeOrder
 from decodiloco.store.blobs import BlobStore, read_small
 from decodiloco.store.formats.tensors import read_raw, read_tensors
-from decodiloco.store.keys import blobs_named_by, key_of_checkpoint, key_of_offer
+from decodiloco.store.keys import (
+    VersionManifests,
+    blobs_named_by,
+    key_of_checkpoint,
+    key_of_offer,
+    manifests_of,
+)
 from decodiloco.store.run.opening import Opening
-from replay.retrain.merged_model import VersionManifests, tensors_of
+from replay.retrain.merged_model import tensors_of
 from replay.retrain.result import (
     IncarnationResult,
     RetrainDifference,
@@ -40,7 +46,8 @@ class TapeComparator:
         self._store = store
         self._result = result
         self._recorded: dict[int, tuple[Manifest | None, ...]] = {
-            fragment: (manifest, None, None) for fragment, manifest in enumerate(opening.fragments)
+            fragment: (manifest, None, None, None)
+            for fragment, manifest in enumerate(opening.fragments)
         }
 
     def choose_delta(self, row: IncarnationResult, recomputed: RecomputedDelta) -> Manifest:
@@ -117,20 +124,21 @@ class TapeComparator:
     ) -> VersionManifests:
         """Chooses like `choose_delta`. Given the recorded inputs, a merge must match anywhere."""
         result = self._result
-        actual = (
-            recomputed.parameters.manifest,
-            recomputed.momentum.manifest,
-            recomputed.report.manifest,
-        )
+        actual = recomputed.manifests
         if result.synthetic:
             return actual
         result.merges.compared += 1
-        recorded = event.parameters, event.momentum, event.report
-        before, self._recorded[event.fragment] = self._recorded[event.fragment], recorded
+        recorded, before = manifests_of(event), self._recorded[event.fragment]
+        self._recorded[event.fragment] = *recorded[:3], recorded.residual
         if actual == recorded:
             result.merges.identical += 1
             return actual
-        has_recorded_inputs = before == (order.parameters, order.momentum, order.report)
+        has_recorded_inputs = before == (
+            order.parameters,
+            order.momentum,
+            order.report,
+            order.residual,
+        )
         difference = RetrainDifference(
             position,
             f"recomputed version {event.version} has parameters {_short(actual[0])}, momentum "
@@ -160,9 +168,9 @@ class TapeComparator:
             self._result.add_difference(RetrainDifference(position, description), True)
 
     def _can_read(self, event: FragmentMerged) -> bool:
-        parameters, momentum, report = blobs_named_by(self._run, event)
+        parameters, momentum, report, *coded = blobs_named_by(self._run, event)
         try:
-            for key, manifest in (parameters, momentum):
+            for key, manifest in (parameters, momentum, *coded):
                 read_tensors(self._store, key, manifest)
             read_small(self._store, *report)
         except (BlobMissing, BlobCorrupt):

@@ -23,14 +23,12 @@ from decodiloco.merge.fragment import (
 from decodiloco.protocol.commands import merge_settings
 from decodiloco.store.blobs import BlobStore, Part, check_range
 from decodiloco.store.formats.tensors import PreparedBlob, read_tensors
-from decodiloco.store.keys import delta_key, global_key, outer_key, report_key
+from decodiloco.store.keys import VersionManifests, delta_key, global_key, version_blobs
 from decodiloco.store.run.opening import Opening
 from replay.errors import Differs
 from replay.retrain.history import Version
 from streams.events import DeltaOffered, FragmentMerged
 from streams.manifest import Manifest
-
-VersionManifests = tuple[Manifest, Manifest, Manifest]  # of parameters, momentum and report
 
 
 class RetrainedModel:
@@ -48,9 +46,7 @@ class RetrainedModel:
         self._store = store
         self._remaining_uses = dict(uses)
         self._versions = [0] * opening.layout.fragments
-        self._parameters = list(opening.fragments)
-        self._momentum: list[Manifest | None] = [None] * opening.layout.fragments
-        self._reports: list[tuple[Manifest, int] | None] = [None] * opening.layout.fragments
+        self._merged: dict[int, tuple[int, VersionManifests]] = {}  # newest round and its blobs
         self._settings = merge_settings(opening.run)
         self._arrays: dict[Version, Arrays] = {}
         for fragment in range(opening.layout.fragments):
@@ -83,7 +79,7 @@ class RetrainedModel:
             ((position, *offers[position]) for position in event.contributions),
             key=lambda entry: entry[1].learner,
         )
-        report = self._reports[fragment]
+        last_round, last = self._merged.get(fragment, (None, None))
         return MergeOrder(
             run=self._opening.run.name,
             round=event.round,
@@ -92,10 +88,11 @@ class RetrainedModel:
             tensors=self._opening.layout.tensors_of(fragment),
             quorum=1,
             contributions=tuple(self._contribution(*entry) for entry in chosen),
-            parameters=self._parameters[fragment],
-            momentum=self._momentum[fragment],
-            report=None if report is None else report[0],
-            report_round=None if report is None else report[1],
+            parameters=self._parameters(fragment),
+            momentum=last.momentum if last else None,
+            residual=last.residual if last else None,
+            report=last.report if last else None,
+            report_round=last_round,
             settings=self._settings,
             settled=True,
             rules=self._rules,
@@ -115,24 +112,15 @@ class RetrainedModel:
         self, order: MergeOrder, recomputed: MergedFragment, chosen: VersionManifests
     ) -> None:
         """Advances the fragment to `chosen`, which is the recomputed or the recorded version."""
-        parameters, momentum, report = chosen
-        if chosen == (
-            recomputed.parameters.manifest,
-            recomputed.momentum.manifest,
-            recomputed.report.manifest,
-        ):
+        if chosen == recomputed.manifests:
             for key, parts in recomputed.blobs(order):
                 self._store.put(key, parts)
-        run, fragment, previous = order.run, order.fragment, order.version - 1
-        self._store.forget(global_key(run, fragment, previous, order.parameters))
-        if order.momentum is not None:
-            self._store.forget(outer_key(run, fragment, previous, order.momentum))
-        if order.report is not None and order.report_round is not None:
-            self._store.forget(report_key(run, order.report_round, order.report))
+        fragment, previous = order.fragment, order.version - 1
+        if fragment in self._merged:
+            for key, _ in version_blobs(order.run, fragment, previous, *self._merged[fragment]):
+                self._store.forget(key)
         self._versions[fragment] = order.version
-        self._parameters[fragment] = parameters
-        self._momentum[fragment] = momentum
-        self._reports[fragment] = report, order.round
+        self._merged[fragment] = order.round, chosen
         self._read(fragment)
         self._drop_unused((fragment, previous))
 
@@ -140,8 +128,12 @@ class RetrainedModel:
         run, learner, incarnation = self._opening.run.name, offer.learner, offer.incarnation
         return delta_key(run, learner, incarnation, offer.fragment, offer.learner_step, manifest)
 
+    def _parameters(self, fragment: int) -> Manifest:
+        merged = self._merged.get(fragment)
+        return merged[1].parameters if merged else self._opening.fragments[fragment]
+
     def _read(self, fragment: int) -> None:
-        version, manifest = self._versions[fragment], self._parameters[fragment]
+        version, manifest = self._versions[fragment], self._parameters(fragment)
         key = global_key(self._opening.run.name, fragment, version, manifest)
         self._arrays[fragment, version] = read_tensors(self._store, key, manifest)
 

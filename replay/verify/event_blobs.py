@@ -18,6 +18,7 @@ from decodiloco.protocol.state import RunState
 from decodiloco.store.blobs import BlobStore
 from decodiloco.store.formats.tensors import read_tensors
 from decodiloco.store.keys import (
+    VERSION_BLOBS,
     blobs_named_by,
     global_key,
     key_of_offer,
@@ -169,9 +170,9 @@ def blob_checks(
 
 
 def _check_version(store: BlobStore, before: RunState, event: FragmentMerged, position: int) -> int:
-    """Reads a version's whole parameters and momentum."""
+    """Reads a version's blobs of tensors whole."""
     tensors, named = before.layout.tensors_of(event.fragment), blobs_named_by(before.run, event)
-    return sum(check_tensors(store, *each, position, tensors) for each in named[:2])
+    return sum(check_tensors(store, *each, position, tensors) for each in (*named[:2], *named[3:]))
 
 
 def _check_checkpoint(context: CheckContext, event: CheckpointStored, position: int) -> int:
@@ -250,10 +251,10 @@ def check_merge(
     position: int,
     reads: MergeReads = NO_READS,
 ) -> int:
-    """Recomputes a merge and compares its result and its three blobs. Returns the bytes checked.
+    """Recomputes a merge and compares its result and its blobs. Returns the bytes checked.
 
     `order` includes the left-out offers that can be read: they must be left out for the same
-    reasons. Of parameters and momentum that a later merge reads, only the headers are checked here.
+    reasons. Of the tensors that a later merge reads, only the headers are checked here.
     """
     merged = _recompute_merge(store, order, position)
     _check_left_out(merged.left_out, event.left_out, position)
@@ -271,14 +272,13 @@ def check_merge(
         if ours != theirs:
             raise Differs(f"recomputed {name}: {ours!r}; the tape has {theirs!r}", position)
     size_bytes = sum(_read_bytes(order, reads))
-    manifests = merged.parameters.manifest, merged.momentum.manifest, merged.report.manifest
-    for name, manifest, (_, parts), (key, recorded) in zip(
-        ("parameters", "momentum", "report"),
-        manifests,
-        merged.blobs(order),
-        blobs_named_by(order.run, event),
-        strict=True,
+    made = [name for name in VERSION_BLOBS if getattr(merged, name)]
+    if made != (named := [name for name in VERSION_BLOBS if getattr(event, name)]):
+        raise Differs(f"the recomputed merge makes {made}; the tape has {named}", position)
+    for name, (_, parts), (key, recorded) in zip(
+        made, merged.blobs(order), blobs_named_by(order.run, event), strict=True
     ):
+        manifest = getattr(merged, name).manifest
         if manifest != recorded:
             raise Differs(
                 f"recomputed {name}: digest {manifest.digest.hex()[:16]}; the tape has "
@@ -286,7 +286,7 @@ def check_merge(
                 f"syncer ({_describe_difference(store, key, recorded, parts)}): compare the builds",
                 position,
             )
-        if reads.is_read_later and name != "report":
+        if reads.is_read_later and name not in ("report", "patch"):
             check_tensor_header(store, key, recorded, position)
         else:
             size_bytes += check_same_bytes(store, key, recorded, parts, position)
@@ -363,6 +363,7 @@ def _read_bytes(order: MergeOrder, reads: MergeReads) -> Iterator[int]:
         assert order.momentum is not None, "a merged version has momentum"
         yield order.parameters.bytes
         yield order.momentum.bytes
+        yield order.residual.bytes if order.residual else 0
 
 
 def _describe_difference(

@@ -135,6 +135,7 @@ class FragmentBench:
             ),
             parameters=merged.parameters.manifest,
             momentum=merged.momentum.manifest,
+            residual=merged.manifests.residual,
             report=merged.report.manifest,
             report_round=order.round,
         )

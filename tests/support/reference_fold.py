@@ -153,6 +153,7 @@ class ReferenceFold:
         self.versions = [0] * count
         self.parameters = [manifest.digest for manifest in opening.fragments]
         self.momentum = [b""] * count
+        self.residuals: dict[int, bytes] = {}
         self.rounds: dict[int, ReferenceRound] = {}
         self.offers: dict[int, DeltaOffered] = {}
         self.learners: dict[str, ReferenceLearner] = {}
@@ -173,11 +174,12 @@ class ReferenceFold:
             [self._learner(name) for name in sorted(self.learners)],
             [[inbox, *self.inboxes[inbox]] for inbox in sorted(self.inboxes)],
         ]
-        if self.rules == 2:
+        if self.rules >= 2:
             learners = sorted(self.learners.items())
             plain.append(self.lowered)
             plain.append([self.rounds[number].lowered for number in sorted(self.rounds)])
             plain.append([[name, *each.stretch] for name, each in learners if each.stretch])
+        plain += [self.residuals[fragment] for fragment in sorted(self.residuals)]
         return blake3(pack(plain)).digest()
 
     def apply(self, envelope: Envelope) -> None:
@@ -277,6 +279,8 @@ class ReferenceFold:
         self.versions[event.fragment] = event.version
         self.parameters[event.fragment] = event.parameters.digest
         self.momentum[event.fragment] = event.momentum.digest
+        if event.residual is not None:
+            self.residuals[event.fragment] = event.residual.digest
         del self.rounds[event.round]
 
     def _adopt(
@@ -303,7 +307,7 @@ class ReferenceFold:
         if offer.incarnation != learner.incarnation:
             return
         most = 1000
-        if self.rules == 2 and points > 0:
+        if self.rules >= 2 and points > 0:
             gap = min(8 * self.inner_steps, max(self.inner_steps, offer.inner_steps))
             if not learner.stretch or offer.learner_step >= learner.stretch[0] + gap:
                 learner.stretch = offer.learner_step, learner.points + 4

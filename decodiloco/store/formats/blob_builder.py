@@ -1,4 +1,4 @@
-"""Builds a blob of float32 tensors from pieces that several threads write in any order.
+"""Builds a blob of tensors from pieces that several threads write in any order.
 
 The header contains the digests of all chunks, so the payload is buffered until the last one is
 known. Each chunk is hashed as soon as it is complete.
@@ -18,7 +18,14 @@ from blake3 import blake3
 
 from decodiloco.store.blobs import LazyPart, LazyParts
 from decodiloco.store.byte_buffer import ByteBuffer, Bytes, allocate_buffer
-from decodiloco.store.formats.codecs import LOSSLESS
+from decodiloco.store.formats.codecs import (
+    LOSSLESS,
+    QUANTIZERS,
+    encoded_bytes,
+    encoded_view,
+    tensor_bytes,
+    tensor_codec,
+)
 from decodiloco.store.formats.header import CHUNK_BYTES, ITEM_BYTES, TensorEntry, lay_out
 from decodiloco.store.formats.tensors import Floats, PreparedBlob, build_header
 
@@ -43,13 +50,17 @@ class BlobBuilder:
     Hashing and file writes run in the background through `submit`.
     """
 
-    def __init__(self, shapes: Mapping[str, tuple[int, ...]], submit: Submit) -> None:
-        self._specs = [(name, _DTYPE, shapes[name]) for name in sorted(shapes)]
+    def __init__(
+        self, shapes: Mapping[str, tuple[int, ...]], submit: Submit, codec: str = LOSSLESS
+    ) -> None:
+        self._shapes = {name: shapes[name] for name in sorted(shapes)}
+        self._codec = codec
+        self._specs = [_spec(name, shape, codec) for name, shape in self._shapes.items()]
         entries = lay_out(self._specs)
         self._entries = {entry.name: entry for entry in entries}
         self._nbytes = nbytes = entries[-1].stop if entries else 0
         self._buffer = allocate_buffer(nbytes)
-        self._submit = submit if nbytes > CHUNK_BYTES else _run_now  # one chunk: nothing overlaps
+        self._submit = submit if nbytes > CHUNK_BYTES else run_now  # one chunk: nothing overlaps
         starts = range(0, nbytes, CHUNK_BYTES)
         self._missing_bytes = [min(CHUNK_BYTES, nbytes - start) for start in starts]
         self._digests: list[Future[bytes] | None] = [None for _ in starts]
@@ -58,13 +69,26 @@ class BlobBuilder:
         self._lock = Lock()
 
     def tensor(self, name: str) -> TensorWriter:
+        """A float32 tensor, to write in place."""
+        assert self._codec == LOSSLESS
         return TensorWriter(self, self._buffer, self._entries[name])
+
+    def encode(self, name: str, first: int, values: Floats) -> memoryview:
+        """Finalizes elements from `first` on, which starts a block. Returns their coded bytes."""
+        codec = tensor_codec(self._codec, self._shapes[name])
+        coded = encoded_view(values, codec)
+        start = self._entries[name].start + encoded_bytes(first, codec)
+        piece = self._buffer.reserve(start, start + coded.nbytes)
+        piece[:] = np.frombuffer(coded, np.uint8)
+        self.finalize(start, piece)
+        return coded
 
     def build(self) -> PreparedBlob:
         """Wait for the last digests and return the blob. All elements must be finalized."""
         assert not any(self._missing_bytes), "some elements were never finalized"
         chunks = tuple(digest.result() for digest in self._digests if digest is not None)
-        header, manifest = build_header(self._specs, chunks, LOSSLESS)
+        shapes = tuple(self._shapes.values()) if self._codec in QUANTIZERS else None
+        header, manifest = build_header(self._specs, chunks, self._codec, None, shapes)
         if self._buffer.is_in_memory:
             payload = self._buffer.view(0, self._nbytes)
             return PreparedBlob((header, payload) if self._nbytes else (header,), manifest)
@@ -139,7 +163,13 @@ class TensorWriter:
         return self._start_byte + element * _ITEM_BYTES
 
 
-def _run_now(work: Callable[[], T]) -> Future[T]:
+def _spec(name: str, shape: tuple[int, ...], codec: str) -> tuple[str, str, tuple[int, ...]]:
+    if codec in QUANTIZERS:
+        return name, "U8", (tensor_bytes(codec, shape),)
+    return name, _DTYPE if codec == LOSSLESS else "BF16", shape
+
+
+def run_now(work: Callable[[], T]) -> Future[T]:
     done: Future[T] = Future()
     done.set_result(work())
     return done
