@@ -288,7 +288,7 @@ class RunConfig(ConfigTable):
 
     @property
     def checkpoint_steps(self) -> int:
-        """Inner steps between two checkpoints of a learner."""
+        """The fewest inner steps between two checkpoints of a learner."""
         return self.training.checkpoint_steps or self.inner_steps
 
     @property
@@ -328,9 +328,21 @@ class HereConfig(ConfigTable):
         description="Endpoint of an S3 server other than AWS; `https://{bucket}.host` selects "
         "virtual-host addressing. Credentials come from botocore.",
     )
+    disk: str | None = Field(
+        None,
+        description="Folder on this machine for a learner's checkpoints and its copy of the merged "
+        "model. Default: `decodiloco` in `$XDG_CACHE_HOME` or `~/.cache`.",
+    )
     region: Name = Field("home", description="Region whose inbox this machine sends to.")
     id: Name | None = Field(None, description="Id of this learner or syncer (`--id`).")
     threads: int = Field(1, ge=1, le=1024, description="Threads of torch, or of a merger's merge.")
+    cache_mb: int = Field(
+        1000,
+        ge=0,
+        le=10**9,
+        description="Memory in which a syncer keeps the newest versions instead of reading them "
+        "back from the store. The whole model takes 10.5 bytes per parameter.",
+    )
     device: str = Field("cpu", description="Device of the built-in trainer.")
     parallel: Literal["ddp", "fsdp"] = Field(
         "ddp",

@@ -24,7 +24,8 @@ from decodiloco.merge.order import (
 )
 from decodiloco.merge.read_ahead import ReadAheadPool
 from decodiloco.merge.report import decode_report
-from decodiloco.store.blobs import BlobStore, read_small
+from decodiloco.merge.written_versions import WrittenVersions
+from decodiloco.store.blobs import BlobReader, BlobStore, read_small
 from decodiloco.store.formats.codecs import LOSSLESS
 from decodiloco.store.formats.tensors import Part, RangeReader, TensorBlob, open_tensors
 from decodiloco.store.keys import global_key, outer_key, report_key, residual_key
@@ -42,7 +43,7 @@ __all__ = [
 
 def merge_fragment(
     order: MergeOrder,
-    store: BlobStore,
+    store: BlobReader,
     threads: int = 1,
     sleep: Callable[[float], None] = time.sleep,
 ) -> MergedFragment | AbandonedMerge:
@@ -100,7 +101,9 @@ def _check_order(order: MergeOrder) -> None:
     assert (order.report is None) == (order.report_round is None)
 
 
-def _open_previous(order: MergeOrder, store: BlobStore, retrying: RetryingStore) -> PreviousVersion:
+def _open_previous(
+    order: MergeOrder, store: BlobReader, retrying: RetryingStore
+) -> PreviousVersion:
     run, fragment, version = order.run, order.fragment, order.version - 1
     parameters = open_tensors(
         retrying, global_key(run, fragment, version, order.parameters), order.parameters
@@ -205,14 +208,17 @@ def merge_and_store(
     store: BlobStore,
     threads: int = 1,
     sleep: Callable[[float], None] = time.sleep,
+    written: WrittenVersions | None = None,
 ) -> StoredMerge | AbandonedMerge:
     """Merge a fragment and store its new version. Raises what `merge_fragment` raises.
 
     This is idempotent: every call, on any machine, stores the same bytes under the same keys.
     """
-    result = merge_fragment(order, store, threads, sleep)
+    result = merge_fragment(order, written or store, threads, sleep)
     if not isinstance(result, MergedFragment):
         return result
-    for key, parts in result.blobs(order):
+    for key, parts in (blobs := result.blobs(order)):
         store.put(key, parts)
+    if written is not None:
+        written.keep(order.fragment, blobs)
     return result.to_stored()

@@ -29,23 +29,27 @@ LazyPart = tuple[int, Callable[[], Part]]
 SMALL_BYTES_MAX = 64 * 1024 * 1024
 
 
-class BlobStore(Protocol):
-    """Immutable blobs by key. Implemented by MemoryStore, LocalStore and S3Store."""
+class BlobReader(Protocol):
+    """The part of a store that reading takes."""
 
     url: str
     """The store's address for `open_store`, without credentials."""
+
+    def read(self, key: str, start: int, stop: int, bypass_cache: bool = False) -> Part:
+        """Exactly `stop - start` bytes; raises BlobMissing, or BlobCorrupt when it is shorter.
+
+        Set `bypass_cache` to retry a read whose bytes failed their digest check.
+        """
+
+
+class BlobStore(BlobReader, Protocol):
+    """Immutable blobs by key. Implemented by MemoryStore, LocalStore and S3Store."""
 
     def put(self, key: str, parts: Sequence[Part]) -> None:
         """Store the concatenated parts as one blob, atomically and durably.
 
         Putting an existing key does nothing. A key ends in its digest, so only the sizes are
         compared; a different size raises BlobCorrupt.
-        """
-
-    def read(self, key: str, start: int, stop: int, bypass_cache: bool = False) -> Part:
-        """Exactly `stop - start` bytes; raises BlobMissing, or BlobCorrupt when it is shorter.
-
-        Set `bypass_cache` to retry a read whose bytes failed their digest check.
         """
 
     def size(self, key: str) -> int | None:
@@ -120,6 +124,13 @@ class LazyParts(Sequence[Part]):
         return self._lazy[index][1]()
 
 
+class BackgroundParts(LazyParts):
+    """Parts whose loading may wait for more urgent uploads.
+
+    A store loads them in the calling thread only, and sends little between two loads.
+    """
+
+
 class JoinedParts:
     """A view of parts as one byte sequence. Lazy parts are loaded one at a time."""
 
@@ -138,13 +149,17 @@ class JoinedParts:
 
     def copy_range(self, start: int, stop: int) -> bytes:
         """Copy a range, loading only the parts that overlap it."""
+        return bytes(self.view_range(start, stop))
+
+    def view_range(self, start: int, stop: int) -> Part:
+        """Like `copy_range`, but a range within one part is not copied."""
         pieces = []
         index = bisect_right(self._starts, start) - 1
         while index < len(self._parts) and self._starts[index] < stop:
             view, origin = memoryview(self._parts[index]).cast("B"), self._starts[index]
             pieces.append(view[max(start - origin, 0) : stop - origin])
             index += 1
-        return b"".join(pieces)
+        return pieces[0] if len(pieces) == 1 else b"".join(pieces)
 
 
 def check_same_size(key: str, stored_bytes: int, put_bytes: int) -> None:
@@ -183,7 +198,7 @@ def put_small(store: BlobStore, key_of: Callable[[Manifest], str], payload: byte
     return manifest
 
 
-def read_small(store: BlobStore, key: str, manifest: Manifest) -> bytes:
+def read_small(store: BlobReader, key: str, manifest: Manifest) -> bytes:
     """Read a blob and verify it against its manifest. Raises BlobMissing or BlobCorrupt."""
     if manifest.bytes > SMALL_BYTES_MAX:
         raise BlobCorrupt(f"blob {key}: no small blob is as large as {manifest.bytes} bytes")

@@ -19,6 +19,7 @@ from decodiloco.health.waits import DenialLimit, Waits
 from decodiloco.merge.compute_slots import WAITING_JOBS_MAX, ComputeSlots
 from decodiloco.merge.fragment import merge_and_store
 from decodiloco.merge.model_digest import model_digest
+from decodiloco.merge.written_versions import WrittenVersions
 from decodiloco.protocol import draft_events
 from decodiloco.protocol.batches import EventDraft
 from decodiloco.protocol.commands import (
@@ -159,12 +160,14 @@ class CommandRunner:
         done: Callable[[str, EventDraft], None],
         mergers: MergerClient | None = None,
         waits: Waits | None = None,
+        cache_bytes: int = 0,
     ) -> None:
         self._backends = backends
         self._log = backends.host.logger("syncer")
         self._mergers = mergers
         self._waits = waits or Waits("syncer", backends.host)
         self._on_done = done
+        self._written = WrittenVersions(backends.store, cache_bytes)
         self._jobs: dict[str, asyncio.Task[None]] = {}
         self._slots = ComputeSlots(jobs, backends.host)
         self._pool = backends.host.executor(jobs + WAITING_JOBS_MAX, "merge")
@@ -274,7 +277,7 @@ class CommandRunner:
 
     def _run_in_thread(self, state: RunState, command: ComputeCommand) -> EventDraft:
         with self._slots as slots:
-            return execute(self._backends, state, command, slots.sleep_without_slot)
+            return execute(self._backends, state, command, slots.sleep_without_slot, self._written)
 
 
 def execute(
@@ -282,6 +285,7 @@ def execute(
     state: RunState,
     command: ComputeCommand,
     sleep: Callable[[float], None],
+    written: WrittenVersions | None = None,
 ) -> EventDraft:
     """Runs a command in this thread; its blobs are stored when it returns.
 
@@ -289,7 +293,9 @@ def execute(
     """
     match command:
         case MergeFragment():
-            return _merge(backends, state, command, sleep)
+            began, order = backends.host.monotonic(), merge_order(state, command.round)
+            result = merge_and_store(order, backends.store, sleep=sleep, written=written)
+            return draft_events.from_merge(command, result, backends.host.monotonic() - began)
         case StoreSnapshot():
             payload = encode_state(state)
             manifest = put_small(
@@ -301,14 +307,6 @@ def execute(
             return draft_events.while_pending(
                 command, draft_events.from_close(state.versions, digest)
             )
-
-
-def _merge(
-    backends: Backends, state: RunState, command: MergeFragment, sleep: Callable[[float], None]
-) -> EventDraft:
-    began = backends.host.monotonic()
-    result = merge_and_store(merge_order(state, command.round), backends.store, sleep=sleep)
-    return draft_events.from_merge(command, result, backends.host.monotonic() - began)
 
 
 def newest_tensors(backends: Backends, state: RunState) -> Iterator[tuple[str, np.ndarray]]:
