@@ -18,8 +18,11 @@ from blake3 import blake3
 from decodiloco.config import RunConfig
 from decodiloco.config.availability import Availability
 from decodiloco.errors import ConfigInvalid
+from decodiloco.merge.order import StoredMerge
+from decodiloco.merge.patch import RESIDUAL_CODEC
 from decodiloco.protocol.offer_gates import payload_bytes
-from decodiloco.store.formats.tensors import PreparedBlob
+from decodiloco.protocol.state import Round
+from decodiloco.store.formats.codecs import LOSSLESS
 from decodiloco.store.run.opening import Opening
 from replay.goodput.settings import Scenario
 from streams.manifest import Manifest
@@ -193,10 +196,24 @@ class PlaceholderManifests:
             bytes=2 * 4 * elements + HEADER_BYTES, digest=self.digest(label), codec="raw"
         )
 
-    def merged(self, round_number: int, fragment: int, version: int, kind: str) -> PreparedBlob:
-        """Parameters, momentum or report of a merge, without any bytes."""
-        codec = "msgpack" if kind == "report" else self._run.codecs.fragment
-        size = 4 * self._opening.layout.elements(fragment) if kind != "report" else 0
-        label = f"{kind} f{fragment} version {version} round {round_number}"
-        manifest = Manifest(bytes=size + HEADER_BYTES, digest=self.digest(label), codec=codec)
-        return PreparedBlob((), manifest)
+    def merged(self, round_: Round) -> StoredMerge:
+        """The merge of all offers of a round, with a patch and its residual if the run has them."""
+
+        def manifest(kind: str, codec: str) -> Manifest:
+            layout, fragment = self._opening.layout, round_.fragment
+            size = 0 if kind == "report" else payload_bytes(layout, fragment, codec)
+            label = f"{kind} f{fragment} version {round_.version} round {round_.number}"
+            return Manifest(bytes=size + HEADER_BYTES, digest=self.digest(label), codec=codec)
+
+        codec = self._run.codecs.fragment
+        return StoredMerge(
+            round_.offers,
+            (),
+            parameters=manifest("parameters", LOSSLESS),
+            momentum=manifest("momentum", LOSSLESS),
+            report=manifest("report", "msgpack"),
+            outer_gradient_norm=0.0,
+            doubted=(),
+            patch=None if codec == LOSSLESS else manifest("patch", codec),
+            residual=None if codec == LOSSLESS else manifest("residual", RESIDUAL_CODEC),
+        )

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from decodiloco.merge.order import StoredMerge
 from decodiloco.merge.self_test import self_test
 from decodiloco.protocol.admission import InvalidMessage
 from decodiloco.protocol.batches import EventDraft, TapeWriter, compose_batch
@@ -141,14 +140,7 @@ class SyntheticSyncer:
         self._context.scheduler.call_later(seconds, lambda: self._finish_merge(command))
 
     def _finish_merge(self, command: MergeFragment) -> None:
-        round_ = self.state.rounds[command.round]
-        manifests = [
-            self._context.manifests.merged(
-                round_.number, round_.fragment, round_.version, kind
-            ).manifest
-            for kind in ("parameters", "momentum", "report")
-        ]
-        merged = StoredMerge(round_.offers, (), manifests[0], manifests[1], manifests[2], 0.0, ())
+        merged = self._context.manifests.merged(self.state.rounds[command.round])
         self.write(from_merge(command, merged, self._context.cluster.merge_seconds))
 
     def _refuse(self, message: InboxMessage, verdict: InvalidMessage) -> None:

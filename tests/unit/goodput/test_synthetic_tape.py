@@ -13,13 +13,14 @@ from decodiloco.merge.model_digest import model_digest
 from decodiloco.training.gpt import build_gpt
 from replay.cli import app
 from replay.errors import Unwritable
-from replay.goodput.synthetic_cluster import SyntheticCluster
+from replay.goodput.synthetic_cluster import HEADER_BYTES, SyntheticCluster
 from replay.goodput.synthetic_tape import synthetic_records, write_synthetic
 from replay.progress import ignore_progress
 from replay.state.rebuild import opening_event, read_opening, state_at
 from replay.tape.source import find_source
 from replay.verify.verification import verify_run
 from streams.errors import Failure
+from streams.events import FragmentMerged
 from tests.support.invoke import invoke, invoke_json
 
 RUN = """
@@ -85,6 +86,16 @@ def test_the_folder_has_the_tape_and_the_real_initial_parameters(tmp_path, confi
     assert model_digest(opening.layout, parameters.items()) == model_digest(
         opening.layout, expected
     )
+
+
+def test_a_merge_names_a_patch_of_the_size_of_a_delta_and_its_residual(folder):
+    events = [envelope.event for envelope in find_source(folder).envelopes()]
+    merge = next(each for each in events if isinstance(each, FragmentMerged))
+    offer = events[merge.contributions[0] - 1]
+
+    assert (merge.patch.codec, merge.patch.bytes) == ("q4", offer.manifest.bytes)
+    assert (merge.parameters.codec, merge.residual.codec) == ("fp32", "bf16")
+    assert merge.parameters.bytes - HEADER_BYTES == 2 * (merge.residual.bytes - HEADER_BYTES)
 
 
 def test_the_commands_read_the_tape_and_report_it_as_synthetic(folder):
