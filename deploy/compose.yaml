@@ -28,10 +28,11 @@ x-role: &role
     nats-3: {condition: service_healthy}
     object-store: {condition: service_healthy}
 
-# Large merge results and checkpoints spill to a file, which must be on a disk.
+# Large merge results and checkpoints spill to a file, which must be on a disk. A restarted
+# learner finds its checkpoint and the merged model there too.
 x-spilling: &spilling
   <<: *role
-  environment: &scratch {TMPDIR: /var/tmp}
+  environment: &scratch {TMPDIR: /var/tmp, XDG_CACHE_HOME: /var/tmp}
   volumes: &merging ["./run.toml:/etc/decodiloco/run.toml:ro", "scratch:/var/tmp"]
 
 x-tool: &tool

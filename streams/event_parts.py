@@ -73,9 +73,13 @@ class Traffic(EventPart):
 class Moments(EventPart):
     """Where a joining learner took its optimizer moments from, and their age in merges.
 
-    `passed_over` lists better checkpoints that could not be used, best first.
+    `passed_over` lists better checkpoints that could not be used, best first. Where checkpoints
+    are kept on disks, `position` is that of the event that names the one used, and `place` says
+    where it was read.
     """
 
     source: Literal["own", "borrowed", "zero"]
     age_steps: Count
     passed_over: Annotated[tuple[PassedOver, ...], Field(max_length=8)] = ()
+    position: Count = 0
+    place: Literal["disk", "store"] | None = None

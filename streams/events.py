@@ -164,6 +164,27 @@ class CheckpointStored(EventBase):
     parts: Annotated[tuple[Manifest, ...], Field(max_length=PARTS_MAX)] = ()
 
 
+class CheckpointWritten(EventBase):
+    """A checkpoint is durable on the learner's own disk. Never written under rules 1 and 2.
+
+    Fields are as in CheckpointStored, which follows with the same manifests if the checkpoint is
+    uploaded too. `held` lists adoptions up to this step that no message has reported yet. With them
+    and `tokens_trained`, `replay retrain` recomputes the checkpoint without that disk.
+    """
+
+    kind = "checkpoint_written"
+    learner: Name
+    incarnation: Count
+    said: Count
+    learner_step: Count
+    tokens_trained: Count
+    step: Count
+    held: Annotated[tuple[Adoption, ...], Field(max_length=64)] = ()
+    residuals: Annotated[tuple[Count, ...], Field(max_length=KEPT_MAX)] = ()
+    manifest: Manifest
+    parts: Annotated[tuple[Manifest, ...], Field(max_length=PARTS_MAX)] = ()
+
+
 class RunOpened(EventBase):
     """The first event of a run. It names the stored opening: config, layout, first fragments."""
 
@@ -369,7 +390,9 @@ class RunClosed(EventBase):
     digest: Digest
 
 
-LearnerEvent = LearnerJoined | LearnerLeft | LearnerLost | DeltaOffered | DeltaRefused
+LearnerEvent = (
+    LearnerJoined | LearnerLeft | LearnerLost | DeltaOffered | DeltaRefused | CheckpointWritten
+)
 RunEvent = (
     RunOpened
     | RoundOpened
@@ -396,6 +419,7 @@ LearnerMessage = (
     | LearnerLeft
     | DeltaOffered
     | CheckpointStored
+    | CheckpointWritten
     | EvaluationReported
     | HardshipInjected
     | RetentionAsked
@@ -414,7 +438,14 @@ for _event in (EventBase, *EVENTS):
 def learner_of(event: Event) -> str | None:
     """The learner that an event concerns; None for events that the whole run needs."""
     match event:
-        case LearnerJoined() | LearnerLeft() | LearnerLost() | DeltaOffered() | DeltaRefused():
+        case (
+            LearnerJoined()
+            | LearnerLeft()
+            | LearnerLost()
+            | DeltaOffered()
+            | DeltaRefused()
+            | CheckpointWritten()
+        ):
             return event.learner
         case _:
             return None
@@ -425,5 +456,11 @@ def sender_of(message: LearnerMessage) -> str:
     match message:
         case EvaluationReported() | HardshipInjected() | RetentionAsked() | RunClosing():
             return message.speaker
-        case LearnerJoined() | LearnerLeft() | DeltaOffered() | CheckpointStored():
+        case (
+            LearnerJoined()
+            | LearnerLeft()
+            | DeltaOffered()
+            | CheckpointStored()
+            | CheckpointWritten()
+        ):
             return message.learner

@@ -7,8 +7,10 @@ tolerate the other's load. Tests that share a costly fixture belong in one `xdis
 from __future__ import annotations
 
 import os
+import shutil
 import signal
 import sys
+import tempfile
 
 import pytest
 from hypothesis import HealthCheck, settings
@@ -41,6 +43,8 @@ def pytest_configure(config: pytest.Config) -> None:
     os.environ.setdefault("OMP_NUM_THREADS", "1")
     os.environ["AWS_EC2_METADATA_DISABLED"] = "true"  # tests talk only to their own servers
     os.environ.pop("PYTHONDONTWRITEBYTECODE", None)  # or each child process compiles our packages
+    cache = os.environ["XDG_CACHE_HOME"] = tempfile.mkdtemp(prefix="cache-")  # learners' disks
+    config.add_cleanup(lambda: shutil.rmtree(cache, ignore_errors=True))
     if sys.platform == "linux" and not hasattr(config, "workerinput"):
         config.add_cleanup(start_watchdog())
 

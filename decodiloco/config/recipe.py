@@ -26,8 +26,7 @@ SHORT_RUN: Mapping[str, Any] = {
     # Half of both, so that a learner takes as many steps until `end.merges`.
     "fragments": FRAGMENTS // 2,
     "inner_steps": INNER_STEPS // 2,
-    # Their defaults follow H and P, and would double their cost.
-    "training.checkpoint_steps": INNER_STEPS,
+    # Its default follows P, and would double its cost.
     "training.evaluate_merges": FRAGMENTS,
 }
 

@@ -21,7 +21,6 @@ FITTED_KEYS = (
     "training.lr",
     "training.held_out_share",
     "training.evaluate_tokens",
-    "training.checkpoint_steps",
     "retention.keep_merges",
 )
 """The settings whose defaults depend on the model of `model.from`."""
@@ -154,7 +153,10 @@ class TrainingConfig(ConfigTable):
     warmup_share: Share = Field(0.1, description="Fraction of the run with warm-up.")
     clip: Positive = Field(1.0, description="Maximum gradient norm; larger ones are clipped.")
     checkpoint_steps: WholePositive | None = Field(
-        None, description="Inner steps between two checkpoints of a learner; default H." + _FITTED
+        None,
+        description="Upload a checkpoint to the store every so many inner steps. Left out, a "
+        "learner writes checkpoints to `here.disk`, and uploads one only within a tenth of its "
+        "deltas' bytes.",
     )
     evaluate_merges: WholePositive | None = Field(
         None, description="Merges between two evaluations; default P."

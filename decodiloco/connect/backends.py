@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import os
+import tempfile
 from collections.abc import Mapping
 from dataclasses import dataclass, field
+from pathlib import Path
 from typing import Protocol
 
 from decodiloco.config import Config
@@ -27,7 +30,10 @@ class Closable(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class Backends:
-    """The open backends of a run, real or in memory. Without `calls`, no merger is used."""
+    """The open backends of a run, real or in memory.
+
+    Without `calls`, no merger is used. `disk` replaces a learner's folder below `here.disk`.
+    """
 
     tape: Tape
     inboxes: Mapping[str, Inbox]
@@ -36,12 +42,22 @@ class Backends:
     calls: Calls | None = None
     connections: tuple[Closable, ...] = field(default=())
     host: Host = REAL_HOST
+    disk: BlobStore | None = None
 
     async def close(self) -> None:
         """Closes the connections and the store; stored data is not affected."""
         for connection in self.connections:
             await connection.close()
         await asyncio.to_thread(self.store.close)
+
+
+def disk_folder(config: Config) -> Path:
+    """`here.disk`, else decodiloco/ in the user's cache folder, or in TMPDIR without a home."""
+    if config.here.disk:
+        return Path(os.path.expanduser(config.here.disk)).absolute()  # noqa: PTH111  # never raises
+    caches = (os.environ.get("XDG_CACHE_HOME", ""), os.path.expanduser("~/.cache"))  # noqa: PTH111
+    cache = next((each for each in caches if Path(each).is_absolute()), None)
+    return Path(cache or tempfile.gettempdir(), "decodiloco")
 
 
 def check_backends(config: Config) -> None:

@@ -95,7 +95,7 @@ class RunActivity:
                 learner = self._see(event.learner, event.reason.replace("silent", "lost"))
                 learner.seen_seconds = self.time_seconds - event.silent_seconds
                 learner.why = sanitize(event.why)
-            case events.CheckpointStored():
+            case events.CheckpointStored() | events.CheckpointWritten():
                 self._see(event.learner, "live")
             case events.DeltaRefused():
                 self._refuse(event.learner, event.reason)

@@ -24,14 +24,28 @@ from threading import Lock
 
 from decodiloco.fragments.schedule import pace_steps, rounds_ahead
 from decodiloco.learner.checkpoint.format import RawArrays
-from decodiloco.learner.jobs import CheckpointJob, FetchJob, Job, OfferJob, Result, StoredDelta
+from decodiloco.learner.disk import Disk
+from decodiloco.learner.jobs import (
+    CheckpointJob,
+    FetchedVersion,
+    FetchJob,
+    Job,
+    OfferJob,
+    PruneJob,
+    Result,
+    StoredDelta,
+    UploadJob,
+    WriteJob,
+    WrittenCheckpoint,
+)
+from decodiloco.learner.machine import checkpoints, residuals
 from decodiloco.learner.machine import fold as machine
 from decodiloco.learner.machine import local_events as local
-from decodiloco.learner.machine import residuals
 from decodiloco.learner.machine.commands import (
     background_commands,
     boundary_commands,
     copies_in_use,
+    fetch_newest,
 )
 from decodiloco.learner.machine.error_feedback import (
     CodedResidual,
@@ -53,10 +67,13 @@ from decodiloco.learner.machine.state import (
     OfferDelta,
     RunClock,
     StoreCheckpoint,
+    UploadCheckpoint,
 )
 from decodiloco.learner.tensors.host_copies import Arrays, HostCopy
 from decodiloco.learner.tensors.model import Handle, LearnerTensors
 from decodiloco.merge.model_digest import model_digest
+from decodiloco.process.host import REAL_HOST
+from decodiloco.store.backends.memory import MemoryStore
 from decodiloco.store.blobs import BlobStore
 from streams.envelope import Envelope
 from streams.event_parts import Moments
@@ -66,9 +83,13 @@ RESIDUALS_BESIDE_PARTS_MAX = 1400  # more do not fit into one message with the p
 
 
 class LearnerCore:
-    """One incarnation of a learner: its state, and the tensors that it trains."""
+    """One incarnation of a learner: its state, and the tensors that it trains.
 
-    def __init__(self, learner: str, tensors: LearnerTensors) -> None:
+    Without a `disk` it gets an empty one in memory.
+    """
+
+    def __init__(self, learner: str, tensors: LearnerTensors, disk: Disk | None = None) -> None:
+        self.disk = disk or Disk(MemoryStore("disk"), REAL_HOST.logger("learner"))
         self.state: LearnerState = machine.begin(tensors.opening, learner)
         self.run = tensors.opening.run
         self.layout = tensors.opening.layout
@@ -76,7 +97,7 @@ class LearnerCore:
         self._lock = Lock()
         self._copies: dict[int, Handle[HostCopy]] = {}
         self._fetched: dict[int, tuple[FetchVersion, Handle[Arrays]]] = {}
-        self._captured: list[CheckpointJob] = []
+        self._captured: list[CheckpointJob | WriteJob] = []
         self._residuals = ResidualStore()
 
     def fold(self, event: Envelope | local.LocalEvent) -> LearnerState:
@@ -107,9 +128,11 @@ class LearnerCore:
         """Lets a leaving learner send its next message before the tape has this one."""
         self.fold(local.InFlightReleased())
 
-    def request_leave(self, reason: LeaveReason, digest: bytes = b"") -> None:
+    def request_leave(
+        self, reason: LeaveReason, digest: bytes = b"", checkpoint_seconds: float = 0.0
+    ) -> None:
         """Makes `LearnerLeft` the last message, after those queued and a checkpoint under way."""
-        self.fold(local.LeaveRequested(Leaving(reason, digest)))
+        self.fold(local.LeaveRequested(Leaving(reason, digest, checkpoint_seconds)))
 
     def give_up_checkpoint(self) -> None:
         """Lets `LearnerLeft` be sent before the checkpoint under way is stored."""
@@ -120,10 +143,7 @@ class LearnerCore:
     def newest_fetch_jobs(self) -> list[FetchJob]:
         """For each fragment, a job that downloads its newest version."""
         return [
-            FetchJob(
-                self.tensors,
-                FetchVersion(index, fragment.newest, fragment.manifest, fragment.clock),
-            )
+            FetchJob(self.tensors, fetch_newest(index, fragment), self.disk)
             for index, fragment in enumerate(self.state.fragments)
         ]
 
@@ -133,11 +153,12 @@ class LearnerCore:
         self.write_fetched(jobs, [job.run_on(store) for job in jobs], nonce)
 
     def write_fetched(
-        self, jobs: list[FetchJob], results: list[Handle[Arrays]], nonce: bytes
+        self, jobs: list[FetchJob], results: list[FetchedVersion], nonce: bytes
     ) -> None:
         """Writes one version of each fragment into the model: the first anchors."""
-        for job, arrays in zip(jobs, results, strict=True):
-            self.tensors.adopt(job.command.fragment, arrays, None, overwrite=True)
+        for job, result in zip(jobs, results, strict=True):
+            self.tensors.adopt(job.command.fragment, result.arrays, None, overwrite=True)
+            self.fold(local.Downloaded(result.patch_bytes, result.version_bytes))
         versions = tuple(job.command.version for job in jobs)
         self.fold(local.ModelLoaded(versions, nonce, _newest_clock(job.command for job in jobs)))
 
@@ -225,17 +246,28 @@ class LearnerCore:
                 started: local.LocalEvent
                 if isinstance(command, FetchVersion):
                     started = local.FetchStarted(command.fragment, command.version)
-                    jobs.append(FetchJob(self.tensors, command))
+                    jobs.append(FetchJob(self.tensors, command, self.disk))
                     self._drop_spent_copy(command.fragment)
                 else:
                     started = local.OfferStarted(command.round, command.copy)
                     jobs.append(self._offer_job(command))
                 self.state = machine.fold(self.state, started)
+            for task in tuple(checkpoints.disk_commands(self.state)):
+                if isinstance(task, UploadCheckpoint):
+                    started = local.CheckpointUploadStarted(task.checkpoint)
+                    jobs.append(UploadJob(self.tensors, task.checkpoint, self.disk))
+                else:
+                    started = local.DiskPruned(task.kept)
+                    jobs.append(PruneJob(self.tensors, task.kept, self.disk))
+                self.state = machine.fold(self.state, started)
             return jobs
 
     def has_jobs(self) -> bool:
         """Whether `take_jobs` would return any."""
-        return bool((self._captured and not self.state.ended_by) or background_commands(self.state))
+        state = self.state
+        if self._captured and not state.ended_by:
+            return True
+        return bool(background_commands(state)) or any(checkpoints.disk_commands(state))
 
     def is_wanted(self, job: Job) -> bool:
         """Whether a job's result is still of use."""
@@ -246,15 +278,18 @@ class LearnerCore:
             return job.command.copy in state.making
         if isinstance(job, FetchJob):
             return state.fragments[job.command.fragment].newest == job.command.version
+        if isinstance(job, UploadJob) and state.disk.uploading != job.checkpoint:
+            return False
         return not state.closed
 
     def complete_job(self, job: Job, result: Result, seconds: float) -> None:
         """Reports a job's result, and the seconds from its start until the result was durable."""
         if isinstance(job, FetchJob):
-            assert isinstance(result, Handle)
+            assert isinstance(result, FetchedVersion)
             command = job.command
+            self.fold(local.Downloaded(result.patch_bytes, result.version_bytes))
             with self._lock:
-                self._fetched[command.fragment] = command, result
+                self._fetched[command.fragment] = command, result.arrays
                 fetched = local.FetchCompleted(command.fragment, command.version, seconds)
                 self.state = machine.fold(self.state, fetched)
         elif isinstance(job, OfferJob):
@@ -263,8 +298,15 @@ class LearnerCore:
             self.fold(
                 local.OfferStored(job.command.round, job.command.copy, result.manifest, seconds)
             )
-        else:
-            assert isinstance(result, tuple)
+        elif isinstance(job, WriteJob):
+            assert isinstance(result, WrittenCheckpoint)
+            self.fold(
+                local.CheckpointKept(result.record, job.tokens_trained, result.is_durable, seconds)
+            )
+        elif isinstance(job, UploadJob):
+            self.fold(local.CheckpointUploadEnded(job.checkpoint, True))
+        elif isinstance(job, CheckpointJob):
+            assert isinstance(result, tuple) and result
             self.fold(
                 local.CheckpointSaved(
                     job.learner_step, job.step, result[0], job.residuals, result[1:]
@@ -277,7 +319,9 @@ class LearnerCore:
             self.fold(local.FetchFailed(job.command.fragment, job.command.version))
         elif isinstance(job, OfferJob):
             self.fold(local.OfferFailed(job.command.round, job.command.copy))
-        else:
+        elif isinstance(job, UploadJob):
+            self.fold(local.CheckpointUploadEnded(job.checkpoint, False))
+        elif not isinstance(job, PruneJob):
             self.fold(local.CheckpointFailed())
 
     def run_jobs(self, store: BlobStore) -> None:
@@ -334,16 +378,18 @@ class LearnerCore:
                 held = held[-RESIDUALS_BESIDE_PARTS_MAX:]
             positions = tuple(residual.position for residual in held)
             coded = dict(zip(positions, self._residuals.get(held), strict=True))
+            job = CheckpointJob(
+                tensors=self.tensors,
+                learner=state.learner,
+                learner_step=state.learner_step,
+                step=state.step,
+                captured=captured,
+                extra=residuals_to_arrays(coded),
+                residuals=positions,
+            )
+            uses_disk = checkpoints.uses_disk(state)
             self._captured.append(
-                CheckpointJob(
-                    tensors=self.tensors,
-                    learner=state.learner,
-                    learner_step=state.learner_step,
-                    step=state.step,
-                    captured=captured,
-                    extra=residuals_to_arrays(coded),
-                    residuals=positions,
-                )
+                WriteJob(job, state.tokens_trained, self.disk) if uses_disk else job
             )
             self.state = machine.fold(state, local.CheckpointCaptured(state.learner_step))
 

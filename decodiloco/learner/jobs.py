@@ -5,17 +5,23 @@ A job does not touch the state machine. `LearnerCore` creates jobs and takes the
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass
+from functools import partial
 from typing import Any
 
+from decodiloco.learner.blob_copies import checked_parts
 from decodiloco.learner.checkpoint.format import RawArrays
 from decodiloco.learner.checkpoint.inner_state import CapturedState, LoadedState
+from decodiloco.learner.disk import Disk
 from decodiloco.learner.machine.error_feedback import CodedResidual
 from decodiloco.learner.machine.state import CheckpointRecord, FetchVersion, OfferDelta
 from decodiloco.learner.tensors.host_copies import Arrays, HostCopy
 from decodiloco.learner.tensors.model import Handle, LearnerTensors
-from decodiloco.store.blobs import BlobStore
-from decodiloco.store.keys import checkpoint_key, delta_key, global_key
+from decodiloco.learner.versions import VersionFetch
+from decodiloco.store.blobs import BackgroundParts, BlobStore, Part
+from decodiloco.store.formats.codecs import LOSSLESS
+from decodiloco.store.keys import checkpoint_key, delta_key
 from streams.manifest import Manifest
 
 
@@ -61,24 +67,35 @@ class OfferJob:
 
 
 @dataclass(frozen=True, slots=True)
+class FetchedVersion:
+    """A version's tensors, and the bytes that were downloaded for it."""
+
+    arrays: Handle[Arrays]
+    patch_bytes: int
+    version_bytes: int
+
+
+@dataclass(frozen=True, slots=True)
 class FetchJob:
-    """Fetch a merged version of a fragment."""
+    """Fetch a merged version of a fragment; through the disk, if the run has patches."""
 
     tensors: LearnerTensors
     command: FetchVersion
+    disk: Disk
 
     @property
     def description(self) -> str:
         """The job as named in logs and errors."""
         return f"fetching version {self.command.version} of fragment {self.command.fragment}"
 
-    def run_on(self, store: BlobStore) -> Handle[Arrays]:
+    def run_on(self, store: BlobStore) -> FetchedVersion:
         """The version's tensors, checked against their digests."""
-        command = self.command
-        key = global_key(
-            self.tensors.opening.run.name, command.fragment, command.version, command.manifest
-        )
-        return self.tensors.fetch(store, key, command.manifest)
+        run = self.tensors.opening.run
+        fetch = VersionFetch(run.name, self.command, store)
+        read = partial(self.tensors.fetch, key=fetch.key, manifest=self.command.manifest)
+        has_patches = run.codecs.fragment != LOSSLESS
+        arrays = fetch.through_disk(self.disk, read) if has_patches else fetch.from_store(read)
+        return FetchedVersion(arrays, fetch.patch_bytes, fetch.version_bytes)
 
 
 @dataclass(frozen=True, slots=True)
@@ -109,12 +126,82 @@ class CheckpointJob:
 
 
 @dataclass(frozen=True, slots=True)
+class WriteJob:
+    """Write a checkpoint to the disk instead. Jobs of the disk must run one after another."""
+
+    checkpoint: CheckpointJob
+    tokens_trained: int
+    disk: Disk
+
+    def run_on(self, store: BlobStore) -> WrittenCheckpoint:
+        """Does not use the store."""
+        job = self.checkpoint
+        (first, *parts), is_durable = job.tensors.write_checkpoint(
+            self.disk, job.captured, job.learner, job.learner_step, job.extra
+        )
+        record = CheckpointRecord(
+            job.learner, job.learner_step, job.step, first, job.residuals, tuple(parts)
+        )
+        return WrittenCheckpoint(record, is_durable)
+
+
+@dataclass(frozen=True, slots=True)
+class WrittenCheckpoint:
+    """Unless `is_durable`, a disk did not take its part, which the process holds instead."""
+
+    record: CheckpointRecord
+    is_durable: bool
+
+
+@dataclass(frozen=True, slots=True)
+class PruneJob:
+    """Delete all checkpoints but these from the disk."""
+
+    tensors: LearnerTensors
+    kept: tuple[CheckpointRecord, ...]
+    disk: Disk
+
+    def run_on(self, store: BlobStore) -> tuple[()]:
+        """Does not use the store."""
+        keys = [key for record in self.kept for key, _ in _blobs_of(self.tensors, record)]
+        self.tensors.prune_disks(self.disk, keys)
+        return ()
+
+
+@dataclass(frozen=True, slots=True)
+class UploadJob:
+    """Copy a checkpoint from the disks of all ranks to the store."""
+
+    tensors: LearnerTensors
+    checkpoint: CheckpointRecord
+    disk: Disk
+
+    @property
+    def description(self) -> str:
+        """The job as named in logs and errors."""
+        return f"uploading the checkpoint of step {self.checkpoint.learner_step}"
+
+    def run_on(self, store: BlobStore, pause: Callable[[], None] = lambda: None) -> tuple[()]:
+        """Calls `pause` before each part, which may block, or raise to end the upload."""
+
+        def load(read: Callable[[], Part]) -> Part:
+            pause()
+            return read()
+
+        for rank, (key, manifest) in enumerate(_blobs_of(self.tensors, self.checkpoint)):
+            parts = checked_parts(self.tensors.disk_of(self.disk, rank), key, manifest)
+            store.put(key, BackgroundParts([(size, partial(load, read)) for size, read in parts]))
+        return ()
+
+
+@dataclass(frozen=True, slots=True)
 class FetchCheckpointJob:
-    """Fetch a checkpoint that the tape names, to take moments from."""
+    """Fetch a checkpoint that the tape names, to take moments from; from `disk` if given."""
 
     tensors: LearnerTensors
     checkpoint: CheckpointRecord
     is_own: bool
+    disk: Disk | None = None
 
     @property
     def description(self) -> str:
@@ -124,13 +211,17 @@ class FetchCheckpointJob:
 
     def run_on(self, store: BlobStore) -> Handle[LoadedState]:
         """The checkpoint, checked against its digests and the optimizers."""
-        run, stored = self.tensors.opening.run.name, self.checkpoint
-        blobs = [
-            (checkpoint_key(run, stored.learner, stored.learner_step, manifest), manifest)
-            for manifest in (stored.manifest, *stored.parts)
-        ]
-        return self.tensors.read_checkpoint(store, blobs, self.is_own)
+        blobs = _blobs_of(self.tensors, self.checkpoint)
+        if self.disk is None:
+            return self.tensors.read_checkpoint(store, blobs, self.is_own)
+        return self.tensors.read_written(self.disk, blobs)
 
 
-Job = OfferJob | FetchJob | CheckpointJob
-Result = StoredDelta | tuple[Manifest, ...] | Handle[Any]
+def _blobs_of(tensors: LearnerTensors, record: CheckpointRecord) -> list[tuple[str, Manifest]]:
+    key_of = partial(checkpoint_key, tensors.opening.run.name, record.learner, record.learner_step)
+    return [(key_of(manifest), manifest) for manifest in (record.manifest, *record.parts)]
+
+
+StoreJob = OfferJob | FetchJob | CheckpointJob
+Job = StoreJob | WriteJob | PruneJob | UploadJob
+Result = StoredDelta | FetchedVersion | WrittenCheckpoint | tuple[Manifest, ...] | Handle[Any]

@@ -5,6 +5,7 @@ from __future__ import annotations
 import platform
 from collections.abc import Callable
 from pathlib import Path
+from typing import Literal
 
 import torch
 
@@ -20,12 +21,14 @@ from decodiloco.errors import (
 from decodiloco.learner.checkpoint.inner_state import LoadedState
 from decodiloco.learner.core import LearnerCore
 from decodiloco.learner.jobs import FetchCheckpointJob
+from decodiloco.learner.machine.checkpoints import uses_disk
+from decodiloco.learner.machine.local_events import Downloaded
 from decodiloco.learner.machine.state import CheckpointRecord, LearnerState
 from decodiloco.learner.tensors.model import Handle
 from decodiloco.store.blobs import BlobStore
 from decodiloco.store.run import stored_opening
 from decodiloco.store.run.opening import Opening
-from streams.errors import AskedWrongly, Corrupt
+from streams.errors import AskedWrongly, Corrupt, Failure
 from streams.event_parts import Moments, PassedOver
 from streams.events import RunOpened
 
@@ -43,15 +46,15 @@ def as_config(config: Path | str | Config) -> Config:
     return config if isinstance(config, Config) else load_config(config)
 
 
-async def read_run_opened(backends: Backends) -> RunOpened | None:
-    """The event that opened this run; None on an empty tape."""
+async def read_run_opened(backends: Backends) -> tuple[RunOpened | None, bytes]:
+    """The event that opened this run and the digest of its record; None on an empty tape."""
     records = await backends.tape.read(0, 1)
     if not records:
-        return None
+        return None, b""
     event = records[0].event
     if not isinstance(event, RunOpened):
         raise Corrupt(f"run {backends.tape.run}: its tape begins with {event.kind}")
-    return event
+    return event, records[0].digest
 
 
 def read_opening(store: BlobStore, run: RunConfig, opened: RunOpened | None) -> Opening:
@@ -74,51 +77,66 @@ def read_opening(store: BlobStore, run: RunConfig, opened: RunOpened | None) -> 
 def checkpoint_candidates(state: LearnerState) -> list[tuple[CheckpointRecord, Moments]]:
     """Checkpoints to restore moments from, best first.
 
-    The learner's own, then those of others that are at most H merges old, by age and then id.
+    The learner's own, then those of others, by age and then id. Of its own, the one on its disk is
+    first unless the store has a newer one. Where every checkpoint goes to the store, those of
+    others must be at most H merges old.
     """
-    own = state.checkpoints.get(state.learner)
-    found: list[tuple[CheckpointRecord, Moments]] = []
-    if own is not None:
-        age_steps = max(0, state.step - own.step)
-        found.append((own, Moments(source="own", age_steps=age_steps)))
-    others = [state.checkpoints[name] for name in sorted(state.checkpoints)]
-    for stored in sorted(others, key=lambda stored: -stored.step):
-        age_steps = max(0, state.step - stored.step)
-        if stored.learner != state.learner and age_steps <= state.opening.run.inner_steps:
-            found.append((stored, Moments(source="borrowed", age_steps=age_steps)))
-    return found
+
+    def describe(record: CheckpointRecord, place: Literal["disk", "store"]) -> Moments:
+        return Moments(
+            source="own" if record.learner == state.learner else "borrowed",
+            age_steps=max(0, state.step - record.step),
+            position=record.position if uses_disk(state) else 0,
+            place=place if uses_disk(state) else None,
+        )
+
+    stored = [state.checkpoints[name] for name in sorted(state.checkpoints)]
+    found = [(record, describe(record, "store")) for record in stored]
+    if state.disk.recorded is not None:
+        found.insert(0, (state.disk.recorded, describe(state.disk.recorded, "disk")))
+    own = [entry for entry in found if entry[1].source == "own"]
+    age_max = state.step if uses_disk(state) else state.opening.run.inner_steps
+    others = [entry for entry in found if entry not in own and entry[1].age_steps <= age_max]
+    own.sort(key=lambda entry: (-entry[0].step, -entry[0].learner_step))
+    return own + sorted(others, key=lambda entry: -entry[0].step)
 
 
 def load_moments(core: LearnerCore, run_job: RunJob) -> Moments:
     """Restores the best usable checkpoint and returns its description for `LearnerJoined`.
 
     Skips checkpoints that are missing, corrupt, denied or of another optimizer or model. After
-    `PASSED_OVER_MAX` of them the optimizer starts with fresh state.
+    `PASSED_OVER_MAX` of them in the store, the optimizer starts with fresh state.
     """
     passed: list[PassedOver] = []
-    for stored, found in checkpoint_candidates(core.state)[:PASSED_OVER_MAX]:
-        why = _try_restore(
-            core, FetchCheckpointJob(core.tensors, stored, found.source == "own"), run_job
-        )
-        if not why:
+    tries_max = PASSED_OVER_MAX + (core.state.disk.recorded is not None)
+    for record, found in checkpoint_candidates(core.state)[:tries_max]:
+        disk = core.disk if found.place == "disk" else None
+        job = FetchCheckpointJob(core.tensors, record, found.source == "own", disk)
+        error = _try_restore(core, job, run_job)
+        if error is None:
             return found.model_copy(update={"passed_over": tuple(passed)})
+        if disk is not None:
+            disk.report_loss(error)
+        reason = str(error)[:200]
         passed.append(
-            PassedOver(learner=stored.learner, learner_step=stored.learner_step, reason=why[:200])
+            PassedOver(learner=record.learner, learner_step=record.learner_step, reason=reason)
         )
     core.restore_residuals({})
-    return Moments(source="zero", age_steps=0, passed_over=tuple(passed))
+    return Moments(source="zero", age_steps=0, passed_over=tuple(passed[-PASSED_OVER_MAX:]))
 
 
-def _try_restore(core: LearnerCore, job: FetchCheckpointJob, run_job: RunJob) -> str:
-    """Returns "" on success. Otherwise returns the reason and leaves the optimizer unchanged."""
+def _try_restore(core: LearnerCore, job: FetchCheckpointJob, run_job: RunJob) -> Failure | None:
+    """Returns None on success. Otherwise returns the error and leaves the optimizer unchanged."""
     try:
         loaded = run_job(job)
+        if job.disk is None:
+            core.fold(Downloaded(checkpoint_bytes=job.checkpoint.bytes))
         found = core.read_residuals(job.checkpoint, loaded.value.extra) if job.is_own else {}
         core.tensors.restore(loaded)
     except (BlobMissing, BlobCorrupt, StoreDenied) as error:
-        return str(error)
+        return error.with_traceback(None)  # its frames hold the tensors
     core.restore_residuals(found)
-    return ""
+    return None
 
 
 def fingerprint(device: torch.device, ranks: int = 1) -> str:

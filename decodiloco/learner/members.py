@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
+from functools import partial
 from typing import Any
 
 from torch.optim import Optimizer
@@ -15,6 +16,7 @@ from torch.optim import Optimizer
 from decodiloco.config import Config
 from decodiloco.config.times import LEAVE_SECONDS_MAX, RANK_LOAD_SECONDS_MAX
 from decodiloco.connect.backends import Backends
+from decodiloco.learner.disk import open_disk
 from decodiloco.learner.machine.state import LeaveReason
 from decodiloco.learner.membership import Member, Membership, SessionView, StepReport
 from decodiloco.learner.ranks.failures import restart_warning
@@ -134,7 +136,9 @@ class PeerMember:
         )
         self._steps = _StepCounter(model.optimizers[0])
         try:
-            self._tensors = PeerTensors(model, wire, self._store)
+            self._tensors = PeerTensors(
+                model, wire, self._store, partial(open_disk, config, places)
+            )
             self._follow()
         except BaseException:
             self._release()
@@ -164,6 +168,8 @@ class PeerMember:
         if self.view.has_ended:
             self._wire.finish()
             self._release()
+        if self.view.is_finished and self._tensors.disk is not None:
+            self._tensors.disk.remove(self._tensors.local.opening.run.name)
 
     @contextmanager
     def _collective(self, call: str, seconds_max: float) -> Iterator[None]:

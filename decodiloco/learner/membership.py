@@ -9,6 +9,8 @@ from typing import NamedTuple, Protocol
 
 from decodiloco.config.times import LEAVE_RECORDED_SECONDS_MAX, LEAVE_SECONDS_MAX
 from decodiloco.errors import Disagreement, LifeEnded, ModelUnfit, Orphaned, Quarantined
+from decodiloco.learner.machine import checkpoints
+from decodiloco.learner.machine.local_events import CaptureTimed
 from decodiloco.learner.machine.state import LearnerState, LeaveReason
 from decodiloco.learner.runtime import LearnerRuntime
 from decodiloco.learner.tensors.model import LearnerTensors
@@ -93,7 +95,7 @@ class Membership:
         self._check()
         self._leave_reason = self._leave_reason or report.leave
         now_seconds = self._runtime.host.monotonic()
-        healed_step = self._core.state.healed_step
+        before = self._core.state
         self._core.step(
             tokens=report.tokens,
             loss=report.loss,
@@ -101,7 +103,9 @@ class Membership:
             step_seconds=now_seconds - self._stepped_seconds,
             since_seconds=max(0.0, now_seconds - self._runtime.round_opened_seconds),
         )
-        if self._core.state.healed_step != healed_step:
+        if self._core.state.checkpointed_step != before.checkpointed_step:
+            self._core.fold(CaptureTimed(self._runtime.host.monotonic() - now_seconds))
+        if self._core.state.healed_step != before.healed_step:
             self._runtime.log_warning(
                 "parameters were overwritten with the run's and the optimizer was reset, because a "
                 "delta was unfit; `replay show --learner` has the reason"
@@ -201,6 +205,8 @@ class Membership:
         self._ended = True
         self._finished = finished
         self._runtime.close()
+        if finished:
+            self._core.disk.remove(self._core.run.name)
 
 
 # Leaves a run before it ends: stores a checkpoint and sends `LearnerLeft` within a time limit.
@@ -226,13 +232,17 @@ def leave_run(
 
     if checkpoint:
         core.checkpoint()
-    else:
+    spent_seconds = runtime.host.monotonic() - (deadline_seconds - seconds)
+    checkpoint_seconds = CHECKPOINT_SHARE * seconds - spent_seconds if checkpoint else 0.0
+    core.request_leave(reason, checkpoint_seconds=checkpoint_seconds)
+    if not checkpoint:
         core.give_up_checkpoint()
-    core.request_leave(reason)
     runtime.notify()
     is_stored = False
     with suppress(Failure):  # a background failure is logged or raised elsewhere
-        is_stored = runtime.wait(lambda: not core.state.checkpointing, CHECKPOINT_SHARE * seconds)
+        is_stored = runtime.wait(
+            lambda: not checkpoints.is_under_way(core.state), CHECKPOINT_SHARE * seconds
+        )
         if not is_stored:
             core.give_up_checkpoint()
             runtime.notify()
@@ -249,7 +259,11 @@ def _checkpoint_status(state: LearnerState, is_stored: bool) -> str:
         return "it had no inner state to store since it joined"
     newest = state.checkpoints.get(state.learner)
     recorded_step = newest.learner_step if newest is not None else 0
-    if not is_stored:
+    written = state.disk.newest
+    if written is not None and not state.disk.has_failed and recorded_step != written.learner_step:
+        where = "on the tape" if state.disk.recorded == written else "not on the tape yet"
+        return f"its checkpoint of step {written.learner_step} is on its disk, and {where}"
+    if not is_stored or (state.disk.has_failed and recorded_step != state.checkpointed_step):
         return f"its inner state of step {state.learner_step} could not be stored"
     if recorded_step == state.checkpointed_step:
         return f"its checkpoint of step {recorded_step} is on the tape"

@@ -26,8 +26,8 @@ from decodiloco.health.waits import retry_denied
 from decodiloco.learner import joining
 from decodiloco.learner.checkpoint.inner_state import LoadedState
 from decodiloco.learner.core import LearnerCore
-from decodiloco.learner.jobs import FetchCheckpointJob, FetchJob
-from decodiloco.learner.tensors.host_copies import Arrays
+from decodiloco.learner.disk import Disk, disk_name, open_disk
+from decodiloco.learner.jobs import FetchCheckpointJob, FetchedVersion, FetchJob
 from decodiloco.learner.tensors.model import Handle, LearnerTensors
 from decodiloco.learner.transport import Transport
 from decodiloco.learner.wait_log import WaitLog
@@ -66,7 +66,7 @@ class LearnerRuntime:
             backends = self._own_backends = self._await_startup("backends", self._start(connecting))
         checking = retry_denied(lambda: check_tape(backends), self.host.logger("learner"))
         self._await_startup("store", self._start(checking))
-        opened = self._await_startup("tape", self._start(joining.read_run_opened(backends)))
+        opened, digest = self._await_startup("tape", self._start(joining.read_run_opened(backends)))
         executor = self.host.daemon_executor(1, "decodiloco-opening")
         try:
             reading = executor.submit(
@@ -76,7 +76,8 @@ class LearnerRuntime:
         finally:
             executor.shutdown()
         self._config = resolve_config(self._config, opening.run)
-        self._join(open_tensors(opening), backends)
+        disk = open_disk(self._config, backends, disk_name(opening.run.name, digest, self._learner))
+        self._join(open_tensors(opening), backends, disk)
 
     def notify(self) -> None:
         """Wakes the network thread after the training thread has changed the state."""
@@ -147,11 +148,11 @@ class LearnerRuntime:
         self._waits.end(what)
         return future.result()
 
-    def _join(self, tensors: LearnerTensors, backends: Backends) -> None:
+    def _join(self, tensors: LearnerTensors, backends: Backends, disk: Disk) -> None:
         region = self._config.here.region
         if region not in backends.inboxes:
             raise ConfigInvalid(f"run {self._config.run.name} has no region {region!r}")
-        self.core = LearnerCore(self._learner, tensors)
+        self.core = LearnerCore(self._learner, tensors, disk)
         self._transport = Transport(self.core, backends, region, self._waits)
         self._running = self._start(self._transport.run())
         self._running.add_done_callback(lambda _: self._waiting.cancel())
@@ -168,13 +169,13 @@ class LearnerRuntime:
 
     def _load(self) -> None:
         """Loads the newest versions; again if retention deletes one before it is downloaded."""
-        loaded: dict[int, tuple[FetchJob, Handle[Arrays]]] = {}
+        loaded: dict[int, tuple[FetchJob, FetchedVersion]] = {}
         for _ in range(LOAD_TRIES_MAX):
             newest = self.core.newest_fetch_jobs()
             jobs = [job for job in newest if job.command.fragment not in loaded]
-            for job, arrays in zip(jobs, self._run(self._transport.fetch(jobs)), strict=True):
-                if arrays is not None:
-                    loaded[job.command.fragment] = job, cast(Handle[Arrays], arrays)
+            for job, fetched in zip(jobs, self._run(self._transport.fetch(jobs)), strict=True):
+                if fetched is not None:
+                    loaded[job.command.fragment] = job, cast(FetchedVersion, fetched)
             if len(loaded) == len(newest):
                 done, results = zip(*(loaded[index] for index in sorted(loaded)), strict=True)
                 self.core.write_fetched(list(done), list(results), self.host.random_bytes(16))
@@ -198,8 +199,9 @@ class LearnerRuntime:
                 learner_step=skipped.learner_step,
                 reason=skipped.reason,
             )
+        place = {"place": moments.place} if moments.place else {}
         self._waits.info(
-            "optimizer state loaded", source=moments.source, age_steps=moments.age_steps
+            "optimizer state loaded", source=moments.source, age_steps=moments.age_steps, **place
         )
         return moments
 

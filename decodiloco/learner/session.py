@@ -72,9 +72,10 @@ def join(
 ) -> Session:
     """Joins a run as `learner` and overwrites the model with the run's newest parameters.
 
-    The optimizer's state comes from this learner's last checkpoint, else from the newest one of any
-    learner within the last H merges, else it starts fresh. A later join with the same id ends
-    this session. If the run is closed, the model gets its final parameters and `finished` is true.
+    The optimizer's state comes from this learner's last checkpoint, on its disk (`here.disk`) or in
+    the store, else from the newest one of any learner in the store, else it starts fresh. A later
+    join with the same id ends this session. If the run is closed, the model gets its final
+    parameters and `finished` is true.
 
     Under `torch.distributed`, call it on every rank with the same id: all ranks, or those of
     `group`, are one learner. `masters` maps parameters to the optimizer's own copies of them.
@@ -164,7 +165,7 @@ class Session:
 
         These errors end the session: ModelUnfit if parameters were replaced, RankFailed,
         LifeEnded if a newer incarnation of this id has joined,
-        Orphaned if the run was silent for `orphan_seconds_max` (a checkpoint is stored first, if
+        Orphaned if the run was silent for `orphan_seconds_max` (a checkpoint is made first, if
         possible), Disagreement if the final model differs from the run's, StoreDenied or
         PermissionDenied for a missing permission, and any other background failure.
         """
@@ -205,7 +206,9 @@ class Session:
     def leave(
         self, reason: LeaveReason = "asked", within_seconds: float = LEAVE_SECONDS_MAX
     ) -> bool:
-        """Stores a checkpoint, sends `LearnerLeft` and ends the session. The run continues.
+        """Writes a checkpoint, sends `LearnerLeft` and ends the session. The run continues.
+
+        The checkpoint also goes to the store if that fits the time, at the rate of the last deltas.
 
         Returns whether the message is on the tape or in the inbox for the next leader. Waits at
         most `within_seconds`, even if store or network hang. Do not call it from a signal handler:

@@ -22,12 +22,22 @@ from decodiloco.connect.backends import Backends
 from decodiloco.errors import BlobMissing, Orphaned, RankFailed, StoreDenied, StoreUnreachable
 from decodiloco.health.waits import DenialLimit
 from decodiloco.learner.core import LearnerCore
-from decodiloco.learner.jobs import CheckpointJob, FetchCheckpointJob, FetchJob, Job, Result
+from decodiloco.learner.jobs import (
+    CheckpointJob,
+    FetchCheckpointJob,
+    FetchJob,
+    Job,
+    PruneJob,
+    Result,
+    StoreJob,
+    UploadJob,
+    WriteJob,
+)
 from decodiloco.learner.wait_log import WaitLog
 from decodiloco.process.changes import ChangeNotifier
 from decodiloco.store.keys import global_key
 from decodiloco.store.run.sweep import UploadCleaner
-from streams.errors import Corrupt, PermissionDenied, ServerUnreachable, Trouble
+from streams.errors import Corrupt, Failure, PermissionDenied, ServerUnreachable, Trouble
 from streams.event_parts import Moments
 from streams.events import LearnerLeft, LearnerMessage, RoundOpened, learner_of
 from streams.heartbeats import Heartbeat
@@ -297,6 +307,11 @@ class Transfers:
         self._catch_up = catch_up
         self._last_job_done_seconds = 0.0
         self._executor = backends.host.daemon_executor(UPLOADS_AT_ONCE, "decodiloco-bytes")
+        # Threads of their own: a paused upload must hold up neither deltas nor the disk.
+        self._disk_executor = backends.host.daemon_executor(1, "decodiloco-disk")
+        self._upload_executor = backends.host.daemon_executor(1, "decodiloco-checkpoint")
+        self._wait = backends.host.wait
+        self._is_closed = False
         self._paused_jobs = 0  # between two attempts
         # By kind of job: one job may be replaced before the limit, and only writes may be denied.
         self._denials: dict[type, DenialLimit] = defaultdict(
@@ -304,7 +319,9 @@ class Transfers:
         )
 
     def close(self) -> None:
-        self._executor.shutdown()
+        self._is_closed = True
+        for executor in (self._executor, self._disk_executor, self._upload_executor):
+            executor.shutdown()
 
     async def fetch(self, jobs: list[FetchJob] | list[FetchCheckpointJob]) -> list[Result | None]:
         """Downloads concurrently, retrying for `JOIN_FETCH_SECONDS_MAX`; results are in order.
@@ -325,7 +342,12 @@ class Transfers:
     async def _run_job(self, job: Job) -> None:
         started_seconds = self._clock()
         try:
-            result = await self._retry(job, lambda: self._core.is_wanted(job))
+            if isinstance(job, WriteJob | PruneJob):
+                result = await self._run_on_disk(job)
+            elif isinstance(job, UploadJob):
+                result = await self._upload(job)
+            else:
+                result = await self._retry(job, lambda: self._core.is_wanted(job))
         except RankFailed:
             return  # the next step raises it; the transport stays up to send LearnerLeft
         if result is None:
@@ -334,9 +356,45 @@ class Transfers:
             self._core.complete_job(job, result, self._clock() - started_seconds)
         self._changes.notify()
 
+    async def _run_on_disk(self, job: WriteJob | PruneJob) -> Result | None:
+        running: Future[Result] = self._disk_executor.submit(job.run_on, self._store)
+        try:
+            return await asyncio.wrap_future(running)
+        except StoreUnreachable as error:  # the captured state is in a temporary file
+            self._wait_log.info("gave up writing a checkpoint", reason=str(error))
+            return None
+
+    async def _upload(self, job: UploadJob) -> Result | None:
+        """One attempt, which pauses while a delta is under way. Later checkpoints follow."""
+        loop, core = asyncio.get_running_loop(), self._core
+
+        def may_go_on() -> bool:
+            return self._is_closed or not core.state.making or not core.is_wanted(job)
+
+        def pause() -> None:
+            while not may_go_on():
+                waiting = self._changes.wait(may_go_on, TRANSFER_WAIT_LOG_SECONDS)
+                self._wait(
+                    asyncio.run_coroutine_threadsafe(waiting, loop), TRANSFER_WAIT_LOG_SECONDS
+                )
+            if self._is_closed or not core.is_wanted(job):
+                raise Trouble("the learner or the run ends")
+
+        try:
+            return await asyncio.wrap_future(
+                self._upload_executor.submit(job.run_on, self._store, pause)
+            )
+        except RankFailed:
+            raise
+        except Failure as error:
+            if isinstance(error, Corrupt):
+                core.disk.report_loss(error)
+            self._wait_log.info(f"gave up {job.description}", reason=str(error))
+            return None
+
     async def _retry(
         self,
-        job: Job | FetchCheckpointJob,
+        job: StoreJob | FetchCheckpointJob,
         is_wanted: Callable[[], bool],
         timeout_seconds: float | None = None,
     ) -> Result | None:
@@ -356,7 +414,8 @@ class Transfers:
                 raise
             except Corrupt as error:
                 corrupt_reads += 1
-                if corrupt_reads >= CORRUPT_READS_MAX:
+                is_on_disk = isinstance(job, FetchCheckpointJob) and job.disk is not None
+                if corrupt_reads >= CORRUPT_READS_MAX or is_on_disk:
                     if isinstance(error, BlobMissing) and await self._may_be_deleted(job):
                         return None
                     raise
@@ -382,7 +441,7 @@ class Transfers:
             pause_seconds = min(2 * pause_seconds, RETRY_SECONDS_MAX)
         return None
 
-    async def _is_withheld(self, job: Job | FetchCheckpointJob, error: Trouble) -> bool:
+    async def _is_withheld(self, job: StoreJob | FetchCheckpointJob, error: Trouble) -> bool:
         """Whether the store denies a checkpoint but not the model, so that waiting is useless."""
         if not (isinstance(job, FetchCheckpointJob) and isinstance(error, StoreDenied)):
             return False
@@ -393,7 +452,7 @@ class Transfers:
             return False
         return True
 
-    async def _may_be_deleted(self, job: Job | FetchCheckpointJob) -> bool:
+    async def _may_be_deleted(self, job: StoreJob | FetchCheckpointJob) -> bool:
         """Whether retention can explain a missing version: the tape has a newer one, or may have.
 
         A learner that is slow, paused or cut off from the tape can ask for such a version.
@@ -407,7 +466,7 @@ class Transfers:
             return True
         return not self._core.is_wanted(job)
 
-    async def _attempt(self, job: Job | FetchCheckpointJob, is_joining: bool) -> Result:
+    async def _attempt(self, job: StoreJob | FetchCheckpointJob, is_joining: bool) -> Result:
         """Runs a job in the thread pool and logs if it is slow.
 
         While joining, raises StoreUnreachable if no job at all ends for `orphan_seconds_max`: this

@@ -137,7 +137,9 @@ class LocalCluster:
             self._supervisor.register_external("nats-server", server.pid)
             self._display.note(f"nats-server is ready at {server.url}")
         try:
-            write_config(self._folder, explicit_settings(self._config))
+            tables = explicit_settings(self._config)
+            tables["here"].setdefault("disk", str(self._folder.resolve() / "disk"))
+            write_config(self._folder, tables)
             yield
         finally:
             if server is not None:

@@ -12,10 +12,12 @@ from typing import assert_never
 
 from decodiloco.protocol import offer_gates
 from decodiloco.protocol.state import Learner, RunState
+from decodiloco.rules_versions import rules_of
 from streams.codec import decode_message
 from streams.errors import Unreadable
 from streams.events import (
     CheckpointStored,
+    CheckpointWritten,
     DeltaOffered,
     DeltaRefused,
     EvaluationReported,
@@ -86,12 +88,14 @@ def _admit_decoded(
     ):
         # The tape was restored to an earlier position while the sender was running.
         return InvalidMessage(subject, "it has seen facts that this tape does not hold")
+    if not rules_of(state.rules).spares_the_line and _needs_rules_3(message):
+        return InvalidMessage(subject, f"a message that rules {state.rules} do not have")
     match message:
         case LearnerJoined():
             return _admit_join(state, message, received, subject)
         case EvaluationReported() | HardshipInjected() | RetentionAsked() | RunClosing():
             return _admit_non_learner_message(state, message, subject)
-        case LearnerLeft() | DeltaOffered() | CheckpointStored():
+        case LearnerLeft() | DeltaOffered() | CheckpointStored() | CheckpointWritten():
             learner = state.learners.get(message.learner)
             if learner is None:
                 return InvalidMessage(subject, "this learner has not joined")
@@ -103,6 +107,17 @@ def _admit_decoded(
             return _admit_leave_or_checkpoint(state, learner, message, subject)
         case _:
             assert_never(message)
+
+
+def _needs_rules_3(message: LearnerMessage) -> bool:
+    """Whether the builds that made older runs could not read it."""
+    match message:
+        case LearnerJoined(moments=moments):
+            return bool(moments.position or moments.place)
+        case DeltaOffered() | LearnerLeft():
+            return message.traffic is not None
+        case _:
+            return isinstance(message, CheckpointWritten)
 
 
 def _admit_join(
@@ -177,7 +192,10 @@ def _could_have_existed(state: RunState, message: EvaluationReported) -> bool:
 
 
 def _admit_leave_or_checkpoint(
-    state: RunState, learner: Learner, message: LearnerLeft | CheckpointStored, subject: str
+    state: RunState,
+    learner: Learner,
+    message: LearnerLeft | CheckpointStored | CheckpointWritten,
+    subject: str,
 ) -> AdmissionResult:
     # A lost learner has not ended: it may have been paused or cut off.
     has_ended = learner.status in ("left", "quarantined")

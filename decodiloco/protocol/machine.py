@@ -20,6 +20,7 @@ from streams.envelope import Envelope, Source, genesis_digest
 from streams.errors import ChainBroken
 from streams.events import (
     CheckpointStored,
+    CheckpointWritten,
     DeltaOffered,
     DeltaRefused,
     EvaluationReported,
@@ -213,7 +214,7 @@ def _end_incarnation(
     )
 
 
-def _on_checkpoint_stored(state: RunState, event: CheckpointStored) -> RunState:
+def _on_checkpoint(state: RunState, event: CheckpointStored | CheckpointWritten) -> RunState:
     return offers.record_message_number(state, event.learner, event.said)
 
 
@@ -262,7 +263,8 @@ TRANSITIONS: dict[type[EventBase], Callable[[RunState, Any], RunState]] = {
     WindowClosed: rounds.on_window_closed,
     FragmentMerged: rounds.on_fragment_merged,
     MergeAbandoned: rounds.on_merge_abandoned,
-    CheckpointStored: _on_checkpoint_stored,
+    CheckpointStored: _on_checkpoint,
+    CheckpointWritten: _on_checkpoint,
     EvaluationReported: _on_non_learner_message,
     HardshipInjected: _on_non_learner_message,
     SnapshotStored: horizon.on_snapshot_stored,

@@ -116,7 +116,6 @@ def fitted_defaults(
         "training.evaluate_tokens": max(1, evaluated // context) * context,
     }
     if parameters >= LARGE_PARAMETERS:
-        values["training.checkpoint_steps"] = max(96, run.inner_steps)
         values["retention.keep_merges"] = 4 * run.fragments
     return {path: value for path, value in values.items() if not _is_given(run, path)}
 

@@ -34,7 +34,7 @@ async def opened_config(config: Config, role: str, wait_seconds: float) -> Confi
     await wait_until_open(address, role, wait_seconds)
     backends = await open_backends(config, role)
     try:
-        opened = await read_run_opened(backends)
+        opened, _ = await read_run_opened(backends)
         opening = await retry_denied(
             lambda: asyncio.to_thread(read_opening, backends.store, config.run, opened),
             get_logger(role),

@@ -28,7 +28,7 @@ setup: |
   uv venv --allow-existing --python 3.11 ~/decodiloco &&
     uv pip install --python ~/decodiloco/bin/python -c constraints.txt .
 
-# A shutdown sends SIGTERM to every process. The learner stores its checkpoint and exits with 0.
+# A shutdown sends SIGTERM to every process. The learner leaves the run and exits with 0.
 # SkyPilot must not take that for the end of the run, so the shell exits with 143.
 # The next machine resumes under the same id, at the data position of the last admitted message.
 run: |

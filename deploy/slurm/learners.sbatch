@@ -24,6 +24,8 @@ task=${SLURM_ARRAY_JOB_ID}_$SLURM_ARRAY_TASK_ID # one task's SLURM_JOB_ID names 
 ranks=${RANKS_PER_NODE:-${SLURM_GPUS_ON_NODE:-1}}
 cpus=${SLURM_CPUS_PER_TASK:-1}
 export OMP_NUM_THREADS=$((cpus > ranks ? cpus / ranks : 1))
+# Checkpoints and the merged model. In a shared folder they also reach a task on another node.
+disk=${LEARNER_DISK:-$PWD/disk}
 
 launcher=(decodiloco)
 if ((ranks * SLURM_JOB_NUM_NODES > 1)); then
@@ -43,7 +45,8 @@ trap 'wait; exit 143' TERM
 
 # Some versions of SLURM before 23.11 do not pass --cpus-per-task on to srun.
 srun --cpus-per-task="$cpus" --kill-on-bad-exit=0 --wait=60 "${launcher[@]}" learner \
-  "$run" --id "learner-$SLURM_ARRAY_TASK_ID" --set "here.threads=$OMP_NUM_THREADS" &
+  "$run" --id "learner-$SLURM_ARRAY_TASK_ID" --set "here.threads=$OMP_NUM_THREADS" \
+  --set "here.disk=$disk" &
 wait $! || code=$?
 wait # the first wait also ends with a signal
 

@@ -8,6 +8,7 @@ from streams.codec import digest_of, encode_envelope
 from streams.envelope import Envelope, genesis_digest
 from streams.events import (
     CheckpointStored,
+    CheckpointWritten,
     DeltaOffered,
     DeltaRefused,
     EvaluationReported,
@@ -98,7 +99,13 @@ class LearnerMessagesOnce(Invariant):
         match event:
             case DeltaRefused() if event.reason.startswith("old incarnation"):
                 return  # its messages are no longer numbered
-            case LearnerLeft() | DeltaOffered() | DeltaRefused() | CheckpointStored():
+            case (
+                LearnerLeft()
+                | DeltaOffered()
+                | DeltaRefused()
+                | CheckpointStored()
+                | CheckpointWritten()
+            ):
                 sender, number = (event.learner, event.incarnation), event.said
             case EvaluationReported() | HardshipInjected() | RunClosing() if event.said:
                 sender, number = (event.speaker, event.life), event.said
@@ -122,14 +129,17 @@ class MessagesFromOwnLearner(Invariant):
                 is_own = source is not None and source.inbox == event.region
                 fault = f"{event.learner} joins {event.region} through another inbox"
                 self.require(is_own, fault, position)
-            case LearnerLeft() | DeltaOffered() | CheckpointStored():
+            case LearnerLeft() | DeltaOffered() | CheckpointStored() | CheckpointWritten():
                 self._check_sender(ledger, event, position)
                 self.require(source is not None, f"{event.kind} without an inbox", position)
             case _:
                 pass
 
     def _check_sender(
-        self, ledger: Ledger, event: LearnerLeft | DeltaOffered | CheckpointStored, position: int
+        self,
+        ledger: Ledger,
+        event: LearnerLeft | DeltaOffered | CheckpointStored | CheckpointWritten,
+        position: int,
     ) -> None:
         learner = ledger.learners.get(event.learner)
         sender = f"incarnation {event.incarnation} of {event.learner}"

@@ -11,6 +11,7 @@ from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
 from decodiloco.config import RunConfig
+from decodiloco.learner.machine.outbox import ADOPTIONS_MAX
 from decodiloco.learner.machine.rounds import NOT_FINITE, needs_healing
 from decodiloco.learner.machine.state import RUN_START, RunClock
 from decodiloco.store.run.opening import Opening
@@ -20,6 +21,7 @@ from streams.envelope import Envelope
 from streams.event_parts import Adoption
 from streams.events import (
     CheckpointStored,
+    CheckpointWritten,
     DeltaOffered,
     DeltaRefused,
     FragmentMerged,
@@ -54,6 +56,7 @@ class StepBoundary:
     """The actions after one step, in order: offers (by position), adoptions, checkpoint.
 
     With `is_reset`, the adoptions overwrite the parameters and the optimizer state is cleared.
+    A checkpoint has the position of the first event that names it.
     """
 
     offers: dict[int, DeltaOffered] = field(default_factory=dict)
@@ -76,7 +79,7 @@ class IncarnationHistory:
 
     `moments_position` is the checkpoint that supplied the optimizer state, or 0. `tokens_by_step`
     has the reported cumulative token counts. `reported_step` and `reported_position` identify the
-    last message that could report adoptions.
+    last message that could report adoptions. `written` has the positions of `CheckpointWritten`.
     """
 
     incarnation: int
@@ -88,6 +91,7 @@ class IncarnationHistory:
     last_position: int = 0
     reported_step: int = 0
     reported_position: int = 0
+    written: set[int] = field(default_factory=set)
 
     def is_fully_reported(self, position: int, step: int) -> bool:
         """Whether the tape has all adoptions before the checkpoint at this position and step.
@@ -182,6 +186,13 @@ def read_history(
     return reader.finish(frozenset(learners))
 
 
+def as_stored(event: CheckpointStored | CheckpointWritten) -> CheckpointStored:
+    """The event that names this checkpoint in the store, should it be uploaded."""
+    return CheckpointStored(
+        **{name: getattr(event, name) for name in CheckpointStored.model_fields}
+    )
+
+
 @dataclass(slots=True)
 class _IncarnationEvents:
     """One incarnation's adoptions, offers and verdicts that cause a reset, in tape order."""
@@ -203,6 +214,8 @@ class _HistoryReader:
         self._versions: dict[int, int] = {}  # offer position -> the version it was merged into
         self._offers: dict[int, DeltaOffered] = {}
         self._checkpoints: list[tuple[int, CheckpointStored]] = []
+        # By the position of each event that names a checkpoint: that of the first, and its learner.
+        self._named: dict[int, tuple[int, str]] = {}
         self._marker = SyntheticMarker()
         self._steps: list[tuple[int, int]] = [(0, 0)]  # position and step of each merge
 
@@ -222,6 +235,8 @@ class _HistoryReader:
                     self._events[event.incarnation].faults.append(fault)
             case CheckpointStored():
                 self._stored(position, event)
+            case CheckpointWritten():
+                self._written(position, event)
             case LearnerLeft():
                 self._left(position, event)
             case RoundOpened():
@@ -271,7 +286,7 @@ class _HistoryReader:
             self._check_residual(position, event, at)
         self._offers[position] = event
         events.offers.append((position, event))
-        self._note_adoptions(incarnation, events, position, event)
+        self._note_adoptions(incarnation, position, event)
         incarnation.tokens_by_step[event.learner_step] = event.tokens_trained
         incarnation.boundary_after(event.learner_step).offers[position] = event
         self._extend(incarnation, position, event.learner_step)
@@ -289,14 +304,34 @@ class _HistoryReader:
 
     def _stored(self, position: int, event: CheckpointStored) -> None:
         incarnation = self._incarnation_of(position, event)
-        incarnation.boundary_after(event.learner_step).checkpoint = position, event
-        self._extend(incarnation, position, event.learner_step)
+        self._add_checkpoint(incarnation, position, event)
         self._checkpoints.append((position, event))
+
+    def _written(self, position: int, event: CheckpointWritten) -> None:
+        incarnation = self._incarnation_of(position, event)
+        if event.learner_step <= incarnation.joined.learner_step:
+            raise Differs(f"a checkpoint of step {event.learner_step}, before any step", position)
+        incarnation.written.add(position)
+        incarnation.tokens_by_step[event.learner_step] = event.tokens_trained
+        if len(event.held) < ADOPTIONS_MAX:  # else there may be more
+            incarnation.reported_step = max(incarnation.reported_step, event.learner_step)
+        self._add_reported(incarnation, event.held)
+        self._add_checkpoint(incarnation, position, as_stored(event))
+
+    def _add_checkpoint(
+        self, incarnation: IncarnationHistory, position: int, event: CheckpointStored
+    ) -> None:
+        """The upload of a checkpoint from the disk names it a second time."""
+        boundary = incarnation.boundary_after(event.learner_step)
+        if boundary.checkpoint is None or boundary.checkpoint[1].manifest != event.manifest:
+            boundary.checkpoint = position, event
+        self._named[position] = boundary.checkpoint[0], event.learner
+        self._extend(incarnation, position, event.learner_step)
 
     def _left(self, position: int, event: LearnerLeft) -> None:
         incarnation = self._incarnation_of(position, event)
         incarnation.tokens_by_step[event.learner_step] = event.tokens_trained
-        self._note_adoptions(incarnation, self._events[event.incarnation], position, event)
+        self._note_adoptions(incarnation, position, event)
 
     def _merged(self, position: int, event: FragmentMerged) -> None:
         history = self._history
@@ -316,7 +351,9 @@ class _HistoryReader:
                 self._events[offer.incarnation].faults.append((position, offer.learner_step))
 
     def _incarnation_of(
-        self, position: int, event: DeltaOffered | CheckpointStored | LearnerLeft
+        self,
+        position: int,
+        event: DeltaOffered | CheckpointStored | CheckpointWritten | LearnerLeft,
     ) -> IncarnationHistory:
         incarnation = self._history.incarnations.get(event.incarnation)
         if incarnation is None or incarnation.learner != event.learner:
@@ -332,14 +369,17 @@ class _HistoryReader:
     def _note_adoptions(
         self,
         incarnation: IncarnationHistory,
-        events: _IncarnationEvents,
         position: int,
         event: DeltaOffered | LearnerLeft,
     ) -> None:
         incarnation.reported_position = position
         incarnation.reported_step = max(incarnation.reported_step, event.learner_step)
         held = event.held if isinstance(event, DeltaOffered) else ()
-        for adoption in (*event.adopted, *held):
+        self._add_reported(incarnation, (*event.adopted, *held))
+
+    def _add_reported(self, incarnation: IncarnationHistory, adoptions: Iterable[Adoption]) -> None:
+        events = self._events[incarnation.incarnation]
+        for adoption in adoptions:
             key = adoption.learner_step, adoption.fragment, adoption.version
             events.adoptions[key] = adoption
             incarnation.tokens_by_step[adoption.learner_step] = adoption.tokens_trained
@@ -347,12 +387,21 @@ class _HistoryReader:
     def _checkpoint_of(self, event: LearnerJoined) -> int:
         """The position of the checkpoint that supplied the optimizer state; 0 if it was fresh.
 
-        Applies the rule of `decodiloco.learner.joining.checkpoint_candidates` at the latest
-        position up to `seen` that yields the reported age, ignoring checkpoints that the learner
-        skipped.
+        If the event does not name it, applies the rule of `learner.joining.checkpoint_candidates`
+        at the latest position up to `seen` that yields the reported age, ignoring checkpoints that
+        the learner skipped.
         """
         if event.moments.source == "zero":
             return 0
+        if event.moments.position:
+            first, owner = self._named.get(event.moments.position, (0, ""))
+            if not first or (owner == event.learner) != (event.moments.source == "own"):
+                raise Differs(
+                    f"learner {event.learner} loaded {event.moments.source} optimizer state from "
+                    f"position {event.moments.position}, which is no such checkpoint",
+                    event.seen,
+                )
+            return first
         seen = event.seen
         while seen > 0:
             known = [entry for entry in self._checkpoints if entry[0] <= seen]

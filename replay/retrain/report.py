@@ -89,6 +89,8 @@ def report_lines(result: RetrainResult) -> Iterator[str]:
         yield "incarnation, whose later adoptions are not on the tape"
     if result.checkpoints_deleted:
         yield f"{describe_deleted(result.checkpoints_deleted)}; their recomputed digests differ"
+    if count := result.checkpoints_on_disks:
+        yield f"{count:,} checkpoints were only on learners' disks; their recomputed digests differ"
     if result.stored_deltas:
         yield f"used {result.stored_deltas:,} stored deltas of learners that were not retrained"
     if result.replaced_by_stored:

@@ -146,6 +146,7 @@ class RetrainResult:
     stored_deltas: int = 0  # deltas of learners that were not retrained
     replaced_by_stored: int = 0
     checkpoints_deleted: int = 0  # of another digest than the recomputed ones
+    checkpoints_on_disks: int = 0  # likewise
     losses: list[HeldOutLoss] = field(default_factory=list)
     horizon: BlobHorizon = NO_HORIZON
     first_difference: RetrainDifference | None = None

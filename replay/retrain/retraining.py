@@ -28,7 +28,7 @@ from decodiloco.training.text.shards import Cursor
 from replay.errors import Differs
 from replay.progress import ReportProgress, ignore_progress
 from replay.retrain.comparator import TapeComparator
-from replay.retrain.history import IncarnationHistory, TrainingHistory, read_history
+from replay.retrain.history import IncarnationHistory, TrainingHistory, as_stored, read_history
 from replay.retrain.merged_model import OverlayStore, RetrainedModel
 from replay.retrain.result import (
     HeldOutLoss,
@@ -52,6 +52,7 @@ from streams.errors import AskedWrongly, Unreadable
 from streams.event_parts import CURSOR_BYTES_MAX
 from streams.events import (
     CheckpointStored,
+    CheckpointWritten,
     DeltaOffered,
     EvaluationReported,
     FragmentMerged,
@@ -214,9 +215,9 @@ class _Retraining:
             case DeltaOffered() if position in self._history.merged_at:
                 self._deltas[position] = event, event.manifest
                 self.result.stored_deltas += 1
-            case CheckpointStored():
+            case CheckpointStored() | CheckpointWritten():
                 if position in self._history.checkpoint_uses:
-                    self._checkpoints[position] = event
+                    self._checkpoints[position] = as_stored(event)
                 if event.incarnation in self._history.incarnations:
                     self._train_to(event.incarnation, event.learner_step)
                     self._drop_if_finished(position, event.incarnation)
@@ -295,10 +296,16 @@ class _Retraining:
     ) -> RawArrays | None:
         """The stored optimizer state, if it differs from the recomputed one and is readable.
 
-        A deleted checkpoint may differ only in RNG state; the deltas that follow it decide.
+        A checkpoint that is deleted, or was only on a disk, may differ only in RNG state; the
+        deltas that follow it decide.
         """
         event, run = recomputed.stored, self._opening.run
         is_identical = recomputed.encoded.manifest == event.manifest
+        is_written = recomputed.position in self._history.incarnations[event.incarnation].written
+        key = key_of_checkpoint(run.name, event)
+        if is_written and not is_identical and self._store.base.size(key) is None:
+            self.result.checkpoints_on_disks += 1
+            return None
         if is_identical or not is_deleted_from(self._store.base, run, event):
             return self._comparator.choose_moments(row, recomputed)
         is_restored = recomputed.position in self._history.checkpoint_uses

@@ -14,6 +14,7 @@ from streams.envelope import Envelope
 from streams.event_parts import LeftOut
 from streams.events import (
     CheckpointStored,
+    CheckpointWritten,
     DeltaOffered,
     DeltaRefused,
     FragmentMerged,
@@ -33,7 +34,9 @@ SUPERSEDED = "the learner made a newer offer"
 QUARANTINED = "the learner was quarantined"
 TOO_LATE = "the run closed before another merge"
 
-IncarnationEvent = DeltaOffered | DeltaRefused | CheckpointStored | LearnerLeft | LearnerLost
+IncarnationEvent = (
+    DeltaOffered | DeltaRefused | CheckpointStored | CheckpointWritten | LearnerLeft | LearnerLost
+)
 
 
 @dataclass(slots=True)

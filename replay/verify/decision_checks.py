@@ -24,6 +24,7 @@ from streams.codec import encode_event
 from streams.envelope import Envelope
 from streams.events import (
     CheckpointStored,
+    CheckpointWritten,
     DeltaOffered,
     EvaluationReported,
     Event,
@@ -55,6 +56,7 @@ def check_decision(before: RunState, envelope: Envelope) -> None:
             | LearnerLeft()
             | DeltaOffered()
             | CheckpointStored()
+            | CheckpointWritten()
             | EvaluationReported()
             | HardshipInjected()
             | RetentionAsked()

@@ -20,6 +20,7 @@ from decodiloco.fragments.trained_tensors import trained_tensors
 from decodiloco.learner.session import join
 from decodiloco.merger.service import run_merger
 from decodiloco.open_run import append_opening
+from decodiloco.store.backends.memory import MemoryStore
 from decodiloco.syncer.service import run_syncer
 from replay.world.bad_data import poison_offer
 from replay.world.branches import LOGGED_BRANCHES
@@ -66,6 +67,7 @@ class WorldCluster:
             *(Machine(name, "merger", config.merge_seconds) for name in config.mergers),
             *(Machine(each.id, "learner", 0.0, each.transfer_seconds) for each in config.learners),
         ]
+        self.disks = {each.id: MemoryStore(f"disk-{each.id}") for each in config.learners}
         self.unfinished = [machine.name for machine in self.machines]
         self.log: list[str] = []
         self.models: dict[Process, ToyModel] = {}
@@ -157,6 +159,7 @@ class WorldCluster:
             store=WorldStoreClient(process, self.store, self.checks),
             calls=WorldCalls(connection),
             host=process.host,
+            disk=self.disks.get(name),
         )
         config = self.config.of_process(name)
         match process.machine.role:

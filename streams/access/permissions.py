@@ -15,6 +15,7 @@ from typing import Literal, get_args
 from streams.errors import AskedWrongly
 from streams.events import (
     CheckpointStored,
+    CheckpointWritten,
     DeltaOffered,
     EvaluationReported,
     EventBase,
@@ -40,7 +41,7 @@ API = "$JS.API"
 EVERYTHING = ">"
 
 MESSAGES_OF: dict[Role, tuple[type[EventBase], ...]] = {
-    "learner": (LearnerJoined, LearnerLeft, DeltaOffered, CheckpointStored),
+    "learner": (LearnerJoined, LearnerLeft, DeltaOffered, CheckpointStored, CheckpointWritten),
     "evaluator": (EvaluationReported,),
 }
 

@@ -34,6 +34,7 @@ KINDS = (
     "learner_joined",
     "learner_left",
     "checkpoint_stored",
+    "checkpoint_written",
     "hardship_injected",
 )
 ENDING = ("run_closing", "retention_asked")  # valid ones would change the run

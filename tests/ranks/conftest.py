@@ -16,9 +16,17 @@ _NUMBERS = count()
 
 
 class LiveRun:
-    def __init__(self, folder, url):
+    def __init__(self, folder, url, **here):
         self.folder, self.path, self.syncers = folder, str(folder / "run.toml"), []
-        self._here = {"nats": url, "store": f"file://{folder}/store"}
+        self._here = {"nats": url, "store": f"file://{folder}/store", **here}
+
+    def __enter__(self):
+        return self
+
+    def __exit__(self, *_):
+        for syncer in self.syncers:
+            syncer.kill()
+            syncer.wait()
 
     def configure(self, **settings):
         run = {
@@ -63,8 +71,5 @@ def server(tmp_path_factory):
 
 @pytest.fixture
 def run(tmp_path, server):
-    run = LiveRun(tmp_path, server.url)
-    yield run
-    for syncer in run.syncers:
-        syncer.kill()
-        syncer.wait()
+    with LiveRun(tmp_path, server.url) as run:
+        yield run

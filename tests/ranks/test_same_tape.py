@@ -20,7 +20,7 @@ from streams.codec import encode_event
 from streams.events import FragmentMerged
 from tests.ranks.models import Uneven, digest_of, distribute
 from tests.support.ranks import run_ranks
-from tests.support.stepped_run import SteppedRun, plain_run
+from tests.support.stepped_run import SteppedRun, memory_disk, plain_run
 
 STEPS = 18
 CODECS = ("fp32", "bf16", "int4")
@@ -76,7 +76,7 @@ def play_on_rank(kind, codec):
             events = play(run, model, RootTensors.resume_peers)
         else:
             user = UserModel(model, (torch.optim.SGD(model.parameters()),))
-            peer = PeerTensors(user, wire, run.store)
+            peer = PeerTensors(user, wire, run.store, memory_disk)
             while (step := peer.follow()) is not None:
                 add_noise(model, step)
             assert not peer._handles, "copies and versions are freed"

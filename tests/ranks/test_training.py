@@ -41,7 +41,7 @@ def test_a_mixed_fleet_survives_the_death_of_a_rank_and_of_the_syncer(run):
         started_ranks(1, train_to_end, config, "c", "plain") as c,
     ):
         with started_ranks(4, train_to_end, config, "a", "fsdp") as a:
-            run.wait_for_more(events.CheckpointStored, learner="a")
+            run.wait_for_more(events.CheckpointWritten, learner="a")
             a.processes[2].kill()
             assert "lost rank 2" in a.first_result(
                 0, 1, 3
@@ -108,6 +108,24 @@ def moments_before_and_after(config, kind):
         while session.clock.step < start + 2:
             session.step(16, train(model, optimizer, next(steps)))
     return before, moments()
+
+
+def on_its_own_disk(function, config, *arguments):
+    """As if each rank had a machine of its own."""
+    disk = config.here.store.removeprefix("file://") + f"-disk-{dist.get_rank()}"
+    here = config.here.model_copy(update={"disk": disk})
+    return function(config.model_copy(update={"here": here}), *arguments)
+
+
+def test_ranks_on_several_machines_restore_from_their_disks_and_else_from_the_store(run):
+    config, stored = run.start(), {}
+    for ranks, kind in [(2, "ddp"), (3, "fsdp"), (3, "fsdp"), (2, "fsdp")]:
+        results = run_ranks(ranks, on_its_own_disk, moments_before_and_after, config, kind)
+        assert [before for before, _ in results] == [stored] * ranks
+        stored = results[0][1]
+
+    places = [joined.moments.place for joined in run.events_of(events.LearnerJoined)]
+    assert places == [None, "disk", "disk", "store"]  # the last lacks the disk of rank 2
 
 
 def test_optimizer_state_passes_bit_for_bit_from_four_ranks_to_two_to_one_and_back(run):

@@ -250,6 +250,20 @@ def checkpointed(learner: str = "a", learner_step: int = 4, **fields: object) ->
     )
 
 
+def written(learner: str = "a", learner_step: int = 4, **fields: object) -> Event:
+    return _build(
+        events.CheckpointWritten,
+        fields,
+        learner=learner,
+        incarnation=3,
+        said=2,
+        learner_step=learner_step,
+        tokens_trained=100 * learner_step,
+        step=1,
+        manifest=manifest(f"checkpoint {learner} {learner_step}", codec="raw"),
+    )
+
+
 def snapshot_stored(position: int = 8) -> events.SnapshotStored:
     return events.SnapshotStored(
         position=position, manifest=manifest(f"snapshot {position}", codec="msgpack")
@@ -335,6 +349,7 @@ def one_of_each() -> tuple[Event, ...]:
         abandoned(),
         evaluated(),
         checkpointed(),
+        written(said=3, held=(adopted(),)),
         snapshot_stored(),
         horizon_raised(8, 5),
         swept(),

@@ -24,7 +24,9 @@ class Ranks:
         for rank in range(count):
             ours, theirs = CONTEXT.Pipe(duplex=False)
             process = CONTEXT.Process(
-                target=_main, args=(rank, count, folder, theirs, function, arguments), daemon=True
+                target=_main,
+                args=(rank, count, folder, theirs, function, arguments, dict(os.environ)),
+                daemon=True,
             )
             process.start()
             theirs.close()
@@ -65,10 +67,10 @@ def run_ranks(count, function, *arguments):
         return ranks.results()
 
 
-def _main(rank, count, folder, pipe, function, arguments):
+def _main(rank, count, folder, pipe, function, arguments, environment):
     gc.freeze()
     torch.set_num_threads(1)
-    os.environ.update(GLOO_SOCKET_IFNAME="lo", LOCAL_RANK=str(rank))
+    os.environ.update(environment, GLOO_SOCKET_IFNAME="lo", LOCAL_RANK=str(rank))
     dist.init_process_group("gloo", f"file://{folder}/store", rank=rank, world_size=count)
     try:
         pipe.send(("", function(*arguments)))

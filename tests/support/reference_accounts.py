@@ -96,6 +96,7 @@ class ReferenceAccounts:
                 self.ends = {p: end or "left_out" for p, end in self.ends.items()}
         if getattr(event, "learner", None) in self.lost and event.kind in (
             "learner_joined", "learner_left", "delta_offered", "checkpoint_stored",
+            "checkpoint_written",
         ):  # fmt: skip
             self.lost.discard(event.learner)
 

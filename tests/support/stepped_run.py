@@ -15,12 +15,14 @@ from torch import nn
 from decodiloco.config import RunConfig
 from decodiloco.fragments.trained_tensors import trained_tensors
 from decodiloco.learner.core import LearnerCore
+from decodiloco.learner.disk import Disk
 from decodiloco.learner.tensors.host_copies import copy_to_host
 from decodiloco.learner.tensors.model import LearnerTensors
 from decodiloco.learner.tensors.user_model import UserModel
 from decodiloco.merge.fragment import merge_and_store
 from decodiloco.merge.model_digest import model_digest
 from decodiloco.merge.self_test import self_test
+from decodiloco.process.logs import get_logger
 from decodiloco.protocol import draft_events
 from decodiloco.protocol.admission import InvalidMessage
 from decodiloco.protocol.batches import EventDraft, TapeWriter, compose_batch
@@ -82,6 +84,10 @@ def plain_run(**settings: object) -> RunConfig:
     )
 
 
+def memory_disk(name: str = "") -> Disk:
+    return Disk(MemoryStore("disk"), get_logger("learner"), name)
+
+
 class SteppedCore(LearnerCore):
     @property
     def optimizer(self):
@@ -116,6 +122,7 @@ class SteppedRun:
         self.tape: list[Envelope] = []
         self.cores: list[LearnerCore] = []
         self.complaints: list[str] = []
+        self.disks: dict[str, BlobStore] = {}  # by learner; they outlast its incarnations
         self._sequence = count(1)
         self._nonces = count(1)
         opened = RunOpened(
@@ -166,7 +173,8 @@ class SteppedRun:
 
     def load(self, learner: str, model: nn.Module, optimizer: torch.optim.Optimizer) -> LearnerCore:
         """A new incarnation that has read the tape and loaded the model, but not joined."""
-        core = SteppedCore(learner, self.open_tensors(UserModel(model, (optimizer,))))
+        disk = Disk(self.disks.setdefault(learner, MemoryStore(learner)), get_logger("learner"))
+        core = SteppedCore(learner, self.open_tensors(UserModel(model, (optimizer,))), disk)
         for envelope in self.tape:
             self.deliver(core, envelope)
         core.load(self.store, next(self._nonces).to_bytes(16, "big"))

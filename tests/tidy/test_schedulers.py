@@ -55,7 +55,9 @@ def test_slurm_runs_a_valid_command(tmp_path):
     (line,) = run_sbatch(tmp_path)
     context = parse_command("decodiloco", *line.split())
     assert context.info_name == "learner"
-    assert (context.params["id_"], context.params["settings"]) == ("learner-3", ["here.threads=8"])
+    threads, disk = context.params["settings"]
+    assert (context.params["id_"], threads) == ("learner-3", "here.threads=8")
+    assert re.fullmatch(r"here\.disk=/.*/disk", disk)
 
 
 @pytest.mark.parametrize(
@@ -65,7 +67,7 @@ def test_slurm_runs_several_gpus_or_nodes_under_torchrun(tmp_path, nodes, gpus, 
     (line,) = run_sbatch(tmp_path, SLURM_JOB_NUM_NODES=nodes, SLURM_GPUS_ON_NODE=gpus)
     options, params = parse_torchrun(line)
     assert (options.nnodes, options.nproc_per_node) == (nodes, gpus)
-    assert (params["id_"], params["settings"]) == ("learner-3", [f"here.threads={threads}"])
+    assert (params["id_"], params["settings"][0]) == ("learner-3", f"here.threads={threads}")
 
 
 @pytest.mark.parametrize(

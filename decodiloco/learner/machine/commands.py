@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 
 from decodiloco.fragments.schedule import fragment_of_round
-from decodiloco.learner.machine import residuals
+from decodiloco.learner.machine import checkpoints, residuals
 from decodiloco.learner.machine.state import (
     AdoptVersions,
     BackgroundCommand,
@@ -23,7 +23,7 @@ from decodiloco.learner.machine.state import (
     OfferDelta,
     StoreCheckpoint,
 )
-from streams.events import CheckpointStored, DeltaOffered
+from streams.events import DeltaOffered
 from streams.fast_dataclass import replace
 
 
@@ -117,6 +117,11 @@ def adoptable_versions(state: LearnerState) -> tuple[tuple[int, int], ...]:
     )
 
 
+def fetch_newest(index: int, fragment: FragmentState) -> FetchVersion:
+    """The command that gets a fragment's newest version."""
+    return FetchVersion(index, fragment.newest, fragment.manifest, fragment.clock, fragment.patches)
+
+
 def _at_boundary(state: LearnerState, ahead: tuple[int, ...]) -> Iterator[BoundaryCommand]:
     if state.final:
         yield Leave()
@@ -129,28 +134,8 @@ def _at_boundary(state: LearnerState, ahead: tuple[int, ...]) -> Iterator[Bounda
         yield AdoptVersions(versions, state.refresh)
     # A checkpoint before the healing would keep the optimizer state that it is to reset.
     is_busy = state.checkpointing or state.closed or state.refresh
-    if not is_busy and (_is_checkpoint_due(state) or _must_prove_alive(state)):
+    if not is_busy and (checkpoints.is_due(state) or checkpoints.must_prove_alive(state)):
         yield StoreCheckpoint(state.learner_step)
-
-
-def _is_checkpoint_due(state: LearnerState) -> bool:
-    """Requires a merge since the last checkpoint, so that a stalled run does not fill the store."""
-    if state.learner_step - state.checkpointed_step < state.opening.run.checkpoint_steps:
-        return False
-    # The run asks for all checkpoints.
-    if state.opening.run.retention.keep_checkpoints == 0:
-        return True
-    steps = [draft.step for draft in state.drafts if draft.copy is None]
-    if isinstance(state.in_flight, CheckpointStored):
-        steps.append(state.in_flight.step)
-    if state.learner in state.checkpoints:
-        steps.append(state.checkpoints[state.learner].step)
-    return state.step > max(steps, default=0)
-
-
-def _must_prove_alive(state: LearnerState) -> bool:
-    """A lost learner with no pending message sends a checkpoint, as no round may be open."""
-    return state.lost and state.in_flight is None and not (state.drafts or state.making)
 
 
 def _all_fetched(state: LearnerState) -> tuple[tuple[int, int], ...]:
@@ -164,7 +149,7 @@ def _fetches(state: LearnerState) -> Iterator[FetchVersion]:
         if not state.refresh:
             held = max(held, fragment.anchor.version)
         if fragment.fetching < 0 and fragment.newest > held:
-            yield FetchVersion(index, fragment.newest, fragment.manifest, fragment.clock)
+            yield fetch_newest(index, fragment)
 
 
 def _offers(state: LearnerState) -> Iterator[OfferDelta]:

@@ -9,11 +9,10 @@ from __future__ import annotations
 
 from typing import assert_never
 
+from decodiloco.learner.machine import checkpoints, outbox, residuals, rounds, traffic
 from decodiloco.learner.machine import local_events as local
-from decodiloco.learner.machine import outbox, residuals, rounds
 from decodiloco.learner.machine.state import (
     Anchor,
-    CheckpointRecord,
     DraftMessage,
     FragmentState,
     LearnerState,
@@ -59,12 +58,33 @@ def fold(state: LearnerState, event: Envelope | local.LocalEvent) -> LearnerStat
             return rounds.on_fetch(state, event)
         case local.VersionsAdopted():
             return rounds.on_versions_adopted(state, event)
+        case local.Downloaded():
+            return traffic.add(
+                state,
+                patches_down=event.patch_bytes,
+                versions_down=event.version_bytes,
+                checkpoints_down=event.checkpoint_bytes,
+            )
         case local.CheckpointCaptured():
-            return replace(state, checkpointing=True, checkpointed_step=event.learner_step)
+            disk = replace(state.disk, write_seconds=0.0, since_seconds=0.0)
+            return replace(
+                state, checkpointing=True, checkpointed_step=event.learner_step, disk=disk
+            )
+        case local.CaptureTimed():
+            seconds = state.disk.write_seconds + event.seconds
+            return replace(state, disk=replace(state.disk, write_seconds=seconds))
         case local.CheckpointSaved():
             return _on_checkpoint_saved(state, event)
+        case local.CheckpointKept():
+            return checkpoints.on_kept(state, event)
         case local.CheckpointFailed():
-            return replace(state, checkpointing=False)
+            return (
+                checkpoints.give_up(state) if state.leaving else replace(state, checkpointing=False)
+            )
+        case local.CheckpointUploadStarted() | local.CheckpointUploadEnded():
+            return checkpoints.on_upload(state, event)
+        case local.DiskPruned():
+            return checkpoints.on_pruned(state, event)
         case local.MessageSent():
             return outbox.on_message_sent(state, event.message)
         case local.InFlightReleased():
@@ -74,7 +94,9 @@ def fold(state: LearnerState, event: Envelope | local.LocalEvent) -> LearnerStat
             # The first reason stands. Uploads are given up, but stored deltas are still offered.
             if state.leaving is not None:
                 return state
-            return replace(state, leaving=event.leaving, making=(), refresh="")
+            return checkpoints.on_leave(
+                replace(state, leaving=event.leaving, making=(), refresh="")
+            )
         case _:
             assert_never(event)
 
@@ -93,6 +115,11 @@ def _fold_record(state: LearnerState, event: events.Event) -> LearnerState:
             return rounds.on_delta_refused(state, event)
         case events.CheckpointStored():
             return _on_checkpoint_stored(state, event)
+        case events.CheckpointWritten() if event.learner == state.learner:
+            recorded = checkpoints.record_of(event, state.position)
+            return _on_own_checkpoint(
+                replace(state, disk=replace(state.disk, recorded=recorded)), event
+            )
         # The source is the subject in.RUN.REGION.SENDER.
         case events.MessageRefused() if event.source.split(".")[3:4] == [state.learner]:
             return replace(state, complaint=event.reason)
@@ -143,6 +170,7 @@ def _on_step_trained(state: LearnerState, event: local.StepTrained) -> LearnerSt
         loss=event.loss,
         step_seconds=average if is_pause else moving_average(average, event.step_seconds),
         steady_steps=0 if is_long else state.steady_steps + 1,
+        disk=replace(state.disk, since_seconds=state.disk.since_seconds + event.step_seconds),
     )
 
 
@@ -210,11 +238,11 @@ def _continue_counters(
         cursor=message.cursor if message.learner_step >= state.learner_step else state.cursor,
         learner_step=max(state.learner_step, message.learner_step, *steps),
         tokens_trained=max(state.tokens_trained, message.tokens_trained, *tokens),
+        moved_earlier=message.traffic or state.moved_earlier,
     )
 
 
 def _on_checkpoint_saved(state: LearnerState, event: local.CheckpointSaved) -> LearnerState:
-    """Only the newest checkpoint waits to be sent, so that drafts are bounded."""
     draft = DraftMessage(
         event.manifest,
         learner_step=event.learner_step,
@@ -222,18 +250,26 @@ def _on_checkpoint_saved(state: LearnerState, event: local.CheckpointSaved) -> L
         residuals=event.residuals,
         parts=event.parts,
     )
-    offers = tuple(other for other in state.drafts if other.copy is not None)
-    drafts = state.drafts if state.closed else (*offers, draft)
+    size_bytes = sum(manifest.bytes for manifest in (event.manifest, *event.parts))
+    state = checkpoints.add_draft(traffic.add(state, checkpoints_up=size_bytes), draft)
     # A leave captures a checkpoint even while an older one is stored, and waits for the newer.
     is_newest = event.learner_step == state.checkpointed_step
-    return replace(state, checkpointing=state.checkpointing and not is_newest, drafts=drafts)
+    return replace(state, checkpointing=state.checkpointing and not is_newest)
 
 
 def _on_checkpoint_stored(state: LearnerState, event: events.CheckpointStored) -> LearnerState:
-    stored = CheckpointRecord(
-        event.learner, event.learner_step, event.step, event.manifest, event.residuals, event.parts
-    )
+    stored = checkpoints.record_of(event, state.position)
     state = replace(state, checkpoints={**state.checkpoints, event.learner: stored})
-    if event.learner == state.learner and event.incarnation == state.incarnation:
-        return outbox.on_message_recorded(state, event.said)
-    return state
+    if event.learner != state.learner:
+        return state
+    if not state.incarnation:  # the last report of an earlier incarnation does not count it yet
+        moved = traffic.plus(state.moved_earlier, checkpoints_up=stored.bytes)
+        state = replace(state, moved_earlier=moved)
+    return _on_own_checkpoint(state, event)
+
+
+def _on_own_checkpoint(
+    state: LearnerState, event: events.CheckpointStored | events.CheckpointWritten
+) -> LearnerState:
+    is_ours = event.incarnation == state.incarnation
+    return outbox.on_message_recorded(state, event.said) if is_ours else state

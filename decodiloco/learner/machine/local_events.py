@@ -4,7 +4,14 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from decodiloco.learner.machine.state import RUN_START, FragmentCopy, Leaving, Refresh, RunClock
+from decodiloco.learner.machine.state import (
+    RUN_START,
+    CheckpointRecord,
+    FragmentCopy,
+    Leaving,
+    Refresh,
+    RunClock,
+)
 from streams.events import LearnerMessage
 from streams.manifest import Manifest
 
@@ -127,8 +134,56 @@ class CheckpointSaved:
 
 
 @dataclass(frozen=True, slots=True)
+class CaptureTimed:
+    """Training stood still for so long at the boundary of the last checkpoint."""
+
+    seconds: float
+
+
+@dataclass(frozen=True, slots=True)
+class CheckpointKept:
+    """A checkpoint is on the disks of all ranks; unless `is_durable`, some process holds a part."""
+
+    checkpoint: CheckpointRecord
+    tokens_trained: int
+    is_durable: bool = True
+    seconds: float = 0.0
+
+
+@dataclass(frozen=True, slots=True)
 class CheckpointFailed:
     """The checkpoint was given up; the next one is due at its usual step."""
+
+
+@dataclass(frozen=True, slots=True)
+class CheckpointUploadStarted:
+    """A checkpoint is being copied from the disk to the store."""
+
+    checkpoint: CheckpointRecord
+
+
+@dataclass(frozen=True, slots=True)
+class CheckpointUploadEnded:
+    """That checkpoint is durable in the store, or was given up."""
+
+    checkpoint: CheckpointRecord
+    is_stored: bool
+
+
+@dataclass(frozen=True, slots=True)
+class DiskPruned:
+    """All other checkpoints are deleted before the next one is written."""
+
+    kept: tuple[CheckpointRecord, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class Downloaded:
+    """So many bytes came from the store."""
+
+    patch_bytes: int = 0
+    version_bytes: int = 0
+    checkpoint_bytes: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -164,7 +219,13 @@ LocalEvent = (
     | FetchFailed
     | CheckpointCaptured
     | CheckpointSaved
+    | CaptureTimed
+    | CheckpointKept
     | CheckpointFailed
+    | CheckpointUploadStarted
+    | CheckpointUploadEnded
+    | DiskPruned
+    | Downloaded
     | MessageSent
     | InFlightReleased
     | LeaveRequested

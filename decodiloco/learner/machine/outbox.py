@@ -6,11 +6,13 @@ until it, or its refusal, is on the tape. A message names only durable blobs.
 
 from __future__ import annotations
 
+from decodiloco.learner.machine import checkpoints, traffic
 from decodiloco.learner.machine.commands import is_mergeable
 from decodiloco.learner.machine.state import DraftMessage, FragmentCopy, LearnerState
 from streams.event_parts import Adoption, Moments
 from streams.events import (
     CheckpointStored,
+    CheckpointWritten,
     DeltaOffered,
     LearnerJoined,
     LearnerLeft,
@@ -30,12 +32,10 @@ def next_message(state: LearnerState) -> LearnerMessage | None:
         return None
     if state.drafts:
         draft = state.drafts[0]
-        return (
-            _checkpoint_stored(state, draft)
-            if draft.copy is None
-            else _delta_offered(state, draft, draft.copy)
-        )
-    if state.leaving is not None and (state.closed or not state.checkpointing):
+        if draft.copy is not None:
+            return _delta_offered(state, draft, draft.copy)
+        return (_checkpoint_written if draft.is_on_disk else _checkpoint_stored)(state, draft)
+    if state.leaving is not None and (state.closed or not checkpoints.is_under_way(state)):
         return _learner_left(state)
     return None
 
@@ -67,9 +67,9 @@ def join_message(
 def on_message_sent(state: LearnerState, message: LearnerMessage) -> LearnerState:
     """The next message is in flight. The adoptions that it reports are not reported again."""
     assert state.in_flight is None
-    assert isinstance(message, DeltaOffered | CheckpointStored | LearnerLeft)
+    assert isinstance(message, DeltaOffered | CheckpointStored | CheckpointWritten | LearnerLeft)
     assert message.said == state.said + 1, "messages are numbered without gaps"
-    reported = () if isinstance(message, CheckpointStored) else message.adopted
+    reported = message.adopted if isinstance(message, DeltaOffered | LearnerLeft) else ()
     return replace(
         state,
         said=message.said,
@@ -109,6 +109,7 @@ def _delta_offered(state: LearnerState, draft: DraftMessage, copy: FragmentCopy)
         held=tuple(each for each in state.adoptions if each not in adopted)[:ADOPTIONS_MAX],
         residuals=copy.residuals,
         manifest=draft.manifest,
+        traffic=traffic.to_report(state),
     )
 
 
@@ -119,6 +120,23 @@ def _checkpoint_stored(state: LearnerState, draft: DraftMessage) -> CheckpointSt
         said=state.said + 1,
         learner_step=draft.learner_step,
         step=draft.step,
+        residuals=draft.residuals,
+        manifest=draft.manifest,
+        parts=draft.parts,
+    )
+
+
+def _checkpoint_written(state: LearnerState, draft: DraftMessage) -> CheckpointWritten:
+    held = tuple(each for each in state.adoptions if each.learner_step <= draft.learner_step)
+    return CheckpointWritten(
+        learner=state.learner,
+        incarnation=state.incarnation,
+        said=state.said + 1,
+        learner_step=draft.learner_step,
+        tokens_trained=draft.tokens_trained,
+        step=draft.step,
+        # The parts need the room, and a learner of several ranks cannot be retrained anyway.
+        held=() if draft.parts else held[:ADOPTIONS_MAX],
         residuals=draft.residuals,
         manifest=draft.manifest,
         parts=draft.parts,
@@ -138,6 +156,7 @@ def _learner_left(state: LearnerState) -> LearnerLeft:
         cursor=state.cursor,
         adopted=state.adoptions[:ADOPTIONS_MAX],
         digest=state.leaving.digest,
+        traffic=traffic.to_report(state),
     )
 
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from decodiloco.learner.machine import outbox, residuals
+from decodiloco.learner.machine import outbox, residuals, traffic
 from decodiloco.learner.machine.local_events import (
     FetchCompleted,
     FetchFailed,
@@ -25,6 +25,7 @@ from decodiloco.learner.machine.state import (
     FragmentCopy,
     FragmentState,
     LearnerState,
+    Patch,
     PendingRound,
     Refresh,
     RunClock,
@@ -69,7 +70,7 @@ def on_fragments_copied(state: LearnerState, event: FragmentsCopied) -> LearnerS
 
 
 def on_upload(state: LearnerState, event: OfferStarted | OfferStored | OfferFailed) -> LearnerState:
-    """The end of an upload that was given up changes nothing."""
+    """The end of an upload that was given up only counts its bytes."""
     copy = event.copy
     fragment = state.fragments[copy.fragment]
     if isinstance(event, OfferStarted):
@@ -78,6 +79,8 @@ def on_upload(state: LearnerState, event: OfferStarted | OfferStored | OfferFail
         state = replace(state, making=(*state.making, copy))
         fragment = replace(fragment, answered=event.round, offered_step=copy.learner_step)
         return state.with_fragment(copy.fragment, fragment)
+    if isinstance(event, OfferStored):
+        state = traffic.add(state, deltas_up=event.manifest.bytes)
     if copy not in state.making:
         return state
     state = replace(state, making=tuple(other for other in state.making if other != copy))
@@ -85,6 +88,7 @@ def on_upload(state: LearnerState, event: OfferStarted | OfferStored | OfferFail
         return replace(
             state,
             upload_seconds=moving_average(state.upload_seconds, event.upload_seconds),
+            upload_bytes=moving_average(state.upload_bytes, event.manifest.bytes),
             drafts=(*state.drafts, DraftMessage(event.manifest, round=event.round, copy=copy)),
         )
     # The upload failed: a newer copy may answer the round, if it is still open.
@@ -154,6 +158,7 @@ def on_fragment_merged(state: LearnerState, event: FragmentMerged) -> LearnerSta
         manifest=event.parameters,
         clock=RunClock(event.step, fragment.round.tokens),
         round=None,
+        patches=_patches_after(fragment, event),
     )
     for offer in state.sent:
         if offer.position in event.contributions:
@@ -168,6 +173,16 @@ def on_fragment_merged(state: LearnerState, event: FragmentMerged) -> LearnerSta
     state = residuals.apply_merge(state, event.contributions)
     sent = tuple(offer for offer in state.sent if offer.position not in event.contributions)
     return replace(state, sent=sent)
+
+
+def _patches_after(fragment: FragmentState, event: FragmentMerged) -> tuple[Patch, ...]:
+    """The newest patches that together have fewer bytes than the whole version."""
+    if event.patch is None:
+        return ()
+    patches = (*fragment.patches, Patch(fragment.manifest, event.patch))
+    while patches and sum(each.manifest.bytes for each in patches) >= event.parameters.bytes:
+        patches = patches[1:]
+    return patches
 
 
 def on_merge_abandoned(state: LearnerState, event: MergeAbandoned) -> LearnerState:

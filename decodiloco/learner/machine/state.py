@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from typing import Literal
 
 from decodiloco.store.run.opening import Opening
-from streams.event_parts import Adoption
+from streams.event_parts import Adoption, Traffic
 from streams.events import LearnerJoined, LearnerMessage, RunClosed
 from streams.fast_dataclass import replace
 from streams.manifest import Manifest
@@ -34,6 +34,9 @@ class RunClock:
 
 
 RUN_START = RunClock()
+NO_TRAFFIC = Traffic(
+    deltas_up=0, checkpoints_up=0, patches_down=0, versions_down=0, checkpoints_down=0
+)
 
 
 def moving_average(old: float | None, new: float) -> float:
@@ -114,6 +117,14 @@ class Residual:
     learner_step: int
 
 
+@dataclass(frozen=True, slots=True)
+class Patch:
+    """The patch that leads from the version `base` to the next one."""
+
+    base: Manifest
+    manifest: Manifest
+
+
 @dataclass(frozen=True)
 class FragmentState:
     """One fragment as this learner sees it. A version of -1 means none."""
@@ -137,6 +148,8 @@ class FragmentState:
     fetching: int = -1  # being downloaded; one download per fragment at a time
     fetched: int = -1  # in host memory, waiting for a step boundary
     fetch_seconds: float = 0.0  # reported with the adoption, for the pace of the run
+    # Those that lead to `newest`, oldest first, as long as they are smaller than that version.
+    patches: tuple[Patch, ...] = ()
 
     def merged_step_since_anchor(self, version: int) -> int | None:
         """The step of the last copy made since the anchor, if merged in a version up to this."""
@@ -150,7 +163,8 @@ class DraftMessage:
     """A message to send once its turn comes; its blob is durable.
 
     An offer has `round` and `copy`; a checkpoint has `learner_step`, the run's `step`, the
-    positions of the residuals that it contains, and the `parts` of ranks other than 0.
+    positions of the residuals that it contains, and the `parts` of ranks other than 0. One that
+    `is_on_disk` also has `tokens_trained`.
     """
 
     manifest: Manifest
@@ -160,19 +174,25 @@ class DraftMessage:
     step: int = 0
     residuals: tuple[int, ...] = ()
     parts: tuple[Manifest, ...] = ()
+    is_on_disk: bool = False
+    tokens_trained: int = 0
 
 
 @dataclass(frozen=True, slots=True)
 class Leaving:
-    """Why the learner leaves, and the digest of its live tensors if the run is finished."""
+    """Why the learner leaves, and the digest of its live tensors if the run is finished.
+
+    A checkpoint on the disk is uploaded if writing and uploading fit into `checkpoint_seconds`.
+    """
 
     reason: LeaveReason
     digest: bytes = b""
+    checkpoint_seconds: float = 0.0
 
 
 @dataclass(frozen=True, slots=True)
 class CheckpointRecord:
-    """A stored checkpoint of any learner, as recorded on the tape."""
+    """A checkpoint of any learner. `position` is that of its event, once there is one."""
 
     learner: str
     learner_step: int
@@ -180,6 +200,28 @@ class CheckpointRecord:
     manifest: Manifest
     residuals: tuple[int, ...] = ()
     parts: tuple[Manifest, ...] = ()
+    position: int = field(default=0, compare=False)
+
+    @property
+    def bytes(self) -> int:
+        """Of the blobs of all ranks."""
+        return sum(manifest.bytes for manifest in (self.manifest, *self.parts))
+
+
+@dataclass(frozen=True)
+class DiskState:
+    """This learner's checkpoints on its own disk."""
+
+    recorded: CheckpointRecord | None = None  # the newest on the tape: a restart looks for it
+    newest: CheckpointRecord | None = None  # of this incarnation; only this one may be uploaded
+    is_newest_sent: bool = False  # its upload was begun, which happens once
+    uploading: CheckpointRecord | None = None  # removing it cancels the upload
+    failed_bytes: int = 0  # of uploads that failed; they count against the budget
+    has_failed: bool = False  # the disk did not take the last one
+    # What is there to be pruned. None at first: killed incarnations may have left anything.
+    present: tuple[CheckpointRecord, ...] | None = None
+    write_seconds: float = 0.0  # that capturing and writing the last one took
+    since_seconds: float = 0.0  # of training since it was captured
 
 
 @dataclass(frozen=True)
@@ -204,6 +246,9 @@ class LearnerState:
     step_seconds: float | None = None
     steady_steps: int = 0  # since the last step that took far longer than `step_seconds`
     upload_seconds: float | None = None
+    upload_bytes: float | None = None  # of a delta, averaged like its seconds
+    moved: Traffic = NO_TRAFFIC  # by this process
+    moved_earlier: Traffic = NO_TRAFFIC  # by earlier incarnations, as far as the tape tells
     said: int = 0  # number of the last message sent
     making: tuple[FragmentCopy, ...] = ()  # being uploaded; removing one cancels its offer
     drafts: tuple[DraftMessage, ...] = ()  # their blobs are durable; sent in this order
@@ -231,6 +276,7 @@ class LearnerState:
     checkpointing: bool = False  # one is being stored; the next one and LearnerLeft wait for it
     # The newest of every learner: one that joins without its own borrows another's.
     checkpoints: Mapping[str, CheckpointRecord] = field(default_factory=dict)
+    disk: DiskState = DiskState()
     residuals: tuple[Residual, ...] = ()  # error feedback: coding errors that no merge contains yet
     restored: tuple[int, ...] = ()  # positions of those whose tensors the checkpoint had
     earlier: tuple[SentOffer, ...] = ()  # offers of past incarnations, which may still be merged
@@ -285,6 +331,7 @@ class FetchVersion:
     version: int
     manifest: Manifest
     clock: RunClock = RUN_START
+    patches: tuple[Patch, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -292,6 +339,20 @@ class StoreCheckpoint:
     """Store the optimizer's state and the random states as of this step."""
 
     learner_step: int
+
+
+@dataclass(frozen=True, slots=True)
+class UploadCheckpoint:
+    """Copy a checkpoint from the disk to the store, whenever no delta needs the line."""
+
+    checkpoint: CheckpointRecord
+
+
+@dataclass(frozen=True, slots=True)
+class PruneDisk:
+    """Delete all checkpoints on the disk but these."""
+
+    kept: tuple[CheckpointRecord, ...]
 
 
 @dataclass(frozen=True, slots=True)

@@ -8,6 +8,8 @@ from functools import partial
 from typing import Any
 
 from decodiloco.fragments.part import Part
+from decodiloco.learner.disk import Disk
+from decodiloco.learner.ranks.disks import SharedDisks
 from decodiloco.learner.ranks.failures import encode_error
 from decodiloco.learner.ranks.sharding import PeerSharding
 from decodiloco.learner.ranks.wire import Channel, Wire
@@ -22,14 +24,21 @@ from streams.manifest import Manifest
 
 
 class PeerTensors:
-    """Uses the store for its own part of checkpoints only; everything else comes from rank 0."""
+    """Uses store and disk for its own part of checkpoints only; all else comes from rank 0.
 
-    def __init__(self, model: UserModel, wire: Wire, store: BlobStore) -> None:
+    `open_disk` opens the disk of a name, which rank 0 takes from the tape.
+    """
+
+    def __init__(
+        self, model: UserModel, wire: Wire, store: BlobStore, open_disk: Callable[[str], Disk]
+    ) -> None:
         [(payload, manifest)] = wire.receive(Channel.STEP, [0])
         opening = decode_opening(payload, Manifest.model_validate(manifest))
         self.local = LearnerTensors(opening, model, wire.group.rank, 1 + len(wire.peers))
         self._wire = wire
         self._store = store
+        self._open_disk = open_disk
+        self.disk: Disk | None = None
         self._sharding = PeerSharding(wire, self.local.parameters, opening.layout.tensors)
         self._handles: dict[int, Future[Handle[Any]]] = {}
         wire.start_thread(partial(self._serve, Channel.FRAGMENTS))
@@ -83,6 +92,14 @@ class PeerTensors:
                     self._reply(channel, self._store_checkpoint, *arguments)
                 case "read_checkpoint", *arguments:
                     self._reply(channel, self._read_checkpoint, *arguments)
+                case "write_checkpoint", *arguments:
+                    self._reply(channel, self._write_checkpoint, *arguments)
+                case "read_written", *arguments:
+                    self._reply(channel, self._read_written, *arguments)
+                case "read_disk", *arguments:
+                    self._reply(channel, self._read_disk, *arguments)
+                case "prune_disk", name, keys:
+                    self._reply(channel, self.local.prune_disks, self._disk(name), keys)
                 case request:
                     raise AssertionError(f"unknown request {request}")
 
@@ -108,6 +125,25 @@ class PeerTensors:
     def _read_checkpoint(self, number: int, plain: list[tuple[str, Any]], is_own: bool) -> None:
         blobs = [(key, Manifest.model_validate(manifest)) for key, manifest in plain]
         self._future(number).set_result(self.local.read_checkpoint(self._store, blobs, is_own))
+
+    def _write_checkpoint(
+        self, name: str, number: int, learner: str, step: int
+    ) -> tuple[dict[str, Any], bool]:
+        disk, captured = self._disk(name), self._await(number)
+        [manifest], is_durable = self.local.write_checkpoint(disk, captured, learner, step, {})
+        return manifest.model_dump(), is_durable
+
+    def _read_written(self, number: int, plain: list[tuple[str, Any]], name: str) -> None:
+        blobs = [(key, Manifest.model_validate(manifest)) for key, manifest in plain]
+        with SharedDisks(self._wire, self._disk(name), [key for key, _ in blobs]) as disks:
+            self._future(number).set_result(self.local.read_checkpoint(disks, blobs, True))
+
+    def _read_disk(self, name: str, key: str, start: int, stop: int) -> bytes:
+        return bytes(self._disk(name).read(key, start, stop))
+
+    def _disk(self, name: str) -> Disk:
+        self.disk = self.disk or self._open_disk(name)
+        return self.disk
 
     def _reply(self, channel: Channel, function: Callable[..., Any], *arguments: Any) -> None:
         """Rank 0 raises a failure as its own, and so retries it or passes the checkpoint over."""

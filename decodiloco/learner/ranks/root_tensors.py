@@ -9,7 +9,7 @@ import itertools
 import weakref
 from collections import deque
 from collections.abc import Collection, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from threading import Lock
 from typing import Any, TypeVar
 
@@ -17,7 +17,9 @@ from decodiloco.errors import BlobCorrupt, ModelUnfit
 from decodiloco.fragments.part import is_dtensor
 from decodiloco.learner.checkpoint.format import RawArrays
 from decodiloco.learner.checkpoint.inner_state import CapturedState, LoadedState
+from decodiloco.learner.disk import Disk
 from decodiloco.learner.machine.error_feedback import CodedResidual
+from decodiloco.learner.ranks.disks import PeerDisk, SharedDisks
 from decodiloco.learner.ranks.failures import decode_error
 from decodiloco.learner.ranks.sharding import RootSharding, read_slabs, slabs_of
 from decodiloco.learner.ranks.wire import Channel, Wire
@@ -28,7 +30,7 @@ from decodiloco.learner.tensors.model import Handle, LearnerTensors
 from decodiloco.learner.tensors.user_model import UserModel
 from decodiloco.store.blobs import BlobStore
 from decodiloco.store.byte_buffer import allocate_floats
-from decodiloco.store.formats.tensors import Floats, PreparedBlob, open_tensors
+from decodiloco.store.formats.tensors import Floats, PreparedBlob, RangeReader, open_tensors
 from decodiloco.store.run.opening import Opening, encode_opening
 from streams.errors import Failure
 from streams.manifest import Manifest
@@ -111,7 +113,7 @@ class RootTensors(LearnerTensors):
         with self._fragments_lock:
             return encode_differences(shapes, gather, self.opening.run.codecs.delta, residuals)
 
-    def fetch(self, store: BlobStore, key: str, manifest: Manifest) -> Handle[Arrays]:
+    def fetch(self, store: RangeReader, key: str, manifest: Manifest) -> Handle[Arrays]:
         """A version counts as fetched when every rank has acknowledged its part."""
         blob, wire, sharding = open_tensors(store, key, manifest), self._wire, self._sharding
         version: Handle[Arrays] = self._handle({}, next(self._numbers))
@@ -143,14 +145,55 @@ class RootTensors(LearnerTensors):
         return *own, *map(Manifest.model_validate, replies)
 
     def read_checkpoint(
-        self, store: BlobStore, blobs: Sequence[tuple[str, Manifest]], is_own: bool
+        self, store: RangeReader, blobs: Sequence[tuple[str, Manifest]], is_own: bool
+    ) -> Handle[LoadedState]:
+        return self._read_on_all_ranks("read_checkpoint", is_own, nullcontext(store), blobs, is_own)
+
+    def write_checkpoint(
+        self,
+        disk: Disk,
+        captured: Handle[CapturedState],
+        learner: str,
+        learner_step: int,
+        extra: RawArrays,
+    ) -> tuple[tuple[Manifest, ...], bool]:
+        request = "write_checkpoint", disk.name, captured.number, learner, learner_step
+        with self._checkpoints_lock, self._on_all_ranks(Channel.CHECKPOINTS, *request) as replies:
+            own, is_durable = super().write_checkpoint(disk, captured, learner, learner_step, extra)
+        parts = (Manifest.model_validate(manifest) for manifest, _ in replies)
+        return (*own, *parts), is_durable and all(is_taken for _, is_taken in replies)
+
+    def read_written(
+        self, disk: Disk, blobs: Sequence[tuple[str, Manifest]]
+    ) -> Handle[LoadedState]:
+        disks = SharedDisks(self._wire, disk, [key for key, _ in blobs])
+        return self._read_on_all_ranks("read_written", disk.name, disks, blobs, True)
+
+    def disk_of(self, disk: Disk, rank: int) -> RangeReader:
+        return PeerDisk(self._wire, self._checkpoints_lock, disk.name, rank) if rank else disk
+
+    def prune_disks(self, disk: Disk, keys: Sequence[str]) -> None:
+        request = "prune_disk", disk.name, keys
+        with self._checkpoints_lock, self._on_all_ranks(Channel.CHECKPOINTS, *request):
+            super().prune_disks(disk, keys)
+
+    def _read_on_all_ranks(
+        self,
+        call: str,
+        argument: object,
+        source: AbstractContextManager[RangeReader],
+        blobs: Sequence[tuple[str, Manifest]],
+        is_own: bool,
     ) -> Handle[LoadedState]:
         number = next(self._numbers)
-        plain = [(key, manifest.model_dump()) for key, manifest in blobs]
-        request = "read_checkpoint", number, plain, is_own
+        request = call, number, [(key, manifest.model_dump()) for key, manifest in blobs], argument
         try:
-            with self._checkpoints_lock, self._on_all_ranks(Channel.CHECKPOINTS, *request):
-                loaded = super().read_checkpoint(store, blobs, is_own)
+            with (
+                self._checkpoints_lock,
+                self._on_all_ranks(Channel.CHECKPOINTS, *request),
+                source as reader,
+            ):
+                loaded = super().read_checkpoint(reader, blobs, is_own)
         except Failure:
             self._released.append(number)
             raise

@@ -15,6 +15,7 @@ import torch
 from decodiloco.fragments.part import local_piece, read_local
 from decodiloco.learner.checkpoint.format import RawArrays
 from decodiloco.learner.checkpoint.inner_state import CapturedState, InnerState, LoadedState
+from decodiloco.learner.disk import Disk
 from decodiloco.learner.machine.error_feedback import CodedResidual
 from decodiloco.learner.tensors.anchors import Anchors
 from decodiloco.learner.tensors.delta import encode_delta
@@ -27,8 +28,8 @@ from decodiloco.learner.tensors.masters import (
 )
 from decodiloco.learner.tensors.user_model import ParameterGuard, UserModel
 from decodiloco.store.blobs import BlobStore
-from decodiloco.store.formats.tensors import Floats, PreparedBlob, read_tensors
-from decodiloco.store.keys import checkpoint_key
+from decodiloco.store.formats.tensors import Floats, PreparedBlob, RangeReader, read_tensors
+from decodiloco.store.keys import checkpoint_key, prefixes_of
 from decodiloco.store.run.opening import Opening
 from streams.manifest import Manifest
 
@@ -129,8 +130,8 @@ class LearnerTensors:
         """A copy's delta in the run's codec, and its residual."""
         return encode_delta(copy.value, self.opening.run.codecs.delta, residuals)
 
-    def fetch(self, store: BlobStore, key: str, manifest: Manifest) -> Handle[Arrays]:
-        """Downloads a version of a fragment."""
+    def fetch(self, store: RangeReader, key: str, manifest: Manifest) -> Handle[Arrays]:
+        """Reads a version of a fragment, from the store or the disk."""
         return Handle(read_tensors(store, key, manifest))
 
     def store_checkpoint(
@@ -146,10 +147,40 @@ class LearnerTensors:
         return (captured.value.store(store, key_of, extra),)
 
     def read_checkpoint(
-        self, store: BlobStore, blobs: Sequence[tuple[str, Manifest]], is_own: bool
+        self, store: RangeReader, blobs: Sequence[tuple[str, Manifest]], is_own: bool
     ) -> Handle[LoadedState]:
         """Downloads and checks a checkpoint. Raises BlobCorrupt if it cannot be used."""
         return Handle(self._inner_state.read(store, blobs, is_own))
+
+    def write_checkpoint(
+        self,
+        disk: Disk,
+        captured: Handle[CapturedState],
+        learner: str,
+        learner_step: int,
+        extra: RawArrays,
+    ) -> tuple[tuple[Manifest, ...], bool]:
+        """Like `store_checkpoint`, to each rank's disk; also whether all disks took their blobs."""
+        encoded = captured.value.spool.encode(extra)
+        key = checkpoint_key(self.opening.run.name, learner, learner_step, encoded.manifest)
+        is_durable = disk.put(key, encoded.parts)
+        if not is_durable:
+            disk.hold(key, encoded.parts)
+        return (encoded.manifest,), is_durable
+
+    def read_written(
+        self, disk: Disk, blobs: Sequence[tuple[str, Manifest]]
+    ) -> Handle[LoadedState]:
+        """Like `read_checkpoint`, for this learner's own checkpoint on its disks."""
+        return self.read_checkpoint(disk, blobs, True)
+
+    def disk_of(self, disk: Disk, rank: int) -> RangeReader:
+        """The disk of a rank; `disk` is this one's."""
+        return disk
+
+    def prune_disks(self, disk: Disk, keys: Sequence[str]) -> None:
+        """Deletes all other checkpoints from each rank's disk."""
+        disk.keep_only(prefixes_of(self.opening.run.name)["checkpoint"], keys)
 
     def _call_on_adopt(self, names: tuple[str, ...]) -> None:
         if self.model.on_adopt is not None:

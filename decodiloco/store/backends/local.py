@@ -42,6 +42,8 @@ _NO_LINKS = (errno.EPERM, errno.ENOTSUP, errno.EOPNOTSUPP, errno.EMLINK)
 class LocalStore:
     """A store in a folder of this machine, or of a file system that several machines share."""
 
+    maps_files = True
+
     def __init__(self, folder: Path) -> None:
         self.folder = folder
         self.url = folder.as_uri()
@@ -56,7 +58,7 @@ class LocalStore:
             if stored_bytes is None:
                 stored_bytes = _write(path, body)
             # Also when another process wrote it: its name may not have reached the disk yet.
-            _sync_folder(path.parent)
+            sync_folder(path.parent)
         check_same_size(key, stored_bytes, body.nbytes)
 
     def read(self, key: str, start: int, stop: int, bypass_cache: bool = False) -> Part:
@@ -71,7 +73,7 @@ class LocalStore:
                 if not S_ISREG(status.st_mode):
                     raise BlobMissing(f"blob {key} is not in {self.url}")
                 check_range(key, start, stop, status.st_size)
-                if stop - start >= MAPPED_BYTES_MIN:
+                if self.maps_files and stop - start >= MAPPED_BYTES_MIN:
                     return _map_range(descriptor, start, stop)
                 return _read_range(descriptor, start, stop)
             finally:
@@ -135,7 +137,7 @@ class LocalStore:
             self._make_durable_folder(folder.parent)
         folder.mkdir(exist_ok=True)
         if os.access(folder.parent, os.R_OK):
-            _sync_folder(folder.parent)
+            sync_folder(folder.parent)
         self._durable_folders.add(folder)
 
     @contextmanager
@@ -192,7 +194,8 @@ def _link(temporary: Path, path: Path, size_bytes: int) -> int:
     return size_bytes
 
 
-def _sync_folder(folder: Path) -> None:
+def sync_folder(folder: Path) -> None:
+    """Makes the names in a folder durable."""
     descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
         os.fsync(descriptor)

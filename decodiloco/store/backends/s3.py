@@ -21,6 +21,7 @@ from decodiloco.errors import BlobCorrupt, BlobMissing, StoreDenied, StoreUnreac
 from decodiloco.store.backends.s3_client import Credentials, S3Client, parse_s3_url
 from decodiloco.store.backends.s3_errors import AlreadyExists, RequestRefused, server_time
 from decodiloco.store.blobs import (
+    BackgroundParts,
     JoinedParts,
     Part,
     check_range,
@@ -35,6 +36,7 @@ __all__ = ["Credentials", "S3Store", "parse_s3_url"]
 
 PART_BYTES = 16 * 1024 * 1024
 SINGLE_PUT_BYTES_MAX = 2 * PART_BYTES
+BACKGROUND_PART_BYTES = 5 * 1024 * 1024  # the least that S3 allows
 PARTS_MAX = 9_000
 RANGE_BYTES_MAX = 8 * 1024 * 1024
 PAGE_KEYS_MAX = 1000
@@ -69,7 +71,8 @@ class S3Store:
     def put(self, key: str, parts: Sequence[Part]) -> None:
         path = self._object_key(key)
         body = JoinedParts(parts)
-        if body.nbytes <= SINGLE_PUT_BYTES_MAX:
+        in_background = isinstance(parts, BackgroundParts)
+        if body.nbytes <= (BACKGROUND_PART_BYTES if in_background else SINGLE_PUT_BYTES_MAX):
             data = body.copy_range(0, body.nbytes)
             created = self._create_object(key, "put_object", Key=path, Body=data)
             if not created and data and self.size(key) == 0:
@@ -77,7 +80,7 @@ class S3Store:
                 self._call(key, "put_object", Key=path, Body=data)
         else:
             # Check first: a merge recomputed after a failover may be uploaded already.
-            created = self.size(key) is None and self._put_multipart(key, path, body)
+            created = self.size(key) is None and self._put_multipart(key, path, body, in_background)
         if not created:
             stored_bytes = self.size(key)
             if stored_bytes is None:
@@ -181,9 +184,9 @@ class S3Store:
                 return
             page = {"ContinuationToken": response["NextContinuationToken"]}
 
-    def _put_multipart(self, key: str, path: str, body: JoinedParts) -> bool:
+    def _put_multipart(self, key: str, path: str, body: JoinedParts, in_background: bool) -> bool:
         """Upload in equal parts; False if the object exists. A failed upload is aborted."""
-        part_bytes, size_bytes = PART_BYTES, body.nbytes
+        part_bytes, size_bytes = BACKGROUND_PART_BYTES if in_background else PART_BYTES, body.nbytes
         while part_bytes * PARTS_MAX < size_bytes:
             part_bytes *= 2
         upload = self._call(key, "create_multipart_upload", Key=path)["UploadId"]
@@ -196,7 +199,8 @@ class S3Store:
             return {"PartNumber": number, "ETag": response["ETag"]}
 
         try:
-            sent = self._map_threads(send, range(0, size_bytes, part_bytes))
+            starts = range(0, size_bytes, part_bytes)
+            sent = list(map(send, starts)) if in_background else self._map_threads(send, starts)
             complete = {"MultipartUpload": {"Parts": sent}, **request}
             created = self._create_object(key, "complete_multipart_upload", **complete)
         except BlobMissing:

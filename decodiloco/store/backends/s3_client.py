@@ -107,6 +107,7 @@ class S3Client:
                 "read_timeout": self._read_timeout_seconds,
                 "max_pool_connections": 32,
                 "tcp_keepalive": True,
+                "user_agent": "decodiloco",  # botocore's own adds 170 bytes to each request
                 "retries": {"mode": "standard", "total_max_attempts": 1},
                 "s3": {"addressing_style": self._addressing},
                 "request_checksum_calculation": "when_required",

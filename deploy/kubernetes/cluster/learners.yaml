@@ -45,6 +45,8 @@ spec:
           env:
             - name: OMP_NUM_THREADS
               value: "1"
+            - name: XDG_CACHE_HOME # checkpoints and the merged model, for a restart
+              value: /var/lib/decodiloco
           envFrom:
             - secretRef: {name: store}
           resources:
@@ -60,4 +62,6 @@ spec:
             - {name: scratch, mountPath: /var/lib/decodiloco}
       volumes:
         - {name: run, configMap: {name: run}}
+        # It lasts as long as the pod. With a ReadWriteMany claim instead, a replacement pod also
+        # continues from the last checkpoint, not from the last one that was uploaded.
         - {name: scratch, emptyDir: {}}

@@ -31,8 +31,8 @@ def test_defaults_are_stable():
     assert (run.outer.lr, run.outer.momentum, run.merge.norm_clip) == (0.7, 0.9, 2.0)
     assert (run.adoption.alpha, run.merge.staleness_versions_max) == (0.0, 1)
     assert run.adoption.carry is False
-    assert (run.codecs.delta, run.codecs.fragment) == ("bf16", "fp32")
-    assert not run.codecs.feeds_back
+    assert (run.codecs.delta, run.codecs.fragment) == ("q4", "q4")
+    assert run.codecs.feeds_back
     times = run.times
     assert (times.takeover_seconds, times.heartbeat_seconds, times.lost_seconds) == (2, 0.5, 10)
     assert (times.orphan_seconds_max, times.fetch_seconds_max) == (600, 30)

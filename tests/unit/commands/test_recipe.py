@@ -42,7 +42,7 @@ def config_of(overrides=""):
         ("", "training.betas", (0.8, 0.99)),
         ("end.steps=749", "training.weight_decay", 0.05),
         ("end.steps=750", "training.weight_decay", 0.02),
-        ("end.steps=240", "training.checkpoint_steps", 12),
+        ("end.steps=240", "training.checkpoint_steps", None),
         ("end.steps=240", "training.evaluate_merges", 6),
         ("end.steps=240 training.evaluate_merges=1", "training.evaluate_merges", 1),
         ("end.steps=750 training.weight_decay=0.1", "training.weight_decay", 0.1),

@@ -10,6 +10,7 @@ from structlog.testing import capture_logs
 from decodiloco.errors import LifeEnded, StoreDenied, StoreUnreachable
 from decodiloco.health import waits as denied_start
 from decodiloco.learner import transport as transfers
+from decodiloco.store.backends.memory import MemoryStore
 from streams.errors import PermissionDenied, ServerUnreachable
 from streams.events import DeltaOffered, FragmentMerged, LearnerJoined, LearnerLeft
 from tests.support.learner_cluster import ORPHAN_SOON, MemoryCluster
@@ -69,7 +70,7 @@ def test_a_hanging_store_is_logged(cluster, monkeypatch):
             loop.train_until(lambda: any(line["event"] == "waits for the store" for line in lines))
         assert loop.session.leave()
     reason = next(line["reason"] for line in lines if line["event"] == "waits for the store")
-    assert reason.startswith(("storing a delta of fragment", "storing the checkpoint of"))
+    assert reason.startswith("storing a delta of fragment")
 
 
 def test_a_hanging_store_delays_leaving_by_a_bounded_time(cluster):
@@ -125,7 +126,7 @@ def test_a_denied_checkpoint_is_skipped_only_if_the_model_is_readable(
             raise StoreDenied("403")
 
     store.hook = store.size = deny
-    assert cluster.join().session.leave()
+    assert cluster.join(disk=MemoryStore("new")).session.leave()
     assert cluster.events_of(LearnerJoined)[-1].moments.source == source
 
 

@@ -40,6 +40,7 @@ from tests.support.builders import (
     manifest,
     offered,
     retention,
+    written,
 )
 from tests.support.states import STATES, driver_at, leave_message
 from tests.support.syncer_driver import SyncerDriver
@@ -62,6 +63,9 @@ def messages_for(driver: SyncerDriver) -> dict[str, LearnerMessage]:
         ),
         "learner_left": leave_message(driver) if known else left("a"),
         "checkpoint_stored": checkpointed(
+            "a", learner_step=step, incarnation=incarnation, said=number, step=driver.state.step
+        ),
+        "checkpoint_written": written(
             "a", learner_step=step, incarnation=incarnation, said=number, step=driver.state.step
         ),
         "evaluation_reported": evaluated(
@@ -95,6 +99,7 @@ KINDS = (
     "learner_joined",
     "learner_left",
     "checkpoint_stored",
+    "checkpoint_written",
     "delta_offered",
     "evaluation_reported",
     "hardship_injected",
@@ -105,8 +110,8 @@ EVENT, IGNORED, UNREADABLE = "event", "ignored", "unreadable"
 REFUSED = "refused"
 OTHERS = (EVENT, EVENT, EVENT)  # evaluation, injected fault, retention request
 CLOSING = (EVENT, EVENT, UNREADABLE)  # retention cannot change while closing
-LEARNER = (EVENT, EVENT, EVENT)  # a live learner may rejoin, leave and checkpoint
-GONE = (EVENT, IGNORED, IGNORED)
+LEARNER = (EVENT, EVENT, EVENT, EVENT)  # a live learner may rejoin, leave and checkpoint
+GONE = (EVENT, IGNORED, IGNORED, IGNORED)
 ACCEPTS_OFFERS = (*LEARNER, EVENT, *OTHERS, EVENT)
 REFUSES_OFFERS = (*LEARNER, REFUSED, *OTHERS, EVENT)
 WHILE_CLOSING = (*LEARNER, REFUSED, *CLOSING, IGNORED)
@@ -114,7 +119,7 @@ LEFT_WHILE_CLOSING = (*GONE, REFUSED, *CLOSING, IGNORED)
 AT_THE_END = (BeginClosing, StoreSnapshot)
 # State: outcomes of the messages, number of pending DeclareLost commands, other pending commands.
 TABLE = {
-    "nobody has joined": ((EVENT, *[UNREADABLE] * 3, *OTHERS, EVENT), 0),
+    "nobody has joined": ((EVENT, *[UNREADABLE] * 4, *OTHERS, EVENT), 0),
     "fewer than the quorum have joined": (REFUSES_OFFERS, 1),
     "all have joined": (REFUSES_OFFERS, 2, OpenRound),
     "a round is open": (ACCEPTS_OFFERS, 2),
@@ -133,8 +138,8 @@ TABLE = {
     "it closes below its quorum": (LEFT_WHILE_CLOSING, 1, CloseRun),
     "it closes below its quorum while it merges": (LEFT_WHILE_CLOSING, 1, MergeFragment),
     "the last pass is merged": (WHILE_CLOSING, 2, CloseRun, StoreSnapshot),
-    "the run is closed": ((UNREADABLE, EVENT, EVENT, REFUSED, *CLOSING, IGNORED), 2),
-    "the run is over": ((UNREADABLE, IGNORED, IGNORED, REFUSED, *CLOSING, IGNORED), 0),
+    "the run is closed": ((UNREADABLE, *[EVENT] * 3, REFUSED, *CLOSING, IGNORED), 2),
+    "the run is over": ((UNREADABLE, *[IGNORED] * 3, REFUSED, *CLOSING, IGNORED), 0),
 }
 COMMAND_TABLE = {name: (*[DeclareLost] * n, *rest) for name, (_, n, *rest) in TABLE.items()}
 

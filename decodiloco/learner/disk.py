@@ -1,0 +1,160 @@
+"""A learner's own disk, which holds its checkpoints and the versions that patches apply to.
+
+Nothing on it is trusted: readers check all bytes against digests from the tape. No failure of it
+stops a learner. What cannot be written is held by the process, and what cannot be read is corrupt.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Sequence
+from functools import partial
+from typing import Any
+
+from decodiloco.config import Config
+from decodiloco.connect.backends import Backends, disk_folder
+from decodiloco.errors import BlobCorrupt, BlobMissing
+from decodiloco.process.host import REAL_HOST
+from decodiloco.store.backends.disk import DiskStore
+from decodiloco.store.blobs import BlobStore, JoinedParts, LazyParts, Part
+from decodiloco.store.keys import prefixes_of
+from decodiloco.store.run.sweep import StagingStore
+from streams.errors import Failure, Trouble
+
+MEMORY_BYTES_MAX = 1024**3
+"""Of versions that the disk did not take. Fragments beyond it are downloaded whole each time."""
+
+_UNWRITABLE = (
+    "the disk cannot be written; versions stay in memory or come whole from the store, and "
+    "checkpoints go to the store only; make room, or set here.disk"
+)
+_LOST = "the disk is new, wiped or damaged; what it lacks comes from the store"
+_BAD_PATCH = "a patch is unusable; the whole version is downloaded instead; run `replay verify`"
+
+
+class _SourceFailed(Exception):
+    """Carries the failure of a lazy part through `put`, where it would count as the disk's."""
+
+
+class Disk:
+    """Blobs under their keys in the run's store. `name` is the same on all ranks of a learner."""
+
+    def __init__(self, store: BlobStore, log: Any, name: str = "") -> None:
+        self.name = name
+        self._store = store
+        self._log = log
+        self._held: dict[str, JoinedParts] = {}
+        self._memory_bytes: dict[str, int] = {}  # of held blobs that were copied
+        self._written: dict[str, int] = {}  # sizes, to notice when one has vanished
+        self._warned: dict[str, object] = {}
+        self._is_removed = False
+
+    def put(self, key: str, parts: Sequence[Part]) -> bool:
+        """Whether the disk took the blob. Raises what loading a lazy part raises."""
+        if self._is_removed:
+            return False
+        try:
+            self._store.put(key, _guarded(parts))
+        except _SourceFailed as failed:
+            raise failed.args[0] from None
+        except Failure as error:
+            self._warn(_UNWRITABLE, error)
+            return False
+        self._written[key] = JoinedParts(parts).nbytes
+        return True
+
+    def hold(self, key: str, parts: Sequence[Part]) -> None:
+        """Makes these parts readable until they are deleted, without copying them."""
+        self._held[key] = JoinedParts(parts)
+
+    def put_or_copy(self, key: str, parts: Sequence[Part]) -> bool:
+        """Whether the blob can be read afterwards, from the disk or from memory."""
+        if self.put(key, parts):
+            return True
+        body = JoinedParts(parts)
+        if sum(tuple(self._memory_bytes.values())) + body.nbytes > MEMORY_BYTES_MAX:
+            return False
+        self.hold(key, [bytes(part) for part in body])
+        self._memory_bytes[key] = body.nbytes
+        return True
+
+    def read(self, key: str, start: int, stop: int, bypass_cache: bool = False) -> Part:
+        """See `BlobStore.read`. Every failure is BlobMissing or BlobCorrupt."""
+        try:
+            if (held := self._held.get(key)) is not None:
+                return held.copy_range(start, stop)
+            return self._store.read(key, start, stop)
+        except Trouble as error:
+            raise BlobCorrupt(str(error)) from None
+
+    def has(self, key: str) -> bool:
+        """Whether there is a blob of this key, sound or not."""
+        try:
+            is_there = key in self._held or self._store.size(key) is not None
+        except Failure:
+            is_there = False
+        if not is_there and self._written.pop(key, None) is not None:
+            self.report_loss(BlobMissing(f"blob {key} is no longer in {self._store.url}"))
+        return is_there
+
+    def keep_only(self, prefix: str, keys: Collection[str]) -> None:
+        """Deletes all else below a prefix, temporary files too: no put there may be running."""
+        for known in (self._held, self._memory_bytes, self._written):
+            for key in tuple(known):
+                if key.startswith(prefix) and key not in keys:
+                    known.pop(key, None)
+        try:
+            for key in self._store.keys(prefix):
+                if key not in keys:
+                    self._store.delete(key)
+            if isinstance(self._store, StagingStore):
+                self._store.abort_uploads(prefix, 0.0)
+        except Failure as error:
+            self._warn(_UNWRITABLE, error)
+
+    def remove(self, run: str) -> None:
+        """Deletes everything for good, when the run is over."""
+        self._is_removed = True
+        self.keep_only(prefixes_of(run)["run"], ())
+        if isinstance(self._store, DiskStore):
+            self._store.remove()
+
+    def report_loss(self, error: Failure) -> None:
+        """Warns, once, that something which should be on the disk is not usable."""
+        self._warn(_LOST, error)
+
+    def report_bad_patch(self, error: Failure) -> None:
+        """Warns, once, that a version on the disk could not be patched for the patch's fault."""
+        self._warn(_BAD_PATCH, error)
+
+    def _warn(self, text: str, error: Failure) -> None:
+        is_first = self._warned.setdefault(text, mine := object()) is mine
+        if is_first and not self._is_removed:
+            self._log.warning(text, reason=str(error))
+
+
+def disk_name(run: str, opened_digest: bytes, learner: str) -> str:
+    """A learner's folder. The digest of the tape's first record tells runs of one name apart."""
+    return f"{run}-{opened_digest.hex()[:16]}/{learner}"
+
+
+def open_disk(config: Config, backends: Backends | None, name: str) -> Disk:
+    """The disk that `backends` give, else the folder `name` below `here.disk`. Does no I/O."""
+    run, host = config.run.name, REAL_HOST if backends is None else backends.host
+    store = None if backends is None else backends.disk
+    if store is None:
+        store = DiskStore(disk_folder(config) / name, prefixes_of(run)["checkpoint"])
+    log = host.logger("learner").bind(run=run, learner=name.rpartition("/")[2])
+    return Disk(store, log, name)
+
+
+def _guarded(parts: Sequence[Part]) -> Sequence[Part]:
+    def load(get: Callable[[int], Part], index: int) -> Part:
+        try:
+            return get(index)
+        except Failure as error:
+            raise _SourceFailed(error) from None
+
+    if not isinstance(parts, LazyParts):
+        return parts
+    sizes = enumerate(parts.sizes)
+    return LazyParts([(size, partial(load, parts.__getitem__, index)) for index, size in sizes])

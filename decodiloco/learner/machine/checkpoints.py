@@ -1,0 +1,200 @@
+"""When a learner makes a checkpoint, which ones go to the store, and which ones its disk keeps.
+
+Under `uses_disk`, a checkpoint is written to the disk and announced by `CheckpointWritten`. Now and
+then the newest is copied to the store and announced by `CheckpointStored`. Otherwise every
+checkpoint goes straight to the store.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from decodiloco.learner.machine import local_events as local
+from decodiloco.learner.machine import traffic
+from decodiloco.learner.machine.state import (
+    CheckpointRecord,
+    DraftMessage,
+    LearnerState,
+    Leaving,
+    PruneDisk,
+    UploadCheckpoint,
+)
+from decodiloco.rules_versions import rules_of
+from streams.events import CheckpointStored, CheckpointWritten
+from streams.fast_dataclass import replace
+
+DELTA_BYTES_PER_CHECKPOINT_BYTE = 10
+TIME_PER_WRITING_TIME = 20
+
+
+def uses_disk(state: LearnerState) -> bool:
+    """Whether checkpoints go to the learner's own disk first."""
+    is_unset = state.opening.run.training.checkpoint_steps is None
+    return is_unset and rules_of(state.rules).spares_the_line
+
+
+def is_due(state: LearnerState) -> bool:
+    """Requires a merge since the last checkpoint, so that a stalled run does not pile them up."""
+    if state.learner_step - state.checkpointed_step < state.opening.run.checkpoint_steps:
+        return False
+    disk = state.disk
+    if uses_disk(state) and disk.since_seconds < TIME_PER_WRITING_TIME * disk.write_seconds:
+        return False
+    # The run asks for all checkpoints.
+    if state.opening.run.retention.keep_checkpoints == 0:
+        return True
+    steps = [draft.step for draft in state.drafts if draft.copy is None]
+    if isinstance(state.in_flight, CheckpointStored | CheckpointWritten):
+        steps.append(state.in_flight.step)
+    records = (state.checkpoints.get(state.learner), disk.recorded)
+    steps += [record.step for record in records if record is not None]
+    return state.step > max(steps, default=0)
+
+
+def must_prove_alive(state: LearnerState) -> bool:
+    """A lost learner with no pending message sends a checkpoint, as no round may be open."""
+    # Without a disk the proof is an upload, for which a second checkpoint is of no use.
+    is_uploading = state.disk.has_failed and is_under_way(state)
+    return _needs_message(state) and not is_uploading
+
+
+def is_under_way(state: LearnerState) -> bool:
+    """Whether a checkpoint is being written or uploaded, or is about to be uploaded."""
+    return state.checkpointing or state.disk.uploading is not None or _is_upload_due(state)
+
+
+def disk_commands(state: LearnerState) -> Iterator[UploadCheckpoint | PruneDisk]:
+    """Background commands. Pruning waits for a write, whose blobs have no name yet."""
+    if not state.incarnation or state.ended_by or state.closed or not uses_disk(state):
+        return
+    if _is_upload_due(state):
+        assert state.disk.newest is not None
+        yield UploadCheckpoint(state.disk.newest)
+    if not state.checkpointing:
+        needed, present = _needed(state), state.disk.present
+        if present is None or any(record not in needed for record in present):
+            yield PruneDisk(needed)
+
+
+def on_kept(state: LearnerState, event: local.CheckpointKept) -> LearnerState:
+    """One that the disk did not take stays only if it may go to the store at once."""
+    record, disk = event.checkpoint, state.disk
+    disk = replace(
+        disk,
+        newest=record,
+        is_newest_sent=False,
+        has_failed=not event.is_durable,
+        present=None if disk.present is None else (*disk.present, record),
+        write_seconds=disk.write_seconds + event.seconds,
+    )
+    is_newest = record.learner_step == state.checkpointed_step
+    state = replace(state, disk=disk, checkpointing=state.checkpointing and not is_newest)
+    if event.is_durable:
+        return add_draft(state, _draft(record, event.tokens_trained))
+    return state if _is_upload_due(state) else replace(state, disk=replace(disk, newest=None))
+
+
+def on_upload(
+    state: LearnerState, event: local.CheckpointUploadStarted | local.CheckpointUploadEnded
+) -> LearnerState:
+    """An upload that fails is charged in full, so that failures cannot fill the line."""
+    record, disk = event.checkpoint, state.disk
+    if isinstance(event, local.CheckpointUploadStarted):
+        return replace(state, disk=replace(disk, uploading=record, is_newest_sent=True))
+    if disk.uploading == record:
+        disk = replace(disk, uploading=None)
+    if disk.has_failed and disk.newest == record:
+        disk = replace(disk, newest=None)
+    if not event.is_stored:
+        return replace(state, disk=replace(disk, failed_bytes=disk.failed_bytes + record.bytes))
+    state = traffic.add(replace(state, disk=disk), checkpoints_up=record.bytes)
+    return add_draft(state, _draft(record, None))
+
+
+def on_pruned(state: LearnerState, event: local.DiskPruned) -> LearnerState:
+    return replace(state, disk=replace(state.disk, present=event.kept))
+
+
+def on_leave(state: LearnerState) -> LearnerState:
+    """Gives up the upload of an older checkpoint, which would share the line with the last one."""
+    disk = state.disk
+    if disk.uploading is None or (disk.uploading == disk.newest and not state.checkpointing):
+        return state
+    return replace(state, disk=replace(disk, uploading=None))
+
+
+def give_up(state: LearnerState) -> LearnerState:
+    """A leaving learner has no more time for checkpoints."""
+    leaving = state.leaving and Leaving(state.leaving.reason, state.leaving.digest)
+    disk = replace(state.disk, uploading=None)
+    return replace(state, checkpointing=False, leaving=leaving, disk=disk)
+
+
+def add_draft(state: LearnerState, draft: DraftMessage) -> LearnerState:
+    """Only the newest checkpoint of each place waits to be sent, so that drafts are bounded."""
+    if state.closed:
+        return state
+    others = (
+        other
+        for other in state.drafts
+        if other.copy is not None or other.is_on_disk != draft.is_on_disk
+    )
+    return replace(state, drafts=(*others, draft))
+
+
+def record_of(event: CheckpointStored | CheckpointWritten, position: int = 0) -> CheckpointRecord:
+    """The checkpoint that an event names."""
+    return CheckpointRecord(
+        event.learner,
+        event.learner_step,
+        event.step,
+        event.manifest,
+        event.residuals,
+        event.parts,
+        position,
+    )
+
+
+def _needs_message(state: LearnerState) -> bool:
+    return state.lost and state.in_flight is None and not (state.drafts or state.making)
+
+
+def _is_upload_due(state: LearnerState) -> bool:
+    disk = state.disk
+    if disk.newest is None or disk.is_newest_sent or disk.uploading or state.checkpointing:
+        return False
+    if state.leaving is not None:
+        seconds = state.leaving.checkpoint_seconds - disk.write_seconds
+        return seconds > 0 and traffic.upload_seconds(state, disk.newest.bytes) <= seconds
+    if disk.has_failed and _needs_message(state):
+        return True
+    moved = traffic.total(state)
+    spent_bytes = moved.checkpoints_up + disk.failed_bytes + disk.newest.bytes
+    return not state.closing and DELTA_BYTES_PER_CHECKPOINT_BYTE * spent_bytes <= moved.deltas_up
+
+
+def _needed(state: LearnerState) -> tuple[CheckpointRecord, ...]:
+    """The one on the tape, those on their way to it, and the one being uploaded."""
+    disk, message = state.disk, state.in_flight
+    drafted = [
+        CheckpointRecord(
+            state.learner, each.learner_step, each.step, each.manifest, each.residuals, each.parts
+        )
+        for each in state.drafts
+        if each.is_on_disk
+    ]
+    sent = record_of(message) if isinstance(message, CheckpointWritten) else None
+    records = (disk.recorded, sent, *drafted, disk.newest, disk.uploading)
+    return tuple(dict.fromkeys(record for record in records if record is not None))
+
+
+def _draft(record: CheckpointRecord, tokens_trained: int | None) -> DraftMessage:
+    return DraftMessage(
+        record.manifest,
+        learner_step=record.learner_step,
+        step=record.step,
+        residuals=record.residuals,
+        parts=record.parts,
+        is_on_disk=tokens_trained is not None,
+        tokens_trained=tokens_trained or 0,
+    )

@@ -1,0 +1,55 @@
+"""A store in a folder that is a cache: it may be wiped or damaged while it is in use.
+
+Unlike `LocalStore` it maps no file, since a mapped file that shrinks kills the process. A put
+recreates missing folders and replaces the old file, which may be damaged.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import secrets
+import shutil
+from collections.abc import Sequence
+from contextlib import suppress
+from pathlib import Path
+
+from decodiloco.store.backends.local import TEMPORARY_PREFIX, LocalStore, sync_folder
+from decodiloco.store.blobs import JoinedParts, Part
+
+
+class DiskStore(LocalStore):
+    """Only blobs below `durable_prefix` are synced, and so survive a power failure."""
+
+    maps_files = False
+
+    def __init__(self, folder: Path, durable_prefix: str) -> None:
+        super().__init__(folder)
+        self._durable_prefix = durable_prefix
+
+    def put(self, key: str, parts: Sequence[Part]) -> None:
+        path, body = self._path(key), JoinedParts(parts)
+        temporary = path.with_name(f"{TEMPORARY_PREFIX}{secrets.token_hex(8)}")
+        is_durable = key.startswith(self._durable_prefix)
+        with self._translate_errors(f"cannot write blob {key}"):
+            path.parent.mkdir(parents=True, exist_ok=True)
+            usage = shutil.disk_usage(path.parent)
+            if usage.total and usage.free < body.nbytes:  # known before a lazy part is downloaded
+                raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+            try:
+                with temporary.open("xb") as file:
+                    file.writelines(body)
+                    if is_durable:
+                        file.flush()
+                        os.fsync(file.fileno())
+                temporary.replace(path)
+            finally:
+                temporary.unlink(missing_ok=True)
+            if is_durable:
+                sync_folder(path.parent)
+
+    def remove(self) -> None:
+        """Deletes the folder, and its parent if that is empty then."""
+        shutil.rmtree(self.folder, ignore_errors=True)
+        with suppress(OSError):
+            self.folder.parent.rmdir()

@@ -1,0 +1,161 @@
+"""Merged versions come down as patches to the version on the disk, and else whole."""
+
+import shutil
+
+import pytest
+import torch
+from structlog.testing import capture_logs
+from torch import nn
+
+from decodiloco.learner import disk
+from decodiloco.store.backends.disk import DiskStore
+from decodiloco.store.backends.memory import MemoryStore
+from streams.events import FragmentMerged
+from tests.support.stepped_run import SteppedRun, plain_run, train
+
+LOST, UNWRITABLE = "the disk is new, wiped or damaged", "the disk cannot be written"
+
+
+def wide_model(seed=0, dtype=torch.float32):
+    torch.manual_seed(seed)
+    return nn.Sequential(nn.Embedding(7, 64), nn.Linear(64, 64), nn.Linear(64, 3)).to(dtype)
+
+
+class CountingStore(MemoryStore):
+    def __init__(self):
+        super().__init__("counting")
+        self.reads = []
+
+    def read(self, key, start, stop, bypass_cache=False):
+        self.reads.append(key)
+        return super().read(key, start, stop, bypass_cache)
+
+
+class PatchedRun(SteppedRun):
+    """One fragment. Learner "a" trains, with a folder as its disk."""
+
+    def __init__(self, folder, dtype=torch.float32, **settings):
+        run = plain_run(**{"fragments": 1, "codecs": {"delta": "q4"}, **settings})
+        self.model = wide_model(dtype=dtype)
+        super().__init__(run, self.model, CountingStore())
+        self.disks["a"] = DiskStore(folder, "trial/checkpoint/")
+        self.core = self.join("a", self.model)
+
+    def advance(self, versions=1):
+        """The kind of each request that fetching them took."""
+        requests = []
+        for _ in range(versions):
+            self.open_round()
+            train(self.model, self.core, len(self.tape))
+            self.exchange()
+            self.merge()
+            requests += self.requests(lambda: self.work(self.core))
+            self.core.adopt()
+        return requests
+
+    def restart(self, learner):
+        """The same for a load, after which the model must be the run's."""
+
+        def load():
+            model = wide_model(1)
+            core = self.load(learner, model, torch.optim.SGD(model.parameters()))
+            digests.append(core.digest())
+
+        digests = []
+        requests = self.requests(load)
+        assert digests == [self.digest()]
+        return requests
+
+    def requests(self, action):
+        self.store.reads.clear()
+        action()
+        return ["patch" if "-patch-" in key else "whole" for key in self.store.reads]
+
+
+def warnings_in(lines):
+    return [line["event"].partition(";")[0] for line in lines if line["log_level"] == "warning"]
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
+@pytest.mark.parametrize("adoption", [{}, {"carry": True}, {"alpha": 0.5}])
+def test_each_version_takes_one_request_and_the_end_none(tmp_path, dtype, adoption):
+    run = PatchedRun(tmp_path, dtype, adoption=adoption)
+
+    assert run.advance(4) == ["patch"] * 4
+    closed = run.close()
+    assert run.requests(lambda: run.work(run.core)) == []
+    run.core.adopt()
+
+    merges, moved = run.events_of(FragmentMerged), run.core.state.moved
+    assert run.core.digest() == closed.digest
+    assert moved.patches_down == sum(merge.patch.bytes for merge in merges)
+    assert moved.versions_down == run.opening.fragments[0].bytes
+    assert [path.name[:2] for path in tmp_path.rglob("*") if path.is_file()] == ["4-"]
+
+
+def test_a_learner_that_is_behind_takes_the_patches_or_the_whole_whichever_is_smaller(tmp_path):
+    run = PatchedRun(tmp_path)
+    run.advance()
+    merge = run.events_of(FragmentMerged)[0]
+    count = (merge.parameters.bytes - 1) // merge.patch.bytes
+
+    assert (run.restart("b"), run.restart("b")) == (["whole"], [])
+    run.advance(count)
+    assert run.restart("b") == ["patch"] * count
+    run.advance(count + 1)
+    assert run.restart("b") == ["whole"]
+    assert len(run.disks["b"].keys("trial/")) == 1
+
+
+@pytest.mark.parametrize("fault", ["deleted", "damaged"])
+def test_an_unusable_patch_is_replaced_by_the_whole_version(tmp_path, fault):
+    run = PatchedRun(tmp_path)
+    run.restart("b")
+    run.advance()
+    (key,) = [key for key in run.store.keys("trial/global/") if "-patch-" in key]
+    blob = bytes(run.store.read(key, 0, run.store.size(key)))
+    run.store.delete(key)
+    if fault == "damaged":
+        run.store.put(key, [blob[:-1] + bytes([blob[-1] ^ 1])])
+
+    with capture_logs() as lines:
+        assert run.restart("b")[-1] == "whole"
+    assert warnings_in(lines) == ["a patch is unusable"] * (fault == "damaged")
+
+
+@pytest.mark.parametrize("fault", ["wiped", "flipped", "cut", "emptied"])
+def test_a_fault_of_the_disk_costs_one_whole_version_and_one_warning(tmp_path, fault):
+    with capture_logs() as lines:
+        run = PatchedRun(tmp_path / "disk")
+        for _ in range(2):
+            run.advance()
+            (path,) = tmp_path.glob("disk/trial/global/f0/*")
+            blob = path.read_bytes()
+            flipped = blob[:-1] + bytes([blob[-1] ^ 1])
+            path.write_bytes({"flipped": flipped, "cut": blob[:-9]}.get(fault, b""))
+            if fault == "wiped":
+                shutil.rmtree(tmp_path / "disk")
+
+            requests = run.advance(2)
+            assert (requests.count("whole"), requests[-1]) == (1, "patch")
+    assert warnings_in(lines) == [LOST]
+    assert run.core.digest() == run.digest()
+
+
+@pytest.mark.parametrize(("memory_bytes", "kind"), [(2**20, "patch"), (0, "whole")])
+def test_without_a_disk_versions_stay_in_memory_if_they_fit(
+    tmp_path, monkeypatch, memory_bytes, kind
+):
+    monkeypatch.setattr(disk, "MEMORY_BYTES_MAX", memory_bytes)
+    (tmp_path / "file").touch()
+    with capture_logs() as lines:
+        run = PatchedRun(tmp_path / "file")
+        assert set(run.advance(3)) == {kind}
+    assert warnings_in(lines) == [UNWRITABLE]
+    assert run.core.digest() == run.digest()
+
+
+def test_a_run_without_patches_keeps_no_version_on_the_disk(tmp_path):
+    run = PatchedRun(tmp_path, codecs={"delta": "bf16"})
+    assert set(run.advance(2)) == {"whole"}
+    assert list(tmp_path.iterdir()) == []
