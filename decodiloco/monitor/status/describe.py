@@ -11,6 +11,7 @@ from typing import Literal, NamedTuple, assert_never
 
 from streams.events import (
     CheckpointStored,
+    CheckpointWritten,
     DeltaOffered,
     DeltaRefused,
     EvaluationReported,
@@ -39,6 +40,7 @@ from streams.events import (
 Level = Literal["detail", "notice", "alarm"]
 Offers = Mapping[int, DeltaOffered]
 OPTIMIZER_STATE = {"own": "own optimizer state", "borrowed": "borrowed optimizer state"}
+PLACES = {"disk": "its disk", "store": "the store"}
 
 
 class Description(NamedTuple):
@@ -69,9 +71,10 @@ def describe(event: Event) -> Description:
         case DeltaRefused():
             text = f"refused r{event.round} f{event.fragment}: {event.reason}"
             return Description(text, "alarm", event.learner)
-        case CheckpointStored():
+        case CheckpointStored() | CheckpointWritten():
             size = format_bytes(sum(each.bytes for each in (event.manifest, *event.parts)))
-            text = f"checkpoint at step {event.learner_step}, {size}"
+            where = " on its disk" if isinstance(event, CheckpointWritten) else ""
+            text = f"checkpoint{where} at step {event.learner_step}, {size}"
             return Description(text, learner=event.learner)
         case RoundOpened() | WindowClosed() | FragmentMerged() | MergeAbandoned():
             return _describe_round(event)
@@ -157,6 +160,8 @@ def _describe_membership(event: LearnerJoined | LearnerLeft | LearnerLost) -> De
     match event:
         case LearnerJoined():
             state = OPTIMIZER_STATE.get(event.moments.source, "fresh optimizer state")
+            if place := event.moments.place:
+                state += f" from {PLACES[place]} (age in merges: {event.moments.age_steps})"
             return Description(
                 f"joined at step {event.learner_step}, {state}", "notice", event.learner
             )

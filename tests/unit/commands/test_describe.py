@@ -3,6 +3,7 @@
 import pytest
 
 from decodiloco.monitor.status.describe import describe, describe_offers, format_bytes, format_count
+from streams.event_parts import Moments
 from tests.support.builders import (
     abandoned,
     fault_injected,
@@ -14,6 +15,7 @@ from tests.support.builders import (
     offered,
     one_of_each,
     window_closed,
+    written,
 )
 
 
@@ -28,6 +30,12 @@ def test_every_event_has_a_short_text():
     ("event", "level", "text"),
     [
         (joined("a"), "notice", "learner a: joined at step 0, fresh optimizer state"),
+        (
+            joined("a", moments=Moments(source="own", age_steps=3, position=9, place="disk")),
+            "notice",
+            "learner a: joined at step 0, own optimizer state from its disk (age in merges: 3)",
+        ),
+        (written("a"), "detail", "learner a: checkpoint on its disk at step 4, 4.1 kB"),
         (lost("b", silent_seconds=5.04), "alarm", "learner b: lost after 5.0 s of silence"),
         (fault_injected("kill", "c"), "alarm", "injecting fault: kill c"),
         (

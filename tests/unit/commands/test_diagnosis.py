@@ -158,9 +158,10 @@ def test_growth_is_that_of_the_last_hour():
     ]
 
 
-def test_patch_and_residual_count_as_stored():
+def test_patch_and_residual_count_as_stored_and_a_checkpoint_on_a_disk_does_not():
     coded = b.merged(patch=b.manifest(size_bytes=500), residual=b.manifest(size_bytes=4000))
     assert activity_of(coded).growth.blob_bytes == activity_of(b.merged()).growth.blob_bytes + 4500
+    assert activity_of(b.written()).growth.blob_bytes == 0
 
 
 def test_retention_bounds_size_and_growth_unless_it_fails():
