@@ -25,7 +25,7 @@ from decodiloco.merge.order import (
 from decodiloco.merge.read_ahead import ReadAheadPool
 from decodiloco.merge.report import decode_report
 from decodiloco.merge.written_versions import WrittenVersions
-from decodiloco.store.blobs import BlobReader, BlobStore, read_small
+from decodiloco.store.blobs import BlobReader, BlobStore, put_all, read_small
 from decodiloco.store.formats.codecs import LOSSLESS
 from decodiloco.store.formats.tensors import Part, RangeReader, TensorBlob, open_tensors
 from decodiloco.store.keys import global_key, outer_key, report_key, residual_key
@@ -138,7 +138,7 @@ def _open_deltas(
         reason = gates.check_codec(offer.manifest.codec, order.settings.delta_codec)
         if reason is None:
             try:
-                blob = open_tensors(retrying, offer.key, offer.manifest)
+                blob = open_tensors(retrying, offer.key, offer.manifest, will_read_all=True)
             except (BlobMissing, BlobCorrupt, StoreUnreachable) as error:
                 reason = gates.read_failure_reason(error)
             else:
@@ -217,8 +217,7 @@ def merge_and_store(
     result = merge_fragment(order, written or store, threads, sleep)
     if not isinstance(result, MergedFragment):
         return result
-    for key, parts in (blobs := result.blobs(order)):
-        store.put(key, parts)
+    put_all(store, blobs := result.blobs(order))
     if written is not None:
         written.keep(order.fragment, blobs)
     return result.to_stored()

@@ -10,7 +10,7 @@ import re
 from bisect import bisect_right
 from collections.abc import Callable, Iterator, Sequence
 from itertools import accumulate
-from typing import Protocol, overload
+from typing import Protocol, overload, runtime_checkable
 
 from blake3 import blake3
 
@@ -76,6 +76,23 @@ class BlobStore(BlobReader, Protocol):
 
     def close(self) -> None:
         """Close any connections."""
+
+
+@runtime_checkable
+class DistantStore(Protocol):
+    """A store where each put takes a round trip."""
+
+    def put_together(self, blobs: Sequence[tuple[str, Sequence[Part]]]) -> None:
+        """Like `put` for each key and its parts, all at the same time."""
+
+
+def put_all(store: BlobStore, blobs: Sequence[tuple[str, Sequence[Part]]]) -> None:
+    """Stores all blobs, in no certain order. After a failure, any of them may exist."""
+    if isinstance(store, DistantStore):
+        store.put_together(blobs)
+    else:
+        for key, parts in blobs:
+            store.put(key, parts)
 
 
 def checked_key(key: str) -> str:

@@ -87,6 +87,11 @@ class S3Store:
                 raise StoreUnreachable(f"{self._describe(key)}: PUT says it exists, HEAD does not")
             check_same_size(key, stored_bytes, body.nbytes)
 
+    def put_together(self, blobs: Sequence[tuple[str, Sequence[Part]]]) -> None:
+        """See `DistantStore`. Not in our own pool, whose threads send the parts of each."""
+        with ThreadPoolExecutor(len(blobs), "put") as pool:
+            list(pool.map(self.put, *zip(*blobs, strict=True)))
+
     def read(self, key: str, start: int, stop: int, bypass_cache: bool = False) -> Part:
         path = self._object_key(key)
         if start == stop:

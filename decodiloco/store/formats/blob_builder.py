@@ -170,6 +170,7 @@ def _spec(name: str, shape: tuple[int, ...], codec: str) -> tuple[str, str, tupl
 
 
 def run_now(work: Callable[[], T]) -> Future[T]:
+    """A `Submit` without threads."""
     done: Future[T] = Future()
     done.set_result(work())
     return done

@@ -199,7 +199,7 @@ class TensorBlob:
         self._manifest = manifest
         self._header = header
         self._head = head  # the start of the payload, as it came with the header; not verified
-        self._chunk_source = self.read_chunk if source is None else source
+        self._chunk_source = source  # not `self.read_chunk`: a cycle would keep its bytes alive
         self._payload_start = manifest.bytes - header.payload_bytes
         self._entries = {entry.name: index for index, entry in enumerate(header.entries)}
         self._lock = threading.Lock()
@@ -324,7 +324,7 @@ class TensorBlob:
         with self._lock:
             if self._cached_chunk is None or self._cached_chunk[0] != index:
                 self._cached_chunk = None  # free the old chunk before loading the next
-                self._cached_chunk = index, self._chunk_source(index)
+                self._cached_chunk = index, (self._chunk_source or self.read_chunk)(index)
             return self._cached_chunk[1]
 
 

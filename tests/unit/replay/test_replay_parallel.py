@@ -9,6 +9,7 @@ import pytest
 
 from decodiloco.store.backends.local import LocalStore
 from decodiloco.store.blobs import Part
+from decodiloco.store.formats import tensors
 from replay.tape.source import find_source
 from replay.verify.verification import verify_run
 from streams.events import CheckpointStored, FragmentMerged
@@ -71,9 +72,12 @@ def test_the_inputs_of_a_merge_are_read_only_once(run, tape, monkeypatch):
     read = LocalStore.read
 
     def counted(store: LocalStore, key: str, start: int, stop: int, anew: bool = False) -> Part:
-        reads[key] += start > 0  # after the header
+        reads[key] += stop == store.size(key)
         return read(store, key, start, stop, anew)
 
+    monkeypatch.setattr(
+        tensors, "FIRST_READ_BYTES", 8
+    )  # or a header's read takes a small blob whole
     monkeypatch.setattr(LocalStore, "read", counted)
     assert verified(tape).ok
 

@@ -1,0 +1,110 @@
+"""A version is the last one plus its patch, and what a patch loses goes out with the next."""
+
+from dataclasses import replace
+
+import numpy as np
+import pytest
+
+from decodiloco.errors import BlobCorrupt, BlobMissing
+from decodiloco.exact import TILE_ELEMENTS
+from decodiloco.merge.fragment import merge_and_store, merge_fragment
+from decodiloco.merge.written_versions import WrittenVersions
+from decodiloco.merger.messages import MergeDone, decode_answer, encode_answer, result_error
+from decodiloco.store import byte_buffer
+from decodiloco.store.formats.patches import apply_patches
+from decodiloco.store.formats.tensors import open_tensors, read_tensors
+from decodiloco.store.keys import global_key, version_blobs
+from tests.support.merge_orders import RUN, FragmentBench, filled, tensor
+
+SMALL = (tensor("bias", (7,)), tensor("matrix", (33, 31)), tensor("scale", ()))
+LARGE = (*SMALL, tensor("wide", (2, TILE_ELEMENTS + 5)))
+
+
+def deltas(version, tensors=SMALL):
+    return {name: filled(10 * version + seed, 0.01, tensors) for seed, name in enumerate("ab")}
+
+
+def chain(name, codec, count, tensors=SMALL):
+    """The bench, the first order, and for each merge its blobs by name as key and manifest."""
+    bench = FragmentBench(name, tensors)
+    first = order = bench.order(deltas(0, tensors), fragment_codec=codec)
+    versions = []
+    for version in range(1, count + 1):
+        made = (merged := bench.merge(order)).manifests
+        blobs = version_blobs(RUN, 0, version, order.round, made)
+        versions.append(dict(zip(made._fields, blobs, strict=False)))
+        order = bench.following(order, merged, deltas(version, tensors))
+    return bench, first, versions
+
+
+@pytest.mark.parametrize("codec", ["q4", "q2"])
+@pytest.mark.parametrize("count", [1, 3])
+def test_patches_give_the_stored_version_bit_for_bit(codec, count):
+    bench, first, versions = chain(f"patches-{codec}-{count}", codec, count, LARGE)
+    base = open_tensors(bench.store, global_key(RUN, 0, 0, first.parameters), first.parameters)
+
+    patched = apply_patches(base, [open_tensors(bench.store, *each["patch"]) for each in versions])
+
+    assert patched.manifest == versions[-1]["parameters"][1]
+
+
+@pytest.mark.parametrize(("codec", "error_max"), [("q4", 0.15), ("q2", 0.5)])
+def test_forty_patches_lack_less_than_one_exact_step(codec, error_max):
+    def matrices(codec):
+        bench, _, versions = chain(f"drift-{codec}", codec, 40)
+        return [read_tensors(bench.store, *each["parameters"])["matrix"] for each in versions]
+
+    exact, coded = matrices("fp32"), matrices(codec)
+
+    step = np.linalg.norm(exact[-1] - exact[-2])
+    assert 0 < np.linalg.norm(coded[-1] - exact[-1]) < error_max * step
+
+
+def test_threads_and_files_change_no_bit_of_a_patch(monkeypatch):
+    bench = FragmentBench("patch-threads", LARGE)
+    order = bench.order(deltas(0, LARGE), fragment_codec="q4")
+    order = bench.following(order, bench.merge(order), deltas(1, LARGE))
+    expected = bench.merge(order)
+
+    monkeypatch.setattr(byte_buffer, "MEMORY_BYTES_MAX", 0)
+    found = bench.merge(order, threads=3)
+
+    assert found.manifests == expected.manifests
+    assert b"".join(found.patch.parts) == b"".join(expected.patch.parts)
+
+
+def test_a_patch_of_other_tensors_is_refused():
+    bench, _, [version] = chain("patch-small", "q4", 1)
+    other, _, [foreign] = chain("patch-other", "q4", 1, SMALL[:2])
+
+    with pytest.raises(BlobCorrupt, match="does not hold the tensors"):
+        base = open_tensors(bench.store, *version["parameters"])
+        apply_patches(base, [open_tensors(other.store, *foreign["patch"])])
+
+
+def test_a_mergers_answer_needs_the_patch_that_its_order_asks_for():
+    bench = FragmentBench("patch-answer", SMALL)
+    order = bench.order(deltas(0), fragment_codec="q2")
+    stored = merge_and_store(order, bench.store)
+
+    assert decode_answer(encode_answer(MergeDone.from_result(stored))).result == stored
+    assert result_error(order, stored) is None
+    assert "patch and residual" in result_error(order, replace(stored, residual=None))
+
+
+@pytest.mark.parametrize("bytes_max", [10**6, 100])
+def test_a_syncer_reads_back_only_what_did_not_fit_its_memory(bytes_max):
+    bench = FragmentBench(f"written-{bytes_max}", SMALL)
+    written = WrittenVersions(bench.store, bytes_max)
+    first = bench.order(deltas(0), fragment_codec="q4")
+    stored = merge_and_store(first, bench.store, written=written)
+    second = bench.following(first, bench.merge(first), deltas(1))
+    expected = bench.merge(second).manifests
+
+    bench.store.delete(global_key(RUN, 0, 1, stored.parameters))
+
+    if bytes_max > 100:
+        assert merge_fragment(second, written).manifests == expected
+    else:
+        with pytest.raises(BlobMissing):
+            merge_fragment(second, written, sleep=lambda seconds: None)
