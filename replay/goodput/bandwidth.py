@@ -16,7 +16,7 @@ from dataclasses import dataclass
 
 
 @dataclass(frozen=True, slots=True)
-class Traffic:
+class Payload:
     """What a method sends in a step, in Gbit, and how it overlaps with computing."""
 
     name: str
@@ -29,13 +29,13 @@ PARAMETERS_BILLIONS = 5.2
 FRAGMENTS = 24
 
 
-def traffics() -> tuple[Traffic, Traffic, Traffic]:
+def traffics() -> tuple[Payload, Payload, Payload]:
     """Data parallelism in bf16; the decoupled method with bf16 and with int4 deltas."""
     fragment = PARAMETERS_BILLIONS / FRAGMENTS
     return (
-        Traffic("data parallel", PARAMETERS_BILLIONS * 16, hidden=0.69, spread=1.0),
-        Traffic("decoupled", fragment * 16, hidden=1.526, spread=4.26),
-        Traffic("decoupled, int4", fragment * 4, hidden=1.526, spread=4.26),
+        Payload("data parallel", PARAMETERS_BILLIONS * 16, hidden=0.69, spread=1.0),
+        Payload("decoupled", fragment * 16, hidden=1.526, spread=4.26),
+        Payload("decoupled, int4", fragment * 4, hidden=1.526, spread=4.26),
     )
 
 
@@ -44,7 +44,7 @@ def ring_factor(sites: int) -> float:
     return 2.0 * (sites - 1) / sites
 
 
-def gigabits_needed(traffic: Traffic, utilisation: float, step_seconds: float, sites: int) -> float:
+def gigabits_needed(traffic: Payload, utilisation: float, step_seconds: float, sites: int) -> float:
     """Gbit/s for this compute utilisation, 0 < CU < 1."""
     exposed = (1.0 - utilisation) / utilisation
     window_seconds = (traffic.hidden + traffic.spread * exposed) * step_seconds
@@ -52,7 +52,7 @@ def gigabits_needed(traffic: Traffic, utilisation: float, step_seconds: float, s
 
 
 def utilisation_at(
-    traffic: Traffic, gigabits_per_second: float, step_seconds: float, sites: int
+    traffic: Payload, gigabits_per_second: float, step_seconds: float, sites: int
 ) -> float:
     """The inverse: the compute utilisation that a link allows; 1 when all traffic is overlapped."""
     window = traffic.payload_gigabits * ring_factor(sites) / (gigabits_per_second * step_seconds)

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
-from replay.goodput.bandwidth import Traffic, gigabits_needed, traffics
+from replay.goodput.bandwidth import Payload, gigabits_needed, traffics
 from tests.bench.figures import format_number
 
 REGIONS = 2
@@ -19,28 +19,28 @@ MODELS = ((1e9, 1.0), (10e9, 1.0), (10e9, 5.0), (70e9, 1.0), (70e9, 5.0))
 """Parameters, and seconds a step: the paper's two."""
 
 
-def gradients_reduced(parameters: float) -> Traffic:
+def gradients_reduced(parameters: float) -> Payload:
     """Gradients in bfloat16 once a step; hidden behind the share of a step that fits the paper."""
-    return Traffic("all-reduce, bf16", 16e-9 * parameters, traffics()[0].hidden, spread=1.0)
+    return Payload("all-reduce, bf16", 16e-9 * parameters, traffics()[0].hidden, spread=1.0)
 
 
-def streamed(parameters: float, bits: int, fragments: int, inner_steps: int) -> Traffic:
+def streamed(parameters: float, bits: int, fragments: int, inner_steps: int) -> Payload:
     """Streaming DiLoCo: one fragment each H/P steps, reduced behind one step, then waited for."""
     payload = bits * 1e-9 * parameters / fragments
-    return Traffic(f"streaming DiLoCo, {bits} bits", payload, 1.0, inner_steps / fragments)
+    return Payload(f"streaming DiLoCo, {bits} bits", payload, 1.0, inner_steps / fragments)
 
 
-def ours(name: str, step_bytes: float) -> Traffic:
+def ours(name: str, step_bytes: float) -> Payload:
     """These bytes in a step, in the busier direction, for all learners of the region together."""
-    return Traffic(name, 8e-9 * step_bytes, hidden=1.0, spread=1.0)
+    return Payload(name, 8e-9 * step_bytes, hidden=1.0, spread=1.0)
 
 
-def needed(traffic: Traffic, step_seconds: float) -> list[float]:
+def needed(traffic: Payload, step_seconds: float) -> list[float]:
     """Gbit/s at each of UTILISATIONS."""
     return [gigabits_needed(traffic, each, step_seconds, REGIONS) for each in UTILISATIONS]
 
 
-def by_utilisation(methods: Sequence[Traffic], step_seconds: float) -> Iterator[str]:
+def by_utilisation(methods: Sequence[Payload], step_seconds: float) -> Iterator[str]:
     """A table in Gbit/s with a row per method and a column per utilisation."""
     yield "| Gbit/s | " + " | ".join(f"{each:.0%}" for each in UTILISATIONS) + " |"
     yield "|---" * (1 + len(UTILISATIONS)) + "|"
@@ -49,7 +49,7 @@ def by_utilisation(methods: Sequence[Traffic], step_seconds: float) -> Iterator[
         yield f"| {each.name} | " + " | ".join(figures) + " |"
 
 
-def by_model(methods: Sequence[Traffic], utilisation: float) -> Iterator[str]:
+def by_model(methods: Sequence[Payload], utilisation: float) -> Iterator[str]:
     """A table with a row per method and a column per model, scaled from 1 B parameters."""
     heads = (f"{parameters / 1e9:.0f} B, {seconds:.0f} s" for parameters, seconds in MODELS)
     yield f"| Gbit/s at {utilisation:.0%} | " + " | ".join(heads) + " |"

@@ -9,15 +9,16 @@ from __future__ import annotations
 
 import string
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass
+from dataclasses import astuple, dataclass
 
-from replay.goodput.bandwidth import Traffic
-from streams.events import CheckpointStored, DeltaOffered, FragmentMerged
+from decodiloco.learner.machine.checkpoints import DELTA_BYTES_PER_CHECKPOINT_BYTE
+from replay.goodput.bandwidth import Payload
+from streams.events import DeltaOffered
 from tests.bench.bandwidth import by_model, by_utilisation, gradients_reduced, ours, streamed
 from tests.bench.figures import Figure, at_least
 from tests.support.trained_run import TrainedRun, small_run
 
-CODECS = ("fp32", "bf16", "int8", "int4")
+CODECS = ("q4", "q2", "int4", "int8", "bf16")
 LEARNERS = 8
 REGION_LEARNERS = 2
 FRAGMENTS, INNER_STEPS = 12, 24
@@ -41,7 +42,7 @@ def all_reduced(learners: int, gradients: str) -> float:
 
 
 def counted(codec: str, learners: int = 2) -> BytesPerStep:
-    """From the manifests of what one of the learners stored and adopted, including headers."""
+    """From one learner's reports after its first version; checkpoints at their whole budget."""
     settings = small_run(
         fragments=FRAGMENTS,
         inner_steps=INNER_STEPS,
@@ -54,58 +55,37 @@ def counted(codec: str, learners: int = 2) -> BytesPerStep:
     for number in range(learners):
         run.begin(string.ascii_lowercase[number])
     run.go(ROUNDS)
-    merged = {
-        (merge.fragment, merge.version): merge.parameters.bytes
-        for merge in run.events_of(FragmentMerged)
-    }
     offers = [offer for offer in run.events_of(DeltaOffered) if offer.learner == "a"]
-    adopted = [(each.fragment, each.version) for offer in offers for each in offer.adopted]
-    stored = [
-        each.manifest.bytes for each in run.events_of(CheckpointStored) if each.learner == "a"
-    ]
-    steps = run.learners["a"].core.state.learner_step
+    first, last = offers[FRAGMENTS - 1], offers[-1]
     elements = sum(tensor.elements for tensor in run.opening.layout.tensors)
-    each = elements * steps
+    each = elements * (last.learner_step - first.learner_step)
+    down = [offer.traffic.patches_down + offer.traffic.versions_down for offer in (first, last)]
+    deltas = (last.traffic.deltas_up - first.traffic.deltas_up) / each
     return BytesPerStep(
-        sum(offer.manifest.bytes for offer in offers) / each,
-        sum(merged[version] for version in adopted) / each,
-        sum(stored) / each,
+        deltas, (down[1] - down[0]) / each, deltas / DELTA_BYTES_PER_CHECKPOINT_BYTE
     )
 
 
 def table(counts: Mapping[str, BytesPerStep]) -> Iterator[str]:
     """The table in `docs/explanation/performance.md`, from counts by codec."""
-    yield (
-        "| deltas in | deltas | fragments | checkpoints | less sent than all-reduce of bf16, "
-        "of fp32 | with fragments, both ways | with checkpoints, too |"
-    )
-    yield "|" + "---|" * 7
-    reduced, wide = (all_reduced(LEARNERS, kind) for kind in GRADIENT_BYTES)
+    yield "| `codecs.delta` | deltas | versions | checkpoints | times less than all-reduce |"
+    yield "|" + "---|" * 5
     for codec, count in counts.items():
-        both = count.deltas + count.fragments
-        yield (
-            f"| {codec} | {count.deltas:.4f} | {count.fragments:.4f} | {count.checkpoints:.4f} "
-            f"| {reduced / count.deltas:.0f} x, {wide / count.deltas:.0f} x "
-            f"| {2 * reduced / both:.0f} x, {2 * wide / both:.0f} x "
-            f"| {2 * reduced / (both + count.checkpoints):.1f} x, "
-            f"{2 * wide / (both + count.checkpoints):.1f} x |"
-        )
+        bits = [8 * INNER_STEPS * each for each in astuple(count)]
+        times = 2 * all_reduced(LEARNERS, "bf16") / sum(astuple(count))
+        yield f"| {codec} | {bits[0]:.2f} | {bits[1]:.2f} | {bits[2]:.2f} | {times:.0f} |"
 
 
-def methods(counts: Mapping[str, BytesPerStep], parameters: float) -> list[Traffic]:
+def methods(counts: Mapping[str, BytesPerStep], parameters: float) -> list[Payload]:
     """The traffic between regions of two baselines, and of two decodiloco learners per region."""
-    bf16, int4 = counts["bf16"], counts["int4"]
-    ours_of = {
-        "in: fragments": REGION_LEARNERS * bf16.fragments,
-        "in: fragments, by a cache": bf16.fragments,
-        "out: bf16 deltas": REGION_LEARNERS * bf16.deltas,
-        "out: int4 deltas": REGION_LEARNERS * int4.deltas,
-        "out: bf16 deltas, checkpoints": REGION_LEARNERS * (bf16.deltas + bf16.checkpoints),
-    }
+    sent = {codec: counts[codec].deltas + counts[codec].checkpoints for codec in ("q4", "q2")}
     return [
         gradients_reduced(parameters),
         *(streamed(parameters, bits, FRAGMENTS, INNER_STEPS) for bits in (16, 4)),
-        *(ours(f"decodiloco, {name}", parameters * each) for name, each in ours_of.items()),
+        *(
+            ours(f"decodiloco, {codec}", REGION_LEARNERS * parameters * each)
+            for codec, each in sent.items()
+        ),
     ]
 
 

@@ -124,7 +124,7 @@ def _stored(folder: Path, megabytes: int, learners: int) -> GrowthCase:
 
 def _moved(learners: int) -> Point:
     """The bytes that a learner transfers while it trains a small model, including headers."""
-    counted = bench_bytes.counted("bf16", learners)
+    counted = bench_bytes.counted("q4", learners)
     return {
         "learners": learners,
         "sent_bytes": counted.deltas,

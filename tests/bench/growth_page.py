@@ -109,7 +109,7 @@ def _merges(results: Mapping[str, Any]) -> Iterator[str]:
 
 
 def _moved(results: Mapping[str, Any]) -> Iterator[str]:
-    yield from table("M", "sent: deltas, bf16", "fetched: fragments, fp32", "stored: checkpoints")
+    yield from table("M", "sent: deltas", "fetched: patches", "checkpoints, at most")
     for p in results["moved"]:
         each = (f"{p[f'{name}_bytes']:.4f}" for name in ("sent", "fetched", "checkpoint"))
         yield row(p["learners"], *each)

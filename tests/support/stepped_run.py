@@ -16,7 +16,6 @@ from decodiloco.config import RunConfig
 from decodiloco.fragments.trained_tensors import trained_tensors
 from decodiloco.learner.core import LearnerCore
 from decodiloco.learner.disk import Disk
-from decodiloco.learner.tensors.host_copies import copy_to_host
 from decodiloco.learner.tensors.model import LearnerTensors
 from decodiloco.learner.tensors.user_model import UserModel
 from decodiloco.merge.fragment import merge_and_store
@@ -110,8 +109,9 @@ class SteppedRun:
         layout = ours.layout(run)
         manifests = []
         for fragment in range(layout.fragments):
-            names = [tensor.name for tensor in layout.tensors_of(fragment)]
-            encoded = encode_tensors(copy_to_host(ours.tensors, names), "fp32")
+            pieces = layout.tensors_of(fragment)
+            arrays = {each.name: ours.read(each.model_name)[each.rows] for each in pieces}
+            encoded = encode_tensors(arrays, "fp32")
             key = global_key(run.name, fragment, 0, encoded.manifest)
             self.store.put(key, encoded.parts)
             manifests.append(encoded.manifest)

@@ -11,7 +11,7 @@ from decodiloco.errors import BlobCorrupt, BlobMissing, StoreUnreachable
 from decodiloco.merge import merge_tensor, outer_step
 from decodiloco.merge.fragment import AbandonedMerge, merge_fragment
 from decodiloco.store.formats.codecs import decode, encode
-from decodiloco.store.formats.header import parse_header
+from decodiloco.store.formats.header import CHUNK_BYTES, parse_header
 from decodiloco.store.formats.tensors import encode_tensors, read_tensors
 from streams.event_parts import LeftOut
 from tests.support.invalid_offers import with_header
@@ -235,8 +235,10 @@ def test_all_absent_deltas_share_one_wait(bench):
     assert sum(waited) == pytest.approx(2.0)
 
 
-def test_a_store_failure_during_the_pass_leaves_the_delta_out(bench):
-    order = bench.order(DELTAS)
+def test_a_store_failure_during_the_pass_leaves_the_delta_out():
+    tensors = (tensor("long", (CHUNK_BYTES // 2,)),)  # a shorter delta comes with its header
+    bench = FragmentBench("store-failure", tensors)
+    order = bench.order(dict.fromkeys("abc", filled(1, tensors=tensors)))
     store = failing(bench, "/delta/c/", StoreUnreachable("no answer"), attempts=range(2, 1000))
     merged = bench.merge(order, store)
     assert merged.left_out == (LeftOut(position=13, reason="unreachable: no answer"),)

@@ -77,7 +77,7 @@ def test_the_inputs_of_a_merge_are_read_only_once(run, tape, monkeypatch):
 
     monkeypatch.setattr(
         tensors, "FIRST_READ_BYTES", 8
-    )  # or a header's read takes a small blob whole
+    )  # or it reads small blobs whole
     monkeypatch.setattr(LocalStore, "read", counted)
     assert verified(tape).ok
 
