@@ -232,7 +232,7 @@ class LearnerCore:
 
     def digest(self) -> bytes:
         """The digest of the live tensors, to compare with that of `RunClosed`."""
-        names = (tensor.name for tensor in self.layout.model_tensors)
+        names = (name for of_fragment in self.tensors.names for name in of_fragment)
         return model_digest(self.layout, ((name, self.tensors.read(name)) for name in names))
 
     # Jobs, beside the training thread.

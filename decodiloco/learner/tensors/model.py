@@ -56,6 +56,7 @@ class LearnerTensors:
             for fragment in range(opening.layout.fragments)
         ]
         self.model = model
+        self._entries = {entry.name: entry for entry in opening.layout.tensors}
         self._optimized = optimized_tensors(model, self.parameters)
         keys = optimizer_keys(model, self.parameters)
         self._inner_state = InnerState(model.optimizers, keys, rank, ranks)
@@ -119,8 +120,9 @@ class LearnerTensors:
             self._call_on_adopt(tuple(piece.model_name for piece in layout.tensors_of(fragment)))
 
     def read(self, name: str) -> Floats:
-        """A copy of one parameter."""
-        return read_local(self.parameters[name])
+        """A copy of one entry of the layout."""
+        entry = self._entries[name]
+        return read_local(local_piece(self.parameters[entry.model_name], entry))
 
     # On any thread.
 
