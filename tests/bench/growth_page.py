@@ -18,7 +18,7 @@ STEP_SECONDS = 5.0  # the slower of the paper's two
 LINK_GBIT = 5.0  # between regions: the most of what the paper's experiment over four had
 CARD_GBIT = 100.0  # of one host
 CORES = 32
-BF16, FP32, INT4 = 2.0, 4.0, 0.533  # bytes a parameter; int4 with its scales, a block of 64
+BF16, FP32, Q4 = 2.0, 4.0, 0.508  # bytes a parameter; q4 with its scales
 
 LAWS: Mapping[str, tuple[str, str, tuple[str, ...], float, str]] = {
     "merge in memory, bf16": ("added", "seconds", ("n", "K n"), 1e9, "ns"),
@@ -208,15 +208,14 @@ class Topology:
 
 def _topologies() -> tuple[Topology, ...]:
     own = LEARNERS / REGIONS
-    all_read, own_read = LEARNERS * BF16 + 2 * FP32, own * BF16
-    root = REGIONS * FP32 + 2 * FP32
+    before = 2 * FP32 + BF16  # parameters, momentum and residual
+    all_read, coded_read = LEARNERS * BF16 + 2 * FP32, LEARNERS * Q4 + before
     return (
-        Topology("today: one store, one merger", own * BF16, own * FP32, all_read),
-        Topology("+ a cache in each region", own * BF16, FP32, all_read),
-        Topology("+ merged fragments in bf16", own * BF16, BF16, all_read),
-        Topology("+ a merge tree: one sum per region crosses", FP32, BF16, own_read, root),
-        Topology("+ deltas in int4", FP32, BF16, own * INT4, root),
-        Topology("+ sums in bf16", BF16, BF16, own * INT4, REGIONS * BF16 + 2 * FP32),
+        Topology("bf16 up, float32 down, one merger", own * BF16, own * FP32, all_read),
+        Topology("+ q4 in both directions (the default)", own * Q4, own * Q4, coded_read),
+        Topology("+ a cache in each region", own * Q4, Q4, coded_read),
+        Topology("+ a merge tree: one sum per region", FP32, Q4, own * Q4, REGIONS * FP32 + before),
+        Topology("+ sums in bf16", BF16, Q4, own * Q4, REGIONS * BF16 + before),
     )
 
 
