@@ -10,9 +10,9 @@ from __future__ import annotations
 
 import asyncio
 import json
-import random
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from dataclasses import dataclass
+from random import SystemRandom  # the global generator is the trainer's, and in checkpoints
 
 from streams.codec import digest_of
 from streams.errors import ServerUnreachable
@@ -71,7 +71,7 @@ async def follow(
             finally:
                 await link.unsubscribe(queue)
         except ServerUnreachable:  # a random pause, so that neither incarnation always wins
-            await asyncio.sleep(random.uniform(0.0, SHARED_CONSUMER_PAUSE_SECONDS_MAX))
+            await asyncio.sleep(SystemRandom().uniform(0.0, SHARED_CONSUMER_PAUSE_SECONDS_MAX))
 
 
 async def read(consumer: DurableConsumer, after: int, limit: int) -> list[StreamMessage]:

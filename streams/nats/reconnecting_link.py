@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import itertools
-import random
 import time
 from collections.abc import Mapping
+from random import SystemRandom  # the global generator is the trainer's, and in checkpoints
 from typing import Any
 
 from streams.errors import ServerUnreachable, Trouble
@@ -35,7 +35,7 @@ class ReconnectingLink:
         self._reconnect_task: asyncio.Task[None] | None = None
         self._last_error = ""
         self._closed = False
-        self._server_index = random.randrange(len(self.endpoint.address.servers))
+        self._server_index = SystemRandom().randrange(len(self.endpoint.address.servers))
 
     async def open(self) -> None:
         """Connects for the first time. Raises ServerUnreachable after a few seconds at most.
@@ -147,7 +147,7 @@ class ReconnectingLink:
                 except Trouble as error:
                     if not isinstance(error, ServerUnreachable):
                         self._last_error = str(error)
-                await asyncio.sleep(pause_seconds * random.uniform(0.5, 1.5))
+                await asyncio.sleep(pause_seconds * SystemRandom().uniform(0.5, 1.5))
                 pause_seconds = min(2 * pause_seconds, RECONNECT_PAUSE_SECONDS_MAX)
             if self._closed:
                 return

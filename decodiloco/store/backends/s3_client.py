@@ -6,11 +6,11 @@ Only `_retry` retries; botocore's and s3fs's retries are off because they would 
 from __future__ import annotations
 
 import math
-import random
 import re
 import threading
 import time
 from collections.abc import Callable
+from random import SystemRandom  # the global generator is the trainer's, and in checkpoints
 from typing import Any, NamedTuple, TypeVar
 from urllib.parse import urlsplit
 
@@ -137,7 +137,7 @@ class S3Client:
                 if kind is ErrorKind.DENIED and may_reload and self._reload_credentials(files):
                     may_reload = False
                     continue
-                pause_seconds = random.uniform(0.5, 1.0) * wait_seconds
+                pause_seconds = SystemRandom().uniform(0.5, 1.0) * wait_seconds
                 expired = time.monotonic() + pause_seconds > deadline
                 if kind is not ErrorKind.RETRY or expired:
                     raise to_store_error(error, kind, where) from error
