@@ -387,7 +387,7 @@ class Transfers:
         except RankFailed:
             raise
         except Failure as error:
-            if isinstance(error, Corrupt):
+            if isinstance(error, Corrupt) and core.is_wanted(job):  # else it may be pruned
                 core.disk.report_loss(error)
             self._wait_log.info(f"gave up {job.description}", reason=str(error))
             return None

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import secrets
+import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from functools import partial
@@ -13,7 +14,7 @@ import pytest
 from decodiloco.errors import BlobCorrupt, BlobMissing, StoreUnreachable
 from decodiloco.local.s3_server import S3Server
 from decodiloco.store.backends.open_store import open_store
-from decodiloco.store.blobs import LazyParts
+from decodiloco.store.blobs import BackgroundParts, LazyParts
 from streams.errors import BadName
 
 MIB = 1024 * 1024
@@ -40,6 +41,19 @@ def location(request, tmp_path):
 def store(location):
     with closing(open_store(*location)) as store:
         yield store
+
+
+def test_background_parts_are_loaded_in_the_calling_thread_only(store):
+    """One that waits in a thread of the store would hold up the upload that it waits for."""
+    threads = set()
+
+    def load():
+        threads.add(threading.current_thread())
+        return bytes(4 * MIB)
+
+    store.put("run/checkpoint/a/1", BackgroundParts([(4 * MIB, load)] * 3))
+
+    assert (store.size("run/checkpoint/a/1"), threads) == (12 * MIB, {threading.current_thread()})
 
 
 def test_a_blob_is_read_back_whole_and_in_ranges(store):

@@ -18,6 +18,7 @@ from streams.envelope import Envelope
 from streams.event_parts import Adoption, LeftOut
 from streams.events import (
     CheckpointStored,
+    CheckpointWritten,
     DeltaOffered,
     DeltaRefused,
     FragmentMerged,
@@ -218,7 +219,10 @@ class ReferenceFold:
                 self._die(self.learners[name])
             case LearnerLost(learner=name):
                 self.learners[name].is_lost = True
-            case CheckpointStored(learner=name, said=said):
+            case (
+                CheckpointStored(learner=name, said=said)
+                | CheckpointWritten(learner=name, said=said)
+            ):
                 self.learners[name].said, self.learners[name].is_lost = said, False
             case DeltaOffered() as event:
                 self._offered(event)

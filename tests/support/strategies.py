@@ -39,6 +39,8 @@ def events_of(kind: type[EventBase]) -> st.SearchStrategy[Any]:
 def _field_values(schema: dict[str, Any], annotation: Any) -> st.SearchStrategy[Any]:
     if annotation is Manifest:
         return manifests
+    if "anyOf" in schema:  # an optional field
+        return st.none() | _field_values(schema["anyOf"][0], annotation.__args__[0])
     if "$ref" in schema:
         return events_of(annotation)
     if "enum" in schema:

@@ -7,9 +7,12 @@ import torch
 from structlog.testing import capture_logs
 from torch import nn
 
+from decodiloco.errors import StoreUnreachable
 from decodiloco.learner import disk
+from decodiloco.learner.machine.rounds import start_healing
 from decodiloco.store.backends.disk import DiskStore
 from decodiloco.store.backends.memory import MemoryStore
+from decodiloco.store.blobs import LazyParts
 from streams.events import FragmentMerged
 from tests.support.stepped_run import SteppedRun, plain_run, train
 
@@ -152,6 +155,23 @@ def test_without_a_disk_versions_stay_in_memory_if_they_fit(
         run = PatchedRun(tmp_path / "file")
         assert set(run.advance(3)) == {kind}
     assert warnings_in(lines) == [UNWRITABLE]
+    assert run.core.digest() == run.digest()
+
+
+def test_a_blob_that_does_not_fit_is_refused_before_a_part_is_downloaded(tmp_path):
+    parts = LazyParts([(2**60, lambda: pytest.fail("a part was loaded"))])
+    with pytest.raises(StoreUnreachable, match="No space left"):
+        DiskStore(tmp_path, "trial/checkpoint/").put("trial/global/f0/1", parts)
+
+
+def test_healing_downloads_nothing(tmp_path):
+    run = PatchedRun(tmp_path)
+    run.advance(2)
+    run.core.state = start_healing(run.core.state)
+    train(run.model, run.core, 0)
+
+    assert run.requests(lambda: run.work(run.core)) == []
+    run.core.adopt()
     assert run.core.digest() == run.digest()
 
 
