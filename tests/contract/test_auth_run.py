@@ -76,7 +76,7 @@ def step(session: Session, model: nn.Module, optimizer: torch.optim.Optimizer) -
 
 
 async def watch(secured: SecuredRun) -> list[Envelope]:
-    """Follows the tape as a viewer until the run is closed and both learners have left."""
+    """Follows the tape as a viewer until the run is closed and both learners have finished."""
     async with secured.connect("viewer") as (viewer,):
         chain, found = Chain(secured.run), []
         left = 0
@@ -84,7 +84,8 @@ async def watch(secured: SecuredRun) -> list[Envelope]:
             async for envelope in envelopes:
                 chain = chain.extend(envelope)
                 found.append(envelope)
-                left += isinstance(envelope.event, LearnerLeft)
+                event = envelope.event
+                left += isinstance(event, LearnerLeft) and event.reason == "finished"
                 closed = any(isinstance(item.event, RunClosed) for item in found)
                 if closed and left == 2:
                     return found
@@ -111,6 +112,10 @@ def test_a_secured_run_leaks_no_secret_and_has_no_needless_permission(tmp_path, 
                 run_evaluator(secured.config_of("evaluator"), "evaluator", wait_seconds=60)
             )
             watching = threads["viewer"].start(watch(secured))
+            for learner in "ab":  # one that leaves uploads a checkpoint
+                first = join_run(secured, learner)
+                step(*first)
+                first[0].close()
             sessions = [join_run(secured, "a"), join_run(secured, "b")]
             address = RunAddress(secured.url("operator"), secured.run, operator.here.store)
             closing = None
