@@ -45,11 +45,16 @@ NORM = 2000  # of a block before its rotation, whose results then fit into int16
 
 @dataclass(frozen=True, slots=True)
 class RotatedQuantizer:
-    """`levels` are the Lloyd-Max magnitudes for a Gaussian whose deviation is `deviation`."""
+    """`levels` are the Lloyd-Max magnitudes for a Gaussian whose deviation is `deviation`.
+
+    The scale of least error shrinks a block by its relative squared error, and error feedback sends
+    that part a round late. `stretch` undoes this where it costs loss.
+    """
 
     bits: int
     levels: tuple[int, ...]
     deviation: float
+    stretch: float = 1.0
     elements: int = BLOCK
 
     @property
@@ -97,7 +102,7 @@ class RotatedQuantizer:
         """Writes the block of each row x to `table`.
 
         v = rint(2^k x), g = NORM / |v| and w = H D rint(g v), whose root mean square is NORM. Each
-        w takes its nearest level l, and s = (w . l) / (l . l) / (256 2^k g) has the least error.
+        w takes its nearest level l, and s = stretch (w . l) / (l . l) / (256 2^k g).
         """
         exponents = (rows.view(np.int32) & 0x7FFFFFFF).max(axis=1) >> 23
         is_coded = (exponents >= EXPONENT_MIN) & (exponents <= EXPONENT_MAX)
@@ -115,7 +120,7 @@ class RotatedQuantizer:
         fit = (magnitudes * levels).sum(axis=0, dtype=np.int32) / (levels * levels).sum(
             axis=0, dtype=np.int32
         )
-        scale_bits = to_bf16((fit / (BLOCK * factors * gains)).astype(np.float32))
+        scale_bits = to_bf16((self.stretch * fit / (BLOCK * factors * gains)).astype(np.float32))
         scale_bits[exponents > EXPONENT_MAX] = BF16_NAN
         codes = indices | (rotated < 0) * np.uint8(len(self.levels))
         planes = codes.reshape(8 // self.bits, -1, len(rows)) << self._shifts()
@@ -147,4 +152,4 @@ def _hadamard(columns: npt.NDArray[Any]) -> npt.NDArray[Any]:
 
 
 Q4 = RotatedQuantizer(bits=4, levels=(6, 18, 31, 44, 59, 76, 97, 127), deviation=46.75)
-Q2 = RotatedQuantizer(bits=2, levels=(3, 10), deviation=6.625)
+Q2 = RotatedQuantizer(bits=2, levels=(3, 10), deviation=6.625, stretch=1.125)

@@ -112,7 +112,8 @@ class _BlockBuilder:
         levels = build.zext(self.levels_of(indices), wide)
         fit = build.fdiv(self.dot(build.sext(magnitudes, wide), levels), self.dot(levels, levels))
         exact_factor = build.fmul(build.fpext(factor, _DOUBLE), build.fpext(gain, _DOUBLE))
-        return build.fdiv(fit, build.fmul(_DOUBLE(BLOCK), exact_factor))
+        stretched = build.fmul(_DOUBLE(self.quantizer.stretch), fit)
+        return build.fdiv(stretched, build.fmul(_DOUBLE(BLOCK), exact_factor))
 
     def decode(self, source, target, scale):
         build, narrow, sign_bit = self.builder, _lanes(_INT8), len(self.quantizer.levels)

@@ -12,8 +12,8 @@ from decodiloco.store.formats import rotated_loading
 from decodiloco.store.formats.codecs import QUANTIZERS, decode, encode, encoded_bytes
 from decodiloco.store.formats.rotated import BLOCK, SIGNS
 
-ERRORS_MAX = {"q4": 0.012, "q2": 0.135}  # squared, relative; a Gaussian's are 0.0094 and 0.117
-DIGESTS = {"q4": "d51cb32bf3da2602", "q2": "c79fb76bc7ecbe4a"}
+ERRORS_MAX = {"q4": 0.012, "q2": 0.15}  # squared, relative; a Gaussian's are 0.0094 and 0.13
+DIGESTS = {"q4": "d51cb32bf3da2602", "q2": "8bed2f34b524d4b3"}
 HADAMARD = np.array([[(-1) ** (i & j).bit_count() for j in range(BLOCK)] for i in range(BLOCK)])
 
 
@@ -73,6 +73,12 @@ def test_the_error_is_that_of_a_gaussian_for_every_kind_of_data(codec):
     for kind, values in kinds_of_blocks(1, blocks=200).items():
         error = np.square(coded(values, codec) - values).sum() / np.square(values).sum()
         assert error < ERRORS_MAX[codec], kind
+
+
+def test_coding_keeps_the_length_along_the_original(codec):
+    values = kinds_of_blocks(1, blocks=200)["noise"]
+
+    assert coded(values, codec) @ values / (values @ values) == pytest.approx(1, abs=0.015)
 
 
 @pytest.mark.parametrize("elements", [0, 1, 255, 256, 257, 70_001])
