@@ -7,11 +7,17 @@ from collections.abc import Callable
 from functools import partial
 
 from decodiloco.fragments.schedule import pace_steps, rounds_ahead
+from decodiloco.learner.machine import checkpoints
 from decodiloco.learner.machine import fold as machine
 from decodiloco.learner.machine.commands import background_commands, boundary_commands
 from decodiloco.learner.machine.local_events import (
     CheckpointCaptured,
+    CheckpointKept,
     CheckpointSaved,
+    CheckpointUploadEnded,
+    CheckpointUploadStarted,
+    DiskPruned,
+    Downloaded,
     FetchCompleted,
     FetchStarted,
     FragmentsCopied,
@@ -29,6 +35,7 @@ from decodiloco.learner.machine.outbox import join_message, next_message
 from decodiloco.learner.machine.residuals import to_store
 from decodiloco.learner.machine.state import (
     AdoptVersions,
+    CheckpointRecord,
     CopyFragments,
     FetchVersion,
     LearnerState,
@@ -36,6 +43,7 @@ from decodiloco.learner.machine.state import (
     Leaving,
     OfferDelta,
     StoreCheckpoint,
+    UploadCheckpoint,
 )
 from replay.goodput.synthetic_context import LearnerPlan, SyntheticContext
 from replay.goodput.synthetic_schedule import Lifetime
@@ -65,6 +73,7 @@ class SyntheticLearner:
         self.is_dead = False
         self._round_seen_at = self._stepped_at = self._scheduler.now
         self._resume_check_at = -math.inf
+        self._on_disk: list[int] = []  # the version of each fragment, from which patches start
 
     def begin(self) -> None:
         """Fetches the newest version of every fragment in parallel, then joins."""
@@ -106,11 +115,13 @@ class SyntheticLearner:
             return
         nonce = self._context.manifests.digest(f"{self.state.learner} life {self._number}")[:16]
         self._apply_local(ModelLoaded(versions, nonce))
-        moments = optimizer_moments(self.state)
-        if moments.source == "own":
-            self._apply_local(
-                ResidualsRestored(self.state.checkpoints[self.state.learner].residuals)
-            )
+        self._on_disk, layout = list(versions), self._context.opening.layout
+        self._apply_local(Downloaded(version_bytes=4 * sum(t.elements for t in layout.tensors)))
+        record, moments = optimizer_moments(self.state)
+        if record is not None and moments.place != "disk":
+            self._apply_local(Downloaded(checkpoint_bytes=record.bytes))
+        if record is not None and moments.source == "own":
+            self._apply_local(ResidualsRestored(record.residuals))
         self._send(join_message(self.state, self._plan.region, NAME, moments))
 
     # Training.
@@ -162,6 +173,12 @@ class SyntheticLearner:
         )
         self._apply_local(CheckpointCaptured(command.learner_step))
         residuals = tuple(residual.position for residual in to_store(state))
+        if checkpoints.uses_disk(state):
+            record = CheckpointRecord(
+                state.learner, command.learner_step, state.step, manifest, residuals
+            )
+            self._apply_later(0.0, CheckpointKept(record, state.tokens_trained))
+            return
         saved = CheckpointSaved(command.learner_step, state.step, manifest, residuals)
         self._apply_later(self._jittered(self._context.cluster.upload_seconds), saved)
 
@@ -176,6 +193,13 @@ class SyntheticLearner:
                 self._offer(command)
             else:
                 self._fetch(command)
+        for task in tuple(checkpoints.disk_commands(self.state)):
+            if isinstance(task, UploadCheckpoint):
+                self._apply_local(CheckpointUploadStarted(task.checkpoint))
+                seconds = self._jittered(self._context.cluster.upload_seconds)
+                self._apply_later(seconds, CheckpointUploadEnded(task.checkpoint, is_stored=True))
+            else:
+                self._apply_local(DiskPruned(task.kept))
         message = next_message(self.state)
         if message is not None:
             self._apply_local(MessageSent(message))
@@ -206,6 +230,13 @@ class SyntheticLearner:
 
     def _fetch(self, command: FetchVersion) -> None:
         self._apply_local(FetchStarted(command.fragment, command.version))
+        behind = command.version - self._on_disk[command.fragment]
+        self._on_disk[command.fragment] = command.version
+        if 0 < behind <= len(command.patches):
+            patch_bytes = sum(patch.manifest.bytes for patch in command.patches[-behind:])
+            self._apply_local(Downloaded(patch_bytes=patch_bytes))
+        else:
+            self._apply_local(Downloaded(version_bytes=command.manifest.bytes))
         seconds = self._jittered(self._context.cluster.fetch_seconds)
         self._apply_later(seconds, FetchCompleted(command.fragment, command.version, seconds))
 
@@ -232,12 +263,12 @@ def batch_with_share(batch_sequences: int, share: float) -> int:
     return max(1, round(batch_sequences * share))
 
 
-def optimizer_moments(state: LearnerState) -> Moments:
+def optimizer_moments(state: LearnerState) -> tuple[CheckpointRecord | None, Moments]:
     """Chooses the source of a joining learner's optimizer state, as a real learner does."""
     from decodiloco.learner.joining import checkpoint_candidates  # local: it imports torch
 
     candidates = checkpoint_candidates(state)
-    return candidates[0][1] if candidates else Moments(source="zero", age_steps=0)
+    return candidates[0] if candidates else (None, Moments(source="zero", age_steps=0))
 
 
 # One learner id in a synthetic run, across all its incarnations.

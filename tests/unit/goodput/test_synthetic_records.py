@@ -25,7 +25,9 @@ from replay.tape.synthetic_marker import claims_synthetic
 from replay.verify.event_checks import EventChecker
 from streams.envelope import Envelope
 from streams.events import (
+    CheckpointWritten,
     DeltaOffered,
+    FragmentMerged,
     LearnerJoined,
     LearnerLeft,
     LearnerLost,
@@ -187,8 +189,21 @@ def test_extra_learners_leave_as_preempted_and_rejoin():
     assert joins["x00"] >= 2 and joins["l00"] == 1
 
 
+def test_learners_get_patches_and_keep_most_checkpoints_on_their_disks():
+    records = synthetic_records(
+        opening(2, codecs={"delta": "q4"}), SyntheticCluster((5.0, 5.0)), seed=0
+    )
+
+    traffic = select_events(records, LearnerLeft)[0].traffic
+    patches = [merge.patch.bytes for merge in select_events(records, FragmentMerged)]
+    assert sum(patches[:-FRAGMENTS]) <= traffic.patches_down <= sum(patches)
+    assert select_events(records, CheckpointWritten)
+    assert 10 * traffic.checkpoints_up <= traffic.deltas_up
+
+
 def test_a_join_just_after_the_run_closes_is_refused():
-    opened = opening(1, 12, inner_steps=3, times={"lost_seconds": 3.0})
+    uploads = {"checkpoint_steps": 3}  # the times below fit a learner that leaves after an upload
+    opened = opening(1, 12, inner_steps=3, times={"lost_seconds": 3.0}, training=uploads)
     availability = Availability(((4.0, 0.0), (3.0, 2.0), (1.5, 1.0)))
     cluster = SyntheticCluster((1.0,), 0.3, 1.0, 1.0, 0.01, jitter=0.0, availability=availability)
     records = synthetic_records(opened, cluster, seed=0)
