@@ -74,6 +74,11 @@ LEAVE_SECONDS_MAX = Timeout(
     "a leaving learner's last messages to be sent",
     "it exits without them; LearnerLost is recorded later",
 )
+UPLOAD_OVERHEAD_SECONDS = Timeout(
+    0.4,
+    "encoding and round trips in the upload of a delta",
+    "the rest counts as the line's time, by which a leaving learner judges if a checkpoint fits",
+)
 LEAVE_RECORDED_SECONDS_MAX = Timeout(
     4.0, "LearnerLeft to appear on the tape after the inbox has it", "the learner exits anyway"
 )

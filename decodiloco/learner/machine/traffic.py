@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from decodiloco.config.times import UPLOAD_OVERHEAD_SECONDS
 from decodiloco.learner.machine.state import LearnerState
 from decodiloco.rules_versions import rules_of
 from streams.event_parts import Traffic
@@ -35,10 +36,15 @@ def to_report(state: LearnerState) -> Traffic | None:
 
 
 def upload_seconds(state: LearnerState, size_bytes: int) -> float:
-    """How long an upload takes at the rate of the last deltas; 0 before the first."""
+    """How long an upload takes at the rate of the last deltas; 0 if these do not tell.
+
+    A checkpoint is as large as hundreds of deltas. If their round trips counted as the line's time,
+    none would ever fit a notice, even on a fast line.
+    """
     if not state.upload_bytes:
         return 0.0
-    return size_bytes * (state.upload_seconds or 0.0) / state.upload_bytes
+    line_seconds = max(0.0, (state.upload_seconds or 0.0) - UPLOAD_OVERHEAD_SECONDS)
+    return size_bytes * line_seconds / state.upload_bytes
 
 
 def plus(traffic: Traffic, **counts: int) -> Traffic:

@@ -115,10 +115,10 @@ def test_uploads_stay_within_a_tenth_of_the_deltas_even_if_they_fail(is_stored):
     assert rounds == [2, 4]
 
 
-@pytest.mark.parametrize(("deltas", "is_uploaded"), [(19, True), (21, False)])
+@pytest.mark.parametrize(("deltas", "is_uploaded"), [(99, True), (101, False)])
 def test_a_leaving_learner_uploads_only_what_fits_at_the_rate_of_its_deltas(deltas, is_uploaded):
     learner = driver().join()
-    learner.record(learner.offer(1))  # in half a second
+    learner.record(learner.offer(1))  # in half a second, 0.1 s of which are the line's
     keep(learner, deltas * DELTA.bytes)
     learner.apply(local.LeaveRequested(Leaving("preempted", checkpoint_seconds=10.0)))
     learner.record(learner.send(CheckpointWritten))
