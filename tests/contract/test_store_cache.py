@@ -179,12 +179,13 @@ def test_puts_are_written_through(readers, hub, kind, size_bytes):
 
 def test_only_blobs_that_several_learners_read_are_cached(readers, cache):
     kinds = ("opening/", "global/f3/0-", "checkpoint/e1/24-", "delta/e1/3/f0-24-", "outer/f0/1-")
+    kinds += ("global/f3/1-patch-", "outer/f0/1-residual-")
     for kind in kinds:
         readers[0].put(f"geo/{kind}0123456789abcdef", [b"some"])
         assert readers[0].size(f"geo/{kind}0123456789abcdef") == 4
         readers[0].read(f"geo/{kind}0123456789abcdef", 1, 3)
 
-    assert len(cache.entries()) == 3
+    assert len(cache.entries()) == 4
     assert {entry.cache_status for entry in logged_requests(cache) if entry.method == "HEAD"} == {
         "BYPASS",
         "-",

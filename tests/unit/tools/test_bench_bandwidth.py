@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import pytest
 
-from replay.goodput.bandwidth import Traffic, gigabits_needed
+from replay.goodput.bandwidth import Payload, gigabits_needed
 from tests.bench.bandwidth import UTILISATIONS, gradients_reduced, needed, ours, streamed
 
 STEP_SECONDS = 2.0
 METHODS = (gradients_reduced(3e9), streamed(3e9, 4, fragments=6, inner_steps=24), ours("ours", 5e8))
 
 
-def waited(traffic: Traffic, gigabits_per_second: float) -> float:
+def waited(traffic: Payload, gigabits_per_second: float) -> float:
     """Simulates the utilisation: transfer time that is not hidden is spent waiting."""
     computed = spent = 0.0
     for _ in range(100):
@@ -22,7 +22,7 @@ def waited(traffic: Traffic, gigabits_per_second: float) -> float:
 
 
 @pytest.mark.parametrize("traffic", METHODS, ids=lambda each: each.name)
-def test_the_computed_bandwidth_yields_the_utilisation(traffic: Traffic) -> None:
+def test_the_computed_bandwidth_yields_the_utilisation(traffic: Payload) -> None:
     counted = [waited(traffic, each) for each in needed(traffic, STEP_SECONDS)]
     assert counted == pytest.approx(UTILISATIONS)
 
