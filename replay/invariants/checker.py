@@ -55,6 +55,8 @@ _EVENT_INVARIANTS: tuple[type[Invariant], ...] = (
     tape.LearnerMessagesOnce,
     tape.MessagesFromOwnLearner,
     tape.IncarnationsInOrder,
+    tape.CheckpointIsOnTape,
+    tape.OldRulesGetNothingNew,
     tape.DataCursorContinues,
     rounds.RoundsInOrder,
     rounds.VersionsIncreaseByOne,

@@ -13,6 +13,7 @@ from streams.envelope import Envelope
 from streams.event_parts import Adoption, LeftOut
 from streams.events import (
     CheckpointStored,
+    CheckpointWritten,
     DeltaOffered,
     DeltaRefused,
     FragmentMerged,
@@ -127,6 +128,11 @@ class Ledger:
         """Tokens trained by all learners, as reported."""
         return sum(learner.tokens for learner in self.learners.values())
 
+    @property
+    def uses_disks(self) -> bool:
+        """Whether learners write their checkpoints to their own disks."""
+        return self.rules >= 3 and self.opening.run.training.checkpoint_steps is None
+
     def live_learners(self) -> list[str]:
         """Ids of the live learners, sorted."""
         return [name for name in sorted(self.learners) if self.learners[name].is_live]
@@ -172,7 +178,7 @@ class Ledger:
                 self.learners[event.learner].is_live = False
                 if event.reason == "quarantined":
                     self._quarantine(event.learner)
-            case CheckpointStored():
+            case CheckpointStored() | CheckpointWritten():
                 learner = self.learners[event.learner]
                 learner.message_number, learner.is_live = event.said, True
             case DeltaOffered():

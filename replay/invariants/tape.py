@@ -12,6 +12,7 @@ from streams.events import (
     DeltaOffered,
     DeltaRefused,
     EvaluationReported,
+    FragmentMerged,
     HardshipInjected,
     LearnerJoined,
     LearnerLeft,
@@ -190,6 +191,52 @@ class IncarnationsInOrder(Invariant):
         limit = ledger.opening.run.times.lost_seconds if is_silent else 0.0
         fault = f"{event.learner} is lost after {event.silent_seconds:.1f} s; expected {limit:g} s"
         self.require(event.silent_seconds >= limit, fault, position)
+
+
+class CheckpointIsOnTape(Invariant):
+    """Where checkpoints are on disks, an incarnation begins only from one that the tape names."""
+
+    name = "checkpoint on the tape"
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._checkpoints: dict[int, tuple[str, str]] = {}  # position: learner and place
+
+    def check(self, ledger: Ledger, envelope: Envelope) -> None:
+        position, event = envelope.position, envelope.event
+        if isinstance(event, CheckpointStored | CheckpointWritten) and ledger.uses_disks:
+            place = "store" if isinstance(event, CheckpointStored) else "disk"
+            self._checkpoints[position] = event.learner, place
+        if isinstance(event, LearnerJoined):
+            moments = event.moments
+            owner, found = self._checkpoints.get(moments.position, (None, None))
+            source = {None: "zero", event.learner: "own"}.get(owner, "borrowed")
+            is_named = moments.place == found and (
+                moments.source == source or not ledger.uses_disks
+            )
+            fault = f"{event.learner} begins from {moments!r}; there: {owner}, {found}"
+            self.require(is_named and (source, found) != ("borrowed", "disk"), fault, position)
+
+
+class OldRulesGetNothingNew(Invariant):
+    """A run of rules 1 or 2 has no event and no field that its first build could not read."""
+
+    name = "old rules stay"
+
+    def check(self, ledger: Ledger, envelope: Envelope) -> None:
+        match event := envelope.event:
+            case CheckpointWritten():
+                is_new = True
+            case DeltaOffered() | LearnerLeft():
+                is_new = event.traffic is not None
+            case LearnerJoined():
+                is_new = bool(event.moments.position or event.moments.place)
+            case FragmentMerged():
+                is_new = bool(event.patch or event.residual)
+            case _:
+                return
+        fault = f"{event.kind} has something of rules 3 in a run of rules {ledger.rules}"
+        self.require(ledger.rules >= 3 or not is_new, fault, envelope.position)
 
 
 class DataCursorContinues(Invariant):

@@ -11,6 +11,7 @@ from blake3 import blake3
 
 from decodiloco.learner.tensors.host_copies import Arrays
 from decodiloco.store.blobs import BlobStore
+from decodiloco.store.formats.codecs import SMALL_TENSOR_ELEMENTS_MAX
 from decodiloco.store.formats.header import parse_header, render_header
 from decodiloco.store.formats.tensors import PreparedBlob, encode_tensors, read_tensors
 from decodiloco.store.keys import key_of_offer
@@ -52,7 +53,8 @@ def poison_offer(how: str, offer: DeltaOffered, store: BlobStore) -> DeltaOffere
 
 
 def _corrupt_delta(how: str, delta: Arrays) -> Arrays:
-    name = sorted(delta)[0]
+    """Where one tensor is changed, it is a quantized one if there is any."""
+    name = min(delta, key=lambda each: (delta[each].size <= SMALL_TENSOR_ELEMENTS_MAX, each))
     array = delta[name]
     match how:
         case "nan":

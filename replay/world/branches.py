@@ -29,12 +29,17 @@ LOGGED_BRANCHES = {
 """Branches by the line that a process logs when it takes them, or by its role and that line."""
 
 OBSERVED_BRANCHES = (
+    "a checkpoint is stored within the budget",
     "a delta holds residuals",
+    "a learner applies a patch",
+    "a learner applies several patches",
     "a learner borrows optimizer state",
     "a learner carries its work over",
     "a learner leaves early",
     "a learner refreshes all to close",
     "a learner refreshes all to heal",
+    "a learner restarts from a checkpoint on its disk",
+    "a learner restarts from a version on its disk",
     "a letter comes twice",
     "a life goes on with residuals",
     "a merge is abandoned",
@@ -46,6 +51,7 @@ OBSERVED_BRANCHES = (
     "a process ends of Quarantined",
     "a process ends of TapeBehind",
     "a process ends of TapeLost",
+    "a running learner downloads a whole version",
     "a store is swept",
     "a syncer begins from a snapshot",
     "an append has no answer",
@@ -105,6 +111,27 @@ POINTS: dict[str, tuple[str, ...]] = {
 }
 """Where a process may be killed: before and after its operations on the ports."""
 
+_PATCH_POINTS = ("residual read", "patch stored", "residual stored")
+
+RULES_3_POINTS: dict[str, tuple[str, ...]] = {
+    "learner": (
+        "patch read",
+        "global written",
+        "global erased",
+        "checkpoint written",
+        "checkpoint erased",
+        *(f"checkpoint_written {stage}" for stage in ("composed", "acknowledged", "folded")),
+    ),
+    "merger": _PATCH_POINTS,
+    "syncer": (*_PATCH_POINTS, "checkpoint_written composed"),
+}
+"""Further points, which older rules never reach. Disks are written and erased."""
+
+
+def points_of(role: str, rules: int = 3) -> tuple[str, ...]:
+    """The points of a role in a run of these rules."""
+    return POINTS[role] + (RULES_3_POINTS[role] if rules >= 3 else ())
+
 
 def branches_of(event: events.Event, run: RunConfig) -> Iterator[str]:
     """The branches that an event on the tape shows."""
@@ -120,6 +147,8 @@ def branches_of(event: events.Event, run: RunConfig) -> Iterator[str]:
                 yield "a learner carries its work over"
         case events.LearnerJoined() if event.moments.source == "borrowed":
             yield "a learner borrows optimizer state"
+        case events.LearnerJoined() if event.moments.place == "disk":
+            yield "a learner restarts from a checkpoint on its disk"
         case events.LearnerLeft(reason="finished"):
             yield "a learner refreshes all to close"
         case events.MergeAbandoned():
@@ -137,7 +166,7 @@ def required_branches(seeds: int) -> list[str]:
         required += [*LOGGED_BRANCHES.values(), *OBSERVED_BRANCHES]
         required += [f"hardship {kind}" for kind in FAULT_KINDS]
     if seeds >= SEEDS_ENOUGH_FOR_KILLS:
-        required += [f"a {role} is killed: {point}" for role in POINTS for point in POINTS[role]]
+        required += [f"a {role} is killed: {point}" for role in POINTS for point in points_of(role)]
     return required
 
 

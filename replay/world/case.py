@@ -7,15 +7,17 @@ from random import Random
 from typing import Any
 
 from decodiloco.config import CodecsConfig, Config, GatesConfig, HereConfig, RunConfig
-from decodiloco.config.settings import RetentionConfig
-from decodiloco.fragments.trained_tensors import trained_tensors
+from decodiloco.config.settings import RetentionConfig, TrainingConfig
 from decodiloco.open_run import store_opening
 from decodiloco.protocol.pace import quantile
 from decodiloco.store.blobs import BlobStore
 from decodiloco.store.run.opening import Opening
-from replay.world.model import ToyModel
+from replay.world.model import ToyModel, split_tensors
 
 RUN = "world"
+RULES_3_SHARE = 0.4
+ROWS_MIN = 45  # of large tensors per fragment: five patches are smaller than a version
+ROWS_IN_ALL = 900  # with these, some 10 to 100 deltas earn the upload of a checkpoint
 _QUANTIZED = (CodecsConfig(delta="int4"), CodecsConfig(delta="int8", feedback=True))
 
 
@@ -35,7 +37,8 @@ class WorldConfig:
     """A world without its faults.
 
     The run must reach `merges` merges. Faults are injected during the first `fault_seconds`;
-    without faults there is a merge about every `merge_every_seconds`, or more often.
+    without faults there is a merge about every `merge_every_seconds`, or more often. `rows` is the
+    size of the model's large tensors, and `cache_mb` the syncers' setting.
     """
 
     seed: int
@@ -48,6 +51,8 @@ class WorldConfig:
     merge_seconds: float
     fault_seconds: float
     merge_every_seconds: float
+    rows: int
+    cache_mb: int
 
     @property
     def pass_seconds(self) -> float:
@@ -57,7 +62,12 @@ class WorldConfig:
     def of_process(self, name: str) -> Config:
         """The config file of the machine with this name."""
         region = next((each.region for each in self.learners if each.id == name), "home")
-        return Config(run=self.opening.run, here=HereConfig(store=f"memory://{RUN}", region=region))
+        here = HereConfig(store=f"memory://{RUN}", region=region, cache_mb=self.cache_mb)
+        return Config(run=self.opening.run, here=here)
+
+    def model(self, noise_seed: int = 0) -> ToyModel:
+        """A new model with the parameters of the opening."""
+        return ToyModel(self.opening.run.fragments, self.seed, noise_seed, self.rows)
 
 
 def draw_config(seed: int, store: BlobStore, merges: int) -> WorldConfig:
@@ -72,11 +82,18 @@ def draw_config(seed: int, store: BlobStore, merges: int) -> WorldConfig:
     coded = Random(f"codecs {seed}").choice((run.codecs, run.codecs, *_QUANTIZED))
     run = run.model_copy(update={"gates": GatesConfig(strikes=strikes), "codecs": coded})
     mergers = Random(f"mergers {seed}").choice((0, 0, 1, 2))
+    rules, rows = Random(f"rules {seed}").choice((1, 2, 2, 2)), 0
+    cache_mb = HereConfig.model_fields["cache_mb"].default
+    if (newest := Random(f"{seed} few bytes")).random() < RULES_3_SHARE:
+        rules, run = 3, _draw_rules_3(newest, run)
+        rows = newest.choice((ROWS_MIN, ROWS_IN_ALL // run.fragments))
+        cache_mb = newest.choice((0, cache_mb))
+    tensors = split_tensors(ToyModel(run.fragments, seed, rows=rows))
     return WorldConfig(
         seed=seed,
         merges=merges,
-        rules=Random(f"rules {seed}").choice((1, 2, 2, 2)),
-        opening=store_opening(run, trained_tensors(ToyModel(run.fragments, seed)), store),
+        rules=rules,
+        opening=store_opening(run, tensors, store),
         learners=learners,
         syncers=tuple(f"syncer-{number + 1}" for number in range(random.choice((1, 2, 2, 3)))),
         mergers=tuple(f"merger-{number + 1}" for number in range(mergers)),
@@ -85,7 +102,19 @@ def draw_config(seed: int, store: BlobStore, merges: int) -> WorldConfig:
         merge_every_seconds=max(
             _seconds_per_merge(run, learners), _seconds_per_quorum(run, learners)
         ),
+        rows=rows,
+        cache_mb=cache_mb,
     )
+
+
+def _draw_rules_3(random: Random, run: RunConfig) -> RunConfig:
+    """The run with the codecs of rules 3, and mostly with checkpoints on the learners' disks."""
+    delta, fragment = random.choice(("q4", "q4", "q2")), random.choice(("q4", "q4", "q2", "fp32"))
+    codecs = CodecsConfig.model_validate({"delta": delta, "fragment": fragment})
+    if random.random() < 0.3:  # without residuals a checkpoint is smaller, and uploaded earlier
+        codecs = codecs.model_copy(update={"feedback": False})
+    training = run.training if random.random() < 0.2 else TrainingConfig()
+    return run.model_copy(update={"codecs": codecs, "training": training})
 
 
 def _seconds_per_merge(run: RunConfig, learners: tuple[LearnerConfig, ...]) -> float:

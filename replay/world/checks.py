@@ -10,9 +10,10 @@ from collections import Counter
 from greenlet import getcurrent, greenlet
 
 from decodiloco import errors
-from decodiloco.merge.report import decode_report
+from decodiloco.merge.report import Report, decode_report
 from decodiloco.store.backends.memory import MemoryStore
 from decodiloco.store.run.opening import Opening
+from replay.errors import InvariantBroken
 from replay.invariants import InvariantChecker
 from replay.invariants.run_end import AcknowledgedIsRecorded, FinishedWithFinalModel
 from replay.invariants.state import ReferenceFold
@@ -21,12 +22,15 @@ from replay.world.branches import branches_of
 from replay.world.case import RUN
 from replay.world.process import Process
 from replay.world.store import blob_kind
+from replay.world.traffic import TrafficChecks
 from streams.envelope import Envelope
 from streams.errors import AskedWrongly, ChainBroken, Failure, ServerUnreachable
-from streams.events import LearnerLost, SyncerTookOver
+from streams.events import FragmentMerged, LearnerLost, MergeAbandoned, SyncerTookOver
 
 EXPECTED_EXITS = (ServerUnreachable, errors.StoreUnreachable, errors.Orphaned, errors.LifeEnded)
 LOST_LOG_EXITS = (ChainBroken, errors.TapeBehind, errors.TapeLost)
+
+MergeInputs = tuple[int, ...]  # the round, and the positions of the merged offers
 
 
 class WorldChecks:
@@ -43,6 +47,7 @@ class WorldChecks:
         self.damaged_keys: set[str] = set()
         self.records: list[Envelope] = []
         self.tape = InvariantChecker(opening, blobs, self.damaged_keys.__contains__, reference)
+        self.traffic = TrafficChecks(self.tape, self.records, blobs, branches)
         self.had_fault = False
         self.is_log_lost = False
         self.messages = invariants.MessagesAreRecorded()
@@ -54,7 +59,9 @@ class WorldChecks:
         self._started_early: set[Process] = set()
         self._branches = branches
         self._uploads: dict[tuple[greenlet, str], str] = {}
-        self._merges: dict[tuple[int, ...], tuple[tuple[str, str], Process]] = {}
+        self._inputs: dict[greenlet, MergeInputs] = {}
+        self._merged_by: dict[MergeInputs, Process] = {}
+        self._merged_keys: dict[tuple[MergeInputs, str], str] = {}
         self._different_merge = ""
 
     @property
@@ -63,7 +70,8 @@ class WorldChecks:
 
     def counts(self) -> Counter[str]:
         own = self.messages, self.model, self._residuals, self._quiet, self._exits, self._losses
-        return Counter({**self.tape.counts(), **{each.name: each.checked for each in own}})
+        counts = {each.name: each.checked for each in (*own, *self.traffic.invariants)}
+        return Counter({**self.tape.counts(), **counts})
 
     def on_record(self, envelope: Envelope) -> None:
         event = envelope.event
@@ -73,7 +81,11 @@ class WorldChecks:
         self.records.append(envelope)
         self._residuals.check(self.tape.ledger, envelope)
         self._losses.check(self.tape.ledger, envelope)
+        if isinstance(event, FragmentMerged | MergeAbandoned) and self._opposes_stale(event):
+            self._branches["a stale delta points elsewhere"] += 1
+            self.had_fault = True
         self.tape.check(envelope)
+        self.traffic.on_record(envelope)
         for branch in branches_of(event, self.tape.state.config):
             self._branches[branch] += 1
         if isinstance(event, SyncerTookOver) and event.fence > 1:
@@ -82,6 +94,16 @@ class WorldChecks:
             self.require_fault(f"learner {event.learner} is declared lost")
         if self._different_merge:
             self.tape.same_bytes.require(False, self._different_merge, self.position)
+
+    def _opposes_stale(self, event: FragmentMerged | MergeAbandoned) -> bool:
+        """Once the outer momentum overshoots, a sound delta of an older version opposes the others.
+
+        The direction gate cannot tell it from a reversed one, so this counts as a fault.
+        """
+        ledger = self.tape.ledger
+        opposed = (each for each in event.left_out if each.reason.startswith("direction"))
+        offers = (ledger.offers[each.position] for each in opposed)
+        return any(offer.base_version < ledger.versions[offer.fragment] for offer in offers)
 
     def require_fault(self, what: str) -> None:
         """Something happened that only a fault can excuse."""
@@ -92,10 +114,10 @@ class WorldChecks:
             self._started_early.add(process)
 
     def on_failure(self, process: Process, error: Exception) -> None:
-        """A process exited with an error. One that is no Failure is a bug, and is raised."""
+        """A process exited with an error. A bug, or a check of its training loop, is raised."""
         name = process.machine.name
         what = f"{name} exits with {type(error).__name__}: {error}"
-        if not isinstance(error, Failure):
+        if isinstance(error, InvariantBroken) or not isinstance(error, Failure):
             raise error
         if isinstance(error, errors.Disagreement):
             is_syncer = name.startswith("syncer")
@@ -116,29 +138,45 @@ class WorldChecks:
     def on_delete(self, key: str) -> None:
         self.tape.deletions.check_delete(self.records, RUN, key)
 
-    def on_put(self, process: Process, key: str, blob: bytes) -> None:
-        """Compares repeated merges. A thread uploads parameters, momentum, then the report.
+    def on_read(self, process: Process, key: str) -> None:
+        if process.machine.role == "learner":
+            self.traffic.on_read(process, key)
 
-        A difference is raised with the next record: here the process itself would catch it.
+    def on_put(self, process: Process, key: str, blob: bytes) -> None:
+        """Compares repeated merges.
+
+        A thread uploads parameters and momentum, the report that names the inputs, and then patch
+        and residual. A difference is raised with the next record: here the process would catch it.
         """
         thread, kind = getcurrent(), blob_kind(key)
-        self._uploads[thread, kind] = key
-        if kind != "report":
-            return
-        report = decode_report(blob)
+        if process.machine.role == "learner":
+            self.traffic.on_put(process, key, len(blob))
+        elif kind in ("global", "outer"):
+            self._uploads[thread, kind] = key
+        elif kind == "report":
+            self._inputs[thread] = self._on_report(process, decode_report(blob))
+            for earlier in ("global", "outer"):
+                self._compare(self._inputs[thread], self._uploads[thread, earlier])
+        elif kind in ("patch", "residual"):
+            self._compare(self._inputs[thread], key)
+
+    def _on_report(self, process: Process, report: Report) -> MergeInputs:
         inputs = (report.round, *(contributor.position for contributor in report.contributors))
-        keys = self._uploads[thread, "global"], self._uploads[thread, "outer"]
         is_merger = process.machine.role == "merger"
         if is_merger:
             self._branches["a merger merges"] += 1
             if self.tape.state.versions[report.fragment] >= report.version:
                 self._branches["a merger merges what is merged already"] += 1
-        if inputs in self._merges:
-            first_keys, first = self._merges[inputs]
+        if (first := self._merged_by.get(inputs)) is not None:
             self._branches["a merge is made twice"] += 1
             if is_merger and first.machine.role == "merger" and first.machine != process.machine:
                 self._branches["two mergers store the same"] += 1
+        self._merged_by[inputs] = process
+        return inputs
+
+    def _compare(self, inputs: MergeInputs, key: str) -> None:
+        made = inputs, blob_kind(key)
+        if made in self._merged_keys:
             self.tape.same_bytes.checked += 1
-            if keys != first_keys:
-                self._different_merge = f"round {report.round} gave {first_keys}, then {keys}"
-        self._merges[inputs] = keys, process
+        if (first := self._merged_keys.setdefault(made, key)) != key:
+            self._different_merge = f"round {inputs[0]} gave {first}, then {key}"

@@ -16,18 +16,17 @@ import torch
 from decodiloco.config import Config
 from decodiloco.connect.backends import Backends
 from decodiloco.errors import Orphaned
-from decodiloco.fragments.trained_tensors import trained_tensors
 from decodiloco.learner.session import join
 from decodiloco.merger.service import run_merger
 from decodiloco.open_run import append_opening
-from decodiloco.store.backends.memory import MemoryStore
 from decodiloco.syncer.service import run_syncer
 from replay.world.bad_data import poison_offer
 from replay.world.branches import LOGGED_BRANCHES
 from replay.world.case import WorldConfig
 from replay.world.checks import WorldChecks
+from replay.world.disk import WorldDiskClient
 from replay.world.loop import WorldScheduler
-from replay.world.model import ToyModel
+from replay.world.model import ToyModel, split_tensors
 from replay.world.network import Network
 from replay.world.ports import WorldCalls, WorldConnection, WorldHeartbeats, WorldInbox, WorldTape
 from replay.world.process import Machine, Process, Role
@@ -67,7 +66,7 @@ class WorldCluster:
             *(Machine(name, "merger", config.merge_seconds) for name in config.mergers),
             *(Machine(each.id, "learner", 0.0, each.transfer_seconds) for each in config.learners),
         ]
-        self.disks = {each.id: MemoryStore(f"disk-{each.id}") for each in config.learners}
+        self.disks = {each.id: checks.traffic.disk_of(each.id) for each in config.learners}
         self.unfinished = [machine.name for machine in self.machines]
         self.log: list[str] = []
         self.models: dict[Process, ToyModel] = {}
@@ -92,6 +91,8 @@ class WorldCluster:
         """Starts a process, even if one of this name is running."""
         random = Random(f"process {self.config.seed} {len(self._processes)}")
         process = Process(self.scheduler, machine, random, self)
+        if machine.name in self.disks and any(each.machine == machine for each in self.running()):
+            self.disks[machine.name].mishaps.add("shared")
         self._processes.append(process)
         self.checks.on_start(process)
         self.write_log(machine.name, "starts")
@@ -126,6 +127,8 @@ class WorldCluster:
         self.write_log(name, f"{level}: {event} {fields or ''}")
         if branch := LOGGED_BRANCHES.get(event) or LOGGED_BRANCHES.get(f"{role} {event}"):
             self.branches[branch] += 1
+        if level != "info" and role == "learner":
+            self.checks.traffic.on_warning(process, event)
         if level != "info" and role != "learner" and not event.startswith(ABOUT_SLOW_LEARNERS):
             self.scheduler.call_later(0.0, self.checks.require_fault, f"{name} warns: {event}")
 
@@ -152,6 +155,7 @@ class WorldCluster:
         name, run = process.machine.name, self.config.opening.run
         connection = WorldConnection(process, self.network, self.server)
         on_send = partial(self._on_send, process)
+        disk = self.disks.get(name)
         backends = Backends(
             tape=WorldTape(connection),
             inboxes={each: WorldInbox(connection, each, on_send) for each in run.regions},
@@ -159,7 +163,7 @@ class WorldCluster:
             store=WorldStoreClient(process, self.store, self.checks),
             calls=WorldCalls(connection),
             host=process.host,
-            disk=self.disks.get(name),
+            disk=WorldDiskClient(process, disk, self.checks.traffic) if disk else None,
         )
         config = self.config.of_process(name)
         match process.machine.role:
@@ -170,17 +174,18 @@ class WorldCluster:
             case "learner":
                 self._train(process, config, backends)
             case "opener":
-                tensors = trained_tensors(ToyModel(run.fragments, self.config.seed))
+                tensors = split_tensors(self.config.model())
                 tape, store = backends.tape, backends.store
                 process.run(append_opening(config, tensors, tape, store, process.host))
 
     def _train(self, process: Process, config: Config, backends: Backends) -> None:
         """A user's training loop."""
         learner = next(each for each in self.config.learners if each.id == process.machine.name)
-        model = ToyModel(config.run.fragments, self.config.seed, process.random.getrandbits(32))
+        model = self.config.model(process.random.getrandbits(32))
         optimizer = torch.optim.SGD(model.parameters())
         with join(config, learner.id, model, optimizer, backends) as session:
             self.models[process] = model
+            self.checks.traffic.on_joined(process, session.incarnation)
             process.reach("joined")
             batch = session.cursor or 0
             first = next(model.parameters())
@@ -191,6 +196,7 @@ class WorldCluster:
                 session.step(learner.tokens, loss, cursor=batch)
                 if not optimizer.state.get(first):  # healing resets the optimizer
                     self.branches["a learner refreshes all to heal"] += 1
+                self.checks.traffic.on_stepped(process)
                 process.reach("stepped")
             session.leave("preempted")
 

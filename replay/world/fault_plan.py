@@ -88,9 +88,14 @@ FAULT_KINDS = {
     "nan-loss": FaultKind("a learner with sound parameters reports NaN as its loss", 2, 5, 30),
     "quorum-poisoned": FaultKind("only a quorum of learners is up, and one offers NaN", 1, 20, 40),
     "late-open": FaultKind("all processes start before the run is opened", 1, 2, 10),
+    "disk-wiped": FaultKind("a learner's disk is wiped, while it runs or as it is killed", 4, 1, 8),
+    "disk-damaged": FaultKind("files on a learner's disk are truncated or changed", 4, 1, 8),
+    "disk-full": FaultKind("a learner's disk is full", 3, 3, 40),
 }
 
 NEED_MERGERS = ("kill-merger", "pause-merger", "slow-merger", "call-unknown")
+
+NEED_RULES_3 = ("disk-wiped", "disk-damaged", "disk-full")
 
 AT_THE_START = ("early-blow-up", "late-open")
 
@@ -104,6 +109,8 @@ def draw_faults(config: WorldConfig, names: Sequence[str] | None) -> tuple[Fault
     plan = []
     for kind in FAULT_KINDS:
         if kind in NEED_MERGERS and not config.mergers:
+            continue
+        if kind in NEED_RULES_3 and config.rules < 3:
             continue
         random = Random(f"{kind} {config.seed}")
         is_drawn = config.seed and random.random() < share

@@ -17,9 +17,10 @@ from decodiloco.store.keys import global_key
 from replay.tape.file import TapeFileHeader, read_tape_file
 from replay.tape.file_writer import open_writer
 from replay.world import bad_data
-from replay.world.branches import POINTS
+from replay.world.branches import points_of
 from replay.world.case import RUN
 from replay.world.cluster import WorldClients, WorldCluster
+from replay.world.disk import WorldDisk
 from replay.world.fault_plan import Fault
 from replay.world.network import DIRECTIONS, SERVICES, Service
 from replay.world.ports import APPEND, CALL, SEND
@@ -85,7 +86,7 @@ class ActiveFault:
     def actions(self) -> dict[str, Callable[[], None]]:
         cluster, choice = self._cluster, self._random.choice
         network, store, machines = cluster.network, cluster.store, cluster.machines
-        learners = cluster.running("learner")
+        learners, disks = cluster.running("learner"), list(cluster.disks.values())
         return {
             "kill-learner": lambda: self._trap("learner", self._kill_at),
             "kill-syncer": lambda: self._trap("syncer", self._kill_at),
@@ -136,6 +137,9 @@ class ActiveFault:
             "nan-loss": lambda: self._set(self._machine("learner"), "loss_factor", np.nan, 1.0),
             "quorum-poisoned": self._poison_quorum,
             "late-open": lambda: None,  # `World` delays the opening
+            "disk-wiped": lambda: self._harm_disk(WorldDisk.wipe),
+            "disk-damaged": lambda: self._harm_disk(lambda disk: disk.damage(self._random)),
+            "disk-full": lambda: self._set(choice(disks), "is_full", True, False),
         }
 
     def _set(self, target: object, name: str, faulty: object, healthy: object) -> None:
@@ -159,7 +163,7 @@ class ActiveFault:
 
         Half of the traps wait for one certain point, as some are far rarer than others.
         """
-        points, passes = POINTS[role], self._random.randrange(40)
+        points, passes = points_of(role, self._cluster.config.rules), self._random.randrange(40)
         if self._random.random() < 0.5:
             points, passes = (self._random.choice(points),), 0
 
@@ -249,6 +253,14 @@ class ActiveFault:
         cluster.start(Machine("opener", "opener"))
 
     # Data.
+
+    def _harm_disk(self, harm: Callable[[WorldDisk], None]) -> None:
+        """Half of the time the learner is killed too, and so restarts from that disk."""
+        cluster, machine = self._cluster, self._machine("learner")
+        cluster.write_log(machine.name, "has its disk harmed")
+        harm(cluster.disks[machine.name])
+        if self._random.random() < 0.5:
+            self._kill(each for each in cluster.running() if each.machine is machine)
 
     def _tear_recording(self) -> None:
         checks = self._cluster.checks

@@ -73,6 +73,30 @@ class ResidualsMergedOnce(Invariant):
         self._merged[position] = offer.learner, offer.fragment
 
 
+class DisksSpareDownloads(Invariant):
+    """Patches give the recorded digest, and only a faulty disk costs a download that they spare."""
+
+    name = "patches spare downloads"
+
+
+class CheckpointsWithinBudget(Invariant):
+    """Checkpoints from a disk take a tenth of the delta bytes, except to leave or to prove life."""
+
+    name = "checkpoints within budget"
+
+
+class TrafficIsCounted(Invariant):
+    """A learner reports no more bytes than it has moved; without faults, all of its downloads."""
+
+    name = "traffic counted"
+
+
+class RestoresWhatItNames(Invariant):
+    """A joining learner has read the checkpoint that it names, at the place that it names."""
+
+    name = "restored as named"
+
+
 WORLD_INVARIANTS = (
     QuietWithoutFaults,
     ExitsAreExpected,
@@ -80,4 +104,8 @@ WORLD_INVARIANTS = (
     ModelStaysBounded,
     LossIsNoVerdict,
     ResidualsMergedOnce,
+    DisksSpareDownloads,
+    CheckpointsWithinBudget,
+    TrafficIsCounted,
+    RestoresWhatItNames,
 )

@@ -10,8 +10,16 @@ import numpy as np
 import torch
 from torch import nn
 
+from decodiloco.config import RunConfig
+from decodiloco.fragments.layout import Layout
+from decodiloco.fragments.partition import partition
+from decodiloco.fragments.trained_tensors import TrainedTensors, trained_tensors
+
 PULL, NOISE = np.float32(0.05), np.float32(0.01)
 ELEMENTS = 17  # of a fragment: a 3 x 4 matrix and an embedding of 5 rows, which has its own rule
+COLUMNS = 32  # of the large tensors
+STILL_ROWS = 20  # at the end of the table: more than two blocks of q4 and q2
+SPLIT_ELEMENTS_MIN = 256
 
 
 class ToyModel(nn.Module):
@@ -22,23 +30,34 @@ class ToyModel(nn.Module):
 
     As if no token selected them, the last row of each embedding and all rows of the first one never
     move. So deltas hold exact zeros: single ones, and a whole block of a quantizing codec.
+
+    `rows` per fragment go to two more tensors, which are large enough for q4 and q2 and for being
+    split: a third to a bfloat16 matrix, the rest to an embedding table.
     """
 
-    def __init__(self, fragments: int, seed: int, noise_seed: int = 0) -> None:
+    def __init__(self, fragments: int, seed: int, noise_seed: int = 0, rows: int = 0) -> None:
         super().__init__()
-        shared = np.random.default_rng(seed)
-        self.values, self._goal = shared.standard_normal((2, fragments * ELEMENTS), np.float32)
+        shared, large = np.random.default_rng(seed), fragments * rows * COLUMNS
+        size = large + fragments * ELEMENTS
+        self.values, self._goal = shared.standard_normal((2, size), np.float32)
         self._noise = np.random.default_rng(noise_seed)
         moves = np.ones((fragments, ELEMENTS), bool)
         moves[:, -1] = moves[0, 12:] = False
-        self._moves = moves.reshape(-1)
+        self._moves = np.concatenate((np.ones(large, bool), moves.reshape(-1)))
         self._rounded: list[tuple[torch.Tensor, torch.Tensor]] = []
-        for index, part in enumerate(torch.from_numpy(self.values).view(fragments, ELEMENTS)):
-            matrix, rows = part[:12].view(3, 4), part[12:].view(5, 1)
+        values = torch.from_numpy(self.values)
+        for index, part in enumerate(values[large:].view(fragments, ELEMENTS)):
+            matrix, column = part[:12].view(3, 4), part[12:].view(5, 1)
             if index == 1:
-                self._rounded.append((rows, rows := rows.bfloat16()))
+                self._rounded.append((column, column := column.bfloat16()))
             self.register_parameter(f"matrix{index}", nn.Parameter(matrix))
-            self.add_module(f"embedding{index}", nn.Embedding(5, 1, _weight=rows))
+            self.add_module(f"embedding{index}", nn.Embedding(5, 1, _weight=column))
+        if large:
+            table, wide = values[:large].view(-1, COLUMNS).tensor_split([2 * fragments * rows // 3])
+            self._moves[table[:-STILL_ROWS].numel() : table.numel()] = False
+            self._rounded.append((wide, wide := wide.bfloat16()))
+            self.table = nn.Embedding(len(table), COLUMNS, _weight=table)
+            self.wide = nn.Parameter(wide)
 
     def train_step(self) -> float:
         """Returns the largest distance as the loss, which no order of summation can change."""
@@ -50,6 +69,17 @@ class ToyModel(nn.Module):
         for exact, rounded in self._rounded:
             rounded.copy_(exact)
         return float(np.maximum.reduce(np.abs(distance)))
+
+
+class _SplitTensors(TrainedTensors):
+    def layout(self, run: RunConfig) -> Layout:
+        return partition(self.specs, run, SPLIT_ELEMENTS_MIN)
+
+
+def split_tensors(model: ToyModel) -> TrainedTensors:
+    """What opens a run in which the large tensors are split by rows, like those of a real model."""
+    trained = trained_tensors(model)
+    return _SplitTensors(trained.specs, trained.tensors, trained.read)
 
 
 @contextmanager

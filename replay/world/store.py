@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from functools import partial
+from random import Random
 from typing import Protocol, TypeVar
 
 from decodiloco.errors import StoreDenied, StoreUnreachable
@@ -25,6 +26,9 @@ class StoreObserver(Protocol):
 
     def on_put(self, process: Process, key: str, blob: bytes) -> None:
         """A thread of the process is about to upload a blob."""
+
+    def on_read(self, process: Process, key: str) -> None:
+        """The process has got the first bytes of a blob."""
 
     def on_delete(self, key: str) -> None:
         """The store is about to delete a blob."""
@@ -60,12 +64,9 @@ class WorldStore:
         may_damage = self.damages and "/delta/" in key and self.blobs.size(key) is None
         if may_damage and random.random() < FAULT_SHARE:
             self._damaged.add(key)
-            damage, offset = random.choice(self.damages), random.randrange(1, len(blob))
-            if damage == "missing":
-                return
-            flipped = bytes([blob[offset] ^ 1 << random.randrange(8)])
-            blob = blob[:offset] + (b"" if damage == "torn" else flipped + blob[offset + 1 :])
-        self.blobs.put(key, [blob])
+            blob = damaged_copy(blob, random.choice(self.damages), random)
+        if blob:
+            self.blobs.put(key, [blob])
 
 
 class WorldStoreClient:
@@ -91,6 +92,7 @@ class WorldStoreClient:
             return self._store.answer(read)
         self._transfer()
         part = self._request(GET, read)
+        self._observer.on_read(self._process, key)
         self._process.reach(f"{blob_kind(key)} read")
         return part
 
@@ -132,5 +134,16 @@ class WorldStoreClient:
 
 
 def blob_kind(key: str) -> str:
-    """The part of a key after the name of the run, such as delta or snapshot."""
-    return key.split("/", 2)[1]
+    """The part of a key after the name of the run, such as delta; or patch or residual."""
+    kind = key.split("/", 2)[1]
+    coded = {"global": "patch", "outer": "residual"}.get(kind)
+    return coded if coded and f"-{coded}-" in key else kind
+
+
+def damaged_copy(blob: bytes, damage: str, random: Random) -> bytes:
+    """The blob with one bit flipped if "corrupt", its start if "torn", and nothing if "missing"."""
+    offset = random.randrange(1, len(blob))
+    if damage == "missing":
+        return b""
+    flipped = bytes([blob[offset] ^ 1 << random.randrange(8)])
+    return blob[:offset] + (b"" if damage == "torn" else flipped + blob[offset + 1 :])

@@ -116,6 +116,8 @@ class World:
         self._check_progress()
         self._check_close()
         self._clients.check_evaluations()
+        if not checks.had_fault:
+            checks.traffic.check_totals()
         checks.tape.finish(cluster.server.attempted, cluster.server.acknowledged)
         is_damaged = checks.damaged_keys.__contains__
         checks.tape.deletions.check_store(checks.records, opening, self.blobs.size, is_damaged)

@@ -21,9 +21,10 @@ def catching_seed(name, likely=1):
     bug = BUGS[name]
     for seed in sorted(range(1, SEEDS_MAX + 1), key=lambda seed: seed != likely):
         with planted(bug):
-            outcome = World(
-                seed, bug.faults, MERGES, ReferenceFold if bug.reference_fold else None
-            ).play()
+            world = World(seed, bug.faults, MERGES, ReferenceFold if bug.reference_fold else None)
+            if world.config.rules < bug.rules_min:
+                continue
+            outcome = world.play()
         if outcome.broken and outcome.broken.invariant == bug.invariant:
             return seed
         if outcome.broken:

@@ -6,5 +6,7 @@ from tests.simulation.bugs.registry import BUGS, planted
 
 __all__ = ["BUGS", "planted"]
 
-for _module in ("rounds", "messages", "records", "merges", "retention", "loops", "guards"):
+_MODULES = ("rounds", "messages", "records", "merges", "retention", "loops", "guards", "patches")
+
+for _module in _MODULES:
     import_module(f"tests.simulation.bugs.{_module}")

@@ -11,13 +11,14 @@ import pytest
 import torch
 from typer.testing import CliRunner
 
+from decodiloco.store.formats.codecs import tensor_codec
 from replay import cli
 from replay.progress import ignore_progress
 from replay.tape.source import find_source
 from replay.verify.verification import verify_run
 from replay.world import branches
 from replay.world.campaign import run_campaign, save_record
-from replay.world.fault_plan import FAULT_KINDS, NEED_MERGERS
+from replay.world.fault_plan import FAULT_KINDS, NEED_MERGERS, NEED_RULES_3
 from replay.world.world import World
 from tests.support.reference_fold import ReferenceFold
 
@@ -39,7 +40,7 @@ def test_the_hard_seeds_draw_every_fault():
     drawn = {fault.kind for world in worlds for fault in world.faults}
     assert drawn == set(FAULT_KINDS)
     assert {len(world.config.mergers) for world in worlds} == {0, 1, 2}
-    assert {world.config.rules for world in worlds} == {1, 2}
+    assert {world.config.rules for world in worlds} == {1, 2, 3}
 
 
 @pytest.mark.long
@@ -66,6 +67,18 @@ def test_a_leader_replaces_mergers_that_fail():
 def test_a_run_without_mergers_gets_no_merger_faults():
     world = World(4, NEED_MERGERS, MERGES)
     assert (world.config.mergers, world.faults) == ((), ())
+
+
+def test_a_run_of_older_rules_gets_no_disk_faults():
+    world = World(4, NEED_RULES_3, MERGES)
+    assert (world.config.rules, world.faults) == (2, ())
+
+
+def test_a_run_of_rules_3_splits_and_quantizes_its_large_tensors():
+    layout = World(8, (), MERGES).config.opening.layout
+    pieces = [*layout.pieces_of("table.weight"), *layout.pieces_of("wide")]
+    assert len(pieces) > 2 and {piece.dtype for piece in pieces} == {"float32", "bfloat16"}
+    assert "q4" in {tensor_codec("q4", piece.shape) for piece in layout.pieces_of("wide")}
 
 
 def test_a_fault_is_the_same_whichever_others_are_left_out():
@@ -100,7 +113,8 @@ def test_only_rules_2_keep_the_model_bounded_in_an_early_blow_up():
         world.cluster.config = replace(world.config, rules=2)  # and checked like one of rules 2
         return world.play().broken
 
-    seed = next(seed for seed in range(44, 150) if play(seed, 1))
+    older = (seed for seed in range(44, 150) if World(seed).config.rules < 3)
+    seed = next(seed for seed in older if play(seed, 1))
     assert play(seed, 1).invariant == "model stays bounded"
     assert play(seed, 2) is None
 

@@ -16,21 +16,23 @@ class Bug:
     patches: Callable
     reference_fold: bool
     faults: tuple[str, ...] | None
+    rules_min: int
 
 
 BUGS: dict[str, Bug] = {}
 
 
-def bug(invariant, reference_fold=True, faults=None):
+def bug(invariant, reference_fold=True, faults=None, rules_min=1):
     """Registers a function as a bug that `invariant` must catch; its docstring describes it.
 
     The reference fold notices many bugs first; switch it off to test another invariant.
-    `faults` replace those that a seed draws, for a bug that only a rare one reveals.
+    `faults` replace those that a seed draws, for a bug that only a rare one reveals. Seeds that
+    draw older rules than `rules_min` are skipped.
     """
 
     def register(patches):
         name = patches.__name__.replace("_", " ")
-        BUGS[name] = Bug(patches.__doc__, invariant, patches, reference_fold, faults)
+        BUGS[name] = Bug(patches.__doc__, invariant, patches, reference_fold, faults, rules_min)
 
     return register
 
