@@ -7,7 +7,8 @@ from random import Random
 from typing import Any
 
 from decodiloco.config import CodecsConfig, Config, GatesConfig, HereConfig, RunConfig
-from decodiloco.config.settings import RetentionConfig, TrainingConfig
+from decodiloco.config.settings import RetentionConfig
+from decodiloco.config.training import TrainingConfig
 from decodiloco.open_run import store_opening
 from decodiloco.protocol.pace import quantile
 from decodiloco.store.blobs import BlobStore

@@ -212,10 +212,11 @@ class TrafficChecks:
         fragment, version = _version_of(key)
         patches = [self._merges[fragment, each + 1] for each in range(held, version)]
         sizes = [
-            each.patch and self._blobs.size(patch_key(RUN, fragment, each.version, each.patch))
+            self._blobs.size(patch_key(RUN, fragment, each.version, each.patch)) or 0
             for each in patches
+            if each.patch is not None
         ]
-        return all(sizes) and sum(filter(None, sizes)) < (self._blobs.size(key) or 0)
+        return all(sizes) and sum(sizes) < (self._blobs.size(key) or 0)
 
     def _check_disk_use(self, name: str, is_needless: bool, what: str) -> None:
         self._disk_use.checked += 1

@@ -19,7 +19,7 @@ def world():
 
 
 def stall_download(world, is_joining):
-    """Stalls a download of the last learner until retention has deleted that version."""
+    """Stalls the last learner's transfers of two seconds until retention has deleted the blobs."""
     cluster, machine = world.cluster, world.cluster.machines[-1]
     link = machine.name, "nats", "from"
 
@@ -30,12 +30,13 @@ def stall_download(world, is_joining):
                 cluster.kill(process, 0.0)
 
     def stall(process, point):
-        if process.machine is machine and point == "global read":
+        if process.machine is machine and point == ("opening read" if is_joining else "stepped"):
             cluster.traps.clear()
             if not is_joining:
-                cluster.network.cuts.append(link)
+                cluster.scheduler.call_later(2.0, cluster.network.cuts.append, link)
                 cluster.scheduler.call_later(55.0, cluster.network.cuts.remove, link)
-            process.threads.sleep(45.0)
+            usual, machine.transfer_seconds = machine.transfer_seconds, 45.0
+            cluster.scheduler.call_later(2.0, setattr, machine, "transfer_seconds", usual)
 
     cluster.traps.append(after_some_merges)
 

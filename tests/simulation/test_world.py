@@ -23,7 +23,7 @@ from replay.world.world import World
 from tests.support.reference_fold import ReferenceFold
 
 MERGES = 40
-HARD = (21, 30, 51, 52)  # seeds that together draw every kind of fault
+HARD = (21, 30, 39, 51)  # seeds that together draw every kind of fault
 
 
 def simulate(*arguments):

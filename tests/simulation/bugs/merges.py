@@ -39,6 +39,7 @@ def not_finite_passes():
     """Deltas are added up without any check."""
     yield constant(gates, "check_header", None)
     yield constant(gates, "check_squares", None)
+    yield constant(gates, "check_norm", None)
 
 
 @bug(WRONG_RESULT)
