@@ -37,8 +37,8 @@ def format_difference(summary: Summary, case: AnyCase, other: AnyCase) -> str:
     return f"{difference.mean:+.4f}{_plus_minus(difference.error)}"
 
 
-def format_gap(summary: Summary, case: AnyCase, other: AnyCase) -> str:
+def format_gap(summary: Summary, case: AnyCase, other: AnyCase, digits: int = 1) -> str:
     gap = summary.gap(case, other)
     if gap is None or case == other:
         return EMPTY_CELL
-    return f"{gap.mean:+.1f}{_plus_minus(gap.error, 1)}"
+    return f"{gap.mean:+.{digits}f}{_plus_minus(gap.error, digits)}"

@@ -1,4 +1,4 @@
-"""Renders the tables of study.md. Pure."""
+"""Renders the tables of study.md and codecs.md. Pure."""
 
 from __future__ import annotations
 
@@ -19,6 +19,7 @@ def render_quality(summary: Summary) -> dict[str, str]:
         "candidates": _candidates(summary),
         "auto": _auto(summary),
         "adamw": _adamw(summary),
+        "patches": _patches(summary),
     }
     return {name: "\n".join(lines) for name, lines in tables.items()}
 
@@ -68,6 +69,13 @@ def _auto(summary: Summary) -> Iterator[str]:
         means = [gap.mean for gap in found if gap is not None]
         gaps.append(f"{max(means):.1f}" if means else EMPTY_CELL)
     yield format_row("`auto`, % behind the best", *gaps)
+
+
+def _patches(summary: Summary) -> Iterator[str]:
+    yield from format_header("inner optimizer", "fp32", *(f"{codec}, %" for codec in parts.CODED))
+    for label, case in parts.UNCODED_ROWS.items():
+        gaps = (format_gap(summary, replace(case, codec=codec), case, 2) for codec in parts.CODED)
+        yield format_row(label, format_loss(summary, case), *gaps)
 
 
 def _adamw(summary: Summary) -> Iterator[str]:

@@ -36,7 +36,7 @@ SimulatedGoodput = Mapping[tuple[int, int], float]  # (learners, chips) -> goodp
 def render_all(
     results: Sequence[Result], environments: Sequence[Environment], modelled: SimulatedGoodput
 ) -> dict[str, str]:
-    """The tables of both pages, keyed by their marker name."""
+    """The tables of all pages, keyed by their marker name."""
     summary = Summary(results)
     renderers: dict[str, Callable[[Summary], Iterator[str]]] = {
         "learners": lambda known: _learners(known, modelled),

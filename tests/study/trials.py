@@ -15,6 +15,7 @@ import torch
 import typer
 
 from decodiloco.exact import Floats
+from decodiloco.store.formats.codecs import decode, encode
 from decodiloco.store.formats.rotated import NORM, Q2, Q4, RotatedQuantizer
 from tests.study.cells import format_header, format_row
 from tests.study.plain_loop import PlainLoop, Task, decoder_task, pretrained_task, round_trip
@@ -31,16 +32,16 @@ app = typer.Typer(add_completion=False, pretty_exceptions_enable=False, rich_mar
 
 @app.command()
 def errors() -> None:
-    """Squared errors of formats on real deltas and outer steps, in percent (3 minutes)."""
-    formats: dict[str, Callable[[Floats], Any]] = {"int4": partial(round_trip, codec="int4")}
+    """Squared errors of formats on real deltas and outer steps, in percent (2 minutes)."""
+    formats: dict[str, Callable[[Floats], Any]] = {"int4": partial(_coded, "int4")}
     for codec, quantizer, block in (("q4", Q4, 64), ("q2", Q2, 128)):
-        formats[codec] = partial(round_trip, codec=codec)
+        formats[codec] = partial(_coded, codec)
         formats[f"{codec} unrotated, blocks of {block}"] = partial(_unrotated, quantizer, block)
         formats[f"{codec}'s size, entropy-coded"] = partial(_entropy_coded, quantizer.bits + 1 / 16)
     columns: dict[str, list[Floats]] = {}
     for label, case in UNCODED_ROWS.items():
-        columns |= _sample(label, decoder_task(case, 0), version=20)
-    columns |= _sample("distilgpt2", pretrained_task("fp32", FINETUNE_STEPS), version=4)
+        columns |= _sample(label, decoder_task(case, 0), version=8)
+    columns |= _sample("distilgpt2", pretrained_task("fp32", FINETUNE_STEPS), version=2)
     columns["heavy tails"] = [np.random.default_rng(0).standard_t(3, SAMPLE_ELEMENTS).astype("f4")]
     print(*format_header("format", *columns), sep="\n")
     for label, code in formats.items():
@@ -84,6 +85,10 @@ def _sample(label: str, task: Task, version: int) -> dict[str, list[Floats]]:
     samples.clear()
     next(versions)
     return samples
+
+
+def _coded(codec: str, values: Floats) -> Floats:
+    return decode(encode(values, codec), codec, values.size)
 
 
 def _unrotated(quantizer: RotatedQuantizer, block: int, values: Floats) -> Any:
