@@ -270,7 +270,10 @@ class MergePass:
         if tensor.rule == "median" and len(self._deltas) > 1:
             gram = gram_matrix(self._tile_streams(name, self._deltas), tensor.elements)
         clipping = Clipping(
-            settings.norm_clip, history, self._window.early_clips(settings.norm_clip)
+            settings.norm_clip,
+            history,
+            self._window.early_clips(settings.norm_clip),
+            self._window.piece_median_min(tensor, self._order.tensors),
         )
         plan = plan_merge(tensor.rule, self._weights, squares, clipping, gram)
         momentum = self._momentum.tensor(name)

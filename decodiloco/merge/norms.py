@@ -10,6 +10,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
 from decodiloco.exact import TILE_ELEMENTS, ordered_sum, square_sum
+from decodiloco.fragments.layout import LayoutTensor
 from decodiloco.merge.order import MergeOrder
 from decodiloco.merge.plan import COHORT_SIZE_MIN, HISTORY_VERSIONS, median
 from decodiloco.merge.report import Report, append_version
@@ -67,6 +68,18 @@ class WindowNorms:
             limit / norm if 0.0 < limit < norm else 1.0
             for limit, norm in zip(limits, self.norms, strict=True)
         )
+
+    def piece_median_min(self, piece: LayoutTensor, tensors: Sequence[LayoutTensor]) -> float:
+        """The norm of a piece whose rows all move as much as the fragment's whole tensors.
+
+        Rows of an embedding or of experts may be used by one learner only. The median of such a
+        piece is the others' weight decay, and clipping to it would erase what that one has learnt.
+        """
+        if piece.rows_of is None:
+            return 0.0
+        whole = sum(tensor.elements for tensor in tensors if tensor.rows_of is None)
+        usual = min(self.references()) * median(self.steps)
+        return usual * math.sqrt(max(1.0, piece.elements / max(1, whole)))
 
     def next_history(self, norm_clip: float | None) -> tuple[tuple[float, ...], float]:
         """History and peak after this merge. The peak is a median, which no single merge sets."""

@@ -30,12 +30,14 @@ class Clipping:
 
     `history` holds the tensor's median norm in each of its last versions, oldest first. It is used
     once it is full: norms grow tenfold while a run warms up. Until then, fewer than three deltas
-    are multiplied by `early_clips`, if given (`decodiloco.merge.norms`).
+    are multiplied by `early_clips`, if given (`decodiloco.merge.norms`). A median below
+    `median_min` counts as that.
     """
 
     norm_clip: float | None
     history: tuple[float, ...] = ()
     early_clips: tuple[float, ...] = ()
+    median_min: float = 0.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -125,7 +127,7 @@ def _norm_limit(norms: Sequence[float], clipping: Clipping) -> float | None:
         middle = max(median(norms), median((*norms, *history)))
     if clipping.norm_clip is None or middle == 0.0:
         return None
-    return clipping.norm_clip * middle
+    return clipping.norm_clip * max(middle, clipping.median_min)
 
 
 def _checked_norm(squares: float) -> float:

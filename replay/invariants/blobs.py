@@ -115,6 +115,7 @@ class MergeMatchesDeltas(Invariant):
         exact = [float(np.float32(share)) for share in shares]
         fault = f"the report has the weights {found}; the token counts give {exact}"
         self.require(found == exact, fault, position)
+        floors = self._piece_floors(ledger, event, deltas)
         early_clips = self._check_gates(ledger, event, deltas, before[0], position)
         for tensor in ledger.opening.layout.tensors_of(event.fragment):
             name = tensor.name
@@ -122,7 +123,7 @@ class MergeMatchesDeltas(Invariant):
             is_finite = all(bool(np.isfinite(array).all()) for array in merged)
             self.require(is_finite, f"{name} is not finite", position)
             gradient = self._outer_gradient(
-                ledger, tensor, shares, [delta[name] for delta in deltas], early_clips
+                ledger, tensor, shares, [delta[name] for delta in deltas], early_clips, floors[name]
             )
             lr, mu = ledger.opening.run.outer.lr_and_momentum
             velocity = mu * before[1][name].astype(np.float64) + gradient
@@ -156,6 +157,19 @@ class MergeMatchesDeltas(Invariant):
             self.require(is_sum, f"{name} is not the last version plus the patch", position)
         stepped = {name: after[name] + (lost[name] - owed.get(name, 0)) for name in after}
         return stepped, lost
+
+    def _piece_floors(
+        self, ledger: Ledger, event: FragmentMerged, deltas: Deltas
+    ) -> dict[str, float]:
+        """The least that counts as each tensor's median norm; 0 unless it is a piece."""
+        tensors = ledger.opening.layout.tensors_of(event.fragment)
+        floors = {tensor.name: 0.0 for tensor in tensors}
+        if pieces := [tensor for tensor in tensors if tensor.rows_of]:
+            steps = [ledger.offers[each].inner_steps for each in event.contributions]
+            usual = self._histories.get(event.fragment, NormHistory()).usual_norm(deltas, steps)
+            whole = sum(tensor.elements for tensor in tensors if not tensor.rows_of) or 1
+            floors |= {each.name: usual * max(1, each.elements / whole) ** 0.5 for each in pieces}
+        return floors
 
     def _check_gates(
         self, ledger: Ledger, event: FragmentMerged, deltas: Deltas, before: Tensors, position: int
@@ -206,12 +220,13 @@ class MergeMatchesDeltas(Invariant):
         shares: list[float],
         deltas: list[npt.NDArray[np.float32]],
         early_clips: list[float],
+        floor: float,
     ) -> Float64s:
         """sum w c Delta, or its direction with the mean clipped norm as its length (paper D.2)."""
         wide = [delta.astype(np.float64) for delta in deltas]
         lengths = [math.sqrt(float(np.square(delta).sum())) for delta in wide]
         norms = [length if length >= NORM_MIN else 0.0 for length in lengths]
-        clips = self._clip_factors(ledger, tensor.name, norms, early_clips)
+        clips = self._clip_factors(ledger, tensor.name, norms, early_clips, floor)
         if tensor.rule in ROBUST_RULES and len(wide) > 1:
             clipped = [clip * delta for clip, delta in zip(clips, wide, strict=True)]
             return ROBUST_RULES[tensor.rule](clipped, shares)
@@ -231,7 +246,7 @@ class MergeMatchesDeltas(Invariant):
         return direction * (radial / length)
 
     def _clip_factors(
-        self, ledger: Ledger, name: str, norms: list[float], early_clips: list[float]
+        self, ledger: Ledger, name: str, norms: list[float], early_clips: list[float], floor: float
     ) -> list[float]:
         """Factors that limit norms to `norm_clip` medians of this round and the last versions."""
         history = self._medians.setdefault(name, [])
@@ -240,7 +255,7 @@ class MergeMatchesDeltas(Invariant):
         if len(norms) >= 3:
             middle = max(positive_median(norms), positive_median([*norms, *full]))
         bound = ledger.opening.run.merge.norm_clip
-        limit = math.inf if bound == "none" or middle == 0.0 else bound * middle
+        limit = math.inf if bound == "none" or middle == 0.0 else bound * max(middle, floor)
         clips = [
             early if norm <= limit else limit / norm
             for norm, early in zip(norms, early_clips, strict=True)

@@ -64,6 +64,11 @@ class NormHistory:
             usual = self._alone(steps[index])
         return max(usual, self.peak / 10)
 
+    def usual_norm(self, deltas: Deltas, steps: Sequence[int]) -> float:
+        """Of a whole delta: the lowest reference, for the median number of steps."""
+        norms = _step_norms(deltas, steps)
+        return median(steps) * min(self.reference(norms, steps, at) for at in range(len(norms)))
+
     def _alone(self, steps: int) -> float:
         return positive_median(self.medians) * (max(1, steps / 10) if len(self.medians) == 1 else 1)
 
