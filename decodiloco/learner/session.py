@@ -79,7 +79,8 @@ def join(
 
     Under `torch.distributed`, call it on every rank with the same id: all ranks, or those of
     `group`, are one learner. `masters` maps parameters to the optimizer's own copies of them.
-    `on_adopt` is called with a fragment's parameters, by name, whenever the run has written them.
+    `on_adopt` is called with a fragment's parameters, by name, whenever the run has written them;
+    of a tensor that is split by rows, only `parameters.rows[name]` were written.
 
     Raises AskedWrongly if the run is not open, ConfigDiffers or LayoutDiffers if config or model do
     not match the run, ModelUnfit for an unsupported model, and Orphaned if no syncer admits the

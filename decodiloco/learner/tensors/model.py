@@ -26,7 +26,7 @@ from decodiloco.learner.tensors.masters import (
     optimized_tensors,
     optimizer_keys,
 )
-from decodiloco.learner.tensors.user_model import ParameterGuard, UserModel
+from decodiloco.learner.tensors.user_model import AdoptedParameters, ParameterGuard, UserModel
 from decodiloco.store.blobs import BlobStore
 from decodiloco.store.formats.tensors import Floats, PreparedBlob, RangeReader, read_tensors
 from decodiloco.store.keys import checkpoint_key, prefixes_of
@@ -56,6 +56,7 @@ class LearnerTensors:
             for fragment in range(opening.layout.fragments)
         ]
         self.model = model
+        model.warn_of_split_rows(opening.layout)
         self._entries = {entry.name: entry for entry in opening.layout.tensors}
         self._optimized = optimized_tensors(model, self.parameters)
         keys = optimizer_keys(model, self.parameters)
@@ -95,7 +96,7 @@ class LearnerTensors:
         for name, piece in zip(names, pieces, strict=True):
             if self._optimized[name] is not self.parameters[name]:
                 local_piece(self.parameters[name], piece).copy_(live[piece.name])
-        self._call_on_adopt(names)
+        self._call_on_adopt(fragment)
         self._watch.after_adoption()
 
     def drop_anchor(self, fragment: int) -> None:
@@ -115,9 +116,8 @@ class LearnerTensors:
         """Installs a checkpoint. Raises BlobCorrupt if the optimizers refuse it."""
         with keeping_masters(self.model):
             self._inner_state.restore(loaded.value)
-        layout = self.opening.layout
-        for fragment in range(layout.fragments):  # it may have brought old copies of the parameters
-            self._call_on_adopt(tuple(piece.model_name for piece in layout.tensors_of(fragment)))
+        for fragment in range(len(self.names)):  # it may have brought old copies of the parameters
+            self._call_on_adopt(fragment)
 
     def read(self, name: str) -> Floats:
         """A copy of one entry of the layout."""
@@ -184,10 +184,11 @@ class LearnerTensors:
         """Deletes all other checkpoints from each rank's disk."""
         disk.keep_only(prefixes_of(self.opening.run.name)["checkpoint"], keys)
 
-    def _call_on_adopt(self, names: tuple[str, ...]) -> None:
+    def _call_on_adopt(self, fragment: int) -> None:
         if self.model.on_adopt is not None:
             with torch.no_grad():
-                self.model.on_adopt({name: self.parameters[name] for name in names})
+                pieces = self.opening.layout.tensors_of(fragment)
+                self.model.on_adopt(AdoptedParameters(self.parameters, pieces))
 
     def _live(self, fragment: int) -> dict[str, torch.Tensor]:
         pieces = self.opening.layout.tensors_of(fragment)

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import warnings
 from collections import Counter
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 
 import torch
@@ -11,6 +12,7 @@ from torch import nn
 from torch.optim import Optimizer
 
 from decodiloco.errors import LayoutDiffers, ModelUnfit
+from decodiloco.fragments.layout import Layout, LayoutTensor
 from decodiloco.fragments.trained_tensors import (
     layout_difference,
     reshard,
@@ -24,6 +26,16 @@ OnAdopt = Callable[[Mapping[str, nn.Parameter]], None]
 Masters = Mapping[torch.Tensor, torch.Tensor]
 
 
+class AdoptedParameters(dict[str, nn.Parameter]):
+    """What `on_adopt` gets. `rows[name]` selects what was written: `...` unless it is split."""
+
+    def __init__(
+        self, parameters: Mapping[str, nn.Parameter], pieces: Sequence[LayoutTensor]
+    ) -> None:
+        super().__init__({each.model_name: parameters[each.model_name] for each in pieces})
+        self.rows = {each.model_name: each.rows for each in pieces}
+
+
 @dataclass(frozen=True, slots=True)
 class UserModel:
     """See `decodiloco.join`."""
@@ -32,6 +44,19 @@ class UserModel:
     optimizers: tuple[Optimizer, ...]
     masters: Masters = field(default_factory=dict)
     on_adopt: OnAdopt | None = None
+
+    def warn_of_split_rows(self, layout: Layout) -> None:
+        """A hook that copies whole parameters to masters would round these at nearly every step."""
+        rounded = [
+            each.rows_of for each in layout.tensors if each.rows_of and each.dtype != "float32"
+        ]
+        if self.on_adopt is not None and rounded:
+            warnings.warn(
+                f"the run splits {rounded[0]} by rows, and `on_adopt` is called for each piece. If "
+                "it updates master weights, copy only `parameters.rows[name]`, or pass `masters`",
+                RuntimeWarning,
+                stacklevel=1,
+            )
 
     def parameters_in(self, opening: Opening) -> dict[str, nn.Parameter]:
         """The trained parameters by their names in a run. Raises LayoutDiffers."""

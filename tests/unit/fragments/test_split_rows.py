@@ -6,13 +6,17 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 from pydantic import ValidationError
+from torch import nn
 
 from decodiloco.config import RunConfig
 from decodiloco.fragments.layout import Layout
 from decodiloco.fragments.part import Part, is_tiling, local_piece, part_in_piece
 from decodiloco.fragments.partition import TensorSpec, partition
-from decodiloco.fragments.trained_tensors import layout_difference
+from decodiloco.fragments.trained_tensors import layout_difference, trained_tensors
+from decodiloco.learner.tensors.model import Handle, LearnerTensors
+from decodiloco.learner.tensors.user_model import UserModel
 from decodiloco.merge.model_digest import model_digest
+from decodiloco.store.run.opening import Opening
 
 NEVER = 2**62
 SHAPES = st.lists(st.lists(st.integers(1, 40), max_size=3).map(tuple), min_size=1, max_size=12)
@@ -84,3 +88,18 @@ def test_the_parts_of_two_ranks_cover_every_piece(cut):
         parts = [part_in_piece(part, piece) for part in ranks]
         assert is_tiling([part for part in parts if part.elements], piece.shape)
         assert local_piece(torch.zeros(30, 2), piece).shape == piece.shape
+
+
+def test_on_adopt_is_told_the_rows_and_a_rounded_model_is_warned_of_them():
+    model = nn.ParameterList([torch.zeros(2**16, 8), torch.zeros(1)]).bfloat16()
+    run = RunConfig(name="r", fragments=2)
+    opening, calls = Opening(run, trained_tensors(model).layout(run), ()), []
+    trained = UserModel(model, (torch.optim.SGD(model.parameters()),), on_adopt=calls.append)
+
+    with pytest.warns(RuntimeWarning, match=r"splits 0 by rows.*parameters.rows"):
+        tensors = LearnerTensors(opening, trained)
+    [piece] = opening.layout.tensors_of(1)
+    tensors.adopt(1, Handle({piece.name: np.ones(piece.shape, np.float32)}), None, overwrite=True)
+
+    assert [(list(each), each.rows) for each in calls] == [(["0"], {"0": slice(2**15, 2**16)})]
+    assert model[0].sum(1).tolist() == [0.0] * 2**15 + [8.0] * 2**15
