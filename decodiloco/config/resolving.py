@@ -58,12 +58,13 @@ def folder_differences(existing: Config, requested: Config) -> list[str]:
     """One line for each requested setting that contradicts the run.toml of a run folder.
 
     Of `[here]`, only the store is compared. The file does not say which release's defaults apply,
-    so `RELEASED_VALUES` are left to the comparison with the opening.
+    so `RELEASED_VALUES` are left to the comparison with the opening, but for codecs that it names.
     """
+    named = _named_codecs(existing.run)
     found = [
         (setting_name(f"run.{key}"), here, there)
         for key, here, there in _differences(requested.run, existing.run)
-        if key not in RELEASED_VALUES
+        if key not in RELEASED_VALUES or key in named
     ]
     if requested.here.store != existing.here.store:
         found.insert(0, ("here.store", requested.here.store, existing.here.store))
@@ -73,7 +74,8 @@ def folder_differences(existing: Config, requested: Config) -> list[str]:
 def continued_config(existing: Config, requested: Config) -> Config:
     """The requested config, completed with the `[run]` keys of a run folder's run.toml."""
     given = flatten(existing.run.model_dump(mode="json", exclude_unset=True))
-    inherited = _nested({key: given[key] for key in given if key not in RELEASED_VALUES})
+    kept = {*given} - {*RELEASED_VALUES} | _named_codecs(existing.run)
+    inherited = _nested({key: given[key] for key in given if key in kept})
     tables = _overlay(inherited, _nested(_given(requested.run)))
     return requested.model_copy(update={"run": RunConfig.model_validate(tables, context=STORED)})
 
@@ -82,6 +84,10 @@ def with_defaults(run: RunConfig, values: Mapping[str, Any]) -> RunConfig:
     """The settings with these values, by dotted key, for those that the config leaves out."""
     given = run.model_dump(mode="json", exclude_unset=True)
     return RunConfig.model_validate(_overlay(_nested(values), given))
+
+
+def _named_codecs(run: RunConfig) -> set[str]:
+    return {f"codecs.{key}" for key in run.codecs.model_fields_set}
 
 
 def _differences(ours: RunConfig, theirs: RunConfig) -> list[tuple[str, Any, Any]]:
