@@ -124,7 +124,7 @@ def test_a_later_read_only_revalidates(readers, hub, meter, cache):
 
     assert 0 < meter.take_bytes() < REVALIDATION_BYTES_MAX
     assert [(entry.cache_status, entry.store_status) for entry in logged_requests(cache)[-2:]] == [
-        ("REVALIDATED", "304"),
+        ("MISS", "206"),
         ("REVALIDATED", "304"),
     ]
 

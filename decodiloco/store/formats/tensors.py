@@ -311,7 +311,12 @@ class TensorBlob:
         start = index * CHUNK_BYTES
         stop = min(start + CHUNK_BYTES, self._header.payload_bytes)
         for bypass_cache in (False, True):
-            read = b"" if index or bypass_cache else self._head
+            read = b"" if index else self._head
+            if read and bypass_cache:  # a cache replaces only the very range that it has served
+                again = (store or self._store).read(
+                    self.key, 0, self._payload_start + len(read), True
+                )
+                read = memoryview(again)[self._payload_start :]
             first, last = self._payload_start + start + len(read), self._payload_start + stop
             if first < last:
                 rest = (store or self._store).read(self.key, first, last, bypass_cache)
