@@ -53,7 +53,8 @@ async def logged(cluster, text, *names):
 async def broken_processes(folder):
     """Breaks one run in seven ways; yields the name of each and the cluster."""
     model = {"layers": 2, "width": 64, "heads": 2, "context": 16}  # deltas larger than the logs
-    with ForkedCluster(folder, quorum=2, times=TIMES, model=model, inner_steps=8) as cluster:
+    settings = {"model": model, "inner_steps": 8, "codecs": {"delta": "bf16"}}
+    with ForkedCluster(folder, quorum=2, times=TIMES, **settings) as cluster:
         cluster.start("syncer", "one")
         await logged(cluster, "took over", "one")
         await logged(cluster, "waiting for learners", "one")

@@ -37,7 +37,7 @@ def wrong_parameters() -> None:
 
     def step(parameters: Any, momentum: Any, buffers: Any, *args: Any) -> None:
         if pending.pop() if pending else False:
-            buffers = (BitFlippingBuffer(buffers[0]), buffers[1])
+            buffers[0]._version = BitFlippingBuffer(buffers[0]._version)  # behind the patch
         honest_step(parameters, momentum, buffers, *args)
 
     MergePass.run = run  # type: ignore[method-assign]
@@ -65,7 +65,7 @@ def wrong_store() -> None:
     merges = itertools.count(1)
 
     def put(self: Any, key: str, parts: Sequence[Part]) -> Any:
-        if "/global/" in key and next(merges) > HONEST_MERGES:
+        if "/global/" in key and "patch" not in key and next(merges) > HONEST_MERGES:
             last = bytearray(parts[-1])
             last[-1] ^= 1
             parts = [*parts[:-1], bytes(last)]

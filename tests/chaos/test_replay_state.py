@@ -81,7 +81,7 @@ def test_the_model_at_a_step_has_the_digests_of_the_blobs_that_the_live_syncer_s
                     tensor.name: arrays.pop(tensor.name)
                     for tensor in opening.layout.tensors_of(fragment)
                 },
-                opening.run.codecs.fragment,
+                "fp32",
             ).manifest
             for fragment in range(opening.layout.fragments)
         ]

@@ -107,7 +107,7 @@ def test_the_store_holds_about_the_merges_that_are_kept(swept, tape):
     merges = [each.event for each in tape if isinstance(each.event, FragmentMerged)]
     there = open_store((swept / "store").as_uri()).keys("swept/outer/")
     assert len(merges) > 40
-    assert len(there) < len(merges) / 2
+    assert 0 < sum("residual" in key for key in there) == len(there) / 2 < len(merges) / 2
 
 
 def test_a_swept_run_is_verified_above_its_horizon_and_counted_below(swept, tape):

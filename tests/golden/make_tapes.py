@@ -1,24 +1,22 @@
-"""Writes the golden tapes: `python -m tests.golden.make_tapes [live-2] [world-2] [verdicts-2]`.
+"""Writes the golden tapes: `python -m tests.golden.make_tapes [live-3] [world-3]`.
 
 `live` runs real processes on a real nats-server with a model of 3,000 parameters: a learner is
 killed and restarted, and the leading syncer is killed. `world` is a simulated run with many faults.
 Each has a tape, a zip file of its blobs, and expected numbers in `tapes.json`. They prove that old
-tapes still replay, so a new version of the rules gets new ones: those without a suffix have rules 1
-and cannot be made again. `verdicts` has the verdicts that rules 2 added.
+tapes still replay, so a new version of the rules gets new ones: those without a suffix have rules
+1. Those of released rules cannot be made again. `verdicts-2` has the verdicts that rules 2 added.
 """
 
 from __future__ import annotations
 
 import asyncio
 import json
-import math
 import shutil
 import signal
 import sys
 import tempfile
 import zipfile
 from collections.abc import Callable, Sequence
-from functools import partial
 from pathlib import Path
 from random import Random
 from typing import Any
@@ -29,12 +27,8 @@ from decodiloco.connect.close import close_run
 from decodiloco.connect.run_connection import resolve_run
 from decodiloco.merger.messages import encode_order
 from decodiloco.protocol.commands import merge_order
-from decodiloco.protocol.draft_events import from_close, from_snapshot
 from decodiloco.protocol.snapshot import encode_state
 from decodiloco.protocol.state import RULES_VERSION
-from decodiloco.store.backends.open_store import open_store
-from decodiloco.store.blobs import put_small
-from decodiloco.store.keys import snapshot_key
 from replay.progress import ignore_progress
 from replay.state.checked_fold import fold_checked
 from replay.state.rebuild import opening_event, read_opening, state_at
@@ -46,19 +40,16 @@ from streams.envelope import Envelope
 from streams.events import (
     FragmentMerged,
     LearnerJoined,
-    QuorumChanged,
     SyncerTookOver,
     WindowClosed,
 )
-from tests.support.builders import closing
 from tests.support.process_cluster import ProcessCluster, until
-from tests.support.regression_run import RegressionRun
 
 FOLDER = Path(__file__).with_name("tapes")
 NUMBERS = FOLDER / "tapes.json"
 LIVE, WORLD = "live", "world"
 TEXT = "text.txt"  # what the live run trains on; kept with its blobs, for `retrain --data`
-SEED, MERGES = 57, 20
+SEED, MERGES = 57, 10
 VOCABULARY = (
     "a",
     "learner",
@@ -87,7 +78,7 @@ def make_live(folder: Path) -> None:
         "learners_min": 2,
         "retention": {"keep_merges": 0},
         "model": {"layers": 1, "width": 8, "heads": 2, "context": 16},
-        "training": {"data": str(folder / TEXT), "batch_sequences": 2, "checkpoint_steps": 1500},
+        "training": {"data": str(folder / TEXT), "batch_sequences": 2},
     }
     with ProcessCluster(folder, **settings) as cluster:
         asyncio.run(_run_scenario(cluster))
@@ -124,21 +115,6 @@ def make_world(folder: Path) -> None:
     outcome = world.play()
     assert outcome.broken is None, outcome.broken
     save_record(world, folder)
-
-
-def make_verdicts(folder: Path) -> None:
-    """One of two learners is clipped, left out, quarantined and restarted; no loss is finite."""
-    store = open_store((folder / "store").as_uri())
-    run = RegressionRun({"a": 1, "b": 1}, store=store, quorum=2)
-    run.reported_loss = math.nan
-    run.play(36, lambda name, step: 1.0 if name == "b" else 10.0 if step < 9 else 1e4)
-    key_of = partial(snapshot_key, run.state.run, run.state.position)
-    run.draft(from_snapshot(run.state.position, put_small(store, key_of, encode_state(run.state))))
-    run.start("a")
-    run.play(12).admit(closing())
-    run.draft(from_close(run.state.versions, run.digest()))
-    assert [each.quorum for each in run.events_of(QuorumChanged)] == [1, 2]
-    run.save_tape(folder / "run.tape")
 
 
 def keep_golden(name: str, folder: Path) -> None:
@@ -209,7 +185,7 @@ async def _until_merges_more(cluster: ProcessCluster, more: int) -> None:
 
 MAKERS: dict[str, Callable[[Path], None]] = {
     f"{name}-{RULES_VERSION}": make
-    for name, make in ((LIVE, make_live), (WORLD, make_world), ("verdicts", make_verdicts))
+    for name, make in ((LIVE, make_live), (WORLD, make_world))
 }
 
 

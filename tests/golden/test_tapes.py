@@ -27,7 +27,7 @@ from replay.verify.verification import verify_run
 from streams.events import LearnerJoined, RunClosed, SnapshotStored, SyncerTookOver
 from tests.golden.make_tapes import FOLDER, LIVE, MAKERS, NUMBERS, WORLD, numbers_of
 
-NAMES = (LIVE, WORLD, *MAKERS)
+NAMES = (LIVE, WORLD, "live-2", "world-2", "verdicts-2", *MAKERS)
 BYTES_MAX = 600_000
 
 
@@ -117,9 +117,9 @@ def test_the_live_tape_holds_a_killed_learner_that_came_back_and_a_takeover():
     assert any(isinstance(event, RunClosed) for event in events)
 
 
-def test_the_tapes_cover_both_rules():
+def test_the_tapes_cover_all_rules():
     first = [next(iter(find_source(FOLDER / f"{name}.tape").envelopes())) for name in NAMES]
-    assert [each.event.rules for each in first] == [1, 1, 2, 2, 2]
+    assert [each.event.rules for each in first] == [1, 1, 2, 2, 2, 3, 3]
 
 
 def test_a_golden_tape_stays_small():

@@ -46,7 +46,8 @@ def unencodable_names(liar: HostileLearner) -> PreparedBlob:
 
 def other_dtype(liar: HostileLearner) -> PreparedBlob:
     delta = encode_tensors(liar.arrays(liar.fragment), "fp32", squares=True)
-    return replace(delta, manifest=delta.manifest.model_copy(update={"codec": "bf16"}))
+    codec = liar.encoded(liar.arrays(liar.fragment)).manifest.codec
+    return replace(delta, manifest=delta.manifest.model_copy(update={"codec": codec}))
 
 
 def other_digest(liar: HostileLearner) -> PreparedBlob:

@@ -124,7 +124,7 @@ def tiny(**settings: Any) -> dict[str, Any]:
             "fetch_seconds_max": 1.0,
         },
         "model": {"layers": 1, "width": 16, "heads": 2, "context": 16},
-        "training": {"data": str(TEXTS), "batch_sequences": 2, "checkpoint_steps": 1000},
+        "training": {"data": str(TEXTS), "batch_sequences": 2},
         **settings,
     }
 

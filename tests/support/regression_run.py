@@ -38,6 +38,8 @@ class RegressionRun(SteppedRun):
         self.rules, self.periods, self.ticks = rules, periods, 0
         run = {"name": "trial", "fragments": 2, "inner_steps": 8, "outer": {"momentum": 0.5}}
         run["training"] = {"checkpoint_steps": 100_000}
+        if rules < 3:
+            run["codecs"] = {"delta": "bf16"}
         super().__init__(RunConfig.model_validate(run | settings), two_layers(), store)
         self._random = torch.Generator().manual_seed(seed)
         self._goal = torch.linalg.qr(torch.randn(WIDTH, WIDTH, generator=self._random))[0]

@@ -10,6 +10,7 @@ from decodiloco.errors import BlobCorrupt, ModelUnfit
 from decodiloco.fragments.part import is_dtensor
 from decodiloco.learner.checkpoint.inner_state import InnerState
 from decodiloco.store.backends.local import LocalStore
+from decodiloco.store.formats import tensors
 from decodiloco.store.formats.tensors import read_raw
 from tests.support.ranks import run_ranks
 
@@ -109,10 +110,12 @@ def payloads_read(folder, blobs):
 
     class RecordingStore(LocalStore):
         def read(self, key, start, stop, bypass_cache=False):
-            keys.update([key] if start else [])
+            keys.update([key] if stop == self.size(key) else [])
             return super().read(key, start, stop, bypass_cache)
 
-    build("fsdp")[2].read(RecordingStore(folder), blobs, is_own=True)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(tensors, "FIRST_READ_BYTES", 8)  # or it reads small blobs whole
+        build("fsdp")[2].read(RecordingStore(folder), blobs, is_own=True)
     return [rank for rank, (key, _) in enumerate(blobs) if key in keys]
 
 

@@ -58,7 +58,7 @@ def test_sound_learners_get_no_strike_in_a_warm_up(periods, quorum):
 
 @pytest.mark.long
 def test_a_slow_learner_is_not_quarantined_for_noise_at_convergence():
-    old, run = (RegressionRun({**PAIR, "c": 5}, rules).play(900) for rules in (1, 2))
+    old, run = (RegressionRun({**PAIR, "c": 5}, rules).play(900) for rules in (1, 3))
     assert [each.why[:9] for each in old.events_of(LearnerLost)] == ["direction"]
     assert run.losses["c"][-1] < 1e-7
     run.start("a")  # a fresh optimizer takes long steps
