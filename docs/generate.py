@@ -78,6 +78,7 @@ def events_page() -> str:
         event_parts.LeftOut,
         event_parts.Moments,
         event_parts.PassedOver,
+        event_parts.Traffic,
         Manifest,
     ):
         lines += ["", f"### {part.__name__}\n", _doc(part), ""]
@@ -370,6 +371,8 @@ def _fields_table(model: type[BaseModel]) -> list[str]:
 
 def _type(schema: dict[str, Any], annotation: Any) -> str:
     """A field's type for readers, with its bounds where they matter."""
+    if "anyOf" in schema:
+        return f"{_type(schema['anyOf'][0], annotation)}, or absent"
     if "$ref" in schema:
         name = schema["$ref"].rsplit("/", 1)[1]
         return f"[{name}](#{name.lower()})"
