@@ -75,7 +75,7 @@ def changed_blobs(folder: Path, scratch: Path, kinds: Iterable[str], each: int) 
     """Copies of a run folder, each with one byte changed in one blob that the tape names."""
     rng = random.Random(SEED)
     named = named_blobs(folder)
-    assert sorted(named) == sorted(KINDS)
+    assert sorted(named) == sorted(kinds)
     for kind in kinds:
         for number in range(each):
             part = ("header", "payload")[number % 2]
@@ -259,7 +259,8 @@ def test_a_real_demo_that_was_tampered_with_is_detected(finished_demo, tmp_path)
     assert done.returncode == 0, done.stdout
     assert json_output(done)["merges"] == json_output(done)["merges_checked"] >= 24
 
-    check_detected(changed_blobs(finished_demo, tmp_path / "blobs", KINDS, 1))
+    kinds = [kind for kind in KINDS if kind != "checkpoint"]  # those stay on the learners' disks
+    check_detected(changed_blobs(finished_demo, tmp_path / "blobs", kinds, 1))
     whole = (finished_demo / "run.tape").read_bytes()
     name = whole.index(b"demo", len(MAGIC))
     rng = random.Random(SEED)

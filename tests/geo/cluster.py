@@ -29,8 +29,12 @@ LEARNERS = {"east": ("e1", "e2"), "west": ("w1", "w2")}
 class GeoCluster:
     """All processes and links. A context manager that stops them in reverse order."""
 
-    def __init__(self, folder: Path) -> None:
+    def __init__(self, folder: Path, is_large: bool = False, codec: str | None = None) -> None:
         self.folder = folder
+        self._settings: dict[str, Any] = {"codecs": {"delta": codec}} if codec else {}
+        if is_large:  # 4.2 M parameters, with steps that two cores can make for four learners
+            self._settings["model"] = {"width": 292, "context": 16}
+            self._settings["training"] = {"batch_sequences": 1}
         self.networks = {name: RegionNetwork(name, n) for n, name in enumerate(REGIONS, start=1)}
         self.servers: dict[str, GeoServer] = {}
         self.caches: dict[str, StoreCache] = {}
@@ -92,6 +96,7 @@ class GeoCluster:
     def _config(self, name: str, here: dict[str, str]) -> Config:
         tables = demo_tables("geo", 4, 1, None, here)
         run = tables["run"] | {"regions": ["hub", *REGIONS], "inner_steps": 24, "quorum": 1}
+        run |= self._settings
         run["times"] = {"lost_seconds": LOST_SECONDS, "takeover_seconds": 4.0}
         del run["end"]
         folder = self.folder / f"at-{name}"

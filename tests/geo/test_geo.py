@@ -18,7 +18,7 @@ from decodiloco.training.gpt import build_gpt
 from replay import open_tape
 from streams.events import DeltaOffered, FragmentMerged, HardshipInjected, RoundOpened
 from streams.nats.connection import connect
-from tests.bench.bandwidth import by_utilisation, gradients_reduced, ours, streamed
+from tests.bench.bench_line import ALL_REDUCE_BITS
 from tests.geo import net, store_cache
 from tests.geo.cluster import LEARNERS, LOST_SECONDS, REGIONS, GeoCluster
 from tests.geo.net import LinkBytes
@@ -30,10 +30,11 @@ SETTLE_SECONDS = 4.0
 CUT_SECONDS = 60.0
 SHORT_CUT_SECONDS = 10.0
 CUT_STEPS_MIN = 12
-COUNTED_STEPS_MIN = 48  # one checkpoint of each learner
+COUNTED_STEPS_MIN = 48
 EVERYBODY = tuple(each for region in REGIONS for each in LEARNERS[region])
 RATIO_MAX = 1.05
 SHARE_MAX = 0.65  # above 1/2: a learner may skip a version, and every request has overhead
+TIMES_LESS_MIN = {"q4": 140, "q2": 280}
 MERGE_SECONDS_MAX = 2.0  # from a window's end to the next round, on a machine that is busy
 
 # The timeout is only against a run without end: the waits follow progress.
@@ -95,6 +96,8 @@ class GeoMeasurements:
     ratios: list[float]
     traffic: dict[str, tuple[LinkBytes, LinkBytes]]
     counted_seconds: tuple[float, float]
+    counted_merges: int
+    spared_bytes: dict[str, int]
     counted_steps: dict[str, int]
     cut_steps: dict[str, int]
     cut: tuple[float, float]
@@ -102,7 +105,7 @@ class GeoMeasurements:
     acknowledged: list[int]
 
 
-async def run_scenario(cluster, full_size):
+async def run_scenario(cluster, full_size, has_faults=True):
     result, run = GeoMeasurements(), RunTracker()
     hub = await connect(cluster.hub.url, "geo-test")
     east, west = [await connect(cluster.region_url(each), "geo-test") for each in REGIONS]
@@ -114,15 +117,21 @@ async def run_scenario(cluster, full_size):
             await run.until_offers(0.0)
             await run.until_merges(6)
             await until_none_remain(lambda: len(EVERYBODY) - len(run.steps), "all are heard")
-            group.create_task(keep_sending(east.inbox("geo", "east"), result.acknowledged, over))
-            await count_traffic(cluster, result, run, PHASES if full_size else 0)
-            await cut_east(cluster, result, run, CUT_SECONDS if full_size else SHORT_CUT_SECONDS)
-            await asyncio.to_thread(cluster.hub.stop)
-            cluster.hub.start()
-            result.restarted_seconds = time.time()
-            await run.until_offers(result.restarted_seconds)
-            over.set()
-            await run.until_merges(6)
+            if has_faults:
+                inbox = east.inbox("geo", "east")
+                group.create_task(keep_sending(inbox, result.acknowledged, over))
+                await count_traffic(cluster, result, run, PHASES if full_size else 0)
+                await cut_east(
+                    cluster, result, run, CUT_SECONDS if full_size else SHORT_CUT_SECONDS
+                )
+                await asyncio.to_thread(cluster.hub.stop)
+                cluster.hub.start()
+                result.restarted_seconds = time.time()
+                await run.until_offers(result.restarted_seconds)
+                over.set()
+                await run.until_merges(6)
+            else:
+                await count_traffic(cluster, result, run, 0, 3 * COUNTED_STEPS_MIN)
             for each in watching:
                 each.cancel()
     finally:
@@ -131,14 +140,17 @@ async def run_scenario(cluster, full_size):
     return result
 
 
-async def count_traffic(cluster, result, run, phases):
+async def count_traffic(cluster, result, run, phases, steps_min=COUNTED_STEPS_MIN):
     """Counts the bytes on each link and the steps behind it. Both links are shaped at the end."""
     first = {name: cluster.networks[name].traffic() for name in REGIONS}
+    spared, merges = {name: spared_by(cluster.caches[name]) for name in REGIONS}, run.merges
     before, begun_seconds = dict(run.steps), time.time()
     result.ratios = [await step_time_ratio(cluster, run, number) for number in range(phases)]
     for name in REGIONS:
         cluster.shape(name, True)
-    await run.until_steps(EVERYBODY, before, COUNTED_STEPS_MIN)
+    await run.until_steps(EVERYBODY, before, steps_min)
+    result.counted_merges = run.merges - merges
+    result.spared_bytes = {name: spared_by(cluster.caches[name]) - spared[name] for name in REGIONS}
     result.counted_seconds = begun_seconds, time.time()
     result.counted_steps = steps_by_region(run, before)
     result.traffic = {name: (first[name], cluster.networks[name].traffic()) for name in REGIONS}
@@ -201,29 +213,38 @@ def window_seconds(tape):
     return pace + max(each.grace_seconds_max for each in rounds) + MERGE_SECONDS_MAX
 
 
-def print_links(result, run, parameters):
-    """Print each link's bytes per learner step against an all-reduce, and the bandwidth needed."""
-    methods = [gradients_reduced(parameters)]
-    methods += [streamed(parameters, bits, run.fragments, run.inner_steps) for bits in (16, 4)]
-    begin, end = result.counted_seconds
-    reduced = 2 * (len(REGIONS) - 1) / len(REGIONS) * 2 * parameters
-    print(f"\n{parameters:,} parameters; all-reduce in bfloat16 between {len(REGIONS)} regions")
-    print("region  direction  bytes/learner-step  all-reduce/learner-step  ratio  Mbit/s")
+def times_less_than_all_reduce(result, run):
+    """Prints a learner's share of each link, and returns the lower factor of the two regions.
+
+    What a cache spared the link is added. Bytes are counted per version, not per step: a slow
+    merge puts more than H steps between two versions, which would look like a saving.
+    """
+    parameters = sum(each.numel() for each in build_gpt(run.model).parameters())
+    versions, factors = result.counted_merges / run.fragments, []
+    print(f"\n{run.codecs.delta}, {parameters:,} parameters, {versions:.1f} versions")
     for name in REGIONS:
-        steps = result.counted_steps[name]
         first, last = result.traffic[name]
-        for direction in ("into", "out"):
-            crossed = getattr(last, direction) - getattr(first, direction)
-            each, other = crossed / steps, reduced / len(LEARNERS[name])
-            rate = 8e-6 * crossed / (end - begin)
-            print(
-                f"{name}    {direction:9}  {each:18,.0f}  {other:23,.0f}  {other / each:5.1f}"
-                f"  {rate:.1f}"
+        learners = len(LEARNERS[name])
+        into, out, spared = (
+            8 * size_bytes / (parameters * versions * learners)
+            for size_bytes in (
+                last.into - first.into,
+                last.out - first.out,
+                result.spared_bytes[name],
             )
-            methods.append(ours(f"ours, {name}, {direction}", each * len(LEARNERS[name])))
-    step_seconds = (end - begin) * len(LEARNERS[REGIONS[-1]]) / steps
-    print(f"steps of {step_seconds:.3f} s")
-    print("\n".join(by_utilisation(methods, step_seconds)))
+        )
+        factors.append(ALL_REDUCE_BITS * run.inner_steps / (into + spared + out))
+        print(
+            f"{name}: bits per learner, parameter and version: {out:.2f} out, {into + spared:.2f} "
+            f"in ({into:.2f} with the cache); {factors[-1]:.0f} times less than an all-reduce of "
+            f"eight; {result.counted_steps[name] / learners / versions:.1f} steps per version"
+        )
+    return min(factors)
+
+
+def spared_by(cache):
+    served, fetched = cached(cache)
+    return served - fetched
 
 
 def cached(cache):
@@ -234,12 +255,27 @@ def cached(cache):
     return sum(each.body_bytes for each in requests), sum(each.store_bytes for each in requests)
 
 
-@pytest.fixture(scope="module")
-def cluster(tmp_path_factory):
+@pytest.fixture(autouse=True)
+def has_namespaces():
     if why_not := net.missing() or store_cache.missing():
         (pytest.fail if os.environ.get("REQUIRE_DEPLOYMENTS") else pytest.skip)(why_not)
+
+
+@pytest.fixture
+def cluster(tmp_path_factory):
     with GeoCluster(tmp_path_factory.mktemp("geo")) as made:
         yield made
+
+
+@pytest.mark.parametrize("codec", [None, "q2"])
+def test_a_learner_moves_far_fewer_bytes_than_an_all_reduce(tmp_path_factory, full_size, codec):
+    if not full_size:
+        pytest.skip("needs --full-size: on a small model, headers outweigh the tensors")
+    with GeoCluster(tmp_path_factory.mktemp("geo"), True, codec) as cluster:
+        result = asyncio.run(run_scenario(cluster, full_size, has_faults=False))
+
+    run = cluster.config.run
+    assert times_less_than_all_reduce(result, run) >= TIMES_LESS_MIN[run.codecs.delta]
 
 
 def test_a_partitioned_region_keeps_training_and_loses_no_message(cluster, full_size):
@@ -250,7 +286,7 @@ def test_a_partitioned_region_keeps_training_and_loses_no_message(cluster, full_
     report = cluster.verified()
     tape = list(open_tape(str(cluster.folder / "geo.tape")))
     run = cluster.config.run
-    print_links(result, run, sum(p.numel() for p in build_gpt(run.model).parameters()))
+    times_less_than_all_reduce(result, run)
     shares = {}
     for name, cache in cluster.caches.items():
         served, fetched = cached(cache)

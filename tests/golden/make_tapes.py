@@ -184,8 +184,7 @@ async def _until_merges_more(cluster: ProcessCluster, more: int) -> None:
 
 
 MAKERS: dict[str, Callable[[Path], None]] = {
-    f"{name}-{RULES_VERSION}": make
-    for name, make in ((LIVE, make_live), (WORLD, make_world))
+    f"{name}-{RULES_VERSION}": make for name, make in ((LIVE, make_live), (WORLD, make_world))
 }
 
 

@@ -75,9 +75,7 @@ def test_the_inputs_of_a_merge_are_read_only_once(run, tape, monkeypatch):
         reads[key] += stop == store.size(key)
         return read(store, key, start, stop, anew)
 
-    monkeypatch.setattr(
-        tensors, "FIRST_READ_BYTES", 8
-    )  # or it reads small blobs whole
+    monkeypatch.setattr(tensors, "FIRST_READ_BYTES", 8)  # or it reads small blobs whole
     monkeypatch.setattr(LocalStore, "read", counted)
     assert verified(tape).ok
 
