@@ -20,7 +20,6 @@ import psutil
 from tests.bench import (
     bench_burden,
     bench_bytes,
-    bench_codecs,
     bench_goodput,
     bench_hivemind,
     bench_load,
@@ -44,7 +43,6 @@ SUITES: dict[str, Suite] = {
     "merge": bench_merge.figures,
     "stream": bench_stream.figures,
     "bytes": bench_bytes.figures,
-    "codecs": bench_codecs.figures,
     "goodput": bench_goodput.figures,
     "burden": bench_burden.figures,
     "start": bench_start.figures,

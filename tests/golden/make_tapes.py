@@ -49,7 +49,7 @@ FOLDER = Path(__file__).with_name("tapes")
 NUMBERS = FOLDER / "tapes.json"
 LIVE, WORLD = "live", "world"
 TEXT = "text.txt"  # what the live run trains on; kept with its blobs, for `retrain --data`
-SEED, MERGES = 57, 10
+SEED, MERGES = 57, 15
 VOCABULARY = (
     "a",
     "learner",
@@ -130,7 +130,7 @@ def keep_golden(name: str, folder: Path) -> None:
         for path in (*sorted((folder / "store").rglob("*")), folder / TEXT):
             if path.is_file():
                 entry = zipfile.ZipInfo(str(path.relative_to(folder)), ZIP_TIME)
-                archive.writestr(entry, path.read_bytes(), zipfile.ZIP_DEFLATED)
+                archive.writestr(entry, path.read_bytes(), zipfile.ZIP_LZMA)
     numbers = json.loads(NUMBERS.read_text(encoding="utf-8")) if NUMBERS.exists() else {}
     numbers[name] = numbers_of(find_source(folder / "run.tape"))
     NUMBERS.write_text(json.dumps(numbers, indent=2, sort_keys=True) + "\n", encoding="utf-8")
