@@ -50,7 +50,8 @@ NOISE, MUTATIONS, FLOOD = 1000, 300, 5000
 async def test_bad_messages_are_refused_left_out_or_counted_and_training_continues(tmp_path):
     # Or it would soon be quarantined, and its valid deltas left out for their random direction.
     gates = {"strikes": 0, "norm_extreme": "none", "direction": "none"}
-    async with watched_cluster(tmp_path, gates=gates) as (cluster, follower):
+    codecs = {"delta": "bf16"}  # the invalid blobs are made for it
+    async with watched_cluster(tmp_path, gates=gates, codecs=codecs) as (cluster, follower):
         cluster.start_all(["one", "two"], learners=())
         hostile = HostileLearner(follower, "mallory")
         await hostile.join()
