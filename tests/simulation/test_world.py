@@ -54,7 +54,7 @@ def test_without_faults_most_trained_tokens_are_merged():
 
 @pytest.mark.long
 def test_a_leader_replaces_mergers_that_fail():
-    outcome = World(57, NEED_MERGERS, MERGES, ReferenceFold).play()
+    outcome = World(118, NEED_MERGERS, MERGES, ReferenceFold).play()
     assert outcome.broken is None
     assert outcome.branches.keys() >= {
         "a leader merges what a merger did not",
