@@ -260,6 +260,12 @@ async def test_the_mirror_of_a_lost_tape_is_recreated(servers):
 
 
 def test_doctor_reports_the_latency_between_hub_and_region(servers):
+    async def fill_the_mirror():
+        hub, east = [await servers.connect(s, "operator") for s in (servers.hub, servers.east)]
+        await follow_until(east, (await append_events(hub, 1))[0].position, "a")
+        await asyncio.gather(hub.close(), east.close())
+
+    asyncio.run(fill_the_mirror())
     ca = str(servers.hub.folder / "ca.pem") if servers.keys else None
     operator_key = str(servers.keys / "operator.nk") if servers.keys else None
     reports = {}

@@ -1,6 +1,7 @@
 """A run on a real NATS server and a folder, with a syncer process."""
 
-import time
+import asyncio
+from contextlib import aclosing
 from itertools import count
 
 import pytest
@@ -8,6 +9,7 @@ import pytest
 import decodiloco
 import replay
 from decodiloco.local.run_folder import write_config
+from streams.nats.connection import connect
 from streams.nats.server import NatsServer
 from tests.ranks.models import Uneven
 from tests.support.forked import ForkedProcess
@@ -54,12 +56,25 @@ class LiveRun:
     def events_of(self, kind, **fields):
         tape = replay.open_tape(self.path)
         events = [record.event for record in tape if isinstance(record.event, kind)]
-        return [e for e in events if all(getattr(e, key) == fields[key] for key in fields)]
+        return [event for event in events if has_fields(event, fields)]
 
     def wait_for_more(self, kind, number=1, **fields):
-        deadline, wanted = time.monotonic() + 120, len(self.events_of(kind, **fields)) + number
-        while len(self.events_of(kind, **fields)) < wanted:
-            assert time.monotonic() < deadline, f"no {kind.__name__} with {fields}"
+        async def follow(missing):
+            connection = await connect(self._here["nats"], "test")
+            tape = connection.tape(self.config.run.name)
+            try:
+                async with asyncio.timeout(120), aclosing(tape.follow(await tape.last())) as new:
+                    while missing:
+                        event = (await anext(new)).event
+                        missing -= isinstance(event, kind) and has_fields(event, fields)
+            finally:
+                await connection.close()
+
+        asyncio.run(follow(number))
+
+
+def has_fields(event, fields):
+    return all(getattr(event, key) == fields[key] for key in fields)
 
 
 @pytest.fixture(scope="package")

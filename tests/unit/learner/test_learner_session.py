@@ -9,7 +9,7 @@ from torch import nn
 import decodiloco
 from decodiloco.errors import ConfigDiffers, Disagreement, LayoutDiffers, LifeEnded, Quarantined
 from streams.errors import AskedWrongly, StreamExists
-from streams.events import CheckpointStored, LearnerJoined, LearnerLeft, RunClosed
+from streams.events import CheckpointWritten, LearnerJoined, LearnerLeft, RunClosed
 from streams.memory import MemoryTape
 from tests.support.builders import closed, closing, digest, lost
 from tests.support.learner_cluster import MemoryCluster
@@ -63,7 +63,7 @@ def test_a_final_model_with_another_digest_raises_disagreement():
 
 def test_a_second_incarnation_continues_with_cursor_slot_and_moments(cluster):
     first = cluster.join()
-    first.train_until(lambda: cluster.events_of(CheckpointStored))
+    first.train_until(lambda: cluster.events_of(CheckpointWritten))
     first.session.leave("preempted")
     second = cluster.join()
     second.session.close()
