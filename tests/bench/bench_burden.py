@@ -1,4 +1,4 @@
-"""A session's overhead on the training thread: 25 M parameters, 24 fragments, H = 24, bf16.
+"""A session's overhead on the training thread: 25 M parameters, 24 fragments, H = 24.
 
 Blocks of steps with and without `session.step` alternate on one torch thread; NATS and the syncer
 are separate processes. Reports wall time, and the thread's CPU time, which other load affects less.
@@ -68,7 +68,7 @@ def _figures_of(ranks: int, seconds: float) -> Iterator[Figure]:
             "fragments": FRAGMENTS,
             "inner_steps": FRAGMENTS,
             "model": MODEL,
-            "training": {},  # a checkpoint of the 200 MB of moments each H steps, as by default
+            "training": {},  # the default checkpoints, of 200 MB of moments
         }
         with ProcessCluster(Path(folder), **settings) as cluster:
             cluster.start("syncer", "syncer")

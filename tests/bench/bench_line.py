@@ -16,7 +16,7 @@ import subprocess
 import sys
 import tempfile
 import threading
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, closing, suppress
 from pathlib import Path
 from statistics import median
 
@@ -42,15 +42,25 @@ class CountingRelay:
         self.scheme, _, address = target.partition("://")
         self._port = int(address.rpartition(":")[2])
         self._listener = socket.create_server(("127.0.0.1", 0))
+        self._sockets = [self._listener]
         self._lock = threading.Lock()
         self.counts = {"up": 0, "down": 0}
         self.url = f"{self.scheme}://127.0.0.1:{self._listener.getsockname()[1]}"
         threading.Thread(target=self._accept, daemon=True).start()
 
+    def close(self):
+        for each in self._sockets:
+            with suppress(OSError), each:
+                each.shutdown(socket.SHUT_RDWR)  # wakes the thread that waits on it
+
     def _accept(self):
         while True:
-            near = self._listener.accept()[0]
+            try:
+                near = self._listener.accept()[0]
+            except OSError:
+                return
             far = socket.create_connection(("127.0.0.1", self._port))
+            self._sockets += [near, far]
             for ends in ((near, far, "up"), (far, near, "down")):
                 ends[0].setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
                 threading.Thread(target=self._pump, args=ends, daemon=True).start()
@@ -79,7 +89,7 @@ def measure(options, stack):
     s3 = stack.enter_context(S3Server.start(folder / "s3"))
     nats = NatsServer.start(folder / "nats")
     stack.callback(nats.stop)
-    relays = CountingRelay(nats.url), CountingRelay(s3.endpoint)
+    relays = [stack.enter_context(closing(CountingRelay(url))) for url in (nats.url, s3.endpoint)]
     run = {
         "name": "line",
         "learners_min": options.learners,

@@ -43,7 +43,7 @@ def figures(model: str, ranks: int, quick: bool) -> Iterator[Figure]:
         plain = _peaks(model, ranks, folder, None, quick)
         server = NatsServer.start(folder / "nats")
         stack.callback(server.stop)
-        here = {"store": f"file://{folder}/store", "nats": server.url}
+        here = {"store": f"file://{folder}/store", "disk": f"{folder}/disk", "nats": server.url}
         write_config(folder, {"run": RUN | {"end": {"steps": end_merges}}, "here": here})
         spawn(memory_learner.open_run, (model, folder))
         command = ["-m", "decodiloco.cli", "syncer", "--config", folder / "run.toml", "--id", "s"]

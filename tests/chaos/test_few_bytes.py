@@ -5,6 +5,8 @@ parameters, and in the second all have bf16 parameters.
 """
 
 import shutil
+import sys
+from argparse import Namespace
 
 import pytest
 import torch
@@ -16,6 +18,7 @@ from decodiloco.fragments.trained_tensors import trained_tensors
 from decodiloco.local.s3_server import S3Server
 from streams import events
 from streams.nats.server import NatsServer
+from tests.bench import bench_line
 from tests.ranks.conftest import LiveRun
 from tests.ranks.models import digest_of, train
 from tests.support import forked
@@ -102,3 +105,10 @@ def test_all_end_with_the_digest_of_the_run(run, tmp_path, dtype, full_size):
     assert moments == [borrowed, ("own", "disk"), borrowed, borrowed]
     assert all(traffic[name].patches_down and not traffic[name].checkpoints_up for name in "abc")
     assert [path.name for path in tmp_path.glob("disk/*/*")] == ["d"]
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="the benchmark reads /proc")
+def test_the_bytes_on_a_learners_sockets_are_140_times_fewer_than_an_all_reduce():
+    options = Namespace(model="4m", codec=None, versions=3, learners=1, step_seconds=0.1)
+    times_less = next(bench_line.figures(options))
+    assert 140 <= times_less.value <= 1344 / 8, times_less

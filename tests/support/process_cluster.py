@@ -38,7 +38,8 @@ class ProcessCluster:
         self.config_path = str(folder / "run.toml")
         self.server = server or NatsServer.start(folder / "nats")
         self.processes: dict[str, subprocess.Popen[bytes]] = {}
-        here = {"store": f"file://{folder}/store", "nats": self.server.url, **(here or {})}
+        places = {"store": f"file://{folder}/store", "disk": f"{folder}/disk"}
+        here = {**places, "nats": self.server.url, **(here or {})}
         try:
             self.config: Config = write_config(folder, {"run": tiny(**settings), "here": here})
             self.launch("open", "decodiloco.cli", "open", "--config", self.config_path)
