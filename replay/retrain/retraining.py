@@ -338,7 +338,7 @@ class _Retraining:
         step, losses = self.result.merges_made, self.result.losses
         if step % every_merges or (losses and losses[-1].step == step):
             return
-        load_parameters(self._gpt, dict(self._model.tensors()))
+        load_parameters(self._gpt, self._opening.layout.join(self._model.tensors()))
         tokens = self._opening.run.training.evaluate_tokens
         loss = held_out_loss(self._gpt, self._corpus, tokens)
         losses.append(HeldOutLoss(step, self._tokens, loss))

@@ -85,8 +85,9 @@ OTHER_CURSOR = pack({"pass": 0, "batch": 3})
         {"inner_steps": 8, "window": {"overlap": 2}},
         {"codecs": {"delta": "int4"}},
         {"codecs": {"delta": "int8", "feedback": True}, "adoption": {"carry": True}},
+        {"fragments": 4, "model": {"layers": 1, "width": 256, "heads": 2, "context": CONTEXT}},
     ],
-    ids=["overwrite", "blend", "carry", "fp32", "overlap", "int4", "int8 fed back"],
+    ids=["overwrite", "blend", "carry", "fp32", "overlap", "int4", "int8 fed back", "split rows"],
 )
 def test_every_delta_matches_across_a_kill_a_rejoin_and_borrowed_optimizer_state(settings):
     run = sample_trained_run(**settings)
