@@ -88,7 +88,7 @@ def _redacted_server(server: str, url: str) -> str:
             f"{strip_credentials(url)!r} is no NATS address: write nats://host:port"
         )
     host = f"[{parts.hostname}]" if ":" in parts.hostname else parts.hostname
-    return f"{parts.scheme}://{host}:{port or 4222}"
+    return f"{parts.scheme}://{host}:{4222 if port is None else port}"
 
 
 def strip_credentials(text: str) -> str:

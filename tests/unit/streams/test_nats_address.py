@@ -20,6 +20,7 @@ def test_an_address_may_name_key_and_ca_files():
     parsed = parse_address("nats://u:pw@a:1,tls://b?key=keys/x%20y.nk&ca=/etc/ca.pem")
     assert parsed.servers == ("nats://u:pw@a:1", "tls://b")
     assert parsed.redacted == "nats://a:1,tls://b:4222"
+    assert parse_address("nats://a:0").redacted == "nats://a:0"
     assert (parsed.key, parsed.ca) == ("keys/x y.nk", "/etc/ca.pem")
     assert "pw" not in repr(parsed)
     assert redacted_address("nats://[::1]:7") == "nats://[::1]:7"
