@@ -10,7 +10,7 @@ from typing import Any
 from decodiloco.config.times import DIAGNOSIS_SECONDS, PROBLEM_RECENT_SECONDS, ROUND_STALLED_SECONDS
 from decodiloco.health.activity import Presence, RunActivity
 from decodiloco.health.problems import Problem, format_age, format_some, worst_first
-from decodiloco.health.relay import is_leading, problems_in, wait_in
+from decodiloco.health.relay import disk_error_in, is_leading, problems_in, wait_in
 from decodiloco.protocol.state import RunState
 from streams.heartbeats import Heartbeat
 
@@ -62,6 +62,7 @@ def diagnose(
     found += _duplicate_ids(activity, now_seconds)
     found += _quarantines(activity)
     found += _refusals(activity, now_seconds)
+    found += _unwritable_disks(heartbeats)
     if quorum is None:
         found += [problem for leader in leaders for problem in problems_in(leader)]
     if not leaders and any(each.kind.startswith("store_") for each in observed):
@@ -95,6 +96,12 @@ def repeated_replacements(learner: Presence, now_seconds: float) -> list[float]:
     """The recent times at which a live incarnation was replaced, if they are too many."""
     times = [at for at in learner.replaced_seconds if now_seconds - at <= PROBLEM_RECENT_SECONDS]
     return times if len(times) >= REPLACEMENTS_MIN else []
+
+
+def _unwritable_disks(heartbeats: Mapping[str, Heartbeat]) -> Iterator[Problem]:
+    errors = {each.sender: why for each in heartbeats.values() if (why := disk_error_in(each))}
+    if errors:
+        yield Problem("disk_unwritable", f"{format_some(sorted(errors))} ({errors[min(errors)]})")
 
 
 def _waits(heartbeats: Mapping[str, Heartbeat]) -> Iterator[Problem]:

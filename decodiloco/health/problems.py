@@ -82,6 +82,11 @@ KINDS = {
         "work is refused",
         "`replay show` prints each refusal; docs/how-to/alerts.md explains the reasons",
     ),
+    "disk_unwritable": ProblemKind(
+        "warning",
+        "a learner cannot write its disk",
+        "make room or set here.disk; until then it downloads more, and a crash loses its moments",
+    ),
     "disk_filling": ProblemKind(
         "warning",
         "a disk is filling up",

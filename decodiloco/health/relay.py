@@ -29,6 +29,16 @@ def wait_in(heartbeat: Heartbeat) -> tuple[str, str]:
     return kind, heartbeat.text("waiting_why", TEXT_BYTES_MAX)
 
 
+def disk_values(write_error: str) -> dict[str, HeartbeatValue]:
+    """The heartbeat values of a learner whose disk has this error, if it has one."""
+    return {"disk_error": _shorten(write_error)} if write_error else {}
+
+
+def disk_error_in(heartbeat: Heartbeat) -> str:
+    """Why the sender cannot write to its disk; empty if it can."""
+    return heartbeat.text("disk_error", TEXT_BYTES_MAX)
+
+
 def problem_values(problems: Sequence[Problem]) -> dict[str, HeartbeatValue]:
     """The heartbeat values of the worst problems."""
     return {

@@ -25,9 +25,12 @@ MEMORY_BYTES_MAX = 1024**3
 
 _UNWRITABLE = (
     "the disk cannot be written; versions stay in memory or come whole from the store, and "
-    "checkpoints go to the store only; make room, or set here.disk"
+    "only the rare checkpoints in the store are kept; make room, or set here.disk"
 )
-_LOST = "the disk is new, wiped or damaged; what it lacks comes from the store"
+_LOST = (
+    "the disk lacks what the tape names; it is new, wiped or damaged, or the run was restored; "
+    "the store is used instead"
+)
 _BAD_PATCH = "a patch is unusable; the whole version is downloaded instead; run `replay verify`"
 
 
@@ -45,20 +48,29 @@ class Disk:
         self._held: dict[str, JoinedParts] = {}
         self._memory_bytes: dict[str, int] = {}  # of held blobs that were copied
         self._written: dict[str, int] = {}  # sizes, to notice when one has vanished
+        self._write_errors: dict[str, str] = {}  # by folder: a full disk may take smaller blobs
         self._warned: dict[str, object] = {}
         self._is_removed = False
+
+    @property
+    def write_error(self) -> str:
+        """Why a fragment's newest version or the newest checkpoint was not written, if so."""
+        return min(tuple(self._write_errors.values()), default="")
 
     def put(self, key: str, parts: Sequence[Part]) -> bool:
         """Whether the disk took the blob. Raises what loading a lazy part raises."""
         if self._is_removed:
             return False
+        folder = key.rpartition("/")[0]
         try:
             self._store.put(key, _guarded(parts))
         except _SourceFailed as failed:
             raise failed.args[0] from None
         except Failure as error:
             self._warn(_UNWRITABLE, error)
+            self._write_errors[folder] = str(error)
             return False
+        self._write_errors.pop(folder, None)
         self._written[key] = JoinedParts(parts).nbytes
         return True
 

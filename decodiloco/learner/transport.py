@@ -20,6 +20,7 @@ from decodiloco.config.times import (
 )
 from decodiloco.connect.backends import Backends
 from decodiloco.errors import BlobMissing, Orphaned, RankFailed, StoreDenied, StoreUnreachable
+from decodiloco.health.relay import disk_values
 from decodiloco.health.waits import DenialLimit
 from decodiloco.learner.core import LearnerCore
 from decodiloco.learner.jobs import (
@@ -197,6 +198,7 @@ class Transport:
                     "step_seconds": state.step_seconds or 0.0,
                     "loss": state.loss,
                     **self.wait_log.heartbeat_values(state.tokens_trained),
+                    **disk_values(self.core.disk.write_error),
                 }
                 await self._backends.heartbeats.send(Heartbeat("learner", state.learner, values))
             await asyncio.sleep(times.heartbeat_seconds)

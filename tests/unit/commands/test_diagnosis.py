@@ -9,7 +9,7 @@ from decodiloco.health.activity import OFFERS_KEPT_MAX, RunActivity
 from decodiloco.health.diagnosis import QuorumSizes, diagnose
 from decodiloco.health.growth import DiskSpace
 from decodiloco.health.problems import KINDS, Problem
-from decodiloco.health.relay import problem_values, problems_in, wait_values
+from decodiloco.health.relay import disk_values, problem_values, problems_in, wait_values
 from decodiloco.health.token_rate import TokenRate
 from decodiloco.learner.wait_log import WaitLog
 from decodiloco.monitor.status.usage import ProbeResults, disk_problems, disk_report
@@ -80,6 +80,13 @@ def test_joins_that_replace_a_live_learner_are_a_duplicate_id_and_restarts_are_n
     ]
     assert texts(*[b.joined("a")] * 12, now=400) == []
     assert texts(*[b.left("a"), b.joined("a")] * 6) == []
+
+
+def test_unwritable_disks_are_named_with_one_error_and_hide_no_stalled_round():
+    full = [Heartbeat("learner", name, disk_values(f"{name} is full")) for name in "ba"]
+    stalled, disks = texts(b.round_opened(), heard=[LEADER, *full], now=99)
+    assert stalled.startswith("a round is not merged")
+    assert disks == "a learner cannot write its disk: a, b (a is full)"
 
 
 def test_a_stalled_round_names_what_it_waits_for():

@@ -220,7 +220,7 @@ def test_a_restart_restores_from_the_disk_and_else_from_the_store(on_disk, tmp_p
     moments = on_disk.events_of(LearnerJoined)[-1].moments
     assert moments_of(second) == moments_of(first)
     assert (moments.place, len(moments.passed_over), disk_warnings(on_disk)) == (
-        ("disk", 0, []) if fault == "none" else ("store", 1, ["the disk is new, wiped or damaged"])
+        ("disk", 0, []) if fault == "none" else ("store", 1, ["the disk lacks what the tape names"])
     )
     second.train_until(lambda: not list(tmp_path.glob("disk/*/a/trial/checkpoint/a/.tmp-*")))
     second.session.close()
@@ -230,6 +230,7 @@ def test_a_learner_whose_disk_cannot_be_written_trains_on_and_says_so_once(on_di
     (tmp_path / "disk").touch()
     loop = on_disk.join()
     loop.train_until(lambda: loop.session.clock.step >= 6)
+    loop.train_until(lambda: "a learner cannot write its disk: a (" in str(on_disk.lines))
     assert loop.session.leave()
 
     assert disk_warnings(on_disk) == ["the disk cannot be written"]

@@ -16,7 +16,7 @@ from decodiloco.store.blobs import LazyParts
 from streams.events import FragmentMerged
 from tests.support.stepped_run import SteppedRun, plain_run, train
 
-LOST, UNWRITABLE = "the disk is new, wiped or damaged", "the disk cannot be written"
+LOST, UNWRITABLE = "the disk lacks what the tape names", "the disk cannot be written"
 
 
 def wide_model(seed=0, dtype=torch.float32):
