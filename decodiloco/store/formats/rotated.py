@@ -48,7 +48,7 @@ class RotatedQuantizer:
     """`levels` are the Lloyd-Max magnitudes for a Gaussian whose deviation is `deviation`.
 
     The scale of least error shrinks a block by its relative squared error, and error feedback sends
-    that part a round late. `stretch` undoes this where it costs loss.
+    that part a round late. `stretch` undoes this.
     """
 
     bits: int
@@ -151,5 +151,7 @@ def _hadamard(columns: npt.NDArray[Any]) -> npt.NDArray[Any]:
     return columns
 
 
-Q4 = RotatedQuantizer(bits=4, levels=(6, 18, 31, 44, 59, 76, 97, 127), deviation=46.75)
+Q4 = RotatedQuantizer(
+    bits=4, levels=(6, 18, 31, 44, 59, 76, 97, 127), deviation=46.75, stretch=1.0095
+)
 Q2 = RotatedQuantizer(bits=2, levels=(3, 10), deviation=6.625, stretch=1.125)
