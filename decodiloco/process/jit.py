@@ -1,7 +1,7 @@
 """How loops are compiled and cached. Importing this module loads numba.
 
 No option may change a bit: no fast-math, and no reductions in an order of the compiler's choice.
-numba finds a cached kernel by the time and size of its source file, so everything that a kernel
+numba renews a cached kernel only when its own source file changes, so everything that a kernel
 calls must be in the same file.
 """
 

@@ -1,6 +1,6 @@
 """Peak resident memory of each rank of a learner, with and without a session. Linux only.
 
-python -m tests.bench.bench_memory [--model 500m] [--ranks 4] [--quick]
+python -m tests.bench.bench_memory [--model 500m] [--ranks 4] [--quick] [--codec bf16]
 
 One incarnation trains, stores checkpoints and leaves. A second restores the checkpoint and trains
 to the end of the run. NATS and the syncer are separate processes, and are not counted.
@@ -36,7 +36,7 @@ RUN = {
 spawn = partial(start_processes, start_method="forkserver")
 
 
-def figures(model: str, ranks: int, quick: bool) -> Iterator[Figure]:
+def figures(model: str, ranks: int, quick: bool, codec: str) -> Iterator[Figure]:
     restart_merges, end_merges = QUICK_MERGES if quick else MERGES
     with ExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
@@ -44,7 +44,8 @@ def figures(model: str, ranks: int, quick: bool) -> Iterator[Figure]:
         server = NatsServer.start(folder / "nats")
         stack.callback(server.stop)
         here = {"store": f"file://{folder}/store", "disk": f"{folder}/disk", "nats": server.url}
-        write_config(folder, {"run": RUN | {"end": {"steps": end_merges}}, "here": here})
+        run = RUN | {"end": {"steps": end_merges}, "codecs": {"delta": codec}}
+        write_config(folder, {"run": run, "here": here})
         spawn(memory_learner.open_run, (model, folder))
         command = ["-m", "decodiloco.cli", "syncer", "--config", folder / "run.toml", "--id", "s"]
         syncer = stack.enter_context(subprocess.Popen([sys.executable, *command]))
@@ -82,12 +83,13 @@ def main() -> None:
     )
     parser.add_argument("--ranks", type=int, default=1, help="more than one use FSDP2")
     parser.add_argument("--quick", action="store_true", help="constant gradients, fewer merges")
+    parser.add_argument("--codec", default="q4", help="`run.codecs.delta`")
     options = parser.parse_args()
     gpt2 = ["transformers.models.gpt2.modeling_gpt2"] if options.model == "distilgpt2" else []
     set_forkserver_preload(
         [memory_learner.__name__, "torch._dynamo", "torch.distributed.fsdp", *gpt2]
     )
-    for figure in figures(options.model, options.ranks, options.quick):
+    for figure in figures(options.model, options.ranks, options.quick, options.codec):
         print(figure)
 
 

@@ -1,7 +1,8 @@
 """Compiled loops of q4 and q2, with the bits of `rotated`; see `rotated_loading`.
 
 A block is one LLVM vector of 256 lanes, which LLVM splits as the CPU needs. Importing this module
-compiles the loops or loads them from the cache, and compares them with the definition.
+compiles the loops or loads them from the cache, and compares them with the definition. The cache
+holds the constants of `rotated`, and only a change to this file renews it.
 """
 
 from __future__ import annotations

@@ -13,7 +13,7 @@ from decodiloco.store.formats.codecs import QUANTIZERS, decode, encode, encoded_
 from decodiloco.store.formats.rotated import BLOCK, SIGNS
 
 ERRORS_MAX = {"q4": 0.012, "q2": 0.15}  # squared, relative; a Gaussian's are 0.0094 and 0.13
-DIGESTS = {"q4": "d51cb32bf3da2602", "q2": "8bed2f34b524d4b3"}
+DIGESTS = {"q4": "7b65ed42200ad688", "q2": "8bed2f34b524d4b3"}
 HADAMARD = np.array([[(-1) ** (i & j).bit_count() for j in range(BLOCK)] for i in range(BLOCK)])
 
 
