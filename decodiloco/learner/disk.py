@@ -67,7 +67,7 @@ class Disk:
         except _SourceFailed as failed:
             raise failed.args[0] from None
         except Failure as error:
-            self._warn(_UNWRITABLE, error)
+            self.report_unwritable(error)
             self._write_errors[folder] = str(error)
             return False
         self._write_errors.pop(folder, None)
@@ -121,7 +121,7 @@ class Disk:
             if isinstance(self._store, StagingStore):
                 self._store.abort_uploads(prefix, 0.0)
         except Failure as error:
-            self._warn(_UNWRITABLE, error)
+            self.report_unwritable(error)
 
     def remove(self, run: str) -> None:
         """Deletes everything for good, when the run is over."""
@@ -129,6 +129,10 @@ class Disk:
         self.keep_only(prefixes_of(run)["run"], ())
         if isinstance(self._store, DiskStore):
             self._store.remove()
+
+    def report_unwritable(self, error: Failure) -> None:
+        """Warns, once, that a file could not be written."""
+        self._warn(_UNWRITABLE, error)
 
     def report_loss(self, error: Failure) -> None:
         """Warns, once, that something which should be on the disk is not usable."""

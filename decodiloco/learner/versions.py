@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TypeVar
 
-from decodiloco.errors import BlobCorrupt, BlobMissing
+from decodiloco.errors import BlobCorrupt, BlobMissing, StoreUnreachable
 from decodiloco.learner.blob_copies import Prefetched, checked_parts
 from decodiloco.learner.disk import Disk
 from decodiloco.learner.machine.state import FetchVersion
@@ -72,7 +72,11 @@ class VersionFetch:
         except BlobCorrupt as error:
             disk.report_bad_patch(error)
             return False
-        result = apply_patches(base, patches)
+        try:
+            result = apply_patches(base, patches)
+        except StoreUnreachable as error:  # of TMPDIR: the store is no longer read here
+            disk.report_unwritable(error)
+            return False
         if result.manifest != command.manifest:
             disk.report_bad_patch(BlobCorrupt(f"the patches to {self.key} give another digest"))
             return False

@@ -19,7 +19,7 @@ from decodiloco.store.formats.codecs import decode, encoded_bytes, encoded_view,
 from decodiloco.store.formats.quantization import Floats, pad_to_blocks
 from decodiloco.store.formats.rotated import BLOCK, SIGNS
 
-CodedResidual = Mapping[str, bytes]  # a residual: the coded elements of each tensor
+CodedResidual = Mapping[str, bytes | memoryview]  # the coded elements of each tensor
 
 RESIDUAL_PREFIX = "residual/"  # of the arrays that hold residuals in a checkpoint
 
@@ -34,7 +34,7 @@ def encode_residual(error: Floats, codec: str) -> memoryview:
     return encoded_view(_flip_signs(error, codec), residual_codec(codec))
 
 
-def decode_residual(payload: bytes, codec: str, elements: int) -> Floats:
+def decode_residual(payload: bytes | memoryview, codec: str, elements: int) -> Floats:
     """The inverse of `encode_residual`."""
     return _flip_signs(decode(payload, residual_codec(codec), elements), codec)
 
@@ -91,7 +91,9 @@ def residuals_from_arrays(
         residual = {}
         for tensor in layout.tensors_of(entry.fragment):
             array_name = f"{RESIDUAL_PREFIX}{entry.position}/{tensor.name}"
-            payload = arrays[array_name].tobytes() if array_name in arrays else b""
+            payload = (
+                arrays[array_name].reshape(-1).view(np.uint8).data if array_name in arrays else b""
+            )
             if not _is_valid(
                 payload, residual_codec(tensor_codec(codec, tensor.shape)), tensor.elements
             ):
@@ -101,7 +103,7 @@ def residuals_from_arrays(
     return found
 
 
-def _is_valid(payload: bytes, codec: str, elements: int) -> bool:
+def _is_valid(payload: bytes | memoryview, codec: str, elements: int) -> bool:
     if len(payload) != encoded_bytes(elements, codec):
         return False
     try:

@@ -15,6 +15,7 @@ from decodiloco.learner.machine.error_feedback import (
     residual_codec,
 )
 from decodiloco.learner.tensors.host_copies import HostCopy
+from decodiloco.store.blobs import Part
 from decodiloco.store.byte_buffer import allocate_bytes
 from decodiloco.store.formats.codecs import decode, encoded_bytes, encoded_view, tensor_codec
 from decodiloco.store.formats.tensors import Floats, PreparedBlob, blob_of_encoded
@@ -71,8 +72,8 @@ def _encode(
 
 
 def _encode_tensor(
-    tiles: Iterator[Floats], elements: int, codec: str, residuals: Sequence[bytes] | None
-) -> tuple[memoryview, float, bytes]:
+    tiles: Iterator[Floats], elements: int, codec: str, residuals: Sequence[Part] | None
+) -> tuple[memoryview, float, memoryview]:
     """C(x), its sum of squares, and the residual R(x - C(x)); C is `codec`, R its residuals'.
 
     x = delta + residuals, added in their order, in float32. R errs by about a tenth of the
@@ -97,7 +98,7 @@ def _encode_tensor(
             lost[held] = encode_residual(values - decoded, codec)
         done += tile.size
     assert done == elements, f"a delta of {done} elements for a tensor of {elements}"
-    return payload, squares.total(), bytes(lost)
+    return payload, squares.total(), lost
 
 
 def _tiles(slabs: Floats | Iterator[Floats]) -> Iterator[Floats]:

@@ -17,7 +17,7 @@ import numpy as np
 from blake3 import blake3
 
 from decodiloco.store.blobs import LazyPart, LazyParts
-from decodiloco.store.byte_buffer import ByteBuffer, Bytes, allocate_buffer
+from decodiloco.store.byte_buffer import ByteBuffer, Bytes, FileBuffer, allocate_buffer
 from decodiloco.store.formats.codecs import (
     LOSSLESS,
     QUANTIZERS,
@@ -51,7 +51,11 @@ class BlobBuilder:
     """
 
     def __init__(
-        self, shapes: Mapping[str, tuple[int, ...]], submit: Submit, codec: str = LOSSLESS
+        self,
+        shapes: Mapping[str, tuple[int, ...]],
+        submit: Submit,
+        codec: str = LOSSLESS,
+        memory_bytes_max: float = math.inf,
     ) -> None:
         self._shapes = {name: shapes[name] for name in sorted(shapes)}
         self._codec = codec
@@ -59,7 +63,7 @@ class BlobBuilder:
         entries = lay_out(self._specs)
         self._entries = {entry.name: entry for entry in entries}
         self._nbytes = nbytes = entries[-1].stop if entries else 0
-        self._buffer = allocate_buffer(nbytes)
+        self._buffer = FileBuffer(nbytes) if nbytes > memory_bytes_max else allocate_buffer(nbytes)
         self._submit = submit if nbytes > CHUNK_BYTES else run_now  # one chunk: nothing overlaps
         starts = range(0, nbytes, CHUNK_BYTES)
         self._missing_bytes = [min(CHUNK_BYTES, nbytes - start) for start in starts]

@@ -11,17 +11,21 @@ from decodiloco.exact import TILE_ELEMENTS
 from decodiloco.store.formats.blob_builder import BlobBuilder, run_now
 from decodiloco.store.formats.tensors import PreparedBlob, TensorBlob
 
+MEMORY_BYTES_MAX = 8 * 1024 * 1024
+"""A larger result is built in a file: a learner's transfer threads may each hold one."""
+
 
 def apply_patches(base: TensorBlob, patches: Sequence[TensorBlob]) -> PreparedBlob:
     """((base + patch 1) + patch 2) ... in float32, one tile at a time.
 
-    The caller compares the result's manifest with the tape. Raises BlobMissing or BlobCorrupt.
+    The caller compares the result's manifest with the tape. Raises BlobMissing or BlobCorrupt, and
+    StoreUnreachable if TMPDIR has no room.
     """
     shapes = {name: base.shape(name) for name in base.names}
     for patch in patches:
         if {name: patch.shape(name) for name in patch.names} != shapes:
             raise BlobCorrupt(f"blob {patch.key} does not hold the tensors of {base.key}")
-    builder = BlobBuilder(shapes, run_now)
+    builder = BlobBuilder(shapes, run_now, memory_bytes_max=MEMORY_BYTES_MAX)
     for name in shapes:
         tensor, start = builder.tensor(name), 0
         streams = [blob.iter_elements(name, TILE_ELEMENTS) for blob in (base, *patches)]

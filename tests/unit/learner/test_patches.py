@@ -1,6 +1,7 @@
 """Merged versions come down as patches to the version on the disk, and else whole."""
 
 import shutil
+import tempfile
 
 import pytest
 import torch
@@ -13,6 +14,7 @@ from decodiloco.learner.machine.rounds import start_healing
 from decodiloco.store.backends.disk import DiskStore
 from decodiloco.store.backends.memory import MemoryStore
 from decodiloco.store.blobs import LazyParts
+from decodiloco.store.formats import patches
 from streams.events import FragmentMerged
 from tests.support.stepped_run import SteppedRun, plain_run, train
 
@@ -179,3 +181,16 @@ def test_a_run_without_patches_keeps_no_version_on_the_disk(tmp_path):
     run = PatchedRun(tmp_path, codecs={"delta": "bf16"})
     assert set(run.advance(2)) == {"whole"}
     assert list(tmp_path.iterdir()) == []
+
+
+def test_a_large_version_is_patched_in_tmpdir_and_comes_whole_without_it(tmp_path, monkeypatch):
+    monkeypatch.setattr(patches, "MEMORY_BYTES_MAX", 0)
+    with capture_logs() as lines:
+        run = PatchedRun(tmp_path)
+        assert run.advance() == ["patch"]
+        monkeypatch.setattr(tempfile, "tempdir", str(tmp_path / "missing"))
+        assert run.advance() == ["patch", "whole"]
+
+    assert warnings_in(lines) == [UNWRITABLE]
+    assert "set TMPDIR" in lines[-1]["reason"]
+    assert run.core.digest() == run.digest()
