@@ -13,6 +13,7 @@ from tests.study.quality_parts import (
     PARALLEL_ADAMW,
     QUALITY_PARTS,
     RECIPE,
+    RETESTED,
     UNTUNED,
 )
 
@@ -47,6 +48,8 @@ def _default_seeds(case: AnyCase) -> int:
         return 0
     if isinstance(case, StudyCase):
         return NOISE_SEEDS if case in ALL_PARTS["learners"] else 1
+    if case in RETESTED:
+        return 2 * SEEDS
     if case.steps == RECIPE.steps or case in ALL_PARTS["patches"]:
         return SEEDS
     compared = (RECIPE, UNTUNED, PARALLEL, PARALLEL_ADAMW)

@@ -95,6 +95,8 @@ UNCODED_ROWS = {
         steps=2000, overrides="training.optimizer=adamw training.lr=0.004", codec="fp32"
     ),
 }
+RETESTED = [replace(UNCODED_ROWS["Muon, the recipe"], codec=codec) for codec in ("fp32", "q4")]
+"""The stretch of q4 was chosen on their first three seeds, so they get three more."""
 
 
 def auto_case(row: QualityCase, column: QualityCase) -> QualityCase:
