@@ -55,7 +55,7 @@ def errors() -> None:
 def finetune() -> None:
     """Held-out loss of distilgpt2 before and after fine-tuning with each codec (15 minutes)."""
     print(*format_header("codec", "before", "after"), sep="\n")
-    for codec in ("fp32", "bf16", *CODED):
+    for codec in ("fp32", *CODED):
         loop = PlainLoop(pretrained_task(codec, FINETUNE_STEPS))
         before = loop.loss()
         list(loop.train())
