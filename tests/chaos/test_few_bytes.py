@@ -67,7 +67,7 @@ def run(tmp_path, monkeypatch):
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16], ids=str)
 def test_all_end_with_the_digest_of_the_run(run, tmp_path, dtype, full_size):
     if dtype == torch.float32 and not full_size:
-        pytest.skip("only with --full-size")
+        pytest.skip("needs --full-size: the bf16 run has the same faults, and each takes a minute")
     config = run.configure(window={"pace_quantile": 1.0, "step_seconds": 0.1})
     decodiloco.open_run(config, large_model(dtype))
     run.start_syncer()
