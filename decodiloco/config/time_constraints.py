@@ -121,6 +121,11 @@ FIXED_CONSTRAINTS = (
         "S3_SILENCE_SECONDS_MAX", "S3_TOTAL_SECONDS_MAX", "an attempt without an answer is retried"
     ),
     _constraint(
+        "TRANSFER_WAIT_LOG_SECONDS",
+        "S3_SILENCE_SECONDS_MAX",
+        "a silent request is reported before its next attempt moves bytes",
+    ),
+    _constraint(
         "LEARNERS_LEAVE_SECONDS_MAX",
         "TAPE_IDLE_SECONDS_MAX",
         "a closed run times out sooner than one that trains",

@@ -62,7 +62,7 @@ SYNCER_WAIT_LOG_SECONDS = Timeout(
 TRANSFER_WAIT_LOG_SECONDS = Timeout(
     10.0,
     "a transfer from or to the store, or the network",
-    "log and heartbeat report what the learner waits for",
+    "log and heartbeat report a slow transfer, or a wait if it has been silent that long",
 )
 RETRY_SECONDS_MIN = Timeout(0.25, "a store or inbox that failed, first pause", "another attempt")
 RETRY_SECONDS_MAX = Timeout(8.0, "a store or inbox that failed, longest pause", "another attempt")
@@ -119,7 +119,13 @@ S3_TOTAL_SECONDS_MAX = Timeout(
 )
 S3_CONNECT_SECONDS_MAX = Timeout(5.0, "an S3 server to accept a connection", "the next attempt")
 S3_SILENCE_SECONDS_MAX = Timeout(
-    15.0, "the next bytes of an S3 response; more for a large request", "the next attempt"
+    15.0, "the next bytes of an S3 request or response to arrive", "the next attempt"
+)
+S3_PROGRESS_SECONDS = Timeout(0.25, "an S3 request, between looks at its bytes", "another look")
+S3_BUFFERED_SECONDS_MAX = Timeout(
+    120.0,
+    "a proxy to pass on an upload, at 2 KiB a second, while the S3 server answers probes",
+    "the request counts as silent",
 )
 S3_PAUSE_SECONDS_MIN = Timeout(0.05, "an S3 server that failed, first pause", "the next attempt")
 S3_PAUSE_SECONDS_MAX = Timeout(2.0, "an S3 server that failed, longest pause", "the next attempt")
@@ -167,10 +173,10 @@ METRICS_REFRESH_SECONDS = Timeout(1.0, "the next update of the metrics", "a new 
 METRICS_SIZES_REFRESH_SECONDS = Timeout(5.0, "the next query of stream sizes", "a new page")
 STATUS_REFRESH_SECONDS = Timeout(1.0, "the next update of `status --watch`", "a new screen")
 STATUS_STORE_SECONDS = Timeout(
-    0.6, "the store or a disk to answer `status`; see --wait", "it reports what NATS knows"
+    1.4, "a sign of the store or a disk for `status`; see --wait", "it reports what NATS knows"
 )
 STATUS_SLOW_STORE_SECONDS = Timeout(
-    5.0, "a store that may be only slow, and under `status --watch`", "the report stays incomplete"
+    5.0, "a sign of the store for `status --watch` and the page", "the report stays incomplete"
 )
 STATUS_CHECK_SECONDS = Timeout(
     10.0,

@@ -7,8 +7,10 @@ but must not be made from an event loop's thread.
 from __future__ import annotations
 
 import re
+import time
 from bisect import bisect_right
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from itertools import accumulate
 from typing import Protocol, overload, runtime_checkable
 
@@ -84,6 +86,38 @@ class DistantStore(Protocol):
 
     def put_together(self, blobs: Sequence[tuple[str, Sequence[Part]]]) -> None:
         """Like `put` for each key and its parts, all at the same time."""
+
+
+class CallProgress:
+    """When each call of a store that is under way last moved bytes. Thread-safe."""
+
+    def __init__(self) -> None:
+        self._calls: dict[object, list[float]] = {}
+
+    @contextmanager
+    def track(self) -> Iterator[Callable[[], None]]:
+        """Tracks one call. Yields the function with which it reports progress."""
+        key, moved_seconds = object(), [time.monotonic()]
+
+        def on_progress() -> None:
+            moved_seconds[0] = time.monotonic()
+
+        self._calls[key] = moved_seconds
+        try:
+            yield on_progress
+        finally:
+            del self._calls[key]
+
+    def silent_seconds(self) -> float | None:
+        """The longest time for which a call has not moved; None while there is no call."""
+        calls = self._calls.copy().values()
+        return time.monotonic() - min(calls)[0] if calls else None
+
+
+def progress_of(store: object) -> CallProgress | None:
+    """The progress of a store's calls; None for a store that does not track it."""
+    progress = getattr(store, "progress", None)
+    return progress if isinstance(progress, CallProgress) else None
 
 
 def put_all(store: BlobStore, blobs: Sequence[tuple[str, Sequence[Part]]]) -> None:

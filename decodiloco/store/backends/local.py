@@ -12,13 +12,15 @@ import mmap
 import os
 import secrets
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from stat import S_ISREG
 
 from decodiloco.errors import BlobMissing, StoreDenied, StoreUnreachable
 from decodiloco.store.blobs import (
+    BackgroundParts,
+    CallProgress,
     JoinedParts,
     Part,
     check_range,
@@ -47,23 +49,27 @@ class LocalStore:
     def __init__(self, folder: Path) -> None:
         self.folder = folder
         self.url = folder.as_uri()
+        self.progress = CallProgress()
         self._durable_folders: set[Path] = set()
 
     def put(self, key: str, parts: Sequence[Part]) -> None:
         path = self._path(key)
         body = JoinedParts(parts)
-        with self._translate_errors(f"cannot write blob {key}"):
+        # A background upload pauses on purpose, which must not count as the store's silence.
+        progress = CallProgress() if isinstance(parts, BackgroundParts) else self.progress
+        with self._translate_errors(f"cannot write blob {key}"), progress.track() as on_progress:
             self._make_durable_folder(path.parent)
             stored_bytes = _file_size(path)
             if stored_bytes is None:
-                stored_bytes = _write(path, body)
+                stored_bytes = _write(path, body, on_progress)
             # Also when another process wrote it: its name may not have reached the disk yet.
             sync_folder(path.parent)
         check_same_size(key, stored_bytes, body.nbytes)
 
     def read(self, key: str, start: int, stop: int, bypass_cache: bool = False) -> Part:
         path = self._path(key)
-        with self._translate_errors(f"cannot give blob {key}"):  # recorded on the tape
+        what = f"cannot give blob {key}"  # recorded on the tape
+        with self._translate_errors(what), self.progress.track():
             try:
                 descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC | os.O_NONBLOCK)
             except (FileNotFoundError, NotADirectoryError):
@@ -161,7 +167,7 @@ def _file_size(path: Path) -> int | None:
     return status.st_size if S_ISREG(status.st_mode) else None
 
 
-def _write(path: Path, body: JoinedParts) -> int:
+def _write(path: Path, body: JoinedParts, on_progress: Callable[[], None]) -> int:
     """Write and link a blob. Returns the size at `path`, where another writer may have won."""
     temporary = path.parent / f"{TEMPORARY_PREFIX}{secrets.token_hex(8)}"
     descriptor = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o644)
@@ -171,6 +177,7 @@ def _write(path: Path, body: JoinedParts) -> int:
                 written = 0
                 while written < view.nbytes:
                     written += os.write(descriptor, view[written : written + WRITE_BYTES_MAX])
+                    on_progress()
             os.fsync(descriptor)
         finally:
             os.close(descriptor)

@@ -49,9 +49,9 @@ T = TypeVar("T")
 class S3Store:
     """A store under a prefix of a bucket.
 
-    A request is retried for `limit_seconds` while the server is unreachable or throttling. A
-    running attempt is not interrupted, so a call may exceed that by the read timeout plus the
-    transfer time. A denial is raised at once: the caller knows whether to wait.
+    A request is retried for `limit_seconds` while the server is unreachable or throttling. An
+    attempt that moves is not interrupted, so a call may exceed that by the transfer time and one
+    silence. A denial is raised at once: the caller knows whether to wait.
     """
 
     def __init__(
@@ -64,6 +64,7 @@ class S3Store:
         self.bucket, self._prefix = parse_s3_url(url)
         self.url = f"s3://{self.bucket}/{self._prefix}".rstrip("/")
         self._client = S3Client(self.bucket, endpoint, credentials, limit_seconds)
+        self.progress = self._client.progress
         self._endpoint = endpoint or "AWS"
         self._has_conditional_puts = True
         self._threads = ThreadPoolExecutor(THREADS, thread_name_prefix="s3")

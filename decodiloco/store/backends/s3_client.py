@@ -9,7 +9,8 @@ import math
 import re
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
+from functools import partial
 from random import SystemRandom  # the global generator is the trainer's, and in checkpoints
 from typing import Any, NamedTuple, TypeVar
 from urllib.parse import urlsplit
@@ -27,11 +28,9 @@ from decodiloco.config.times import (
     S3_SILENCE_SECONDS_MAX,
 )
 from decodiloco.errors import ConfigInvalid
-from decodiloco.store.backends.s3_errors import ErrorKind, classify_error, to_store_error
-from decodiloco.store.blobs import hide_credentials
-
-BYTES_PER_SECOND_MIN = 256 * 1024
-"""Slower attempts time out: aiohttp waits for `100 Continue` without a limit."""
+from decodiloco.store.backends.s3_errors import ErrorKind, classify_error, is_answer, to_store_error
+from decodiloco.store.backends.s3_progress import WatchedAttempt, WatchedSession
+from decodiloco.store.blobs import CallProgress, hide_credentials
 
 T = TypeVar("T")
 
@@ -66,27 +65,28 @@ class S3Client:
         self._endpoint, self._addressing = parse_endpoint(endpoint, bucket)
         self._credentials = credentials
         self._limit_seconds = limit_seconds
-        self._read_timeout_seconds = max(1.0, min(S3_SILENCE_SECONDS_MAX, limit_seconds))
+        self._silence_seconds_max = max(2.0, min(S3_SILENCE_SECONDS_MAX, limit_seconds))
+        self.progress = CallProgress()
         self._reload_lock = threading.Lock()
         self._reloaded_seconds = -math.inf
         self._files = self._connect(AioSession())
 
     def call(self, where: str, method: str, **request: Any) -> Any:
         """The response to a method of botocore's client."""
-        timeout = self._attempt_seconds(len(request.get("Body", b"")))
-        request |= {"Bucket": self._bucket, "timeout": timeout}
-        return self._retry(where, lambda files: files.call_s3(method, **request))
+        request |= {"Bucket": self._bucket}
+        return self._send(
+            where,
+            request.get("Key", ""),
+            len(request.get("Body", b"")),
+            lambda files: files._call_s3(method, **request),
+        )
 
     def get(self, where: str, path: str, start: int, stop: int, uncached: bool) -> bytes:
         """A range. `uncached` adds `response-cache-control=no-cache`, for a proxy to match on."""
         request = {"Bucket": self._bucket, "Key": path, "Range": f"bytes={start}-{stop - 1}"}
         if uncached:
             request["ResponseCacheControl"] = "no-cache"
-        timeout = self._attempt_seconds(stop - start)
-        data: bytes = self._retry(
-            where, lambda files: sync(files.loop, _get_object, files, request, timeout=timeout)
-        )
-        return data
+        return self._send(where, path, stop - start, lambda files: _get_object(files, request))
 
     def close(self) -> None:
         client = getattr(self._files, "_s3", None)  # the public attribute would connect first
@@ -104,7 +104,8 @@ class S3Client:
             skip_instance_cache=True,
             config_kwargs={
                 "connect_timeout": S3_CONNECT_SECONDS_MAX,
-                "read_timeout": self._read_timeout_seconds,
+                "read_timeout": None,  # it would begin when a socket buffer has the last byte
+                "http_session_cls": WatchedSession,
                 "max_pool_connections": 32,
                 "tcp_keepalive": True,
                 "user_agent": "decodiloco",  # botocore's own adds 170 bytes to each request
@@ -117,8 +118,18 @@ class S3Client:
         files.retries = 1
         return files
 
-    def _attempt_seconds(self, size_bytes: int) -> float:
-        return self._read_timeout_seconds + size_bytes / BYTES_PER_SECOND_MIN
+    def _send(
+        self, where: str, path: str, size_bytes: int, send: Callable[[S3FileSystem], Awaitable[T]]
+    ) -> T:
+        with self.progress.track() as on_progress:
+
+            def attempt(files: S3FileSystem) -> T:
+                watched = WatchedAttempt(size_bytes, self._silence_seconds_max, on_progress)
+                probe = partial(_answers, files, self._bucket, path)
+                response: T = sync(files.loop, watched.run, partial(send, files), probe)
+                return response
+
+            return self._retry(where, attempt)
 
     def _retry(self, where: str, attempt: Callable[[S3FileSystem], T]) -> T:
         """Retry transient errors with exponential backoff and jitter until the time limit.
@@ -167,10 +178,18 @@ class S3Client:
             return None if found is None else await found.get_frozen_credentials()
 
         try:
-            key: object | None = sync(self._files.loop, resolve, timeout=self._read_timeout_seconds)
+            key: object | None = sync(self._files.loop, resolve, timeout=self._silence_seconds_max)
         except (BotoCoreError, ClientError, OSError, RuntimeError, ValueError):
             return None
         return key
+
+
+async def _answers(files: S3FileSystem, bucket: str, path: str) -> bool:
+    try:
+        await files._call_s3("head_object", Bucket=bucket, Key=path)
+    except Exception as error:
+        return is_answer(error)
+    return True
 
 
 async def _get_object(files: S3FileSystem, request: dict[str, str]) -> bytes:

@@ -166,6 +166,12 @@ def server_time(response: Mapping[str, Any]) -> float | None:
         return None
 
 
+def is_answer(error: BaseException) -> bool:
+    """Whether a working server sent this error, as for a missing key or a missing right."""
+    status: int = _response_of(error).get("ResponseMetadata", {}).get("HTTPStatusCode", 0)
+    return 0 < status < 500
+
+
 def _denial_cause(response: Mapping[str, Any]) -> str:
     """The likeliest cause of a denial and what to do, short enough for a heartbeat."""
     if not response:
