@@ -37,7 +37,7 @@ def status(
             metavar="SECONDS",
             min=0.1,
             max=600,
-            help="How long to wait for the store before reporting only what NATS knows.",
+            help="How long the store may be silent before only what NATS knows is reported.",
         ),
     ] = None,
 ) -> None:

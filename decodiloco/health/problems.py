@@ -162,6 +162,11 @@ def format_age(seconds: float) -> str:
     return f"{max(0.0, seconds):.0f} s"
 
 
+def format_time_left(seconds: float | None) -> str:
+    """A clause to append to a text; empty if the time is unknown."""
+    return "" if seconds is None else f", about {format_age(seconds)} left"
+
+
 def format_size(size_bytes: float) -> str:
     """A size in decimal units."""
     for unit, length in (("TB", 1e12), ("GB", 1e9), ("MB", 1e6)):

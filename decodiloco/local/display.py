@@ -16,6 +16,7 @@ from rich.table import Table
 from rich.text import Text
 
 from decodiloco.config.times import PROGRESS_LOG_SECONDS
+from decodiloco.health.problems import format_time_left
 from decodiloco.local.progress import RunProgress
 from decodiloco.monitor.status.report import StatusReport
 
@@ -34,13 +35,14 @@ LEARNER_COLUMNS = (  # headings and minimum widths, so that the columns do not m
     ("silent", 7),
 )
 EVENTS_SHOWN_MIN, EVENTS_SHOWN_MAX = 3, 12
-FIXED_ROWS = 12  # rows of the screen that are neither learners nor events
+FIXED_ROWS = 13  # rows of the screen that are neither learners nor events
 
 
 def progress_line(report: StatusReport) -> str:
     """Step, tokens, rate and loss of the run, then the step of each learner."""
     learners = ", ".join(_learner_text(learner) for learner in report["learners"])
-    parts = [_step_text(report), _tokens_text(report), learners or "no learner yet"]
+    step = _step_text(report) + format_time_left(report["seconds_left"])
+    parts = [step, _tokens_text(report), learners or "no learner yet"]
     if report["loss_last"] is not None:
         parts.insert(2, f"loss {_loss_text(report)}")
     if not report["leader"]:
@@ -68,8 +70,10 @@ def render_screen(report: StatusReport, events: Sequence[str], page_url: str = "
         f"{each['round']} (fragment {each['fragment']}): {', '.join(each['answered']) or 'none'}"
         for each in report["rounds"]
     )
+    left = format_time_left(report["seconds_left"])
     return Group(
         Text(f"{_step_text(report)}{_progress_bar(report)}{_tokens_text(report)}", style="bold"),
+        *([Text(f"time      {left.removeprefix(', ')}")] if left else []),
         Text(f"loss      {_loss_text(report)}"),
         Text(f"syncer    {_leader_text(report)}", style="bold red" if is_alarm else ""),
         *([Text(f"page      {page_url}")] if page_url else []),

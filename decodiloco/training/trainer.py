@@ -9,6 +9,7 @@ import asyncio
 import math
 import random
 import time
+from collections import deque
 from collections.abc import Callable
 from contextlib import ExitStack, closing, nullcontext
 from functools import partial
@@ -31,6 +32,8 @@ from decodiloco.config.times import (
     TRAINER_LOG_SECONDS,
 )
 from decodiloco.errors import ConfigInvalid
+from decodiloco.health.problems import format_age
+from decodiloco.health.time_left import seconds_left
 from decodiloco.learner.machine.state import LeaveReason
 from decodiloco.learner.session import Session, join
 from decodiloco.process.logs import get_logger
@@ -51,6 +54,8 @@ from decodiloco.training.text.shards import (
     first_window,
     shard_windows,
 )
+
+LOG_LINES_FOR_RATE = 20
 
 
 def run_learner(config: Config, learner_id: str, wait_seconds: float = OPEN_WAIT_SECONDS) -> None:
@@ -93,6 +98,7 @@ def _train(
     model.train()
     logger = get_logger("trainer")
     log_at_seconds = time.monotonic()
+    logged: deque[tuple[float, int, int]] = deque(maxlen=LOG_LINES_FOR_RATE)
     while not session.finished:
         if session.leave_reason is not None:
             _leave(session, session.leave_reason, stop, run)
@@ -104,9 +110,21 @@ def _train(
         loss, tokens = train_on_batch(model, optimizer, batch, run.training, ranks)
         session.step(tokens=tokens, loss=loss, cursor=batches.cursor, leave=stop.reason)
         if ranks.rank == 0 and time.monotonic() >= log_at_seconds:
-            logger.info("training", run_step=clock.step, loss=round(float(loss), 4))
+            logged.append((time.monotonic(), clock.step, clock.tokens))
+            left = time_left_field(run, logged[0], logged[-1])
+            logger.info("training", run_step=clock.step, loss=round(float(loss), 4), **left)
             log_at_seconds = time.monotonic() + TRAINER_LOG_SECONDS
     logger.info("finished: this model is the run's last", run_step=session.clock.step)
+
+
+def time_left_field(
+    run: RunConfig, then: tuple[float, int, int], now: tuple[float, int, int]
+) -> dict[str, str]:
+    """The log field from two readings of seconds, merges and tokens; empty if it is unknown."""
+    seconds, merges, tokens = (new - old for new, old in zip(now, then, strict=True))
+    rates = (merges / seconds, tokens / seconds) if seconds > 0 else (0.0, 0.0)
+    left = seconds_left(run.end, now[1:], rates)
+    return {} if left is None else {"time_left": format_age(left)}
 
 
 def _leave(session: Session, reason: LeaveReason, stop: StopNotice, run: RunConfig) -> NoReturn:

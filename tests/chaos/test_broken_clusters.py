@@ -1,16 +1,15 @@
 """The first lines of `status` name what is broken and what to do; the logs say it once."""
 
 import json
-import os
 import re
 import shutil
-import signal
 from contextlib import ExitStack, aclosing
 
 import pytest
 
 from tests.chaos.broken_clusters import broken_processes, broken_stores, lengthen, start_s3_cluster
 from tests.chaos.cluster import ForkedCluster
+from tests.contract.slow_line import SlowLine
 from tests.support.forked import decodiloco, json_output
 
 pytestmark = pytest.mark.long
@@ -79,11 +78,7 @@ async def test_without_its_store_a_long_tape_gives_the_same_keys(tmp_path):
 async def test_a_store_that_is_only_slow_gives_the_complete_status(tmp_path):
     with ExitStack() as stack:
         cluster, s3 = await start_s3_cluster(stack, tmp_path)
-        os.kill(s3.pid, signal.SIGSTOP)
-        try:
-            cluster.launch("status", "decodiloco.cli", "status", cluster.config_path)
-            await cluster.wait_for_log("status", "from NATS alone")
-        finally:
-            os.kill(s3.pid, signal.SIGCONT)
-        assert await cluster.ended("status") == 0
-        assert "The store is only slow" in cluster.log("status")
+        line = stack.enter_context(SlowLine(s3.endpoint, 1e6, 16e3))
+        done = decodiloco("status", cluster.config_path, "--store-endpoint", line.endpoint)
+    assert done.returncode == 0 and "does not answer" not in done.stdout, done.stdout
+    assert line.carried_bytes["down"] > 2 * 2000  # the line was busy for longer than the limit

@@ -44,7 +44,7 @@ from decodiloco.monitor.status.run_view import RunView, empty_view
 from decodiloco.monitor.status.usage import ProbeResults
 from decodiloco.process.threads import DaemonExecutor, wait_until_done
 from decodiloco.store.backends.open_store import open_store
-from decodiloco.store.blobs import BlobStore, hide_credentials
+from decodiloco.store.blobs import BlobStore, hide_credentials, progress_of
 from streams.envelope import Envelope
 from streams.errors import Failure, StreamMissing, Trouble
 from streams.events import RunOpened
@@ -227,7 +227,7 @@ def _problem_of(failure: Failure) -> Problem:
 
 
 class TimedStore:
-    """Has the methods of a BlobStore, and raises StoreUnreachable for one that takes too long.
+    """Has the methods of a BlobStore, and raises StoreUnreachable for one that is silent.
 
     The first call opens the store. Time in which this process computes does not count: an S3
     client spends most of its first request on loading itself.
@@ -290,10 +290,16 @@ class TimedStore:
         while not wait_until_done(future, TICK):
             before, cpu_seconds = cpu_seconds, time.process_time()
             idle_seconds += TICK if cpu_seconds - before < TICK / 10 else 0.0
-            if idle_seconds + TICK / 2 >= self.wait_seconds or time.monotonic() > deadline:
+            is_late = idle_seconds + TICK / 2 >= self.wait_seconds or time.monotonic() > deadline
+            if is_late and not self._is_moving():
                 future.cancel()
                 raise self._silence()
         return future.result()
+
+    def _is_moving(self) -> bool:
+        progress = progress_of(self._store)
+        silent_seconds = progress.silent_seconds() if progress else None
+        return silent_seconds is not None and silent_seconds < self.wait_seconds
 
     def _silence(self) -> StoreUnreachable:
         return StoreUnreachable(

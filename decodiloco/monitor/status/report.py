@@ -8,6 +8,7 @@ from itertools import pairwise
 from statistics import median
 from typing import Any
 
+from decodiloco.config.times import ROUND_STALLED_SECONDS
 from decodiloco.health.activity import Presence, RunActivity
 from decodiloco.health.diagnosis import (
     QuorumSizes,
@@ -16,6 +17,7 @@ from decodiloco.health.diagnosis import (
     recent_refusals,
     repeated_replacements,
 )
+from decodiloco.health.time_left import seconds_left
 from decodiloco.monitor.status.run_view import RECENT_ROUNDS, RunView
 from decodiloco.monitor.status.traffic import traffic_report
 from decodiloco.monitor.status.usage import ProbeResults, disk_problems, disk_report
@@ -30,7 +32,7 @@ NO_PROBES = ProbeResults()
 NEEDS_STATE = (
     *("end_steps", "tokens", "versions", "keep_merges", "horizon", "round_seconds", "quorum"),
     *("quorum_configured", "learners_needed", "share_merged", "goodput"),
-    *("loss_first", "loss_last", "loss_step", "dataset_digest"),
+    *("loss_first", "loss_last", "loss_step", "dataset_digest", "seconds_left"),
 )
 
 
@@ -53,13 +55,15 @@ def status_report(
     merged, settled = _merged_and_settled(state)
     quorum = quorum_sizes(state)
     share = merged / settled if settled else None
+    token_rate = sum(learner["tokens_per_second"] for learner in learners)
     return {
         "run": state.run,
         "complete": True,
         **_activity_report(view.activity, quorum, heartbeats, now_seconds, probes),
         "end_steps": state.config.end.steps,
+        "seconds_left": _seconds_left(view, token_rate, now_seconds),
         "tokens": state.tokens,
-        "tokens_per_second": sum(learner["tokens_per_second"] for learner in learners),
+        "tokens_per_second": token_rate,
         "versions": list(state.versions),
         "keep_merges": state.keep_merges or None,
         "horizon": state.retention.horizon.position if state.retention.horizon else 0,
@@ -232,6 +236,18 @@ def _round_seconds(view: RunView) -> float | None:
     newest = list(view.opened_seconds.values())[-RECENT_ROUNDS - 1 :]
     gaps = [after - before for before, after in pairwise(newest)]
     return median(gaps) if gaps else None
+
+
+def _seconds_left(view: RunView, token_rate: float, now_seconds: float) -> float | None:
+    """At the rate of the newest rounds; None while the next one is long overdue."""
+    state, newest = view.state, list(view.opened_seconds.values())[-RECENT_ROUNDS - 1 :]
+    span_seconds = newest[-1] - newest[0] if newest else 0.0
+    if view.activity.phase != "open" or span_seconds <= 0:
+        return None
+    if now_seconds - newest[-1] > max(ROUND_STALLED_SECONDS, 2 * span_seconds):
+        return None
+    rates = (len(newest) - 1) / span_seconds, token_rate
+    return seconds_left(state.config.end, (state.step, state.tokens), rates)
 
 
 def _merged_and_settled(state: RunState) -> tuple[int, int]:

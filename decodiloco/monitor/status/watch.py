@@ -12,13 +12,11 @@ from decodiloco.config.times import (
     STATUS_STORE_SECONDS,
 )
 from decodiloco.connect.run_connection import RunAddress
-from decodiloco.errors import StoreUnreachable
-from decodiloco.health.problems import format_size
+from decodiloco.health.problems import format_size, format_time_left
 from decodiloco.monitor.status.describe import format_bytes
 from decodiloco.monitor.status.reader import open_reader
 from decodiloco.monitor.status.report import StatusReport
 from decodiloco.monitor.status.traffic import KINDS
-from streams.errors import Failure
 from streams.json_text import to_json
 
 VERSIONS_SHOWN_MAX = 32
@@ -34,30 +32,8 @@ async def read_status(address: RunAddress) -> StatusReport:
 async def print_status(address: RunAddress, as_json: bool, wait_seconds: float | None) -> None:
     """Print the status, then raise the failure that left it incomplete, if any.
 
-    Without `wait_seconds`, a store that no process of the run waits for gets a second, longer try.
+    Unless `as_json`, prints each part as soon as it is known.
     """
-    report, failure = await _read_and_print(address, as_json, wait_seconds or STATUS_STORE_SECONDS)
-    if wait_seconds is None and _may_be_slow(report, failure):
-        async with open_reader(address, STATUS_SLOW_STORE_SECONDS) as reader:
-            report, failure = await reader.read(), reader.failure
-        if failure is None and not as_json:
-            lines = *problem_lines(report["problems"]), *format_report(report)
-            print("\nThe store is only slow. The complete status:", *lines, sep="\n", flush=True)
-    if as_json:
-        print(to_json(report), flush=True)
-    if failure is not None:
-        raise failure
-
-
-def _may_be_slow(report: StatusReport, failure: Failure | None) -> bool:
-    waits = report["leader_waits"], *(learner["waiting"] or "" for learner in report["learners"])
-    return isinstance(failure, StoreUnreachable) and not any("store" in wait for wait in waits)
-
-
-async def _read_and_print(
-    address: RunAddress, as_json: bool, wait_seconds: float
-) -> tuple[StatusReport, Failure | None]:
-    """Unless `as_json`, prints each part as soon as it is known."""
     shown: list[str] = []
 
     def print_problems(report: StatusReport) -> None:
@@ -65,12 +41,15 @@ async def _read_and_print(
             print(line, flush=True)
         shown.extend(problem["kind"] for problem in report["problems"])
 
-    async with open_reader(address, wait_seconds) as reader:
+    async with open_reader(address, wait_seconds or STATUS_STORE_SECONDS) as reader:
         report = await reader.read(None if as_json else print_problems)
-        if not as_json:
+        if as_json:
+            print(to_json(report), flush=True)
+        else:
             print_problems(report)
             print("\n".join(format_report(report)), flush=True)
-        return report, reader.failure
+    if reader.failure is not None:
+        raise reader.failure
 
 
 async def watch_status(address: RunAddress, as_json: bool, wait_seconds: float) -> None:
@@ -123,7 +102,7 @@ def format_report(report: StatusReport) -> list[str]:
     of = f" of {report['end_steps']}" if report["end_steps"] and is_open else ""
     return [
         f"run        {report['run']}: {report['phase']} at merge {report['step']}{of}, "
-        f"position {report['position']}",
+        f"position {report['position']}{format_time_left(report['seconds_left'])}",
         f"syncer     {_syncer_text(report)}",
         *_merger_lines(report),
         f"tokens     {report['tokens']:,}, {report['tokens_per_second']:,.0f} a second; "
