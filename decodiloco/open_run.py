@@ -10,6 +10,7 @@ import torch
 from torch import nn
 
 from decodiloco.config import Config, RunConfig
+from decodiloco.config.changes import with_chosen_limits
 from decodiloco.config.recipe import with_chosen_outer
 from decodiloco.connect.backends import Backends
 from decodiloco.connect.tape_check import check_tape, compare_with_store, last_position
@@ -147,9 +148,10 @@ def _exists_error(config: Config) -> StreamExists:
 def store_opening(run: RunConfig, trained: TrainedTensors, store: BlobStore) -> Opening:
     """Store version 0 of every fragment, then the opening that refers to them.
 
-    The opening's settings have a number for every "auto" of `run.outer`, and fragments that fit.
+    The opening's settings have a number for every "auto" of `run.outer`, all limits of
+    `run.adapt`, and fragments that fit.
     """
-    run = with_chosen_outer(with_fitted_fragments(run, trained.specs))
+    run = with_chosen_outer(with_chosen_limits(with_fitted_fragments(run, trained.specs)))
     layout = trained.layout(run)
     manifests: list[Manifest] = []
     read_split = lru_cache(maxsize=2)(trained.read)  # consecutive fragments have its pieces

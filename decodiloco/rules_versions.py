@@ -49,6 +49,11 @@ class RuleSet:
     """Learners keep checkpoints on their own disks, unless `checkpoint_steps` is set, and report
     their traffic. Older builds cannot read these messages."""
 
+    fits_the_lines: bool
+    """The run follows `[run.adapt]`. Windows wait for every learner that can answer in time and for
+    no other; a learner on a slow line offers its fragments in turn. Otherwise windows fit the
+    median learner, and each learner answers every open round."""
+
 
 RULE_SETS: Mapping[int, RuleSet] = MappingProxyType(
     {
@@ -62,6 +67,7 @@ RULE_SETS: Mapping[int, RuleSet] = MappingProxyType(
             quorum_follows_quarantines=False,
             digests_quorums_and_stretches=False,
             spares_the_line=False,
+            fits_the_lines=False,
         ),
         2: RuleSet(
             refuses_non_finite_loss=False,
@@ -73,6 +79,7 @@ RULE_SETS: Mapping[int, RuleSet] = MappingProxyType(
             quorum_follows_quarantines=True,
             digests_quorums_and_stretches=True,
             spares_the_line=False,
+            fits_the_lines=False,
         ),
         3: RuleSet(
             refuses_non_finite_loss=False,
@@ -84,6 +91,7 @@ RULE_SETS: Mapping[int, RuleSet] = MappingProxyType(
             quorum_follows_quarantines=True,
             digests_quorums_and_stretches=True,
             spares_the_line=True,
+            fits_the_lines=True,
         ),
     }
 )

@@ -70,6 +70,20 @@ class Traffic(EventPart):
     checkpoints_down: Count
 
 
+class LineRates(EventPart):
+    """Bytes per second from a learner to the store, and back; 0 while not measured."""
+
+    up: Count
+    down: Count
+
+
+class ChangedSetting(EventPart):
+    """A key of `[run]`, such as `codecs.delta`, and its new value as text."""
+
+    key: Annotated[str, StringConstraints(pattern=r"^[a-z_.]{1,64}$")]
+    value: Annotated[str, StringConstraints(min_length=1, max_length=64)]
+
+
 class Moments(EventPart):
     """Where a joining learner took its optimizer moments from, and their age in merges.
 

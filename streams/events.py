@@ -13,12 +13,14 @@ from streams.event_parts import (
     PARTS_MAX,
     RESIDUALS_MAX,
     Adoption,
+    ChangedSetting,
     Count,
     Cursor,
     Duration,
     Finite,
     Integer,
     LeftOut,
+    LineRates,
     Moments,
     Name,
     Reason,
@@ -116,6 +118,7 @@ class DeltaOffered(EventBase):
     residuals: Annotated[tuple[Count, ...], Field(max_length=RESIDUALS_MAX)] = ()
     manifest: Manifest
     traffic: Traffic | None = None
+    line: LineRates | None = None
 
     def __eq__(self, other: object) -> bool:
         """Two copies of an offer are equal even if its loss is NaN."""
@@ -279,6 +282,19 @@ class QuorumChanged(EventBase):
     reason: Literal["quarantine", "recovered"]
 
 
+class SettingsChanged(EventBase):
+    """From this round on, the run has these values. Never written under rules 1 and 2.
+
+    `speaker` is who decided it. The round is not open yet, so no merge under way is affected.
+    """
+
+    kind = "settings_changed"
+    speaker: Name
+    round: Count
+    values: Annotated[tuple[ChangedSetting, ...], Field(min_length=1, max_length=32)]
+    reason: Reason
+
+
 class EvaluationReported(EventBase):
     """The loss, in nats per token, of the merged model at these versions on held-out text."""
 
@@ -401,6 +417,7 @@ RunEvent = (
     | FragmentMerged
     | MergeAbandoned
     | QuorumChanged
+    | SettingsChanged
     | EvaluationReported
     | CheckpointStored
     | SnapshotStored

@@ -10,6 +10,7 @@ if TYPE_CHECKING:
     from decodiloco.config.loading import CONFIG_BYTES_MAX, load_config, parse_config
     from decodiloco.config.run_times import TimesConfig
     from decodiloco.config.settings import (
+        AdaptConfig,
         AdoptionConfig,
         CodecsConfig,
         Config,
@@ -38,6 +39,7 @@ else:
 
 __all__ = [
     "CONFIG_BYTES_MAX",
+    "AdaptConfig",
     "AdoptionConfig",
     "CodecsConfig",
     "Config",

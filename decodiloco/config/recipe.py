@@ -9,6 +9,7 @@ import math
 from collections.abc import Mapping
 from typing import Any
 
+from decodiloco.config.changes import inner_steps_limit
 from decodiloco.config.resolving import with_defaults
 from decodiloco.config.settings import OuterConfig, RunConfig
 
@@ -54,20 +55,24 @@ def with_recipe(run: RunConfig) -> RunConfig:
         return run
     tuned = _with_tuned_settings(run)
     is_free = not {"fragments", "inner_steps"} & run.model_fields_set
+    is_free &= tuned.inner_steps >= SHORT_RUN["inner_steps"]
     is_measured = tuned.training.optimizer == "muon" and tuned.fragments == FRAGMENTS
     if is_free and is_measured and _learner_steps(tuned) < LONG_STEPS_MIN:
-        return _with_tuned_settings(with_defaults(run, SHORT_RUN))
-    return tuned
+        tuned = _with_tuned_settings(with_defaults(run, SHORT_RUN))
+    limit = inner_steps_limit(tuned, "inner_steps" in run.model_fields_set)
+    if run.adapt.inner_steps_max is not None:
+        return tuned
+    return with_defaults(tuned, {"adapt.inner_steps_max": limit})  # the recipe's H is not stated
 
 
 def _with_tuned_settings(run: RunConfig) -> RunConfig:
     fragments_max = run.model.layers + 1 if run.partition == "layer" else FRAGMENTS
     run = with_defaults(run, {"fragments": min(FRAGMENTS, fragments_max)})
     values = {
-        "inner_steps": max(INNER_STEPS, run.fragments),  # at most one round per step
+        # At most one round per step.
+        "inner_steps": min(max(INNER_STEPS, run.fragments), run.adapt.inner_steps_max or math.inf),
         "outer.lr": "auto",
         "outer.momentum": "auto",
-        "adoption.carry": not run.adoption.alpha,
         # Stated, so that `end.tokens` tells the length of the run.
         "training.batch_sequences": run.training.batch_sequences,
         "model.context": run.model.context,

@@ -86,6 +86,12 @@ def with_defaults(run: RunConfig, values: Mapping[str, Any]) -> RunConfig:
     return RunConfig.model_validate(_overlay(_nested(values), given))
 
 
+def with_values(run: RunConfig, values: Mapping[str, Any]) -> RunConfig:
+    """The settings of an open run with these values, by dotted key. Raises ValidationError."""
+    tables = _overlay(run.model_dump(mode="json"), _nested(values))
+    return RunConfig.model_validate(tables, context=STORED)
+
+
 def _named_codecs(run: RunConfig) -> set[str]:
     return {f"codecs.{key}" for key in run.codecs.model_fields_set}
 

@@ -38,7 +38,9 @@ class WindowConfig(ConfigTable):
         "step of slack.",
     )
     pace_quantile: Share = Field(
-        0.5, description="Learner that sets the pace, as a quantile: 0 the fastest, 0.5 the median."
+        0.5,
+        description="Learner that sets the pace, as a quantile: 0 the fastest, 0.5 the median; "
+        "between two learners, the faster.",
     )
     step_seconds: Positive = Field(
         1.0, description="Step time that is assumed until learners have reported theirs."
@@ -126,13 +128,15 @@ class AdoptionConfig(ConfigTable):
         0.0, description="Weight of the learner's own parameters; 0 overwrites them."
     )
     carry: bool = Field(
-        False,
-        description="Keep the training steps made since the merged copy was taken. For slow "
-        "networks, where adoption would overwrite many steps. Requires alpha = 0.",
+        True,
+        description="Keep the training steps made since the merged copy was taken, instead of "
+        "overwriting them. Left out, it is false if `alpha` is set. Requires alpha = 0.",
     )
 
     @model_validator(mode="after")
     def _check_carry_and_alpha(self) -> AdoptionConfig:
+        if self.model_fields_set == {"alpha"}:
+            self.__dict__["carry"] = False  # does not count as given
         if self.carry and self.alpha:
             raise ValueError(
                 f"carry = true and alpha = {self.alpha} exclude each other: set only one of them"
@@ -213,6 +217,30 @@ class CodecsConfig(ConfigTable):
         return self
 
 
+class AdaptConfig(ConfigTable):
+    """How far a run departs from its settings to fit slow lines. Chosen at opening if left out."""
+
+    codecs: bool | None = Field(
+        None,
+        description="Whether q4 may become q2, for each direction apart. Default: unless "
+        "`[run.codecs]` sets anything.",
+    )
+    inner_steps_max: int | None = Field(
+        None,
+        ge=1,
+        le=1_000_000,
+        description="H may rise to this. Default: 4 times H; H itself if `inner_steps` is set, or "
+        "`end.merges`, with which a larger H would prolong the run.",
+    )
+    staleness_versions_max: int | None = Field(
+        None,
+        ge=0,
+        le=16,
+        description="How many versions an offer's base may be behind if its learner's transfer "
+        "times explain that. Default: 16, or `merge.staleness_versions_max` if that is set.",
+    )
+
+
 class EndConfig(ConfigTable):
     """When the run ends; without a limit it ends with `decodiloco close`."""
 
@@ -266,6 +294,7 @@ class RunConfig(ConfigTable):
     outer: OuterConfig = Field(default_factory=OuterConfig)
     adoption: AdoptionConfig = Field(default_factory=AdoptionConfig)
     codecs: CodecsConfig = Field(default_factory=CodecsConfig)
+    adapt: AdaptConfig = Field(default_factory=AdaptConfig)
     retention: RetentionConfig = Field(default_factory=RetentionConfig)
     times: TimesConfig = Field(default_factory=TimesConfig)
     end: EndConfig = Field(default_factory=EndConfig)
@@ -279,6 +308,19 @@ class RunConfig(ConfigTable):
             raise ValueError("training.tokenizer needs model.from; the byte decoder has none")
         if self.model.source and (training.shards, training.reader) != ("auto", "documents"):
             raise ValueError("with model.from, leave out training.shards and training.reader")
+        return self
+
+    @model_validator(mode="after")
+    def _check_limits(self) -> RunConfig:
+        limit = self.adapt.inner_steps_max
+        if (
+            limit is not None
+            and limit < self.inner_steps
+            and "inner_steps" in self.model_fields_set
+        ):
+            raise ValueError(
+                f"adapt.inner_steps_max = {limit} is below inner_steps = {self.inner_steps}"
+            )
         return self
 
     @property

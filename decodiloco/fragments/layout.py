@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from collections import Counter
 from collections.abc import Iterable
 from functools import cached_property
 from types import EllipsisType
@@ -110,6 +111,11 @@ class Layout(EventPart):
         for tensor in self.tensors:
             groups[tensor.fragment].append(tensor)
         return tuple(map(tuple, groups))
+
+    @cached_property
+    def shape_counts(self) -> Counter[tuple[int, ...]]:
+        """How many entries have each shape; even a large model has few shapes."""
+        return Counter(tensor.shape for tensor in self.tensors)
 
     def elements(self, fragment: int) -> int:
         """How many numbers one fragment holds."""

@@ -282,22 +282,23 @@ class LearnerCore:
             return False
         return not state.closed
 
-    def complete_job(self, job: Job, result: Result, seconds: float) -> None:
-        """Reports a job's result, and the seconds from its start until the result was durable."""
+    def complete_job(
+        self, job: Job, result: Result, seconds: float, line_seconds: float = 0.0
+    ) -> None:
+        """Reports a job's result, the seconds until it was durable, and its time on the line."""
         if isinstance(job, FetchJob):
             assert isinstance(result, FetchedVersion)
             command = job.command
-            self.fold(local.Downloaded(result.patch_bytes, result.version_bytes))
+            self.fold(local.Downloaded(result.patch_bytes, result.version_bytes, 0, line_seconds))
             with self._lock:
                 self._fetched[command.fragment] = command, result.arrays
                 fetched = local.FetchCompleted(command.fragment, command.version, seconds)
                 self.state = machine.fold(self.state, fetched)
         elif isinstance(job, OfferJob):
             assert isinstance(result, StoredDelta)
-            self._keep_residual(job.command.copy, result.residual)
-            self.fold(
-                local.OfferStored(job.command.round, job.command.copy, result.manifest, seconds)
-            )
+            number, copy = job.command.round, job.command.copy
+            self._keep_residual(copy, result.residual)
+            self.fold(local.OfferStored(number, copy, result.manifest, seconds, line_seconds))
         elif isinstance(job, WriteJob):
             assert isinstance(result, WrittenCheckpoint)
             self.fold(
@@ -403,6 +404,7 @@ class LearnerCore:
             incarnation=self.state.incarnation,
             command=command,
             copy=self._copies[copy.fragment],
+            codec=self.state.settings.codecs.delta,
             residuals=held,
         )
 

@@ -42,6 +42,7 @@ class OfferJob:
     incarnation: int
     command: OfferDelta
     copy: Handle[HostCopy]
+    codec: str
     residuals: tuple[CodedResidual, ...] | None = None
 
     @property
@@ -52,7 +53,7 @@ class OfferJob:
     def run_on(self, store: BlobStore) -> StoredDelta:
         """The stored delta."""
         encoded, residual = self.tensors.encode_delta(
-            self.command.copy.fragment, self.copy, self.residuals
+            self.command.copy.fragment, self.copy, self.codec, self.residuals
         )
         key = delta_key(
             self.tensors.opening.run.name,

@@ -28,12 +28,14 @@ from decodiloco.learner.jobs import (
     FetchCheckpointJob,
     FetchJob,
     Job,
+    OfferJob,
     PruneJob,
     Result,
     StoreJob,
     UploadJob,
     WriteJob,
 )
+from decodiloco.learner.line_meter import LineMeter, MeteredStore
 from decodiloco.learner.wait_log import WaitLog
 from decodiloco.process.changes import ChangeNotifier
 from decodiloco.store.keys import global_key
@@ -46,7 +48,7 @@ from streams.tape import Tape
 
 READ_BACK_RECORDS = 50
 
-UPLOADS_AT_ONCE = 4
+TRANSFERS_AT_ONCE = 4  # in each direction
 CORRUPT_READS_MAX = 3
 CHECKPOINT_TRIES_MAX = 8
 WITHHELD_READS_MAX = 3
@@ -308,7 +310,12 @@ class Transfers:
         self._changes = changes
         self._catch_up = catch_up
         self._last_job_done_seconds = 0.0
-        self._executor = backends.host.daemon_executor(UPLOADS_AT_ONCE, "decodiloco-bytes")
+        # Apart, so that a full line in one direction does not hold up the other.
+        self._executor = backends.host.daemon_executor(TRANSFERS_AT_ONCE, "decodiloco-bytes")
+        self._offer_executor = backends.host.daemon_executor(TRANSFERS_AT_ONCE, "decodiloco-deltas")
+        self._meters: dict[type, LineMeter] = {
+            kind: LineMeter(self._clock) for kind in (OfferJob, FetchJob)
+        }
         # Threads of their own: a paused upload must hold up neither deltas nor the disk.
         self._disk_executor = backends.host.daemon_executor(1, "decodiloco-disk")
         self._upload_executor = backends.host.daemon_executor(1, "decodiloco-checkpoint")
@@ -322,8 +329,13 @@ class Transfers:
 
     def close(self) -> None:
         self._is_closed = True
-        for executor in (self._executor, self._disk_executor, self._upload_executor):
-            executor.shutdown()
+        for each in (
+            self._executor,
+            self._offer_executor,
+            self._disk_executor,
+            self._upload_executor,
+        ):
+            each.shutdown()
 
     async def fetch(self, jobs: list[FetchJob] | list[FetchCheckpointJob]) -> list[Result | None]:
         """Downloads concurrently, retrying for `JOIN_FETCH_SECONDS_MAX`; results are in order.
@@ -331,7 +343,7 @@ class Transfers:
         The result is None for a version that retention has deleted meanwhile.
         """
         downloads = [self._retry(job, lambda: True, JOIN_FETCH_SECONDS_MAX) for job in jobs]
-        return list(await asyncio.gather(*downloads))
+        return [result for result, _ in await asyncio.gather(*downloads)]
 
     async def start_jobs(self, group: asyncio.TaskGroup) -> None:
         """Starts each job of the core in the group, until cancelled."""
@@ -342,20 +354,20 @@ class Transfers:
             await self._changes.wait(self._core.has_jobs)
 
     async def _run_job(self, job: Job) -> None:
-        started_seconds = self._clock()
+        started_seconds, line_seconds = self._clock(), 0.0
         try:
             if isinstance(job, WriteJob | PruneJob):
                 result = await self._run_on_disk(job)
             elif isinstance(job, UploadJob):
                 result = await self._upload(job)
             else:
-                result = await self._retry(job, lambda: self._core.is_wanted(job))
+                result, line_seconds = await self._retry(job, lambda: self._core.is_wanted(job))
         except RankFailed:
             return  # the next step raises it; the transport stays up to send LearnerLeft
         if result is None:
             self._core.fail_job(job)
         else:
-            self._core.complete_job(job, result, self._clock() - started_seconds)
+            self._core.complete_job(job, result, self._clock() - started_seconds, line_seconds)
         self._changes.notify()
 
     async def _run_on_disk(self, job: WriteJob | PruneJob) -> Result | None:
@@ -399,9 +411,10 @@ class Transfers:
         job: StoreJob | FetchCheckpointJob,
         is_wanted: Callable[[], bool],
         timeout_seconds: float | None = None,
-    ) -> Result | None:
-        """Runs a job with exponential backoff; returns None if it is given up.
+    ) -> tuple[Result | None, float]:
+        """Runs a job with exponential backoff; returns its result and its time on the line.
 
+        The result is None if the job is given up.
         Raises after a few tries for a blob that is corrupt, missing or withheld, after
         `orphan_seconds_max` of denials, and for any I/O failure after `timeout_seconds`.
         """
@@ -419,7 +432,7 @@ class Transfers:
                 is_on_disk = isinstance(job, FetchCheckpointJob) and job.disk is not None
                 if corrupt_reads >= CORRUPT_READS_MAX or is_on_disk:
                     if isinstance(error, BlobMissing) and await self._may_be_deleted(job):
-                        return None
+                        return None, 0.0
                     raise
             except Trouble as error:
                 self._wait_log.begin("store", str(error))
@@ -431,7 +444,7 @@ class Transfers:
                     denial.check(error)
                 elif tries >= CHECKPOINT_TRIES_MAX:
                     self._wait_log.info(f"gave up {job.description}", reason=str(error))
-                    return None
+                    return None, 0.0
             else:
                 denial.reset()
                 if not self._paused_jobs:
@@ -441,7 +454,7 @@ class Transfers:
             await asyncio.sleep(pause_seconds)
             self._paused_jobs -= 1
             pause_seconds = min(2 * pause_seconds, RETRY_SECONDS_MAX)
-        return None
+        return None, 0.0
 
     async def _is_withheld(self, job: StoreJob | FetchCheckpointJob, error: Trouble) -> bool:
         """Whether the store denies a checkpoint but not the model, so that waiting is useless."""
@@ -468,7 +481,9 @@ class Transfers:
             return True
         return not self._core.is_wanted(job)
 
-    async def _attempt(self, job: StoreJob | FetchCheckpointJob, is_joining: bool) -> Result:
+    async def _attempt(
+        self, job: StoreJob | FetchCheckpointJob, is_joining: bool
+    ) -> tuple[Result, float]:
         """Runs a job in the thread pool and logs if it is slow.
 
         While joining, raises StoreUnreachable if no job at all ends for `orphan_seconds_max`: this
@@ -476,7 +491,9 @@ class Transfers:
         """
         begun_seconds = self._clock()
         seconds_max = self._core.run.times.orphan_seconds_max
-        submitted: Future[Result] = self._executor.submit(job.run_on, self._store)
+        store = MeteredStore(self._store, self._meters.get(type(job)) or LineMeter(self._clock))
+        executor = self._offer_executor if isinstance(job, OfferJob) else self._executor
+        submitted: Future[Result] = executor.submit(job.run_on, store)
         running = asyncio.wrap_future(submitted)
         running.add_done_callback(self._on_job_done)
         while not (await asyncio.wait({running}, timeout=TRANSFER_WAIT_LOG_SECONDS))[0]:
@@ -489,7 +506,7 @@ class Transfers:
                     f"store {self._store.url}: {job.description} timed out "
                     f"after {seconds_max:.0f} s"
                 )
-        return running.result()
+        return running.result(), store.seconds
 
     def _on_job_done(self, future: asyncio.Future[Result]) -> None:
         """Records the time. Retrieves the exception, which asyncio logs for an abandoned job."""

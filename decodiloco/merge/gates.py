@@ -41,8 +41,9 @@ class DeltaHeader(Protocol):
 
 
 def check_codec(codec: str, wanted: str) -> str | None:
-    """The delta has the codec that the run's config sets."""
-    return None if codec == wanted else format_reason("wrong codec", f"{codec}, not {wanted}")
+    """The delta has the run's codec. Between q4 and q2 a run may change while it is under way."""
+    is_usable = codec == wanted or {codec, wanted} == {"q4", "q2"}
+    return None if is_usable else format_reason("wrong codec", f"{codec}, not {wanted}")
 
 
 def check_header(delta: DeltaHeader, tensors: Sequence[LayoutTensor]) -> str | None:

@@ -114,7 +114,9 @@ def _needs_rules_3(message: LearnerMessage) -> bool:
     match message:
         case LearnerJoined(moments=moments):
             return bool(moments.position or moments.place)
-        case DeltaOffered() | LearnerLeft():
+        case DeltaOffered():
+            return message.traffic is not None or message.line is not None
+        case LearnerLeft():
             return message.traffic is not None
         case _:
             return isinstance(message, CheckpointWritten)

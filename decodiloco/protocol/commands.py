@@ -18,16 +18,19 @@ from decodiloco.config import RunConfig
 from decodiloco.fragments.schedule import fragment_of_round
 from decodiloco.merge.fragment import Contribution, MergeOrder, MergeSettings
 from decodiloco.protocol import horizon
+from decodiloco.protocol.lines import wanted_change
 from decodiloco.protocol.pace import Pace, pace_of
 from decodiloco.protocol.penalties import is_due_for_quarantine
 from decodiloco.protocol.pending_offers import PendingOffer
 from decodiloco.protocol.quorum import decide_window, wanted_quorum
 from decodiloco.protocol.state import Round, RunState
 from decodiloco.store.keys import delta_key
+from streams.event_parts import ChangedSetting
 
 __all__ = [
     "BeginClosing",
     "ChangeQuorum",
+    "ChangeSettings",
     "CloseRun",
     "CloseWindow",
     "Command",
@@ -120,6 +123,20 @@ class ChangeQuorum:
 
 
 @dataclass(frozen=True, slots=True)
+class ChangeSettings:
+    """Fit the run to its lines, from the next round on."""
+
+    values: tuple[ChangedSetting, ...]
+    reason: str
+    since: int = 0
+    after_seconds: float = 0.0
+
+    @property
+    def key(self) -> str:
+        return "change settings"
+
+
+@dataclass(frozen=True, slots=True)
 class StoreSnapshot:
     """Store a snapshot of the state; the last one was recorded at `last_step`."""
 
@@ -190,6 +207,7 @@ Command = (
     | MergeFragment
     | DeclareLost
     | ChangeQuorum
+    | ChangeSettings
     | StoreSnapshot
     | RaiseHorizon
     | SweepStore
@@ -224,6 +242,8 @@ def _find_commands(state: RunState) -> Iterator[Command]:
     for number in sorted(state.rounds):
         yield from _round_commands(state, number)
     if state.closing is None:
+        if (change := wanted_change(state)) is not None:
+            yield ChangeSettings(*change)
         yield from _pace_commands(state)
     else:
         yield from _closing_commands(state)
@@ -351,7 +371,6 @@ def merge_order(
     offers = sorted((state.offers[position] for position in chosen), key=lambda o: o.learner)
     assert len({offer.learner for offer in offers}) == len(offers), "one contribution a learner"
     before = state.fragments[round_.fragment]
-    config = state.config
     return MergeOrder(
         run=state.run,
         round=round_number,
@@ -365,7 +384,7 @@ def merge_order(
         residual=before.residual,
         report=before.report,
         report_round=before.round if before.report else None,
-        settings=merge_settings(config),
+        settings=merge_settings(state.settings_of(round_number)),
         rules=state.rules,
     )
 

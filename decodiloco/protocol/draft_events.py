@@ -17,6 +17,7 @@ from decodiloco.protocol.batches import EventDraft
 from decodiloco.protocol.commands import (
     BeginClosing,
     ChangeQuorum,
+    ChangeSettings,
     CloseWindow,
     Command,
     DeclareLost,
@@ -39,6 +40,7 @@ from streams.events import (
     RoundOpened,
     RunClosed,
     RunClosing,
+    SettingsChanged,
     SnapshotStored,
     StoreSwept,
     WindowClosed,
@@ -50,7 +52,7 @@ LEFT_OUT_MAX = 24  # with reasons and a thousand contributions they fill an even
 SUPERSEDED_MAX = 512  # in one WindowClosed; the others wait for the next window
 SUBJECTS_MAX = 1000  # senders choose their subjects, so the counts need a limit
 
-TimedCommand = OpenRound | CloseWindow | DeclareLost | ChangeQuorum | BeginClosing
+TimedCommand = OpenRound | CloseWindow | DeclareLost | ChangeQuorum | ChangeSettings | BeginClosing
 
 
 @dataclass(frozen=True, slots=True)
@@ -204,6 +206,10 @@ def _timed_event(
                 quorum=command.quorum,
                 configured=state.config.quorum,
                 reason="quarantine" if command.quorum < state.quorum else "recovered",
+            )
+        case ChangeSettings():
+            return SettingsChanged(
+                speaker=syncer, round=state.next_round, values=command.values, reason=command.reason
             )
         case BeginClosing():
             return RunClosing(speaker=syncer, life=0, said=0, reason=command.reason)

@@ -11,7 +11,7 @@ from collections.abc import Callable, Mapping
 from typing import Any, Literal
 
 from decodiloco.fragments.schedule import fragment_of_round
-from decodiloco.protocol import horizon, offers, quorum, rounds
+from decodiloco.protocol import horizon, lines, offers, quorum, rounds
 from decodiloco.protocol.state import FragmentVersion, Learner, RunState
 from decodiloco.protocol.token_accounts import FragmentAccount
 from decodiloco.store.run.opening import Opening
@@ -41,6 +41,7 @@ from streams.events import (
     RunClosed,
     RunClosing,
     RunOpened,
+    SettingsChanged,
     SnapshotStored,
     StoreSwept,
     SyncerTookOver,
@@ -152,6 +153,7 @@ def _on_learner_joined(state: RunState, event: LearnerJoined) -> RunState:
         anchor_steps=(event.learner_step,) * fragments,
         accounts=before.accounts if before else (FragmentAccount(),) * fragments,
         traffic=before.traffic if before else None,
+        line=before.line if before else None,
     )
     return replace(
         state,
@@ -257,6 +259,7 @@ TRANSITIONS: dict[type[EventBase], Callable[[RunState, Any], RunState]] = {
     LearnerLeft: _on_learner_left,
     LearnerLost: _on_learner_lost,
     QuorumChanged: quorum.on_quorum_changed,
+    SettingsChanged: lines.on_settings_changed,
     RoundOpened: rounds.on_round_opened,
     DeltaOffered: offers.on_delta_offered,
     DeltaRefused: offers.on_delta_refused,

@@ -11,9 +11,11 @@ import math
 from collections.abc import Callable
 from itertools import pairwise
 
+from decodiloco.config.changes import allowed_codecs, staleness_limit
 from decodiloco.fragments.layout import Layout
 from decodiloco.fragments.schedule import fragment_of_round
 from decodiloco.protocol.offers import with_adoptions
+from decodiloco.protocol.pace import pacing_step_seconds
 from decodiloco.protocol.state import Learner, RunState
 from decodiloco.rules_versions import rules_of
 from decodiloco.store.formats.codecs import tensor_bytes
@@ -207,15 +209,21 @@ def _check_staleness(state: RunState, learner: Learner, message: DeltaOffered) -
     if pending is not None and not pending.is_open:
         version += 1
     stale = version - 1 - message.base_version
-    if stale > state.config.merge.staleness_versions_max:
-        return f"too old: {stale} versions behind"
-    return None
+    limit = state.config.merge.staleness_versions_max
+    if stale > limit and rules_of(state.rules).fits_the_lines:
+        fetches = [each.fetch_seconds for each in (*message.adopted, *message.held)]
+        seconds = message.upload_seconds + max([learner.fetch_seconds or 0.0, *fetches])
+        # The first H: these versions may precede its rise.
+        cycle_seconds = state.config.inner_steps * pacing_step_seconds(state)
+        limit = staleness_limit(state.config, seconds, cycle_seconds)
+    return f"too old: {stale} versions behind" if stale > limit else None
 
 
 def _check_manifest(state: RunState, learner: Learner, message: DeltaOffered) -> str | None:
-    codec = state.config.codecs.delta
-    if message.manifest.codec != codec:
-        return f"codec {message.manifest.codec}; this run uses {codec}"
+    """A delta that was under way when the codec changed has the former one."""
+    codec = message.manifest.codec
+    if codec not in allowed_codecs(state.config, state.config.codecs.delta):
+        return f"codec {codec}; this run uses {state.settings.codecs.delta}"
     least = payload_bytes(state.layout, message.fragment, codec)
     if not least < message.manifest.bytes <= least + HEADER_BYTES_MAX:
         return f"size {message.manifest.bytes}: the fragment takes {least} bytes and a header"

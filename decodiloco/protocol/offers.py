@@ -48,6 +48,8 @@ def on_delta_offered(state: RunState, event: DeltaOffered) -> RunState:
         anchor_steps=anchor_steps,
         accounts=_updated_accounts(before, event, adoptions, state.position, carry),
         traffic=event.traffic or before.traffic,
+        line=event.line or before.line,
+        is_absent=False,
     )
     older = _older_offers(state, event)
     state = replace(

@@ -6,9 +6,14 @@ All durations are in seconds and come from events.
 from __future__ import annotations
 
 import math
+from collections.abc import Sequence
 from dataclasses import dataclass
 
-from decodiloco.protocol.state import RunState
+from decodiloco.protocol.state import Learner, RunState
+from decodiloco.rules_versions import rules_of
+
+AWAITED_CYCLE_SHARE = 0.5  # of H steps; no window waits for a longer upload
+UPLOAD_MARGIN = 1.5  # costs nothing while all answer, since the window then closes at once
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,15 +56,11 @@ def pace_of(state: RunState) -> Pace:
 
     slack = overlap * pace - (quorum + merge + fetch)                  (Eq. 3)
     grace = min(gamma * slack, one step), at least 0
-    window = max(quorum + grace, step + 1.1 * upload): enough for a healthy learner to offer
+    window = max(quorum + grace, answer): enough for a healthy learner to offer
     """
-    config = state.config
+    config = state.settings
     live = state.live_learners
-    step = _quantile_of_known(
-        [learner.step_seconds for learner in live],
-        config.window.pace_quantile,
-        config.window.step_seconds,
-    )
+    step = _pacing_step_seconds(state, live)
     upload = _quantile_of_known(
         [learner.upload_seconds for learner in live], 0.5, config.window.upload_seconds
     )
@@ -69,7 +70,11 @@ def pace_of(state: RunState) -> Pace:
     quorum = step + upload if quorum is None else quorum
     merge = state.timings.merge_seconds or 0.0
     pace = config.inner_steps / config.fragments * step
-    overlap = _rounds_in_flight_max(state, quorum + merge + fetch + step, pace)
+    answer, busy = step + 1.1 * upload, quorum + merge + fetch + step
+    if rules_of(state.rules).fits_the_lines:
+        answer = _answer_seconds(state, live, step)
+        busy = max(busy, answer + merge)
+    overlap = _rounds_in_flight_max(state, busy, pace)
     slack = overlap * pace - (quorum + merge + fetch)
     grace = max(0.0, min(config.window.gamma * slack, step))
     return Pace(
@@ -81,8 +86,62 @@ def pace_of(state: RunState) -> Pace:
         merge_seconds=merge,
         overlap=overlap,
         grace_seconds=grace,
-        window_seconds=max(quorum + grace, step + 1.1 * upload),
+        window_seconds=max(quorum + grace, answer),
     )
+
+
+def pacing_step_seconds(state: RunState) -> float:
+    """The step time that H counts in."""
+    return _pacing_step_seconds(state, state.live_learners)
+
+
+def awaited_learners(state: RunState) -> tuple[Learner, ...]:
+    """The learners that a window waits for; the closing pass waits for all that are live.
+
+    The others are merged whenever their offers come.
+    """
+    live = state.live_learners
+    if state.closing is not None or not rules_of(state.rules).fits_the_lines:
+        return live
+    return _awaited(state, live, _pacing_step_seconds(state, live))
+
+
+def _pacing_step_seconds(state: RunState, live: Sequence[Learner]) -> float:
+    window, steps = state.config.window, [learner.step_seconds for learner in live]
+    if not rules_of(state.rules).fits_the_lines:
+        return _quantile_of_known(steps, window.pace_quantile, window.step_seconds)
+    # Without interpolation: of two learners, the slower one must not set the pace.
+    known = sorted(seconds for seconds in steps if seconds)
+    return known[int(window.pace_quantile * (len(known) - 1))] if known else window.step_seconds
+
+
+def _awaited(state: RunState, live: Sequence[Learner], step: float) -> tuple[Learner, ...]:
+    config = state.settings
+    share = AWAITED_CYCLE_SHARE
+    if config.window.overlap != "auto":  # a longer window would hold up the next round
+        share = min(share, config.window.overlap / config.fragments)
+    # Where all lines are slow, the quorum takes that long anyway.
+    fastest = min((each.upload_seconds for each in live if each.upload_seconds), default=0.0)
+    limit = max(share * config.inner_steps * step, UPLOAD_MARGIN * fastest)
+    return tuple(
+        each for each in live if not each.is_absent and (each.upload_seconds or 0) <= limit
+    )
+
+
+def _answer_seconds(state: RunState, live: Sequence[Learner], step: float) -> float:
+    """How long the slowest awaited learner takes to answer a round."""
+    first = state.config.window.upload_seconds
+    if state.closing is None:
+        uploads = [each.upload_seconds or first for each in _awaited(state, live, step)]
+        return step + UPLOAD_MARGIN * max(uploads, default=0.0)
+    # All rounds open at once. A learner may have to adopt a fragment before it can offer it.
+    needed = [
+        2 * (each.step_seconds or step)
+        + UPLOAD_MARGIN * len(state.fragments) * (each.upload_seconds or first)
+        + 2 * (each.fetch_seconds or 0.0)
+        for each in live
+    ]
+    return min(max(needed, default=0.0), state.config.times.closing_seconds_max)
 
 
 def _rounds_in_flight_max(state: RunState, needed_seconds: float, pace_seconds: float) -> int:

@@ -4,11 +4,14 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+from decodiloco.protocol.pace import awaited_learners
 from decodiloco.protocol.rounds import offers_for_round
 from decodiloco.protocol.state import Learner, Round, RunState
 from decodiloco.rules_versions import rules_of
 from streams.events import QuorumChanged
 from streams.fast_dataclass import replace
+
+AWAITED_ANSWERED = "all awaited answered"
 
 
 @dataclass(frozen=True, slots=True)
@@ -38,6 +41,8 @@ def decide_window(state: RunState, round_: Round) -> WindowDecision:
     # The grace window is for learners that have not answered; here there are none.
     if not missed:
         return WindowDecision("close", "all answered", quorum_at, missed)
+    if all(learner.id in answered for learner in awaited_learners(state)):
+        return WindowDecision("close", AWAITED_ANSWERED, quorum_at, missed)
     return WindowDecision("later", "grace ended", quorum_at, missed)
 
 

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
 
-from decodiloco.protocol import offers, penalties
-from decodiloco.protocol.pace import moving_average
+from decodiloco.protocol import lines, offers, penalties
+from decodiloco.protocol.pace import awaited_learners, moving_average
 from decodiloco.protocol.pending_offers import PendingOffer
 from decodiloco.protocol.state import FragmentVersion, Round, RunState
 from decodiloco.protocol.token_accounts import TokenFate
+from decodiloco.rules_versions import rules_of
 from streams.event_parts import LeftOut
 from streams.events import FragmentMerged, MergeAbandoned, RoundOpened, WindowClosed
 from streams.fast_dataclass import replace
@@ -27,7 +28,7 @@ def on_round_opened(state: RunState, event: RoundOpened) -> RunState:
         grace_seconds_max=event.grace_seconds_max,
     )
     return replace(
-        state,
+        lines.review_lines(state, event.round),
         rounds={**state.rounds, event.round: round_},
         next_round=event.round + 1,
         last_opened=state.position,
@@ -45,7 +46,7 @@ def on_window_closed(state: RunState, event: WindowClosed) -> RunState:
     )
     reported = frozenset(event.superseded)
     return replace(
-        state,
+        _mark_absent(state, round_),
         rounds={
             **state.rounds,
             event.round: replace(
@@ -62,6 +63,19 @@ def on_window_closed(state: RunState, event: WindowClosed) -> RunState:
             quorum_seconds=moving_average(state.timings.quorum_seconds, event.quorum_seconds),
         ),
     )
+
+
+def _mark_absent(state: RunState, round_: Round) -> RunState:
+    """Learners that a window awaited in vain are probably paused: later windows do not wait."""
+    if not rules_of(state.rules).fits_the_lines:
+        return state
+    answered = {offer.learner for offer in offers_for_round(state, round_)}
+    absent = {
+        learner.id: replace(learner, is_absent=True)
+        for learner in awaited_learners(state)
+        if learner.id not in answered
+    }
+    return replace(state, learners={**state.learners, **absent}) if absent else state
 
 
 def on_fragment_merged(state: RunState, event: FragmentMerged) -> RunState:

@@ -33,6 +33,10 @@ _OPTIONAL_FIELDS = {
     "marks_max": 0,
     "traffic": None,
     "residual": None,
+    "line": None,
+    "is_absent": False,
+    "changes": (),
+    "reviews": (),
 }
 _NO_DEFAULT = object()
 _MAPPING_FIELDS = ("rounds", "offers", "learners", "speakers", "inboxes")
@@ -44,11 +48,10 @@ def state_digest(state: RunState) -> bytes:
     """The state digest: blake3 of canonical msgpack of integers, strings and bytes only.
 
     It covers run, next position, fence, step, versions, digests of parameters, momentum and
-    residual, open rounds with their offers,
-    inbox cursors, and for each learner the incarnation, message number,
-    penalty points, last merged steps and token fates. FragmentMerged carries the digest of the
-    state before it. Caching the encoded rows of unchanged accounts costs more than it saves (205
-    instead of 127 µs per merge).
+    residual, open rounds with their offers, inbox cursors, changed settings, and for each learner
+    the incarnation, message number, penalty points, last merged steps and token fates.
+    FragmentMerged carries the digest of the state before it. Caching the encoded rows of unchanged
+    accounts costs more than it saves (205 instead of 127 µs per merge).
     """
     plain: tuple[Any, ...] = (
         state.rules,
@@ -72,6 +75,7 @@ def state_digest(state: RunState) -> bytes:
         )
     # Only runs with patches have any.
     plain += tuple(each.residual.digest for each in state.fragments if each.residual is not None)
+    plain += tuple((change.round, change.values) for change in state.changes)
     return blake3(pack_plain(plain)).digest()
 
 

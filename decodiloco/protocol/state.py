@@ -16,12 +16,13 @@ from operator import attrgetter
 from typing import Literal, cast
 
 from decodiloco.config import RunConfig
+from decodiloco.config.changes import SettingsChange, settings_at
 from decodiloco.fragments.layout import Layout
 from decodiloco.protocol.pending_offers import PendingOffer, PendingOffers
 from decodiloco.protocol.token_accounts import FragmentAccount
 from decodiloco.rules_versions import RULE_SETS
 from decodiloco.store.run.opening import Opening
-from streams.event_parts import Traffic
+from streams.event_parts import LineRates, Traffic
 from streams.events import RunClosed
 from streams.manifest import Manifest
 
@@ -62,6 +63,9 @@ class Learner:
     marked_step: int = 0  # where the last penalized stretch of work ended
     marks_max: int = 0  # the points that this stretch may lead to; 0 before the first stretch
     traffic: Traffic | None = None  # as last reported, for display only
+    line: LineRates | None = None  # as last reported; see `decodiloco.protocol.lines`
+    # A window has waited for it in vain, and it has offered nothing since. No other window waits.
+    is_absent: bool = False
 
     def token_fates(self, fragment: int) -> dict[str, int]:
         """Tokens of one fragment by fate, including `open`; they add up to all trained tokens."""
@@ -154,6 +158,19 @@ class Timings:
 
 
 @dataclass(frozen=True)
+class LineReview:
+    """The slowest lines that the run fits itself to: whose, and their bytes per step.
+
+    A direction that nobody has measured has no learner.
+    """
+
+    up_learner: str
+    up_bytes: float
+    down_learner: str
+    down_bytes: float
+
+
+@dataclass(frozen=True)
 class RunState:
     """A run up to `position`."""
 
@@ -192,11 +209,22 @@ class RunState:
     closing_rounds: tuple[int, ...] = ()  # the last pass: one round for each fragment
     closed: RunClosed | None = None
     lowered_quorum: int = 0  # 0 while the configured quorum applies, and then not in snapshots
+    changes: tuple[SettingsChange, ...] = ()  # those that unmerged and later rounds need
+    reviews: tuple[LineReview, ...] = ()  # the last few since the last change, oldest first
 
     @property
     def config(self) -> RunConfig:
-        """The run's settings."""
+        """The settings that the run was opened with."""
         return self.opening.run
+
+    @property
+    def settings(self) -> RunConfig:
+        """The settings in force: those of the next round."""
+        return self.settings_of(self.next_round)
+
+    def settings_of(self, round_number: int) -> RunConfig:
+        """The settings of an unmerged or later round."""
+        return settings_at(self.opening.run, self.changes, round_number)
 
     @property
     def quorum(self) -> int:

@@ -18,6 +18,7 @@ from blake3 import blake3
 from decodiloco.config import RunConfig
 from decodiloco.config.availability import Availability
 from decodiloco.errors import ConfigInvalid
+from decodiloco.learner.machine.state import LearnerState
 from decodiloco.merge.order import StoredMerge
 from decodiloco.merge.patch import RESIDUAL_CODEC
 from decodiloco.protocol.offer_gates import payload_bytes
@@ -34,6 +35,16 @@ HEADER_BYTES = 512  # approximate; only the size checks use it
 
 
 @dataclass(frozen=True, slots=True)
+class SyntheticLine:
+    """The line of a base learner, by number, from `begins_seconds` on: bytes per second."""
+
+    learner: int
+    up: float
+    down: float
+    begins_seconds: float = 0.0
+
+
+@dataclass(frozen=True, slots=True)
 class SyntheticCluster:
     """Base learners, which may fail, and extra learners, which are preempted but never fail.
 
@@ -45,6 +56,8 @@ class SyntheticCluster:
     `failures`: the failure model for M learners, if any. Step and network times of the run do not
     come from it.
     `availability`: the number of extra learners over time, if any.
+    `lines`: in the order of time. On a line, transfers queue, and their time comes on top of
+    `upload_seconds` and `fetch_seconds`. Without one, a transfer's size makes no difference.
     """
 
     step_seconds: tuple[float, ...]
@@ -56,6 +69,7 @@ class SyntheticCluster:
     answers_while_paused: bool = False
     failures: Scenario | None = None
     availability: Availability | None = None
+    lines: tuple[SyntheticLine, ...] = ()
 
     def __post_init__(self) -> None:
         assert len(self.step_seconds) >= 1 and min(self.step_seconds) > 0.0
@@ -181,9 +195,9 @@ class PlaceholderManifests:
         """Changing a label changes the bytes of every synthetic tape."""
         return blake3(f"synthetic {self._run.name} {self._seed} {label}".encode()).digest()
 
-    def delta(self, learner: str, incarnation: int, fragment: int, learner_step: int) -> Manifest:
+    def delta(self, state: LearnerState, fragment: int, learner_step: int) -> Manifest:
         """A delta's manifest, with a realistic size."""
-        codec = self._run.codecs.delta
+        learner, incarnation, codec = state.learner, state.incarnation, state.settings.codecs.delta
         payload = payload_bytes(self._opening.layout, fragment, codec)
         label = f"delta {learner} life {incarnation} f{fragment} step {learner_step}"
         return Manifest(bytes=payload + HEADER_BYTES, digest=self.digest(label), codec=codec)
@@ -196,7 +210,7 @@ class PlaceholderManifests:
             bytes=2 * 4 * elements + HEADER_BYTES, digest=self.digest(label), codec="raw"
         )
 
-    def merged(self, round_: Round) -> StoredMerge:
+    def merged(self, round_: Round, codec: str) -> StoredMerge:
         """The merge of all offers of a round, with a patch and its residual if the run has them."""
 
         def manifest(kind: str, codec: str) -> Manifest:
@@ -205,7 +219,6 @@ class PlaceholderManifests:
             label = f"{kind} f{fragment} version {round_.version} round {round_.number}"
             return Manifest(bytes=size + HEADER_BYTES, digest=self.digest(label), codec=codec)
 
-        codec = self._run.codecs.fragment
         return StoredMerge(
             round_.offers,
             (),

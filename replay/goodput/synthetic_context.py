@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import heapq
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 
 from decodiloco.store.run.opening import Opening
-from replay.goodput.synthetic_cluster import PlaceholderManifests, SyntheticCluster
+from replay.goodput.synthetic_cluster import PlaceholderManifests, SyntheticCluster, SyntheticLine
 from replay.goodput.synthetic_schedule import StepSchedule
 
 CALLBACKS_MAX = 5_000_000  # more than this indicates a livelock
@@ -31,6 +31,23 @@ class LearnerPlan:
     step_seconds: float
     schedule: StepSchedule
     draws: Iterator[float]
+    lines: tuple[SyntheticLine, ...] = ()
+
+
+class LineQueue:
+    """One direction of a learner's line. `rates` has the time and the rate of each change."""
+
+    def __init__(self, rates: Sequence[tuple[float, float]]) -> None:
+        self._rates = rates
+        self._free_at = 0.0
+
+    def transfer(self, now: float, size_bytes: int) -> tuple[float, float]:
+        """The seconds until the transfer ends, and those of them in which it has the line."""
+        begins = max(now, self._free_at)
+        rates = [rate for since, rate in self._rates if since <= begins]
+        line_seconds = size_bytes / rates[-1] if rates else 0.0
+        self._free_at = begins + line_seconds
+        return self._free_at - now, line_seconds
 
 
 # A discrete-event scheduler. Callbacks for the same time run in the order they were added.

@@ -45,7 +45,8 @@ from decodiloco.learner.machine.state import (
     StoreCheckpoint,
     UploadCheckpoint,
 )
-from replay.goodput.synthetic_context import LearnerPlan, SyntheticContext
+from decodiloco.store.formats.codecs import LOSSLESS
+from replay.goodput.synthetic_context import LearnerPlan, LineQueue, SyntheticContext
 from replay.goodput.synthetic_schedule import Lifetime
 from replay.goodput.synthetic_syncer import SyntheticSyncer
 from replay.tape.synthetic_marker import NAME
@@ -74,6 +75,8 @@ class SyntheticLearner:
         self._round_seen_at = self._stepped_at = self._scheduler.now
         self._resume_check_at = -math.inf
         self._on_disk: list[int] = []  # the version of each fragment, from which patches start
+        self._up = LineQueue([(line.begins_seconds, line.up) for line in plan.lines])
+        self._down = LineQueue([(line.begins_seconds, line.down) for line in plan.lines])
 
     def begin(self) -> None:
         """Fetches the newest version of every fragment in parallel, then joins."""
@@ -218,26 +221,27 @@ class SyntheticLearner:
         return True
 
     def _offer(self, command: OfferDelta) -> None:
-        self._apply_local(OfferStarted(command.round, command.copy))
-        manifest = self._context.manifests.delta(
-            self.state.learner,
-            self.state.incarnation,
-            command.copy.fragment,
-            command.copy.learner_step,
-        )
-        seconds = self._jittered(self._context.cluster.upload_seconds)
-        self._apply_later(seconds, OfferStored(command.round, command.copy, manifest, seconds))
+        number, copy = command.round, command.copy
+        self._apply_local(OfferStarted(number, copy))
+        manifest = self._context.manifests.delta(self.state, copy.fragment, copy.learner_step)
+        seconds, line_seconds = self._up.transfer(self._scheduler.now, manifest.bytes)
+        seconds += self._jittered(self._context.cluster.upload_seconds)
+        self._apply_later(seconds, OfferStored(number, copy, manifest, seconds, line_seconds))
 
     def _fetch(self, command: FetchVersion) -> None:
         self._apply_local(FetchStarted(command.fragment, command.version))
         behind = command.version - self._on_disk[command.fragment]
         self._on_disk[command.fragment] = command.version
-        if 0 < behind <= len(command.patches):
-            patch_bytes = sum(patch.manifest.bytes for patch in command.patches[-behind:])
-            self._apply_local(Downloaded(patch_bytes=patch_bytes))
-        else:
-            self._apply_local(Downloaded(version_bytes=command.manifest.bytes))
-        seconds = self._jittered(self._context.cluster.fetch_seconds)
+        patch_bytes, version_bytes = 0, command.manifest.bytes
+        kept = len(command.patches)
+        if behind <= kept and self._context.config.codecs.fragment != LOSSLESS:
+            patch_bytes = sum(patch.manifest.bytes for patch in command.patches[kept - behind :])
+            version_bytes = 0
+        seconds, line_seconds = self._down.transfer(
+            self._scheduler.now, patch_bytes + version_bytes
+        )
+        self._apply_local(Downloaded(patch_bytes, version_bytes, 0, line_seconds))
+        seconds += self._jittered(self._context.cluster.fetch_seconds)
         self._apply_later(seconds, FetchCompleted(command.fragment, command.version, seconds))
 
     def _apply_later(self, seconds: float, event: LocalEvent) -> None:

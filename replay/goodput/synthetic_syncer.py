@@ -9,6 +9,7 @@ from decodiloco.protocol.admission import InvalidMessage
 from decodiloco.protocol.batches import EventDraft, TapeWriter, compose_batch
 from decodiloco.protocol.commands import (
     BeginClosing,
+    ChangeSettings,
     CloseRun,
     CloseWindow,
     DeclareLost,
@@ -18,6 +19,7 @@ from decodiloco.protocol.commands import (
 )
 from decodiloco.protocol.draft_events import (
     MeasuredWaits,
+    TimedCommand,
     from_close,
     from_invalid_messages,
     from_merge,
@@ -98,7 +100,7 @@ class SyntheticSyncer:
             match command:
                 case MergeFragment():
                     self._merge(command)
-                case OpenRound() | CloseWindow() | BeginClosing():
+                case OpenRound() | CloseWindow() | ChangeSettings() | BeginClosing():
                     if self._is_due(command.since, command.after_seconds):
                         self.write(from_timed_command(command, self._waited(command), NAME))
                         return
@@ -124,7 +126,7 @@ class SyntheticSyncer:
         self._alarms.discard(time)
         self._run_commands()
 
-    def _waited(self, command: OpenRound | CloseWindow | BeginClosing) -> MeasuredWaits:
+    def _waited(self, command: TimedCommand) -> MeasuredWaits:
         if not isinstance(command, CloseWindow):
             return MeasuredWaits()
         since = self._folded_at[command.since]
@@ -140,7 +142,8 @@ class SyntheticSyncer:
         self._context.scheduler.call_later(seconds, lambda: self._finish_merge(command))
 
     def _finish_merge(self, command: MergeFragment) -> None:
-        merged = self._context.manifests.merged(self.state.rounds[command.round])
+        codec = self.state.settings_of(command.round).codecs.fragment
+        merged = self._context.manifests.merged(self.state.rounds[command.round], codec)
         self.write(from_merge(command, merged, self._context.cluster.merge_seconds))
 
     def _refuse(self, message: InboxMessage, verdict: InvalidMessage) -> None:

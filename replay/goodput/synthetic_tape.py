@@ -217,7 +217,8 @@ def _learner_plans(
     for number, step_seconds in enumerate(cluster.step_seconds):
         schedule = _schedule(cluster, seed, number, until_seconds)
         stream = draws.uniforms(seed, draws.TAPE, number)
-        yield LearnerPlan(f"l{number:02}", next(region), step_seconds, schedule, stream)
+        lines = tuple(line for line in cluster.lines if line.learner == number)
+        yield LearnerPlan(f"l{number:02}", next(region), step_seconds, schedule, stream, lines)
     if cluster.availability is not None:
         step_seconds = cluster.median_step_seconds
         for number, schedule in enumerate(from_availability(cluster.availability, until_seconds)):

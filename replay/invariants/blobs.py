@@ -142,7 +142,7 @@ class MergeMatchesDeltas(Invariant):
 
         Requires that the version is the last one plus the patch, to the bit.
         """
-        run, codec = ledger.opening.run.name, ledger.opening.run.codecs.fragment
+        run, codec = ledger.opening.run.name, ledger.rounds[event.round].patch_codec
         fault = f"a run with fragments in {codec} has the patch {event.patch}"
         self.require((event.patch.codec if event.patch else "fp32") == codec, fault, position)
         if event.patch is None:

@@ -62,6 +62,7 @@ _EVENT_INVARIANTS: tuple[type[Invariant], ...] = (
     rounds.VersionsIncreaseByOne,
     rounds.WindowHoldsWaitingOffers,
     rounds.QuorumReached,
+    rounds.SettingsWithinLimits,
     rounds.OffersJudgedOnce,
     rounds.StepsMergedOnce,
     rounds.VersionsNeverDecrease,

@@ -5,6 +5,7 @@ Written independently of the syncer's fold, so that a bug there cannot hide itse
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 
@@ -26,6 +27,7 @@ from streams.events import (
     RunClosed,
     RunClosing,
     RunOpened,
+    SettingsChanged,
     SyncerTookOver,
     WindowClosed,
 )
@@ -60,6 +62,7 @@ class LearnerRecord:
     penalized_step: int | None = None
     points_before_stretch: int = 0
     has_contributed: bool = False
+    has_missed_window: bool = False  # since its last offer
 
     def adopt(self, adoptions: Iterable[Adoption]) -> None:
         """Records adopted versions."""
@@ -88,6 +91,7 @@ class UnmergedRound:
     grace_seconds: float
     window: tuple[int, ...] | None = None
     quorum: int = 0
+    patch_codec: str = ""
 
 
 @dataclass(slots=True)
@@ -113,6 +117,9 @@ class Ledger:
     unreported_superseded: dict[int, int] = field(default_factory=dict)
     learners: dict[str, LearnerRecord] = field(default_factory=dict)
     residuals: dict[int, Manifest | None] = field(default_factory=dict)  # by fragment
+    changed: dict[str, str] = field(default_factory=dict)  # settings, by key
+    uploads_seconds: dict[str, float] = field(default_factory=dict)  # the longest of each learner
+    pace_seconds_min: float = math.inf
     closing_at: int = 0
     closed: RunClosed | None = None
 
@@ -155,6 +162,12 @@ class Ledger:
         ]
         return sorted(positions, key=lambda position: self.offers[position].learner)
 
+    def without_answer(self, event: WindowClosed) -> list[str]:
+        """The live learners without an offer for this window's round, sorted."""
+        offers = [self.offers[each] for each in event.offers]
+        answered = {offer.learner for offer in offers if offer.round == event.round}
+        return [name for name in self.live_learners() if name not in answered]
+
     def apply(self, envelope: Envelope) -> None:
         """Records one event."""
         self.position, self.digest = envelope.position, envelope.digest
@@ -164,6 +177,8 @@ class Ledger:
                 self.rules = event.rules
             case QuorumChanged():
                 self.quorum = event.quorum
+            case SettingsChanged():
+                self.changed |= {each.key: each.value for each in event.values}
             case SyncerTookOver():
                 self.fence, self.writer = event.fence, envelope.writer
             case LearnerJoined():
@@ -250,6 +265,9 @@ class Ledger:
         learner.advance(event.learner_step, event.tokens_trained)
         learner.update_cursor(event.cursor, event.learner_step)
         learner.message_number, learner.is_live = event.said, True
+        learner.has_missed_window = False
+        longest = self.uploads_seconds.get(event.learner, 0.0)
+        self.uploads_seconds[event.learner] = max(longest, event.upload_seconds)
         for position in self.waiting_offers(event.fragment):
             if self.offers[position].learner == event.learner:
                 self.unreported_superseded[position] = event.fragment
@@ -262,10 +280,19 @@ class Ledger:
         match event:
             case RoundOpened():
                 self.rounds_opened = event.round
+                self.pace_seconds_min = min(self.pace_seconds_min, event.pace_seconds)
                 self.rounds[event.round] = UnmergedRound(
-                    event.fragment, event.version, self.position, event.grace_seconds_max
+                    event.fragment,
+                    event.version,
+                    self.position,
+                    event.grace_seconds_max,
+                    patch_codec=self.changed.get(
+                        "codecs.fragment", self.opening.run.codecs.fragment
+                    ),
                 )
             case WindowClosed():
+                for name in self.without_answer(event):
+                    self.learners[name].has_missed_window = True
                 self.rounds[event.round].window = event.offers
                 self.rounds[event.round].quorum = self.quorum
                 for position in event.superseded:

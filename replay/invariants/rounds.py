@@ -15,6 +15,7 @@ from streams.events import (
     MergeAbandoned,
     QuorumChanged,
     RoundOpened,
+    SettingsChanged,
     WindowClosed,
 )
 
@@ -100,9 +101,11 @@ class QuorumReached(Invariant):
             return
         fault = window_fault(event, ledger.offers, ledger.quorum)
         self.require(not fault, fault, position)
-        offers = [ledger.offers[each] for each in event.offers]
-        answered = {offer.learner for offer in offers if offer.round == event.round}
-        missing = [name for name in ledger.live_learners() if name not in answered]
+        missing = ledger.without_answer(event)
+        if event.reason == "all awaited answered" and ledger.rules >= 3 and not ledger.closing_at:
+            healthy = [name for name in missing if not _may_be_passed_over(ledger, name)]
+            self.require(not healthy, f"round {event.round} did not wait for {healthy}", position)
+            return
         if event.reason == "all answered":
             self.require(not missing, f"{missing} did not answer round {event.round}", position)
             return
@@ -113,6 +116,35 @@ class QuorumReached(Invariant):
         )
         has_waited = event.waited_seconds >= grace_seconds - CLOCK_ERROR_SECONDS
         self.require(has_waited, fault, position)
+
+
+def _may_be_passed_over(ledger: Ledger, name: str) -> bool:
+    """Whether a learner has missed a window and been silent since, or has had slow uploads."""
+    run, seconds = ledger.opening.run, ledger.uploads_seconds.get(name, 0.0)
+    is_slow = seconds > ledger.pace_seconds_min * min(1.0, run.fragments / 2) / 2
+    return ledger.learners[name].has_missed_window or is_slow
+
+
+class SettingsWithinLimits(Invariant):
+    """Only H and the codecs change, within `[run.adapt]`, and only for rounds that are not open."""
+
+    name = "settings within limits"
+
+    def check(self, ledger: Ledger, envelope: Envelope) -> None:
+        event, position = envelope.event, envelope.position
+        if not isinstance(event, SettingsChanged):
+            return
+        run, expected = ledger.opening.run, ledger.rounds_opened + 1
+        fault = f"settings change from round {event.round} on; expected {expected}"
+        self.require(event.round == expected and ledger.rules >= 3, fault, position)
+        for each in event.values:
+            if each.key == "inner_steps" and each.value.isdecimal():
+                is_allowed = run.inner_steps <= int(each.value) <= (run.adapt.inner_steps_max or 0)
+            else:
+                first = {"codecs.delta": run.codecs.delta, "codecs.fragment": run.codecs.fragment}
+                is_free = bool(run.adapt.codecs) and first.get(each.key) == "q4"
+                is_allowed = is_free and each.value in ("q4", "q2")
+            self.require(is_allowed, f"{each.key} may not become {each.value}", position)
 
 
 class OffersJudgedOnce(Invariant):
@@ -169,6 +201,8 @@ class BaseVersionWasAdopted(Invariant):
         if not isinstance(event, FragmentMerged):
             return
         limit = ledger.opening.run.merge.staleness_versions_max
+        if ledger.rules >= 3:
+            limit = max(limit, ledger.opening.run.adapt.staleness_versions_max or 0)
         for each in event.contributions:
             stale = event.version - 1 - ledger.offers[each].base_version
             fault = f"merges offer {each}, {stale} versions behind; the limit is {limit}"

@@ -11,6 +11,7 @@ from collections.abc import Iterator, Mapping, Sequence
 import numpy as np
 import numpy.typing as npt
 
+from decodiloco.config.changes import Changes, settings_at
 from decodiloco.exact import Floats
 from decodiloco.learner.tensors.host_copies import Arrays
 from decodiloco.merge.fragment import (
@@ -47,7 +48,7 @@ class RetrainedModel:
         self._remaining_uses = dict(uses)
         self._versions = [0] * opening.layout.fragments
         self._merged: dict[int, tuple[int, VersionManifests]] = {}  # newest round and its blobs
-        self._settings = merge_settings(opening.run)
+        self.changes: Changes = ()
         self._arrays: dict[Version, Arrays] = {}
         for fragment in range(opening.layout.fragments):
             self._read(fragment)
@@ -93,7 +94,7 @@ class RetrainedModel:
             residual=last.residual if last else None,
             report=last.report if last else None,
             report_round=last_round,
-            settings=self._settings,
+            settings=merge_settings(settings_at(self._opening.run, self.changes, event.round)),
             settled=True,
             rules=self._rules,
         )

@@ -193,7 +193,7 @@ class RetrainedLearner:
         residuals = (
             tuple(map(context.take_residual, offer.residuals)) if codecs.feeds_back else None
         )
-        encoded, residual = encode_delta(copy, codecs.delta, residuals)
+        encoded, residual = encode_delta(copy, offer.manifest.codec, residuals)
         if residual is not None and context.history.residual_uses[position]:
             context.residuals[position] = residual
         return encoded

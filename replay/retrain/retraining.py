@@ -13,6 +13,7 @@ from dataclasses import dataclass
 import torch
 
 from decodiloco.config import RunConfig
+from decodiloco.config.changes import with_change
 from decodiloco.errors import BlobCorrupt
 from decodiloco.learner.checkpoint.format import RawArrays
 from decodiloco.learner.joining import fingerprint
@@ -59,6 +60,7 @@ from streams.events import (
     LearnerJoined,
     RoundOpened,
     RunClosed,
+    SettingsChanged,
 )
 from streams.manifest import Manifest
 
@@ -223,6 +225,8 @@ class _Retraining:
                     self._drop_if_finished(position, event.incarnation)
             case RoundOpened():
                 self._tokens = event.tokens
+            case SettingsChanged():
+                self._model.changes = with_change(self._model.changes, event, oldest_round=0)
             case FragmentMerged():
                 self._merge(position, event)
             case RunClosed():

@@ -12,6 +12,7 @@ from decodiloco.protocol.admission import Admitted, admit
 from decodiloco.protocol.commands import (
     BeginClosing,
     ChangeQuorum,
+    ChangeSettings,
     CloseWindow,
     DeclareLost,
     OpenRound,
@@ -37,19 +38,27 @@ from streams.events import (
     RetentionAsked,
     RoundOpened,
     RunClosing,
+    SettingsChanged,
     WindowClosed,
     sender_of,
 )
 from streams.inbox import InboxMessage
 
-TimedEvent = RoundOpened | WindowClosed | LearnerLost | QuorumChanged | RunClosing
+TimedEvent = RoundOpened | WindowClosed | LearnerLost | QuorumChanged | SettingsChanged | RunClosing
 
 
 def check_decision(before: RunState, envelope: Envelope) -> None:
     """Raises Differs when the syncer would not have written this event in this state."""
     event = envelope.event
     match event:
-        case RoundOpened() | WindowClosed() | LearnerLost() | QuorumChanged() | RunClosing(said=0):
+        case (
+            RoundOpened()
+            | WindowClosed()
+            | LearnerLost()
+            | QuorumChanged()
+            | SettingsChanged()
+            | RunClosing(said=0)
+        ):
             _check_pending(before, event, envelope)
         case (
             LearnerJoined()
@@ -101,6 +110,7 @@ def _is_command_for(command: object, event: TimedEvent) -> TypeGuard[TimedComman
             (RoundOpened(), OpenRound())
             | (RunClosing(), BeginClosing())
             | (QuorumChanged(), ChangeQuorum())
+            | (SettingsChanged(), ChangeSettings())
         ):
             return True
         case WindowClosed(), CloseWindow():

@@ -8,8 +8,9 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 
+from decodiloco.config.changes import staleness_limit
 from decodiloco.fragments.schedule import fragment_of_round
-from decodiloco.learner.machine import checkpoints, residuals
+from decodiloco.learner.machine import checkpoints, residuals, turns
 from decodiloco.learner.machine.state import (
     AdoptVersions,
     BackgroundCommand,
@@ -23,6 +24,7 @@ from decodiloco.learner.machine.state import (
     OfferDelta,
     StoreCheckpoint,
 )
+from decodiloco.rules_versions import rules_of
 from streams.events import DeltaOffered
 from streams.fast_dataclass import replace
 
@@ -48,16 +50,17 @@ def background_commands(state: LearnerState) -> tuple[BackgroundCommand, ...]:
 
 
 def fragments_to_copy(state: LearnerState, ahead: Iterable[int] = ()) -> tuple[int, ...]:
-    """Fragments with unmerged work whose round awaits an offer or opens soon."""
+    """Fragments with unmerged work whose offer is due or whose round opens soon."""
     soon = {fragment_of_round(number, len(state.fragments)) for number in ahead}
-    return tuple(
+    due = ((index, state.fragments[index]) for index, _ in turns.due_offers(state, soon))
+    ready = [
         index
-        for index, fragment in enumerate(state.fragments)
-        if (index in soon or _wants_answer(fragment))
-        and state.learner_step >= fragment.offered_step + fragment.wait_steps
+        for index, fragment in due
+        if state.learner_step >= fragment.offered_step + fragment.wait_steps
         and state.tokens_trained > fragment.anchor.tokens_trained
         and _is_free(fragment, fragment.anchor.version, fragment.anchor.learner_step)
-    )
+    ]
+    return tuple(sorted(ready[: turns.uploads_within_step(state)]))
 
 
 def is_mergeable(state: LearnerState, copy: FragmentCopy) -> bool:
@@ -67,7 +70,7 @@ def is_mergeable(state: LearnerState, copy: FragmentCopy) -> bool:
     return (
         copy.tokens > 0
         and copy.learner_step >= fragment.offered_step + fragment.wait_steps
-        and stale <= state.opening.run.merge.staleness_versions_max
+        and stale <= _staleness_limit(state, fragment)
         and _is_free(fragment, copy.base.version, copy.base.learner_step)
     )
 
@@ -157,19 +160,23 @@ def _offers(state: LearnerState) -> Iterator[OfferDelta]:
     if state.refresh or state.closed:
         return
     busy = [copy.fragment for copy in state.making]
-    for fragment in state.fragments:
-        copy = fragment.copy
-        if copy is None or copy.fragment in busy:
-            continue
-        if _wants_answer(fragment) and is_mergeable(state, copy):
-            assert fragment.round is not None
+    free = turns.uploads_free(state)
+    for index, number in turns.due_offers(state) if free else ():
+        copy = state.fragments[index].copy
+        if free and copy is not None and index not in busy and is_mergeable(state, copy):
+            free -= 1
             held = residuals.to_add(state, copy)
-            yield OfferDelta(fragment.round.number, replace(copy, residuals=held) if held else copy)
+            yield OfferDelta(number, replace(copy, residuals=held) if held else copy)
 
 
-def _wants_answer(fragment: FragmentState) -> bool:
-    round_ = fragment.round
-    return round_ is not None and round_.collecting and fragment.answered != round_.number
+def _staleness_limit(state: LearnerState, fragment: FragmentState) -> int:
+    run = state.opening.run
+    if not rules_of(state.rules).fits_the_lines:
+        return run.merge.staleness_versions_max
+    pace_steps = state.settings.inner_steps / run.fragments
+    cycle_seconds = run.inner_steps * state.pace_seconds / pace_steps
+    seconds = (state.upload_seconds or 0.0) + fragment.fetch_seconds
+    return staleness_limit(run, seconds, cycle_seconds)
 
 
 def _is_free(fragment: FragmentState, base_version: int, base_step: int) -> bool:

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from typing import assert_never
 
+from decodiloco.config.changes import with_change
 from decodiloco.learner.machine import checkpoints, outbox, residuals, rounds, traffic
 from decodiloco.learner.machine import local_events as local
 from decodiloco.learner.machine.state import (
@@ -59,12 +60,7 @@ def fold(state: LearnerState, event: Envelope | local.LocalEvent) -> LearnerStat
         case local.VersionsAdopted():
             return rounds.on_versions_adopted(state, event)
         case local.Downloaded():
-            return traffic.add(
-                state,
-                patches_down=event.patch_bytes,
-                versions_down=event.version_bytes,
-                checkpoints_down=event.checkpoint_bytes,
-            )
+            return _on_downloaded(state, event)
         case local.CheckpointCaptured():
             disk = replace(state.disk, write_seconds=0.0, since_seconds=0.0)
             return replace(
@@ -125,6 +121,8 @@ def _fold_record(state: LearnerState, event: events.Event) -> LearnerState:
             return replace(state, complaint=event.reason)
         case events.RunOpened():
             return replace(state, rules=event.rules)
+        case events.SettingsChanged():
+            return replace(state, changes=with_change(state.changes, event, state.round))
         case events.RoundOpened():
             return rounds.on_round_opened(state, event)
         case events.WindowClosed():
@@ -150,6 +148,17 @@ def _on_model_loaded(state: LearnerState, event: local.ModelLoaded) -> LearnerSt
         for fragment, version in zip(state.fragments, event.versions, strict=True)
     )
     return replace(state, fragments=fragments, nonce=event.nonce, clock=event.clock)
+
+
+def _on_downloaded(state: LearnerState, event: local.Downloaded) -> LearnerState:
+    size_bytes = event.patch_bytes + event.version_bytes
+    rates = traffic.with_rate(state.down_rates, size_bytes, event.line_seconds)
+    return traffic.add(
+        replace(state, down_rates=rates),
+        patches_down=event.patch_bytes,
+        versions_down=event.version_bytes,
+        checkpoints_down=event.checkpoint_bytes,
+    )
 
 
 def _on_step_trained(state: LearnerState, event: local.StepTrained) -> LearnerState:

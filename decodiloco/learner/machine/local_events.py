@@ -74,12 +74,16 @@ class OfferStarted:
 
 @dataclass(frozen=True, slots=True)
 class OfferStored:
-    """The delta is durable; `upload_seconds` includes its computation."""
+    """The delta is durable; `upload_seconds` includes its computation.
+
+    `line_seconds` is its share of the time in which the line was busy; 0 if unknown.
+    """
 
     round: int
     copy: FragmentCopy
     manifest: Manifest
     upload_seconds: float
+    line_seconds: float = 0.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -179,11 +183,12 @@ class DiskPruned:
 
 @dataclass(frozen=True, slots=True)
 class Downloaded:
-    """So many bytes came from the store."""
+    """So many bytes came from the store; `line_seconds` as in `OfferStored`."""
 
     patch_bytes: int = 0
     version_bytes: int = 0
     checkpoint_bytes: int = 0
+    line_seconds: float = 0.0
 
 
 @dataclass(frozen=True, slots=True)

@@ -110,6 +110,7 @@ def _delta_offered(state: LearnerState, draft: DraftMessage, copy: FragmentCopy)
         residuals=copy.residuals,
         manifest=draft.manifest,
         traffic=traffic.to_report(state),
+        line=traffic.line_to_report(state),
     )
 
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from decodiloco.learner.machine import outbox, residuals, traffic
+from decodiloco.learner.machine import outbox, residuals, traffic, turns
 from decodiloco.learner.machine.local_events import (
     FetchCompleted,
     FetchFailed,
@@ -77,10 +77,13 @@ def on_upload(state: LearnerState, event: OfferStarted | OfferStored | OfferFail
         busy = [other.fragment for other in state.making]
         assert copy.fragment not in busy, "one upload per fragment at a time"
         state = replace(state, making=(*state.making, copy))
-        fragment = replace(fragment, answered=event.round, offered_step=copy.learner_step)
+        fragment = replace(
+            fragment, answered=event.round, offered_step=copy.learner_step, skipped=0
+        )
         return state.with_fragment(copy.fragment, fragment)
     if isinstance(event, OfferStored):
-        state = traffic.add(state, deltas_up=event.manifest.bytes)
+        rates = traffic.with_rate(state.up_rates, event.manifest.bytes, event.line_seconds)
+        state = traffic.add(replace(state, up_rates=rates), deltas_up=event.manifest.bytes)
     if copy not in state.making:
         return state
     state = replace(state, making=tuple(other for other in state.making if other != copy))
@@ -123,7 +126,14 @@ def on_round_opened(state: LearnerState, event: RoundOpened) -> LearnerState:
     """The fragment's new round asks for an offer."""
     fragment = replace(
         state.fragments[event.fragment],
-        round=PendingRound(event.round, event.version, True, event.tokens),
+        round=PendingRound(
+            event.round,
+            event.version,
+            True,
+            event.tokens,
+            event.grace_seconds_max,
+            state.learner_step,
+        ),
         refusals=0,
         wait_steps=1,
     )
@@ -139,6 +149,8 @@ def on_window_closed(state: LearnerState, event: WindowClosed) -> LearnerState:
     fragment = state.fragments[event.fragment]
     assert fragment.round is not None and fragment.round.number == event.round
     fragment = replace(fragment, round=replace(fragment.round, collecting=False))
+    if state.incarnation and event.fragment not in turns.fragments_under_way(state):
+        fragment = replace(fragment, skipped=fragment.skipped + 1)
     sent = tuple(offer for offer in state.sent if offer.position not in event.superseded)
     state = residuals.release_offers(replace(state, sent=sent), event.superseded)
     merging = [offer.learner_step for offer in sent if offer.position in event.offers]

@@ -11,6 +11,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Literal
 
+from decodiloco.config import RunConfig
+from decodiloco.config.changes import SettingsChange, settings_at
 from decodiloco.store.run.opening import Opening
 from streams.event_parts import Adoption, Traffic
 from streams.events import LearnerJoined, LearnerMessage, RunClosed
@@ -94,6 +96,9 @@ class PendingRound:
     version: int
     collecting: bool
     tokens: int = 0
+    # How long its window waits, and the learner's step at its opening.
+    grace_seconds: float = field(default=0.0, compare=False)
+    opened_step: int = field(default=0, compare=False)
 
 
 @dataclass(frozen=True)
@@ -137,6 +142,7 @@ class FragmentState:
     copy: FragmentCopy | None = None
     round: PendingRound | None = None
     answered: int = 0  # the last round that was answered; reset to 0 to answer it again
+    skipped: int = 0  # windows in a row that closed without any offer of this learner under way
     refusals: int = 0  # in this round; limits how often a refused offer is repeated
     offered_step: int = -1  # of the newest offered copy, so that no copy is offered twice
     wait_steps: int = 1  # from `offered_step` to the next copy; H after too many refusals
@@ -247,6 +253,9 @@ class LearnerState:
     steady_steps: int = 0  # since the last step that took far longer than `step_seconds`
     upload_seconds: float | None = None
     upload_bytes: float | None = None  # of a delta, averaged like its seconds
+    up_rates: tuple[float, ...] = ()  # bytes per second of the last transfers, oldest first
+    down_rates: tuple[float, ...] = ()
+    changes: tuple[SettingsChange, ...] = ()
     moved: Traffic = NO_TRAFFIC  # by this process
     moved_earlier: Traffic = NO_TRAFFIC  # by earlier incarnations, as far as the tape tells
     said: int = 0  # number of the last message sent
@@ -285,6 +294,11 @@ class LearnerState:
     def versions(self) -> tuple[int, ...]:
         """The version of each fragment in the live parameters."""
         return tuple(fragment.anchor.version for fragment in self.fragments)
+
+    @property
+    def settings(self) -> RunConfig:
+        """The settings of the newest round."""
+        return settings_at(self.opening.run, self.changes, self.round)
 
     @property
     def is_active(self) -> bool:

@@ -1,12 +1,18 @@
-"""Counts the bytes of blobs that a learner id moves, over all its incarnations."""
+"""Counts the bytes of blobs that a learner id moves, and measures the rates of its line."""
 
 from __future__ import annotations
+
+import math
+from statistics import median
 
 from decodiloco.config.times import UPLOAD_OVERHEAD_SECONDS
 from decodiloco.learner.machine.state import LearnerState
 from decodiloco.rules_versions import rules_of
-from streams.event_parts import Traffic
+from streams.event_parts import LineRates, Traffic
 from streams.fast_dataclass import replace
+
+RATES_KEPT = 7  # their median passes over a stall that hit all transfers under way
+RATE_MAX = 2**40
 
 
 def add(state: LearnerState, **counts: int) -> LearnerState:
@@ -33,6 +39,24 @@ def to_report(state: LearnerState) -> Traffic | None:
         for manifest in (draft.manifest, *draft.parts)
     )
     return plus(total(state), checkpoints_up=-unsent_bytes)
+
+
+def with_rate(rates: tuple[float, ...], size_bytes: int, line_seconds: float) -> tuple[float, ...]:
+    """The last rates after one more transfer."""
+    if not (size_bytes and line_seconds > 0.0):
+        return rates
+    return (*rates, size_bytes / line_seconds)[-RATES_KEPT:]
+
+
+def line_to_report(state: LearnerState) -> LineRates | None:
+    """The medians of the last rates; None before the first."""
+    if not (state.up_rates and rules_of(state.rules).fits_the_lines):
+        return None
+    up, down = (
+        math.ceil(min(RATE_MAX, median(rates))) if rates else 0
+        for rates in (state.up_rates, state.down_rates)
+    )
+    return LineRates(up=up, down=down)
 
 
 def upload_seconds(state: LearnerState, size_bytes: int) -> float:

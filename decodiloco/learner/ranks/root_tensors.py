@@ -101,7 +101,11 @@ class RootTensors(LearnerTensors):
         return self._sharding.gather(Channel.STEP, name, super().read(name))
 
     def encode_delta(
-        self, fragment: int, copy: Handle[HostCopy], residuals: Sequence[CodedResidual] | None
+        self,
+        fragment: int,
+        copy: Handle[HostCopy],
+        codec: str,
+        residuals: Sequence[CodedResidual] | None,
     ) -> tuple[PreparedBlob, CodedResidual | None]:
         sharding = self._sharding
 
@@ -111,7 +115,7 @@ class RootTensors(LearnerTensors):
 
         shapes = {name: sharding.shapes[name] for name in self.names[fragment]}
         with self._fragments_lock:
-            return encode_differences(shapes, gather, self.opening.run.codecs.delta, residuals)
+            return encode_differences(shapes, gather, codec, residuals)
 
     def fetch(self, store: RangeReader, key: str, manifest: Manifest) -> Handle[Arrays]:
         """A version counts as fetched when every rank has acknowledged its part."""

@@ -127,10 +127,14 @@ class LearnerTensors:
     # On any thread.
 
     def encode_delta(
-        self, fragment: int, copy: Handle[HostCopy], residuals: Sequence[CodedResidual] | None
+        self,
+        fragment: int,
+        copy: Handle[HostCopy],
+        codec: str,
+        residuals: Sequence[CodedResidual] | None,
     ) -> tuple[PreparedBlob, CodedResidual | None]:
-        """A copy's delta in the run's codec, and its residual."""
-        return encode_delta(copy.value, self.opening.run.codecs.delta, residuals)
+        """A copy's delta in this codec, and its residual."""
+        return encode_delta(copy.value, codec, residuals)
 
     def fetch(self, store: RangeReader, key: str, manifest: Manifest) -> Handle[Arrays]:
         """Reads a version of a fragment, from the store or the disk."""

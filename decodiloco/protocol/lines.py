@@ -1,0 +1,192 @@
+"""Fits codecs and H to the lines that learners report, within `[run.adapt]`.
+
+The *load* of a line is the time to move one version of every fragment, over the time of H steps.
+Above 1 its learner has to skip rounds. Lines are reviewed once a cycle. A change needs several
+reviews that agree, and leaves a margin on both sides, so that steady lines cause at most one.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+from pydantic import ValidationError
+
+from decodiloco.config import RunConfig
+from decodiloco.config.changes import allowed_codecs, with_change
+from decodiloco.fragments.layout import Layout
+from decodiloco.protocol.pace import pacing_step_seconds
+from decodiloco.protocol.state import Learner, LineReview, RunState
+from decodiloco.rules_versions import rules_of
+from decodiloco.store.formats.codecs import tensor_bytes
+from streams.errors import ChainBroken
+from streams.event_parts import ChangedSetting
+from streams.events import SettingsChanged
+from streams.fast_dataclass import replace
+from streams.sanitize import describe_first_error
+
+REVIEW_ROUNDS_MIN = 6  # a run of fewer fragments is reviewed once in several cycles
+SLOW_REVIEWS, FAST_REVIEWS = 2, 3  # that must agree on fewer bytes, and on more
+SLOW_LOAD, FAST_LOAD = 0.85, 0.8  # the most that such a change leaves
+IGNORED_SHARE = 0.25  # of the learners, the slowest: they take part as their lines allow
+INNER_STEPS_GRAIN = 4  # H moves in quarters of its first value
+
+
+@dataclass(frozen=True, slots=True)
+class LineLoad:
+    """The load in both directions; 0 if unknown."""
+
+    up: float
+    down: float
+
+
+@dataclass(frozen=True, slots=True)
+class LineSettings:
+    """The settings that decide the load."""
+
+    inner_steps: int
+    delta: str
+    fragment: str
+
+    @staticmethod
+    def of(run: RunConfig) -> LineSettings:
+        return LineSettings(run.inner_steps, run.codecs.delta, run.codecs.fragment)
+
+    @property
+    def cost(self) -> tuple[int, int]:
+        """Lower is better for the loss: a larger H costs more than fewer bits."""
+        return self.inner_steps, (self.delta, self.fragment).count("q2")
+
+    def load(self, layout: Layout, up_bytes: float, down_bytes: float) -> LineLoad:
+        """The load of a line that moves so many bytes per step; 0 stands for unknown."""
+        return LineLoad(
+            _steps_to_move(layout, self.delta, up_bytes) / self.inner_steps,
+            _steps_to_move(layout, self.fragment, down_bytes) / self.inner_steps,
+        )
+
+
+def line_load(state: RunState, learner: Learner) -> LineLoad:
+    """The load of a learner's line under the settings in force."""
+    if learner.line is None:
+        return LineLoad(0.0, 0.0)
+    step, line = pacing_step_seconds(state), learner.line
+    return LineSettings.of(state.settings).load(state.layout, line.up * step, line.down * step)
+
+
+def fit_line(
+    opened: RunConfig, layout: Layout, up_bytes: float, down_bytes: float, load: float = SLOW_LOAD
+) -> LineSettings:
+    """The settings for a line that moves so many bytes per step: the least H, then the most bits.
+
+    They leave at most `load`, if the limits allow that.
+    """
+    directions = [
+        [
+            (codec, _steps_to_move(layout, codec, size) / load)
+            for codec in allowed_codecs(opened, at)
+        ]
+        for at, size in ((opened.codecs.delta, up_bytes), (opened.codecs.fragment, down_bytes))
+    ]
+    first = opened.inner_steps
+    most, grain = opened.adapt.inner_steps_max or first, max(1, first // INNER_STEPS_GRAIN)
+    needed = min(float(most), max(choices[-1][1] for choices in directions))
+    steps = min(most, first + grain * math.ceil(max(0.0, needed - first) / grain))
+    delta, fragment = (
+        next((codec for codec, least in choices if least <= steps), choices[-1][0])
+        for choices in directions
+    )
+    return LineSettings(steps, delta, fragment)
+
+
+def review_lines(state: RunState, round_number: int) -> RunState:
+    """Notes the slowest lines, if a review is due at this round."""
+    fragments = len(state.fragments)
+    period = fragments * math.ceil(REVIEW_ROUNDS_MIN / fragments)
+    if round_number % period or not rules_of(state.rules).fits_the_lines:
+        return state
+    lines = [(each.id, each.line) for each in state.live_learners if each.line is not None]
+    if not lines:
+        return state
+    step = pacing_step_seconds(state)
+    review = LineReview(
+        *_slowest([(line.up * step, name) for name, line in lines]),
+        *_slowest([(line.down * step, name) for name, line in lines]),
+    )
+    return replace(state, reviews=(*state.reviews, review)[-FAST_REVIEWS:])
+
+
+def wanted_change(state: RunState) -> tuple[tuple[ChangedSetting, ...], str] | None:
+    """The values that should change now, and why."""
+    if len(state.reviews) < SLOW_REVIEWS:
+        return None
+    return _decide(state.config, state.layout, LineSettings.of(state.settings), state.reviews)
+
+
+def on_settings_changed(state: RunState, event: SettingsChanged) -> RunState:
+    """Reviews begin anew, so that the next change rests on what followed this one."""
+    if event.round < state.next_round or not rules_of(state.rules).fits_the_lines:
+        raise ChainBroken(state.position, f"the settings of round {event.round} cannot change")
+    changes = with_change(state.changes, event, min(state.rounds, default=state.next_round))
+    state = replace(state, changes=changes, reviews=())
+    try:
+        state.settings_of(event.round)
+    except (ValidationError, TypeError) as error:
+        raise ChainBroken(state.position, f"settings: {describe_first_error(error)}") from None
+    return state
+
+
+def _decide(
+    opened: RunConfig, layout: Layout, now: LineSettings, reviews: Sequence[LineReview]
+) -> tuple[tuple[ChangedSetting, ...], str] | None:
+    """Fewer bytes follow the best of the last reviews, and more bytes the worst."""
+    up = max(reviews[-SLOW_REVIEWS:], key=lambda review: review.up_bytes or math.inf)
+    down = max(reviews[-SLOW_REVIEWS:], key=lambda review: review.down_bytes or math.inf)
+    load = now.load(layout, up.up_bytes, down.down_bytes)
+    if max(load.up, load.down) > 1.0:
+        fitted = fit_line(opened, layout, up.up_bytes, down.down_bytes)
+        fewer = LineSettings(
+            max(now.inner_steps, fitted.inner_steps),
+            "q2" if now.delta == "q2" else fitted.delta,
+            "q2" if now.fragment == "q2" else fitted.fragment,
+        )
+        if fewer != now:
+            worst, way, name = max(
+                (load.up, "up", up.up_learner), (load.down, "down", down.down_learner)
+            )
+            return _values(now, fewer), f"the line {way} of {name} has a load of {worst:.3g}"
+    if len(reviews) < FAST_REVIEWS or now == LineSettings.of(opened):
+        return None
+    up_bytes = min(review.up_bytes for review in reviews)
+    down_bytes = min(review.down_bytes for review in reviews)
+    more = fit_line(opened, layout, up_bytes, down_bytes, FAST_LOAD)
+    if not (up_bytes and down_bytes) or more.cost >= now.cost:
+        return None
+    load = now.load(layout, up_bytes, down_bytes)
+    return _values(
+        now, more
+    ), f"the lines have room: loads of {load.up:.2g} up, {load.down:.2g} down"
+
+
+def _values(now: LineSettings, wanted: LineSettings) -> tuple[ChangedSetting, ...]:
+    triples = (
+        ("codecs.delta", now.delta, wanted.delta),
+        ("codecs.fragment", now.fragment, wanted.fragment),
+        ("inner_steps", now.inner_steps, wanted.inner_steps),
+    )
+    return tuple(ChangedSetting(key=key, value=str(new)) for key, old, new in triples if old != new)
+
+
+def _slowest(lines: Sequence[tuple[float, str]]) -> tuple[str, float]:
+    known = sorted(line for line in lines if line[0] > 0)
+    size, name = known[int(IGNORED_SHARE * len(known))] if known else (0.0, "")
+    return name, size
+
+
+def _steps_to_move(layout: Layout, codec: str, bytes_per_step: float) -> float:
+    return model_bytes(layout, codec) / bytes_per_step if bytes_per_step > 0 else 0.0
+
+
+def model_bytes(layout: Layout, codec: str) -> int:
+    """The size of one version of every fragment, without headers."""
+    return sum(count * tensor_bytes(codec, shape) for shape, count in layout.shape_counts.items())
