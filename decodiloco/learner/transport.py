@@ -38,6 +38,7 @@ from decodiloco.learner.jobs import (
 from decodiloco.learner.line_meter import LineMeter, MeteredStore
 from decodiloco.learner.wait_log import WaitLog
 from decodiloco.process.changes import ChangeNotifier
+from decodiloco.store.blobs import progress_of
 from decodiloco.store.keys import global_key
 from decodiloco.store.run.sweep import UploadCleaner
 from streams.errors import Corrupt, Failure, PermissionDenied, ServerUnreachable, Trouble
@@ -484,29 +485,45 @@ class Transfers:
     async def _attempt(
         self, job: StoreJob | FetchCheckpointJob, is_joining: bool
     ) -> tuple[Result, float]:
-        """Runs a job in the thread pool and logs if it is slow.
-
-        While joining, raises StoreUnreachable if no job at all ends for `orphan_seconds_max`: this
-        one may be queued behind others.
-        """
-        begun_seconds = self._clock()
-        seconds_max = self._core.run.times.orphan_seconds_max
+        """Runs a job in the thread pool."""
         store = MeteredStore(self._store, self._meters.get(type(job)) or LineMeter(self._clock))
         executor = self._offer_executor if isinstance(job, OfferJob) else self._executor
         submitted: Future[Result] = executor.submit(job.run_on, store)
         running = asyncio.wrap_future(submitted)
         running.add_done_callback(self._on_job_done)
-        while not (await asyncio.wait({running}, timeout=TRANSFER_WAIT_LOG_SECONDS))[0]:
-            self._wait_log.begin(
-                "store", f"{job.description} takes longer than {TRANSFER_WAIT_LOG_SECONDS:.0f} s"
-            )
-            since_seconds = max(begun_seconds, self._last_job_done_seconds)
+        try:
+            await self._watch(running, job.description, is_joining)
+        finally:
+            self._wait_log.end_slow(running)
+        return running.result(), store.seconds
+
+    async def _watch(self, running: asyncio.Future[Result], what: str, is_joining: bool) -> None:
+        """Reports a long job as slow, or as a wait if a call of the store is silent.
+
+        While joining, raises StoreUnreachable if no byte moves and no job at all ends for
+        `orphan_seconds_max`: this one may be queued behind others.
+        """
+        moved_seconds, progress = self._clock(), progress_of(self._store)
+        seconds_max = self._core.run.times.orphan_seconds_max
+        pause_seconds = limit_seconds = float(TRANSFER_WAIT_LOG_SECONDS)
+        why, was_silent = f"{what} takes longer than {limit_seconds:.0f} s", progress is None
+        while not (await asyncio.wait({running}, timeout=pause_seconds))[0]:
+            silent_seconds = progress.silent_seconds() if progress else math.inf
+            if silent_seconds is None:
+                self._wait_log.begin_slow(running, f"{why}: it is being coded, or queued")
+            elif silent_seconds < limit_seconds / 2:
+                self._wait_log.begin_slow(running, f"{why}: bytes are moving")
+                moved_seconds = self._clock()
+            elif was_silent and silent_seconds >= limit_seconds:
+                self._wait_log.begin("store", why)
+            if progress:  # two looks must agree: the first may follow a pause of this process
+                was_silent = (silent_seconds or 0.0) >= limit_seconds / 2
+                pause_seconds = limit_seconds / 10
+            since_seconds = max(moved_seconds, self._last_job_done_seconds)
             if is_joining and self._clock() - since_seconds > seconds_max:
                 raise StoreUnreachable(
-                    f"store {self._store.url}: {job.description} timed out "
-                    f"after {seconds_max:.0f} s"
+                    f"store {self._store.url}: {what} timed out after {seconds_max:.0f} s"
                 )
-        return running.result(), store.seconds
 
     def _on_job_done(self, future: asyncio.Future[Result]) -> None:
         """Records the time. Retrieves the exception, which asyncio logs for an abandoned job."""

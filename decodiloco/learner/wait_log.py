@@ -19,6 +19,7 @@ class WaitLog:
         self._since_seconds: dict[str, float] = {}
         self._reasons: dict[str, str] = {}
         self._kinds: dict[str, set[str]] = {}
+        self._slow: dict[object, str] = {}
         self._problems = ProblemLog(self._log)
         self._rate = TokenRate()
 
@@ -39,6 +40,16 @@ class WaitLog:
             seconds = round(self._clock() - since_seconds, 1)
             self._log.info(f"the {what} answers again", after_seconds=seconds)
 
+    def begin_slow(self, transfer: object, why: str) -> None:
+        """Notes a transfer that takes long. Logs it unless another is slow, or the store fails."""
+        if not self._slow and "store" not in self._since_seconds:
+            self._log.info("a transfer is slow", reason=why)
+        self._slow[transfer] = why
+
+    def end_slow(self, transfer: object) -> None:
+        """Forgets a transfer, if it was slow."""
+        self._slow.pop(transfer, None)
+
     def longest(self) -> str:
         """What has been waited for the longest; empty while there is no wait."""
         return next(iter(self._since_seconds), "")
@@ -50,6 +61,7 @@ class WaitLog:
             self._problems.update([Problem("no_leader", self._reasons["syncer"])], False)
         return {
             **(wait_values(what, self._reasons[what]) if what else {"waiting": ""}),
+            **({"slow": next(iter(self._slow.values()))} if self._slow and not what else {}),
             "tokens_per_second": self._rate.measure(self._clock(), tokens_trained),
         }
 

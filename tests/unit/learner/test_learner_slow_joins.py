@@ -35,7 +35,7 @@ def cluster(monkeypatch):
     for name in ("TRANSFER_WAIT_LOG_SECONDS", "JOIN_FETCH_SECONDS_MAX"):
         monkeypatch.setattr(transfers, name, 0.02)
     monkeypatch.setattr(transport, "SYNCER_WAIT_LOG_SECONDS", 0.02)
-    monkeypatch.setattr(transfers, "UPLOADS_AT_ONCE", 1)
+    monkeypatch.setattr(transfers, "TRANSFERS_AT_ONCE", 1)
     cluster = MemoryCluster(fragments=5, times=ORPHAN_SOON)
     for _ in range(13):
         cluster.append(message_refused())

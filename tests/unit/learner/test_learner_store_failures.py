@@ -11,6 +11,7 @@ from decodiloco.errors import LifeEnded, StoreDenied, StoreUnreachable
 from decodiloco.health import waits as denied_start
 from decodiloco.learner import transport as transfers
 from decodiloco.store.backends.memory import MemoryStore
+from decodiloco.store.blobs import CallProgress
 from streams.errors import PermissionDenied, ServerUnreachable
 from streams.events import DeltaOffered, FragmentMerged, LearnerJoined, LearnerLeft
 from tests.support.learner_cluster import ORPHAN_SOON, MemoryCluster
@@ -61,6 +62,24 @@ def test_an_inbox_that_denies_access_ends_the_session(cluster):
         loop.train_to_end()
 
 
+def test_a_long_job_is_only_slow_while_no_call_of_the_store_is_silent(cluster, monkeypatch):
+    monkeypatch.setattr(transfers, "TRANSFER_WAIT_LOG_SECONDS", 0.05)
+    cluster.learner_store.progress = progress = CallProgress()
+
+    def logged(event):
+        return [line["reason"] for line in lines if line["event"] == event]
+
+    with capture_logs() as lines:
+        loop = cluster.join()
+        lines.clear()
+        with broken_store(cluster):
+            loop.train_until(lambda: logged("a transfer is slow"))
+            assert logged("waits for the store") == []
+            with progress.track():
+                loop.train_until(lambda: logged("waits for the store"))
+        assert loop.session.leave()
+
+
 def test_a_hanging_store_is_logged(cluster, monkeypatch):
     monkeypatch.setattr(transfers, "TRANSFER_WAIT_LOG_SECONDS", 0.05)
     with capture_logs() as lines:
@@ -107,7 +126,7 @@ def test_a_replaced_incarnation_starts_no_more_uploads(cluster):
     old, new = older.session.incarnation, newer.session.incarnation
     assert {offer.incarnation for offer in cluster.events_of(DeltaOffered)} <= {old, new}
     late = [key for key in set(store._blobs) - before if "/a/" in key and f"/{old}/" in key]
-    assert len(late) <= transfers.UPLOADS_AT_ONCE
+    assert len(late) <= transfers.TRANSFERS_AT_ONCE
     assert [left.incarnation for left in cluster.events_of(LearnerLeft)] == [new]
 
 

@@ -35,6 +35,21 @@ def test_a_wait_is_logged_when_it_begins_and_when_it_ends():
     )
 
 
+def test_slow_transfers_are_logged_once_and_are_no_wait():
+    with capture_logs() as lines:
+        waits = WaitLog("trial", "a")
+        waits.begin_slow(1, "the first")
+        waits.begin_slow(2, "the second")
+        waits.end_slow(1)
+        during = waits.heartbeat_values(0)
+        waits.end_slow(2)
+    assert during == {"waiting": "", "slow": "the second", "tokens_per_second": 0.0}
+    assert "slow" not in waits.heartbeat_values(0)
+    assert [(line["log_level"], line["event"]) for line in lines] == [
+        ("info", "a transfer is slow")
+    ]
+
+
 @pytest.fixture
 def signals() -> Iterator[None]:
     """Puts the handlers back as they were."""
