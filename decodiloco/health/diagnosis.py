@@ -44,8 +44,8 @@ def diagnose(
     """The problems, worst first, at most one of each kind.
 
     `heartbeats` are the recent ones by `role/id`. `observed` are problems that the caller found in
-    the store or on a disk. `quorum` is None if the caller has only the end of the tape; the
-    leader's diagnosis then fills the gaps.
+    the store, on a disk or in the token accounts. `quorum` is None if the caller has only the end
+    of the tape; the leader's diagnosis then fills the gaps.
     """
     if wrong_log := [each for each in observed if each.kind in ("log_lost", "log_old")]:
         return wrong_log  # all else would be concluded from the wrong tape
@@ -57,7 +57,7 @@ def diagnose(
         found.append(_no_leader(activity, heartbeats, now_seconds))
     if quorum is not None:
         found += _quorum(activity, quorum, heartbeats, now_seconds)
-    if all(each.kind in ("quorum_lowered", "disk_filling") for each in found):
+    if all(each.kind in ("quorum_lowered", "low_merged_share", "disk_filling") for each in found):
         found += _stalled_round(activity, now_seconds)
     found += _duplicate_ids(activity, now_seconds)
     found += _quarantines(activity)

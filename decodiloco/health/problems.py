@@ -82,6 +82,11 @@ KINDS = {
         "work is refused",
         "`replay show` prints each refusal; docs/how-to/alerts.md explains the reasons",
     ),
+    "low_merged_share": ProblemKind(
+        "warning",
+        "too little work is merged",
+        "`decodiloco status` names the setting that helps",
+    ),
     "disk_unwritable": ProblemKind(
         "warning",
         "a learner cannot write its disk",

@@ -21,6 +21,7 @@ from decodiloco.config.recipe import expected_versions, is_long, with_recipe
 from decodiloco.config.resolving import continued_config, flatten, resolve_config
 from decodiloco.connect.backends import check_backends
 from decodiloco.errors import Disagreement
+from decodiloco.health.merged_share import merged_shares, share_lines
 from decodiloco.local import settings
 from decodiloco.local.cluster import ClusterSize, LocalCluster
 from decodiloco.local.display import Display
@@ -311,6 +312,8 @@ def summarize(progress: RunProgress, folder: str) -> dict[str, Any]:
         "loss_best_step": best.step if best else None,
         "longest_merge_gap_seconds": round(progress.merge_gap_seconds, 3),
         "learner_steps": {learner["learner"]: learner["step"] for learner in learners},
+        "learner_shares": {id_: each.as_plain() for id_, each in merged_shares(state).items()},
+        "problems": [each for each in report["problems"] if each["kind"] == "low_merged_share"],
         "lives": {id_: len(each) for id_, each in sorted(progress.view.active_periods.items())},
         "struck": [{"target": kill.target, "step": kill.seed} for kill in progress.injected_faults],
         "takeover_seconds": max((round(o.seconds or 0.0, 3) for o in outages), default=None),
@@ -330,6 +333,7 @@ def summary_lines(summary: Mapping[str, Any]) -> list[str]:
         f"{summary['learners']} learners trained {summary['tokens']:,} tokens in "
         f"{summary['steps']:,} inner steps ({steps})",
         f"{summary['merges']} merges; {_count(summary['refused'], 'message')} refused",
+        *_share_lines(summary),
         *_loss_lines(summary),
         *_kill_lines(summary),
         *_rejoin_lines(summary),
@@ -355,6 +359,12 @@ def next_commands(
         commands[f"{replay} export {folder} -o model"] = "write a Hugging Face folder"
     width = max(map(len, commands))
     return [f"{command:<{width}}   {does}" for command, does in commands.items()]
+
+
+def _share_lines(summary: Mapping[str, Any]) -> list[str]:
+    lines = share_lines(summary.get("learner_shares", {}))  # not in older summaries
+    warnings = [f"WARNING: {each['text']}" for each in summary.get("problems", ())]
+    return lines and ["share of the work merged:", *(f"  {line}" for line in lines), *warnings]
 
 
 def _loss_lines(summary: Mapping[str, Any]) -> list[str]:

@@ -9,6 +9,7 @@ from dataclasses import dataclass, field
 
 from decodiloco.config.times import faded_seconds
 from decodiloco.health.diagnosis import diagnose, quorum_sizes
+from decodiloco.health.merged_share import low_share_problems, merged_shares
 from decodiloco.health.problems import Problem
 from decodiloco.monitor.status.describe import describe
 from decodiloco.monitor.status.report import StatusReport, status_report
@@ -172,7 +173,8 @@ class RunProgress:
             if now_seconds - seconds <= self.state.config.times.lost_seconds
         }
         tape_seconds = self.view.time_seconds + now_seconds - self._applied_seconds
-        return diagnose(self.view.activity, quorum_sizes(self.state), heard, tape_seconds)
+        low = low_share_problems(merged_shares(self.state))
+        return diagnose(self.view.activity, quorum_sizes(self.state), heard, tape_seconds, low)
 
     def _learner_state(self, learner: str, reported: str) -> str:
         if self.state.learners[learner].status == "left":

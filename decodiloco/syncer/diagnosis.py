@@ -6,6 +6,7 @@ from decodiloco.config.times import DIAGNOSIS_SECONDS
 from decodiloco.health.activity import Presence, RoundProgress, RunActivity
 from decodiloco.health.diagnosis import diagnose, quorum_sizes
 from decodiloco.health.liveness import Liveness
+from decodiloco.health.merged_share import low_share_problems, merged_shares
 from decodiloco.health.problem_log import ProblemLog
 from decodiloco.health.relay import is_leading, problem_values
 from decodiloco.process.host import Host
@@ -34,7 +35,8 @@ class LeaderDiagnosis:
         if self._host.monotonic() >= self._due_seconds:
             self._due_seconds = self._host.monotonic() + DIAGNOSIS_SECONDS
             heard = {**liveness.recent_heartbeats(lost_seconds), f"syncer/{own.sender}": own}
-            problems = diagnose(self.activity, quorum_sizes(state), heard, self._host.wall_time())
+            now_seconds, low = self._host.wall_time(), low_share_problems(merged_shares(state))
+            problems = diagnose(self.activity, quorum_sizes(state), heard, now_seconds, low)
             self._log.update(problems)
             self._values = {"problems": len(problems), **problem_values(problems)}
         return Heartbeat(own.role, own.sender, {**own.values, **self._values})

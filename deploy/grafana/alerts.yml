@@ -128,6 +128,15 @@ groups:
         annotations:
           summary: "Run {{ $labels.run }}: {{ $value | humanizePercentage }} of the learners are merged"
           runbook: docs/how-to/alerts.md#lowparticipation
+      - alert: LowMergedShare
+        expr: >-
+          decodiloco_problem{kind="low_merged_share"} == 1
+          and on (run) decodiloco_closed == 0
+        for: 10m
+        labels: {severity: ticket}
+        annotations:
+          summary: "Run {{ $labels.run }}: under 80 % of a learner's work is merged"
+          runbook: docs/how-to/alerts.md#lowmergedshare
       - alert: FragmentBehind
         expr: >-
           max by (run) (decodiloco_fragment_version)

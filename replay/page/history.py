@@ -41,6 +41,7 @@ _MARK_KINDS: dict[type, str] = {
     events.SyncerTookOver: "joined",
     events.EventsGivenUp: "lost",
     events.QuorumChanged: "notice",
+    events.SettingsChanged: "notice",
     events.RunOpened: "notice",
     events.RunClosing: "notice",
     events.RunClosed: "notice",

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 
+from decodiloco.health.merged_share import SHARE_KEYS
 from decodiloco.monitor.status.report import StatusReport, status_report
 from decodiloco.monitor.status.run_view import RunView
 from decodiloco.protocol.snapshot import state_digest
@@ -21,6 +22,7 @@ _STATUS_KEYS = (
     *("position", "phase", "step", "end_steps", "tokens", "versions", "leader", "quorum"),
     *("tokens_per_second", "goodput", "share_merged", "loss_first", "loss_last", "disk"),
 )
+_SETTINGS_KEYS = ("inner_steps", "delta_codec", "fragment_codec")
 _LEARNER_KEYS = ("learner", "state", "incarnation", "step", "tokens", "loss", "lag_versions")
 
 
@@ -40,6 +42,7 @@ def plain_moment(view: RunView, status: StatusReport) -> Plain:
     """The part of a view's status that the page shows, with the time and the state digest."""
     return {
         **{key: rounded(status[key]) for key in _STATUS_KEYS},
+        "settings": [status["settings"][key] for key in _SETTINGS_KEYS],
         "time": round(view.time_seconds, 1),
         "digest": state_digest(view.state).hex(),
         "problems": [
@@ -49,6 +52,7 @@ def plain_moment(view: RunView, status: StatusReport) -> Plain:
         "learners": [
             {
                 **{key: rounded(each[key]) for key in _LEARNER_KEYS},
+                **{key: rounded(each[key], 3) for key in SHARE_KEYS if each[key] is not None},
                 "why": _why(view, each),
                 "traffic": each["traffic"] and _plain_traffic(each["traffic"]),
             }
@@ -105,6 +109,8 @@ def _why(view: RunView, learner: StatusReport) -> str:
             return view.departures[learner["learner"]].reason
         case "waiting":
             return f"for the {learner['waiting']}"
+        case "training" if learner["slow_transfer"]:
+            return f"slow: {learner['slow_transfer']}"
         case "lost" | "silent":
             return "no heartbeat"
         case _:

@@ -37,7 +37,7 @@ export function showFigures(moment, timeline) {
     figure("loss", "Held-out loss", precise(moment.loss_last), from),
     figure("tokens", "Tokens", whole(moment.tokens), rateDetail(moment, timeline)),
     figure("goodput", "Goodput", percent(moment.goodput), "of learner time"),
-    figure("merged", "Work merged", percent(moment.share_merged), "of settled tokens"),
+    figure("merged", "Work merged", percent(moment.share_merged), "of the tokens due"),
     figure("store", "Store", bytes(moment.disk.store_bytes), diskDetail(moment.disk)),
   ]);
 }
@@ -71,7 +71,8 @@ function verdictOf(phase, problems, missing, isStale) {
 }
 
 /** `isStale`: this is the newest moment known, but the run may have gone on without our seeing it. */
-export function showHealth({ problems, learners, leader, phase, quorum }, isStale) {
+export function showHealth({ problems, learners, leader, phase, quorum, settings }, isStale) {
+  const [innerSteps, delta, fragment] = settings;
   const missing = phase === "closed" ? [] : learners.filter(isMissing);
   const live = learners.filter((each) => AT_WORK.includes(each.state)).length;
   const names = missing.map((each) => each.learner);
@@ -87,6 +88,7 @@ export function showHealth({ problems, learners, leader, phase, quorum }, isStal
       : `${live} of ${learners.length} learners live`;
   fill(byId("diagnosis"), [
     paragraph(`${who} · ${count} · quorum\u00a0${quorum}`),
+    paragraph(`H\u00a0=\u00a0${innerSteps} · deltas in ${delta} · fragments in ${fragment}`),
     ...missing
       .slice(0, problems.length ? 0 : 3)
       .map((each) => paragraph(`${each.learner}: ${each.state} (${each.why})`)),
@@ -112,10 +114,18 @@ export function showLearners({ learners }) {
         whole(each.step),
         precise(each.loss),
         whole(each.lag_versions),
+        percent(each.share_merged),
       ],
-      each.why !== "finished" && each.why,
+      [
+        each.why !== "finished" && each.why,
+        "worst_fragment" in each &&
+          `fragment ${each.worst_fragment} only ${percent(each.worst_fragment_share)}`,
+        each.bound && `bound: ${each.bound}; what helps: ${each.advice.replaceAll("`", "")}`,
+      ]
+        .filter(Boolean)
+        .join("; "),
     ]);
-  const headings = ["id", "state", "joined at", "step", "loss", "lag"];
+  const headings = ["id", "state", "joined at", "step", "loss", "lag", "merged"];
   fill(byId("learners"), [
     rows.length ? table("Learners", headings, rows) : paragraph("None has joined yet."),
   ]);

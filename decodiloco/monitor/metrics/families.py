@@ -95,7 +95,7 @@ FAMILIES: tuple[Family, ...] = (
     _gauge("oldest_round_timestamp_seconds", "Time at which the oldest unmerged round opened."),
     _gauge("participation_ratio", "The share of live learners that the newest merge used."),
     _gauge("goodput_ratio", "The share of all learner time spent in steps whose work was merged."),
-    _gauge("merged_ratio", "The share of settled tokens that were merged."),
+    _gauge("merged_ratio", "The merged share of settled and overdue tokens."),
     _gauge("learner_lag_versions", "Versions that the learner has yet to adopt.", "learner"),
     _gauge("learner_heard", "1 while the learner sends heartbeats.", "learner"),
     _gauge("learner_waiting", "1 while the learner reports that it waits.", "learner"),

@@ -31,6 +31,7 @@ from streams.events import (
     RunClosed,
     RunClosing,
     RunOpened,
+    SettingsChanged,
     SnapshotStored,
     StoreSwept,
     SyncerTookOver,
@@ -82,6 +83,9 @@ def describe(event: Event) -> Description:
             return Description(_retention_text(event))
         case QuorumChanged():
             return _describe_quorum(event)
+        case SettingsChanged():
+            values = ", ".join(f"{each.key} = {each.value}" for each in event.values)
+            return Description(f"from r{event.round} on, {values}: {event.reason}", "notice")
         case MessageRefused():
             text = f"messages refused from {event.source} ({event.count}): {event.reason}"
             return Description(text, "alarm")

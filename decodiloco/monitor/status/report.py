@@ -17,14 +17,17 @@ from decodiloco.health.diagnosis import (
     recent_refusals,
     repeated_replacements,
 )
+from decodiloco.health.merged_share import SHARE_KEYS, low_share_problems, merged_shares
+from decodiloco.health.relay import TEXT_BYTES_MAX
 from decodiloco.health.time_left import seconds_left
 from decodiloco.monitor.status.run_view import RECENT_ROUNDS, RunView
 from decodiloco.monitor.status.traffic import traffic_report
 from decodiloco.monitor.status.usage import ProbeResults, disk_problems, disk_report
 from decodiloco.protocol.quorum import decide_window
 from decodiloco.protocol.rounds import offers_for_round
-from decodiloco.protocol.state import Learner, Round, RunState
+from decodiloco.protocol.state import Learner, Round
 from streams.heartbeats import COUNT_MAX, Heartbeat
+from streams.sanitize import sanitize
 
 StatusReport = dict[str, Any]
 
@@ -32,7 +35,7 @@ NO_PROBES = ProbeResults()
 NEEDS_STATE = (
     *("end_steps", "tokens", "versions", "keep_merges", "horizon", "round_seconds", "quorum"),
     *("quorum_configured", "learners_needed", "share_merged", "goodput"),
-    *("loss_first", "loss_last", "loss_step", "dataset_digest", "seconds_left"),
+    *("loss_first", "loss_last", "loss_step", "dataset_digest", "seconds_left", "settings"),
 )
 
 
@@ -46,15 +49,17 @@ def status_report(
 
     `heartbeats` are the newest by `role/id`; `now_seconds` is Unix time, like the tape's times.
     """
-    state = view.state
+    state, shares = view.state, merged_shares(view.state)
     learners = [
         _learner_report(view, state.learners[id_], heartbeats.get(f"learner/{id_}"), now_seconds)
-        for id_ in sorted(state.learners)
+        | each.as_plain()
+        for id_, each in shares.items()
     ]
+    probes = replace(probes, problems=[*probes.problems, *low_share_problems(shares)])
     losses = view.comparable_evaluations()
-    merged, settled = _merged_and_settled(state)
+    counted = sum(each.counted for each in shares.values())
     quorum = quorum_sizes(state)
-    share = merged / settled if settled else None
+    share = sum(each.merged for each in shares.values()) / counted if counted else None
     token_rate = sum(learner["tokens_per_second"] for learner in learners)
     return {
         "run": state.run,
@@ -65,6 +70,7 @@ def status_report(
         "tokens": state.tokens,
         "tokens_per_second": token_rate,
         "versions": list(state.versions),
+        "settings": _settings_report(view),
         "keep_merges": state.keep_merges or None,
         "horizon": state.retention.horizon.position if state.retention.horizon else 0,
         "round_seconds": _round_seconds(view),
@@ -143,6 +149,18 @@ def _activity_report(
     }
 
 
+def _settings_report(view: RunView) -> StatusReport:
+    """The settings that can change, as they are in force, and the newest change."""
+    settings, change = view.state.settings, view.last_change
+    return {
+        "inner_steps": settings.inner_steps,
+        "delta_codec": settings.codecs.delta,
+        "fragment_codec": settings.codecs.fragment,
+        "changed_round": change.round if change else None,
+        "changed_for": sanitize(change.reason) if change else None,
+    }
+
+
 def _merger_reports(heartbeats: Mapping[str, Heartbeat]) -> list[StatusReport]:
     """The mergers that send heartbeats; `merges` counts from the start of the process."""
     active = sorted((b for b in heartbeats.values() if b.role == "merger"), key=lambda b: b.sender)
@@ -165,8 +183,9 @@ def _presence_report(
         "tokens": heartbeat.count("tokens_trained") if heartbeat else None,
         "tokens_per_second": _rate(heartbeat) if heartbeat and learner.status == "live" else 0.0,
         "loss": heartbeat.number("loss") if heartbeat else None,
-        **dict.fromkeys(("lag_versions", "last_round", "last_fragment", "traffic")),
+        **dict.fromkeys(("lag_versions", "last_round", "last_fragment", "traffic", *SHARE_KEYS)),
         "waiting": waiting or None,
+        "slow_transfer": (heartbeat.text("slow", TEXT_BYTES_MAX) if heartbeat else "") or None,
         "quarantined_for": learner.why if learner.status == "quarantined" else None,
         "replaced": len(repeated_replacements(learner, now_seconds)),
     }
@@ -248,16 +267,6 @@ def _seconds_left(view: RunView, token_rate: float, now_seconds: float) -> float
         return None
     rates = (len(newest) - 1) / span_seconds, token_rate
     return seconds_left(state.config.end, (state.step, state.tokens), rates)
-
-
-def _merged_and_settled(state: RunState) -> tuple[int, int]:
-    merged = settled = 0
-    for id_ in sorted(state.learners):
-        for fragment in range(len(state.versions)):
-            fates = state.learners[id_].token_fates(fragment)
-            merged += fates["merged"]
-            settled += sum(fates.values()) - fates["open"]
-    return merged, settled
 
 
 def _goodput(view: RunView, share: float | None, now_seconds: float) -> float | None:

@@ -21,6 +21,7 @@ from streams.events import (
     LearnerLeft,
     LearnerLost,
     RoundOpened,
+    SettingsChanged,
 )
 
 RECENT_ROUNDS = 8
@@ -54,6 +55,7 @@ class RunView:
     departures: dict[str, LearnerLeft] = field(default_factory=dict)
     evaluations: list[EvaluationReported] = field(default_factory=list)
     traffic: dict[str, TrafficMeter] = field(default_factory=dict)
+    last_change: SettingsChanged | None = None
 
     def apply(
         self, envelope: Envelope, next_state: Callable[[RunState, Envelope], RunState] = fold
@@ -72,6 +74,8 @@ class RunView:
                 if offer.traffic:
                     meter = self.traffic.get(learner)
                     self.traffic[learner] = add_report(meter, offer.traffic, self.time_seconds)
+            case SettingsChanged() as change:
+                self.last_change = change
             case EvaluationReported() as evaluation:
                 self.evaluations.append(evaluation)
             case LearnerJoined(learner=learner, learner_step=step):

@@ -12,6 +12,7 @@ from decodiloco.config.times import (
     STATUS_STORE_SECONDS,
 )
 from decodiloco.connect.run_connection import RunAddress
+from decodiloco.health.merged_share import share_lines
 from decodiloco.health.problems import format_size, format_time_left
 from decodiloco.monitor.status.describe import format_bytes
 from decodiloco.monitor.status.reader import open_reader
@@ -110,11 +111,13 @@ def format_report(report: StatusReport) -> list[str]:
         f"goodput {_format_percent(report['goodput'])}",
         f"loss       {_loss_text(report)}",
         f"versions   {_versions_text(report['versions'])}",
+        *_settings_lines(report["settings"]),
         *_retention_lines(report),
         *_disk_lines(report["disk"]),
         *(_slow_pace_lines(report) if is_open else []),
         "",
         *_learner_lines(report),
+        *_work_lines(report["learners"]),
         *([""] if report["rounds"] else []),
         *(_round_line(round_) for round_ in report["rounds"]),
         *_traffic_lines(report["learners"]),
@@ -171,7 +174,26 @@ def _merger_lines(report: StatusReport) -> list[str]:
         f"{item['merger']}: {item['merges']:,} merges done, {item['working']} in progress"
         for item in report["mergers"]
     ]
-    return [f"{'' if number else 'mergers':<11}{line}" for number, line in enumerate(lines)]
+    return _labelled("mergers", lines)
+
+
+def _labelled(label: str, lines: list[str]) -> list[str]:
+    return [f"{'' if number else label:<11}{line}" for number, line in enumerate(lines)]
+
+
+def _settings_lines(settings: StatusReport) -> list[str]:
+    lines = ["H = {inner_steps}; deltas in {delta_codec}, fragments in {fragment_codec}"]
+    if settings["changed_round"] is not None:
+        lines.append("from round {changed_round} on: {changed_for}")
+    return _labelled("settings", [line.format(**settings) for line in lines])
+
+
+def _work_lines(learners: list[StatusReport]) -> list[str]:
+    """Each learner's merged share, and the transfers that are slow."""
+    by_id = {each["learner"]: each for each in learners}
+    slow = [f"{id_}: {text}" for id_, each in by_id.items() if (text := each["slow_transfer"])]
+    lines = [*_labelled("merged", share_lines(by_id)), *_labelled("slow", slow)]
+    return lines and ["", *lines]
 
 
 def _versions_text(versions: list[int]) -> str:

@@ -71,6 +71,7 @@ TRIGGERS = {
         'decodiloco_messages_refused_total{run="r",reason="unreadable"}': "3x20 3+1x40"
     },
     "LowParticipation": {'decodiloco_participation_ratio{run="r"}': "0.75x5 0.25x55"},
+    "LowMergedShare": {'decodiloco_problem{run="r",kind="low_merged_share"}': "0x20 1x40"},
     "FragmentBehind": {'decodiloco_fragment_version{run="r",fragment="0"}': "9x20 13x40"},
     "FollowerBehind": {'decodiloco_tape_lag_facts{run="r",component="exporter"}': "10x20 5000x40"},
     "MergerGone": {'decodiloco_mergers{run="r"}': "2x20 1x40"},

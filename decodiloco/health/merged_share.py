@@ -1,0 +1,166 @@
+"""Each learner's merged share, what bounds it, and the setting that helps. Pure.
+
+`status`, the page, the summary of a local run and the leader's diagnosis all use it. A *cycle* is
+the time in which every fragment has one round: H steps at the run's pace.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+
+from decodiloco.config import RunConfig
+from decodiloco.health.problems import Problem, format_some
+from decodiloco.protocol.lines import LineLoad, LineSettings
+from decodiloco.protocol.pace import Pace, pace_of
+from decodiloco.protocol.state import Learner, RunState
+
+HEALTHY_SHARE = 0.8
+UNBOUNDED_SHARE = 0.95  # from here on, only a line that does not keep up is named
+FRAGMENT_GAP = 0.05  # a fragment is named if it is this far below its learner's share
+OVERDUE_CYCLES = 3
+EXCUSED_LOAD_MAX = 3.0  # a slow line takes part less often, so its work may wait longer
+JUDGED_CYCLES, JUDGED_VERSIONS = 4, 2  # of the learner and of the run, before a share is a problem
+SHARE_KEYS = ("share_merged", "worst_fragment", "worst_fragment_share", "bound", "advice")
+
+_ADVICE = {
+    "merge": "start mergers (`decodiloco merger`), or raise inner_steps",
+    "CPU": "leave the learner more cores for coding, or raise inner_steps",
+    "transfers": "raise inner_steps; `decodiloco doctor` measures the line",
+    "restarts": "keep the learner running: a kill loses its unmerged steps",
+    "refusals": "`replay show` prints why its offers were refused or left out",
+    "late offers": "raise inner_steps",
+    "run length": "a longer run: only the steps after the last merge are missing",
+}
+
+
+@dataclass(frozen=True, slots=True)
+class MergedShare:
+    """Tokens are summed over the fragments; `counted` are those that should be merged by now.
+
+    `fragment` is the worst one, if it differs. `bound` and `advice` are None if nothing bounds it.
+    """
+
+    merged: int
+    counted: int
+    fragment: int | None
+    fragment_share: float | None
+    bound: str | None
+    advice: str | None
+    is_low: bool
+
+    @property
+    def share(self) -> float | None:
+        return self.merged / self.counted if self.counted else None
+
+    def as_plain(self) -> dict[str, float | str | None]:
+        """With the keys that `--json` prints."""
+        values = self.share, self.fragment, self.fragment_share, self.bound, self.advice
+        return dict(zip(SHARE_KEYS, values, strict=True))
+
+
+def merged_shares(state: RunState) -> dict[str, MergedShare]:
+    """By learner id. Open work counts once it is overdue, or the run is closed."""
+    pace = pace_of(state)
+    return {id_: _share_of(state, state.learners[id_], pace) for id_ in sorted(state.learners)}
+
+
+def low_share_problems(shares: Mapping[str, MergedShare]) -> list[Problem]:
+    """One problem for all learners below HEALTHY_SHARE, with the advice for the worst."""
+    low = sorted((each.share or 0.0, id_) for id_, each in shares.items() if each.is_low)
+    if not low:
+        return []
+    parts = [f"{int(100 * share)} % of {id_} (bound: {shares[id_].bound})" for share, id_ in low]
+    return [Problem("low_merged_share", format_some(parts), instead=shares[low[0][1]].advice or "")]
+
+
+def _share_of(state: RunState, learner: Learner, pace: Pace) -> MergedShare:
+    settings, line, load = state.settings, learner.line, LineLoad(0.0, 0.0)
+    if line is not None:  # as `line_load`, which would sort all learners again
+        step = pace.step_seconds
+        load = LineSettings.of(settings).load(state.layout, line.up * step, line.down * step)
+    step_tokens = learner.tokens_trained / max(1, learner.learner_step)
+    speed = max(1.0, pace.step_seconds / (learner.step_seconds or pace.step_seconds or 1.0))
+    cycles = OVERDUE_CYCLES * min(max(1.0, load.up, load.down), EXCUSED_LOAD_MAX)
+    waiting_tokens = cycles * speed * settings.inner_steps * step_tokens
+    has_begun = state.step >= JUDGED_VERSIONS * len(state.fragments)
+
+    fates = [learner.token_fates(fragment) for fragment in range(len(state.fragments))]
+    counts, tail = [], 0.0
+    for each, account in zip(fates, learner.accounts, strict=True):
+        count = learner.tokens_trained
+        if state.closed:  # every run ends with steps that no round can take
+            last_tokens = (learner.learner_step - account.merged_step) * step_tokens
+            tail += min(last_tokens, waiting_tokens, count - each["merged"])
+        else:
+            count -= min(each["open"], round(waiting_tokens)) if has_begun else each["open"]
+        counts.append(count)
+    totals = {fate: sum(each[fate] for each in fates) for fate in fates[0]}
+    merged, counted = totals["merged"], sum(counts)
+
+    bound = None
+    if merged < UNBOUNDED_SHARE * (counted - tail) or max(load.up, load.down) > 1:
+        bound = _bound(state, learner, pace, load, totals)
+    elif merged < UNBOUNDED_SHARE * counted:
+        bound = "run length"
+    is_judged = has_begun and learner.learner_step >= JUDGED_CYCLES * state.config.inner_steps
+    is_present = learner.status == "live" or state.closed is not None
+    is_low = is_judged and is_present and merged < HEALTHY_SHARE * (counted - tail)
+    by_fragment = [(fates[at]["merged"] / count, at) for at, count in enumerate(counts) if count]
+    least, fragment = min(by_fragment, default=(1.0, 0))
+    worst = (fragment, least) if merged > (least + FRAGMENT_GAP) * counted else (None, None)
+    advice = _advice(settings, bound) if bound else None
+    return MergedShare(merged, counted, worst[0], worst[1], bound, advice, is_low)
+
+
+def _bound(
+    state: RunState, learner: Learner, pace: Pace, load: LineLoad, fates: Mapping[str, int]
+) -> str:
+    """The first part that does not keep up with the rounds, else what became of most tokens."""
+    if max(load.up, load.down) > 1:
+        return "line up" if load.up >= load.down else "line down"
+    refused = fates["refused"] + fates["left_out"]
+    if 2 * fates["lost"] > sum(fates.values()) - fates["merged"] - fates["open"]:
+        return "restarts"
+    upload, fetch = learner.upload_seconds or 0.0, learner.fetch_seconds or 0.0
+    # What the line does not explain is coding and queueing. Older runs do not measure the line.
+    rest = max(upload - load.up * pace.pace_seconds, fetch - load.down * pace.pace_seconds)
+    if max(rest, pace.merge_seconds) > pace.pace_seconds:
+        if pace.merge_seconds >= rest:
+            return "merge"
+        return "transfers" if learner.line is None else "CPU"
+    if refused > fates["dropped"] + fates["superseded"]:
+        return "refusals"
+    return "late offers" if state.config.adoption.carry else "overwrite"
+
+
+def _advice(settings: RunConfig, bound: str) -> str:
+    carry = "set adoption.carry = true" + (" instead of alpha" if settings.adoption.alpha else "")
+    if bound == "overwrite":
+        return carry
+    if bound in _ADVICE:
+        advice = _ADVICE[bound]
+    else:
+        key = "delta" if bound == "line up" else "fragment"
+        advice = "raise inner_steps or adapt.inner_steps_max"
+        if getattr(settings.codecs, key) != "q2":
+            advice = f'set codecs.{key} = "q2", or {advice}'
+    is_overwritten = not settings.adoption.carry and bound not in ("restarts", "run length")
+    return f"{carry}; {advice}" if is_overwritten else advice
+
+
+def share_lines(learners: Mapping[str, Mapping[str, float | str | None]]) -> list[str]:
+    """The plain values of each learner as text: a line, and one for advice that is new."""
+    lines: list[str] = []
+    advised: set[object] = {None}
+    for id_, each in learners.items():
+        if not isinstance(share := each["share_merged"], float):
+            continue
+        text = f"{id_}: {int(100 * share)} %"
+        if isinstance(least := each["worst_fragment_share"], float):
+            text += f", fragment {each['worst_fragment']} only {int(100 * least)} %"
+        lines.append(text + (f"; bound: {each['bound']}" if each["bound"] else ""))
+        if each["advice"] not in advised:
+            advised.add(each["advice"])
+            lines.append(f"  what helps: {each['advice']}")
+    return lines
