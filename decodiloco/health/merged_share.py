@@ -7,13 +7,14 @@ the time in which every fragment has one round: H steps at the run's pace.
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from decodiloco.config import RunConfig
 from decodiloco.health.problems import Problem, format_some
 from decodiloco.protocol.lines import LineLoad, LineSettings
 from decodiloco.protocol.pace import Pace, pace_of
 from decodiloco.protocol.state import Learner, RunState
+from streams.heartbeats import Heartbeat
 
 HEALTHY_SHARE = 0.8
 UNBOUNDED_SHARE = 0.95  # from here on, only a line that does not keep up is named
@@ -59,10 +60,22 @@ class MergedShare:
         return dict(zip(SHARE_KEYS, values, strict=True))
 
 
-def merged_shares(state: RunState) -> dict[str, MergedShare]:
-    """By learner id. Open work counts once it is overdue, or the run is closed."""
-    pace = pace_of(state)
-    return {id_: _share_of(state, state.learners[id_], pace) for id_ in sorted(state.learners)}
+def merged_shares(state: RunState, heartbeats: Mapping[str, Heartbeat]) -> dict[str, MergedShare]:
+    """By learner id. Open work counts once it is overdue, or the run is closed.
+
+    `heartbeats`, by `role/id`, show the work of a learner whose offers do not reach the tape.
+    """
+    pace, shares = pace_of(state), {}
+    for id_, learner in sorted(state.learners.items()):
+        heard = heartbeats.get(f"learner/{id_}")
+        if heard and learner.status == "live" and heard.count("incarnation") == learner.incarnation:
+            learner = replace(
+                learner,
+                learner_step=max(learner.learner_step, heard.count("learner_step")),
+                tokens_trained=max(learner.tokens_trained, heard.count("tokens_trained")),
+            )
+        shares[id_] = _share_of(state, learner, pace)
+    return shares
 
 
 def low_share_problems(shares: Mapping[str, MergedShare]) -> list[Problem]:
@@ -102,7 +115,7 @@ def _share_of(state: RunState, learner: Learner, pace: Pace) -> MergedShare:
     if merged < UNBOUNDED_SHARE * (counted - tail) or max(load.up, load.down) > 1:
         bound = _bound(state, learner, pace, load, totals)
     elif merged < UNBOUNDED_SHARE * counted:
-        bound = "run length"
+        bound = "restarts" if learner.status == "lost" else "run length"
     is_judged = has_begun and learner.learner_step >= JUDGED_CYCLES * state.config.inner_steps
     is_present = learner.status == "live" or state.closed is not None
     is_low = is_judged and is_present and merged < HEALTHY_SHARE * (counted - tail)
@@ -122,7 +135,9 @@ def _bound(
     refused = fates["refused"] + fates["left_out"]
     if 2 * fates["lost"] > sum(fates.values()) - fates["merged"] - fates["open"]:
         return "restarts"
-    upload, fetch = learner.upload_seconds or 0.0, learner.fetch_seconds or 0.0
+    if learner.upload_seconds is None:
+        return "no offer admitted"
+    upload, fetch = learner.upload_seconds, learner.fetch_seconds or 0.0
     # What the line does not explain is coding and queueing. Older runs do not measure the line.
     rest = max(upload - load.up * pace.pace_seconds, fetch - load.down * pace.pace_seconds)
     if max(rest, pace.merge_seconds) > pace.pace_seconds:
@@ -141,10 +156,12 @@ def _advice(settings: RunConfig, bound: str) -> str:
     if bound in _ADVICE:
         advice = _ADVICE[bound]
     else:
-        key = "delta" if bound == "line up" else "fragment"
+        key = "fragment" if bound == "line down" else "delta"
         advice = "raise inner_steps or adapt.inner_steps_max"
         if getattr(settings.codecs, key) != "q2":
             advice = f'set codecs.{key} = "q2", or {advice}'
+        if bound == "no offer admitted":
+            advice = f"see its log; if its uploads are slow, {advice}"
     is_overwritten = not settings.adoption.carry and bound not in ("restarts", "run length")
     return f"{carry}; {advice}" if is_overwritten else advice
 

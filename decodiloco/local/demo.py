@@ -21,7 +21,7 @@ from decodiloco.config.recipe import expected_versions, is_long, with_recipe
 from decodiloco.config.resolving import continued_config, flatten, resolve_config
 from decodiloco.connect.backends import check_backends
 from decodiloco.errors import Disagreement
-from decodiloco.health.merged_share import merged_shares, share_lines
+from decodiloco.health.merged_share import SHARE_KEYS, share_lines
 from decodiloco.local import settings
 from decodiloco.local.cluster import ClusterSize, LocalCluster
 from decodiloco.local.display import Display
@@ -312,7 +312,7 @@ def summarize(progress: RunProgress, folder: str) -> dict[str, Any]:
         "loss_best_step": best.step if best else None,
         "longest_merge_gap_seconds": round(progress.merge_gap_seconds, 3),
         "learner_steps": {learner["learner"]: learner["step"] for learner in learners},
-        "learner_shares": {id_: each.as_plain() for id_, each in merged_shares(state).items()},
+        "learner_shares": {each["learner"]: {k: each[k] for k in SHARE_KEYS} for each in learners},
         "problems": [each for each in report["problems"] if each["kind"] == "low_merged_share"],
         "lives": {id_: len(each) for id_, each in sorted(progress.view.active_periods.items())},
         "struck": [{"target": kill.target, "step": kill.seed} for kill in progress.injected_faults],

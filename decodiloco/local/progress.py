@@ -173,7 +173,7 @@ class RunProgress:
             if now_seconds - seconds <= self.state.config.times.lost_seconds
         }
         tape_seconds = self.view.time_seconds + now_seconds - self._applied_seconds
-        low = low_share_problems(merged_shares(self.state))
+        low = low_share_problems(merged_shares(self.state, heard))
         return diagnose(self.view.activity, quorum_sizes(self.state), heard, tape_seconds, low)
 
     def _learner_state(self, learner: str, reported: str) -> str:

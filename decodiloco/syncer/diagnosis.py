@@ -35,7 +35,8 @@ class LeaderDiagnosis:
         if self._host.monotonic() >= self._due_seconds:
             self._due_seconds = self._host.monotonic() + DIAGNOSIS_SECONDS
             heard = {**liveness.recent_heartbeats(lost_seconds), f"syncer/{own.sender}": own}
-            now_seconds, low = self._host.wall_time(), low_share_problems(merged_shares(state))
+            now_seconds = self._host.wall_time()
+            low = low_share_problems(merged_shares(state, heard))
             problems = diagnose(self.activity, quorum_sizes(state), heard, now_seconds, low)
             self._log.update(problems)
             self._values = {"problems": len(problems), **problem_values(problems)}

@@ -49,7 +49,7 @@ def state_of(cycles, *accounts, carry=True, timings=None, is_closed=False, **fie
 
 
 def verdict(state):
-    share = merged_shares(state)["a"]
+    share = merged_shares(state, {})["a"]
     return share.share, share.bound, share.is_low
 
 
@@ -82,6 +82,23 @@ def test_a_learner_that_left_is_no_problem_of_a_live_run():
     assert verdict(state_of(10, account(5, lost=5), status="left")) == (0.5, "restarts", False)
 
 
+def test_a_learner_whose_offers_never_arrive_is_judged_by_its_heartbeat():
+    state = replace(state_of(0, account(0), upload_seconds=None, line=None), step=20)
+    values = {"learner_step": 80, "tokens_trained": 8000}
+    values["incarnation"] = state.learners["a"].incarnation
+
+    share = merged_shares(state, {"learner/a": Heartbeat("learner", "a", values)})["a"]
+
+    assert (share.share, share.bound, share.is_low) == (0.0, "no offer admitted", True)
+    assert 'codecs.delta = "q2"' in share.advice
+
+
+def test_the_tail_of_a_killed_learner_is_not_blamed_on_the_length_of_the_run():
+    state = state_of(4, account(3), is_closed=True, status="lost")
+
+    assert verdict(state) == (0.75, "restarts", False)
+
+
 def test_a_slow_line_is_named_and_its_work_may_wait_longer():
     assert verdict(state_of(13, account(5), line=LineRates(up=1, down=0))) == (1, "line up", False)
 
@@ -98,7 +115,7 @@ def test_a_slow_line_is_named_and_its_work_may_wait_longer():
     ],
 )
 def test_the_problem_names_the_bound_and_the_setting_that_helps(fields, bound, advice):
-    shares = merged_shares(state_of(10, account(5, dropped=5), **fields))
+    shares = merged_shares(state_of(10, account(5, dropped=5), **fields), {})
 
     (problem,) = low_share_problems(shares)
     assert problem.text == f"too little work is merged: 50 % of a (bound: {bound})"
@@ -106,8 +123,8 @@ def test_the_problem_names_the_bound_and_the_setting_that_helps(fields, bound, a
 
 
 def test_the_worst_fragment_is_named_only_if_it_differs():
-    uneven = merged_shares(state_of(13, account(13), account(1)))["a"]
-    even = merged_shares(state_of(13, account(13), account(12)))["a"]
+    uneven = merged_shares(state_of(13, account(13), account(1)), {})["a"]
+    even = merged_shares(state_of(13, account(13), account(12)), {})["a"]
 
     assert (uneven.fragment, uneven.fragment_share, even.fragment) == (1, 0.1, None)
 
