@@ -184,6 +184,9 @@ STATUS_CHECK_SECONDS = Timeout(
     "it reports that the store hangs",
 )
 DIAGNOSIS_SECONDS = Timeout(2.0, "the next diagnosis by the leader", "new problems are logged")
+MERGED_SHARES_SECONDS = Timeout(
+    30.0, "the leader's next look at all token accounts", "a low merged share is logged"
+)
 PROBLEM_RECENT_SECONDS = Timeout(
     300.0, "another refusal or replaced incarnation", "the problem is no longer reported"
 )

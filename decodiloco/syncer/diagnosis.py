@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from decodiloco.config.times import DIAGNOSIS_SECONDS
+from decodiloco.config.times import DIAGNOSIS_SECONDS, MERGED_SHARES_SECONDS
 from decodiloco.health.activity import Presence, RoundProgress, RunActivity
 from decodiloco.health.diagnosis import diagnose, quorum_sizes
 from decodiloco.health.liveness import Liveness
 from decodiloco.health.merged_share import low_share_problems, merged_shares
 from decodiloco.health.problem_log import ProblemLog
+from decodiloco.health.problems import Problem
 from decodiloco.health.relay import is_leading, problem_values
 from decodiloco.process.host import Host
 from decodiloco.protocol.rounds import offers_for_round
@@ -24,7 +25,8 @@ class LeaderDiagnosis:
         self._host = host
         self._log = ProblemLog(host.logger("syncer"))
         self._values: dict[str, HeartbeatValue] = {}
-        self._due_seconds = host.monotonic()
+        self._due_seconds = self._shares_due_seconds = host.monotonic()
+        self._low_shares: list[Problem] = []
 
     def annotate(self, own: Heartbeat, state: RunState) -> Heartbeat:
         """The syncer's heartbeat with the run's problems, if it leads. Logs those that are new."""
@@ -35,8 +37,10 @@ class LeaderDiagnosis:
         if self._host.monotonic() >= self._due_seconds:
             self._due_seconds = self._host.monotonic() + DIAGNOSIS_SECONDS
             heard = {**liveness.recent_heartbeats(lost_seconds), f"syncer/{own.sender}": own}
-            now_seconds = self._host.wall_time()
-            low = low_share_problems(merged_shares(state, heard))
+            if self._host.monotonic() >= self._shares_due_seconds:
+                self._shares_due_seconds = self._host.monotonic() + MERGED_SHARES_SECONDS
+                self._low_shares = low_share_problems(merged_shares(state, heard))
+            now_seconds, low = self._host.wall_time(), self._low_shares
             problems = diagnose(self.activity, quorum_sizes(state), heard, now_seconds, low)
             self._log.update(problems)
             self._values = {"problems": len(problems), **problem_values(problems)}
