@@ -145,15 +145,32 @@ def doctor(
     run: ConfigArgument = None,
     config: ConfigOption = None,
     settings: Settings = None,
+    step_seconds: Annotated[
+        float | None,
+        typer.Option(
+            min=1e-6, max=1e6, help="A learner's step time, unless the run's tape has one."
+        ),
+    ] = None,
+    steps: Annotated[
+        int | None,
+        typer.Option(
+            min=1, max=10**12, help="Steps that a learner will take; default from run.end."
+        ),
+    ] = None,
     as_json: AsJson = False,
 ) -> None:
-    """Check the installation, time-outs, NATS server, store and permissions from this machine."""
+    """Check the installation, time-outs, NATS server, store and permissions from this machine.
+
+    Measures the line to the store, and forecasts the merged share of a learner here.
+    """
     from decodiloco.config import load_config
 
+    if step_seconds is not None and isnan(step_seconds):
+        raise typer.BadParameter("nan is not a number of seconds", param_hint="--step-seconds")
     loaded = load_config(find_run_config(run, config, settings), settings or ())
     from decodiloco.operate.doctor import print_report, run_checks
 
-    raise typer.Exit(print_report(run_checks(loaded), as_json))
+    raise typer.Exit(print_report(run_checks(loaded, step_seconds, steps), as_json))
 
 
 def run_replay(context: typer.Context) -> None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import importlib
 import importlib.metadata
 import os
@@ -10,36 +9,30 @@ import platform
 import secrets
 import statistics
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from contextlib import closing, suppress
 from pathlib import Path
 
-from blake3 import blake3
-
 import decodiloco
 from decodiloco.config import Config
-from decodiloco.connect.backends import open_backends
-from decodiloco.connect.tape_check import check_tape
-from decodiloco.errors import BlobMissing, Disagreement, StoreDenied, StoreUnreachable
+from decodiloco.errors import Disagreement, StoreUnreachable
+from decodiloco.operate.line_probe import MeasuredLine, measure_line
+from decodiloco.operate.run_outline import RunOutline
+from decodiloco.protocol.lines import model_bytes
 from decodiloco.store.backends.local import LocalStore
 from decodiloco.store.backends.open_store import open_store
-from decodiloco.store.formats.codecs import encoded_bytes
-from decodiloco.store.run.stored_opening import read_opening
 from streams.access.permissions import MESSAGES_OF, SENDING_ROLES
 from streams.codec import make_envelope
 from streams.envelope import Envelope, genesis_digest
 from streams.errors import PermissionDenied, StreamMissing, Trouble
-from streams.events import HardshipInjected, RunClosing, RunOpened
+from streams.events import HardshipInjected, RunClosing
 from streams.nats.connection import Connection, connect
-from streams.nats.endpoint import Endpoint
 from streams.nats.link import VERSION_NEEDED, ApiError, Message, is_older, parse_api_reply
 from streams.nats.mirror import Mirror, find_mirror
 from streams.nats.provision import provision
-from streams.sanitize import sanitize
 from streams.subjects import heartbeat_subject, inbox_stream, inbox_subject, tape_stream
 
 APPENDS = 5
-PROBE_BYTES_MAX = 64 * 1024 * 1024
 UNREACHABLE_SEQUENCE = 2**53  # a message that expects this sequence is always rejected
 WRONG_LAST_SEQUENCE = 10071
 
@@ -118,54 +111,25 @@ def check_store_folder(config: Config) -> None:
             )
 
 
-async def read_run_config(config: Config) -> Config:
-    """The config with the settings of the run, if it is open.
-
-    Raises if the store lacks the run, as an empty mount point does, or is ahead of the tape.
-    """
-    key = Endpoint.from_url(config.here.nats_endpoint).key
-    if key is not None and key.identity.role == "merger":  # may not read the tape
-        return config
-    backends = await open_backends(config, "doctor")
-    try:
-        with suppress(StoreDenied):  # not every role may list
-            await check_tape(backends, may_read_archive=True)
-        first = []
-        with suppress(StreamMissing):
-            first = await backends.tape.read(0, 1)
-        if not first or not isinstance(opened := first[0].event, RunOpened):
-            return config
-        try:
-            opening = await asyncio.to_thread(read_opening, backends.store, opened)
-        except BlobMissing:
-            raise StoreUnreachable(
-                f"{backends.store.url} does not hold run {opened.run}, which was opened with the "
-                f"store {sanitize(opened.store)}; mount it or correct here.store"
-            ) from None
-        return config.model_copy(update={"run": opening.run})
-    finally:
-        await backends.close()
+def check_store(config: Config, outline: RunOutline) -> tuple[str, MeasuredLine]:
+    """Put and read blobs of the size of the run's fragments, and measure the line with them."""
+    up_bytes, down_bytes = fragment_bytes(outline)
+    prefix, settings = f"{config.run.name}/doctor/", outline.settings
+    with closing(open_store(config.here.store, config.here.store_endpoint)) as store:
+        line = measure_line(store, prefix, up_bytes, down_bytes)
+    left = f"; {line.blobs_left} blobs stay in {prefix}" if line.blobs_left else ""
+    return (
+        f"{store.url}: {8e-6 * line.up:,.1f} Mbit/s up, {8e-6 * line.down:,.1f} down; a fragment "
+        f"has {up_bytes:,} bytes up in {settings.delta} and {down_bytes:,} down in "
+        f"{settings.fragment} ({outline.source}){left}"
+    ), line
 
 
-def check_store(config: Config) -> CheckOutcome:
-    """Put, read and put again a random blob of a delta's size. The blob stays in the store."""
-    store = open_store(config.here.store, config.here.store_endpoint)
-    try:
-        size = _delta_bytes(config)
-        payload = secrets.token_bytes(size)
-        key = f"{config.run.name}/doctor/{blake3(payload).hexdigest()[:16]}"
-        upload = _time_seconds(lambda: store.put(key, [payload]))
-        download = _time_seconds(
-            lambda: _check_equal(bytes(store.read(key, 0, size)), payload, key)
-        )
-        store.put(key, [payload])  # retries repeat a put, so the store must allow it
-        report = (
-            f"{store.url}: put, read and put again {size:,} bytes ({_format_rate(size, upload)} "
-            f"up, {_format_rate(size, download)} down); {key} stays there"
-        )
-        return report, {"upload_seconds": upload, "download_seconds": download}
-    finally:
-        store.close()
+def fragment_bytes(outline: RunOutline) -> tuple[int, int]:
+    """The mean size of a fragment on its way up and down."""
+    layout, settings = outline.layout, outline.settings
+    up, down = (model_bytes(layout, codec) for codec in (settings.delta, settings.fragment))
+    return up // layout.fragments, down // layout.fragments
 
 
 async def _last_position(connection: Connection, run: str) -> int:
@@ -252,29 +216,6 @@ def _probe_event(position: int, previous: bytes) -> Envelope:
         speaker="doctor", life=0, said=position, hardship="probe", target="doctor", seed=0
     )
     return make_envelope(position, previous, 0, "doctor", None, time.time(), event)
-
-
-def _delta_bytes(config: Config) -> int:
-    """About the size of one fragment's delta for the built-in decoder (12 width^2 a layer)."""
-    model = config.run.model
-    elements = 12 * model.layers * model.width**2 + 256 * model.width
-    size = encoded_bytes(elements // config.run.fragments, config.run.codecs.delta)
-    return max(1024, min(PROBE_BYTES_MAX, size))
-
-
-def _format_rate(size_bytes: int, seconds: float) -> str:
-    return f"{1e-6 * size_bytes / max(seconds, 1e-9):.1f} MB/s"
-
-
-def _check_equal(read: bytes, payload: bytes, key: str) -> None:
-    if read != payload:
-        raise Disagreement(f"blob {key} does not read as written")
-
-
-def _time_seconds(action: Callable[[], None]) -> float:
-    began_seconds = time.monotonic()
-    action()
-    return time.monotonic() - began_seconds
 
 
 # Measures round trips between a hub and its regions, with requests to their JetStream domains.

@@ -1,6 +1,6 @@
 """`decodiloco doctor`: runs the checks and prints one line for each, ok or FAILED with a remedy.
 
-It writes to no existing tape. It creates and deletes a temporary run, and stores one blob.
+It writes to no existing tape. It creates and deletes a temporary run, and blobs to measure.
 """
 
 from __future__ import annotations
@@ -9,105 +9,158 @@ import asyncio
 import math
 import time
 from collections.abc import Callable
-from dataclasses import dataclass, field
+from dataclasses import asdict, dataclass, field
 from typing import Any
 
 from decodiloco.config import Config, RunConfig
 from decodiloco.config.recipe import with_recipe
+from decodiloco.config.resolving import with_values
 from decodiloco.config.time_constraints import time_warnings
-from decodiloco.fragments.schedule import pace_steps
 from decodiloco.operate.checks import (
     CheckOutcome,
     check_server,
     check_store,
     check_store_folder,
     describe_installation,
-    read_run_config,
+    fragment_bytes,
 )
+from decodiloco.operate.forecast import Forecast, LearnerSpeeds, forecast, learner_steps
+from decodiloco.operate.line_probe import MeasuredLine
+from decodiloco.operate.run_outline import RunOutline, estimate_outline, read_outline
+from decodiloco.protocol.lines import LineLoad, LineSettings, fit_line
 from streams.errors import Failure
 from streams.json_text import to_json
 
-LOST_SHARE_NEGLIGIBLE = 0.05  # below this share, no remedy is suggested
-
-
-# Derives from measured transfer times the overlap that a run needs and the work it loses.
+INNER_STEPS_MAX = 100_000  # that a config may state
 
 
 @dataclass(frozen=True, slots=True)
-class NetworkNeeds:
-    """The overlap that leaves one step of slack, the configured one, and the share of work lost.
+class Outlook:
+    """The forecast for a learner on this machine, with what it rests on.
 
-    `inner_steps_needed` is the smallest H that allows this overlap and lets each fragment be
-    transferred before its next round. `keeps_unmerged_work` is `adoption.carry`.
+    `steps` are the learner's steps in the whole run; None if the run has no end.
     """
 
-    overlap_needed: int
-    overlap_max: int
-    overlap_set: int | None
-    lost_share: float
-    keeps_unmerged_work: bool = False
-    inner_steps_needed: int = 1
+    outline: RunOutline
+    speeds: LearnerSpeeds
+    step_source: str
+    steps: float | None
+
+    @property
+    def forecast(self) -> Forecast:
+        outline = self.outline
+        return forecast(outline.run, outline.layout, outline.settings, self.speeds, self.steps)
 
     def lines(self) -> list[str]:
-        """The result as text, with advice if the network is too slow."""
+        """The forecast as text."""
+        found, now, (overlap, inner_steps) = self.forecast, self.outline.settings, self._needs()
         lines = [
-            f"overlap needed: {self.overlap_needed} rounds (at most {self.overlap_max} fit); "
-            f"inner_steps (H) needed: {self.inner_steps_needed}",
-            self._lost_work_line(),
+            f"step time: {self.speeds.step_seconds:.3g} s, from {self.step_source}",
+            f"load of the line: {_describe_load(found.load, now)}",
         ]
-        if self.overlap_needed > self.overlap_max:
+        if found.settled != now:
             lines.append(
-                "the network is too slow for this pace: rounds will open more slowly; "
-                "raise inner_steps (H)"
+                f"the run will settle at: {_describe_load(found.settled_load, found.settled)}"
             )
-        elif self.overlap_set is not None and self.overlap_set < self.overlap_needed:
+        span = f"of {self.steps:,.0f} steps" if self.steps else "in the steady state"
+        lines += [
+            f"overlap needed: {overlap} rounds; inner_steps (H) needed in these codecs: "
+            f"{inner_steps}",
+            f"a learner here takes part in {100 * found.round_share:.0f} % of the rounds",
+            f"merged share: about {100 * found.merged_share:.0f} % {span}"
+            + (f"; bound: {found.bound}" if found.bound else ""),
+        ]
+        if found.falls_behind:
             lines.append(
-                f"window.overlap is {self.overlap_set}: too few; set it to auto or to "
-                f"{self.overlap_needed}"
+                "WARNING: a learner here cannot keep up. Patches cannot be skipped, so it falls "
+                "behind until its offers are refused as too old"
             )
-        return lines
-
-    def _lost_work_line(self) -> str:
-        if self.keeps_unmerged_work:
-            return "work lost to overwrite: none, as adoption.carry is set"
-        line = f"work lost to overwrite: about {100 * self.lost_share:.0f} %"
-        if self.lost_share < LOST_SHARE_NEGLIGIBLE:
-            return line
-        return f"{line}; adoption.carry = true keeps it, a larger inner_steps (H) reduces it"
+        return lines + [f"what helps: {each}" for each in self._advice()]
 
     def as_json(self) -> dict[str, Any]:
         """The fields that --json prints."""
+        found, (overlap, inner_steps) = self.forecast, self._needs()
         return {
-            "overlap_needed": self.overlap_needed,
-            "inner_steps_needed": self.inner_steps_needed,
-            "lost_share": self.lost_share,
+            "overlap_needed": overlap,
+            "inner_steps_needed": inner_steps,
+            "lost_share": found.overwritten_share,
+            "up_bytes_per_second": self.speeds.up,
+            "down_bytes_per_second": self.speeds.down,
+            "step_seconds": self.speeds.step_seconds,
+            "step_source": self.step_source,
+            "steps": self.steps,
+            "load": asdict(found.load),
+            "settled": asdict(found.settled),
+            "settled_load": asdict(found.settled_load),
+            "round_share": found.round_share,
+            "merged_share": found.merged_share,
+            "falls_behind": found.falls_behind,
+            "bound": found.bound,
+            "advice": self._advice(),
         }
 
+    def _needs(self) -> tuple[int, int]:
+        """The overlap that leaves one step of slack (paper Eq. 3), under the settings in force.
 
-def network_needs(run: RunConfig, upload_seconds: float, download_seconds: float) -> NetworkNeeds:
-    """What a run needs, given the times to upload one delta and to download one fragment.
+        And the least H that allows this overlap and moves each fragment before its next round.
+        """
+        speeds, count = self.speeds, self.outline.layout.fragments
+        up_bytes, down_bytes = fragment_bytes(self.outline)
+        up, down = up_bytes / speeds.up, down_bytes / speeds.down
+        busy = 2 * (speeds.step_seconds + speeds.latency_seconds) + up + down + speeds.merge_seconds
+        pace = self.outline.settings.inner_steps / count * speeds.step_seconds
+        across = max(up, down, busy / max(1, count - 1))
+        return math.ceil(busy / pace), math.ceil(count * across / speeds.step_seconds)
 
-    slack = overlap * pace * step - (quorum + merge + fetch) >= one step  (paper Eq. 3), with
-    quorum = one step (the next boundary) + upload. The share that overwriting loses is the
-    time from the copy to the adoption over H steps.
-    """
-    step = run.window.step_seconds
-    pace_seconds = pace_steps(run.inner_steps, run.fragments) * step
-    quorum_seconds = step + upload_seconds
-    overlap = math.ceil((step + quorum_seconds + download_seconds) / pace_seconds)
-    # An offer waits half a step for the others, a merged fragment half a step for its boundary.
-    lost = (upload_seconds + step + download_seconds) / (run.inner_steps * step)
-    fits = max(1, run.fragments - 1)
-    whole_seconds = step + quorum_seconds + download_seconds
-    across_seconds = max(upload_seconds, download_seconds, whole_seconds / fits)
-    chosen = run.window.overlap
-    return NetworkNeeds(
-        overlap_needed=max(1, overlap),
-        overlap_max=fits,
-        overlap_set=None if chosen == "auto" else chosen,
-        lost_share=0.0 if run.adoption.carry else min(1.0, lost),
-        keeps_unmerged_work=run.adoption.carry,
-        inner_steps_needed=max(1, math.ceil(run.fragments * across_seconds / step)),
+    def _advice(self) -> list[str]:
+        found, run, speeds = self.forecast, self.outline.run, self.speeds
+        advice = []
+        if found.bound in ("line up", "line down"):
+            limits = {"adapt.codecs": True, "adapt.inner_steps_max": INNER_STEPS_MAX}
+            free = with_values(run, {**limits, "codecs.delta": "q4", "codecs.fragment": "q4"})
+            step = speeds.step_seconds
+            fit = fit_line(free, self.outline.layout, speeds.up * step, speeds.down * step)
+            advice.append(
+                f'open the run with inner_steps = {fit.inner_steps}, codecs.delta = "{fit.delta}" '
+                f'and codecs.fragment = "{fit.fragment}", or train larger batches'
+            )
+        elif found.bound == "run length":
+            advice.append("a longer run: the steps during the closing pass are not all merged")
+        if found.bound and not run.adoption.carry:
+            advice.append(
+                "set adoption.carry = true" + " instead of alpha" * bool(run.adoption.alpha)
+            )
+        if run.window.overlap != "auto" and run.window.overlap < self._needs()[0]:
+            advice.append(f"window.overlap is {run.window.overlap}: too few; set it to auto")
+        return advice
+
+
+def outlook_of(
+    outline: RunOutline,
+    line: MeasuredLine,
+    message_seconds: float,
+    step_seconds: float | None,
+    steps: int | None,
+) -> Outlook:
+    """`step_seconds` and `steps` are the options; a step time on the tape goes first."""
+    run = outline.run
+    step, source = run.window.step_seconds, "window.step_seconds; give yours with --step-seconds"
+    if outline.step_seconds:
+        step, source = outline.step_seconds, "the tape"
+    elif step_seconds:
+        step, source = step_seconds, "--step-seconds"
+    # Two transfers ran at once, so the rates already have half of a request's time.
+    latency = message_seconds + line.request_seconds / 2
+    speeds = LearnerSpeeds(step, line.up, line.down, latency, outline.merge_seconds or 0.0)
+    tokens = outline.step_tokens or run.training.batch_sequences * run.model.context
+    learners = max(run.learners_min, run.quorum, outline.learners)
+    return Outlook(outline, speeds, source, steps or learner_steps(run, tokens, learners))
+
+
+def _describe_load(load: LineLoad, settings: LineSettings) -> str:
+    return (
+        f"{load.up:.2f} up in {settings.delta}, {load.down:.2f} down in {settings.fragment}, "
+        f"with H = {settings.inner_steps}"
     )
 
 
@@ -129,7 +182,7 @@ class DoctorReport:
 
     checks: list[CheckResult] = field(default_factory=list)
     durations: dict[str, float] = field(default_factory=dict)
-    needs: NetworkNeeds | None = None
+    outlook: Outlook | None = None
     exit_code: int = 0
 
     def add_success(self, name: str, message: str) -> None:
@@ -140,33 +193,35 @@ class DoctorReport:
         self.exit_code = self.exit_code or failure.exit_code
 
 
-def run_checks(config: Config) -> DoctorReport:
+def run_checks(
+    config: Config, step_seconds: float | None = None, steps: int | None = None
+) -> DoctorReport:
     """Run every check, also after one has failed."""
-    report = DoctorReport()
-    config = config.model_copy(update={"run": with_recipe(config.run)})  # until it is opened
+    report, run = DoctorReport(), with_recipe(config.run)  # until it is opened
 
     def check_run_store() -> CheckOutcome:
-        nonlocal config
+        nonlocal run
         check_store_folder(config)
-        if "tape_seconds" in report.durations:  # the server answers
-            config = asyncio.run(read_run_config(config))
-        return check_store(config)
+        tape_seconds = report.durations.get("tape_seconds")  # None unless the server answers
+        outline = None if tape_seconds is None else asyncio.run(read_outline(config))
+        outline = outline or estimate_outline(config.run)
+        run = outline.run
+        message, line = check_store(config, outline)
+        if tape_seconds is not None:
+            # A message crosses the link on its way to the syncer, an event on its way back.
+            seconds = tape_seconds + report.durations.get("link_seconds", 0.0) / 2
+            report.outlook = outlook_of(outline, line, seconds, step_seconds, steps)
+        up_bytes, down_bytes = fragment_bytes(outline)
+        return message, {
+            "upload_seconds": up_bytes / line.up + line.request_seconds / 2,
+            "download_seconds": down_bytes / line.down + line.request_seconds / 2,
+        }
 
     _run_check(report, "installation", lambda: ("; ".join(describe_installation()), {}))
     _run_check(report, "server", lambda: asyncio.run(check_server(config)))
     _run_check(report, "store", check_run_store)
-    _run_check(report, "times", lambda: (_describe_times(config.run), {}))
+    _run_check(report, "times", lambda: (_describe_times(run), {}))
     report.checks.insert(0, report.checks.pop())  # shown first, but needs the run's settings
-    if {"upload_seconds", "download_seconds", "tape_seconds"} <= report.durations.keys():
-        # A message crosses the link on its way to the syncer, an event on its way back.
-        message_seconds = (
-            report.durations["tape_seconds"] + report.durations.get("link_seconds", 0.0) / 2
-        )
-        report.needs = network_needs(
-            config.run,
-            report.durations["upload_seconds"] + message_seconds,
-            report.durations["download_seconds"] + message_seconds,
-        )
     return report
 
 
@@ -189,8 +244,8 @@ def print_report(report: DoctorReport, as_json: bool) -> int:
         print(f"{'ok    ' if check.ok else 'FAILED'}  {check.name}: {check.message}")
     for name, seconds in report.durations.items():
         print(f"        {name.replace('_', ' ')}: {1000 * seconds:.1f} ms")
-    if report.needs is not None:
-        print("\n".join(f"        {line}" for line in report.needs.lines()))
+    if report.outlook is not None:
+        print("\n".join(f"        {line}" for line in report.outlook.lines()))
     return report.exit_code
 
 
@@ -214,5 +269,5 @@ def _as_json(report: DoctorReport) -> dict[str, Any]:
             {"name": check.name, "ok": check.ok, "told": check.message} for check in report.checks
         ],
         **report.durations,
-        **(report.needs.as_json() if report.needs else {}),
+        **(report.outlook.as_json() if report.outlook else {}),
     }

@@ -1,0 +1,176 @@
+"""Forecasts what becomes of a learner's work on a given line. Pure.
+
+It assumes that a learner on a fast line sets the pace, at the same step time. Durations are in
+steps, and a *cycle* is H of them. Factors without a name are fitted to synthetic runs.
+"""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass
+
+from decodiloco.config import RunConfig
+from decodiloco.fragments.layout import Layout, LayoutTensor
+from decodiloco.health.merged_share import UNBOUNDED_SHARE
+from decodiloco.learner.machine.turns import UPLOADS_AT_ONCE
+from decodiloco.protocol.lines import (
+    REVIEW_ROUNDS_MIN,
+    SLOW_REVIEWS,
+    LineLoad,
+    LineSettings,
+    fit_line,
+)
+
+
+@dataclass(frozen=True, slots=True)
+class LearnerSpeeds:
+    """`up` and `down` are bytes per second; `latency_seconds` comes on top of each transfer."""
+
+    step_seconds: float
+    up: float
+    down: float
+    latency_seconds: float = 0.0
+    merge_seconds: float = 0.0
+
+    def load(self, layout: Layout, settings: LineSettings) -> LineLoad:
+        return settings.load(layout, self.up * self.step_seconds, self.down * self.step_seconds)
+
+
+@dataclass(frozen=True, slots=True)
+class Forecast:
+    """`load` is that of the settings in force, `settled_load` that of the `settled` ones.
+
+    `round_share`: of the rounds, those that the learner takes part in. `overwritten_share` and
+    `merged_share`: of its work in the whole run.
+    """
+
+    load: LineLoad
+    settled: LineSettings
+    settled_load: LineLoad
+    round_share: float
+    overwritten_share: float
+    merged_share: float
+
+    @property
+    def falls_behind(self) -> bool:
+        """Uploads can be skipped, but patches cannot."""
+        return self.settled_load.down > 1
+
+    @property
+    def bound(self) -> str | None:
+        """What holds the learner back, in the words of `status`."""
+        if self.falls_behind:
+            return "line down"
+        if self.settled_load.up > 1:
+            return "line up"
+        if self.merged_share >= UNBOUNDED_SHARE:
+            return None
+        is_overwritten = 2 * self.overwritten_share > 1 - self.merged_share
+        return "overwrite" if is_overwritten else "run length"
+
+
+def settled_settings(
+    opened: RunConfig, layout: Layout, now: LineSettings, speeds: LearnerSpeeds
+) -> LineSettings:
+    """The settings that a run goes to from `now`, if this line is the one that it fits."""
+    load, step = speeds.load(layout, now), speeds.step_seconds
+    if max(load.up, load.down) <= 1:
+        return now
+    fitted = fit_line(opened, layout, speeds.up * step, speeds.down * step)
+    return max(now, fitted, key=lambda each: each.cost)  # `now` may fit a slower line
+
+
+def forecast(
+    opened: RunConfig, layout: Layout, now: LineSettings, speeds: LearnerSpeeds, steps: float | None
+) -> Forecast:
+    """For a learner that takes `steps` until the closing pass; None gives the steady state."""
+    settled = settled_settings(opened, layout, now, speeds)
+    first, load = speeds.load(layout, now), speeds.load(layout, settled)
+    if steps is None:
+        kept = _kept_share(opened, layout, settled, speeds)
+        overwritten, merged = 1 - kept, kept if load.down <= 1 else 0.0
+    else:
+        overwritten, merged = _whole_run(opened, layout, (now, settled), speeds, steps)
+    return Forecast(first, settled, load, _round_share(load), overwritten, merged)
+
+
+def learner_steps(run: RunConfig, step_tokens: float, learners: int) -> float | None:
+    """The steps of one learner until the nearer end of the run; None if it has no end."""
+    ends = []
+    if run.end.tokens is not None:
+        ends.append(run.end.tokens / (learners * step_tokens))
+    if run.end.steps is not None:
+        ends.append(run.end.steps * run.inner_steps / run.fragments)
+    return min(ends, default=None)
+
+
+def even_layout(parameters: int, fragments: int) -> Layout:
+    """Stands in for a model of which only the size is known."""
+    shape = (max(1, parameters // fragments), 1)
+    tensors = tuple(
+        LayoutTensor(name=f"{index:04}", shape=shape, dtype="float32", fragment=index, rule="mean")
+        for index in range(fragments)
+    )
+    return Layout(fragments=fragments, tensors=tensors)
+
+
+def _whole_run(
+    run: RunConfig,
+    layout: Layout,
+    settings: tuple[LineSettings, LineSettings],
+    speeds: LearnerSpeeds,
+    steps: float,
+) -> tuple[float, float]:
+    """The overwritten and the merged share; `settings` are the first and the settled ones."""
+    first = settings[0]
+    review_steps = math.ceil(REVIEW_ROUNDS_MIN / layout.fragments) * first.inner_steps
+    early = min(steps, (SLOW_REVIEWS + 0.5) * review_steps)  # until the settings change
+    last = settings[1] if early < steps else first
+    load = speeds.load(layout, last)
+    # Downloads fall behind under the first settings, and catch up with what the last ones leave.
+    backlog = max(0.0, speeds.load(layout, first).down - 1) * early
+    behind = max(0.0, backlog + (load.down - 1) * (steps - early))
+    if backlog:
+        early = min(steps, early + 1.25 * backlog / max(1e-9, 1 - load.down))
+    kept_first, kept = (_kept_share(run, layout, each, speeds) for each in (first, last))
+    counted = kept_first * early + kept * (steps - early)
+    # The learner trains on while the closing pass uploads every fragment, one after the other.
+    # On average, the last copy of a fragment is half of that time old.
+    up, down = load.up * last.inner_steps, load.down * last.inner_steps
+    closing = min(up, run.times.closing_seconds_max / speeds.step_seconds)
+    queued = (UPLOADS_AT_ONCE * up + down) / layout.fragments + _fixed_steps(speeds)
+    trained = steps + closing + queued + behind
+    merged = counted + (closing - up / 2) * (1.0 if closing > up / 2 else kept)
+    if run.adoption.carry:
+        merged += 0.6 * behind / max(1.0, load.down) ** 2
+    if load.down > 1:  # from then on, its offers are too old
+        versions = run.adapt.staleness_versions_max or run.merge.staleness_versions_max
+        merged = min(merged, 0.75 * versions * last.inner_steps / (1 - 1 / load.down))
+    return (steps - counted) / trained, max(0.0, merged) / trained
+
+
+def _round_share(load: LineLoad) -> float:
+    worst = max(load.up, load.down)
+    return 1.0 if worst <= 1 else 0.85 / worst
+
+
+def _kept_share(
+    run: RunConfig, layout: Layout, settings: LineSettings, speeds: LearnerSpeeds
+) -> float:
+    """The share of the work that adoption does not overwrite, in the steady state."""
+    if run.adoption.carry:
+        return 1.0
+    load = speeds.load(layout, settings)
+    if load.down > 1:
+        return 0.15 / load.down
+    # From a copy to the adoption of its merge, in cycles. On a full line an upload waits for one.
+    uploads = UPLOADS_AT_ONCE if load.up > 1 else 1
+    away = (uploads * load.up + (1 + load.down / 2) * load.down) / layout.fragments
+    away += _fixed_steps(speeds) / settings.inner_steps
+    # An offer that misses its round joins the next one, with the steps since the last adoption.
+    return _round_share(load) * max(0.45 if load.up > 1 else 0.1, 1 - away)
+
+
+def _fixed_steps(speeds: LearnerSpeeds) -> float:
+    """A copy waits half a step for its round, and a version half a step for its boundary."""
+    return 1 + (2 * speeds.latency_seconds + speeds.merge_seconds) / speeds.step_seconds
