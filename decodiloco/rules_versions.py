@@ -54,6 +54,10 @@ class RuleSet:
     no other; a learner on a slow line offers its fragments in turn. Otherwise windows fit the
     median learner, and each learner answers every open round."""
 
+    discounts_stale_deltas: bool
+    """A delta whose base is not the newest version weighs less, and its direction earns no penalty
+    points: a sound one can oppose the fresh ones."""
+
 
 RULE_SETS: Mapping[int, RuleSet] = MappingProxyType(
     {
@@ -68,6 +72,7 @@ RULE_SETS: Mapping[int, RuleSet] = MappingProxyType(
             digests_quorums_and_stretches=False,
             spares_the_line=False,
             fits_the_lines=False,
+            discounts_stale_deltas=False,
         ),
         2: RuleSet(
             refuses_non_finite_loss=False,
@@ -80,6 +85,7 @@ RULE_SETS: Mapping[int, RuleSet] = MappingProxyType(
             digests_quorums_and_stretches=True,
             spares_the_line=False,
             fits_the_lines=False,
+            discounts_stale_deltas=False,
         ),
         3: RuleSet(
             refuses_non_finite_loss=False,
@@ -92,6 +98,7 @@ RULE_SETS: Mapping[int, RuleSet] = MappingProxyType(
             digests_quorums_and_stretches=True,
             spares_the_line=True,
             fits_the_lines=True,
+            discounts_stale_deltas=True,
         ),
     }
 )

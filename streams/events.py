@@ -240,7 +240,7 @@ class FragmentMerged(EventBase):
 
     `doubted` are contributions that agree with the others no more than by chance. With a `patch`,
     the parameters are those of the last version plus the decoded patch, and `residual` is what the
-    patch lacks of the outer step.
+    patch lacks of the outer step. `weighting` says whether stale contributions got less weight.
     """
 
     kind = "fragment_merged"
@@ -256,9 +256,14 @@ class FragmentMerged(EventBase):
     report: Manifest
     patch: Manifest | None = None
     residual: Manifest | None = None
+    weighting: Literal["tokens", "staleness"] = "tokens"
     outer_gradient_norm: Finite
     merge_seconds: Duration
     state_digest: Digest
+
+    def versions_behind(self, offer: DeltaOffered) -> int:
+        """The staleness that went into the weight of a contribution."""
+        return self.version - 1 - offer.base_version if self.weighting == "staleness" else 0
 
 
 class MergeAbandoned(EventBase):
@@ -291,7 +296,7 @@ class SettingsChanged(EventBase):
     kind = "settings_changed"
     speaker: Name
     round: Count
-    values: Annotated[tuple[ChangedSetting, ...], Field(min_length=1, max_length=32)]
+    values: Annotated[tuple[ChangedSetting, ...], Field(max_length=32)]
     reason: Reason
 
 

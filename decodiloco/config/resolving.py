@@ -14,6 +14,7 @@ from decodiloco.config.table import STORED, setting_name
 from decodiloco.errors import ConfigDiffers
 
 RELEASED_VALUES: Mapping[str, Any] = {
+    "adoption.carry": False,
     "codecs.delta": "bf16",
     "codecs.fragment": "fp32",
     "retention.keep_merges": 0,
@@ -58,9 +59,10 @@ def folder_differences(existing: Config, requested: Config) -> list[str]:
     """One line for each requested setting that contradicts the run.toml of a run folder.
 
     Of `[here]`, only the store is compared. The file does not say which release's defaults apply,
-    so `RELEASED_VALUES` are left to the comparison with the opening, but for codecs that it names.
+    so `RELEASED_VALUES` are left to the comparison with the opening, but for those that it names of
+    codecs and adoption.
     """
-    named = _named_codecs(existing.run)
+    named = _named_choices(existing.run)
     found = [
         (setting_name(f"run.{key}"), here, there)
         for key, here, there in _differences(requested.run, existing.run)
@@ -74,7 +76,7 @@ def folder_differences(existing: Config, requested: Config) -> list[str]:
 def continued_config(existing: Config, requested: Config) -> Config:
     """The requested config, completed with the `[run]` keys of a run folder's run.toml."""
     given = flatten(existing.run.model_dump(mode="json", exclude_unset=True))
-    kept = {*given} - {*RELEASED_VALUES} | _named_codecs(existing.run)
+    kept = {*given} - {*RELEASED_VALUES} | _named_choices(existing.run)
     inherited = _nested({key: given[key] for key in given if key in kept})
     tables = _overlay(inherited, _nested(_given(requested.run)))
     return requested.model_copy(update={"run": RunConfig.model_validate(tables, context=STORED)})
@@ -92,8 +94,9 @@ def with_values(run: RunConfig, values: Mapping[str, Any]) -> RunConfig:
     return RunConfig.model_validate(tables, context=STORED)
 
 
-def _named_codecs(run: RunConfig) -> set[str]:
-    return {f"codecs.{key}" for key in run.codecs.model_fields_set}
+def _named_choices(run: RunConfig) -> set[str]:
+    tables = {"codecs": run.codecs, "adoption": run.adoption}
+    return {f"{name}.{key}" for name, table in tables.items() for key in table.model_fields_set}
 
 
 def _differences(ours: RunConfig, theirs: RunConfig) -> list[tuple[str, Any, Any]]:

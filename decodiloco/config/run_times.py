@@ -30,9 +30,6 @@ class TimesConfig(ConfigTable):
     fetch_seconds_max: Positive = Field(
         30.0, description="A delta that cannot be fetched for this long is left out of its merge."
     )
-    closing_seconds_max: Positive = Field(
-        300.0, description="A round of the closing pass waits at most this long for a slow learner."
-    )
 
     @model_validator(mode="after")
     def _check_order(self) -> TimesConfig:

@@ -25,7 +25,7 @@ class LineMeter:
         self._share_seconds = 0.0  # of a transfer that had been under way all along
 
     def advance(self, transfers: int) -> float:
-        """Notes that transfers begin (1) or end (-1). Two results differ by one transfer's share."""
+        """Notes that transfers begin (1) or end (-1). The result is the clock of shares."""
         with self._lock:
             now = self._clock()
             if self._transfers:

@@ -29,10 +29,11 @@ class Contribution:
     key: str
     manifest: Manifest
     distrusted: bool = False
+    versions_behind: int = 0  # of its base; always 0 under rules 1 and 2
 
     @property
     def weight(self) -> Fraction:
-        return token_weight(self.tokens, self.inner_steps)
+        return token_weight(self.tokens, self.inner_steps, self.versions_behind)
 
 
 @dataclass(frozen=True, slots=True)

@@ -25,14 +25,18 @@ from decodiloco.merge.tensor_buffer import ArrayBuffer, split_tiles
 from decodiloco.merge.tensor_compiled import TileExecutor
 
 
-def token_weight(tokens: int, inner_steps: int) -> Fraction:
+def token_weight(tokens: int, inner_steps: int, versions_behind: int = 0) -> Fraction:
     """The weight of a delta: w = c_tokens² / c_steps, as an exact ratio (paper section 3.2).
+
+    It is divided by (1 + `versions_behind`)², since part of a stale delta corrects errors that are
+    gone by now (polynomial staleness weights: Xie et al. 2019, "Asynchronous Federated
+    Optimization").
 
     Raises ValueError unless both counts are at least 1.
     """
     if tokens < 1 or inner_steps < 1:
         raise ValueError(f"tokens and inner_steps must be >= 1, got {tokens} and {inner_steps}")
-    return Fraction(tokens * tokens, inner_steps)
+    return Fraction(tokens * tokens, inner_steps * (1 + max(0, versions_behind)) ** 2)
 
 
 def merge_tensor(

@@ -144,8 +144,9 @@ def result_error(order: MergeOrder, result: MergeResult) -> str | None:
 
 
 def _without_unused(fields: list[tuple[str, object]]) -> dict[str, object]:
-    """A run without patches has the messages that released mergers and syncers know."""
-    return {name: value for name, value in fields if value or name not in ("patch", "residual")}
+    """A run of older rules has the messages that released mergers and syncers know."""
+    newer = ("patch", "residual", "versions_behind")
+    return {name: value for name, value in fields if value or name not in newer}
 
 
 def _unpack_array(payload: bytes, count: int) -> tuple[object, ...]:

@@ -127,6 +127,9 @@ def from_merge(
             report=result.report,
             patch=result.patch,
             residual=result.residual,
+            weighting="staleness"
+            if any(map(state.versions_behind, result.contributions))
+            else "tokens",
             outer_gradient_norm=result.outer_gradient_norm,
             merge_seconds=merge_seconds,
             state_digest=state_digest(state),

@@ -164,9 +164,10 @@ def _on_learner_joined(state: RunState, event: LearnerJoined) -> RunState:
 
 def _on_learner_left(state: RunState, event: LearnerLeft) -> RunState:
     learner = state.learners[event.learner]
-    # A learner that finishes overwrites its parameters, also with adoption.carry.
-    carry = state.config.adoption.carry and event.reason != "finished"
-    learner = offers.with_adoptions(learner, event.adopted, carry)
+    learner = offers.with_adoptions(learner, event.adopted, state.config.adoption.carry)
+    if event.reason == "finished":  # the final model has overwritten all other work
+        accounts = tuple(each.with_adoption(event.tokens_trained) for each in learner.accounts)
+        learner = replace(learner, accounts=accounts)
     learner = replace(
         learner,
         said=event.said,

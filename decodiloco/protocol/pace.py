@@ -9,10 +9,12 @@ import math
 from collections.abc import Sequence
 from dataclasses import dataclass
 
+from decodiloco.config import RunConfig
 from decodiloco.protocol.state import Learner, RunState
 from decodiloco.rules_versions import rules_of
 
 AWAITED_CYCLE_SHARE = 0.5  # of H steps; no window waits for a longer upload
+CLOSING_CYCLES = 1.5  # of H steps
 UPLOAD_MARGIN = 1.5  # costs nothing while all answer, since the window then closes at once
 
 
@@ -106,6 +108,11 @@ def awaited_learners(state: RunState) -> tuple[Learner, ...]:
     return _awaited(state, live, _pacing_step_seconds(state, live))
 
 
+def closing_seconds_max(settings: RunConfig, step_seconds: float) -> float:
+    """How long the closing pass waits for deltas; enough for any line with a load below 1."""
+    return max(CLOSING_CYCLES * settings.inner_steps * step_seconds, settings.times.lost_seconds)
+
+
 def _pacing_step_seconds(state: RunState, live: Sequence[Learner]) -> float:
     window, steps = state.config.window, [learner.step_seconds for learner in live]
     if not rules_of(state.rules).fits_the_lines:
@@ -141,7 +148,7 @@ def _answer_seconds(state: RunState, live: Sequence[Learner], step: float) -> fl
         + 2 * (each.fetch_seconds or 0.0)
         for each in live
     ]
-    return min(max(needed, default=0.0), state.config.times.closing_seconds_max)
+    return min(max(needed, default=0.0), closing_seconds_max(state.settings, step))
 
 
 def _rounds_in_flight_max(state: RunState, needed_seconds: float, pace_seconds: float) -> int:

@@ -3,6 +3,7 @@
 - A delta that was left out because of its contents adds 4 points, which are one strike.
 - A merged delta whose direction was doubted adds 1 point; any other merged delta removes 1.
 - With `one_strike_per_stretch`, a stretch of work adds at most 4 points over all its offers.
+- With `discounts_stale_deltas`, the direction of a stale delta adds none.
 - From 8 points on, deltas with a doubtful direction are left out.
 - After `gates.strikes` strikes the incarnation is quarantined.
 - A new incarnation starts without points.
@@ -12,7 +13,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from decodiloco.merge.gates import STORE_REASONS
+from decodiloco.merge.gates import DIRECTION, STORE_REASONS
 from decodiloco.protocol.pending_offers import PendingOffer
 from decodiloco.protocol.state import Learner, RunState
 from decodiloco.rules_versions import rules_of
@@ -33,13 +34,14 @@ def apply_penalties(
     if not (doubts or left_out or any(each.marks for each in state.learners.values())):
         return state  # the common case: nobody has points
     for position in merged:
-        if position in doubts:
-            state = _add_points(state, position, 1, "direction: doubted")
-        else:
+        if position not in doubts:
             state = _add_points(state, position, -1, "")
+        elif not state.versions_behind(position):
+            state = _add_points(state, position, 1, "direction: doubted")
     for each in left_out:
         # A blob that is missing, unreachable or corrupt may be the fault of the store.
-        if not each.reason.startswith(STORE_REASONS):
+        is_stale = each.reason.startswith(DIRECTION) and state.versions_behind(each.position)
+        if not (each.reason.startswith(STORE_REASONS) or is_stale):
             state = _add_points(state, each.position, STRIKE_POINTS, each.reason)
     return state
 

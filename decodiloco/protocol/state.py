@@ -20,7 +20,7 @@ from decodiloco.config.changes import SettingsChange, settings_at
 from decodiloco.fragments.layout import Layout
 from decodiloco.protocol.pending_offers import PendingOffer, PendingOffers
 from decodiloco.protocol.token_accounts import FragmentAccount
-from decodiloco.rules_versions import RULE_SETS
+from decodiloco.rules_versions import RULE_SETS, rules_of
 from decodiloco.store.run.opening import Opening
 from streams.event_parts import LineRates, Traffic
 from streams.events import RunClosed
@@ -286,6 +286,12 @@ class RunState:
             if position not in closed
         ]
         return tuple(sorted(found, key=attrgetter("learner")))
+
+    def versions_behind(self, position: int) -> int:
+        """By how many versions a pending offer's base is stale; 0 under rules that ignore it."""
+        offer = self.offers[position]
+        behind = self.fragments[offer.fragment].version - offer.base_version
+        return behind if rules_of(self.rules).discounts_stale_deltas else 0
 
     def round_of(self, fragment: int) -> Round | None:
         """The fragment's unmerged round, if there is one."""

@@ -101,14 +101,14 @@ class MergeCollector:
 
     def _merge_of(self, position: int, event: FragmentMerged) -> ComparedMerge:
         offers = [self.offers[each] for each in event.contributions if each in self.offers]
-        total = sum((_weight_of(offer) for offer in offers), Fraction(0))
+        total = sum((_weight_of(offer, event) for offer in offers), Fraction(0))
         shares = tuple(
             MergeShare(
                 learner=offer.learner,
                 learner_step=offer.learner_step,
                 inner_steps=offer.inner_steps,
                 tokens=offer.tokens,
-                weight=_weight_of(offer) / total if total else Fraction(0),
+                weight=_weight_of(offer, event) / total if total else Fraction(0),
                 key=key_of_offer(self.run, offer),
                 manifest=offer.manifest,
             )
@@ -143,10 +143,10 @@ def _first_position(pair: MergePair) -> tuple[int, int, int]:
     return min(positions), pair.fragment, pair.version
 
 
-def _weight_of(offer: DeltaOffered) -> Fraction:
+def _weight_of(offer: DeltaOffered, merged: FragmentMerged) -> Fraction:
     if offer.tokens < 1 or offer.inner_steps < 1:  # only on a forged tape: admission refuses it
         return Fraction(0)
-    return token_weight(offer.tokens, offer.inner_steps)
+    return token_weight(offer.tokens, offer.inner_steps, merged.versions_behind(offer))
 
 
 def _contributors(merge: ComparedMerge) -> list[tuple[str, int, int, int]]:

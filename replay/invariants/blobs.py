@@ -109,7 +109,14 @@ class MergeMatchesDeltas(Invariant):
         except Corrupt as error:
             self.require(False, f"a blob of the merge is unreadable: {error}", position)
             return
-        weights = [Fraction(offer.tokens**2, offer.inner_steps) for offer in offers]
+        weights = [
+            Fraction(offer.tokens**2, offer.inner_steps * (1 + ledger.versions_behind(at)) ** 2)
+            for at, offer in zip(event.contributions, offers, strict=True)
+        ]
+        weighting = (
+            "staleness" if any(map(ledger.versions_behind, event.contributions)) else "tokens"
+        )
+        self.require(event.weighting == weighting, f"not weighted by {weighting}", position)
         shares = [float(weight / sum(weights)) for weight in weights]
         found = [each.weight for each in report.contributors]
         exact = [float(np.float32(share)) for share in shares]

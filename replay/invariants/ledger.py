@@ -162,6 +162,11 @@ class Ledger:
         ]
         return sorted(positions, key=lambda position: self.offers[position].learner)
 
+    def versions_behind(self, position: int) -> int:
+        """Of a pending offer's base, as far as the rules take that into account."""
+        offer = self.offers[position]
+        return self.versions[offer.fragment] - offer.base_version if self.rules >= 3 else 0
+
     def without_answer(self, event: WindowClosed) -> list[str]:
         """The live learners without an offer for this window's round, sorted."""
         offers = [self.offers[each] for each in event.offers]
@@ -242,7 +247,8 @@ class Ledger:
 
     def _add_strikes(self, left_out: Iterable[LeftOut]) -> None:
         for each in left_out:
-            if not each.reason.startswith(STORE_REASONS):
+            is_excused = each.reason.startswith("direction") and self.versions_behind(each.position)
+            if not (each.reason.startswith(STORE_REASONS) or is_excused):
                 self._add_points(each.position, STRIKE_POINTS)
 
     def _join(self, event: LearnerJoined) -> None:
@@ -321,7 +327,8 @@ class Ledger:
     def _merge(self, event: FragmentMerged) -> None:
         self._add_strikes(event.left_out)
         for position in event.contributions:
-            self._add_points(position, 1 if position in event.doubted else -1)
+            if position not in event.doubted or not self.versions_behind(position):
+                self._add_points(position, 1 if position in event.doubted else -1)
             offer = self.offers.pop(position)
             learner = self.learners[offer.learner]
             learner.has_contributed |= learner.incarnation == offer.incarnation

@@ -88,7 +88,7 @@ class RetrainedModel:
             version=event.version,
             tensors=self._opening.layout.tensors_of(fragment),
             quorum=1,
-            contributions=tuple(self._contribution(*entry) for entry in chosen),
+            contributions=tuple(self._contribution(event, *entry) for entry in chosen),
             parameters=self._parameters(fragment),
             momentum=last.momentum if last else None,
             residual=last.residual if last else None,
@@ -142,7 +142,9 @@ class RetrainedModel:
         if self._versions[key[0]] != key[1] and self._remaining_uses.get(key, 0) <= 0:
             self._arrays.pop(key, None)
 
-    def _contribution(self, position: int, offer: DeltaOffered, manifest: Manifest) -> Contribution:
+    def _contribution(
+        self, event: FragmentMerged, position: int, offer: DeltaOffered, manifest: Manifest
+    ) -> Contribution:
         return Contribution(
             position=position,
             learner=offer.learner,
@@ -150,6 +152,7 @@ class RetrainedModel:
             inner_steps=offer.inner_steps,
             key=self.key_of_delta(offer, manifest),
             manifest=manifest,
+            versions_behind=event.versions_behind(offer),
         )
 
 

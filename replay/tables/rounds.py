@@ -114,7 +114,7 @@ class RoundRecord:
         return [each for each in self.offers if each.fate == fate]
 
     def weights(self) -> dict[int, float]:
-        """Each contribution's share of the weights, tokens² / steps, by position.
+        """Each contribution's share of the weights (`token_weight`), by position.
 
         Empty before the merge, and if the fold began after one of the contributions. Raises Differs
         for a contribution that no syncer admits.
@@ -125,7 +125,8 @@ class RoundRecord:
         for each in known:
             if min(each.event.tokens, each.event.inner_steps) < 1:
                 raise Differs("an offer without tokens or steps was merged", each.position)
-        exact = [token_weight(each.event.tokens, each.event.inner_steps) for each in known]
+        behind, offers = self.merged.event.versions_behind, [each.event for each in known]
+        exact = [token_weight(each.tokens, each.inner_steps, behind(each)) for each in offers]
         return dict(zip((each.position for each in known), normalize_weights(exact), strict=True))
 
 

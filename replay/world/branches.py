@@ -54,6 +54,7 @@ OBSERVED_BRANCHES = (
     "a running learner downloads a whole version",
     "a store is swept",
     "a syncer begins from a snapshot",
+    "a window does not wait for a learner",
     "an append has no answer",
     "an append is refused",
     "an append without an answer was stored",
@@ -65,6 +66,8 @@ OBSERVED_BRANCHES = (
     "the answer to a call is lost: transfer",
     "the quorum changes: quarantine",
     "the quorum changes: recovered",
+    "the settings change: fewer bytes",
+    "the settings change: more bytes",
     "the store answers with an error",
     "two mergers store the same",
 )
@@ -123,7 +126,7 @@ RULES_3_POINTS: dict[str, tuple[str, ...]] = {
         *(f"checkpoint_written {stage}" for stage in ("composed", "acknowledged", "folded")),
     ),
     "merger": _PATCH_POINTS,
-    "syncer": (*_PATCH_POINTS, "checkpoint_written composed"),
+    "syncer": (*_PATCH_POINTS, "checkpoint_written composed", "settings_changed composed"),
 }
 """Further points, which older rules never reach. Disks are written and erased."""
 
@@ -155,6 +158,10 @@ def branches_of(event: events.Event, run: RunConfig) -> Iterator[str]:
             yield "a merge is abandoned"
         case events.QuorumChanged():
             yield f"the quorum changes: {event.reason}"
+        case events.SettingsChanged():
+            yield f"the settings change: {'more' if 'room' in event.reason else 'fewer'} bytes"
+        case events.WindowClosed(reason="all awaited answered"):
+            yield "a window does not wait for a learner"
         case events.StoreSwept():
             yield "a store is swept"
 

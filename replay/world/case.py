@@ -6,7 +6,15 @@ from dataclasses import dataclass
 from random import Random
 from typing import Any
 
-from decodiloco.config import CodecsConfig, Config, GatesConfig, HereConfig, RunConfig
+from decodiloco.config import (
+    AdaptConfig,
+    AdoptionConfig,
+    CodecsConfig,
+    Config,
+    GatesConfig,
+    HereConfig,
+    RunConfig,
+)
 from decodiloco.config.settings import RetentionConfig
 from decodiloco.config.training import TrainingConfig
 from decodiloco.open_run import store_opening
@@ -19,6 +27,7 @@ RUN = "world"
 RULES_3_SHARE = 0.4
 ROWS_MIN = 45  # of large tensors per fragment: five patches are smaller than a version
 ROWS_IN_ALL = 900  # with these, some 10 to 100 deltas earn the upload of a checkpoint
+_OVERWRITE = {"carry": False}
 _QUANTIZED = (CodecsConfig(delta="int4"), CodecsConfig(delta="int8", feedback=True))
 
 
@@ -109,13 +118,20 @@ def draw_config(seed: int, store: BlobStore, merges: int) -> WorldConfig:
 
 
 def _draw_rules_3(random: Random, run: RunConfig) -> RunConfig:
-    """The run with the codecs of rules 3, and mostly with checkpoints on the learners' disks."""
+    """The run with the codecs and limits of rules 3, and mostly with checkpoints on disks."""
     delta, fragment = random.choice(("q4", "q4", "q2")), random.choice(("q4", "q4", "q2", "fp32"))
     codecs = CodecsConfig.model_validate({"delta": delta, "fragment": fragment})
     if random.random() < 0.3:  # without residuals a checkpoint is smaller, and uploaded earlier
         codecs = codecs.model_copy(update={"feedback": False})
     training = run.training if random.random() < 0.2 else TrainingConfig()
-    return run.model_copy(update={"codecs": codecs, "training": training})
+    adapt = AdaptConfig(
+        codecs=random.random() < 0.7,
+        inner_steps_max=run.inner_steps * random.choice((1, 2, 2)),
+        staleness_versions_max=random.choice((0, 16, 16)),
+    )
+    adoption = random.choice((run.adoption, AdoptionConfig()))
+    changes = {"codecs": codecs, "training": training, "adapt": adapt, "adoption": adoption}
+    return run.model_copy(update=changes)
 
 
 def _seconds_per_merge(run: RunConfig, learners: tuple[LearnerConfig, ...]) -> float:
@@ -123,7 +139,8 @@ def _seconds_per_merge(run: RunConfig, learners: tuple[LearnerConfig, ...]) -> f
     steps = [learner.step_seconds for learner in learners]
     step_seconds = quantile(steps, run.window.pace_quantile)
     round_seconds = step_seconds + 2 * learners[0].transfer_seconds
-    return max(step_seconds * run.inner_steps / run.fragments, round_seconds / run.fragments)
+    inner_steps = run.adapt.inner_steps_max or run.inner_steps
+    return max(step_seconds * inner_steps / run.fragments, round_seconds / run.fragments)
 
 
 def _seconds_per_quorum(run: RunConfig, learners: tuple[LearnerConfig, ...]) -> float:
@@ -178,7 +195,7 @@ def _draw_run(random: Random, retention: RetentionConfig) -> RunConfig:
             "tokens_per_step_max": 10_000,
         },
         "outer": {"lr": 0.7, "momentum": random.choice((0.0, 0.5, 0.9))},
-        "adoption": random.choice(({}, {}, {"alpha": 0.25}, {"carry": True})),
+        "adoption": random.choice((_OVERWRITE, _OVERWRITE, {"alpha": 0.25}, {"carry": True})),
         "codecs": {"delta": random.choice(("bf16", "fp32"))},
         "times": {
             "takeover_seconds": 3.0,

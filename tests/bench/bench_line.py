@@ -11,67 +11,21 @@ from __future__ import annotations
 
 import argparse
 import os
-import socket
 import subprocess
-import sys
-import tempfile
-import threading
-from contextlib import ExitStack, closing, suppress
+from contextlib import ExitStack, suppress
 from pathlib import Path
 from statistics import median
 
 import torch
 
-from decodiloco.local.run_folder import write_config
-from decodiloco.local.s3_server import S3Server
-from replay import open_tape
 from streams.events import CheckpointStored, DeltaOffered, FragmentMerged
-from streams.nats.server import NatsServer
 from tests.bench import line_learner
 from tests.bench.figures import Figure, at_least
+from tests.bench.testbed import Line, Servers
 
 FRAGMENTS = INNER_STEPS = 24
 ALL_REDUCE_BITS = 2 * 2 * 7 / 8 * 16
 TIMES_LESS = {None: 140, "q2": 280}
-
-
-class CountingRelay:
-    """Forwards a free port of 127.0.0.1 to `target`, and counts the bytes."""
-
-    def __init__(self, target):
-        self.scheme, _, address = target.partition("://")
-        self._port = int(address.rpartition(":")[2])
-        self._listener = socket.create_server(("127.0.0.1", 0))
-        self._sockets = [self._listener]
-        self._lock = threading.Lock()
-        self.counts = {"up": 0, "down": 0}
-        self.url = f"{self.scheme}://127.0.0.1:{self._listener.getsockname()[1]}"
-        threading.Thread(target=self._accept, daemon=True).start()
-
-    def close(self):
-        for each in self._sockets:
-            with suppress(OSError), each:
-                each.shutdown(socket.SHUT_RDWR)  # wakes the thread that waits on it
-
-    def _accept(self):
-        while True:
-            try:
-                near = self._listener.accept()[0]
-            except OSError:
-                return
-            far = socket.create_connection(("127.0.0.1", self._port))
-            self._sockets += [near, far]
-            for ends in ((near, far, "up"), (far, near, "down")):
-                ends[0].setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-                threading.Thread(target=self._pump, args=ends, daemon=True).start()
-
-    def _pump(self, source, sink, direction):
-        with suppress(OSError):
-            while data := source.recv(1 << 20):
-                with self._lock:
-                    self.counts[direction] += len(data)
-                sink.sendall(data)
-            sink.shutdown(socket.SHUT_WR)
 
 
 def cpu_seconds(pid):
@@ -85,30 +39,14 @@ def peak_bytes(pid):
 
 def measure(options, stack):
     """Runs to the end. Returns the tape, and a sample for each line of the counted learner."""
-    folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
-    s3 = stack.enter_context(S3Server.start(folder / "s3"))
-    nats = NatsServer.start(folder / "nats")
-    stack.callback(nats.stop)
-    relays = [stack.enter_context(closing(CountingRelay(url))) for url in (nats.url, s3.endpoint)]
     run = {
         "name": "line",
         "learners_min": options.learners,
         "end": {"steps": (options.versions - 1) * FRAGMENTS},
         **({"codecs": {"delta": options.codec}} if options.codec else {}),
     }
-    for name, urls in (("near", (nats.url, s3.endpoint)), ("far", [each.url for each in relays])):
-        here = dict(zip(("nats", "store_endpoint"), urls, strict=True), store=f"{s3.url}/runs")
-        (folder / name).mkdir()
-        write_config(folder / name, {"run": run, "here": here})
-
-    def start(module, *arguments, stdout=subprocess.DEVNULL):
-        environment = os.environ | s3.environment() | {"XDG_CACHE_HOME": str(folder / "disk")}
-        command = [sys.executable, "-m", module, *map(str, arguments)]
-        process = stack.enter_context(subprocess.Popen(command, env=environment, stdout=stdout))
-        stack.callback(process.kill)
-        return process
-
-    near, far, model = folder / "near/run.toml", folder / "far/run.toml", options.model
+    servers, model = Servers(stack, run, Line(), Line()), options.model
+    start, near, far, relays = servers.start, servers.near, servers.far, servers.relays
     assert start(line_learner.__name__, near, model, "open").wait() == 0
     syncer = start("decodiloco.cli", "syncer", "--config", near, "--id", "s")
     for number in range(1, options.learners):
@@ -125,7 +63,7 @@ def measure(options, stack):
             sample |= {"syncer_peak": peak_bytes(syncer.pid), "cpu": cpu_seconds(syncer.pid)}
         samples.append(sample)
     assert learner.wait() == 0
-    return list(open_tape(f"{nats.url}/line")), samples
+    return servers.tape(), samples
 
 
 def figures(options):

@@ -16,7 +16,13 @@ from torch import nn
 
 import decodiloco
 
-MODELS = {"4m": (4096, 256, 4), "82m": (50257, 768, 6), "1b": (128256, 2048, 15)}
+STEP_TOKENS = 16
+MODELS = {
+    "4m": (4096, 256, 4),
+    "24m": (23_000, 512, 4),
+    "82m": (50257, 768, 6),
+    "1b": (128256, 2048, 15),
+}
 """Vocabulary, width and layers."""
 ADAMW_PARAMETERS_MAX = 10**8  # the moments and gradients of a larger model do not fit beside it
 
@@ -48,7 +54,7 @@ def train(path, model, name, step_seconds):
             for each in () if is_small else parameters[steps % 8 :: 8]:
                 each.detach().mul_(0.999)
             never.wait(max(0.0, begun + step_seconds - time.monotonic()))
-            session.step(tokens=16, loss=1.0)
+            session.step(tokens=STEP_TOKENS, loss=1.0)
             steps += 1
     print(steps, session.clock.step, resource.getrusage(resource.RUSAGE_SELF).ru_maxrss, flush=True)
 

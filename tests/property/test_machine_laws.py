@@ -10,12 +10,13 @@ from functools import reduce
 
 import pytest
 
+from decodiloco.config.changes import SettingsChange
 from decodiloco.learner.machine import fold as learner_machine
 from decodiloco.protocol.commands import pending_commands
 from decodiloco.protocol.machine import fold, initial_state
 from decodiloco.protocol.pending_offers import PendingOffers
 from decodiloco.protocol.snapshot import decode_state, encode_state, state_digest
-from decodiloco.protocol.state import RunState
+from decodiloco.protocol.state import LineReview, RunState
 from streams.errors import ChainBroken
 from tests.property.test_protocol_laws import random_history
 from tests.support.builders import closed
@@ -25,7 +26,7 @@ from tests.support.syncer_driver import with_open_round
 SEEDS = range(7)  # each selects other settings
 IN_THE_DIGEST = {
     "run", "position", "fence", "step", "fragments", "rounds", "offers", "learners", "inboxes",
-    "rules", "lowered_quorum",
+    "rules", "lowered_quorum", "changes",
 }  # fmt: skip
 
 
@@ -110,6 +111,8 @@ def test_a_snapshot_has_every_field_and_the_digest_the_documented_ones(name):
         "closing": "asked",
         "closing_rounds": (1, 2, 3, 4),
         "closed": closed(),
+        "changes": (SettingsChange(2, (("inner_steps", "8"),)),),
+        "reviews": (LineReview("a", 9.0, "b", 7.0),),
     }
     changed = replace(state, **{name: others.get(name, _another(getattr(state, name)))})
     assert changed != state

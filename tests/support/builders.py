@@ -303,6 +303,15 @@ def quorum_changed(quorum: int = 1, **fields: object) -> events.QuorumChanged:
     return _build(events.QuorumChanged, fields, quorum=quorum, configured=2, reason="quarantine")
 
 
+def settings_changed(round: int, **values: str) -> events.SettingsChanged:
+    """`codecs__delta="q2"` sets `codecs.delta`."""
+    changed = tuple(
+        event_parts.ChangedSetting(key=key.replace("__", "."), value=value)
+        for key, value in values.items()
+    )
+    return events.SettingsChanged(speaker="syncer-1", round=round, values=changed, reason="slow")
+
+
 def fault_injected(kind: str = "kill", target: str = "learner a", **fields: object) -> Event:
     return _build(
         events.HardshipInjected,
@@ -358,6 +367,7 @@ def one_of_each() -> tuple[Event, ...]:
         fault_injected(),
         lost(),
         quorum_changed(),
+        settings_changed(2, inner_steps="8"),
         closing(),
         closed(),
         left(),

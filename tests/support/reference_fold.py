@@ -30,6 +30,7 @@ from streams.events import (
     RoundOpened,
     RunClosed,
     RunOpened,
+    SettingsChanged,
     SyncerTookOver,
     WindowClosed,
 )
@@ -155,6 +156,8 @@ class ReferenceFold:
         self.parameters = [manifest.digest for manifest in opening.fragments]
         self.momentum = [b""] * count
         self.residuals: dict[int, bytes] = {}
+        self.settings: dict[str, str] = {}
+        self.changes: list[list] = []
         self.rounds: dict[int, ReferenceRound] = {}
         self.offers: dict[int, DeltaOffered] = {}
         self.learners: dict[str, ReferenceLearner] = {}
@@ -181,6 +184,7 @@ class ReferenceFold:
             plain.append([self.rounds[number].lowered for number in sorted(self.rounds)])
             plain.append([[name, *each.stretch] for name, each in learners if each.stretch])
         plain += [self.residuals[fragment] for fragment in sorted(self.residuals)]
+        plain += self.changes
         return blake3(pack(plain)).digest()
 
     def apply(self, envelope: Envelope) -> None:
@@ -195,6 +199,11 @@ class ReferenceFold:
                 self.rules = rules
             case QuorumChanged(quorum=quorum, configured=configured):
                 self.lowered = 0 if quorum == configured else quorum
+            case SettingsChanged(round=number, values=values):
+                self.settings |= {each.key: each.value for each in values}
+                self.changes.append([number, sorted(self.settings.items())])
+                while self.changes[1:] and self.changes[1][0] <= min(self.rounds, default=number):
+                    del self.changes[0]
             case SyncerTookOver(fence=fence):
                 self.fence = fence
             case LearnerJoined() as event:
@@ -274,7 +283,10 @@ class ReferenceFold:
 
     def _merged(self, event: FragmentMerged) -> None:
         for position in event.contributions:
-            self._add_points(position, 1 if position in event.doubted else -1)
+            if position not in event.doubted:
+                self._add_points(position, -1)
+            elif not self._is_excused(position):
+                self._add_points(position, 1)
             self._end(position, "merged")
         for each in event.left_out:
             self._strike(each)
@@ -301,8 +313,13 @@ class ReferenceFold:
             tokens.cut(learner.trained)
 
     def _strike(self, each: LeftOut) -> None:
-        if not each.reason.startswith(STORE_REASONS):
+        is_excused = each.reason.startswith("direction") and self._is_excused(each.position)
+        if not (each.reason.startswith(STORE_REASONS) or is_excused):
             self._add_points(each.position, 4)
+
+    def _is_excused(self, position: int) -> bool:
+        offer = self.offers[position]
+        return self.rules >= 3 and offer.base_version < self.versions[offer.fragment]
 
     def _add_points(self, position: int, points: int) -> None:
         """Penalty points go to the incarnation that offered, never to a later one."""

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import replace
 
+from decodiloco.protocol.state import LineReview
 from streams.events import LearnerMessage
 from tests.support.builders import closed, closing, horizon_raised, left, snapshot_stored
 from tests.support.syncer_driver import SyncerDriver
@@ -29,6 +31,12 @@ def fewer_than_the_quorum_have_joined(driver: SyncerDriver) -> None:
 @register
 def all_have_joined(driver: SyncerDriver) -> None:
     driver.join("a"), driver.join("b")
+
+
+@register
+def a_line_is_slow(driver: SyncerDriver) -> None:
+    all_have_joined(driver)
+    driver.state = replace(driver.state, reviews=(LineReview("a", 1.0, "a", 1.0),) * 2)
 
 
 @register
@@ -162,9 +170,9 @@ def leave_message(driver: SyncerDriver, name: str = "a") -> LearnerMessage:
 
 
 def driver_at(name: str) -> SyncerDriver:
-    keep = {"keep_merges": 1}
+    keep, adapt = {"keep_merges": 1}, {"inner_steps_max": 4}
     driver = SyncerDriver(
-        fragments=2, quorum=2, snapshot_merges=1, end={"steps": 2}, retention=keep
+        fragments=2, quorum=2, snapshot_merges=1, end={"steps": 2}, retention=keep, adapt=adapt
     )
     STATES[name](driver)
     return driver

@@ -41,8 +41,11 @@ ELEMENTS = 64
 
 
 def opening_of(fragments: int = 4, **settings: object) -> Opening:
-    """A run of `fragments` fragments, one small tensor each, with the codec of `delta_manifest`."""
-    settings = {"codecs": {"delta": "bf16"}, **settings}
+    """A run of `fragments` fragments, one small tensor each, with the codec of `delta_manifest`.
+
+    Adoptions overwrite, as the offers of `SyncerDriver` assume.
+    """
+    settings = {"codecs": {"delta": "bf16"}, "adoption": {"carry": False}, **settings}
     run = RunConfig.model_validate(
         {"name": "trial", "fragments": fragments, "inner_steps": fragments, **settings}
     )

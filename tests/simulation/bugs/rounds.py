@@ -3,7 +3,7 @@
 from dataclasses import replace
 
 from decodiloco.merge.order import StoredMerge
-from decodiloco.protocol import commands, draft_events, offer_gates, offers, quorum, rounds
+from decodiloco.protocol import commands, draft_events, lines, offer_gates, offers, quorum, rounds
 from decodiloco.protocol.batches import EventDraft
 from decodiloco.protocol.pending_offers import PendingOffers
 from decodiloco.protocol.quorum import WindowDecision
@@ -162,3 +162,15 @@ def closed_otherwise():
 def two_rounds_of_a_fragment():
     """A fragment's next round opens before the last one is merged."""
     yield constant(RunState, "round_of", None)
+
+
+@bug("at least K", rules_min=3)
+def nobody_is_awaited():
+    """A window passes over healthy learners as if they were paused."""
+    yield constant(quorum, "awaited_learners", ())
+
+
+@bug("settings within limits", rules_min=3)
+def limit_ignored():
+    """A slow line raises H beyond `adapt.inner_steps_max`."""
+    yield after(lines, "fit_line", lambda fitted: replace(fitted, inner_steps=99))

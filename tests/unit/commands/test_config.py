@@ -30,7 +30,7 @@ def test_defaults_are_stable():
     assert (run.window.gamma, run.window.overlap, run.window.pace_quantile) == (0.8, "auto", 0.5)
     assert (run.outer.lr, run.outer.momentum, run.merge.norm_clip) == (0.7, 0.9, 2.0)
     assert (run.adoption.alpha, run.merge.staleness_versions_max) == (0.0, 1)
-    assert run.adoption.carry is False
+    assert run.adoption.carry is True
     assert (run.codecs.delta, run.codecs.fragment) == ("q4", "q4")
     assert run.codecs.feeds_back
     times = run.times

@@ -26,6 +26,7 @@ def test_every_invariant_of_events_and_blobs_is_checked_on_a_recorded_run(tape):
     assert unchecked == {
         "no machine stumbles", "acknowledged stands", "recording goes on", "same bytes from all",
         "goes on", "horizon keeps what is needed", "only below the horizon",
+        "settings within limits",
     }  # fmt: skip
 
 

@@ -17,7 +17,7 @@ def one_tensor(name, fragment):
 
 
 OPENING = Opening(
-    RunConfig(name="trial", fragments=2, regions=("home", "far")),
+    RunConfig(name="trial", fragments=2, regions=("home", "far"), adoption={"carry": False}),
     Layout(fragments=2, tensors=(one_tensor("a", 0), one_tensor("b", 1))),
     (manifest("f0"), manifest("f1")),
 )

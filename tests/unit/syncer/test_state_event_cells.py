@@ -15,6 +15,7 @@ from decodiloco.protocol.admission import AdmissionResult, Admitted, Ignored, In
 from decodiloco.protocol.commands import (
     BeginClosing,
     ChangeQuorum,
+    ChangeSettings,
     CloseRun,
     CloseWindow,
     Command,
@@ -122,6 +123,7 @@ TABLE = {
     "nobody has joined": ((EVENT, *[UNREADABLE] * 4, *OTHERS, EVENT), 0),
     "fewer than the quorum have joined": (REFUSES_OFFERS, 1),
     "all have joined": (REFUSES_OFFERS, 2, OpenRound),
+    "a line is slow": (REFUSES_OFFERS, 2, ChangeSettings, OpenRound),
     "a round is open": (ACCEPTS_OFFERS, 2),
     "one has answered": (ACCEPTS_OFFERS, 2),
     "a quorum has answered": (ACCEPTS_OFFERS, 3, CloseWindow),

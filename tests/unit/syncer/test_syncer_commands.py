@@ -32,7 +32,7 @@ def test_rounds_begin_when_enough_learners_have_joined():
     assert pending_commands(driver.state) == (
         DeclareLost("a", 3, 3, 10.0),
         DeclareLost("b", 4, 4, 10.0),
-        OpenRound(1, 0, 1, 1.0, 2.1, 0, 0.0),
+        OpenRound(1, 0, 1, 1.0, 2.5, 0, 0.0),
     )
 
 
@@ -41,7 +41,7 @@ def test_a_window_closes_only_with_a_quorum():
     driver.answer("a", 1)
     assert driver.commands(CloseWindow) == []
     driver.answer("b", 1)
-    assert driver.commands(CloseWindow) == [CloseWindow(1, "grace ended", 8, 6, 2.1)]
+    assert driver.commands(CloseWindow) == [CloseWindow(1, "grace ended", 8, 6, 2.5)]
     driver.answer("c", 1)
     assert driver.commands(CloseWindow) == [CloseWindow(1, "all answered", 8, 6, 0.0)]
 
@@ -63,7 +63,7 @@ def test_a_merge_is_pending_until_it_is_recorded():
 
 def test_the_next_round_waits_for_pace_overlap_and_its_fragment():
     driver = with_open_round("a", window={"overlap": 2})
-    assert driver.commands(OpenRound) == [OpenRound(2, 1, 1, 1.0, 2.1, 4, 1.0)]
+    assert driver.commands(OpenRound) == [OpenRound(2, 1, 1, 1.0, 2.5, 4, 1.0)]
     driver.open_round()
     assert driver.commands(OpenRound) == [], "two rounds are open"
     alone = with_open_round("a", fragments=1, window={"overlap": 1})
@@ -120,10 +120,10 @@ def test_the_grace_is_a_share_of_the_slack_and_at_most_a_step():
 
 
 def test_a_window_lasts_until_a_healthy_learner_can_answer():
-    driver = SyncerDriver(window={"overlap": 1, "step_seconds": 1.0, "upload_seconds": 5.0})
+    driver = with_learners("a", window={"overlap": 1, "step_seconds": 1.0, "upload_seconds": 5.0})
     pace = pace_of(driver.state)
     assert pace.grace_seconds == 0.0
-    assert pace.window_seconds == pytest.approx(1.0 + 1.1 * 5.0)
+    assert pace.window_seconds == pytest.approx(1.0 + 1.5 * 5.0)
 
 
 @pytest.mark.parametrize(
