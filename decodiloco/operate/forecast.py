@@ -20,6 +20,7 @@ from decodiloco.protocol.lines import (
     LineSettings,
     fit_line,
 )
+from decodiloco.protocol.pace import closing_seconds_max
 
 
 @dataclass(frozen=True, slots=True)
@@ -137,7 +138,8 @@ def _whole_run(
     # The learner trains on while the closing pass uploads every fragment, one after the other.
     # On average, the last copy of a fragment is half of that time old.
     up, down = load.up * last.inner_steps, load.down * last.inner_steps
-    closing = min(up, run.times.closing_seconds_max / speeds.step_seconds)
+    closed = run.model_copy(update={"inner_steps": last.inner_steps})
+    closing = min(up, closing_seconds_max(closed, speeds.step_seconds) / speeds.step_seconds)
     queued = (UPLOADS_AT_ONCE * up + down) / layout.fragments + _fixed_steps(speeds)
     trained = steps + closing + queued + behind
     merged = counted + (closing - up / 2) * (1.0 if closing > up / 2 else kept)
