@@ -229,8 +229,8 @@ class AdaptConfig(ConfigTable):
         None,
         ge=1,
         le=1_000_000,
-        description="H may rise to this. Default: 4 times H; H itself if `inner_steps` is set, or "
-        "`end.merges`, with which a larger H would prolong the run.",
+        description="H may rise to this, and to a 32nd of the run's steps at most. Default: 4 times "
+        "H; H itself if `inner_steps` is set, or `end.merges`, since the run would get longer.",
     )
     staleness_versions_max: int | None = Field(
         None,

@@ -30,6 +30,7 @@ REVIEW_ROUNDS_MIN = 6  # a run of fewer fragments is reviewed once in several cy
 SLOW_REVIEWS, FAST_REVIEWS = 2, 3  # that must agree on fewer bytes, and on more
 SLOW_LOAD, FAST_LOAD = 0.85, 0.8  # the most that such a change leaves
 IGNORED_SHARE = 0.25  # of the learners, the slowest: they take part as their lines allow
+VERSIONS_MIN = 32  # in a run; with fewer, a larger H costs more than a slow learner gains
 INNER_STEPS_GRAIN = 4  # H moves in quarters of its first value
 
 
@@ -75,11 +76,16 @@ def line_load(state: RunState, learner: Learner) -> LineLoad:
 
 
 def fit_line(
-    opened: RunConfig, layout: Layout, up_bytes: float, down_bytes: float, load: float = SLOW_LOAD
+    opened: RunConfig,
+    layout: Layout,
+    up_bytes: float,
+    down_bytes: float,
+    run_steps: float | None = None,
+    load: float = SLOW_LOAD,
 ) -> LineSettings:
     """The settings for a line that moves so many bytes per step: the least H, then the most bits.
 
-    They leave at most `load`, if the limits allow that.
+    They leave at most `load`, if the limits allow that. `run_steps` is the run's length, if known.
     """
     directions = [
         [
@@ -90,6 +96,8 @@ def fit_line(
     ]
     first = opened.inner_steps
     most, grain = opened.adapt.inner_steps_max or first, max(1, first // INNER_STEPS_GRAIN)
+    if run_steps is not None:
+        most = min(most, first + grain * int(max(0.0, run_steps / VERSIONS_MIN - first) / grain))
     needed = min(float(most), max(choices[-1][1] for choices in directions))
     steps = min(most, first + grain * math.ceil(max(0.0, needed - first) / grain))
     delta, fragment = (
@@ -112,6 +120,7 @@ def review_lines(state: RunState, round_number: int) -> RunState:
     review = LineReview(
         *_slowest([(line.up * step, name) for name, line in lines]),
         *_slowest([(line.down * step, name) for name, line in lines]),
+        run_steps=_run_steps(state, step),
     )
     return replace(state, reviews=(*state.reviews, review)[-FAST_REVIEWS:])
 
@@ -144,7 +153,7 @@ def _decide(
     down = max(reviews[-SLOW_REVIEWS:], key=lambda review: review.down_bytes or math.inf)
     load = now.load(layout, up.up_bytes, down.down_bytes)
     if max(load.up, load.down) > 1.0:
-        fitted = fit_line(opened, layout, up.up_bytes, down.down_bytes)
+        fitted = fit_line(opened, layout, up.up_bytes, down.down_bytes, reviews[-1].run_steps)
         fewer = LineSettings(
             max(now.inner_steps, fitted.inner_steps),
             "q2" if now.delta == "q2" else fitted.delta,
@@ -159,7 +168,8 @@ def _decide(
         return None
     up_bytes = min(review.up_bytes for review in reviews)
     down_bytes = min(review.down_bytes for review in reviews)
-    more = fit_line(opened, layout, up_bytes, down_bytes, FAST_LOAD)
+    # Without the run's length: that estimate moves, and H would follow it up and down.
+    more = fit_line(opened, layout, up_bytes, down_bytes, load=FAST_LOAD)
     if not (up_bytes and down_bytes) or more.cost >= now.cost:
         return None
     load = now.load(layout, up_bytes, down_bytes)
@@ -175,6 +185,17 @@ def _values(now: LineSettings, wanted: LineSettings) -> tuple[ChangedSetting, ..
         ("inner_steps", now.inner_steps, wanted.inner_steps),
     )
     return tuple(ChangedSetting(key=key, value=str(new)) for key, old, new in triples if old != new)
+
+
+def _run_steps(state: RunState, step_seconds: float) -> float | None:
+    """The steps that `end.tokens` takes at the speed of the live learners."""
+    tokens_per_step = math.fsum(
+        each.tokens_trained / each.learner_step * min(1e6, step_seconds / each.step_seconds)
+        for each in state.live_learners
+        if each.learner_step and each.step_seconds
+    )
+    tokens = state.config.end.tokens
+    return tokens / max(1.0, tokens_per_step) if tokens else None
 
 
 def _slowest(lines: Sequence[tuple[float, str]]) -> tuple[str, float]:

@@ -168,6 +168,7 @@ class LineReview:
     up_bytes: float
     down_learner: str
     down_bytes: float
+    run_steps: float | None = None  # the expected length of a run that ends by tokens
 
 
 @dataclass(frozen=True)

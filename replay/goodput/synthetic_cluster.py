@@ -17,6 +17,7 @@ from blake3 import blake3
 
 from decodiloco.config import RunConfig
 from decodiloco.config.availability import Availability
+from decodiloco.config.resolving import flatten
 from decodiloco.errors import ConfigInvalid
 from decodiloco.learner.machine.state import LearnerState
 from decodiloco.merge.order import StoredMerge
@@ -25,7 +26,7 @@ from decodiloco.protocol.offer_gates import payload_bytes
 from decodiloco.protocol.state import Round
 from decodiloco.store.formats.codecs import LOSSLESS
 from decodiloco.store.run.opening import Opening
-from replay.goodput.settings import Scenario
+from replay.goodput.settings import MBIT_BYTES, Scenario
 from streams.manifest import Manifest
 
 MESSAGE_SHARE = 0.01  # message latency in steps: negligible as time, but it affects event order
@@ -116,6 +117,14 @@ def cluster_of(
     )
 
 
+def lines_of(scenario: Scenario, parameters: int, big_steps: float) -> tuple[SyntheticLine, ...]:
+    """The scenario's lines for a model of this size, at the same bits per parameter and step."""
+    line = scenario.line
+    scale = MBIT_BYTES * parameters / (max(1.0, line.parameters) * big_steps)
+    slow = filter(scenario.has_line, range(scenario.cluster.learners))
+    return tuple(SyntheticLine(m, scale * line.up_mbits, scale * line.down_mbits) for m in slow)
+
+
 def big_steps_for(scenario: Scenario, failures: float, steps: float) -> float:
     """The time scale at which the cluster has about `failures` failures in `steps` steps.
 
@@ -163,19 +172,22 @@ def _check_scenario(scenario: Scenario) -> None:
 
 
 def check_same_rounds(run: RunConfig, scenario: Scenario) -> None:
-    """Raises ConfigInvalid if an explicit `sync.*` setting contradicts the run's config."""
+    """Raises ConfigInvalid if an explicit setting contradicts the run's config."""
     of_run = {
-        "quorum": run.quorum,
-        "gamma": run.window.gamma,
-        "inner_steps": run.inner_steps,
-        "fragments": run.fragments,
-        "overlap": run.window.overlap,
+        "sync.quorum": run.quorum,
+        "sync.gamma": run.window.gamma,
+        "sync.inner_steps": run.inner_steps,
+        "sync.fragments": run.fragments,
+        "sync.overlap": run.window.overlap,
+        "sync.carry": run.adoption.carry,
+        "line.delta": run.codecs.delta,
+        "line.fragment": run.codecs.fragment,
     }
-    for name in sorted(scenario.sync.model_fields_set & of_run.keys()):
-        value = getattr(scenario.sync, name)
-        if value != of_run[name]:
+    given = flatten(scenario.model_dump(exclude_unset=True))
+    for name in sorted(given.keys() & of_run.keys()):
+        if given[name] != of_run[name]:
             raise ConfigInvalid(
-                f"sync.{name} is {value}, but run {run.name} has {of_run[name]}; a tape uses the "
+                f"{name} is {given[name]}, but run {run.name} has {of_run[name]}; a tape uses the "
                 "run's config: remove the setting or change the run"
             )
 

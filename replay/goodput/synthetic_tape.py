@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from itertools import cycle
 from pathlib import Path
 
@@ -27,6 +27,7 @@ from replay.goodput.synthetic_cluster import (
     check_same_rounds,
     cluster_of,
     inner_steps_of,
+    lines_of,
 )
 from replay.goodput.synthetic_context import LearnerPlan, SyntheticContext
 from replay.goodput.synthetic_learner import LearnerSlot
@@ -78,6 +79,9 @@ def write_tape(
             )
         big_steps = big_steps_for(scenario, request.failures, steps)
     cluster = _scaled_cluster(scenario, big_steps, steps, availability)
+    if scenario.line.parameters:
+        parameters = sum(each.numel() for each in build_gpt(run.model).parameters())
+        cluster = replace(cluster, lines=lines_of(scenario, parameters, big_steps))
     written = asdict(write_synthetic(request.folder, run, cluster, request.seed))
     written["tape"] = str(written["tape"])
     written["goodput"] = round(100 * float(written["goodput"]), 3)

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, fields
+from dataclasses import dataclass, fields, replace
 from typing import Literal
 
 MergeRule = Literal["radial", "mean"]
 AdoptionMode = Literal["overwrite", "carry", "blend"]
-DeltaCodec = Literal["fp32", "bf16", "int8", "int4"]
+DeltaCodec = Literal["fp32", "bf16", "int8", "int4", "q4"]
 
 RULES: tuple[MergeRule, ...] = ("mean", "radial")
 ADOPTED: tuple[AdoptionMode, ...] = ("overwrite", "carry", "blend")
@@ -66,6 +66,8 @@ class StudyCase:
 
 
 BASE = StudyCase()
+DEFAULTS = StudyCase(adopted="carry", codec="q4")
+"""The base case with the adoption and the codecs of a new run."""
 
 
 def learners_cases() -> list[StudyCase]:
@@ -110,8 +112,8 @@ def momentum_cases() -> list[StudyCase]:
 def scavenging_cases() -> list[StudyCase]:
     """Extra learners for half of the work (paper table 4), and the base alone for equal time."""
     return [
-        *(StudyCase(extra_percent=percent) for percent in EXTRA_PERCENT),
-        *(StudyCase(steps_percent=percent) for percent in SAME_TIME_PERCENT.values()),
+        *(replace(DEFAULTS, extra_percent=percent) for percent in EXTRA_PERCENT),
+        *(replace(DEFAULTS, steps_percent=percent) for percent in SAME_TIME_PERCENT.values()),
     ]
 
 

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import replace
 
 from tests.study.cases import (
     ADOPTED,
     CHIPS,
+    DEFAULTS,
     EXTRA_PERCENT,
     INNER_STEPS,
     LEARNERS,
@@ -105,8 +107,8 @@ def _momentum(summary: Summary) -> Chart:
 def _scavenging(summary: Summary) -> Chart:
     same_time = [SAME_TIME_PERCENT.get(percent, 100) for percent in EXTRA_PERCENT]
     lines = [
-        ("with the extra", [StudyCase(extra_percent=percent) for percent in EXTRA_PERCENT]),
-        ("4 alone, same time", [StudyCase(steps_percent=percent) for percent in same_time]),
+        ("with the extra", [replace(DEFAULTS, extra_percent=each) for each in EXTRA_PERCENT]),
+        ("4 alone, same time", [replace(DEFAULTS, steps_percent=each) for each in same_time]),
     ]
     ticks = even_ticks([f"+{percent} %" for percent in EXTRA_PERCENT])
     return Chart("Scavenging", "extra learners, half of the work", LOSS, ticks,

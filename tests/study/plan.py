@@ -46,6 +46,8 @@ def _default_seeds(case: AnyCase) -> int:
     """Other lengths than 500 steps get one seed to save hours, except for the main comparisons."""
     if case in OPTIONAL:
         return 0
+    if case in ALL_PARTS["scavenging"]:
+        return SEEDS
     if isinstance(case, StudyCase):
         return NOISE_SEEDS if case in ALL_PARTS["learners"] else 1
     if case in RETESTED:

@@ -38,7 +38,7 @@ LENGTH_ROWS = {
 }
 
 REFERENCE_ROWS = [
-    (replace(SYNCHRONOUS, learners=m), replace(UNTUNED, learners=m, chips=1_200_000))
+    (replace(SYNCHRONOUS, learners=m), replace(UNTUNED, learners=m, chips=1_200_000, codec="q4"))
     for m in (1, 2, 4, 8)
 ]
 

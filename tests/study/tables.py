@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import replace
 
 from decodiloco.config import CodecsConfig
 from decodiloco.store.formats.codecs import encoded_bytes
@@ -11,6 +12,7 @@ from tests.study.cases import (
     ADOPTED,
     BASE,
     CHIPS,
+    DEFAULTS,
     EXTRA_PERCENT,
     INNER_STEPS,
     LEARNERS,
@@ -163,14 +165,14 @@ def _scavenging(summary: Summary) -> Iterator[str]:
         "4 learners alone in that time", "against them", "paper: loss in %, text, vision",
     )  # fmt: skip
     for percent in EXTRA_PERCENT:
-        case = StudyCase(extra_percent=percent)
-        alone = StudyCase(steps_percent=SAME_TIME_PERCENT.get(percent, 100))
+        case = replace(DEFAULTS, extra_percent=percent)
+        alone = replace(DEFAULTS, steps_percent=SAME_TIME_PERCENT.get(percent, 100))
         row = paper.SCAVENGING[percent]
         yield format_row(
             str(percent),
             format_loss(summary, case),
-            format_difference(summary, case, BASE),
-            _percent(summary, case, BASE),
+            format_difference(summary, case, DEFAULTS),
+            _percent(summary, case, DEFAULTS),
             f"{_time(summary, case)} ({ideal_time(case):.3f}, {row[0]:.2f})",
             format_loss(summary, alone) if percent else EMPTY_CELL,
             format_difference(summary, case, alone),
@@ -236,10 +238,10 @@ def _number(summary: Summary, case: StudyCase, field: str, digits: int = 0) -> s
 
 
 def _time(summary: Summary, case: StudyCase) -> str:
-    if not (summary.has(case) and summary.has(BASE)):
+    if not (summary.has(case) and summary.has(DEFAULTS)):
         return EMPTY_CELL
     elapsed = summary.spread(case, "elapsed_steps").mean
-    return f"{elapsed / summary.spread(BASE, 'elapsed_steps').mean:.3f}"
+    return f"{elapsed / summary.spread(DEFAULTS, 'elapsed_steps').mean:.3f}"
 
 
 def _chips(chips: int) -> str:

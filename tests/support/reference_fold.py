@@ -215,7 +215,9 @@ class ReferenceFold:
                 learner.trained = event.tokens_trained
             case LearnerLeft() as event:
                 learner = self.learners[event.learner]
-                self._adopt(learner, event.adopted, event.reason == "finished")
+                self._adopt(learner, event.adopted)
+                for tokens in learner.tokens if event.reason == "finished" else ():
+                    tokens.leave(event.tokens_trained, OVERWRITTEN)
                 learner.said, learner.trained = (
                     event.said,
                     max(learner.trained, event.tokens_trained),
@@ -299,11 +301,9 @@ class ReferenceFold:
             self.residuals[event.fragment] = event.residual.digest
         del self.rounds[event.round]
 
-    def _adopt(
-        self, learner: ReferenceLearner, adoptions: Iterable[Adoption], at_end: bool = False
-    ) -> None:
+    def _adopt(self, learner: ReferenceLearner, adoptions: Iterable[Adoption]) -> None:
         for each in sorted(adoptions, key=lambda a: (a.learner_step, a.fragment)):
-            if at_end or not self.carries:
+            if not self.carries:
                 learner.tokens[each.fragment].leave(each.tokens_trained, OVERWRITTEN)
             learner.trained = max(learner.trained, each.tokens_trained)
 
