@@ -76,15 +76,15 @@ def allowed_codecs(opened: RunConfig, codec: str) -> tuple[str, ...]:
     return (codec, "q2") if codec == "q4" and opened.adapt.codecs else (codec,)
 
 
-def staleness_limit(run: RunConfig, transfer_seconds: float, cycle_seconds: float) -> int:
+def staleness_limit(run: RunConfig, delay_seconds: float, cycle_seconds: float) -> int:
     """How many versions an offer's base may be behind.
 
-    `transfer_seconds` is the learner's time for an upload and a download, and a fragment gets a
-    version each `cycle_seconds`. The times count twice: a download ends before the next one begins,
-    and the averages lag behind a line that slows down.
+    `delay_seconds` is the learner's time for a download, a step and an upload, and a fragment gets
+    a version each `cycle_seconds`. The times count twice: a download ends before the next one
+    begins, and the averages lag behind a line that slows down.
     """
     usual = run.merge.staleness_versions_max
     extra = (run.adapt.staleness_versions_max or 0) - usual
     if extra <= 0 or not cycle_seconds > 0.0:
         return usual
-    return usual + round(min(float(extra), 2 * transfer_seconds / cycle_seconds))
+    return usual + round(min(float(extra), 2 * delay_seconds / cycle_seconds))

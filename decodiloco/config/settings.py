@@ -229,15 +229,15 @@ class AdaptConfig(ConfigTable):
         None,
         ge=1,
         le=1_000_000,
-        description="H may rise to this, and to a 32nd of the run's steps at most. Default: 4 times "
-        "H; H itself if `inner_steps` is set, or `end.merges`, since the run would get longer.",
+        description="H may rise to this, and to a 32nd of the run's steps at most. Default: 4 "
+        "times H; H itself if `inner_steps` is set, or `end.merges`, which it would prolong.",
     )
     staleness_versions_max: int | None = Field(
         None,
         ge=0,
         le=16,
-        description="How many versions an offer's base may be behind if its learner's transfer "
-        "times explain that. Default: 16, or `merge.staleness_versions_max` if that is set.",
+        description="How many versions an offer's base may be behind if its learner's step and "
+        "transfer times explain that. Default: 16, or `merge.staleness_versions_max` if set.",
     )
 
 

@@ -212,7 +212,8 @@ def _check_staleness(state: RunState, learner: Learner, message: DeltaOffered) -
     limit = state.config.merge.staleness_versions_max
     if stale > limit and rules_of(state.rules).fits_the_lines:
         fetches = [each.fetch_seconds for each in (*message.adopted, *message.held)]
-        seconds = message.upload_seconds + max([learner.fetch_seconds or 0.0, *fetches])
+        seconds = message.step_seconds + message.upload_seconds
+        seconds += max([learner.fetch_seconds or 0.0, *fetches])
         # The first H: these versions may precede its rise.
         cycle_seconds = state.config.inner_steps * pacing_step_seconds(state)
         limit = staleness_limit(state.config, seconds, cycle_seconds)

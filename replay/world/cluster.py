@@ -44,7 +44,8 @@ from streams.heartbeats import Heartbeat
 
 RESTART_SECONDS = 2.0
 RETURN_SECONDS = 20.0  # until a learner that was asked to stop is started again
-ABOUT_SLOW_LEARNERS = "work is refused"  # a true warning also without a fault
+# True warnings also without a fault.
+ABOUT_SLOW_LEARNERS = ("work is refused", "too little work is merged")
 
 EVALUATION_SECONDS = 17
 DUPLICATE_EVERY = 3  # every third evaluation is sent twice

@@ -175,7 +175,7 @@ def _staleness_limit(state: LearnerState, fragment: FragmentState) -> int:
         return run.merge.staleness_versions_max
     pace_steps = state.settings.inner_steps / run.fragments
     cycle_seconds = run.inner_steps * state.pace_seconds / pace_steps
-    seconds = (state.upload_seconds or 0.0) + fragment.fetch_seconds
+    seconds = (state.step_seconds or 0.0) + (state.upload_seconds or 0.0) + fragment.fetch_seconds
     return staleness_limit(run, seconds, cycle_seconds)
 
 
