@@ -1,8 +1,8 @@
 """Simulates merge rounds over failure histories: contributors, overwritten work and waiting.
 
 This is a simplified model of the protocol: rounds open at the median learner's pace, close after a
-quorum and a grace window, and at most `overlap` are open at once. `replay simulate` runs the real
-state machines. Rounds do not affect the times of failures.
+quorum and a grace window, and at most `overlap` are unmerged at once. Codecs and H do not change.
+`replay simulate` runs the real state machines. Rounds do not affect the times of failures.
 """
 
 from __future__ import annotations
@@ -12,12 +12,14 @@ from bisect import bisect_right
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from heapq import heappop, heappush
+from statistics import median
 
+from decodiloco.learner.machine.turns import SKIPPED_MAX, UPLOADS_AT_ONCE
+from decodiloco.protocol.pace import AWAITED_CYCLE_SHARE, UPLOAD_MARGIN, moving_average
 from replay.goodput.learner import LearnerHistory, SteppingIntervals
-from replay.goodput.settings import Scenario, SyncSettings
+from replay.goodput.settings import Scenario
 
-STEP, OFFER, CLOSE, READY, WAKE = range(5)  # also the order of simultaneous events
-UPLOAD_MARGIN = 1.1
+STEP, OFFER, CLOSE, MERGED, READY, WAKE = range(6)  # also the order of simultaneous events
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,7 +45,8 @@ class RoundsOutcome:
 class _Round:
     fragment: int
     opened: float
-    in_time: list[int] = field(default_factory=list)
+    deadline: float
+    in_time: set[RoundsLearner] = field(default_factory=set)
     closed: bool = False
 
 
@@ -73,9 +76,9 @@ class _RoundsSimulation:
         self.step_seconds = sorted(scenario.step_seconds(m) for m in range(len(histories)))[
             (len(histories) - 1) // 2
         ]
-        self.pace = self.sync.inner_steps / self.sync.fragments
+        self.pace_seconds = self.sync.inner_steps / self.sync.fragments * self.step_seconds
         self.learners = [
-            RoundsLearner(history.intervals, scenario.step_seconds(m), self.sync, draws)
+            RoundsLearner(history.intervals, scenario, m, draws)
             for m, (history, draws) in enumerate(zip(histories, steps, strict=True))
         ]
         self.outages = _draw_outages(self.sync.syncer_mtbf_hours, self.sync.failover_seconds, until,
@@ -84,7 +87,7 @@ class _RoundsSimulation:
         self.rounds: list[_Round] = []
         self.unmerged: list[int] = []
         self.has_open_round = [False] * self.sync.fragments
-        self.last_opened_steps = -self.pace
+        self.next_opening, self.quorum_seconds = 0.0, self.step_seconds
         self.contributors = [0] * (len(histories) + 1)
         self.weights = 0.0
 
@@ -92,6 +95,7 @@ class _RoundsSimulation:
         """Processes events ordered by time, then kind, then learner or round."""
         for index, learner in enumerate(self.learners):
             self._schedule(learner.first_boundary(), STEP, index)
+        self._schedule(0.0, WAKE, 0)
         for _, end in self.outages:
             self._schedule(end, WAKE, 0)
         while self.events and self.events[0][0] < self.until:
@@ -102,8 +106,11 @@ class _RoundsSimulation:
                 self._receive_offer(now, index, number)
             elif kind == CLOSE:
                 self._close(now, index)
+            elif kind == MERGED:
+                self._finish_merge(now, index)
             elif kind == READY:
-                self._deliver_merge(now, index)
+                if self.learners[index].deliver(number, now):
+                    self._schedule_next_step(now, index)
             else:
                 self._open(now)
 
@@ -132,9 +139,7 @@ class _RoundsSimulation:
         """At a step boundary a learner adopts, answers open rounds, then steps or waits."""
         learner = self.learners[index]
         learner.finish_step(now)
-        for number in learner.unanswered(self.unmerged):
-            self._answer(now, index, number)
-        self._open(now)
+        self._upload(now, index)
         self._schedule_next_step(now, index)
 
     def _schedule_next_step(self, now: float, index: int) -> None:
@@ -144,75 +149,93 @@ class _RoundsSimulation:
 
     def _open(self, now: float) -> None:
         """Opens the next round when it is due, the overlap allows it, and the syncer is up."""
-        steps = self._median_steps()
         fragment = len(self.rounds) % self.sync.fragments
         if (
-            steps - self.last_opened_steps < self.pace - 1e-9
-            or len(self.unmerged) >= self.sync.overlap
+            now < self.next_opening
             or self.has_open_round[fragment]
             or self._syncer_up_at(now) > now
         ):
             return
-        late = steps - self.last_opened_steps >= 2 * self.pace
-        self.last_opened_steps = steps if late else self.last_opened_steps + self.pace
-        number = len(self.rounds)
-        self.rounds.append(_Round(fragment, now))
-        self.unmerged.append(number)
+        overlap, window_seconds = self._overlap_and_window()
+        if len(self.unmerged) >= overlap:
+            return
+        self.next_opening = now + self.pace_seconds
+        self._schedule(self.next_opening, WAKE, 0)
+        self.unmerged.append(len(self.rounds))
+        self.rounds.append(_Round(fragment, now, now + window_seconds))
         self.has_open_round[fragment] = True
-        for index, learner in enumerate(self.learners):
-            if self.sync.answer_while_paused or learner.is_stepping(now):
-                self._answer(now, index, number)
+        for index in range(len(self.learners)):
+            self._upload(now, index)
 
-    def _answer(self, now: float, index: int, number: int) -> None:
-        if self.learners[index].copy(number, self.rounds[number].fragment):
-            self._schedule(now + self.sync.upload_seconds, OFFER, index, number)
+    def _overlap_and_window(self) -> tuple[int, float]:
+        """As `pace_of` (paper Eq. 3)."""
+        sync, step = self.sync, self.step_seconds
+        quorum = self.quorum_seconds
+        fetch = median(each.down_seconds for each in self.learners) + sync.fetch_seconds
+        uploads = (each.upload_seconds for each in self._awaited())
+        answer = step + UPLOAD_MARGIN * max(uploads, default=0.0)
+        busy = max(quorum + fetch + step, answer) + sync.merge_seconds
+        needed = max(1, min(sync.fragments - 1, math.ceil(busy / self.pace_seconds)))
+        overlap = needed if sync.overlap == "auto" else sync.overlap
+        slack = overlap * self.pace_seconds - (quorum + sync.merge_seconds + fetch)
+        return overlap, max(answer, quorum + max(0.0, min(sync.gamma * slack, step)))
+
+    def _awaited(self) -> list[RoundsLearner]:
+        """As `awaited_learners`: not those on a slow line, and a paused one only once."""
+        sync, share = self.sync, AWAITED_CYCLE_SHARE
+        if sync.overlap != "auto":
+            share = min(share, sync.overlap / sync.fragments)
+        fastest = min(each.upload_seconds for each in self.learners)
+        limit = max(share * sync.inner_steps * self.step_seconds, UPLOAD_MARGIN * fastest)
+        return [
+            each for each in self.learners if not each.is_absent and each.upload_seconds <= limit
+        ]
+
+    def _upload(self, now: float, index: int) -> None:
+        learner = self.learners[index]
+        if self.sync.answer_while_paused or learner.is_stepping(now):
+            collecting = [number for number in self.unmerged if not self.rounds[number].closed]
+            for number, end in learner.begin_uploads(now, collecting):
+                self._schedule(end, OFFER, index, number)
 
     def _receive_offer(self, now: float, index: int, number: int) -> None:
         """An offer counts toward its round if that is open, and otherwise joins the next merge."""
         learner, round_ = self.learners[index], self.rounds[number]
-        learner.finish_upload(number, round_.fragment)
-        if round_.closed:
-            return
-        round_.in_time.append(index)
-        if len(round_.in_time) >= self.sync.quorum:
-            live = sum(peer.is_stepping(now) for peer in self.learners)
-            all_in = len(round_.in_time) >= live
-            if len(round_.in_time) == self.sync.quorum and not all_in:
-                self._schedule(self._syncer_up_at(self._deadline(now, round_)), CLOSE, number)
-            elif all_in:
-                self._schedule(self._syncer_up_at(now), CLOSE, number)
+        if learner.finish_upload(now, round_.fragment) and not round_.closed:
+            round_.in_time.add(learner)
+            if len(round_.in_time) == self.sync.quorum:
+                self.quorum_seconds = moving_average(self.quorum_seconds, now - round_.opened)
+                self._schedule(self._syncer_up_at(max(now, round_.deadline)), CLOSE, number)
+            self._close_if_answered(now, number)
+        self._upload(now, index)
 
-    def _deadline(self, now: float, round_: _Round) -> float:
-        """The end of the grace window: gamma of the slack, at most a step (paper Eq. 3)."""
-        sync = self.sync
-        if sync.gamma == 0.0:
-            return now
-        due = sync.overlap * self.pace * self.step_seconds
-        slack = due - (now - round_.opened + sync.merge_seconds + sync.fetch_seconds)
-        grace = min(sync.gamma * max(0.0, slack), self.step_seconds)
-        healthy = round_.opened + self.step_seconds + UPLOAD_MARGIN * sync.upload_seconds
-        return max(now + grace, healthy)
+    def _close_if_answered(self, now: float, number: int) -> None:
+        answered = self.rounds[number].in_time
+        if len(answered) >= self.sync.quorum and answered.issuperset(self._awaited()):
+            self._schedule(self._syncer_up_at(now), CLOSE, number)
 
     def _close(self, now: float, number: int) -> None:
         round_ = self.rounds[number]
         if round_.closed:
             return
         round_.closed = True
-        weights = [learner.merge(round_.fragment) for learner in self.learners]
+        for learner in self._awaited():
+            learner.is_absent = learner not in round_.in_time
+        round_.in_time.clear()
+        for other in self.unmerged:
+            self._close_if_answered(now, other)
+        weights = [learner.merge(number) for learner in self.learners]
         positive = [weight for weight in weights if weight > 0.0]
         self.contributors[len(positive)] += 1
         self.weights += sum(positive) ** 2 / sum(weight * weight for weight in positive)
-        merged = self._merge_end(now, self.sync.merge_seconds)
-        self._schedule(merged + self.sync.fetch_seconds, READY, number)
+        self._schedule(self._merge_end(now, self.sync.merge_seconds), MERGED, number)
 
-    def _deliver_merge(self, now: float, number: int) -> None:
-        """Delivers the merged fragment and resumes the learners that were blocked."""
-        round_ = self.rounds[number]
+    def _finish_merge(self, now: float, number: int) -> None:
         self.unmerged.remove(number)
-        self.has_open_round[round_.fragment] = False
+        self.has_open_round[self.rounds[number].fragment] = False
         for index, learner in enumerate(self.learners):
-            if learner.deliver(round_.fragment, now):
-                self._schedule_next_step(now, index)
+            learner.down_free_at = max(now, learner.down_free_at) + learner.down_seconds
+            self._schedule(learner.down_free_at + self.sync.fetch_seconds, READY, index, number)
         self._open(now)
 
     def _median_steps(self) -> float:
@@ -256,39 +279,46 @@ def _draw_outages(
 
 @dataclass(slots=True)
 class _Delta:
-    """The work between the last adoption and the copy for round `number`."""
+    """The work up to a copy. `at_*` are the learner's totals then."""
 
-    number: int
     base_tokens: float
     tokens: float
     steps: float
     at_tokens: float
+    at_steps: float
+    begun_at: float
 
 
 @dataclass(slots=True)
 class _FragmentTokens:
-    """Accounting for one fragment. `adopted_*` are the learner's totals at the last adoption."""
+    """Accounting for one fragment. `adopted_*` are the totals where its unmerged work begins."""
 
     adopted_tokens: float = 0.0
     adopted_steps: float = 0.0
     uploading: _Delta | None = None  # copied, not offered yet
     offered: _Delta | None = None  # offered, not merged yet
     copied_tokens: float = 0.0  # the learner's total at the last uploaded copy
-    awaits_adoption: bool = False  # merged, but not adopted
+    merged: _Delta | None = None  # merged in round `merged_round`, but not adopted
+    merged_round: int = -1
+    merged_tokens: float = 0.0  # the learner's total at the last merged copy
+    answered: int = -1  # the last round
 
 
 class RoundsLearner:
     """Driven by `rounds`, whose calls must be in time order."""
 
     def __init__(
-        self,
-        intervals: SteppingIntervals,
-        step_seconds: float,
-        sync: SyncSettings,
-        draws: Iterator[float],
+        self, intervals: SteppingIntervals, scenario: Scenario, number: int, draws: Iterator[float]
     ) -> None:
-        self.intervals, self.step_seconds, self.sync = intervals, step_seconds, sync
-        self.draws = draws
+        sync = scenario.sync
+        self.intervals, self.sync, self.draws = intervals, sync, draws
+        self.step_seconds = scenario.step_seconds(number)
+        self.up_seconds, self.down_seconds = scenario.line_seconds(number)
+        self.up_free_at = self.down_free_at = 0.0
+        self.upload_seconds = self.up_seconds + sync.upload_seconds  # with queueing, averaged
+        self.uploads = 0  # under way
+        self.is_absent = False  # a window has waited in vain, and no offer has come since
+        self.skipped: dict[int, tuple[int, int]] = {}  # by fragment: windows in a row, last round
         self.index = 0  # the current or next stepping interval
         self.step_started_at = 0.0  # when the step in progress began
         self.step_fraction = 0.0  # less than 1 if a failure interrupts the step
@@ -318,9 +348,9 @@ class RoundsLearner:
             return None
         return self._begin_step(now)
 
-    def deliver(self, fragment: int, now: float) -> bool:
-        """Receives a merged fragment. Returns True if that unblocks the learner."""
-        self.delivered.append(fragment)
+    def deliver(self, number: int, now: float) -> bool:
+        """Receives the result of a round. Returns True if that unblocks the learner."""
+        self.delivered.append(number)
         if self.waiting_since is None:
             return False
         self.waited_seconds += self._stepping_between(self.waiting_since, now)
@@ -334,43 +364,58 @@ class RoundsLearner:
             return False
         return self.intervals.begins[self.index] <= now < self.intervals.ends[self.index]
 
-    def unanswered(self, unmerged: Sequence[int]) -> list[int]:
-        """The open rounds that it has not answered yet."""
-        return [n for n in unmerged if self.fragments[n % self.sync.fragments].uploading is None]
+    def begin_uploads(self, now: float, collecting: Sequence[int]) -> Iterator[tuple[int, float]]:
+        """Yields the round and the end of each new upload, in the order of `due_offers`."""
+        count = self.sync.fragments
+        due = {last % count: last for times, last in self.skipped.values() if times >= SKIPPED_MAX}
+        due |= {number % count: number for number in collecting}
+        order = sorted((-self.skipped.get(at, (0, 0))[0], number) for at, number in due.items())
+        for _, number in order:
+            if self.uploads < UPLOADS_AT_ONCE and self._copy(now, number):
+                self.uploads += 1
+                self.skipped.pop(number % count, None)
+                self.up_free_at = max(now, self.up_free_at) + self.up_seconds
+                yield number, self.up_free_at + self.sync.upload_seconds
 
-    def copy(self, number: int, fragment: int) -> bool:
-        """Copies a fragment as of the last step boundary. Returns False if nothing is new."""
-        account = self.fragments[fragment]
+    def _copy(self, now: float, number: int) -> bool:
+        """Copies a fragment as of the last step boundary. Returns False if it cannot be offered."""
+        account = self.fragments[number % self.sync.fragments]
         tokens, steps = self.tokens - account.adopted_tokens, self.steps - account.adopted_steps
-        answered = account.offered is not None and account.offered.number == number
-        if account.awaits_adoption or account.uploading is not None or answered or steps <= 0.0:
+        if account.merged or account.uploading or account.answered == number or steps <= 0.0:
             return False
-        account.uploading = _Delta(number, account.adopted_tokens, tokens, steps, self.tokens)
+        if account.offered and self.upload_seconds > self.step_seconds:
+            return False  # that offer joins the merge; a newer one would come too late
+        account.answered = number
+        totals = self.tokens, self.steps
+        account.uploading = _Delta(account.adopted_tokens, tokens, steps, *totals, now)
         return True
 
-    def finish_upload(self, number: int, fragment: int) -> None:
-        """Offers the uploaded copy, which replaces any older offer."""
+    def finish_upload(self, now: float, fragment: int) -> bool:
+        """Offers the uploaded copy in place of any older one. Returns False if that is merged."""
         account = self.fragments[fragment]
-        assert account.uploading is not None and account.uploading.number == number
-        if (
-            account.offered is not None
-            and account.offered.base_tokens < account.uploading.base_tokens
-        ):
-            # The older offer predates the last adoption, so its work is not in the new copy.
-            account.uploading.tokens += account.offered.tokens
-            account.uploading.steps += account.offered.steps
-        account.offered = account.uploading
-        account.copied_tokens = account.uploading.at_tokens
-        account.uploading = None
+        delta, account.uploading = account.uploading, None
+        assert delta is not None
+        self.uploads, self.is_absent = self.uploads - 1, False
+        self.upload_seconds = moving_average(self.upload_seconds, now - delta.begun_at)
+        if delta.base_tokens < account.merged_tokens:
+            return False
+        if account.offered is not None and account.offered.base_tokens < delta.base_tokens:
+            self.settled_tokens["left_out"] += account.offered.tokens  # predates the last adoption
+        account.offered, account.copied_tokens = delta, delta.at_tokens
+        return True
 
-    def merge(self, fragment: int) -> float:
+    def merge(self, number: int) -> float:
         """Consumes the pending offer and returns its weight, or 0 if there is none."""
+        fragment = number % self.sync.fragments
         account = self.fragments[fragment]
         if account.offered is None:
+            if account.uploading is None:
+                self.skipped[fragment] = self.skipped.get(fragment, (0, 0))[0] + 1, number
             return 0.0
         delta, account.offered = account.offered, None
         self.settled_tokens["merged"] += delta.tokens
-        account.awaits_adoption = True
+        account.merged, account.merged_round = delta, number
+        account.merged_tokens = delta.at_tokens
         return delta.tokens * delta.tokens / delta.steps
 
     def tokens_by_outcome(self) -> dict[str, float]:
@@ -382,9 +427,19 @@ class RoundsLearner:
         }
 
     def _adopt(self, now: float) -> None:
-        for fragment in self.delivered:
+        for number in self.delivered:
             self.last_adoption = now
-            account = self.fragments[fragment]
+            account = self.fragments[number % self.sync.fragments]
+            merged = account.merged if number >= account.merged_round else None
+            if merged:
+                account.merged = None
+            if self.sync.carry:
+                if merged:
+                    account.adopted_tokens, account.adopted_steps = (
+                        merged.at_tokens,
+                        merged.at_steps,
+                    )
+                continue
             covered = max(
                 account.copied_tokens, account.uploading.at_tokens if account.uploading else 0.0
             )
@@ -392,7 +447,6 @@ class RoundsLearner:
             kind = "overwritten" if covered > account.adopted_tokens else "left_out"
             self.settled_tokens[kind] += self.tokens - since
             account.adopted_tokens, account.adopted_steps = self.tokens, self.steps
-            account.awaits_adoption = False
         self.delivered.clear()
 
     def _begin_step(self, now: float) -> float | None:

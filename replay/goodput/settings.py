@@ -6,6 +6,7 @@ The defaults reproduce the paper's table 1. `docs/explanation/goodput.md` gives 
 from __future__ import annotations
 
 import difflib
+import math
 import tomllib
 from collections.abc import Sequence
 from typing import Annotated, Any, Literal
@@ -14,9 +15,12 @@ from pydantic import Field, ValidationError
 
 from decodiloco.config import ConfigTable
 from decodiloco.errors import ConfigInvalid
+from decodiloco.store.formats.codecs import Codec, encoded_bytes
 
 YEAR_SECONDS = 365.25 * 86400.0
 DAY_SECONDS = 86400.0
+REQUEST_SECONDS = 0.05
+MBIT_BYTES = 125_000
 FAILURES_PER_STEP_MAX = 1000
 
 Positive = Annotated[float, Field(gt=0, allow_inf_nan=False)]
@@ -24,6 +28,7 @@ Seconds = Annotated[float, Field(ge=0, le=1e9, allow_inf_nan=False)]
 Step = Annotated[float, Field(ge=0.001, le=1e6)]
 Speed = Annotated[float, Field(ge=0.01, le=100)]
 Clock = Literal["executed", "wall"]
+_WITH_LINE = f" With a line, added to the time on it, and {REQUEST_SECONDS} by default."
 
 
 class ClusterSettings(ConfigTable):
@@ -79,10 +84,15 @@ class SyncSettings(ConfigTable):
     gamma: float = Field(0.8, ge=0, le=1, description="Share of the slack used as grace; 0: none.")
     inner_steps: int = Field(24, ge=1, description="H: median steps between two versions.")
     fragments: int = Field(24, ge=1, description="P: fragments of the model.")
-    overlap: int = Field(2, ge=1, description="tau: rounds open and unmerged at once.")
-    upload_seconds: Seconds = Field(1.0, description="Time to upload a delta.")
+    overlap: Annotated[int, Field(ge=1)] | Literal["auto"] = Field(
+        "auto", description="tau: rounds open and unmerged at once; auto: as many as are needed."
+    )
+    carry: bool = Field(True, description="Adoption keeps unmerged work; false: overwrites it.")
+    upload_seconds: Seconds = Field(1.0, description="Time to upload a delta." + _WITH_LINE)
     merge_seconds: Seconds = Field(0.5, description="Time to merge a fragment.")
-    fetch_seconds: Seconds = Field(1.0, description="Time to download a merged fragment.")
+    fetch_seconds: Seconds = Field(
+        1.0, description="Time to download a merged fragment." + _WITH_LINE
+    )
     jitter: float = Field(0.0, ge=0, lt=1, description="Random relative variation of step time.")
     syncer_mtbf_hours: Seconds = Field(0.0, description="Syncer MTBF; 0: it never fails.")
     failover_seconds: Seconds = Field(30.0, description="Time until a standby takes over.")
@@ -91,6 +101,19 @@ class SyncSettings(ConfigTable):
     )
     run_on_seconds: float | None = Field(
         None, ge=0, description="Longest training without a merge; unset: learners never wait."
+    )
+
+
+class NetworkSettings(ConfigTable):
+    """Each learner's own line to the store. Set the size and both rates, or none of them."""
+
+    parameters: float = Field(0.0, ge=0, le=1e15, description="Size of the model; 0: no line.")
+    up_mbits: float = Field(0.0, ge=0, le=1e9, description="Mbit/s to the store.")
+    down_mbits: float = Field(0.0, ge=0, le=1e9, description="Mbit/s from the store.")
+    delta: Codec = Field("q4", description="Codec of the deltas.")
+    fragment: Literal["q4", "q2", "fp32"] = Field("q4", description="Codec of merged fragments.")
+    learners: int | None = Field(
+        None, ge=1, description="Only the last so many learners have this line; unset: all."
     )
 
 
@@ -120,6 +143,7 @@ class Scenario(ConfigTable):
     failures: FailureSettings = FailureSettings()
     costs: CostSettings = CostSettings()
     sync: SyncSettings = SyncSettings()
+    line: NetworkSettings = NetworkSettings()
     scavenging: ScavengingSettings = ScavengingSettings()
 
     def slices(self) -> int:
@@ -135,6 +159,20 @@ class Scenario(ConfigTable):
     def step_seconds(self, learner: int) -> float:
         speeds = self.cluster.speeds
         return self.costs.step_seconds / speeds[learner % len(speeds)]
+
+    def has_line(self, learner: int) -> bool:
+        slow = self.line.learners or self.cluster.learners
+        return self.line.parameters > 0 and learner >= self.cluster.learners - slow
+
+    def line_seconds(self, learner: int) -> tuple[float, float]:
+        """How long one fragment occupies a learner's line, up and down."""
+        if not self.has_line(learner):
+            return 0.0, 0.0
+        line, elements = self.line, math.ceil(self.line.parameters / self.sync.fragments)
+        return (
+            encoded_bytes(elements, line.delta) / (MBIT_BYTES * line.up_mbits),
+            encoded_bytes(elements, line.fragment) / (MBIT_BYTES * line.down_mbits),
+        )
 
     def with_cluster(self, learners: int, elastic: bool, chips: int) -> Scenario:
         overrides = {"learners": learners, "elastic": elastic, "chips": chips}
@@ -160,6 +198,9 @@ def parse_scenario(settings: Sequence[str], overrides: dict[str, dict[str, Any]]
         tables.setdefault(table, {})[key] = _parse_value(text.strip())
     for table, values in overrides.items():
         tables.setdefault(table, {}).update(values)
+    if tables.get("line"):
+        requests = dict.fromkeys(("upload_seconds", "fetch_seconds"), REQUEST_SECONDS)
+        tables["sync"] = requests | tables.get("sync", {})
     try:
         scenario = Scenario.model_validate(tables)
     except ValidationError as error:
@@ -170,6 +211,11 @@ def parse_scenario(settings: Sequence[str], overrides: dict[str, dict[str, Any]]
         raise ConfigInvalid(
             f"sync.quorum {scenario.sync.quorum} is more than the "
             f"{scenario.cluster.learners} learners of the cluster"
+        )
+    line = scenario.line
+    if line.model_fields_set and min(line.parameters, line.up_mbits, line.down_mbits) < 0.001:
+        raise ConfigInvalid(
+            "a line needs line.parameters, line.up_mbits and line.down_mbits, each at least 0.001"
         )
     per_step = scenario.failures_per_second() * scenario.costs.step_seconds
     if per_step > FAILURES_PER_STEP_MAX:

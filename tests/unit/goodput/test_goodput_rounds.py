@@ -15,6 +15,8 @@ from replay.goodput.rounds import RoundsOutcome, _draw_outages
 from replay.goodput.settings import DAY_SECONDS, Scenario
 from tests.support.goodput_scenarios import NO_FAILURES, scenario
 
+OVERWRITE = "sync.carry=false"
+
 
 def rounds(config: Scenario) -> RoundsOutcome:
     return simulate_rounds(config, days=0.05, seed=0)
@@ -32,24 +34,26 @@ def test_without_failures_all_learners_merge_every_h_steps():
 
 def test_what_is_trained_between_copy_and_adoption_is_overwritten():
     """A fetch that takes n more steps overwrites another n/H of the work."""
-    quick = rounds(scenario(NO_FAILURES, "sync.overlap=8"))
-    slow = rounds(scenario(NO_FAILURES, "sync.overlap=8", "sync.fetch_seconds=16"))
+    quick = rounds(scenario(NO_FAILURES, OVERWRITE))
+    slow = rounds(scenario(NO_FAILURES, OVERWRITE, "sync.fetch_seconds=16"))
 
     more = slow.tokens["overwritten"] - quick.tokens["overwritten"]
     assert more == pytest.approx(3 / 24, abs=0.01)
 
 
 def test_learners_that_reconfigure_are_left_out_unless_their_hosts_answer():
-    silent = rounds(scenario("cluster.chips=2400000"))
-    answering = rounds(scenario("cluster.chips=2400000", "sync.answer_while_paused=true"))
+    silent = rounds(scenario("cluster.chips=2400000", OVERWRITE))
+    answering = rounds(
+        scenario("cluster.chips=2400000", OVERWRITE, "sync.answer_while_paused=true")
+    )
 
-    assert silent.tokens["left_out"] == pytest.approx(0.15, abs=0.02)
+    assert silent.tokens["left_out"] == pytest.approx(0.14, abs=0.02)
     assert answering.tokens["left_out"] == 0.0
     assert answering.contributors_mean == pytest.approx(8.0)
 
 
 def test_a_quorum_of_all_makes_rounds_rarer_but_nobody_waits():
-    outcome = rounds(scenario("cluster.chips=2400000", "sync.quorum=8"))
+    outcome = rounds(scenario("cluster.chips=2400000", "sync.quorum=8", "sync.overlap=2"))
 
     assert outcome.contributors[8] == outcome.merges
     assert outcome.steps_between_versions > 30

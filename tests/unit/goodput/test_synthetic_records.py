@@ -204,7 +204,7 @@ def test_learners_get_patches_and_keep_most_checkpoints_on_their_disks():
 def test_a_join_just_after_the_run_closes_is_refused():
     uploads = {"checkpoint_steps": 3}  # the times below fit a learner that leaves after an upload
     opened = opening(1, 12, inner_steps=3, times={"lost_seconds": 3.0}, training=uploads)
-    availability = Availability(((4.0, 0.0), (3.0, 2.0), (1.5, 1.0)))
+    availability = Availability(((5.0, 0.0), (3.0, 2.0), (1.5, 1.0)))
     cluster = SyntheticCluster((1.0,), 0.3, 1.0, 1.0, 0.01, jitter=0.0, availability=availability)
     records = synthetic_records(opened, cluster, seed=0)
     check_tape(records, opened)

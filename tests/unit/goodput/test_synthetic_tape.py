@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+from contextlib import closing
 from functools import partial
 from pathlib import Path
 
 import pytest
 
 from decodiloco.config import load_config
+from decodiloco.config.changes import with_chosen_limits
 from decodiloco.errors import ConfigInvalid
 from decodiloco.merge.model_digest import model_digest
+from decodiloco.protocol.lines import line_load
 from decodiloco.training.gpt import build_gpt
 from replay.cli import app
 from replay.errors import Unwritable
@@ -22,6 +25,7 @@ from replay.verify.verification import verify_run
 from streams.errors import Failure
 from streams.events import FragmentMerged
 from tests.support.invoke import invoke, invoke_json
+from tests.support.line_runs import final_state
 
 RUN = """
 [run]
@@ -70,7 +74,7 @@ def test_the_folder_has_the_tape_and_the_real_initial_parameters(tmp_path, confi
     store = source.open_store(opening_event(envelopes[0], source))
     opening = read_opening(store, opening_event(envelopes[0], source))
     store.close()
-    assert opening.run == run
+    assert opening.run == with_chosen_limits(run)
     assert [e.digest for e in envelopes] == [
         e.digest for e in synthetic_records(opening, CLUSTER, seed=3)
     ]
@@ -144,6 +148,23 @@ def test_the_scavenging_trace_is_scaled_to_the_length_of_the_run(tmp_path, confi
     assert summary["goodput"] > 110
 
 
+def test_a_line_has_the_same_load_on_a_tape_whatever_the_size_of_its_model(tmp_path, config):
+    config.write_text(RUN.replace("width = 16", "width = 128"), encoding="utf-8")
+    line = ("parameters=1e9", "up_mbits=270", "down_mbits=540", "learners=1")
+    settings = [word for each in line for word in ("--set", f"line.{each}")]
+    folder = tmp_path / "run"
+
+    replay("goodput", "--learners", "2", "--tape", str(folder), "--run", str(config), *settings)
+
+    source = find_source(folder)
+    records = list(source.envelopes())
+    with closing(source.open_store(opened := opening_event(records[0], source))) as store:
+        state = final_state(read_opening(store, opened), records)
+    load = line_load(state, state.learners["l01"])
+    assert (load.up, load.down) == pytest.approx((0.5, 0.25), rel=0.1)
+    assert state.learners["l00"].line is None
+
+
 @pytest.mark.parametrize(
     ("arguments", "message"),
     [
@@ -152,6 +173,8 @@ def test_the_scavenging_trace_is_scaled_to_the_length_of_the_run(tmp_path, confi
         (("--tape", "x", "--run", "RUN", "--table"), "cannot be combined with --table"),
         (("--tape", "x", "--run", "RUN", "--learners", "1"), "run.quorum and run.learners_min"),
         (("--tape", "x", "--run", "RUN", "--set", "sync.quorum=2"), "run synth has 1"),
+        (("--tape", "x", "--run", "RUN", "--set", "sync.carry=false"), "run synth has True"),
+        (("--set", "line.up_mbits=20"), "a line needs line.parameters"),
         (("--tape", "x", "--run", "RUN", "--set", "costs.failing_step=lost"), "always kept"),
         (("--tape", "x", "--run", "RUN", "--scavenge", "work", "--failures", "3"), "no chips fail"),
         (("--tape", "x", "--run", "RUN", "--days", "3"), "cannot be combined with --days"),
