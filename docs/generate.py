@@ -17,11 +17,14 @@ from pydantic import BaseModel
 
 from decodiloco.config import ConfigTable, HereConfig, RunConfig, TimesConfig
 from decodiloco.config import times as run_times
+from decodiloco.config.changes import with_chosen_limits
 from decodiloco.config.time_constraints import FIXED_CONSTRAINTS, SETTING_CONSTRAINTS
 from decodiloco.config.validation_messages import key_of
 from decodiloco.monitor.metrics.families import FAMILIES
+from decodiloco.operate.forecast import LearnerSpeeds, even_layout, forecast
+from decodiloco.protocol.lines import LineSettings
 from replay import times as replay_times
-from replay.goodput.settings import Scenario
+from replay.goodput.settings import MBIT_BYTES, Scenario
 from replay.invariants.checker import invariant_classes
 from replay.world.invariants import WORLD_INVARIANTS
 from streams import event_parts, events
@@ -49,6 +52,10 @@ PYTHON_API = {
     ),
     "Reading a run": ("replay.open_tape", "replay.state_at"),
 }
+SLOW_LINES = FOLDER.parent / "how-to" / "slow-lines.md"
+MODELS = {"24 M": 24e6, "82 M": 82e6, "360 M": 360e6, "1 B": 1e9, "7 B": 7e9}
+LINES_MBITS = ((2, 10), (20, 100), (100, 100), (1000, 1000))
+STEPS_SECONDS = (0.5, 2.0, 10.0)
 ERROR_MODULES = ("streams.errors", "decodiloco.errors", "replay.errors")
 COMMANDS = {"decodiloco": "decodiloco.cli", "replay": "replay.cli"}
 
@@ -247,6 +254,35 @@ def planted_bugs_page() -> str:
         for name, bug in BUGS.items()
     ]
     return "\n".join(lines) + "\n"
+
+
+def slow_lines_page() -> str:
+    """The how-to, with a current table between its two comments."""
+    steps = " | ".join(f"{seconds:g} s a step" for seconds in STEPS_SECONDS)
+    lines = [
+        "A long run with nothing set settles at this H and these codecs, up / down. In parentheses",
+        "is an upload load that stays above 1; *no* means that the download does not keep up.\n",
+        f"| parameters | Mbit/s up / down | {steps} |",
+        "|---|---|" + "---|" * len(STEPS_SECONDS),
+    ]
+    for name, parameters in MODELS.items():
+        for up, down in LINES_MBITS:
+            speeds = (LearnerSpeeds(s, up * MBIT_BYTES, down * MBIT_BYTES) for s in STEPS_SECONDS)
+            cells = " | ".join(_settled(int(parameters), each) for each in speeds)
+            lines.append(f"| {name} | {up:,} / {down:,} | {cells} |")
+    before, _, after = re.split(
+        r"(?<=-->\n)(.*)(?=<!--)", SLOW_LINES.read_text("utf-8"), flags=re.S
+    )
+    return "\n".join([before, *lines, "", after])
+
+
+def _settled(parameters: int, speeds: LearnerSpeeds) -> str:
+    run = with_chosen_limits(RunConfig(name="table"))
+    layout = even_layout(parameters, run.fragments)
+    found = forecast(run, layout, LineSettings.of(run), speeds, None)
+    settled, load = found.settled, found.settled_load.up
+    text = f"{settled.inner_steps}, {settled.delta} / {settled.fragment}"
+    return "no" if found.falls_behind else text + (f" ({load:.1f})" if load > 1 else "")
 
 
 PAGES: dict[str, Callable[[], str]] = {
@@ -515,6 +551,7 @@ def main() -> None:
     for name, page in PAGES.items():
         (FOLDER / f"{name}.md").write_text(page(), encoding="utf-8")
         print(f"docs/reference/{name}.md")
+    SLOW_LINES.write_text(slow_lines_page(), encoding="utf-8")
 
 
 if __name__ == "__main__":

@@ -27,7 +27,7 @@ from decodiloco.operate.checks import (
 from decodiloco.operate.forecast import Forecast, LearnerSpeeds, forecast, learner_steps
 from decodiloco.operate.line_probe import MeasuredLine
 from decodiloco.operate.run_outline import RunOutline, estimate_outline, read_outline
-from decodiloco.protocol.lines import LineLoad, LineSettings, fit_line
+from decodiloco.protocol.lines import VERSIONS_MIN, LineLoad, LineSettings, fit_line
 from streams.errors import Failure
 from streams.json_text import to_json
 
@@ -120,10 +120,13 @@ class Outlook:
             free = with_values(run, {**limits, "codecs.delta": "q4", "codecs.fragment": "q4"})
             step = speeds.step_seconds
             fit = fit_line(free, self.outline.layout, speeds.up * step, speeds.down * step)
-            advice.append(
-                f'open the run with inner_steps = {fit.inner_steps}, codecs.delta = "{fit.delta}" '
-                f'and codecs.fragment = "{fit.fragment}", or train larger batches'
-            )
+            advice.append("a faster line, or longer steps, as with larger batches")
+            # In a short run, a larger H costs more than the learner gains.
+            if fit.inner_steps <= max(run.inner_steps, (self.steps or math.inf) / VERSIONS_MIN):
+                advice.append(
+                    f"open the run with inner_steps = {fit.inner_steps}, codecs.delta = "
+                    f'"{fit.delta}" and codecs.fragment = "{fit.fragment}"'
+                )
         elif found.bound == "run length":
             advice.append("a longer run: the steps during the closing pass are not all merged")
         if found.bound and not run.adoption.carry:

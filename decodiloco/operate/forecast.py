@@ -71,13 +71,14 @@ class Forecast:
 
 
 def settled_settings(
-    opened: RunConfig, layout: Layout, now: LineSettings, speeds: LearnerSpeeds
+    opened: RunConfig, layout: Layout, now: LineSettings, speeds: LearnerSpeeds, steps: float | None
 ) -> LineSettings:
     """The settings that a run goes to from `now`, if this line is the one that it fits."""
     load, step = speeds.load(layout, now), speeds.step_seconds
     if max(load.up, load.down) <= 1:
         return now
-    fitted = fit_line(opened, layout, speeds.up * step, speeds.down * step)
+    run_steps = steps if opened.end.tokens else None  # a run knows no other length
+    fitted = fit_line(opened, layout, speeds.up * step, speeds.down * step, run_steps)
     return max(now, fitted, key=lambda each: each.cost)  # `now` may fit a slower line
 
 
@@ -85,7 +86,7 @@ def forecast(
     opened: RunConfig, layout: Layout, now: LineSettings, speeds: LearnerSpeeds, steps: float | None
 ) -> Forecast:
     """For a learner that takes `steps` until the closing pass; None gives the steady state."""
-    settled = settled_settings(opened, layout, now, speeds)
+    settled = settled_settings(opened, layout, now, speeds, steps)
     first, load = speeds.load(layout, now), speeds.load(layout, settled)
     if steps is None:
         kept = _kept_share(opened, layout, settled, speeds)
@@ -132,22 +133,24 @@ def _whole_run(
     backlog = max(0.0, speeds.load(layout, first).down - 1) * early
     behind = max(0.0, backlog + (load.down - 1) * (steps - early))
     if backlog:
-        early = min(steps, early + 1.25 * backlog / max(1e-9, 1 - load.down))
+        early = min(steps, early + backlog / max(1e-9, 1 - load.down))
     kept_first, kept = (_kept_share(run, layout, each, speeds) for each in (first, last))
     counted = kept_first * early + kept * (steps - early)
     # The learner trains on while the closing pass uploads every fragment, one after the other.
     # On average, the last copy of a fragment is half of that time old.
     up, down = load.up * last.inner_steps, load.down * last.inner_steps
     closed = run.model_copy(update={"inner_steps": last.inner_steps})
-    closing = min(up, closing_seconds_max(closed, speeds.step_seconds) / speeds.step_seconds)
+    limit = closing_seconds_max(closed, speeds.step_seconds) / speeds.step_seconds
+    closing = min(up, limit)
     queued = (UPLOADS_AT_ONCE * up + down) / layout.fragments + _fixed_steps(speeds)
     trained = steps + closing + queued + behind
     merged = counted + (closing - up / 2) * (1.0 if closing > up / 2 else kept)
-    if run.adoption.carry:
-        merged += 0.6 * behind / max(1.0, load.down) ** 2
-    if load.down > 1:  # from then on, its offers are too old
+    if load.down > 1:  # it offers ever more rarely, and at last its offers are too old
         versions = run.adapt.staleness_versions_max or run.merge.staleness_versions_max
-        merged = min(merged, 0.75 * versions * last.inner_steps / (1 - 1 / load.down))
+        too_old = 0.75 * versions * last.inner_steps / (1 - 1 / load.down)
+        merged = min(counted / math.sqrt(load.down), too_old)
+    elif run.adoption.carry:
+        merged += 0.6 * min(behind, limit) - max(0.0, behind - limit)
     return (steps - counted) / trained, max(0.0, merged) / trained
 
 
@@ -170,7 +173,7 @@ def _kept_share(
     away = (uploads * load.up + (1 + load.down / 2) * load.down) / layout.fragments
     away += _fixed_steps(speeds) / settings.inner_steps
     # An offer that misses its round joins the next one, with the steps since the last adoption.
-    return _round_share(load) * max(0.45 if load.up > 1 else 0.1, 1 - away)
+    return _round_share(load) * max(0.65 if load.up > 1 else 0.1, 1 - away)
 
 
 def _fixed_steps(speeds: LearnerSpeeds) -> float:

@@ -95,7 +95,8 @@ async def read_outline(config: Config) -> RunOutline | None:
 
 def outline_of(opening: Opening, records: Sequence[Envelope], is_whole: bool) -> RunOutline:
     """Does not fold the records: they may be only the newest, or those that a learner may read."""
-    run, values = opening.run, {}
+    run = opening.run
+    values: dict[str, str] = {}
     tokens = merge = cycle_seconds = None
     closed_at: dict[int, float] = {}
     steps: dict[str, float] = {}

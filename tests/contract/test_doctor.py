@@ -40,7 +40,7 @@ def test_the_forecast_follows_a_slow_line_to_a_real_store(tmp_path, s3_server, s
     """The relay's rates are upper bounds, which hold however busy the machine is."""
     here = {"store": s3_url, "store_endpoint": s3_server.endpoint}
     with (
-        ForkedCluster(tmp_path, here=here, adapt={"inner_steps_max": 64}) as cluster,
+        ForkedCluster(tmp_path, here=here, adapt={"inner_steps_max": 64}, end={}) as cluster,
         SlowLine(s3_server.endpoint, 400e3, 8e6) as line,
     ):
         relay = ("--set", f"here.store_endpoint={line.endpoint}")

@@ -1,5 +1,6 @@
 """What `doctor` measures and forecasts, against the real state machines on synthetic runs."""
 
+import runpy
 from dataclasses import replace
 
 import pytest
@@ -9,13 +10,15 @@ from decodiloco.operate.doctor import outlook_of
 from decodiloco.operate.forecast import LearnerSpeeds, forecast
 from decodiloco.operate.line_probe import SECONDS_MAX, MeasuredLine, steady_rate
 from decodiloco.operate.run_outline import RunOutline, estimate_outline, outline_of
-from decodiloco.protocol.lines import LineSettings, model_bytes
+from decodiloco.protocol.lines import VERSIONS_MIN, LineSettings, model_bytes
 from decodiloco.training.gpt import build_gpt
 from replay.goodput.synthetic_cluster import SyntheticCluster, SyntheticLine
 from replay.goodput.synthetic_tape import synthetic_records
 from tests.support.line_runs import STEP_TOKENS, final_state, sized_opening
+from tests.tidy.repository import ROOT
 
-STEPS, INNER_STEPS = 180, 12
+INNER_STEPS = 12
+STEPS, FREE_STEPS = 180, 32 * VERSIONS_MIN  # H rises only in a run that is long enough
 
 
 def opening_of(is_free=False, carry=True, **settings):
@@ -26,7 +29,7 @@ def opening_of(is_free=False, carry=True, **settings):
             "learners_min": 2,
             "adoption": {"carry": carry},
             "adapt": {"inner_steps_max": INNER_STEPS * (4 if is_free else 1)},
-            "end": {"tokens": 2 * STEPS * STEP_TOKENS},
+            "end": {"tokens": 2 * (FREE_STEPS if is_free else STEPS) * STEP_TOKENS},
             **settings,
         }
     )
@@ -66,8 +69,9 @@ def outlook(opening, up, down, step_seconds=None, steps=None, **told):
 def test_the_forecast_is_within_ten_points_of_a_run(up, down, is_free, merge_seconds, carry):
     opening = opening_of(is_free, carry)
     speeds = LearnerSpeeds(1.0, *rates_of(opening, up, down), 0.06, merge_seconds)
+    steps = FREE_STEPS if is_free else STEPS
 
-    found = forecast(opening.run, opening.layout, LineSettings.of(opening.run), speeds, STEPS)
+    found = forecast(opening.run, opening.layout, LineSettings.of(opening.run), speeds, steps)
 
     state = final_state(opening, records_of(opening, up, down, merge_seconds))
     learner = state.learners["l01"]
@@ -89,7 +93,8 @@ def test_a_line_down_that_the_limits_cannot_mend_is_fatal():
         ({}, 0.1, None, []),
         ({"carry": False}, 0.5, "overwrite", ["set adoption.carry = true"]),
         ({"end": {"merges": 12}}, 0.5, "run length", ["a longer run"]),
-        ({}, 4.0, "line up", ['open the run with inner_steps = 30, codecs.delta = "q2"']),
+        ({}, 4.0, "line up", ["a faster line"]),
+        ({"end": {}}, 4.0, "line up", ["a faster line", "open the run with inner_steps = 30,"]),
         ({"window": {"overlap": 1}}, 0.1, None, ["window.overlap is 1"]),
     ],
 )
@@ -154,3 +159,9 @@ def test_the_burst_of_a_token_bucket_neither_counts_nor_prolongs_the_measurement
 
     assert steady_rate(batch_seconds, size_bytes) == pytest.approx(rate, rel=0.1)
     assert spent < 1.5 * SECONDS_MAX
+
+
+def test_the_table_of_the_how_to_follows_the_rule():
+    generator = runpy.run_path(str(ROOT / "docs" / "generate.py"))
+    page = generator["SLOW_LINES"].read_text(encoding="utf-8")
+    assert page == generator["slow_lines_page"](), "run: make docs"
