@@ -183,6 +183,12 @@ STATUS_CHECK_SECONDS = Timeout(
     "a store that has answered `status` to be compared with the tape",
     "it reports that the store hangs",
 )
+LINE_PROBE_SECONDS_MAX = Timeout(
+    8.0, "more transfers of `doctor` in one direction", "it takes the rate from those so far"
+)
+DOCTOR_READ_SECONDS_MAX = Timeout(
+    3.0, "the events from which `doctor` takes the step time", "it uses those that it has read"
+)
 DIAGNOSIS_SECONDS = Timeout(2.0, "the next diagnosis by the leader", "new problems are logged")
 MERGED_SHARES_SECONDS = Timeout(
     30.0, "the leader's next look at all token accounts", "a low merged share is logged"

@@ -210,7 +210,7 @@ class LearnerCore:
         for command in boundary_commands(state, ahead):
             match command:
                 case CopyFragments():
-                    self._copy(command.fragments)
+                    self._copy(command.fragments, bool(state.refresh))
                 case AdoptVersions():
                     self._adopt(command)
                 case StoreCheckpoint():
@@ -331,13 +331,14 @@ class LearnerCore:
             for job in jobs:
                 self.complete_job(job, job.run_on(store), 0.0)
 
-    def _copy(self, fragments: tuple[int, ...]) -> None:
+    def _copy(self, fragments: tuple[int, ...], is_refreshing: bool) -> None:
         step = self.state.learner_step
-        if self._copies and fragments:
-            self._set_copies({})  # frees the last boundary's copies before allocating new ones
-        self._set_copies({fragment: self.tensors.copy(fragment, step) for fragment in fragments})
+        self._set_copies({})  # frees the last boundary's copies before allocating new ones
         if self.run.adoption.carry:
-            self.tensors.retain_copies(copies_in_use(self.state))
+            kept = copies_in_use(self.state)
+            self.tensors.retain_copies([()] * len(kept) if is_refreshing else kept)
+        if fragments:
+            self._set_copies({index: self.tensors.copy(index, step) for index in fragments})
 
     def _set_copies(self, copies: dict[int, Handle[HostCopy]]) -> None:
         with self._lock:

@@ -18,7 +18,7 @@ from decodiloco.config import Config
 from decodiloco.errors import Disagreement, StoreUnreachable
 from decodiloco.operate.line_probe import MeasuredLine, measure_line
 from decodiloco.operate.run_outline import RunOutline
-from decodiloco.protocol.lines import model_bytes
+from decodiloco.protocol.pace import model_bytes
 from decodiloco.store.backends.local import LocalStore
 from decodiloco.store.backends.open_store import open_store
 from streams.access.permissions import MESSAGES_OF, SENDING_ROLES

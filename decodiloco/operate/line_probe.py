@@ -11,14 +11,15 @@ from dataclasses import dataclass
 
 from blake3 import blake3
 
+from decodiloco.config.times import LINE_PROBE_SECONDS_MAX
 from decodiloco.errors import Disagreement, StoreDenied
 from decodiloco.learner.machine.turns import UPLOADS_AT_ONCE
 from decodiloco.store.blobs import BlobStore
 
 SMALL_BYTES, FIRST_BYTES, BLOB_BYTES_MAX = 1024, 64 * 1024, 64 * 1024 * 1024
 REQUESTS = 3
-# One direction ends at the first of these limits.
-SECONDS_MAX, BATCHES_MAX, BYTES_MAX = 8.0, 24, 256 * 1024 * 1024
+# One direction ends at the first of these limits, or after its time.
+BATCHES_MAX, BYTES_MAX = 24, 256 * 1024 * 1024
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,9 +78,9 @@ def steady_rate(batch_seconds: Callable[[int], float], size_max: int) -> float:
         seconds = max(1e-9, batch_seconds(size))
         batches.append((UPLOADS_AT_ONCE * size, seconds))
         spent, moved = spent + seconds, moved + UPLOADS_AT_ONCE * size
-        if spent + seconds > SECONDS_MAX:
+        if spent + seconds > LINE_PROBE_SECONDS_MAX:
             break
-        if spent + 2 * seconds <= SECONDS_MAX:
+        if spent + 2 * seconds <= LINE_PROBE_SECONDS_MAX:
             size = min(2 * size, size_max)
     late_bytes, late_seconds = 0, 0.0
     for size, seconds in reversed(batches):

@@ -13,6 +13,7 @@ from decodiloco.config import Config, RunConfig
 from decodiloco.config.changes import allowed_codecs, with_chosen_limits
 from decodiloco.config.recipe import with_recipe
 from decodiloco.config.resolving import with_values
+from decodiloco.config.times import DOCTOR_READ_SECONDS_MAX
 from decodiloco.connect.backends import open_backends
 from decodiloco.connect.tape_check import check_tape
 from decodiloco.errors import BlobMissing, StoreDenied, StoreUnreachable
@@ -29,7 +30,7 @@ from streams.nats.endpoint import Endpoint
 from streams.sanitize import sanitize
 from streams.tape import Tape
 
-READ_SECONDS_MAX, READ_RECORDS = 3.0, 128
+READ_RECORDS = 128
 
 
 @dataclass(frozen=True, slots=True)
@@ -131,7 +132,7 @@ def outline_of(opening: Opening, records: Sequence[Envelope], is_whole: bool) ->
 async def _read_newest(tape: Tape) -> tuple[list[Envelope], bool]:
     """Reads backwards for a limited time. Returns the records, and whether these are all."""
     records: list[Envelope] = []
-    stop, end_seconds = await tape.last(), time.monotonic() + READ_SECONDS_MAX
+    stop, end_seconds = await tape.last(), time.monotonic() + DOCTOR_READ_SECONDS_MAX
     while stop and time.monotonic() < end_seconds:
         start = max(0, stop - READ_RECORDS)
         records[:0] = [

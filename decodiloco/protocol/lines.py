@@ -3,6 +3,7 @@
 The *load* of a line is the time to move one version of every fragment, over the time of H steps.
 Above 1 its learner has to skip rounds. Lines are reviewed once a cycle. A change needs several
 reviews that agree, and leaves a margin on both sides, so that steady lines cause at most one.
+Each time that more bytes had to be taken back, the next attempt needs twice as many reviews.
 """
 
 from __future__ import annotations
@@ -14,12 +15,11 @@ from dataclasses import dataclass
 from pydantic import ValidationError
 
 from decodiloco.config import RunConfig
-from decodiloco.config.changes import allowed_codecs, with_change
+from decodiloco.config.changes import allowed_codecs, settings_at, with_change
 from decodiloco.fragments.layout import Layout
-from decodiloco.protocol.pace import pacing_step_seconds
+from decodiloco.protocol.pace import model_bytes, pacing_step_seconds
 from decodiloco.protocol.state import Learner, LineReview, RunState
 from decodiloco.rules_versions import rules_of
-from decodiloco.store.formats.codecs import tensor_bytes
 from streams.errors import ChainBroken
 from streams.event_parts import ChangedSetting
 from streams.events import SettingsChanged
@@ -31,7 +31,10 @@ SLOW_REVIEWS, FAST_REVIEWS = 2, 3  # that must agree on fewer bytes, and on more
 SLOW_LOAD, FAST_LOAD = 0.85, 0.8  # the most that such a change leaves
 IGNORED_SHARE = 0.25  # of the learners, the slowest: they take part as their lines allow
 VERSIONS_MIN = 32  # in a run; with fewer, a larger H costs more than a slow learner gains
+RELAPSES_MAX = 3  # each doubles FAST_REVIEWS
 INNER_STEPS_GRAIN = 4  # H moves in quarters of its first value
+
+WantedChange = tuple[tuple[ChangedSetting, ...], str]  # the values, and the reason
 
 
 @dataclass(frozen=True, slots=True)
@@ -122,14 +125,18 @@ def review_lines(state: RunState, round_number: int) -> RunState:
         *_slowest([(line.down * step, name) for name, line in lines]),
         run_steps=_run_steps(state, step),
     )
-    return replace(state, reviews=(*state.reviews, review)[-FAST_REVIEWS:])
+    return replace(state, reviews=(*state.reviews, review)[-_fast_reviews(state) :])
 
 
-def wanted_change(state: RunState) -> tuple[tuple[ChangedSetting, ...], str] | None:
+def wanted_change(state: RunState) -> WantedChange | None:
     """The values that should change now, and why."""
     if len(state.reviews) < SLOW_REVIEWS:
         return None
-    return _decide(state.config, state.layout, LineSettings.of(state.settings), state.reviews)
+    now = LineSettings.of(state.settings)
+    change = _fewer_bytes(state.config, state.layout, now, state.reviews[-SLOW_REVIEWS:])
+    if change is None and len(state.reviews) == _fast_reviews(state):
+        return _more_bytes(state.config, state.layout, now, state.reviews)
+    return change
 
 
 def on_settings_changed(state: RunState, event: SettingsChanged) -> RunState:
@@ -137,45 +144,52 @@ def on_settings_changed(state: RunState, event: SettingsChanged) -> RunState:
     if event.round < state.next_round or not rules_of(state.rules).fits_the_lines:
         raise ChainBroken(state.position, f"the settings of round {event.round} cannot change")
     changes = with_change(state.changes, event, min(state.rounds, default=state.next_round))
-    state = replace(state, changes=changes, reviews=())
     try:
-        state.settings_of(event.round)
+        changed = LineSettings.of(settings_at(state.config, changes, event.round))
     except (ValidationError, TypeError) as error:
         raise ChainBroken(state.position, f"settings: {describe_first_error(error)}") from None
-    return state
+    has_more_bytes = changed.cost < LineSettings.of(state.settings).cost
+    is_reversal = has_more_bytes != state.reversals % 2
+    return replace(state, changes=changes, reviews=(), reversals=state.reversals + is_reversal)
 
 
-def _decide(
+def _fast_reviews(state: RunState) -> int:
+    return FAST_REVIEWS << min(state.reversals // 2, RELAPSES_MAX)
+
+
+def _fewer_bytes(
     opened: RunConfig, layout: Layout, now: LineSettings, reviews: Sequence[LineReview]
-) -> tuple[tuple[ChangedSetting, ...], str] | None:
-    """Fewer bytes follow the best of the last reviews, and more bytes the worst."""
-    up = max(reviews[-SLOW_REVIEWS:], key=lambda review: review.up_bytes or math.inf)
-    down = max(reviews[-SLOW_REVIEWS:], key=lambda review: review.down_bytes or math.inf)
+) -> WantedChange | None:
+    """Follows the best of the reviews, and takes nothing back."""
+    up = max(reviews, key=lambda review: review.up_bytes or math.inf)
+    down = max(reviews, key=lambda review: review.down_bytes or math.inf)
     load = now.load(layout, up.up_bytes, down.down_bytes)
-    if max(load.up, load.down) > 1.0:
-        fitted = fit_line(opened, layout, up.up_bytes, down.down_bytes, reviews[-1].run_steps)
-        fewer = LineSettings(
-            max(now.inner_steps, fitted.inner_steps),
-            "q2" if now.delta == "q2" else fitted.delta,
-            "q2" if now.fragment == "q2" else fitted.fragment,
-        )
-        if fewer != now:
-            worst, way, name = max(
-                (load.up, "up", up.up_learner), (load.down, "down", down.down_learner)
-            )
-            return _values(now, fewer), f"the line {way} of {name} has a load of {worst:.3g}"
-    if len(reviews) < FAST_REVIEWS or now == LineSettings.of(opened):
+    worst, way, name = max((load.up, "up", up.up_learner), (load.down, "down", down.down_learner))
+    if worst <= 1.0:
         return None
+    fitted = fit_line(opened, layout, up.up_bytes, down.down_bytes, reviews[-1].run_steps)
+    fewer = LineSettings(
+        max(now.inner_steps, fitted.inner_steps),
+        "q2" if now.delta == "q2" else fitted.delta,
+        "q2" if now.fragment == "q2" else fitted.fragment,
+    )
+    reason = f"the line {way} of {name} has a load of {worst:.3g}"
+    return None if fewer == now else (_values(now, fewer), reason)
+
+
+def _more_bytes(
+    opened: RunConfig, layout: Layout, now: LineSettings, reviews: Sequence[LineReview]
+) -> WantedChange | None:
+    """Follows the worst of the reviews."""
     up_bytes = min(review.up_bytes for review in reviews)
     down_bytes = min(review.down_bytes for review in reviews)
+    if now == LineSettings.of(opened) or not (up_bytes and down_bytes):
+        return None
     # Without the run's length: that estimate moves, and H would follow it up and down.
     more = fit_line(opened, layout, up_bytes, down_bytes, load=FAST_LOAD)
-    if not (up_bytes and down_bytes) or more.cost >= now.cost:
-        return None
     load = now.load(layout, up_bytes, down_bytes)
-    return _values(
-        now, more
-    ), f"the lines have room: loads of {load.up:.2g} up, {load.down:.2g} down"
+    reason = f"the lines have room: loads of {load.up:.2g} up, {load.down:.2g} down"
+    return (_values(now, more), reason) if more.cost < now.cost else None
 
 
 def _values(now: LineSettings, wanted: LineSettings) -> tuple[ChangedSetting, ...]:
@@ -206,8 +220,3 @@ def _slowest(lines: Sequence[tuple[float, str]]) -> tuple[str, float]:
 
 def _steps_to_move(layout: Layout, codec: str, bytes_per_step: float) -> float:
     return model_bytes(layout, codec) / bytes_per_step if bytes_per_step > 0 else 0.0
-
-
-def model_bytes(layout: Layout, codec: str) -> int:
-    """The size of one version of every fragment, without headers."""
-    return sum(count * tensor_bytes(codec, shape) for shape, count in layout.shape_counts.items())

@@ -10,10 +10,13 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from decodiloco.config import RunConfig
+from decodiloco.fragments.layout import Layout
 from decodiloco.protocol.state import Learner, RunState
 from decodiloco.rules_versions import rules_of
+from decodiloco.store.formats.codecs import tensor_bytes
+from streams.event_parts import LineRates
 
-AWAITED_CYCLE_SHARE = 0.5  # of H steps; no window waits for a longer upload
+AWAITED_CYCLE_SHARE = 0.5  # of H steps; no window waits for a longer upload or pause
 CLOSING_CYCLES = 1.5  # of H steps
 UPLOAD_MARGIN = 1.5  # costs nothing while all answer, since the window then closes at once
 
@@ -108,6 +111,25 @@ def awaited_learners(state: RunState) -> tuple[Learner, ...]:
     return _awaited(state, live, _pacing_step_seconds(state, live))
 
 
+def model_bytes(layout: Layout, codec: str) -> int:
+    """The size of one version of every fragment, without headers."""
+    return sum(count * tensor_bytes(codec, shape) for shape, count in layout.shape_counts.items())
+
+
+def rates_needed(layout: Layout, settings: RunConfig, step_seconds: float) -> tuple[float, float]:
+    """The bytes per second, up and down, that it takes to answer every round."""
+    cycle_seconds = settings.inner_steps * step_seconds
+    up, down = (
+        model_bytes(layout, each) for each in (settings.codecs.delta, settings.codecs.fragment)
+    )
+    return (up / cycle_seconds, down / cycle_seconds) if cycle_seconds else (0.0, 0.0)
+
+
+def keeps_up(line: LineRates | None, needed: tuple[float, float]) -> bool:
+    """Whether a line has these rates, as far as it is measured."""
+    return line is None or not (0 < line.up < needed[0] or 0 < line.down < needed[1])
+
+
 def closing_seconds_max(settings: RunConfig, step_seconds: float) -> float:
     """How long the closing pass waits for deltas; enough for any line with a load below 1."""
     return max(CLOSING_CYCLES * settings.inner_steps * step_seconds, settings.times.lost_seconds)
@@ -123,24 +145,40 @@ def _pacing_step_seconds(state: RunState, live: Sequence[Learner]) -> float:
 
 
 def _awaited(state: RunState, live: Sequence[Learner], step: float) -> tuple[Learner, ...]:
-    config = state.settings
-    share = AWAITED_CYCLE_SHARE
-    if config.window.overlap != "auto":  # a longer window would hold up the next round
-        share = min(share, config.window.overlap / config.fragments)
-    # Where all lines are slow, the quorum takes that long anyway.
-    fastest = min((each.upload_seconds for each in live if each.upload_seconds), default=0.0)
-    limit = max(share * config.inner_steps * step, UPLOAD_MARGIN * fastest)
+    """Where all lines are slow, the quorum takes as long as the fastest of them anyway."""
+    present = [each for each in live if not each.is_absent]
+    fastest = min((each.upload_seconds for each in present if each.upload_seconds), default=0.0)
+    seconds_max = _awaited_share(state.settings) * state.settings.inner_steps * step
+    needed = rates_needed(state.layout, state.settings, step)
     return tuple(
-        each for each in live if not each.is_absent and (each.upload_seconds or 0) <= limit
+        each
+        for each in present
+        if (seconds := each.upload_seconds or 0.0) <= UPLOAD_MARGIN * fastest
+        or (seconds <= seconds_max and keeps_up(each.line, needed))
     )
 
 
+def _awaited_share(settings: RunConfig) -> float:
+    """Under a configured overlap, a longer window would hold up the next round."""
+    overlap = settings.fragments if settings.window.overlap == "auto" else settings.window.overlap
+    return min(AWAITED_CYCLE_SHARE, overlap / settings.fragments)
+
+
 def _answer_seconds(state: RunState, live: Sequence[Learner], step: float) -> float:
-    """How long the slowest awaited learner takes to answer a round."""
-    first = state.config.window.upload_seconds
+    """How long the slowest awaited learner takes to answer a round.
+
+    Under *carry* a late merge loses no work, and one that lacks a learner costs more loss than the
+    delay does. So a window outlasts a short pause, unless some learner's every step is that long.
+    """
+    settings = state.settings
+    first = settings.window.upload_seconds
     if state.closing is None:
-        uploads = [each.upload_seconds or first for each in _awaited(state, live, step)]
-        return step + UPLOAD_MARGIN * max(uploads, default=0.0)
+        awaited = _awaited(state, live, step)
+        upload = max((each.upload_seconds or first for each in awaited), default=0.0)
+        pause = min(settings.window.gamma, _awaited_share(settings)) * settings.inner_steps * step
+        if not settings.adoption.carry or any((each.step_seconds or 0) > pause for each in awaited):
+            pause = 0.0
+        return max(step + UPLOAD_MARGIN * upload, pause)
     # All rounds open at once. A learner may have to adopt a fragment before it can offer it.
     needed = [
         2 * (each.step_seconds or step)

@@ -37,6 +37,7 @@ _OPTIONAL_FIELDS = {
     "is_absent": False,
     "changes": (),
     "reviews": (),
+    "reversals": 0,
 }
 _NO_DEFAULT = object()
 _MAPPING_FIELDS = ("rounds", "offers", "learners", "speakers", "inboxes")

@@ -212,6 +212,7 @@ class RunState:
     lowered_quorum: int = 0  # 0 while the configured quorum applies, and then not in snapshots
     changes: tuple[SettingsChange, ...] = ()  # those that unmerged and later rounds need
     reviews: tuple[LineReview, ...] = ()  # the last few since the last change, oldest first
+    reversals: int = 0  # between changes to fewer bytes and to more; odd after one to more
 
     @property
     def config(self) -> RunConfig:

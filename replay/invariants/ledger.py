@@ -119,7 +119,7 @@ class Ledger:
     residuals: dict[int, Manifest | None] = field(default_factory=dict)  # by fragment
     changed: dict[str, str] = field(default_factory=dict)  # settings, by key
     uploads_seconds: dict[str, float] = field(default_factory=dict)  # the longest of each learner
-    pace_seconds_min: float = math.inf
+    upload_seconds_min: float = math.inf
     closing_at: int = 0
     closed: RunClosed | None = None
 
@@ -274,6 +274,7 @@ class Ledger:
         learner.has_missed_window = False
         longest = self.uploads_seconds.get(event.learner, 0.0)
         self.uploads_seconds[event.learner] = max(longest, event.upload_seconds)
+        self.upload_seconds_min = min(self.upload_seconds_min, event.upload_seconds)
         for position in self.waiting_offers(event.fragment):
             if self.offers[position].learner == event.learner:
                 self.unreported_superseded[position] = event.fragment
@@ -286,7 +287,6 @@ class Ledger:
         match event:
             case RoundOpened():
                 self.rounds_opened = event.round
-                self.pace_seconds_min = min(self.pace_seconds_min, event.pace_seconds)
                 self.rounds[event.round] = UnmergedRound(
                     event.fragment,
                     event.version,

@@ -119,10 +119,9 @@ class QuorumReached(Invariant):
 
 
 def _may_be_passed_over(ledger: Ledger, name: str) -> bool:
-    """Whether a learner has missed a window and been silent since, or has had slow uploads."""
-    run, seconds = ledger.opening.run, ledger.uploads_seconds.get(name, 0.0)
-    is_slow = seconds > ledger.pace_seconds_min * min(1.0, run.fragments / 2) / 2
-    return ledger.learners[name].has_missed_window or is_slow
+    """Whether a learner has missed a window and been silent since, or has had slower uploads."""
+    seconds, fastest = ledger.uploads_seconds.get(name, 0.0), ledger.upload_seconds_min
+    return ledger.learners[name].has_missed_window or seconds > 1.5 * fastest
 
 
 class SettingsWithinLimits(Invariant):

@@ -21,23 +21,29 @@ BURST_SECONDS = 0.02
 
 
 class Line:
-    """Bytes per second by direction, shared by all connections; None is as fast as it goes."""
+    """Bytes per second by direction, shared by all connections; None is as fast as it goes.
 
-    def __init__(self, up=None, down=None):
+    With `has_free_heads` the heads of HTTP messages take no time, for a line that is scaled down.
+    """
+
+    def __init__(self, up=None, down=None, has_free_heads=False):
+        self._has_free_heads = has_free_heads
         self.rates = {"up": up, "down": down}
         self._free_at = {"up": 0.0, "down": 0.0}
         self._lock = threading.Lock()
 
     def piece_bytes(self, direction):
         rate = self.rates[direction]
-        return max(256, int(rate * BURST_SECONDS / 2)) if rate else 1 << 20
+        return max(2048, int(rate * BURST_SECONDS / 2)) if rate else 1 << 20
 
-    def carry(self, direction, size_bytes):
+    def carry(self, direction, data):
         """Returns when these bytes have crossed."""
-        if rate := self.rates[direction]:
+        if self._has_free_heads and data.startswith((b"GET ", b"PUT ", b"HEAD ", b"HTTP/")):
+            data = data.partition(b"\r\n\r\n")[2]
+        if data and (rate := self.rates[direction]):
             with self._lock:
                 begins = max(self._free_at[direction], time.monotonic() - BURST_SECONDS)
-                ends = self._free_at[direction] = begins + size_bytes / rate
+                ends = self._free_at[direction] = begins + len(data) / rate
             threading.Event().wait(ends - time.monotonic())
 
 
@@ -77,7 +83,7 @@ class CountingRelay:
             while data := source.recv(self._line.piece_bytes(direction)):
                 with self._lock:
                     self.counts[direction] += len(data)
-                self._line.carry(direction, len(data))
+                self._line.carry(direction, data)
                 sink.sendall(data)
             sink.shutdown(socket.SHUT_WR)
 

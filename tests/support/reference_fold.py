@@ -199,11 +199,8 @@ class ReferenceFold:
                 self.rules = rules
             case QuorumChanged(quorum=quorum, configured=configured):
                 self.lowered = 0 if quorum == configured else quorum
-            case SettingsChanged(round=number, values=values):
-                self.settings |= {each.key: each.value for each in values}
-                self.changes.append([number, sorted(self.settings.items())])
-                while self.changes[1:] and self.changes[1][0] <= min(self.rounds, default=number):
-                    del self.changes[0]
+            case SettingsChanged() as event:
+                self._change(event)
             case SyncerTookOver(fence=fence):
                 self.fence = fence
             case LearnerJoined() as event:
@@ -306,6 +303,12 @@ class ReferenceFold:
             if not self.carries:
                 learner.tokens[each.fragment].leave(each.tokens_trained, OVERWRITTEN)
             learner.trained = max(learner.trained, each.tokens_trained)
+
+    def _change(self, event: SettingsChanged) -> None:
+        self.settings |= {each.key: each.value for each in event.values}
+        self.changes.append([event.round, sorted(self.settings.items())])
+        while self.changes[1:] and self.changes[1][0] <= min(self.rounds, default=event.round):
+            del self.changes[0]
 
     def _die(self, learner: ReferenceLearner) -> None:
         for tokens in learner.tokens:

@@ -6,6 +6,7 @@ commands work on host copies while the next step runs.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable, Iterator
 
 from decodiloco.config.changes import staleness_limit
@@ -27,6 +28,8 @@ from decodiloco.learner.machine.state import (
 from decodiloco.rules_versions import rules_of
 from streams.events import DeltaOffered
 from streams.fast_dataclass import replace
+
+SPARE_FRAGMENTS_SHARE = 1 / 8  # with anchors and residuals, at most 2.5 times the model
 
 
 def boundary_commands(
@@ -59,8 +62,13 @@ def fragments_to_copy(state: LearnerState, ahead: Iterable[int] = ()) -> tuple[i
         if state.learner_step >= fragment.offered_step + fragment.wait_steps
         and state.tokens_trained > fragment.anchor.tokens_trained
         and _is_free(fragment, fragment.anchor.version, fragment.anchor.learner_step)
+        and fragment.newest - fragment.anchor.version <= _staleness_limit(state, fragment)
     ]
-    return tuple(sorted(ready[: turns.uploads_within_step(state)]))
+    count = turns.uploads_within_step(state)
+    if ready and _is_memory_limited(state):
+        kept = sum(map(len, copies_in_use(state, with_boundary=False)))
+        count = min(count, max(1, _fragments_held_max(state) - kept - _versions_held(state)))
+    return tuple(sorted(ready[:count]))
 
 
 def is_mergeable(state: LearnerState, copy: FragmentCopy) -> bool:
@@ -75,7 +83,7 @@ def is_mergeable(state: LearnerState, copy: FragmentCopy) -> bool:
     )
 
 
-def copies_in_use(state: LearnerState) -> tuple[frozenset[int], ...]:
+def copies_in_use(state: LearnerState, with_boundary: bool = True) -> tuple[frozenset[int], ...]:
     """Per fragment, the steps of copies that may still be merged or whose merge is not adopted."""
     steps: list[set[int]] = [
         {fragment.merged_step}
@@ -84,7 +92,7 @@ def copies_in_use(state: LearnerState) -> tuple[frozenset[int], ...]:
         for fragment in state.fragments
     ]
     drafted = (draft.copy for draft in state.drafts)
-    boundary = (fragment.copy for fragment in state.fragments)
+    boundary = (fragment.copy for fragment in state.fragments if with_boundary)
     for copy in (*state.making, *drafted, *boundary):
         if copy is not None:
             steps[copy.fragment].add(copy.learner_step)
@@ -146,6 +154,32 @@ def _all_fetched(state: LearnerState) -> tuple[tuple[int, int], ...]:
 
 
 def _fetches(state: LearnerState) -> Iterator[FetchVersion]:
+    fetches = list(_missing_versions(state))
+    if fetches and _is_memory_limited(state):
+        # At least one version may wait: its adoption is what frees a copy.
+        room = max(1, _fragments_held_max(state) - state.copies_held) - _versions_held(state)
+        # Replacing a version that waits takes no more room. The oldest merges come first.
+        new = [each for each in fetches if state.fragments[each.fragment].fetched < 0]
+        deferred = sorted(new, key=lambda each: state.fragments[each.fragment].anchor.version)
+        fetches = [each for each in fetches if each not in deferred[max(0, room) :]]
+    yield from fetches
+
+
+def _is_memory_limited(state: LearnerState) -> bool:
+    """Under *carry* a fragment can have an anchor, a copy and a new version at the same time."""
+    return state.opening.run.adoption.carry and rules_of(state.rules).fits_the_lines
+
+
+def _fragments_held_max(state: LearnerState) -> int:
+    """Of copies and waiting versions together, beside the anchors."""
+    return len(state.fragments) + math.ceil(len(state.fragments) * SPARE_FRAGMENTS_SHARE)
+
+
+def _versions_held(state: LearnerState) -> int:
+    return sum(max(each.fetching, each.fetched) >= 0 for each in state.fragments)
+
+
+def _missing_versions(state: LearnerState) -> Iterator[FetchVersion]:
     for index, fragment in enumerate(state.fragments):
         held = fragment.fetched
         # A refresh downloads even the version that the model holds, to undo the steps since.
@@ -173,8 +207,7 @@ def _staleness_limit(state: LearnerState, fragment: FragmentState) -> int:
     run = state.opening.run
     if not rules_of(state.rules).fits_the_lines:
         return run.merge.staleness_versions_max
-    pace_steps = state.settings.inner_steps / run.fragments
-    cycle_seconds = run.inner_steps * state.pace_seconds / pace_steps
+    cycle_seconds = run.inner_steps * turns.pacing_step_seconds(state)
     seconds = (state.step_seconds or 0.0) + (state.upload_seconds or 0.0) + fragment.fetch_seconds
     return staleness_limit(run, seconds, cycle_seconds)
 

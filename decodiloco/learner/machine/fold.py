@@ -12,6 +12,7 @@ from typing import assert_never
 from decodiloco.config.changes import with_change
 from decodiloco.learner.machine import checkpoints, outbox, residuals, rounds, traffic
 from decodiloco.learner.machine import local_events as local
+from decodiloco.learner.machine.commands import copies_in_use
 from decodiloco.learner.machine.state import (
     Anchor,
     DraftMessage,
@@ -52,13 +53,13 @@ def fold(state: LearnerState, event: Envelope | local.LocalEvent) -> LearnerStat
         case local.StepTrained():
             return _on_step_trained(state, event)
         case local.FragmentsCopied():
-            return rounds.on_fragments_copied(state, event)
+            return _count_copies(rounds.on_fragments_copied(state, event))
         case local.OfferStarted() | local.OfferStored() | local.OfferFailed():
             return rounds.on_upload(state, event)
         case local.FetchStarted() | local.FetchCompleted() | local.FetchFailed():
             return rounds.on_fetch(state, event)
         case local.VersionsAdopted():
-            return rounds.on_versions_adopted(state, event)
+            return _count_copies(rounds.on_versions_adopted(state, event))
         case local.Downloaded():
             return _on_downloaded(state, event)
         case local.CheckpointCaptured():
@@ -148,6 +149,13 @@ def _on_model_loaded(state: LearnerState, event: local.ModelLoaded) -> LearnerSt
         for fragment, version in zip(state.fragments, event.versions, strict=True)
     )
     return replace(state, fragments=fragments, nonce=event.nonce, clock=event.clock)
+
+
+def _count_copies(state: LearnerState) -> LearnerState:
+    """A refresh overwrites everything, so the boundary keeps no copy for it."""
+    if not state.opening.run.adoption.carry:
+        return state
+    return replace(state, copies_held=0 if state.refresh else sum(map(len, copies_in_use(state))))
 
 
 def _on_downloaded(state: LearnerState, event: local.Downloaded) -> LearnerState:

@@ -260,6 +260,7 @@ class LearnerState:
     moved_earlier: Traffic = NO_TRAFFIC  # by earlier incarnations, as far as the tape tells
     said: int = 0  # number of the last message sent
     making: tuple[FragmentCopy, ...] = ()  # being uploaded; removing one cancels its offer
+    copies_held: int = 0  # in memory under *carry*, as of the last boundary
     drafts: tuple[DraftMessage, ...] = ()  # their blobs are durable; sent in this order
     in_flight: LearnerMessage | None = None  # resent until it is on the tape
     # Merges name offers by position only, so the learner remembers which ones are its own.

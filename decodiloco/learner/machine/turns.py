@@ -9,7 +9,9 @@ from __future__ import annotations
 
 from collections.abc import Collection
 
+from decodiloco.learner.machine import traffic
 from decodiloco.learner.machine.state import FragmentState, LearnerState
+from decodiloco.protocol.pace import keeps_up, rates_needed
 from decodiloco.rules_versions import rules_of
 from streams.events import DeltaOffered
 
@@ -57,6 +59,11 @@ def uploads_within_step(state: LearnerState) -> int:
     return uploads_free(state) + UPLOADS_AT_ONCE * int(2 * step_seconds / upload_seconds)
 
 
+def pacing_step_seconds(state: LearnerState) -> float:
+    """The step time that the pace of the newest round counts in."""
+    return state.pace_seconds * len(state.fragments) / state.settings.inner_steps
+
+
 def fragments_under_way(state: LearnerState) -> frozenset[int]:
     """The fragments with an offer that may still be merged."""
     drafted = (draft.copy for draft in state.drafts)
@@ -72,9 +79,11 @@ def _unanswered_round(fragment: FragmentState) -> int:
 
 
 def _answers_in_time(state: LearnerState, fragment: FragmentState) -> bool:
-    """A round that is not open yet is taken to wait for a pace."""
+    """Whether the window waits for this learner. One that is not open yet counts as a pace long."""
     seconds = fragment.round.grace_seconds if fragment.round else state.pace_seconds
-    return (state.upload_seconds or 0.0) <= seconds
+    needed = rates_needed(state.opening.layout, state.settings, pacing_step_seconds(state))
+    is_awaited = state.closing or keeps_up(traffic.line_to_report(state), needed)
+    return is_awaited and (state.upload_seconds or 0.0) <= seconds
 
 
 def _is_stalled(state: LearnerState, fragment: FragmentState) -> bool:

@@ -6,9 +6,10 @@ from dataclasses import replace
 import pytest
 
 from decodiloco.config import RunConfig
+from decodiloco.config.times import LINE_PROBE_SECONDS_MAX
 from decodiloco.operate.doctor import outlook_of
 from decodiloco.operate.forecast import LearnerSpeeds, forecast
-from decodiloco.operate.line_probe import SECONDS_MAX, MeasuredLine, steady_rate
+from decodiloco.operate.line_probe import MeasuredLine, steady_rate
 from decodiloco.operate.run_outline import RunOutline, estimate_outline, outline_of
 from decodiloco.protocol.lines import VERSIONS_MIN, LineSettings, model_bytes
 from decodiloco.training.gpt import build_gpt
@@ -158,7 +159,7 @@ def test_the_burst_of_a_token_bucket_neither_counts_nor_prolongs_the_measurement
         return seconds
 
     assert steady_rate(batch_seconds, size_bytes) == pytest.approx(rate, rel=0.1)
-    assert spent < 1.5 * SECONDS_MAX
+    assert spent < 1.5 * LINE_PROBE_SECONDS_MAX
 
 
 def test_the_table_of_the_how_to_follows_the_rule():

@@ -242,7 +242,7 @@ def test_a_learner_that_carries_heals_by_overwriting_everything(tmp_path):
 
     models = [small_model() for _ in range(2)]
     store = open_store((tmp_path / "store").as_uri())
-    run = slow_run(models, [(0, 0), (2, 3)], 1, learn, store, **CARRY)
+    run = slow_run(models, [(0, 0), (1, 1)], 1, learn, store, **CARRY)
     healed = run.cores[1].state.healed_step
     assert healed >= STEPS // 2 and run.cores[0].state.healed_step == 0
     assert all(np.isfinite(array).all() for array in values(models[1]).values())

@@ -1,0 +1,99 @@
+"""What a learner offers when its line does not keep up, and what it holds in memory meanwhile."""
+
+import pytest
+import torch
+
+from decodiloco.learner.line_meter import LineMeter
+from decodiloco.learner.machine import local_events as local
+from decodiloco.learner.machine.commands import fragments_to_copy
+from decodiloco.learner.machine.state import OfferDelta
+from decodiloco.learner.machine.traffic import line_to_report
+from streams.event_parts import LineRates
+from tests.support import builders
+from tests.support.stepped_run import SteppedRun, plain_run
+from tests.unit.learner.learner_driver import DELTA, LearnerDriver
+
+
+def learner_of(rules=3):
+    learner = LearnerDriver(adoption={"carry": True}, adapt={"staleness_versions_max": 16})
+    learner.record(builders.opened(rules=rules))
+    return learner.join()
+
+
+def due(learner):
+    return [(each.copy.fragment, each.round) for each in learner.pending(OfferDelta)]
+
+
+@pytest.mark.parametrize(("rules", "count"), [(2, 4), (3, 2)])
+def test_two_uploads_are_under_way_at_most(rules, count):
+    learner = learner_of(rules)
+    for number in range(1, 5):
+        learner.open(number)
+    learner.step(0, 1, 2, 3)
+    assert due(learner) == [(0, 1), (1, 2), (2, 3), (3, 4)][:count]
+
+
+def test_a_fragment_that_was_skipped_twice_is_offered_first_and_out_of_turn():
+    learner = learner_of()
+    for number in range(1, 6):
+        learner.open(number)
+        learner.finish_round(number, 900 + number)
+    learner.adopt(2)
+    learner.open(6)
+    learner.step()
+    learner.step(*fragments_to_copy(learner.state))
+    assert due(learner) == [(0, 5), (1, 6)]
+
+
+def test_a_late_offer_is_replaced_only_in_time_or_when_its_round_lacks_the_quorum():
+    learner = learner_of()
+    learner.open(1)
+    learner.step(0)
+    command = learner.pending(OfferDelta)[0]
+    learner.apply(local.OfferStarted(1, command.copy))
+    learner.finish_round(1, 900)
+    learner.apply(local.OfferStored(1, command.copy, DELTA, upload_seconds=30.0))
+    learner.open(5)
+    learner.step(0)
+    assert due(learner) == []
+    learner.step(), learner.step(0)
+    assert due(learner) == [(0, 5)]
+
+
+def test_a_learner_reports_the_median_rates_of_its_last_transfers():
+    learner = learner_of()
+    assert line_to_report(learner.state) is None
+    learner.open(1)
+    learner.step(0)
+    copy = learner.pending(OfferDelta)[0].copy
+    for seconds in (2.0, 2.0, 900.0):
+        learner.apply(local.OfferStored(1, copy, DELTA, seconds, seconds))
+        learner.apply(local.Downloaded(patch_bytes=1000, line_seconds=seconds))
+    assert line_to_report(learner.state) == LineRates(up=DELTA.bytes // 2, down=500)
+
+
+def test_overlapping_transfers_share_the_time_of_the_line():
+    meter = LineMeter(iter([0.0, 1.0, 5.0, 6.0, 50.0, 53.0]).__next__)
+    first, second, first_end, second_end, third, third_end = map(
+        meter.advance, (1, 1, -1, -1, 1, -1)
+    )
+    assert (first_end - first, second_end - second, third_end - third) == (3.0, 3.0, 3.0)
+
+
+def test_under_carry_a_learner_holds_little_more_than_twice_the_model():
+    """The worst case: every round opens, and is merged, within one step of the learner."""
+    model = torch.nn.ModuleList(torch.nn.Linear(4, 4, bias=False) for _ in range(16))
+    settings = {"fragments": 16, "inner_steps": 1, "window": {"overlap": 16}}
+    run = SteppedRun(plain_run(adoption={"carry": True}, **settings), model)
+    core, held = run.join("a", model), []
+    anchors = core.tensors._anchors
+    for _ in range(8):
+        for _ in range(16 - len(run.state.rounds)):
+            run.open_round()
+        core.step(tokens=1, loss=1.0)
+        run.exchange()
+        while any(run.state.waiting_offers(each.fragment) for each in run.state.rounds.values()):
+            run.merge()
+        run.exchange()
+        held.append(sum(map(len, (anchors._anchors, core._fetched, *anchors._copies.values()))))
+    assert max(held) == 2 * 16 + 2 and min(run.state.versions) >= 2
