@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from functools import lru_cache
 
 from decodiloco.config.resolving import with_values
-from decodiloco.config.settings import AdaptConfig, RunConfig
+from decodiloco.config.settings import INNER_STEPS_MAX, AdaptConfig, RunConfig
 from streams.events import SettingsChanged
 
 INNER_STEPS_GROWTH_MAX = 4
@@ -68,7 +68,7 @@ def with_chosen_limits(run: RunConfig) -> RunConfig:
 def inner_steps_limit(run: RunConfig, is_stated: bool) -> int:
     """The default of `adapt.inner_steps_max`."""
     is_fixed = is_stated or run.end.steps is not None
-    return run.inner_steps * (1 if is_fixed else INNER_STEPS_GROWTH_MAX)
+    return min(INNER_STEPS_MAX, run.inner_steps * (1 if is_fixed else INNER_STEPS_GROWTH_MAX))
 
 
 def allowed_codecs(opened: RunConfig, codec: str) -> tuple[str, ...]:

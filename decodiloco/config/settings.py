@@ -25,6 +25,8 @@ from streams.address import add_key_files
 from streams.codec import pack
 from streams.event_parts import Name
 
+INNER_STEPS_MAX = 100_000
+
 MergeRuleName = Literal["radial", "mean", "trimmed", "median"]
 
 
@@ -228,7 +230,7 @@ class AdaptConfig(ConfigTable):
     inner_steps_max: int | None = Field(
         None,
         ge=1,
-        le=1_000_000,
+        le=INNER_STEPS_MAX,
         description="H may rise to this, and to a 32nd of the run's steps at most. Default: 4 "
         "times H; H itself if `inner_steps` is set, or `end.merges`, which it would prolong.",
     )
@@ -270,7 +272,10 @@ class RunConfig(ConfigTable):
         "out, a model that is too small for 24 gets as many as it allows.",
     )
     inner_steps: int = Field(
-        24, ge=1, le=100_000, description="H: inner steps between two versions of a fragment."
+        24,
+        ge=1,
+        le=INNER_STEPS_MAX,
+        description="H: inner steps between two versions of a fragment.",
     )
     partition: Literal["balanced", "layer", "tensor"] = Field(
         "balanced", description="How tensors are assigned to fragments (paper section C)."

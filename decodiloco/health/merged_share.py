@@ -21,6 +21,7 @@ UNBOUNDED_SHARE = 0.95  # from here on, only a line that does not keep up is nam
 FRAGMENT_GAP = 0.05  # a fragment is named if it is this far below its learner's share
 OVERDUE_CYCLES = 3
 EXCUSED_LOAD_MAX = 3.0  # a slow line takes part less often, so its work may wait longer
+SPEED_MAX = 1e6  # relative to the pace; keeps products finite whatever a learner reports
 JUDGED_CYCLES, JUDGED_VERSIONS = 4, 2  # of the learner and of the run, before a share is a problem
 SHARE_KEYS = ("share_merged", "worst_fragment", "worst_fragment_share", "bound", "advice")
 
@@ -93,7 +94,8 @@ def _share_of(state: RunState, learner: Learner, pace: Pace) -> MergedShare:
         step = pace.step_seconds
         load = LineSettings.of(settings).load(state.layout, line.up * step, line.down * step)
     step_tokens = learner.tokens_trained / max(1, learner.learner_step)
-    speed = max(1.0, pace.step_seconds / (learner.step_seconds or pace.step_seconds or 1.0))
+    speed = pace.step_seconds / (learner.step_seconds or pace.step_seconds or 1.0)
+    speed = min(max(1.0, speed), SPEED_MAX)
     cycles = OVERDUE_CYCLES * min(max(1.0, load.up, load.down), EXCUSED_LOAD_MAX)
     waiting_tokens = cycles * speed * settings.inner_steps * step_tokens
     has_begun = state.step >= JUDGED_VERSIONS * len(state.fragments)
@@ -106,11 +108,13 @@ def _share_of(state: RunState, learner: Learner, pace: Pace) -> MergedShare:
             last_tokens = (learner.learner_step - account.merged_step) * step_tokens
             tail += min(last_tokens, waiting_tokens, count - each["merged"])
         else:
-            count -= min(each["open"], round(waiting_tokens)) if has_begun else each["open"]
+            count -= round(min(each["open"], waiting_tokens)) if has_begun else each["open"]
         counts.append(count)
     totals = {fate: sum(each[fate] for each in fates) for fate in fates[0]}
     merged, counted = totals["merged"], sum(counts)
 
+    if max(load.up, load.down) > 1:  # then the line has made the tail long
+        tail = 0.0
     bound = None
     if merged < UNBOUNDED_SHARE * (counted - tail) or max(load.up, load.down) > 1:
         bound = _bound(state, learner, pace, load, totals)

@@ -21,6 +21,7 @@ from decodiloco.learner.tensors.model import Handle, LearnerTensors
 from decodiloco.learner.versions import VersionFetch
 from decodiloco.store.blobs import BackgroundParts, BlobStore, Part
 from decodiloco.store.formats.codecs import LOSSLESS
+from decodiloco.store.formats.tensors import PreparedBlob
 from decodiloco.store.keys import checkpoint_key, delta_key
 from streams.manifest import Manifest
 
@@ -33,15 +34,18 @@ class StoredDelta:
     residual: CodedResidual | None
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True, eq=False)
 class OfferJob:
-    """Compute a delta, add `residuals` (None without error feedback), and store it."""
+    """Compute a delta, add `residuals` (None without error feedback), and store it.
+
+    The encoded delta replaces `copy`: a slow upload would hold a former anchor and copy for long.
+    """
 
     tensors: LearnerTensors
     learner: str
     incarnation: int
     command: OfferDelta
-    copy: Handle[HostCopy]
+    copy: Handle[HostCopy] | tuple[PreparedBlob, CodedResidual | None]
     codec: str
     residuals: tuple[CodedResidual, ...] | None = None
 
@@ -52,9 +56,10 @@ class OfferJob:
 
     def run_on(self, store: BlobStore) -> StoredDelta:
         """The stored delta."""
-        encoded, residual = self.tensors.encode_delta(
-            self.command.copy.fragment, self.copy, self.codec, self.residuals
-        )
+        if isinstance(self.copy, Handle):
+            fragment = self.command.copy.fragment
+            self.copy = self.tensors.encode_delta(fragment, self.copy, self.codec, self.residuals)
+        encoded, residual = self.copy
         key = delta_key(
             self.tensors.opening.run.name,
             self.learner,

@@ -15,6 +15,7 @@ from typing import Any
 from decodiloco.config import Config, RunConfig
 from decodiloco.config.recipe import with_recipe
 from decodiloco.config.resolving import with_values
+from decodiloco.config.settings import INNER_STEPS_MAX
 from decodiloco.config.time_constraints import time_warnings
 from decodiloco.operate.checks import (
     CheckOutcome,
@@ -30,8 +31,6 @@ from decodiloco.operate.run_outline import RunOutline, estimate_outline, read_ou
 from decodiloco.protocol.lines import VERSIONS_MIN, LineLoad, LineSettings, fit_line
 from streams.errors import Failure
 from streams.json_text import to_json
-
-INNER_STEPS_MAX = 100_000  # that a config may state
 
 
 @dataclass(frozen=True, slots=True)

@@ -65,6 +65,8 @@ def pace_of(state: RunState) -> Pace:
     """
     config = state.settings
     live = state.live_learners
+    if state.closed or not live:  # no round opens: the times are those that reports need
+        live = tuple(state.learners[name] for name in sorted(state.learners))
     step = _pacing_step_seconds(state, live)
     upload = _quantile_of_known(
         [learner.upload_seconds for learner in live], 0.5, config.window.upload_seconds

@@ -46,7 +46,9 @@ def _default_seeds(case: AnyCase) -> int:
     """Other lengths than 500 steps get one seed to save hours, except for the main comparisons."""
     if case in OPTIONAL:
         return 0
-    if case in ALL_PARTS["scavenging"]:
+    if (
+        isinstance(case, StudyCase) and case.codec == "q4" and case.steps_percent == 100
+    ):  # scavenging
         return SEEDS
     if isinstance(case, StudyCase):
         return NOISE_SEEDS if case in ALL_PARTS["learners"] else 1

@@ -1,5 +1,7 @@
 """What a learner offers when its line does not keep up, and what it holds in memory meanwhile."""
 
+import weakref
+
 import pytest
 import torch
 
@@ -10,7 +12,7 @@ from decodiloco.learner.machine.state import OfferDelta
 from decodiloco.learner.machine.traffic import line_to_report
 from streams.event_parts import LineRates
 from tests.support import builders
-from tests.support.stepped_run import SteppedRun, plain_run
+from tests.support.stepped_run import SteppedRun, plain_run, small_model, train
 from tests.unit.learner.learner_driver import DELTA, LearnerDriver
 
 
@@ -97,3 +99,15 @@ def test_under_carry_a_learner_holds_little_more_than_twice_the_model():
         run.exchange()
         held.append(sum(map(len, (anchors._anchors, core._fetched, *anchors._copies.values()))))
     assert max(held) == 2 * 16 + 2 and min(run.state.versions) >= 2
+
+
+def test_an_upload_holds_no_tensors_and_a_retry_stores_the_same_bytes():
+    model = small_model()
+    run = SteppedRun(plain_run(), model)
+    core = run.join("a", model)
+    run.open_round()
+    train(model, core, 0)
+    (job,) = core.take_jobs()
+    copy, first = weakref.ref(job.copy), job.run_on(run.store)
+    train(model, core, 1)
+    assert copy() is None and job.run_on(run.store) == first

@@ -8,7 +8,9 @@ import pytest
 from decodiloco.config import RunConfig
 from decodiloco.config.changes import settings_at, with_change, with_chosen_limits
 from decodiloco.config.recipe import with_recipe
-from decodiloco.protocol.commands import CloseWindow, merge_order
+from decodiloco.health.merged_share import merged_shares
+from decodiloco.protocol.commands import ChangeSettings, CloseWindow, merge_order
+from decodiloco.protocol.draft_events import MeasuredWaits, from_timed_command
 from decodiloco.protocol.lines import LineSettings, fit_line, model_bytes
 from decodiloco.protocol.machine import fold, initial_state
 from decodiloco.protocol.pace import pace_of
@@ -145,7 +147,7 @@ def test_a_window_lasts_for_the_slowest_learner_that_keeps_up():
         ({}, 1.0, 12.0),
         ({"window": {"gamma": 0.25}}, 1.0, 6.0),
         ({"window": {"overlap": 1}}, 1.0, 6.0),
-        ({}, 13.0, 1.75),
+        ({}, 13.0, 2.5),
     ],
 )
 def test_under_carry_a_window_outlasts_a_short_pause(settings, step_seconds, expected):
@@ -290,3 +292,26 @@ def test_beyond_the_limits_a_learner_takes_part_in_every_fragment_and_holds_up_n
     assert state.settings.inner_steps == 24 and least_share(opening, records) > 0.9
     assert len(offers) == 6 and min(offers.values()) >= 0.8 * max(offers.values())
     assert (opened[-1] - opened[0]) / len(opened) == pytest.approx(4 * STEP_SECONDS, rel=0.03)
+
+
+@pytest.mark.parametrize(("load", "bound", "is_low"), [(0.6, None, False), (12, "line up", True)])
+def test_the_summary_of_a_finished_run_names_a_slow_line(load, bound, is_low):
+    opening, records = run_on((0, load), steps=500, inner_steps=24)
+    share = merged_shares(final_state(opening, records), {})["l01"]
+    assert (share.bound, share.is_low) == (bound, is_low)
+
+
+@pytest.mark.parametrize("step_seconds", [5e-324, 1e-306, 86_400.0])
+@pytest.mark.parametrize("rate", [1, 2**53])
+def test_no_admissible_report_stops_the_syncer(step_seconds, rate):
+    driver = with_learners("abc", fragments=6, adapt={"inner_steps_max": 100_000})
+    for _ in range(18):
+        number = driver.open_round()
+        for name in "abc":
+            odd = {"step_seconds": step_seconds, "line": LineRates(up=rate, down=rate)}
+            offer = driver.adopt_and_offer(name, number)
+            driver.send(offer.model_copy(update=odd if name == "c" else {}))
+        driver.close_and_merge(number)
+        for command in driver.commands(ChangeSettings):
+            driver.put(from_timed_command(command, MeasuredWaits(), "syncer-1"))
+    assert [each.is_low for each in merged_shares(driver.state, {}).values()] == [True] * 3
