@@ -91,16 +91,17 @@ class DistantStore(Protocol):
 class CallProgress:
     """When each call of a store that is under way last moved bytes. Thread-safe."""
 
-    def __init__(self) -> None:
+    def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
+        self._clock = clock
         self._calls: dict[object, list[float]] = {}
 
     @contextmanager
     def track(self) -> Iterator[Callable[[], None]]:
         """Tracks one call. Yields the function with which it reports progress."""
-        key, moved_seconds = object(), [time.monotonic()]
+        key, moved_seconds = object(), [self._clock()]
 
         def on_progress() -> None:
-            moved_seconds[0] = time.monotonic()
+            moved_seconds[0] = self._clock()
 
         self._calls[key] = moved_seconds
         try:
@@ -111,7 +112,7 @@ class CallProgress:
     def silent_seconds(self) -> float | None:
         """The longest time for which a call has not moved; None while there is no call."""
         calls = self._calls.copy().values()
-        return time.monotonic() - min(calls)[0] if calls else None
+        return self._clock() - min(calls)[0] if calls else None
 
 
 def progress_of(store: object) -> CallProgress | None:

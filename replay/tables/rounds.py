@@ -125,7 +125,8 @@ class RoundRecord:
         for each in known:
             if min(each.event.tokens, each.event.inner_steps) < 1:
                 raise Differs("an offer without tokens or steps was merged", each.position)
-        behind, offers = self.merged.event.versions_behind, [each.event for each in known]
+        behind = self.merged.event.versions_behind
+        offers = [each.event for each in known if isinstance(each.event, DeltaOffered)]
         exact = [token_weight(each.tokens, each.inner_steps, behind(each)) for each in offers]
         return dict(zip((each.position for each in known), normalize_weights(exact), strict=True))
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from random import Random
 from typing import Any
 
@@ -25,6 +25,7 @@ from replay.world.model import ToyModel, split_tensors
 
 RUN = "world"
 RULES_3_SHARE = 0.4
+SLOW_LINES_SHARE, SLOW_SECONDS_MAX = 0.4, 4.0  # of the seeds of rules 3
 ROWS_MIN = 45  # of large tensors per fragment: five patches are smaller than a version
 ROWS_IN_ALL = 900  # with these, some 10 to 100 deltas earn the upload of a checkpoint
 _OVERWRITE = {"carry": False}
@@ -98,6 +99,8 @@ def draw_config(seed: int, store: BlobStore, merges: int) -> WorldConfig:
         rules, run = 3, _draw_rules_3(newest, run)
         rows = newest.choice((ROWS_MIN, ROWS_IN_ALL // run.fragments))
         cache_mb = newest.choice((0, cache_mb))
+        if newest.random() < SLOW_LINES_SHARE:
+            learners = _with_slow_lines(run, learners)
     tensors = split_tensors(ToyModel(run.fragments, seed, rows=rows))
     return WorldConfig(
         seed=seed,
@@ -132,6 +135,20 @@ def _draw_rules_3(random: Random, run: RunConfig) -> RunConfig:
     adoption = random.choice((run.adoption, AdoptionConfig()))
     changes = {"codecs": codecs, "training": training, "adapt": adapt, "adoption": adoption}
     return run.model_copy(update=changes)
+
+
+def _with_slow_lines(
+    run: RunConfig, learners: tuple[LearnerConfig, ...]
+) -> tuple[LearnerConfig, ...]:
+    """The first half have transfers of a few rounds, so that the run fits itself to them."""
+    steps = sorted(learner.step_seconds for learner in learners)
+    step_seconds = steps[int(run.window.pace_quantile * (len(steps) - 1))]
+    seconds = min(SLOW_SECONDS_MAX, 2.5 * step_seconds * run.inner_steps / run.fragments)
+    half = len(learners) // 2
+    return (
+        *(replace(each, transfer_seconds=seconds) for each in learners[:half]),
+        *learners[half:],
+    )
 
 
 def _seconds_per_merge(run: RunConfig, learners: tuple[LearnerConfig, ...]) -> float:

@@ -9,7 +9,7 @@ from typing import Protocol, TypeVar
 
 from decodiloco.errors import StoreDenied, StoreUnreachable
 from decodiloco.store.backends.memory import MemoryStore
-from decodiloco.store.blobs import JoinedParts, Part
+from decodiloco.store.blobs import CallProgress, JoinedParts, Part
 from replay.world.network import FAULT_SHARE, Network, RequestKind
 from replay.world.process import Process
 from streams.errors import Failure
@@ -74,6 +74,7 @@ class WorldStoreClient:
 
     def __init__(self, process: Process, store: WorldStore, observer: StoreObserver) -> None:
         self.url = store.blobs.url
+        self.progress = CallProgress(process.loop.time)
         self._process = process
         self._store = store
         self._observer = observer
@@ -120,7 +121,8 @@ class WorldStoreClient:
         self._process.check_alive()
         if self._process.loop.held is not None:  # it was paused at its last point
             self._process.threads.sleep(0.0)
-        self._process.compute(self._process.machine.transfer_seconds * self._store.slowness)
+        with self.progress.track():
+            self._process.compute(self._process.machine.transfer_seconds * self._store.slowness)
 
     def _request(self, kind: RequestKind, operation: Callable[[], T]) -> T:
         threads, store = self._process.threads, self._store

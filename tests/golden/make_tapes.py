@@ -49,7 +49,7 @@ FOLDER = Path(__file__).with_name("tapes")
 NUMBERS = FOLDER / "tapes.json"
 LIVE, WORLD = "live", "world"
 TEXT = "text.txt"  # what the live run trains on; kept with its blobs, for `retrain --data`
-SEED, MERGES = 57, 15
+SEED, MERGES = 95, 15
 VOCABULARY = (
     "a",
     "learner",

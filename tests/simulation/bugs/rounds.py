@@ -8,6 +8,7 @@ from decodiloco.protocol.batches import EventDraft
 from decodiloco.protocol.pending_offers import PendingOffers
 from decodiloco.protocol.quorum import WindowDecision
 from decodiloco.protocol.state import RunState
+from streams.event_parts import ChangedSetting
 from tests.simulation.bugs.registry import after, around, bug, constant, updated
 
 
@@ -171,6 +172,7 @@ def nobody_is_awaited():
 
 
 @bug("settings within limits", rules_min=3)
-def limit_ignored():
-    """A slow line raises H beyond `adapt.inner_steps_max`."""
-    yield after(lines, "fit_line", lambda fitted: replace(fitted, inner_steps=99))
+def rate_changed():
+    """The rule for slow lines also changes the outer rate."""
+    rate = ChangedSetting(key="outer.lr", value="0.1")
+    yield after(lines, "_values", lambda values: (*values, rate))
