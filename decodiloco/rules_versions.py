@@ -58,6 +58,10 @@ class RuleSet:
     """A delta whose base is not the newest version weighs less, and its direction earns no penalty
     points: a sound one can oppose the fresh ones."""
 
+    drops_the_last_steps: bool
+    """All work that the final model overwrites counts as dropped. Otherwise it counts as lost in
+    fragments whose last version the learner had adopted before."""
+
 
 RULE_SETS: Mapping[int, RuleSet] = MappingProxyType(
     {
@@ -73,6 +77,7 @@ RULE_SETS: Mapping[int, RuleSet] = MappingProxyType(
             spares_the_line=False,
             fits_the_lines=False,
             discounts_stale_deltas=False,
+            drops_the_last_steps=False,
         ),
         2: RuleSet(
             refuses_non_finite_loss=False,
@@ -86,6 +91,7 @@ RULE_SETS: Mapping[int, RuleSet] = MappingProxyType(
             spares_the_line=False,
             fits_the_lines=False,
             discounts_stale_deltas=False,
+            drops_the_last_steps=False,
         ),
         3: RuleSet(
             refuses_non_finite_loss=False,
@@ -99,6 +105,7 @@ RULE_SETS: Mapping[int, RuleSet] = MappingProxyType(
             spares_the_line=True,
             fits_the_lines=True,
             discounts_stale_deltas=True,
+            drops_the_last_steps=True,
         ),
     }
 )

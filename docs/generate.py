@@ -86,6 +86,8 @@ def events_page() -> str:
         event_parts.Moments,
         event_parts.PassedOver,
         event_parts.Traffic,
+        event_parts.LineRates,
+        event_parts.ChangedSetting,
         Manifest,
     ):
         lines += ["", f"### {part.__name__}\n", _doc(part), ""]

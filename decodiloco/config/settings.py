@@ -127,7 +127,8 @@ class AdoptionConfig(ConfigTable):
     """How learners adopt merged fragments (paper section D.1)."""
 
     alpha: Share = Field(
-        0.0, description="Weight of the learner's own parameters; 0 overwrites them."
+        0.0,
+        description="Weight of the learner's own parameters, in place of carry; 0 overwrites them.",
     )
     carry: bool = Field(
         True,

@@ -97,7 +97,8 @@ class RunActivity:
                 learner.why = sanitize(event.why)
             case events.CheckpointStored() | events.CheckpointWritten():
                 self._see(event.learner, "live")
-            case events.DeltaRefused():
+            # A newer offer that crossed the closing of a window: the older one is merged instead.
+            case events.DeltaRefused() if not event.reason.startswith("overlaps: begins at step"):
                 self._refuse(event.learner, event.reason)
             case events.MessageRefused():
                 sender = "".join(event.source.split(".")[3:4]) or event.source

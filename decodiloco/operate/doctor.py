@@ -148,7 +148,10 @@ def outlook_of(
     run = outline.run
     step, source = run.window.step_seconds, "window.step_seconds; give yours with --step-seconds"
     if outline.step_seconds:
-        step, source = outline.step_seconds, "the tape"
+        step, source = (
+            outline.step_seconds,
+            "the tape" + ", not --step-seconds" * bool(step_seconds),
+        )
     elif step_seconds:
         step, source = step_seconds, "--step-seconds"
     # Two transfers ran at once, so the rates already have half of a request's time.

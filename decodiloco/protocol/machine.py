@@ -14,6 +14,7 @@ from decodiloco.fragments.schedule import fragment_of_round
 from decodiloco.protocol import horizon, lines, offers, quorum, rounds
 from decodiloco.protocol.state import FragmentVersion, Learner, RunState
 from decodiloco.protocol.token_accounts import FragmentAccount
+from decodiloco.rules_versions import rules_of
 from decodiloco.store.run.opening import Opening
 from streams.chain import check_follows
 from streams.envelope import Envelope, Source, genesis_digest
@@ -164,8 +165,11 @@ def _on_learner_joined(state: RunState, event: LearnerJoined) -> RunState:
 
 def _on_learner_left(state: RunState, event: LearnerLeft) -> RunState:
     learner = state.learners[event.learner]
-    learner = offers.with_adoptions(learner, event.adopted, state.config.adoption.carry)
-    if event.reason == "finished":  # the final model has overwritten all other work
+    # A learner that finishes overwrites its parameters, also with adoption.carry.
+    is_finished = event.reason == "finished"
+    carry = state.config.adoption.carry and not is_finished
+    learner = offers.with_adoptions(learner, event.adopted, carry)
+    if is_finished and rules_of(state.rules).drops_the_last_steps:
         accounts = tuple(each.with_adoption(event.tokens_trained) for each in learner.accounts)
         learner = replace(learner, accounts=accounts)
     learner = replace(

@@ -77,6 +77,10 @@ class _RoundsSimulation:
             (len(histories) - 1) // 2
         ]
         self.pace_seconds = self.sync.inner_steps / self.sync.fragments * self.step_seconds
+        overlap = self.sync.fragments if self.sync.overlap == "auto" else self.sync.overlap
+        share = min(AWAITED_CYCLE_SHARE, overlap / self.sync.fragments)
+        self._upload_seconds_max = share * self.sync.inner_steps * self.step_seconds
+        self._pause_seconds = self._upload_seconds_max * min(1.0, self.sync.gamma / share)
         self.learners = [
             RoundsLearner(history.intervals, scenario, m, draws)
             for m, (history, draws) in enumerate(zip(histories, steps, strict=True))
@@ -174,6 +178,8 @@ class _RoundsSimulation:
         fetch = median(each.down_seconds for each in self.learners) + sync.fetch_seconds
         uploads = (each.upload_seconds for each in self._awaited())
         answer = step + UPLOAD_MARGIN * max(uploads, default=0.0)
+        if sync.carry and all(each.step_seconds <= self._pause_seconds for each in self._awaited()):
+            answer = max(answer, self._pause_seconds)
         busy = max(quorum + fetch + step, answer) + sync.merge_seconds
         needed = max(1, min(sync.fragments - 1, math.ceil(busy / self.pace_seconds)))
         overlap = needed if sync.overlap == "auto" else sync.overlap
@@ -182,13 +188,16 @@ class _RoundsSimulation:
 
     def _awaited(self) -> list[RoundsLearner]:
         """As `awaited_learners`: not those on a slow line, and a paused one only once."""
-        sync, share = self.sync, AWAITED_CYCLE_SHARE
-        if sync.overlap != "auto":
-            share = min(share, sync.overlap / sync.fragments)
-        fastest = min(each.upload_seconds for each in self.learners)
-        limit = max(share * sync.inner_steps * self.step_seconds, UPLOAD_MARGIN * fastest)
+        present = [each for each in self.learners if not each.is_absent]
+        fastest = min((each.upload_seconds for each in present), default=0.0)
         return [
-            each for each in self.learners if not each.is_absent and each.upload_seconds <= limit
+            each
+            for each in present
+            if each.upload_seconds <= UPLOAD_MARGIN * fastest
+            or (
+                each.upload_seconds <= self._upload_seconds_max
+                and max(each.up_seconds, each.down_seconds) <= self.pace_seconds
+            )
         ]
 
     def _upload(self, now: float, index: int) -> None:

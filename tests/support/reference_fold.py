@@ -212,8 +212,8 @@ class ReferenceFold:
                 learner.trained = event.tokens_trained
             case LearnerLeft() as event:
                 learner = self.learners[event.learner]
-                self._adopt(learner, event.adopted)
-                for tokens in learner.tokens if event.reason == "finished" else ():
+                self._adopt(learner, event.adopted, at_end := event.reason == "finished")
+                for tokens in learner.tokens if at_end and self.rules >= 3 else ():
                     tokens.leave(event.tokens_trained, OVERWRITTEN)
                 learner.said, learner.trained = (
                     event.said,
@@ -298,9 +298,11 @@ class ReferenceFold:
             self.residuals[event.fragment] = event.residual.digest
         del self.rounds[event.round]
 
-    def _adopt(self, learner: ReferenceLearner, adoptions: Iterable[Adoption]) -> None:
+    def _adopt(
+        self, learner: ReferenceLearner, adoptions: Iterable[Adoption], at_end: bool = False
+    ) -> None:
         for each in sorted(adoptions, key=lambda a: (a.learner_step, a.fragment)):
-            if not self.carries:
+            if at_end or not self.carries:
                 learner.tokens[each.fragment].leave(each.tokens_trained, OVERWRITTEN)
             learner.trained = max(learner.trained, each.tokens_trained)
 

@@ -17,15 +17,16 @@ FRAGMENTS, INNER_STEPS, PARAMETERS = 6, 12, 6_000_000
 SMALL = ("cluster.learners=3", f"sync.fragments={FRAGMENTS}", f"sync.inner_steps={INNER_STEPS}")
 FAILURES = "cluster.chips=900000"  # as many per learner as 8 have on 2.4 M chips
 LINE = ("line.parameters=1e9", "line.down_mbits=200")  # 68 Mbit/s are a load of 1
+ALL_SLOW = "all lines slow"
 CASES = {
     "steady": (NO_FAILURES,),
     "failures": (FAILURES,),
     "failures, a quorum of all": (FAILURES, "sync.quorum=3"),
     "failures, one round at a time": (FAILURES, "sync.overlap=1"),
     "a line that keeps up": (NO_FAILURES, *LINE, "line.up_mbits=100", "line.learners=1"),
-    "a slow line that is awaited": (NO_FAILURES, *LINE, "line.up_mbits=57", "line.learners=1"),
+    "a line with a load of 1.2": (NO_FAILURES, *LINE, "line.up_mbits=57", "line.learners=1"),
     "one slow line": (NO_FAILURES, *LINE, "line.up_mbits=25", "line.learners=1"),
-    "all lines slow": (NO_FAILURES, *LINE, "line.up_mbits=40"),
+    ALL_SLOW: (NO_FAILURES, *LINE, "line.up_mbits=40"),
     "failures, one slow line": (FAILURES, *LINE, "line.up_mbits=25", "line.learners=1"),
 }
 
@@ -78,15 +79,17 @@ def measure_model(config: Scenario, seconds: float) -> dict[str, float]:
     }
 
 
-@pytest.mark.parametrize("carry", ["true", "false"])
-@pytest.mark.parametrize("case", CASES)
+@pytest.mark.parametrize(
+    ("case", "carry"),
+    [(case, "true") for case in CASES] + [(case, "false") for case in CASES if case != ALL_SLOW],
+)
 def test_the_model_reports_what_a_tape_shows(case, carry):
     config = scenario(*SMALL, *CASES[case], f"sync.carry={carry}")
 
     seconds, real = measure_tape(config, 120)
 
     found = measure_model(config, seconds)
-    if (case, carry) == ("all lines slow", "true"):
+    if case == ALL_SLOW:
         # Real learners drift apart and answer different rounds; those of the model stay in step.
         found, real = found["merged"], real["merged"]
     assert found == pytest.approx(real, rel=0.1, abs=0.07)

@@ -227,7 +227,7 @@ def test_what_waits_when_the_run_is_closed_is_left_out():
     assert (dict(driver.state.offers), dict(driver.state.rounds)) == ({}, {})
     driver.send(left("a", incarnation=incarnation, said=2, learner_step=4, tokens_trained=400))
     fates = driver.state.learners["a"].token_fates(0)
-    assert (fates["open"], fates["lost"]) == (0, 400), "not overwritten, so lost when it leaves"
+    assert (fates["open"], fates["left_out"]) == (0, 400)
 
 
 @pytest.mark.parametrize(
