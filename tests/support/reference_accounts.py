@@ -19,6 +19,7 @@ from streams.events import (
     LearnerLost,
     MergeAbandoned,
     RunClosed,
+    RunOpened,
     WindowClosed,
 )
 
@@ -47,7 +48,7 @@ class ReferenceAccounts:
     """The fates of all tokens of all learners."""
 
     def __init__(self, fragments: int, staleness_versions_max: int, carry: bool = False) -> None:
-        self.carry = carry
+        self.carry, self.rules = carry, 0
         self.fragments = fragments
         self.staleness_versions_max = staleness_versions_max
         self.tokens: dict[tuple[str, int], list[Token]] = {}
@@ -73,7 +74,12 @@ class ReferenceAccounts:
             case LearnerLeft():
                 self._adopt(event.learner, event.adopted, event.reason == "finished")
                 self._trained(event.learner, event.tokens_trained)
+                if event.reason == "finished" and self.rules >= 3:
+                    for fragment in range(self.fragments):
+                        self._overwrite(event.learner, fragment, event.tokens_trained)
                 self._die(event.learner)
+            case RunOpened():
+                self.rules = event.rules
             case LearnerLost(reason="quarantined"):
                 self.lost.discard(event.learner)
                 self.quarantined.add(event.learner)
