@@ -75,12 +75,11 @@ def unacknowledged(kind: type[LearnerMessage], number: int) -> None:
 def mid_adoption() -> None:
     """Some tensors of the model are overwritten, others are not."""
 
-    def half(_original: Any, parameters: Any, merged: Any, alpha: float) -> None:
+    def half(_original: Any, parameters: Any, merged: Any, since: Any) -> None:
         name = next(iter(merged))
         parameters[name].data.fill_(0.0)
 
-    # The join writes each of the four fragments once. Later calls are adoptions.
-    at_call(4 + AT_CALL, anchors, "write", half)
+    at_call(AT_CALL, anchors, "add_progress", half)
 
 
 def mid_checkpoint() -> None:
