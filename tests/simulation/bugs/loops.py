@@ -111,9 +111,9 @@ def no_learner_heartbeats():
 def job_result_dropped():
     """Transport: a download that took more than two seconds is never reported."""
 
-    def wrong(complete, core, job, result, seconds):
+    def wrong(complete, core, job, result, seconds, line_seconds):
         if seconds < 2.0 or not isinstance(job, FetchJob):
-            complete(core, job, result, seconds)
+            complete(core, job, result, seconds, line_seconds)
 
     yield around(LearnerCore, "complete_job", wrong)
 
