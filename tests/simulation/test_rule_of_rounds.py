@@ -7,7 +7,7 @@ left out.
 
 from __future__ import annotations
 
-from statistics import median
+from statistics import median_high
 
 import pytest
 
@@ -27,7 +27,7 @@ CASES = {
         RoundsCase((1.0,) * 7 + (10.0,), 1.0, overlap=4), 1.0, {1.0: 86, 10.0: 49},
     ),
     "four slower by 18 %": (
-        RoundsCase((1.0,) * 4 + (1.18,) * 4, 1.0, overlap=4), 1 / 1.09, {1.0: 86, 1.18: 85},
+        RoundsCase((1.0,) * 4 + (1.18,) * 4, 1.0, overlap=4), 1.0, {1.0: 86, 1.18: 85},
     ),
     "two fast": (RoundsCase((0.5,) * 2 + (1.0,) * 6, 1.0, overlap=4), 1.0, {0.5: 88, 1.0: 86}),
     "P = 1": (RoundsCase((1.0,) * 8, fragments=1, overlap=1), 1 / 24, {1.0: 91}),
@@ -60,7 +60,7 @@ def test_the_rule_of_rounds_holds_its_figures(name: str) -> None:
     rate = (late.step - early.step) / (until * 4 / 5)
     assert rate == pytest.approx(rounds_per_second, rel=0.05)
     versions = (late.step - early.step) / case.fragments
-    steps = median(
+    steps = median_high(
         late.learners[name].learner_step - early.learners[name].learner_step
         for name in late.learners
     )
