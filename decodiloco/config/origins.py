@@ -76,7 +76,8 @@ def _defaults() -> dict[str, Any]:
 
 
 def _fitted_keys(run: RunConfig) -> tuple[str, ...]:
-    return ("fragments", *FITTED_KEYS) if run.model.source else ("fragments",)
+    always = ("fragments", *(f"adapt.{key}" for key in type(run.adapt).model_fields))
+    return (*always, *FITTED_KEYS) if run.model.source else always
 
 
 def _redacted(key: str, value: Any) -> Any:
