@@ -50,10 +50,10 @@ def before_offer() -> None:
     """The delta is durable in the store but has not been offered."""
     original = core.LearnerCore.complete_job
 
-    def patched(self: Any, job: Any, result: Any, seconds: float) -> None:
+    def patched(self: Any, job: Any, result: Any, *seconds: float) -> None:
         if isinstance(job, OfferJob) and job.command.copy.learner_step > 60:
             die()
-        original(self, job, result, seconds)
+        original(self, job, result, *seconds)
 
     core.LearnerCore.complete_job = patched  # type: ignore[method-assign]
 
