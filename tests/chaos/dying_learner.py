@@ -87,11 +87,11 @@ def mid_checkpoint() -> None:
 
     original = local._write
 
-    def patched(path: Path, body: Any) -> int:
+    def patched(path: Path, body: Any, on_progress: Any) -> int:
         if "/checkpoint/" in str(path):
             path.with_name(f".half-{os.getpid()}").write_bytes(bytes(next(iter(body)))[:9])
             die()
-        return original(path, body)
+        return original(path, body, on_progress)
 
     local._write = patched
 
