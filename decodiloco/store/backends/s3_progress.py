@@ -87,7 +87,7 @@ class WatchedAttempt:
         return min(S3_BUFFERED_SECONDS_MAX, sent_bytes / BUFFERED_BYTES_PER_SECOND_MIN)
 
 
-class WatchedSession(AIOHTTPSession):  # type: ignore[misc]
+class WatchedSession(AIOHTTPSession):  # type: ignore[misc]  # aiobotocore has no types
     """Shows each attempt its connection. Neither aiobotocore nor aiohttp has a hook for that."""
 
     async def _get_session(self, *args: Any, **kwargs: Any) -> Any:
