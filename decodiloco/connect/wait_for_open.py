@@ -20,6 +20,7 @@ from decodiloco.store.backends.open_store import open_store
 from decodiloco.store.keys import prefixes_of
 from streams.errors import AskedWrongly, ServerUnreachable, StreamMissing
 from streams.nats.connection import Connection, connect
+from streams.nats.link import NoResponders
 from streams.tape import read_existing
 
 CHECKED_ROLES = ("evaluator", "archive")
@@ -30,7 +31,7 @@ def wait_for_open(run: Config | RunAddress, role: str, seconds_max: float) -> No
     """Returns when the run is open. A stop signal ends the process with exit code 0.
 
     Raises StreamMissing after `seconds_max`. A tape that is lost (TapeLost) or damaged (Corrupt) is
-    not waited for, nor is a server that cannot be reached at the start.
+    not waited for, nor is a server that cannot be reached at the start or has no JetStream.
     """
     if isinstance(run, Config):
         here = run.here
@@ -53,9 +54,9 @@ async def wait_until_open(address: RunAddress, role: str, seconds_max: float) ->
             try:
                 reason = await _why_not_open(connection, address, is_due or waited >= seconds_max)
             except (ServerUnreachable, StoreUnreachable, StoreDenied) as error:
-                if isinstance(error, ServerUnreachable) and logged_at < began:
-                    raise  # it has never answered, and may have no JetStream
-                reason = str(error)  # a server may restart, and the bucket may not exist yet
+                if isinstance(error, NoResponders) and logged_at < began:
+                    raise  # the server has no JetStream
+                reason = str(error)  # a server restarts; a new cluster has no leader, or no bucket
             if not reason:
                 break
             if waited >= seconds_max:

@@ -21,6 +21,7 @@ from streams.nats.provision import create_stream, find_stream, tape_settings
 from tests.contract.ports import connected
 from tests.contract.secured_run import MODEL, secured_run
 from tests.contract.test_regions import REGIONS, follow_until, hub_and_region
+from tests.support.nats_cluster import NatsCluster
 from tests.support.sample_run import SampleRun
 
 pytestmark = pytest.mark.long
@@ -73,6 +74,22 @@ async def test_a_damaged_tape_is_not_waited_for(nats_server, run, tmp_path):
 
     with pytest.raises(ChainBroken, match="lost acknowledged records"):
         await wait_until_open(RunAddress(nats_server.url, run), "syncer", 20)
+
+
+async def test_a_cluster_without_a_leader_is_waited_for(run, tmp_path):
+    with await asyncio.to_thread(NatsCluster, tmp_path) as cluster:
+        cluster.stop()
+        cluster.start(0)
+        address = RunAddress(f"nats://127.0.0.1:{cluster.ports[0]}", run)
+        with pytest.raises(StreamMissing, match="--wait-for-open"):
+            await wait_until_open(address, "syncer", 0)
+
+        waiting = asyncio.create_task(wait_until_open(address, "syncer", 120))
+        cluster.start(1)
+        cluster.start(2)
+        await cluster.ready()
+        await open_(config_at(cluster.url, run, tmp_path / "store"))
+        await waiting
 
 
 async def test_only_an_archived_or_damaged_tape_is_replaced(nats_server, run, tmp_path):
