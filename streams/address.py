@@ -1,7 +1,7 @@
 """Parses NATS addresses: servers, and in the query a key file and a CA file. Opens nothing.
 
 An example is `nats://host:port?key=keys/learner-a.nk&ca=keys/ca.pem`. Several servers are separated
-by commas, and the query follows the last one.
+by commas, and the query follows the last one. `wss://` and `ws://` are WebSockets.
 """
 
 from __future__ import annotations
@@ -13,6 +13,7 @@ from streams.errors import AskedWrongly
 from streams.subjects import check_name
 
 FILE_OPTIONS = ("key", "ca")
+DEFAULT_PORTS = {"nats": 4222, "tls": 4222, "wss": 443, "ws": 80}
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,6 +41,8 @@ def parse_address(url: str) -> NatsAddress:
         files[name] = value
     found = tuple(servers.split(","))
     redacted = ",".join(_redacted_server(server, url) for server in found)
+    if len({server.startswith("ws") for server in redacted.split(",")}) > 1:
+        raise AskedWrongly(f"{redacted}: name either WebSockets or other servers, not both")
     return NatsAddress(found, redacted, files.get("key"), files.get("ca"))
 
 
@@ -83,12 +86,12 @@ def _redacted_server(server: str, url: str) -> str:
         port = parts.port
     except ValueError:
         parts, port = urlsplit(""), None
-    if parts.scheme not in ("nats", "tls") or not parts.hostname or parts.path.strip("/"):
+    if parts.scheme not in DEFAULT_PORTS or not parts.hostname or parts.path.strip("/"):
         raise AskedWrongly(  # redact the whole address: a password may contain a comma
             f"{strip_credentials(url)!r} is no NATS address: write nats://host:port"
         )
     host = f"[{parts.hostname}]" if ":" in parts.hostname else parts.hostname
-    return f"{parts.scheme}://{host}:{4222 if port is None else port}"
+    return f"{parts.scheme}://{host}:{DEFAULT_PORTS[parts.scheme] if port is None else port}"
 
 
 def strip_credentials(text: str) -> str:

@@ -13,6 +13,7 @@
         ├── StreamExists
         ├── StreamUnfit         a stream whose settings would lose or alter events
         └── PermissionDenied
+            └── InvitationRevoked
 
 A bug raises AssertionError instead. An offer that is refused raises nothing: the tape records it.
 """
@@ -94,3 +95,7 @@ class StreamUnfit(Trouble):
 
 class PermissionDenied(Trouble):
     """The server does not allow this action to our key."""
+
+
+class InvitationRevoked(PermissionDenied):
+    """The run's host has withdrawn our keys; waiting cannot help."""

@@ -37,6 +37,9 @@ def timeouts_in(names: Mapping[str, object]) -> dict[str, Timeout]:
 # Links.
 
 CONNECT_SECONDS = Timeout(2.0, "a NATS server to accept a link", "the next attempt, or an error")
+WEBSOCKET_CONNECT_SECONDS = Timeout(
+    8.0, "a link over a WebSocket, which takes seven round trips", "the next attempt, or an error"
+)
 FIRST_CONNECT_SECONDS = Timeout(2.0, "the first link, with retries", "server unreachable: exit 3")
 CLOSE_SECONDS = Timeout(1.0, "a link to close", "its socket is dropped")
 PING_SECONDS = Timeout(0.5, "the time between two pings", "the server is pinged")

@@ -11,7 +11,7 @@ from typing import Any
 
 from typer.core import TyperGroup
 
-from decodiloco.cli import maintain, observe, roles, start
+from decodiloco.cli import invite, maintain, observe, roles, start
 from decodiloco.process.command_line import examples, new_program, run_program
 
 _SECTIONS: dict[str, list[str]] = {}
@@ -65,11 +65,28 @@ _add(
     "Start", "up", start.up, "Run a whole cluster for your config on this machine.",
     "up --learners 2 --syncers 1 --set end.merges=50",
     "up run.toml --learners 2 --mergers 1 --spot nights.csv",
+    "up --listen rented.example --learners 1",
 )  # fmt: skip
 _add(
     "Start", "open", start.open_, "Open a run with the model of its config.",
     "open",
     "open run.toml --set name=second",
+)  # fmt: skip
+
+_add(
+    "Other machines", "invite", invite.invite, "Write an invitation to a run of `up --listen`.",
+    "invite home",
+    "invite laptop runs/first --viewer",
+)  # fmt: skip
+_add(
+    "Other machines", "join", invite.join, "Train in the run of an invitation.",
+    "join home.invite",
+    "join home.invite --set here.device=cuda",
+)  # fmt: skip
+_add(
+    "Other machines", "revoke", invite.revoke, "Withdraw an invitation.",
+    "revoke home",
+    "revoke laptop runs/first",
 )  # fmt: skip
 
 _add(

@@ -57,7 +57,8 @@ def tokenize(
 ) -> None:
     """Tokenize all text of an open run into its store. Run it again to continue.
 
-    Optional: learners tokenize what they miss. Afterwards they need no access to the text.
+    Optional: learners tokenize what they miss. Afterwards they need no access to the text, if
+    they set here.text=run. `up --listen` runs it.
     """
     loaded, _ = prepare_process(find_config(run, config), settings, "open", "opener")
     import asyncio

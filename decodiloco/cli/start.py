@@ -115,21 +115,37 @@ def up(
     ] = 1,
     page: WithPage = True,
     page_port: PagePort = None,
+    listen: Annotated[
+        str | None,
+        typer.Option(
+            metavar="HOST[:PORT]",
+            help="Take invited machines, which reach this one here; default port 8443.",
+        ),
+    ] = None,
+    bind: Annotated[
+        str | None,
+        typer.Option(metavar="[ADDRESS:]PORT", help="Where to listen, if that port is forwarded."),
+    ] = None,
 ) -> None:
     """Run a whole cluster for your own config on this machine, to the end of its run.
 
     Without here.store, the store and the NATS server are in the run folder.
 
+    --listen opens one port, with TLS, for machines that have an invitation; --learners may be 0.
+
     --spot adds learners spot-1, spot-2 ... that start and get SIGTERM as the trace says. The trace
     begins with each start of this command, and repeats.
     """
     from decodiloco.config.spot_trace import read_trace
+    from decodiloco.gateway.address import ListenAddress
     from decodiloco.local import demo as local_demo
     from decodiloco.local.cluster import ClusterSize
 
-    size = ClusterSize(
-        learners, syncers, mergers, read_trace(spot) if spot else None, ranks, page, page_port
-    )
+    if bind is not None and listen is None:
+        raise AskedWrongly("--bind needs --listen, the address that other machines use")
+    address = None if listen is None else ListenAddress.parse(listen, bind)
+    trace = read_trace(spot) if spot else None
+    size = ClusterSize(learners, syncers, mergers, trace, ranks, page, page_port, address)
     folder = find_folder(run, folder)
     raise typer.Exit(local_demo.up(find_config(run, config), settings or (), folder, size, as_json))
 

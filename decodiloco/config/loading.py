@@ -1,4 +1,4 @@
-"""Loads a config from a TOML file, applies `--set` overrides and validates it."""
+"""Loads a config from a TOML file or an invitation, applies `--set` overrides and validates it."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ import unicodedata
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
+from urllib.parse import quote
 
 from pydantic import ValidationError
 
@@ -17,13 +18,14 @@ from decodiloco.config.overrides import apply_override
 from decodiloco.config.settings import Config
 from decodiloco.config.validation_messages import validation_messages
 from decodiloco.errors import ConfigInvalid
+from streams.access.invitation import Invitation, read_invitation
 from streams.sanitize import sanitize
 
 CONFIG_BYTES_MAX = 1024 * 1024
 
 
 def load_config(path: Path | str, settings: Sequence[str] = ()) -> Config:
-    """Loads a TOML file and applies `--set` overrides such as `outer.lr=0.4` or `here.id=a`.
+    """Loads a TOML file or an invitation, and applies `--set` overrides such as `outer.lr=0.4`.
 
     An override without `here.` belongs to `[run]`. Raises ConfigInvalid, naming each invalid key
     and the nearest known one.
@@ -36,6 +38,8 @@ def load_config(path: Path | str, settings: Sequence[str] = ()) -> Config:
 
 def read_tables(path: Path | str) -> dict[str, Any]:
     """The tables of a TOML file, not validated. Raises ConfigInvalid if it cannot be read."""
+    if invitation := read_invitation(path):
+        return _tables_of(invitation, str(Path(path).absolute()))
     try:
         with Path(path).open("rb") as file:
             payload = file.read(CONFIG_BYTES_MAX + 1)
@@ -74,6 +78,22 @@ def parse_config(tables: dict[str, Any], origin: str = "config") -> Config:
             f"({', '.join(config.run.regions)})"
         )
     return config
+
+
+def _tables_of(invitation: Invitation, path: str) -> dict[str, Any]:
+    """The keys stay in the file, since a config is printed. All else comes from the opening."""
+    here = {
+        "nats": f"wss://{invitation.address}",
+        "nats_key": path,
+        "store": invitation.store,
+        "region": invitation.region,
+        "id": invitation.id,
+        "text": "run",
+    }
+    keys = f"?key={quote(path)}" if invitation.store_key else ""
+    if endpoint := invitation.store_endpoint + keys:
+        here["store_endpoint"] = endpoint
+    return {"run": {"name": invitation.run, "regions": list(invitation.regions)}, "here": here}
 
 
 def _encoding_of(payload: bytes) -> str:

@@ -356,7 +356,8 @@ class HereConfig(ConfigTable):
     nats: str = Field(
         "nats://127.0.0.1:4222",
         repr=False,  # it may contain a password
-        description="Address of the NATS server; for a cluster, a comma-separated list.",
+        description="Address of the NATS server, nats:// or wss://; for a cluster, a list with "
+        "commas.",
     )
     nats_key: str | None = Field(
         None,
@@ -396,6 +397,11 @@ class HereConfig(ConfigTable):
         "ddp",
         description="How the built-in trainer uses several ranks: replicas (DDP) or shards "
         "(FSDP2).",
+    )
+    text: Literal["files", "run"] = Field(
+        "files",
+        description="Where the built-in trainer finds its text: in the files of training.data, or "
+        "only in the run's store, which `decodiloco tokenize` fills. An invitation sets `run`.",
     )
     accept_changed_text: bool = Field(
         False,

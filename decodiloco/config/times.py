@@ -234,6 +234,15 @@ RESTARTS_RESET_SECONDS = Timeout(
 SIGTERM_SECONDS = Timeout(30.0, "a process to exit after SIGTERM", "it gets SIGKILL")
 PAGE_EXIT_SECONDS = Timeout(6.0, "the page to exit after SIGTERM", "it gets SIGKILL")
 SIGKILL_SECONDS = Timeout(5.0, "a process to exit after SIGKILL", "it is abandoned")
+RELOAD_POLL_SECONDS = Timeout(0.1, "a NATS server to reload its accounts", "the key is tried")
+RELOAD_SECONDS_MAX = Timeout(15.0, "a NATS server to accept or refuse a key", "the command fails")
+GATEWAY_IDLE_SECONDS = Timeout(60.0, "the next request on a gateway's connection", "it is closed")
+GATEWAY_STOP_SECONDS = Timeout(1.0, "the requests of a gateway that stops", "they are cancelled")
+GATEWAY_UPLOAD_IDLE_SECONDS = Timeout(
+    6 * 3600.0, "the next part of an upload to a gateway", "the next upload deletes it"
+)
+TOKENS_POLL_SECONDS = Timeout(1.0, "the run's host to store a block of text", "another look")
+DOWNLOAD_LOG_SECONDS = Timeout(2.0, "the first download of a learner", "its progress is logged")
 S3_SERVER_SECONDS_MAX = Timeout(
     30.0, "the embedded S3 server to be ready", "the command fails and prints the log"
 )

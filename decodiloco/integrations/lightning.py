@@ -36,7 +36,7 @@ class LightningLearner(Callback):  # type: ignore[misc]  # mypy skips this extra
     def __init__(
         self,
         config: Path | str | Config,
-        learner: str,
+        learner: str | None = None,
         *,
         model: nn.Module | None = None,
         count_tokens: Callable[[Any], int] = tokens_in,

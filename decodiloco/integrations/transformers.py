@@ -39,7 +39,7 @@ class TransformersLearner(TrainerCallback):  # type: ignore[misc]  # mypy skips 
         self,
         trainer: Any,
         config: Path | str | Config,
-        learner: str,
+        learner: str | None = None,
         *,
         data: DataSource | None = None,
         use_state: bool = False,

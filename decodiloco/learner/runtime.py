@@ -19,9 +19,10 @@ from decodiloco.config.times import (
     NETWORK_CALL_MARGIN_SECONDS,
     TRANSFER_WAIT_LOG_SECONDS,
 )
-from decodiloco.connect.backends import Backends, open_backends
+from decodiloco.connect.backends import Backends, check_key, open_backends
 from decodiloco.connect.tape_check import check_tape
 from decodiloco.errors import ConfigInvalid, Orphaned, StoreUnreachable
+from decodiloco.health.problems import format_size
 from decodiloco.health.waits import retry_denied
 from decodiloco.learner import joining
 from decodiloco.learner.checkpoint.inner_state import LoadedState
@@ -32,6 +33,7 @@ from decodiloco.learner.tensors.model import Handle, LearnerTensors
 from decodiloco.learner.transport import Transport
 from decodiloco.learner.wait_log import WaitLog
 from decodiloco.process.host import REAL_HOST
+from decodiloco.protocol.pace import rates_needed
 from decodiloco.store.run.opening import Opening
 from streams.errors import Failure, Trouble
 from streams.event_parts import Moments
@@ -62,6 +64,7 @@ class LearnerRuntime:
         """Checks config and model against the run, loads the run into the model, and joins."""
         backends = self._given_backends
         if backends is None:
+            check_key(self._config, "learner", self._learner)
             connecting = open_backends(self._config, f"learner-{self._learner}")
             backends = self._own_backends = self._await_startup("backends", self._start(connecting))
         checking = retry_denied(lambda: check_tape(backends), self.host.logger("learner"))
@@ -158,6 +161,7 @@ class LearnerRuntime:
         self._running.add_done_callback(lambda _: self._waiting.cancel())
         self._run(self._transport.catch_up())
         was_closed = self.core.state.closed is not None
+        self._log_traffic(tensors.opening)
         self._load()
         moments = self._restore_moments()
         if not self.core.state.closed:
@@ -166,6 +170,15 @@ class LearnerRuntime:
             self._run(self._transport.join(fingerprint, moments))
         if not self.core.state.incarnation and not was_closed:
             self._load()  # the run was closed while this learner loaded or joined
+
+    def _log_traffic(self, opening: Opening) -> None:
+        run = opening.run
+        up, down = rates_needed(opening.layout, run, 1.0)
+        self._waits.info(
+            f"every {run.inner_steps} steps the line carries {format_size(up * run.inner_steps)} "
+            f"up and {format_size(down * run.inner_steps)} down: {8e-6 * up:.3g} and "
+            f"{8e-6 * down:.3g} Mbit/s at one step a second; `decodiloco doctor` measures it"
+        )
 
     def _load(self) -> None:
         """Loads the newest versions; again if retention deletes one before it is downloaded."""

@@ -61,7 +61,7 @@ Clock = SessionClock  # its released name
 
 def join(
     config: Path | str | Config,
-    learner: str,
+    learner: str | None,
     model: nn.Module,
     optimizer: torch.optim.Optimizer | Iterable[torch.optim.Optimizer],
     places: Backends | None = None,
@@ -71,6 +71,9 @@ def join(
     on_adopt: OnAdopt | None = None,
 ) -> Session:
     """Joins a run as `learner` and overwrites the model with the run's newest parameters.
+
+    `config` may be the file of an invitation. With `learner=None` the id is the invitation's, or
+    `here.id`.
 
     The optimizer's state comes from this learner's last checkpoint, on its disk (`here.disk`) or in
     the store, else from the newest one of any learner in the store, else it starts fresh. A later
@@ -88,7 +91,11 @@ def join(
 
     `places` are open backends to use instead of the config's addresses; they are left open.
     """
-    config, learner = as_config(config), check_name(learner, "learner")
+    config = as_config(config)
+    learner = config.here.id if learner is None else learner
+    if learner is None:
+        raise AskedWrongly("this learner has no id: pass `learner`, or set here.id in the config")
+    check_name(learner, "learner")
     trained = UserModel(model, as_optimizers(optimizer), masters or {}, on_adopt)
     host = REAL_HOST if places is None else places.host
     ranks = find_group("join", f"learner {learner} of run {config.run.name}", model, group, host)

@@ -343,8 +343,16 @@ class Transfers:
 
         The result is None for a version that retention has deleted meanwhile.
         """
-        downloads = [self._retry(job, lambda: True, JOIN_FETCH_SECONDS_MAX) for job in jobs]
-        return [result for result, _ in await asyncio.gather(*downloads)]
+        sizes = [job.command.manifest.bytes for job in jobs if isinstance(job, FetchJob)]
+        progress = self._wait_log.download(sum(sizes))
+
+        async def download(job: FetchJob | FetchCheckpointJob) -> Result | None:
+            result, _ = await self._retry(job, lambda: True, JOIN_FETCH_SECONDS_MAX)
+            if isinstance(job, FetchJob):
+                progress(job.command.manifest.bytes)
+            return result
+
+        return await asyncio.gather(*map(download, jobs))
 
     async def start_jobs(self, group: asyncio.TaskGroup) -> None:
         """Starts each job of the core in the group, until cancelled."""

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
+from decodiloco.config.times import DOWNLOAD_LOG_SECONDS
 from decodiloco.health.problem_log import ProblemLog
-from decodiloco.health.problems import Problem, kind_of_wait
+from decodiloco.health.problems import Problem, format_age, format_size, kind_of_wait
 from decodiloco.health.relay import is_leading, problems_in, wait_values
 from decodiloco.health.token_rate import TokenRate
 from decodiloco.process.host import REAL_HOST, Host
@@ -49,6 +52,24 @@ class WaitLog:
     def end_slow(self, transfer: object) -> None:
         """Forgets a transfer, if it was slow."""
         self._slow.pop(transfer, None)
+
+    def download(self, total_bytes: int) -> Callable[[int], None]:
+        """Logs the progress of loading the model. Call the result with the bytes of each part."""
+        began_seconds = logged_seconds = self._clock()
+        done_bytes = 0
+        if total_bytes:
+            self._log.info("loading the model", size=format_size(total_bytes))
+
+        def advance(size_bytes: int) -> None:
+            nonlocal done_bytes, logged_seconds
+            done_bytes += size_bytes
+            if done_bytes == total_bytes or self._clock() - logged_seconds >= DOWNLOAD_LOG_SECONDS:
+                logged_seconds = self._clock()
+                left = (logged_seconds - began_seconds) * (total_bytes / done_bytes - 1)
+                done = f"{100 * done_bytes // total_bytes} %"
+                self._log.info("loading the model", done=done, time_left=format_age(left))
+
+        return advance
 
     def longest(self) -> str:
         """What has been waited for the longest; empty while there is no wait."""

@@ -27,7 +27,10 @@ from decodiloco.config.times import (
 )
 from decodiloco.connect.backends import Backends, open_backends
 from decodiloco.connect.run_connection import read_events
+from decodiloco.gateway.access import AccessFolder
+from decodiloco.gateway.address import ListenAddress
 from decodiloco.local.display import Display
+from decodiloco.local.invitations import provision_guests
 from decodiloco.local.kills import KillInjector
 from decodiloco.local.page import running_page
 from decodiloco.local.plan import (
@@ -35,6 +38,7 @@ from decodiloco.local.plan import (
     ProcessSpec,
     archive_process,
     evaluator_process,
+    gateway_process,
     learner_processes,
     merger_processes,
     opener_process,
@@ -43,12 +47,14 @@ from decodiloco.local.plan import (
     recorder_process,
     spot_processes,
     syncer_processes,
+    tokenizer_process,
 )
 from decodiloco.local.progress import RunProgress
 from decodiloco.local.run_folder import (
     delete_config,
     embedded_port,
     existing_config,
+    start_server,
     write_config,
 )
 from decodiloco.local.settings import explicit_settings
@@ -56,7 +62,7 @@ from decodiloco.local.supervisor import Supervisor, stop_leftover_processes
 from decodiloco.store.run.stored_opening import read_opening
 from streams.address import redacted_address
 from streams.envelope import Envelope
-from streams.errors import StreamMissing, Trouble
+from streams.errors import AskedWrongly, StreamMissing, Trouble
 from streams.events import RoundOpened, RunClosing, RunOpened
 from streams.inbox import Inbox
 from streams.nats.server import NatsServer
@@ -78,6 +84,7 @@ class ClusterSize:
     ranks: int = 1  # of each learner
     page: bool = True
     page_port: int | None = None
+    listen: ListenAddress | None = None
 
 
 class LocalCluster:
@@ -96,6 +103,8 @@ class LocalCluster:
         self._round_opened = asyncio.Event()
         self._is_new_folder = existing_config(folder) is None
         self._spot = size.spot
+        self._listen = size.listen
+        self._access = AccessFolder(folder)
         self._page = page_process(str(folder), size.page_port) if size.page else None
         self._syncers = syncer_processes(str(folder), size.syncers)
         self._mergers = merger_processes(str(folder), size.mergers)
@@ -109,7 +118,7 @@ class LocalCluster:
         for name in await asyncio.to_thread(stop_leftover_processes, self._folder):
             self._display.note(f"stopped {name}, left over from an earlier start")
         try:
-            async with self._server(), self._after_stop:
+            async with self._server(), self._gateway(), self._after_stop:
                 try:
                     return await self._run_processes(kills)
                 finally:
@@ -123,6 +132,14 @@ class LocalCluster:
         server = None
         nats = self._config.here.nats
         port = embedded_port(self._folder, nats)
+        if self._listen is not None:
+            if port is None:
+                raise AskedWrongly(f"--listen needs a server of its own, but {nats} is in use")
+            self._listen.open_socket().close()
+            run = self._config.run
+            self._access.create(run.name, run.regions, str(self._listen))
+        elif self._access.exists():
+            self._display.note("without --listen, invited machines cannot reach this run")
         if port is None:
             self._display.note(f"using the server at {redacted_address(nats)}; it keeps the tape")
         else:
@@ -131,8 +148,9 @@ class LocalCluster:
                     f"{redacted_address(nats)} is in use, but the tape is in this folder: taking a "
                     f"free port; give other commands {self._folder}/run.toml"
                 )
-            server = await _start_server(self._folder / "nats", port or None)
-            here = self._config.here.model_copy(update={"nats": server.url})
+            server = await _start_server(self._folder, port or None)
+            key = {"nats_key": str(self._access.operator_key)} if self._access.exists() else {}
+            here = self._config.here.model_copy(update={"nats": server.url, **key})
             self._config = self._config.model_copy(update={"here": here})
             self._supervisor.register_external("nats-server", server.pid)
             self._display.note(f"nats-server is ready at {server.url}")
@@ -145,11 +163,33 @@ class LocalCluster:
             if server is not None:
                 await asyncio.to_thread(server.stop)
 
+    @asynccontextmanager
+    async def _gateway(self) -> AsyncIterator[None]:
+        """With --listen, serve invited machines, from before the opening until all has ended."""
+        listen = self._listen
+        if listen is None:
+            yield
+            return
+        inside = (
+            "" if listen.bind_port == listen.port else f", forwarded to {listen.bind_port} here"
+        )
+        self._display.note(f"listening at {listen}: open TCP port {listen.port}{inside}; no other")
+        self._display.note(f"add a machine with: decodiloco invite NAME {self._folder}")
+        spec = gateway_process(str(self._folder), listen)
+        async with asyncio.TaskGroup() as group:
+            group.create_task(self._supervisor.keep_running(spec))
+            try:
+                yield
+            finally:
+                await asyncio.shield(self._supervisor.stop([spec.name]))
+
     async def _run_processes(self, kills: Sequence[Kill]) -> RunProgress:
         folder = str(self._folder)
         backends = await open_backends(self._config, "demo")
         try:
             progress = self.progress = await self._open(backends)
+            if self._listen is not None:
+                await provision_guests(self._config, self._access)
             await self._catch_up(backends, progress)
             if not progress.is_finished():
                 if self._page is not None:
@@ -208,6 +248,7 @@ class LocalCluster:
             *(() if is_closed else self._mergers),
             *(each for each in self._learners if not progress.has_finished(each.id)),
             evaluator_process(folder),  # started late, it would miss a short run's last merge
+            *([tokenizer_process(folder)] if self._listen and not is_closed else ()),
             recorder_process(folder),
             archive_process(folder),
         ]
@@ -322,9 +363,14 @@ class LocalCluster:
         while not progress.is_finished():
             self._display.tick(progress)
             is_closed = progress.state.closed is not None
-            limit_seconds = LEARNERS_LEAVE_SECONDS_MAX if is_closed else TAPE_IDLE_SECONDS_MAX
+            limit_seconds: float = (
+                LEARNERS_LEAVE_SECONDS_MAX if is_closed else TAPE_IDLE_SECONDS_MAX
+            )
             if self._config.run.model.source or self._config.run.training.compile:
                 limit_seconds = SLOW_TAPE_IDLE_SECONDS_MAX
+            if self._listen is not None:  # it may wait for machines that are not invited yet
+                seconds_max = self._config.run.times.orphan_seconds_max
+                limit_seconds = max(limit_seconds, seconds_max) if is_closed else math.inf
             if loop.time() - self._last_event_seconds > limit_seconds:
                 waiting = progress.waiting_text(loop.time())
                 raise Trouble(
@@ -348,7 +394,7 @@ class LocalCluster:
             await self._supervisor.wait_ended(learners, LEARNER_EXIT_SECONDS_MAX)
         elif state and state.closing:
             await self._supervisor.stop(syncers)
-        await self._supervisor.stop([*learners, "evaluator", "open"])
+        await self._supervisor.stop([*learners, "evaluator", "open", "tokenize"])
         await self._supervisor.stop(syncers)
         await self._supervisor.stop([process.name for process in self._mergers])
         await self._supervisor.stop(["recorder", "archive"])
@@ -356,7 +402,7 @@ class LocalCluster:
 
 async def _start_server(folder: Path, port: int | None) -> NatsServer:
     """Start an embedded server. If cancelled while it starts, stop it again."""
-    starting = asyncio.ensure_future(asyncio.to_thread(NatsServer.start, folder, port))
+    starting = asyncio.ensure_future(asyncio.to_thread(start_server, folder, port))
     try:
         return await asyncio.shield(starting)
     except asyncio.CancelledError:

@@ -21,6 +21,7 @@ from decodiloco.config.recipe import expected_versions, is_long, with_recipe
 from decodiloco.config.resolving import continued_config, flatten, resolve_config
 from decodiloco.connect.backends import check_backends
 from decodiloco.errors import Disagreement
+from decodiloco.gateway.access import AccessFolder
 from decodiloco.health.merged_share import SHARE_KEYS, share_lines
 from decodiloco.local import settings
 from decodiloco.local.cluster import ClusterSize, LocalCluster
@@ -34,6 +35,7 @@ from decodiloco.local.earlier_run import (
 from decodiloco.local.local_config import (
     EMBEDDED_NATS_URL,
     folder_store,
+    hosted_config,
     local_config,
     with_learners,
 )
@@ -113,8 +115,11 @@ def up(
 ) -> int:
     """Run a cluster for a user's config to its end. Returns an exit code."""
     config, folder = local_config(read_tables(config_path), str(config_path), overrides, folder)
+    if size.listen or AccessFolder(folder).exists():
+        config = hosted_config(config, folder)
     check_backends(config)
-    learner_ids(size.learners + (size.spot.learners_max if size.spot else 0))
+    if size.learners or not size.listen:
+        learner_ids(size.learners + (size.spot.learners_max if size.spot else 0))
     syncer_ids(size.syncers)
     merger_ids(size.mergers)
     check_ranks(size.ranks)
@@ -164,7 +169,7 @@ def run_cluster(
     display = Display(sys.stderr if as_json else sys.stdout, time.monotonic)
     config = prepare_folder(folder, config, size.ranks, display.note)
     if existing_config(folder) is None:
-        config = with_learners(config, size.learners)
+        config = with_learners(config, max(1, size.learners))
         is_short = expected_versions(config.run) is not None and not is_long(config.run)
         if is_short and "momentum" not in with_recipe(config.run).outer.model_fields_set:
             display.note('the default run.outer.momentum, 0.9, suits a large H; consider "auto"')

@@ -6,10 +6,13 @@ from collections.abc import Sequence
 from copy import deepcopy
 from pathlib import Path
 from typing import Any
+from urllib.parse import urlsplit
 
 from decodiloco.config import Config, parse_config
 from decodiloco.config.overrides import apply_override
 from decodiloco.config.recipe import with_recipe
+from decodiloco.local.run_folder import LOOPBACK_HOSTS
+from streams.errors import AskedWrongly
 
 EMBEDDED_NATS_URL = "nats://127.0.0.1:0"  # port 0: the embedded server chooses one
 
@@ -34,6 +37,20 @@ def local_config(
     if is_local:
         here["store"] = folder_store(folder)
     return parse_config(tables, origin), folder
+
+
+def hosted_config(config: Config, folder: Path) -> Config:
+    """For a run that takes other machines: its server and keys are always the folder's own."""
+    here = config.here
+    nats = here.nats if "nats" in here.model_fields_set else EMBEDDED_NATS_URL
+    is_own_key = here.nats_key is None or Path(here.nats_key).name == "operator.nk"
+    if urlsplit(nats).hostname not in LOOPBACK_HOSTS or here.nats_ca or not is_own_key:
+        raise AskedWrongly(
+            f"--listen runs a secured NATS server of its own in {folder}; leave out here.nats, "
+            "here.nats_key and here.nats_ca, or give keys to your server with `decodiloco keys`"
+        )
+    here = here.model_copy(update={"nats": nats, "nats_key": None})
+    return config.model_copy(update={"here": here})
 
 
 def folder_store(folder: Path) -> str:

@@ -8,6 +8,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from decodiloco.errors import ConfigInvalid
+from decodiloco.gateway.address import ListenAddress
 from streams.events import HardshipInjected
 
 LEARNERS_MAX = 200
@@ -131,7 +132,8 @@ def check_ranks(count: int) -> None:
 
 
 def learner_processes(folder: str, count: int, ranks: int = 1) -> tuple[ProcessSpec, ...]:
-    return tuple(_learner_process(folder, id_, ranks) for id_ in learner_ids(count))
+    ids = learner_ids(count) if count else ()
+    return tuple(_learner_process(folder, id_, ranks) for id_ in ids)
 
 
 def spot_processes(folder: str, count: int, ranks: int = 1) -> tuple[ProcessSpec, ...]:
@@ -163,6 +165,16 @@ def page_process(folder: str, port: int | None) -> ProcessSpec:
     """`replay watch`: serve the page on this port, or on one that it chooses."""
     arguments = ("watch", folder, "--json", *(() if port is None else ("--port", str(port))))
     return ProcessSpec("page", "page", "replay.cli", arguments, is_background=True)
+
+
+def gateway_process(folder: str, address: ListenAddress) -> ProcessSpec:
+    bind = f"{address.bind_host}:{address.bind_port}".removeprefix(":")
+    return ProcessSpec("gateway", "gateway", "decodiloco.gateway", (folder, str(address), bind))
+
+
+def tokenizer_process(folder: str) -> ProcessSpec:
+    """`decodiloco tokenize`: put the text into the store, for machines that lack it."""
+    return ProcessSpec("tokenize", "tokenize", "decodiloco.cli", ("tokenize", folder))
 
 
 def opener_process(folder: str) -> ProcessSpec:

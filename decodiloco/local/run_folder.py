@@ -17,10 +17,13 @@ from decodiloco.config.recipe import with_recipe
 from decodiloco.config.resolving import folder_differences
 from decodiloco.config.times import PORT_CHECK_SECONDS
 from decodiloco.errors import ConfigDiffers
+from decodiloco.gateway.access import AccessFolder
 from decodiloco.local.settings import to_toml
+from streams.access.key_file import read_key
 from streams.address import redacted_address
 from streams.errors import AskedWrongly, Trouble
 from streams.json_text import to_json
+from streams.nats.server import NatsServer, stop_orphan
 
 LOOPBACK_HOSTS = ("127.0.0.1", "localhost", "::1")
 
@@ -60,14 +63,23 @@ def embedded_server(folder: Path, nats_url: str, wanted: bool) -> Iterator[None]
         return
     if not needs_embedded_server(nats_url):
         raise AskedWrongly(f"{nats_url} is in use or is not a local address: omit --local")
-    from streams.nats.server import NatsServer
-
     with lock_folder(folder):
-        server = NatsServer.start(folder / "nats", urlsplit(nats_url).port)
+        server = start_server(folder, urlsplit(nats_url).port)
         try:
             yield
         finally:
             server.stop()
+
+
+def start_server(folder: Path, port: int | None) -> NatsServer:
+    """Start the folder's server; with accounts, once the run has taken other machines."""
+    access, streams = AccessFolder(folder), folder / "nats/store/jetstream"
+    if access.exists() and (streams / "$G").is_dir():  # the account of a server without any
+        stop_orphan(folder.resolve() / "nats")
+        own = streams / read_key(str(access.operator_key)).identity.run
+        if not own.exists():
+            (streams / "$G").rename(own)
+    return NatsServer.start(folder / "nats", port, access.nats_config())
 
 
 def existing_config(folder: Path) -> Config | None:

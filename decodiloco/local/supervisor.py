@@ -196,7 +196,7 @@ def stop_leftover_processes(folder: Path) -> list[str]:
                 left[name] = process
         except psutil.NoSuchProcess:
             continue
-    receivers = ("syncer", "merger", "recorder", "archive", "nats-server")
+    receivers = ("syncer", "merger", "recorder", "archive", "gateway", "nats-server")
     senders = [left[name] for name in left if not name.startswith(receivers)]
     _stop_processes(senders)
     for receiver in receivers:

@@ -27,7 +27,7 @@ async def opened_config(config: Config, role: str, wait_seconds: float) -> Confi
         raise AskedWrongly("--wait-for-open must be a number of seconds, got nan")
     if config.run.model.source:  # cached tokens may make the text unnecessary
         check_installed()
-    else:
+    elif config.here.text == "files":
         await asyncio.to_thread(check_data_exists, config.run.training.data)
     here = config.here
     address = RunAddress(here.nats_endpoint, config.run.name, here.store, here.store_endpoint)

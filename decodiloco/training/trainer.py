@@ -54,6 +54,7 @@ from decodiloco.training.text.shards import (
     first_window,
     shard_windows,
 )
+from decodiloco.training.text.stored import load_corpus
 
 LOG_LINES_FOR_RATE = 20
 
@@ -147,7 +148,8 @@ def _open_text(
     """Checks the text before the learner joins. The result continues at a session's cursor."""
     run = config.run
     if not run.model.source:
-        corpus = read_corpus(run.training, run.model.context)
+        is_local = config.here.text == "files"
+        corpus = read_corpus(run.training, run.model.context) if is_local else load_corpus(config)
         ranks.check_same("the digest of the training text", corpus.text_id())
         return partial(_resume_batches, config, corpus)
     blocks = None

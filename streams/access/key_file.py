@@ -1,7 +1,7 @@
 """Reads and writes key files: an NKey seed, and comments that name its owner.
 
-NATS' own tools can read them, too. Seeds are never printed or logged, and only this module handles
-them.
+NATS' own tools can read them, too. An invitation serves as a key file. Seeds are never printed or
+logged.
 """
 
 from __future__ import annotations
@@ -14,7 +14,9 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 import nkeys
+from blake3 import blake3
 
+from streams.access.invitation import Invitation, read_invitation
 from streams.access.permissions import Identity, Role
 from streams.errors import AskedWrongly
 
@@ -34,9 +36,15 @@ class Key:
     path: str
     public: str
     seed: str = field(repr=False)
+    invitation: Invitation | None = None
 
     def __str__(self) -> str:
         return f"{self.path} ({self.identity})"
+
+
+def gateway_secret(key: Key) -> str:
+    """The secret with which the key's owner passes a run's gateway. It does not reveal the seed."""
+    return blake3(key.seed.encode(), derive_key_context="decodiloco gateway 1").hexdigest(20)
 
 
 def key_path(folder: Path, identity: Identity) -> Path:
@@ -70,6 +78,8 @@ def make_key(folder: Path, identity: Identity) -> Key:
 
 def read_key(path: str) -> Key:
     """Reads a key file. Raises AskedWrongly if it is invalid or readable by other users."""
+    if invitation := read_invitation(path):  # `join` warns of its mode, which a download sets
+        return _key(invitation.identity, path, invitation.seed, invitation)
     try:
         if Path(path).stat().st_mode & OTHER_USERS_MODE:
             raise AskedWrongly(f"key {path} is readable by other users: chmod 600 {path}")
@@ -91,8 +101,12 @@ def read_key(path: str) -> Key:
         raise AskedWrongly(
             f"{path} is no key file: its run, role, id or regions are invalid"
         ) from None
+    return _key(identity, path, seed[1])
+
+
+def _key(identity: Identity, path: str, seed: str, invitation: Invitation | None = None) -> Key:
     try:
-        return Key(identity, path, _public(seed[1]), seed[1])
+        return Key(identity, path, _public(seed), seed, invitation)
     except nkeys.NkeysError:
         raise AskedWrongly(f"{path} holds a broken key: create a new one") from None
 

@@ -35,6 +35,8 @@ class Endpoint:
             raise AskedWrongly(
                 f"CA file {address.ca}: {describe_error(error)}; check here.nats_ca"
             ) from None
+        if key is not None and key.invitation is not None:
+            tls = key.invitation.tls_context()
         return cls(address, key, tls)
 
     @property
@@ -56,6 +58,8 @@ class Endpoint:
         """Error message for a server that does not accept our credentials."""
         if self.key is None:
             reason = "set here.nats_key to the file of a key that it knows"
+        elif self.key.invitation is not None:
+            reason = f"it does not know invitation {self.key}; restart the run's `decodiloco up`"
         else:
             reason = (
                 f"it does not know the key {self.key}; give it the accounts file that "

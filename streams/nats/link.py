@@ -15,7 +15,7 @@ from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import Any, cast
+from typing import TYPE_CHECKING, Any, cast
 
 import nats.errors
 from nats.aio.msg import Msg
@@ -26,10 +26,17 @@ from streams.errors import PermissionDenied, ServerUnreachable, Trouble
 from streams.full_disk import INSUFFICIENT_RESOURCES, explain_full
 from streams.nats.client import TolerantClient
 from streams.nats.endpoint import Endpoint, describe_error
-from streams.times import API_RETRY_SECONDS, API_SECONDS, CLOSE_SECONDS, CONNECT_SECONDS
+from streams.nats.server import VERSION_NEEDED as VERSION_NEEDED
+from streams.times import (
+    API_RETRY_SECONDS,
+    API_SECONDS,
+    CLOSE_SECONDS,
+    CONNECT_SECONDS,
+    WEBSOCKET_CONNECT_SECONDS,
+)
 
-VERSION_NEEDED = (2, 14)
-"""Keys need consumer reset, regions a mirror's durable consumer, our configs `feature_flags`."""
+if TYPE_CHECKING:
+    from streams.nats.websocket import WebSocket
 
 VERSION_MIN = (2, 12)
 """Every tape needs atomic batches. A run without keys and regions needs nothing newer."""
@@ -148,6 +155,7 @@ class Link:
         self._pending_requests: dict[str, tuple[frozenset[str], asyncio.Future[Msg]]] = {}
         self._queues: list[SubscriptionQueue] = []
         self._denied_messages: dict[str, str] = {}
+        self._websocket: WebSocket | None = None
 
     async def open(self, servers: Sequence[str]) -> None:
         """Connects to the first server that accepts a link, in one attempt.
@@ -155,13 +163,18 @@ class Link:
         A server that accepts the link and then hangs uses up the whole time, so let another be the
         first next time. Raises ServerUnreachable, PermissionDenied, or Trouble if it is too old.
         """
-        shown = self.endpoint.address.redacted
+        shown, seconds = self.endpoint.address.redacted, CONNECT_SECONDS
+        if shown.startswith("ws"):
+            from streams.nats.websocket import WebSocket
+
+            self._websocket = WebSocket(self.client, self.endpoint)
+            seconds = WEBSOCKET_CONNECT_SECONDS
         options: dict[str, Any] = {
             "allow_reconnect": False,
             "max_reconnect_attempts": 1,
             "reconnect_time_wait": 0.05,
             "dont_randomize": True,  # the caller sets the order
-            "connect_timeout": CONNECT_SECONDS,
+            "connect_timeout": seconds,
             "ping_interval": 3600,  # ReconnectingLink pings
             "pending_size": PENDING_BYTES_MAX,
             "error_cb": self._on_error,
@@ -171,20 +184,24 @@ class Link:
         task = asyncio.current_task()
         cancels = task.cancelling() if task else 0
         try:
-            async with asyncio.timeout(CONNECT_SECONDS):
+            async with asyncio.timeout(seconds):
                 await self.client.connect(servers=list(servers), name=self._name, **options)
                 self._inbox = self.client.new_inbox()
                 await self.client.subscribe(f"{self._inbox}.*", cb=self._on_reply)
         except (OSError, nats.errors.Error, TimeoutError) as error:
-            reason = self.reason or _describe_connect_error(error)
+            reason = self.reason or _describe_connect_error(error, seconds)
             await self.close()
             if task and task.cancelling() > cancels:  # the client swallows it while connecting
                 raise asyncio.CancelledError from None
+            if self._websocket is not None and (refusal := self._websocket.refusal()):
+                raise refusal from None
             if _AUTH_ERROR.search(f"{reason} {error}".lower()):
                 raise PermissionDenied(self.endpoint.unknown_key_message()) from None
+            advice = f"start one there, or correct the address{_tls_hint(error, reason)}"
+            if self.endpoint.key is not None and self.endpoint.key.invitation is not None:
+                advice = "check that `decodiloco up --listen` runs there, and that its port is open"
             raise ServerUnreachable(
-                f"no NATS server answers at {shown} ({reason}): start one there, or correct the "
-                f"address{_tls_hint(error, reason)}"
+                f"no NATS server answers at {shown} ({reason}): {advice}"
             ) from None
         try:
             self.require_version("a tape", VERSION_MIN)
@@ -340,6 +357,8 @@ class Link:
         with suppress(Exception):
             async with asyncio.timeout(CLOSE_SECONDS):
                 await self.client.close()
+        if self._websocket is not None:
+            await self._websocket.release()
 
     async def _on_reply(self, message: Msg) -> None:
         asked = self._pending_requests.get(message.subject.rpartition(".")[2])
@@ -387,9 +406,9 @@ def parse_api_reply(subject: str, reply: Msg) -> dict[str, Any]:
     return cast(dict[str, Any], answer)
 
 
-def _describe_connect_error(error: Exception) -> str:
+def _describe_connect_error(error: Exception, seconds: float) -> str:
     if isinstance(error, TimeoutError):
-        return f"no answer within {CONNECT_SECONDS:.0f} s"
+        return f"no answer within {seconds:.0f} s"
     return describe_error(error)
 
 

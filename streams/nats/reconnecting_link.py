@@ -9,7 +9,7 @@ from collections.abc import Mapping
 from random import SystemRandom  # the global generator is the trainer's, and in checkpoints
 from typing import Any
 
-from streams.errors import ServerUnreachable, Trouble
+from streams.errors import InvitationRevoked, ServerUnreachable, Trouble
 from streams.nats.endpoint import Endpoint
 from streams.nats.link import Link
 from streams.times import (
@@ -63,7 +63,7 @@ class ReconnectingLink:
         self._closed = True
         if self._reconnect_task is not None:
             self._reconnect_task.cancel()
-            await asyncio.wait({self._reconnect_task})
+            await asyncio.gather(self._reconnect_task, return_exceptions=True)
         if self._link is not None:
             await self._link.close()
         self._ready.set()
@@ -99,7 +99,7 @@ class ReconnectingLink:
 
     def _check_open(self) -> None:
         if not self._closed and self._reconnect_task is not None and self._reconnect_task.done():
-            self._reconnect_task.result()  # raises the bug that ended it
+            self._reconnect_task.result()  # raises InvitationRevoked, or a bug
         if self._closed:
             raise Trouble(f"the connection to {self.address} was closed")
 
@@ -144,6 +144,8 @@ class ReconnectingLink:
                 try:
                     self._use_link(await self._open_link())
                     break
+                except InvitationRevoked:
+                    raise
                 except Trouble as error:
                     if not isinstance(error, ServerUnreachable):
                         self._last_error = str(error)

@@ -13,7 +13,7 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from random import SystemRandom  # the global generator is the trainer's, and in checkpoints
 from typing import Any, NamedTuple, TypeVar
-from urllib.parse import urlsplit
+from urllib.parse import unquote, urlsplit
 
 from aiobotocore.session import AioSession
 from botocore.exceptions import BotoCoreError, ClientError
@@ -31,6 +31,7 @@ from decodiloco.errors import ConfigInvalid
 from decodiloco.store.backends.s3_errors import ErrorKind, classify_error, is_answer, to_store_error
 from decodiloco.store.backends.s3_progress import WatchedAttempt, WatchedSession
 from decodiloco.store.blobs import CallProgress, hide_credentials
+from streams.access.invitation import read_invitation
 
 T = TypeVar("T")
 
@@ -62,6 +63,9 @@ class S3Client:
         limit_seconds: float,
     ) -> None:
         self._bucket = bucket
+        self._session_class = WatchedSession
+        if endpoint is not None and "?key=" in endpoint:
+            endpoint, credentials, self._session_class = _invited_access(endpoint)
         self._endpoint, self._addressing = parse_endpoint(endpoint, bucket)
         self._credentials = credentials
         self._limit_seconds = limit_seconds
@@ -105,7 +109,7 @@ class S3Client:
             config_kwargs={
                 "connect_timeout": S3_CONNECT_SECONDS_MAX,
                 "read_timeout": None,  # it would begin when a socket buffer has the last byte
-                "http_session_cls": WatchedSession,
+                "http_session_cls": self._session_class,
                 "max_pool_connections": 32,
                 "tcp_keepalive": True,
                 "user_agent": "decodiloco",  # botocore's own adds 170 bytes to each request
@@ -182,6 +186,22 @@ class S3Client:
         except (BotoCoreError, ClientError, OSError, RuntimeError, ValueError):
             return None
         return key
+
+
+def _invited_access(endpoint: str) -> tuple[str | None, Credentials, type[WatchedSession]]:
+    """Endpoint, keys and trust for `ENDPOINT?key=INVITATION`. An empty ENDPOINT is AWS."""
+    server, _, path = endpoint.partition("?key=")
+    invitation = read_invitation(unquote(path))
+    if invitation is None:
+        raise ConfigInvalid(f"store endpoint: there is no invitation at {unquote(path)}")
+    is_gateway = invitation.store_endpoint == f"https://{invitation.address}"
+    context = invitation.tls_context() if is_gateway else None
+
+    class InvitedSession(WatchedSession):
+        trusted = context
+
+    credentials = Credentials(invitation.store_key, invitation.store_secret)
+    return server or None, credentials, InvitedSession
 
 
 async def _answers(files: S3FileSystem, bucket: str, path: str) -> bool:

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import socket
+import ssl
 import struct
 import sys
 from collections.abc import Awaitable, Callable
@@ -90,10 +91,14 @@ class WatchedAttempt:
 class WatchedSession(AIOHTTPSession):  # type: ignore[misc]  # aiobotocore has no types
     """Shows each attempt its connection. Neither aiobotocore nor aiohttp has a hook for that."""
 
+    trusted: ssl.SSLContext | None = None  # replaces botocore's, which needs a file and a host name
+
     async def _get_session(self, *args: Any, **kwargs: Any) -> Any:
         session = await super()._get_session(*args, **kwargs)
         if "connect" not in vars(session.connector):
             connect = session.connector.connect
+            if self.trusted is not None:
+                session.connector._ssl = self.trusted
 
             async def connect_and_watch(*args: Any, **kwargs: Any) -> Any:
                 connection = await connect(*args, **kwargs)

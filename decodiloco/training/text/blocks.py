@@ -12,7 +12,6 @@ from contextlib import closing
 from itertools import islice
 
 import numpy as np
-from blake3 import blake3
 from pydantic import TypeAdapter
 from rich.console import Console
 from rich.progress import track
@@ -35,9 +34,12 @@ from decodiloco.training.text.encoding import (
 )
 from decodiloco.training.text.files import TextFile
 from decodiloco.training.text.plan import PLAN_FILE, PlannedFile, TextPlan, find_text
+from decodiloco.training.text.shards import first_window, window_order
+from decodiloco.training.text.stored import await_block, put_block, read_block, store_corpus
 from streams.errors import AskedWrongly, Failure
 from streams.sanitize import sanitize
 
+SLOTS_AHEAD = 8  # learners whose first shards `fill_cache` tokenizes first
 _STORE_ERRORS = (BlobCorrupt, BlobMissing, StoreDenied, StoreUnreachable)
 
 
@@ -62,7 +64,7 @@ class TokenBlocks:
         self.shards = self._plan.shards
         self.tokenized = 0
         try:
-            self._found = self._find_text()
+            self._found = self._find_text() if config.here.text == "files" else {}
         except Failure as error:
             self._log.warning("only cached tokens can be read", reason=str(error))
 
@@ -70,28 +72,20 @@ class TokenBlocks:
         """The tokens of a block, or None after the shard's last one."""
         prefix = f"{self._prefix}{shard}-{block}/"
         payload = None
+        if self._config.here.text == "run":
+            payload = await_block(self._store, prefix, self._config)
+            return np.frombuffer(payload, self._encoder.dtype) if payload else None
         try:
-            payload = self._cached(prefix)
+            payload = read_block(self._store, prefix)
         except _STORE_ERRORS as error:
             self._tolerate(error)
         if payload is None:
             payload = self._tokenize(shard, block)
             try:
-                self._store.put(prefix + blake3(payload).hexdigest(8), [payload])
+                put_block(self._store, prefix, payload)
             except _STORE_ERRORS as error:
                 self._tolerate(error)
         return np.frombuffer(payload, self._encoder.dtype) if payload else None
-
-    def _cached(self, prefix: str) -> bytes | None:
-        for key in self._store.keys_after(prefix, "", 1):
-            size = self._store.size(key)
-            payload = bytes(self._store.read(key, 0, size)) if size else b""
-            if key != prefix + blake3(payload).hexdigest(8):
-                raise BlobCorrupt(
-                    f"blob {key} in {self._store.url} does not match its digest; delete it"
-                )
-            return payload
-        return None
 
     def _tokenize(self, shard: int, block: int) -> bytes:
         """Keeps the shard's reader, since a compressed file would have to be read again."""
@@ -145,12 +139,12 @@ class TokenBlocks:
 def fill_cache(config: Config) -> dict[str, int]:
     """Tokenizes the missing blocks of an open run, checks the others, and counts them."""
     if not config.run.model.source:
-        raise AskedWrongly(f"run {config.run.name} has no model.from, and so no tokenizer")
+        return store_corpus(config)
     console, tokens, count = Console(stderr=True), 0, 0
     log_at_seconds = time.monotonic() + TRAINER_LOG_SECONDS
     with closing(open_store(config.here.store, config.here.store_endpoint)) as store:
         blocks = TokenBlocks(config, store, must_store=True)
-        shards, is_piped = range(blocks.shards), not console.is_terminal
+        shards, is_piped = _by_need(blocks.shards, config.run.learners_min), not console.is_terminal
         for shard in track(shards, "tokenizing", console=console, disable=is_piped):
             number = 0
             while (block := blocks.read(shard, number)) is not None:
@@ -159,3 +153,12 @@ def fill_cache(config: Config) -> dict[str, int]:
                     get_logger("trainer").info("tokenizing", shard=shard, shards=len(shards))
                     log_at_seconds = time.monotonic() + TRAINER_LOG_SECONDS
     return {"tokens": tokens, "blocks": count, "new_blocks": blocks.tokenized}
+
+
+def _by_need(shards: int, learners_min: int) -> list[int]:
+    """All shards, in the order in which learners that wait for them reach them."""
+    slots = range(max(SLOTS_AHEAD, learners_min))
+    starts = [first_window(slot, learners_min, shards) for slot in slots]
+    order = window_order(0, 0, shards).tolist()
+    needed = (order[(start + read) % shards] for read in range(shards) for start in starts)
+    return list(dict.fromkeys(needed))

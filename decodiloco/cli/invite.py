@@ -1,0 +1,95 @@
+"""The commands that bring another machine into a run. Imports are deferred to keep --help fast."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from decodiloco.cli import roles
+from decodiloco.cli.options import (
+    ConfigArgument,
+    RunFolder,
+    Settings,
+    WaitForOpen,
+    find_config,
+    find_folder,
+)
+from decodiloco.config.times import OPEN_WAIT_SECONDS
+from streams.errors import AskedWrongly
+from streams.sanitize import sanitize_lines
+
+GuestName = Annotated[
+    str, typer.Argument(metavar="NAME", help="The other machine's id in the run.")
+]
+
+
+def invite(
+    name: GuestName,
+    run: ConfigArgument = None,
+    folder: RunFolder = None,
+    viewer: Annotated[
+        bool, typer.Option("--viewer", help="It may read and verify the run, but not train.")
+    ] = False,
+    output: Annotated[
+        Path | None, typer.Option("-o", "--output", help="Default: NAME.invite.")
+    ] = None,
+    store_profile: Annotated[
+        str | None,
+        typer.Option(help="With your own bucket: the AWS profile whose keys it shall have."),
+    ] = None,
+) -> None:
+    """Write an invitation to a run of `up --listen`: one secret file, valid at once.
+
+    For a name that is invited already, it has the same keys and the run's current address.
+    """
+    from decodiloco.local import invitations
+
+    path = output or Path(f"{name}.invite")
+    for line in invitations.invite(_run_folder(run, folder), name, viewer, path, store_profile):
+        typer.echo(sanitize_lines(line))
+
+
+def revoke(name: GuestName, run: ConfigArgument = None, folder: RunFolder = None) -> None:
+    """Withdraw an invitation. Its machine is disconnected at once, and cannot come back."""
+    from decodiloco.local import invitations
+
+    for line in invitations.revoke(_run_folder(run, folder), name):
+        typer.echo(sanitize_lines(line))
+
+
+def join(
+    path: Annotated[Path, typer.Argument(metavar="INVITATION", help="Written by `invite`.")],
+    settings: Settings = None,
+    wait_seconds: WaitForOpen = OPEN_WAIT_SECONDS,
+) -> None:
+    """Train in another machine's run. Config, model and text come from the run.
+
+    It opens no port, and obeys HTTPS_PROXY. Run it again to continue after a stop. Under
+    `torchrun -m decodiloco join`, all ranks together are one learner.
+    """
+    from streams.access.invitation import MARK, read_invitation
+    from streams.access.key_file import OTHER_USERS_MODE
+
+    if MARK.decode() in str(path):
+        raise AskedWrongly("save the invitation in a file and name that; others can see arguments")
+    invitation = read_invitation(path)
+    if invitation is None:
+        raise AskedWrongly(f"{path} is no readable invitation; `decodiloco invite` writes one")
+    if invitation.role != "learner":
+        raise AskedWrongly(f"{path} invites a viewer, who cannot train: `decodiloco watch {path}`")
+    if path.stat().st_mode & OTHER_USERS_MODE:
+        typer.echo(sanitize_lines(f"other users can read {path}: chmod 600 {path}"), err=True)
+    roles.learner(path, settings=settings, wait_seconds=wait_seconds)
+
+
+def _run_folder(run: Path | None, given: Path | None) -> Path:
+    """The folder that `up` uses for the same arguments."""
+    from decodiloco.config.loading import read_tables
+    from decodiloco.local.local_config import local_config
+
+    if folder := find_folder(run, given):
+        return folder
+    path = find_config(run)
+    return find_folder(path.parent, None) or local_config(read_tables(path), str(path), (), None)[1]

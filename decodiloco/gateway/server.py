@@ -1,0 +1,169 @@
+"""Serves invited machines over TLS: NATS as a WebSocket, and the run's folder store as S3.
+
+A request without an invitation's secret gets an empty 401 and reaches neither.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import hmac
+import logging
+import re
+import socket
+import ssl
+from contextlib import suppress
+from urllib.parse import urlsplit
+
+from aiohttp import WSMsgType, web
+
+from decodiloco.config.times import GATEWAY_IDLE_SECONDS, GATEWAY_STOP_SECONDS
+from decodiloco.gateway.access import AccessFolder
+from decodiloco.gateway.s3 import BODY_BYTES_MAX, S3Service, s3_error
+from decodiloco.process.logs import get_logger
+from streams.access.key_file import Key, gateway_secret
+from streams.errors import Failure
+
+CHUNK_BYTES = 256 * 1024
+
+_BEARER = re.compile(r"Bearer (?P<key>\w+):(?P<proof>\w+)", re.ASCII)
+_SIGNED = re.compile(
+    r"AWS4-HMAC-SHA256 Credential=(?P<key>\w+)/(?P<scope>[\w/-]+), ?"
+    r"SignedHeaders=(?P<headers>[\w;-]+), ?Signature=(?P<proof>\w+)",
+    re.ASCII,
+)
+
+
+class Gateway:
+    """`store` is None if the run's store is a bucket, which guests reach directly."""
+
+    def __init__(self, access: AccessFolder, nats_url: str, store: S3Service | None) -> None:
+        self._access = access
+        self._nats = urlsplit(nats_url)
+        self._store = store
+        self._log = get_logger("gateway")
+        self._state: object = None
+        self._keys: dict[str, tuple[Key, bool]] = {}  # by public key, with whether it is valid
+
+    async def serve(self, listening: socket.socket) -> None:
+        """Serves until it is cancelled."""
+        tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+        tls.load_cert_chain(self._access.tls_file)
+        app = web.Application(client_max_size=BODY_BYTES_MAX)
+        app.router.add_route("*", "/{path:.*}", self._handle)
+        # aiohttp logs each malformed request with its bytes; an open port gets many.
+        quiet = logging.Logger("gateway", logging.CRITICAL)
+        runner = web.AppRunner(
+            app,
+            access_log=None,
+            logger=quiet,
+            auto_decompress=False,
+            keepalive_timeout=GATEWAY_IDLE_SECONDS,
+            shutdown_timeout=GATEWAY_STOP_SECONDS,
+        )
+        await runner.setup()
+        try:
+            await web.SockSite(runner, listening, ssl_context=tls).start()
+            self._log.info("listening", port=listening.getsockname()[1])
+            await asyncio.Event().wait()
+        finally:
+            await runner.cleanup()
+
+    async def _handle(self, request: web.Request) -> web.StreamResponse:
+        key, is_valid = self._authenticate(request)
+        if key is None:
+            refusal = web.Response(status=401)
+            refusal.force_close()
+            return refusal
+        if not is_valid:
+            return s3_error(403, "InvitationRevoked", "the invitation was revoked")
+        try:
+            if request.headers.get("Upgrade", "").lower() == "websocket":
+                return await self._relay_nats(request, key)
+            if self._store is None:
+                return s3_error(404, "NoSuchBucket", "the run's store is not on this machine")
+            return await self._store.handle(request, key.identity)
+        except (web.HTTPException, ConnectionError):
+            raise
+        except Exception:
+            self._log.exception("a request failed", guest=key.identity.id)
+            raise
+
+    def _authenticate(self, request: web.Request) -> tuple[Key | None, bool]:
+        """The key whose secret the request proves, and whether it is still valid."""
+        text = request.headers.get("Authorization", "")
+        found = _BEARER.fullmatch(text) or _SIGNED.fullmatch(text)
+        if found is None:
+            return None, False
+        self._read_keys()
+        key, is_valid = self._keys.get(found["key"], (None, False))
+        if key is None:
+            return None, False
+        expected = gateway_secret(key)
+        if found.re is _SIGNED:
+            expected = _signature(request, expected, found["scope"], found["headers"])
+        return key if hmac.compare_digest(expected, found["proof"]) else None, is_valid
+
+    def _read_keys(self) -> None:
+        state = self._access.state()
+        if state != self._state:
+            try:
+                valid = {key.public: (key, True) for key in self._access.guests()}
+                revoked = {key.public: (key, False) for key in self._access.revoked()}
+            except Failure as error:  # `invite` or `revoke` is at work; the next request retries
+                self._log.warning("cannot read the keys", reason=str(error))
+            else:
+                self._keys, self._state = valid | revoked, state
+
+    async def _relay_nats(self, request: web.Request, key: Key) -> web.StreamResponse:
+        """NATS checks the guest's key itself, and disconnects it when it is revoked."""
+        try:
+            reader, writer = await asyncio.open_connection(self._nats.hostname, self._nats.port)
+        except OSError:
+            return web.Response(status=502)
+        guest = web.WebSocketResponse(compress=False)
+
+        async def send_to_guest() -> None:
+            with suppress(OSError):
+                while chunk := await reader.read(CHUNK_BYTES):
+                    await guest.send_bytes(chunk)
+            await guest.close()
+
+        try:
+            await guest.prepare(request)
+            self._log.info("connected", guest=key.identity.id, address=request.remote)
+            async with asyncio.TaskGroup() as group:
+                sending = group.create_task(send_to_guest())
+                with suppress(OSError):
+                    async for message in guest:
+                        if message.type is WSMsgType.BINARY:
+                            writer.write(message.data)
+                            await writer.drain()
+                sending.cancel()
+        finally:
+            writer.close()
+        return guest
+
+
+def _signature(request: web.Request, secret: str, scope: str, headers: str) -> str:
+    """AWS Signature Version 4. TLS protects the body and prevents replays, so no clock is read."""
+    path, _, query = request.raw_path.partition("?")
+    pairs = sorted(pair.partition("=")[::2] for pair in query.split("&") if pair)
+    values = {name: " ".join(request.headers.get(name, "").split()) for name in headers.split(";")}
+    canonical = "\n".join(
+        (
+            request.method,
+            path,
+            "&".join(map("=".join, pairs)),
+            *(f"{name}:{value}" for name, value in values.items()),
+            "",
+            headers,
+            request.headers.get("x-amz-content-sha256", ""),
+        )
+    )
+    digest = hashlib.sha256(canonical.encode(errors="replace")).hexdigest()
+    signed = "\n".join(("AWS4-HMAC-SHA256", request.headers.get("x-amz-date", ""), scope, digest))
+    signature = f"AWS4{secret}".encode()
+    for part in (*scope.split("/"), signed):
+        signature = hmac.digest(signature, part.encode(errors="replace"), "sha256")
+    return signature.hex()

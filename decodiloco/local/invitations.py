@@ -1,0 +1,196 @@
+"""`decodiloco invite` and `revoke`: change a run folder's keys, and make its live server follow."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import re
+from collections.abc import Iterator
+from difflib import get_close_matches
+from pathlib import Path
+
+from decodiloco.config import Config
+from decodiloco.config.times import RELOAD_POLL_SECONDS, RELOAD_SECONDS_MAX
+from decodiloco.gateway.access import OPERATOR, AccessFolder, write_secret
+from decodiloco.local.run_folder import existing_config
+from decodiloco.store.run.policies import policy_of
+from streams.access.invitation import Invitation, read_invitation
+from streams.access.key_file import Key, gateway_secret, make_key
+from streams.access.permissions import Identity
+from streams.address import add_key_files
+from streams.errors import AskedWrongly, PermissionDenied, ServerUnreachable, StreamMissing, Trouble
+from streams.nats.connection import connect
+from streams.nats.provision import provision_consumers
+from streams.nats.server import reload_server
+
+GUESTS_MAX = 200
+_LOCAL_IDS = re.compile(rf"[a-z]|l[0-9]{{3}}|m[0-9]+|(spot|syncer)-[0-9]+|evaluator|{OPERATOR}")
+
+
+def invite(
+    folder: Path, name: str, is_viewer: bool, path: Path, store_profile: str | None
+) -> Iterator[str]:
+    """Writes the invitation, with the keys that the name has or new ones. Yields lines to print."""
+    config, access = _open(folder)
+    run, here = config.run, config.here
+    regions = run.regions if is_viewer else (here.region,)
+    identity = Identity(run.name, "viewer" if is_viewer else "learner", name, regions)
+    if _LOCAL_IDS.fullmatch(name):
+        raise AskedWrongly(f"`up` names its own processes like {name!r}; choose a name like home")
+    store = _store_fields(config, store_profile)
+    _check_replaceable(path)
+    with access.changing():
+        guests = access.guests()
+        key = next((each for each in guests if each.identity.id == name), None)
+        if key is not None and key.identity.role != identity.role:
+            raise AskedWrongly(f"{key.identity} is invited; choose another name, or revoke it")
+        if key is None and len(guests) >= GUESTS_MAX:
+            raise AskedWrongly(f"run {run.name} has {GUESTS_MAX} invitations; revoke some")
+        is_known, key = key is not None, key or make_key(access.path, identity)
+    invitation = Invitation(
+        run=run.name,
+        regions=run.regions,
+        role=identity.role,
+        id=name,
+        region=here.region,
+        address=access.address,
+        certificate=access.certificate,
+        seed=key.seed,
+        **(store or _gateway_store(access, key)),
+    )
+    is_live = asyncio.run(_apply(folder, config, key.path, is_valid=True))
+    _write(path, invitation.text())
+    keys = "the keys that it had" if is_known else "new keys"
+    yield f"wrote {path} for {identity}, with {keys}; keep it secret"
+    if store and not invitation.store_key:
+        yield from _bucket_advice(config, identity, path)
+    if not is_live:
+        yield "the run is stopped; the invitation works when `decodiloco up --listen` runs again"
+    command = "status" if is_viewer else "join"
+    yield f"copy it to the other machine, and run there: decodiloco {command} {path.name}"
+
+
+def revoke(folder: Path, name: str) -> Iterator[str]:
+    """Ends the name's connections and refuses its keys from now on. Yields lines to print."""
+    config, access = _open(folder)
+    with access.changing():
+        guests = {key.identity.id: key for key in access.guests()}
+        if name not in guests:
+            near = get_close_matches(name, guests) or guests
+            raise AskedWrongly(
+                f"run {config.run.name} has no invitation {name!r}; it has "
+                f"{', '.join(near) or 'none'}"
+            )
+        path = access.revoke(guests[name])
+    asyncio.run(_apply(folder, config, str(path), is_valid=False))
+    yield f"revoked the invitation of {guests[name].identity}; its merged work stays"
+    if not config.here.store.startswith("file://"):
+        yield f"its keys for {config.here.store} are not this run's: withdraw them at the provider"
+
+
+async def provision_guests(config: Config, access: AccessFolder) -> None:
+    """Creates the consumers of all invited learners. Raises StreamMissing before the opening."""
+    connection = await connect(
+        add_key_files(config.here.nats, str(access.operator_key), None), "up"
+    )
+    try:
+        await connection.tape(config.run.name).last()
+        for key in access.guests():
+            await provision_consumers(connection, key.identity)
+    finally:
+        await connection.close()
+
+
+async def _apply(folder: Path, config: Config, key_path: str, is_valid: bool) -> bool:
+    """Reloads the server until it treats the key as it should. False if no server runs.
+
+    A new account gets JetStream only with a second reload.
+    """
+    clock, url = asyncio.get_running_loop().time, config.here.nats.partition("?")[0]
+    deadline_seconds = clock() + RELOAD_SECONDS_MAX
+    while reload_server(folder / "nats"):
+        await asyncio.sleep(RELOAD_POLL_SECONDS)
+        try:
+            connection = await connect(add_key_files(url, key_path, None), "invite")
+            try:
+                if is_valid:
+                    await connection.tape(config.run.name).last()
+                    await provision_guests(config, AccessFolder(folder))
+                    return True
+            finally:
+                await connection.close()
+        except StreamMissing:  # `up` creates the consumers after the opening
+            return True
+        except (PermissionDenied, ServerUnreachable) as error:
+            if not is_valid and isinstance(error, PermissionDenied):
+                return True
+        if clock() > deadline_seconds:
+            raise Trouble(
+                f"the run's NATS server has not taken the change in {RELOAD_SECONDS_MAX:.0f} s; "
+                f"see {folder}/nats/nats-server.log, and restart `decodiloco up`"
+            )
+    return False
+
+
+def _open(folder: Path) -> tuple[Config, AccessFolder]:
+    config, access = existing_config(folder), AccessFolder(folder)
+    if config is None or not access.exists():
+        raise AskedWrongly(
+            f"{folder} holds no run that takes other machines; start it, or start it again, with "
+            "`decodiloco up --listen HOST`"
+        )
+    return config, access
+
+
+def _gateway_store(access: AccessFolder, key: Key) -> dict[str, str]:
+    from decodiloco.gateway.s3 import BUCKET
+
+    return {
+        "store": f"s3://{BUCKET}",
+        "store_endpoint": f"https://{access.address}",
+        "store_key": key.public,
+        "store_secret": gateway_secret(key),
+    }
+
+
+def _store_fields(config: Config, profile: str | None) -> dict[str, str]:
+    """Those of the user's bucket, never with this machine's own keys; none for a folder."""
+    here = config.here
+    if profile is not None and not here.store.startswith("s3://"):
+        raise AskedWrongly("--store-profile is for a run whose here.store is an S3 bucket; omit it")
+    if here.store.startswith("file://"):
+        return {}
+    fields = {"store": here.store, "store_endpoint": here.store_endpoint or ""}
+    if profile is None:
+        return fields
+    from botocore.session import Session
+
+    found = Session().full_config["profiles"].get(profile, {})
+    key, secret = found.get("aws_access_key_id"), found.get("aws_secret_access_key")
+    if not key or not secret or "aws_session_token" in found:
+        raise AskedWrongly(f"--store-profile {profile}: ~/.aws has no such profile with fixed keys")
+    return {**fields, "store_key": key, "store_secret": secret}
+
+
+def _bucket_advice(config: Config, identity: Identity, path: Path) -> Iterator[str]:
+    yield f"it has no keys for {config.here.store}: the other machine needs credentials of its own"
+    if config.here.store.startswith("s3://"):
+        from decodiloco.store.backends.s3 import parse_s3_url
+
+        policy, file = policy_of(identity, *parse_s3_url(config.here.store)), f"{path}.policy.json"
+        _write(Path(file), json.dumps(policy, indent=1))
+        yield f"{file} has the rights that they need; --store-profile adds them to the invitation"
+
+
+def _check_replaceable(path: Path) -> None:
+    if path.exists() and path.suffix != ".invite" and read_invitation(path) is None:
+        raise AskedWrongly(f"{path} exists and is no invitation; name another file with -o")
+
+
+def _write(path: Path, text: str) -> None:
+    try:
+        write_secret(path, text)
+    except OSError as error:
+        raise AskedWrongly(
+            f"cannot write {path}: {error.strerror}; choose another with -o"
+        ) from None

@@ -1,0 +1,109 @@
+"""Reads and writes invitations: all that another machine needs to take part in a run.
+
+The text is MARK, URL-safe base64 of JSON and a checksum, and a full stop. Anything around it is
+ignored, and so are white space and `>` within it, so it survives an email or a chat.
+"""
+
+from __future__ import annotations
+
+import base64
+import re
+import ssl
+import textwrap
+from pathlib import Path
+
+from blake3 import blake3
+from pydantic import BaseModel, ConfigDict, Field
+
+from streams.access.permissions import Identity, Role
+from streams.errors import AskedWrongly
+
+SUFFIX = ".invite"
+MARK = b"decodiloco-invitation-"
+VERSION = b"1"
+BYTES_MAX = 64 * 1024
+CHECKSUM_BYTES = 8
+
+_IGNORED = b"\0\t\n\r >\xc2\xa0"  # UTF-16 has zeros, and a web page no-break spaces
+_TEXT = re.compile(MARK + rb"([0-9]{1,3}):([A-Za-z0-9_=-]+)\.")
+
+
+class Invitation(BaseModel):
+    """One machine's addresses and keys. Only `seed` and `store_secret` are secret."""
+
+    model_config = ConfigDict(frozen=True, strict=True, extra="forbid", hide_input_in_errors=True)
+
+    run: str
+    regions: tuple[str, ...]
+    role: Role
+    id: str
+    region: str
+    address: str = Field(pattern=r"^[A-Za-z0-9.:\[\]-]+$")  # host:port of the run's gateway
+    certificate: str  # the gateway's, in PEM
+    seed: str = Field(repr=False, pattern=r"^SU[A-Z2-7]{56}$")
+    store: str
+    store_endpoint: str = ""  # empty for AWS, or for a store that is not S3
+    store_key: str = ""  # empty if the machine brings its own credentials
+    store_secret: str = Field("", repr=False)
+
+    @property
+    def identity(self) -> Identity:
+        regions = (self.region,) if self.role == "learner" else self.regions
+        return Identity(self.run, self.role, self.id, regions)
+
+    def tls_context(self) -> ssl.SSLContext:
+        """Trusts the gateway's own certificate and no other, so its name does not matter."""
+        context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+        context.check_hostname = False
+        context.load_verify_locations(cadata=self.certificate)
+        return context
+
+    def text(self) -> str:
+        """The content of its file."""
+        payload = self.model_dump_json().encode()
+        coded = base64.urlsafe_b64encode(payload + blake3(payload).digest(CHECKSUM_BYTES))
+        lines = textwrap.wrap(f"{coded.decode()}.", 76, break_on_hyphens=False)
+        return (
+            f"# Invitation for {self.identity} at {self.address}.\n"
+            f"# Anyone who has it can act as {self.id}: keep it secret.\n"
+            f"{(MARK + VERSION).decode()}:\n" + "\n".join(lines) + "\n"
+        )
+
+
+def read_invitation(path: Path | str) -> Invitation | None:
+    """The invitation in a file; None if it is another kind of file, or cannot be read.
+
+    Raises AskedWrongly if it is damaged.
+    """
+    try:
+        if not Path(path).is_file():  # a pipe can be read only once
+            return None
+        with Path(path).open("rb") as file:
+            payload = file.read(BYTES_MAX)
+    except (OSError, ValueError):
+        return None
+    is_marked = re.search(MARK + rb"[0-9]+:", payload.translate(None, _IGNORED))
+    return parse_invitation(payload, str(path)) if is_marked or str(path).endswith(SUFFIX) else None
+
+
+def parse_invitation(payload: bytes, name: str) -> Invitation:
+    """Raises AskedWrongly, whose text has nothing of the payload."""
+    found = _TEXT.search(payload.translate(None, _IGNORED))
+    if found is not None and found[1] != VERSION:
+        raise AskedWrongly(f"invitation {name} is from a newer decodiloco: upgrade it here")
+    try:
+        if found is None:
+            raise ValueError("its beginning or its end is missing")
+        decoded = base64.urlsafe_b64decode(found[2])
+        body, checksum = decoded[:-CHECKSUM_BYTES], decoded[-CHECKSUM_BYTES:]
+        if blake3(body).digest(CHECKSUM_BYTES) != checksum:
+            raise ValueError("wrong checksum")
+        invitation = Invitation.model_validate_json(body)
+        _ = invitation.identity, invitation.tls_context()
+    except (ValueError, TypeError, ssl.SSLError, AskedWrongly):
+        why = "it is not whole" if found is None else "its text was changed"
+        raise AskedWrongly(
+            f"invitation {name} is damaged: {why}. Copy it again; `decodiloco invite` writes it "
+            "anew, with the same keys"
+        ) from None
+    return invitation
