@@ -1,7 +1,7 @@
 """Parses NATS addresses: servers, and in the query a key file and a CA file. Opens nothing.
 
 An example is `nats://host:port?key=keys/learner-a.nk&ca=keys/ca.pem`. Several servers are separated
-by commas, and the query follows the last one. `wss://` and `ws://` are WebSockets.
+by commas, and the query follows the last one. `wss://` is NATS over a WebSocket.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from streams.errors import AskedWrongly
 from streams.subjects import check_name
 
 FILE_OPTIONS = ("key", "ca")
-DEFAULT_PORTS = {"nats": 4222, "tls": 4222, "wss": 443, "ws": 80}
+DEFAULT_PORTS = {"nats": 4222, "tls": 4222, "wss": 443}
 
 
 @dataclass(frozen=True, slots=True)

@@ -193,8 +193,8 @@ class Link:
             await self.close()
             if task and task.cancelling() > cancels:  # the client swallows it while connecting
                 raise asyncio.CancelledError from None
-            if self._websocket is not None and (refusal := self._websocket.refusal()):
-                raise refusal from None
+            if self._websocket is not None and self._websocket.refusal is not None:
+                raise self._websocket.refusal from None
             if _AUTH_ERROR.search(f"{reason} {error}".lower()):
                 raise PermissionDenied(self.endpoint.unknown_key_message()) from None
             advice = f"start one there, or correct the address{_tls_hint(error, reason)}"

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+
 import pytest
 
 from streams.access.permissions import Identity
@@ -9,8 +11,10 @@ from streams.address import add_key_files
 from streams.errors import AskedWrongly, ServerUnreachable
 from streams.nats.connection import connect
 from streams.nats.provision import provision, provision_consumers
+from streams.nats.server import NatsServer
 from tests.contract.secured_run import make_certificates, secured_run
 from tests.support.builders import joined
+from tests.support.hosted_run import free_port
 
 
 @pytest.fixture(scope="module")
@@ -48,3 +52,18 @@ async def test_an_invalid_ca_file_is_named(secured, ca):
     path = str(secured.keys.parent / ca)
     with pytest.raises(AskedWrongly, match=rf"CA file {path}: .*here.nats_ca"):
         await connect(add_key_files(secured.server.url, secured.key("learner-a"), path), "test")
+
+
+async def test_a_server_is_reached_by_its_own_secure_websocket(secured, tmp_path):
+    folder, port = secured.keys.parent, free_port()
+    tls = f'tls {{ cert_file: "{folder}/server.pem", key_file: "{folder}/server.key" }}'
+    config = f'websocket {{ listen: "127.0.0.1:{port}", {tls} }}\n'
+    server = await asyncio.to_thread(NatsServer.start, tmp_path, extra_config=config)
+    try:
+        connection = await connect(f"wss://127.0.0.1:{port}?ca={folder}/ca.pem", "test")
+        info = await connection.link.api_request("INFO")
+        await connection.close()
+    finally:
+        await asyncio.to_thread(server.stop)
+
+    assert info["streams"] == 0

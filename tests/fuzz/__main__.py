@@ -12,6 +12,7 @@ from tests.fuzz.blobs import CheckpointTarget, DeltaTarget, SmallBlobTarget, Ten
 from tests.fuzz.campaign import FORMER_NAMES, FuzzTarget, campaign
 from tests.fuzz.files import AddressTarget, ConfigTarget, KeyTarget, TapeTarget
 from tests.fuzz.indexes import IndexTarget
+from tests.fuzz.invitations import InvitationTarget
 from tests.fuzz.messages import HeartbeatTarget, MessageTarget
 from tests.fuzz.texts import TextTarget, TraceTarget
 
@@ -25,6 +26,7 @@ TARGETS: dict[str, tuple[type[FuzzTarget], int]] = {
     "tapes": (TapeTarget, 20_000),
     "indexes": (IndexTarget, 10_000),
     "keys": (KeyTarget, 10_000),
+    "invitations": (InvitationTarget, 10_000),
     "configs": (ConfigTarget, 10_000),
     "addresses": (AddressTarget, 20_000),
     "texts": (TextTarget, 20_000),
