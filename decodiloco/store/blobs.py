@@ -45,7 +45,7 @@ class BlobReader(Protocol):
 
 
 class BlobStore(BlobReader, Protocol):
-    """Immutable blobs by key. Implemented by MemoryStore, LocalStore and S3Store."""
+    """Immutable blobs by key. Implemented by MemoryStore, LocalStore, S3Store and CloudStore."""
 
     def put(self, key: str, parts: Sequence[Part]) -> None:
         """Store the concatenated parts as one blob, atomically and durably.

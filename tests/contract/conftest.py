@@ -15,6 +15,7 @@ from decodiloco.local.s3_server import S3Server
 from streams.nats.server import NatsServer
 from tests.contract.commands import InProcessCli
 from tests.contract.containers import running_nats, running_s3
+from tests.contract.emulators import running_azure, running_gcs
 from tests.contract.ports import memory_ports, nats_ports, new_run, opened_run
 from tests.contract.proxy import Proxy
 from tests.support.nats_cluster import NatsCluster
@@ -59,6 +60,18 @@ def s3_container(s3_server):
     """Bucket and endpoint. Shares the keys of `s3_server`: the environment holds only one pair."""
     with running_s3(s3_server.environment()) as location:
         yield location
+
+
+@pytest.fixture(scope="session")
+def gcs_bucket(tmp_path_factory):
+    with running_gcs(tmp_path_factory.mktemp("gcs")) as url:
+        yield url
+
+
+@pytest.fixture(scope="session")
+def azure_bucket(tmp_path_factory):
+    with running_azure(tmp_path_factory.mktemp("azure")) as url:
+        yield url
 
 
 @pytest.fixture

@@ -1,17 +1,21 @@
-"""The contract of the blob store: in memory, in a folder, on S3, and on S3 in a container."""
+"""The contract of the blob store: in memory, in a folder, on S3, and on emulators of two clouds."""
 
 from __future__ import annotations
 
+import gc
+import os
 import secrets
+import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from functools import partial
 
+import fsspec
 import numpy as np
 import pytest
 
-from decodiloco.errors import BlobCorrupt, BlobMissing, StoreUnreachable
+from decodiloco.errors import BlobCorrupt, BlobMissing, ConfigInvalid, StoreDenied, StoreUnreachable
 from decodiloco.local.s3_server import S3Server
 from decodiloco.store.backends.open_store import open_store
 from decodiloco.store.blobs import BackgroundParts, LazyParts
@@ -20,7 +24,7 @@ from streams.errors import BadName
 MIB = 1024 * 1024
 
 
-@pytest.fixture(params=["memory", "file", "s3", "s3-in-docker"])
+@pytest.fixture(params=["memory", "file", "s3", "s3-in-docker", "gcs", "azure"])
 def location(request, tmp_path):
     """URL and endpoint of an empty store."""
     empty = f"test-{secrets.token_hex(6)}"
@@ -32,6 +36,8 @@ def location(request, tmp_path):
         case "s3":
             server: S3Server = request.getfixturevalue("s3_server")
             yield f"{server.url}/{empty}", server.endpoint
+        case "gcs" | "azure":
+            yield f"{request.getfixturevalue(f'{request.param}_bucket')}/{empty}", None
         case _:
             bucket, endpoint = request.getfixturevalue("s3_container")
             yield f"s3://{bucket}/{empty}", endpoint
@@ -76,6 +82,12 @@ def test_parts_are_concatenated(store):
     assert bytes(store.read("run/parts", 0, len(whole))) == whole
 
 
+def test_a_blob_may_end_like_a_line(store):
+    for number, blob in enumerate((b"x\r", b"x\n", b"x\r\n")):
+        store.put(f"run/line/{number}", [blob])
+        assert bytes(store.read(f"run/line/{number}", 0, len(blob))) == blob
+
+
 def test_a_blob_may_be_empty(store):
     store.put("run/empty", [])
 
@@ -104,6 +116,18 @@ def test_lazy_parts_are_uploaded(store):
 
     assert store.size("run/late") == 4 + len(blob)
     assert store.read("run/late", 0, 4 + len(blob)) == b"head" + blob
+
+
+def test_a_put_that_fails_halfway_leaves_no_blob(store):
+    def fail():
+        raise BlobMissing("a part is gone")
+
+    with pytest.raises(BlobMissing, match="a part is gone"):
+        store.put("run/half", BackgroundParts([(9 * MIB, lambda: bytes(9 * MIB)), (1, fail)]))
+    if store.url.startswith(("gs:", "az:")):
+        gc.collect()  # fsspec closes, and so commits, a file that is collected
+
+    assert store.size("run/half") is None
 
 
 def _slice(blob: bytes, at: int) -> bytes:
@@ -287,3 +311,26 @@ def test_keys_after_a_name_are_sorted_as_text_and_limited(store):
     assert store.keys_after("r/a/", "", 2) == ["r/a/10-x", "r/a/2-x"]
     assert store.keys_after("r/a/", "2", 9) == ["r/a/2-x", "r/a/3/x", "r/a/9-x"]
     assert store.keys_after("r/a/", "9-x", 9) == store.keys_after("r/none/", "", 9) == []
+
+
+@pytest.mark.parametrize(
+    ("scheme", "module", "extra"), [("gs", "gcsfs.core", "gcs"), ("az", "adlfs", "azure")]
+)
+def test_a_cloud_store_names_its_extra_and_prints_no_secret(monkeypatch, scheme, module, extra):
+    monkeypatch.setitem(sys.modules, module, None)
+
+    with pytest.raises(ConfigInvalid, match=rf'pip install "decodiloco\[{extra}\]"'):
+        open_store(f"{scheme}://bucket/runs")
+    for rest in ("key:s3cret@bucket", "bucket?sig=s3cret", "bucket/../s3cret", ""):
+        with pytest.raises(ConfigInvalid, match="bucket/prefix") as refused:
+            open_store(f"{scheme}://{rest}")
+        assert "s3cret" not in str(refused.value)
+
+
+def test_a_wrong_azure_key_is_a_denial(azure_bucket, monkeypatch):
+    name = "AZURE_STORAGE_CONNECTION_STRING"
+    wrong = os.environ[name].replace("AccountKey=", "AccountKey=AAAA")
+    monkeypatch.setitem(fsspec.config.conf, "abfs", {"connection_string": wrong})
+
+    with pytest.raises(StoreDenied):
+        open_store(azure_bucket).put("run/a", [b"x"])

@@ -4,17 +4,21 @@ from __future__ import annotations
 
 import secrets
 import time
+from contextlib import closing
 
 import pytest
 from s3fs import S3FileSystem
+from structlog.testing import capture_logs
 
 from decodiloco.errors import BlobCorrupt, StoreDenied, StoreUnreachable
 from decodiloco.local.s3_server import S3Server
+from decodiloco.process.logs import configure_logging
 from decodiloco.store.backends import s3
 from decodiloco.store.backends.s3 import Credentials, S3Store
 from decodiloco.store.blobs import put_small, read_small
 from streams.manifest import Manifest
-from tests.contract.proxy import ReplyFault
+from tests.contract.proxy import ReplyFault, error_reply
+from tests.contract.test_s3_policies import client_of
 
 MIB = 1024 * 1024
 LIMIT_SECONDS = 3.0
@@ -223,3 +227,73 @@ def unfinished_uploads(server: S3Server, s3_url: str) -> list[str]:
     answer = files.call_s3("list_multipart_uploads", Bucket=server.bucket)
     keys = [upload["Key"] for upload in answer.get("Uploads", [])]
     return [key for key in keys if f"{server.url}/{key}".startswith(s3_url)]
+
+
+@pytest.mark.parametrize(("conflicts", "uploads"), [(1, 2), (99, s3.UPLOADS_MAX)])
+def test_a_conflict_at_the_end_of_an_upload_starts_a_new_one(
+    store, s3_proxy, monkeypatch, conflicts, uploads
+):
+    """AWS does not complete an upload to which it has answered 409."""
+    monkeypatch.setattr(s3, "SINGLE_PUT_BYTES_MAX", 1)
+    completed: list[bytes] = []
+
+    def conflict(head: bytes) -> bytes | None:
+        if not (head.startswith(b"POST") and b"uploadId=" in head):
+            return None
+        completed.append(head)
+        is_refused = head in completed[:conflicts]
+        return error_reply(head, 409, "ConditionalRequestConflict") if is_refused else None
+
+    s3_proxy.refusal = conflict
+    if conflicts < uploads:
+        store.put("run/large", [b"bytes"])
+        assert bytes(store.read("run/large", 0, 5)) == b"bytes"
+    else:
+        with pytest.raises(StoreUnreachable, match="PUT says it exists"):
+            store.put("run/large", [b"bytes"])
+
+    assert len(completed) == len(set(completed)) == uploads
+    assert store.abort_uploads("run/", 0.0) == 0
+
+
+@pytest.fixture
+def versioned(s3_server, s3_proxy):
+    """A store in a new bucket that keeps versions, and a function that lists their keys."""
+    root = client_of(s3_server, "s3", s3_server.key, s3_server.secret)
+    bucket = {"Bucket": f"versioned-{secrets.token_hex(4)}"}
+    root.create_bucket(**bucket)
+    root.put_bucket_versioning(**bucket, VersioningConfiguration={"Status": "Enabled"})
+
+    def versions() -> list[str]:
+        found = root.list_object_versions(**bucket)
+        return [each["Key"] for each in found.get("Versions", []) + found.get("DeleteMarkers", [])]
+
+    with closing(S3Store(f"s3://{bucket['Bucket']}", s3_proxy.endpoint)) as store:
+        for key in ("run/a", "run/ab"):
+            store.put(key, [b"bytes"])
+        yield store, versions
+
+
+def test_deleting_frees_the_space_in_a_versioned_bucket(versioned):
+    store, versions = versioned
+
+    store.delete("run/a")
+    store.delete("run/never")
+
+    assert versions() == ["run/ab"] == store.keys("run/")
+
+
+def test_a_key_that_may_not_delete_versions_is_told_once(versioned, s3_proxy):
+    store, versions = versioned
+    s3_proxy.refusal = lambda head: (
+        error_reply(head, 403, "AccessDenied") if b"versionId=" in head else None
+    )
+
+    configure_logging()
+    with capture_logs() as logs:
+        store.delete("run/a")
+        store.delete("run/ab")
+
+    (warning,) = logs
+    assert "deleting frees no space" in warning["event"]
+    assert store.keys("run/") == [] and len(versions()) == 4

@@ -123,13 +123,14 @@ def test_settings_come_from_the_config_and_not_from_the_environment():
     """local/ and launch_ranks.py pass the environment on to their child processes.
 
     ranks/failures.py only warns about variables of torchrun. connect/backends.py finds the user's
-    cache folder, the default of `here.disk`.
+    cache folder, the default of `here.disk`. open_store.py asks whether botocore has an endpoint.
     """
     allowed = (
         "decodiloco/local/",
         "decodiloco/cli/launch_ranks.py",
         "decodiloco/learner/ranks/failures.py",
         "decodiloco/connect/backends.py",
+        "decodiloco/store/backends/open_store.py",
     )
     bad = [
         f"{path}:{node.lineno} {ast.unparse(node)}"

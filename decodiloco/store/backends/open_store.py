@@ -2,26 +2,34 @@
 
 from __future__ import annotations
 
+import os
 from pathlib import Path
 from urllib.parse import unquote
 
 from decodiloco.errors import ConfigInvalid
+from decodiloco.store.backends.cloud import CloudStore
 from decodiloco.store.blobs import BlobStore, hide_credentials
+from streams.errors import AskedWrongly
+from streams.events import RunOpened
+from streams.sanitize import sanitize
+
+# Ends the URL on a tape. The endpoint itself differs between machines, and may name a key.
+ENDPOINT_MARK = "#endpoint"
 
 
 def open_store(
     url: str, endpoint: str | None = None, limit_seconds: float | None = None
 ) -> BlobStore:
-    """The store at `memory://name`, `file:///folder` or `s3://bucket/prefix`.
+    """The store at `memory://name`, `file:///folder` or `s3://bucket/prefix` (or gs://, az://).
 
     `endpoint` is the address of an S3 server that is not AWS. Raises ConfigInvalid for any other
     URL; there is no default store. `limit_seconds` is how long S3 requests are retried.
     """
     scheme, separator, rest = url.partition("://")
-    if not separator or scheme not in ("memory", "file", "s3"):
+    if not separator or scheme not in ("memory", "file", "s3", "gs", "az"):
         raise ConfigInvalid(
-            f"store {hide_credentials(url)!r}: use memory://name, file:///folder "
-            "or s3://bucket/prefix"
+            f"store {hide_credentials(url)!r}: use memory://name, file:///folder, "
+            "s3://bucket/prefix, gs://bucket/prefix or az://container/prefix"
         )
     if endpoint is not None and scheme != "s3":
         shown = hide_credentials(url)
@@ -37,8 +45,30 @@ def open_store(
             shown = hide_credentials(url)
             raise ConfigInvalid(f"store {shown!r}: a folder needs its full path, file:///folder")
         return LocalStore(Path(unquote(rest)))
+    if scheme != "s3":
+        return CloudStore(url)
     from decodiloco.store.backends.s3 import S3Store
 
     if limit_seconds is None:
         return S3Store(url, endpoint)
     return S3Store(url, endpoint, limit_seconds=limit_seconds)
+
+
+def url_to_record(url: str, endpoint: str | None) -> str:
+    """A store's URL as `RunOpened` holds it."""
+    return url + ENDPOINT_MARK * (url.startswith("s3://") and _has_endpoint(endpoint))
+
+
+def recorded_store(opened: RunOpened, endpoint: str | None) -> str:
+    """The URL of the tape's store. Raises AskedWrongly rather than try its bucket's name at AWS."""
+    url = opened.store.removesuffix(ENDPOINT_MARK)
+    if url != opened.store and not _has_endpoint(endpoint):
+        raise AskedWrongly(
+            f"run {opened.run} keeps its blobs in {sanitize(url)} on an S3 server that the tape "
+            "does not name; name it with --store-endpoint URL, or give the run's run.toml"
+        )
+    return url
+
+
+def _has_endpoint(endpoint: str | None) -> bool:
+    return bool(endpoint or os.getenv("AWS_ENDPOINT_URL") or os.getenv("AWS_ENDPOINT_URL_S3"))

@@ -11,13 +11,14 @@ import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
-from itertools import islice
+from itertools import islice, takewhile
 from typing import Any, TypeVar
 
 from decodiloco.config.times import (
     S3_TOTAL_SECONDS_MAX,
 )
 from decodiloco.errors import BlobCorrupt, BlobMissing, StoreDenied, StoreUnreachable
+from decodiloco.process.logs import get_logger
 from decodiloco.store.backends.s3_client import Credentials, S3Client, parse_s3_url
 from decodiloco.store.backends.s3_errors import AlreadyExists, RequestRefused, server_time
 from decodiloco.store.blobs import (
@@ -38,6 +39,7 @@ PART_BYTES = 16 * 1024 * 1024
 SINGLE_PUT_BYTES_MAX = 2 * PART_BYTES
 BACKGROUND_PART_BYTES = 5 * 1024 * 1024  # the least that S3 allows
 PARTS_MAX = 9_000
+UPLOADS_MAX = 3  # of one blob: after a 409 at its end, AWS wants a new upload
 RANGE_BYTES_MAX = 8 * 1024 * 1024
 PAGE_KEYS_MAX = 1000
 UPLOAD_MARKERS = ("KeyMarker", "UploadIdMarker")
@@ -67,6 +69,7 @@ class S3Store:
         self.progress = self._client.progress
         self._endpoint = endpoint or "AWS"
         self._has_conditional_puts = True
+        self._may_delete_versions = True
         self._threads = ThreadPoolExecutor(THREADS, thread_name_prefix="s3")
 
     def put(self, key: str, parts: Sequence[Part]) -> None:
@@ -81,7 +84,8 @@ class S3Store:
                 self._call(key, "put_object", Key=path, Body=data)
         else:
             # Check first: a merge recomputed after a failover may be uploaded already.
-            created = self.size(key) is None and self._put_multipart(key, path, body, in_background)
+            attempts = takewhile(lambda _: self.size(key) is None, range(UPLOADS_MAX))
+            created = any(self._put_multipart(key, path, body, in_background) for _ in attempts)
         if not created:
             stored_bytes = self.size(key)
             if stored_bytes is None:
@@ -137,8 +141,11 @@ class S3Store:
         return list(islice(self._list(prefix, after, min(limit, PAGE_KEYS_MAX)), limit))
 
     def delete(self, key: str) -> None:
+        path = self._object_key(key)
         with suppress(BlobMissing):  # unlike AWS, some servers report a missing key
-            self._call(key, "delete_object", Key=self._object_key(key))
+            response = self._call(key, "delete_object", Key=path)
+            if response.get("DeleteMarker") and self._may_delete_versions:
+                self._delete_versions(key, path)
 
     def close(self) -> None:
         self._threads.shutdown()
@@ -165,6 +172,22 @@ class S3Store:
             )
             if not response.get("IsTruncated") or page == last_page:
                 return count
+
+    def _delete_versions(self, key: str, path: str) -> None:
+        """A versioned bucket has only hidden the blob. Markers go last, or it would reappear."""
+        try:
+            found = self._call(key, "list_object_versions", Prefix=path)
+            for each in (*found.get("Versions", ()), *found.get("DeleteMarkers", ())):
+                if each["Key"] == path:
+                    self._call(key, "delete_object", Key=path, VersionId=each["VersionId"])
+        except (StoreDenied, RequestRefused) as error:
+            self._may_delete_versions = False
+            get_logger("store").warning(
+                "the bucket keeps versions, so deleting frees no space; allow "
+                "s3:ListBucketVersions and s3:DeleteObjectVersion, or add the lifecycle rule "
+                "NoncurrentVersionExpiration",
+                error=str(error),
+            )
 
     def _last_activity(self, prefix: str, upload: dict[str, Any]) -> float:
         """Unix time of an upload's start or newest part; infinite if the server gives neither."""

@@ -214,6 +214,8 @@ def _classify_response(error: ClientError) -> ErrorKind:
     text = f"{code} {error.response.get('Error', {}).get('Message', '')}".lower()
     if status in (400, 403) and re.search(r"quota ?(exceeded|is reached)", text):
         return ErrorKind.FULL
+    if (code, error.operation_name) == ("ConditionalRequestConflict", "CompleteMultipartUpload"):
+        return ErrorKind.ALREADY_EXISTS  # or it takes a new upload; a plain PUT may be repeated
     known = _CODES.get(code) or _STATUSES.get(status)
     if known is not None:
         return known

@@ -37,7 +37,7 @@ def test_a_folder_may_have_any_name(tmp_path):
         "",
         "runs/store",
         "/tmp/store",
-        "gs://bucket/x",
+        "ftp://bucket/x",
         "file://relative/folder",
         "file:relative",
         "s3://",
