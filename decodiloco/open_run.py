@@ -12,7 +12,9 @@ from torch import nn
 from decodiloco.config import Config, RunConfig
 from decodiloco.config.changes import with_chosen_limits
 from decodiloco.config.recipe import with_chosen_outer
+from decodiloco.config.times import OPEN_WAIT_SECONDS
 from decodiloco.connect.backends import Backends
+from decodiloco.connect.run_connection import RunAddress
 from decodiloco.connect.tape_check import check_tape, compare_with_store, last_position
 from decodiloco.fragments.part import is_dtensor
 from decodiloco.fragments.partition import with_fitted_fragments
@@ -23,7 +25,7 @@ from decodiloco.learner.ranks.sharding import open_on_root
 from decodiloco.learner.ranks.wire import Wire
 from decodiloco.process.host import REAL_HOST, Host
 from decodiloco.protocol.state import RULES_VERSION
-from decodiloco.store.backends.open_store import open_store
+from decodiloco.store.backends.open_store import open_store, url_to_record
 from decodiloco.store.blobs import BlobStore
 from decodiloco.store.formats.codecs import LOSSLESS
 from decodiloco.store.formats.tensors import encode_tensors
@@ -84,6 +86,7 @@ async def _open(config: Config, trained: TrainedTensors | None, places: Backends
     if places is not None and trained is not None:
         await append_opening(config, trained, places.tape, places.store, places.host)
         return
+    from decodiloco.connect.wait_for_open import wait_until_open
     from streams.nats.connection import connect  # the NATS client loads only where it is used
     from streams.nats.provision import provision
 
@@ -92,6 +95,11 @@ async def _open(config: Config, trained: TrainedTensors | None, places: Backends
     try:
         run = config.run
         tape, heartbeats = connection.tape(run.name), connection.heartbeats(run.name)
+        if connection.identity is not None and connection.identity.role == "learner":
+            await wait_until_open(
+                RunAddress(config.here.nats_endpoint, run.name), "learner", OPEN_WAIT_SECONDS
+            )
+            raise _exists_error(config)  # its key cannot open a run, so another machine has
         backends = Backends(tape, {}, heartbeats, store, connections=(connection,))
         await check_tape(backends, may_read_archive=True)
         if opened := await _opened_config(config, tape, store):
@@ -122,7 +130,8 @@ async def append_opening(
 async def _append_first_event(
     config: Config, opening: Opening, tape: Tape, store: BlobStore, host: Host
 ) -> None:
-    event = run_opened_event(opening, store.url, RULES_VERSION)
+    url = url_to_record(store.url, config.here.store_endpoint)
+    event = run_opened_event(opening, url, RULES_VERSION)
     first = make_envelope(
         1, genesis_digest(event.run), 0, config.here.id or "opener", None, host.wall_time(), event
     )

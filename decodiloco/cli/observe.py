@@ -79,7 +79,7 @@ def exporter(
 ) -> None:
     """Serve a run's metrics to Prometheus until stopped."""
 
-    from decodiloco.connect.run_connection import resolve_run
+    from decodiloco.connect.run_connection import check_reader, resolve_run
     from decodiloco.connect.wait_for_open import wait_for_open
     from decodiloco.monitor.metrics.exporter import serve_metrics
     from decodiloco.monitor.status.disks import check_nats_disk
@@ -89,6 +89,7 @@ def exporter(
     for where in nats_disks or ():
         check_nats_disk(where)
     address = resolve_run(run, store_endpoint)
+    check_reader(address, needs_all=True)
     configure_logging(run=address.run, role="exporter")
     wait_for_open(address, "exporter", wait_seconds)
     run_until_stopped(serve_metrics(address, listen, nats_disks or ()))

@@ -4,20 +4,20 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from decodiloco.config import TimesConfig, load_config
 from decodiloco.errors import BlobMissing, StoreDenied, StoreUnreachable
-from decodiloco.store.backends.open_store import open_store
+from decodiloco.store.backends.open_store import open_store, recorded_store
 from decodiloco.store.blobs import BlobStore
 from decodiloco.store.run.opening import Opening
 from decodiloco.store.run.stored_opening import read_opening
-from streams.address import parse_run_address, strip_credentials
+from streams.address import parse_run_address, redacted_address, strip_credentials
 from streams.envelope import Envelope
-from streams.errors import AskedWrongly, PermissionDenied, ServerUnreachable, StreamMissing
+from streams.errors import AskedWrongly, ServerUnreachable, StreamMissing
 from streams.events import RunOpened
 from streams.heartbeats import Heartbeats
 from streams.inbox import Inbox
@@ -44,6 +44,18 @@ class RunAddress:
     recorded_folder: Path | None = None
     nats_folder: Path | None = None
     times: TimesConfig | None = None
+
+    def is_stopped(self) -> bool:
+        """Whether the server is the folder's own and has exited, which deletes its ports file."""
+        if self.nats_folder and not any(self.nats_folder.glob("nats-server_*.ports")):
+            with suppress(OSError, ValueError):
+                port = int((self.nats_folder / "port").read_text())
+                return redacted_address(self.nats) == f"nats://127.0.0.1:{port}"
+        return False
+
+    def store_of(self, opened: RunOpened) -> str:
+        """The configured store, else the tape's. Raises AskedWrongly if it needs an endpoint."""
+        return self.store or recorded_store(opened, self.store_endpoint)
 
 
 @dataclass(frozen=True, slots=True)
@@ -97,11 +109,36 @@ def _is_file(path: Path) -> bool:
         return False
 
 
+def check_reader_key(url: str, needs_all: bool = False) -> None:
+    """Raises AskedWrongly if the address has a key to which a healthy run would look broken.
+
+    `needs_all` is for a command that also reads heartbeats, or all kinds of blobs.
+    """
+    from streams.nats.endpoint import Endpoint  # keys are read only where they are used
+
+    key = Endpoint.from_url(url).key
+    fit = ("viewer", "operator", "syncer", *(() if needs_all else ("evaluator",)))
+    if key is not None and key.identity.role not in fit:
+        raise AskedWrongly(
+            f"the key {key} reads only a part of the run; use a viewer's key: viewer.nk of "
+            "`decodiloco keys`, or an invitation from `decodiloco invite NAME --viewer`"
+        )
+
+
+def check_reader(address: RunAddress, needs_all: bool = False) -> None:
+    """What can be refused without a connection: a stopped server, and an unfit key."""
+    if address.nats_folder and address.is_stopped():  # its port may be another server's by now
+        up = f"decodiloco up {address.nats_folder.parent}"
+        raise ServerUnreachable(f"no NATS server answers: the folder's own is stopped; run `{up}`")
+    check_reader_key(address.nats, needs_all)
+
+
 async def connect_server(address: RunAddress, name: str) -> Connection:
-    """Connect to the NATS server of a run. Raises ServerUnreachable."""
+    """Connect to the server of a run, to read its whole tape. Raises as `check_reader` does."""
     from streams.nats.connection import connect
 
     try:
+        check_reader(address)
         return await connect(address.nats, name)
     except ServerUnreachable as error:
         if address.recorded_folder is None:
@@ -126,7 +163,7 @@ async def connect_run(address: RunAddress, name: str) -> AsyncIterator[RunConnec
     try:
         tape = connection.tape(address.run)
         opened = await read_first_event(connection, address.run)
-        location = address.store or opened.store
+        location = address.store_of(opened)
         store = await asyncio.to_thread(open_store, location, address.store_endpoint)
         try:
             opening = await read_run_opening(store, address, opened)
@@ -138,16 +175,6 @@ async def connect_run(address: RunAddress, name: str) -> AsyncIterator[RunConnec
             await asyncio.to_thread(store.close)
     finally:
         await connection.close()
-
-
-def whole_tape(connection: Connection, run: str) -> Tape:
-    """The unfiltered tape. Raises PermissionDenied for a learner's key, which sees only a part."""
-    identity = connection.identity
-    if identity is not None and identity.role == "learner":
-        raise PermissionDenied(
-            f"{identity} reads its own part of the tape only: use a viewer's key"
-        )
-    return connection.tape(run)
 
 
 async def read_events(tape: Tape, last: int, after: int = 0) -> AsyncIterator[Envelope]:
@@ -167,6 +194,7 @@ async def read_run_opening(store: BlobStore, address: RunAddress, opened: RunOpe
         if address.store is not None:
             raise
         raise type(error)(
-            f"{error}. The tape gives the store as {opened.store}; if this machine reaches it "
-            "differently, pass the run's run.toml, or the S3 server with --store-endpoint"
+            f"{error}. The tape gives the store as {address.store_of(opened)}; if this machine "
+            "reaches it differently, pass the run's run.toml, or the S3 server with "
+            "--store-endpoint"
         ) from None

@@ -15,18 +15,20 @@ from pathlib import Path
 
 import decodiloco
 from decodiloco.config import Config
-from decodiloco.errors import Disagreement, StoreUnreachable
+from decodiloco.errors import Disagreement, StoreDenied, StoreUnreachable
 from decodiloco.operate.line_probe import MeasuredLine, measure_line
 from decodiloco.operate.run_outline import RunOutline
 from decodiloco.protocol.pace import model_bytes
 from decodiloco.store.backends.local import LocalStore
 from decodiloco.store.backends.open_store import open_store
+from decodiloco.store.run.policies import doctor_prefix
 from streams.access.permissions import MESSAGES_OF, SENDING_ROLES
 from streams.codec import make_envelope
 from streams.envelope import Envelope, genesis_digest
 from streams.errors import PermissionDenied, StreamMissing, Trouble
 from streams.events import HardshipInjected, RunClosing
 from streams.nats.connection import Connection, connect
+from streams.nats.endpoint import Endpoint
 from streams.nats.link import VERSION_NEEDED, ApiError, Message, is_older, parse_api_reply
 from streams.nats.mirror import Mirror, find_mirror
 from streams.nats.provision import provision
@@ -111,12 +113,23 @@ def check_store_folder(config: Config) -> None:
             )
 
 
-def check_store(config: Config, outline: RunOutline) -> tuple[str, MeasuredLine]:
-    """Put and read blobs of the size of the run's fragments, and measure the line with them."""
+def check_store(config: Config, outline: RunOutline) -> tuple[str, MeasuredLine | None]:
+    """Put and read blobs of the size of the run's fragments, and measure the line with them.
+
+    Only the policies of learners and the operator allow that. Other roles must be able to list.
+    """
     up_bytes, down_bytes = fragment_bytes(outline)
-    prefix, settings = f"{config.run.name}/doctor/", outline.settings
+    key = Endpoint.from_url(config.here.nats_endpoint).key
+    prefix = doctor_prefix(config.run.name, key.identity if key else None)
+    settings = outline.settings
     with closing(open_store(config.here.store, config.here.store_endpoint)) as store:
-        line = measure_line(store, prefix, up_bytes, down_bytes)
+        try:
+            line = measure_line(store, prefix, up_bytes, down_bytes)
+        except StoreDenied:
+            if key is None or key.identity.role in ("learner", "operator"):
+                raise
+            store.keys_after(prefix, "", 1)
+            return f"{store.url} answers; only a learner's credentials can measure the line", None
     left = f"; {line.blobs_left} blobs stay in {prefix}" if line.blobs_left else ""
     return (
         f"{store.url}: {8e-6 * line.up:,.1f} Mbit/s up, {8e-6 * line.down:,.1f} down; a fragment "

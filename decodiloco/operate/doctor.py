@@ -212,6 +212,8 @@ def run_checks(
         outline = outline or estimate_outline(config.run)
         run = outline.run
         message, line = check_store(config, outline)
+        if line is None:
+            return message, {}
         if tape_seconds is not None:
             # A message crosses the link on its way to the syncer, an event on its way back.
             seconds = tape_seconds + report.durations.get("link_seconds", 0.0) / 2

@@ -65,12 +65,12 @@ def watch(
         )
         return
     from decodiloco.process.signals import run_until_stopped
-    from replay.page.feeds import find_source_now
     from replay.page.indexed_run import shell_arguments
     from replay.page.server import listen, serving
     from replay.page.watcher import RunWatcher
+    from replay.tape.source import find_source
 
-    find = partial(find_source_now, place, store, store_endpoint)
+    find = partial(find_source, place, store, store_endpoint)
     source, listener = find(), listen(host, port, token)
     position = at[-1] if at else None
     url = listener.url + (f"#at={position}" if position else "")
@@ -110,12 +110,12 @@ def report(
 
     from replay.page.bundle import Bundle, make_bundle
     from replay.page.document import render_page
-    from replay.page.feeds import find_source_now
     from replay.page.index_file import IndexFile
     from replay.page.indexed_run import open_indexed_run, shell_arguments
     from replay.tape.output_file import output_file
+    from replay.tape.source import find_source
 
-    source = find_source_now(place, store, store_endpoint)
+    source = find_source(place, store, store_endpoint)
     arguments = shell_arguments(place, store, store_endpoint)
     print_note(source.note)
 

@@ -107,6 +107,10 @@ def _verify_once(
             result = VerificationResult("", place, first_difference=difference_from(error))
             print_json(result_as_json(result))
         raise
+    if source.url is not None:
+        from decodiloco.connect.run_connection import check_reader_key
+
+        check_reader_key(source.url, needs_all=True)
     print_note(source.note)
     with progress("verifying") as report_progress:
         result = verify_run(source, threads or usable_cores(), report_progress)
@@ -123,11 +127,8 @@ def _verify_once(
 
 def usable_cores() -> int:
     """The number of cores that this process may run on."""
-    try:
-        cores = len(os.sched_getaffinity(0))
-    except AttributeError:  # not Linux
-        cores = os.cpu_count() or 1
-    return min(cores, THREADS_MAX)
+    affinity = getattr(os, "sched_getaffinity", None)  # macOS has none
+    return min(len(affinity(0)) if affinity else os.cpu_count() or 1, THREADS_MAX)
 
 
 def _check_invariants(source: TapeSource, with_bytes: bool) -> tuple[bool, dict[str, int]]:
@@ -202,17 +203,17 @@ def follow(
 async def _verify(source: TapeSource, start: str, threads: int) -> FollowResult:
     import asyncio
 
-    from decodiloco.connect.run_connection import whole_tape
+    from decodiloco.connect.run_connection import check_reader_key, connect_server
     from replay.verify.live_verifier import LiveVerifier
     from replay.verify.startup import CLIENT, open_blobs, parse_first, start_shadow, stop_on_signal
-    from streams.nats.connection import connect
 
-    assert source.url is not None
+    assert source.address is not None
+    check_reader_key(source.address.nats, needs_all=True)
     stop = asyncio.Event()
     stop_on_signal(stop)
-    connection = await connect(source.url, CLIENT)
+    connection = await connect_server(source.address, CLIENT)
     try:
-        tape = whole_tape(connection, source.run)
+        tape = connection.tape(source.run)
         blobs, opened = await open_blobs(tape, source)
         try:
             first = await parse_first(tape, start)

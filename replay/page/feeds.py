@@ -5,22 +5,18 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager, suppress
-from dataclasses import replace
+from contextlib import asynccontextmanager
 from itertools import islice
 from typing import Protocol
 
 from decodiloco.connect.archive import ArchiveReader
-from decodiloco.local.run_folder import needs_embedded_server
 from decodiloco.monitor.status.report import StatusReport
 from decodiloco.monitor.status.run_view import RunView
-from replay.errors import PlaceUnknown
 from replay.page.moments import recorded_status
 from replay.tape.file import UNSEALED
 from replay.tape.growing_reader import GrowingFileReader
-from replay.tape.source import TAPE_NAME, TapeSource, find_live_run, find_source, tape_file_note
+from replay.tape.source import TapeSource
 from replay.times import PAGE_ARCHIVE_SECONDS
-from streams.address import redacted_address
 from streams.envelope import Envelope
 
 ARCHIVED = "this is the archive of an open run, which may be ahead of it or stopped"
@@ -94,16 +90,3 @@ async def open_feed(source: TapeSource) -> AsyncIterator[Feed]:
             yield RecordedFeed(reader)
         finally:
             await asyncio.to_thread(reader.close)
-
-
-def find_source_now(place: str, store: str | None, endpoint: str | None) -> TapeSource:
-    """Like `find_source`, but does not wait for a stopped local server if there is a tape file."""
-    if "://" not in place:
-        with suppress(PlaceUnknown):
-            live = find_live_run(place, store, endpoint)
-            assert live.url is not None and live.stores.beside is not None
-            tape, address = live.stores.beside.with_name(TAPE_NAME), redacted_address(live.url)
-            if needs_embedded_server(address) and find_source(tape).run == live.run:
-                note = tape_file_note(f"no server answers at {address}", tape)
-                return replace(live, url=None, path=tape, note=note)
-    return find_source(place, store, endpoint)

@@ -10,7 +10,6 @@ from contextlib import aclosing, asynccontextmanager
 from dataclasses import replace
 
 from decodiloco.config.times import STATUS_SLOW_STORE_SECONDS, listen_seconds
-from decodiloco.connect.run_connection import whole_tape
 from decodiloco.monitor.status.reader import StatusReader, open_reader
 from decodiloco.monitor.status.report import NO_PROBES, StatusReport, status_report
 from decodiloco.monitor.status.run_view import RunView
@@ -28,7 +27,7 @@ class LiveFeed:
     def __init__(self, reader: StatusReader, run: str) -> None:
         self.notice = ""
         self._reader = reader
-        self._tape = whole_tape(reader.connection, run)
+        self._tape = reader.connection.tape(run)
         self._probes = NO_PROBES
         self._cache: OrderedDict[int, Envelope] = OrderedDict()
         self._probing: asyncio.Task[None] | None = None

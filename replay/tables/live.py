@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import AsyncGenerator, Mapping
 from contextlib import aclosing, suppress
 
-from decodiloco.connect.run_connection import whole_tape
+from decodiloco.connect.run_connection import connect_server
 from replay.tables.events import (
     ColumnWidths,
     TableBuilder,
@@ -19,7 +19,6 @@ from replay.times import QUIET_SECONDS
 from replay.verify.startup import CLIENT, parse_first, stop_on_signal
 from streams.envelope import Envelope
 from streams.events import LearnerJoined, RunClosed
-from streams.nats.connection import connect
 from streams.tape import BATCH_MAX, Tape
 
 LOOKBACK_RECORDS_MAX = 5 * BATCH_MAX
@@ -54,10 +53,10 @@ class LiveTable:
 
 async def print_live(source: TapeSource, start: str) -> Mapping[str, object]:
     """Prints until the run is closed and quiet, or SIGTERM. Returns the `--json` result."""
-    assert source.url is not None
-    connection = await connect(source.url, CLIENT)
+    assert source.address is not None
+    connection = await connect_server(source.address, CLIENT)
     try:
-        tape = whole_tape(connection, source.run)
+        tape = connection.tape(source.run)
         first = await parse_first(tape, start)
         table = LiveTable(first)
         stop = asyncio.Event()

@@ -9,6 +9,7 @@ from collections.abc import Coroutine, Iterator
 from contextlib import ExitStack
 from typing import Any, TypeVar
 
+from decodiloco.connect.run_connection import check_reader_key
 from streams.address import redacted_address
 from streams.chain import Chain
 from streams.envelope import Envelope
@@ -67,6 +68,7 @@ class LiveReader:
                     self._loop.wait_for(connection.close())
 
             stack.callback(disconnect)
+            check_reader_key(url)  # not earlier: without a server, a tape file serves any key
             self._tape: Tape = connection.tape(run)
             records = self._loop.wait_for(self._tape.read(0, 1))
             if not records:

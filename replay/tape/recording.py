@@ -9,6 +9,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
+from decodiloco.connect.run_connection import RunAddress, connect_server
 from replay.errors import Differs, NotReached
 from replay.progress import ReportProgress, ignore_progress
 from replay.tape.file import TapeFileHeader
@@ -18,7 +19,6 @@ from replay.times import CATCH_UP_SECONDS, QUIET_SECONDS, SYNC_SECONDS
 from streams.envelope import Envelope
 from streams.errors import ChainBroken, Trouble
 from streams.events import RunClosed, RunOpened
-from streams.nats.connection import connect
 from streams.tape import BATCH_MAX, Tape, read_existing
 
 QUEUE_MAX = 4 * BATCH_MAX
@@ -241,19 +241,19 @@ def record_run(run: str, path: Path, follow: bool, output: RecordOutput) -> Reco
     Raises what `find_live_run` and the server raise; the file then stays unsealed, to be continued.
     """
     source = find_live_run(run)
-    assert source.url is not None
-    return asyncio.run(_record(source.url, source.run, path, follow, output))
+    assert source.address is not None
+    return asyncio.run(_record(source.address, path, follow, output))
 
 
-async def _record(url: str, run: str, path: Path, follow: bool, output: RecordOutput) -> Recording:
+async def _record(address: RunAddress, path: Path, follow: bool, output: RecordOutput) -> Recording:
     stop = asyncio.Event()
     if follow:
         loop = asyncio.get_running_loop()
         for number in (signal.SIGTERM, signal.SIGINT):
             loop.add_signal_handler(number, stop.set)
-    connection = await connect(url, CLIENT)
+    connection = await connect_server(address, CLIENT)
     try:
-        tape = connection.tape(run)
+        tape = connection.tape(address.run)
         if follow:
             return await record_until_closed(tape, path, stop, output)
         return await record_tape(tape, path, output)

@@ -15,13 +15,14 @@ from typing import TYPE_CHECKING, Literal
 from urllib.parse import unquote
 
 from decodiloco.connect.archive import ArchiveReader, list_segments
-from decodiloco.store.backends.open_store import open_store
+from decodiloco.store.backends.open_store import open_store, recorded_store
 from decodiloco.store.blobs import BlobStore
 from replay.errors import PlaceSilent, PlaceUnknown, TapeUnsealed
 from replay.progress import Notify, ReportProgress
 from replay.tape.file import MAGIC, read_header, read_tape_file
 from replay.tape.file_reader import TapeFileReader
 from replay.tape.reader import TapeReader
+from streams.access.invitation import read_invitation
 from streams.address import redacted_address, strip_credentials
 from streams.envelope import Envelope
 from streams.errors import AskedWrongly, BadName, Failure, ServerUnreachable, Trouble
@@ -107,8 +108,9 @@ class TapeSource:
         if stores.beside is not None and _path_kind(stores.beside / self.run) == "folder":
             return open_store(stores.beside.resolve().as_uri())
         tried = [] if stores.beside is None else [f"{stores.beside}/{self.run}"]
-        for url in (stores.configured, opened.store):
-            if url is None or url in tried:
+        for configured in (stores.configured, None) if stores.configured else (None,):
+            url = configured or recorded_store(opened, stores.endpoint)
+            if url in tried:
                 continue
             if _is_missing_folder(url):
                 tried.append(url)
@@ -134,7 +136,7 @@ def find_source(
 ) -> TapeSource:
     """Resolves a place; `store` and `endpoint` override where its blobs are."""
     text = str(place)
-    if text.startswith(("file://", "s3://")):
+    if text.startswith(("file://", "s3://", "gs://", "az://")):
         return _from_archive_url(text, store, endpoint)
     if "://" in text:
         return find_live_run(text, store, endpoint)
@@ -150,7 +152,7 @@ def find_source(
             raise PlaceUnknown(
                 f"{strip_credentials(text)} is neither a file nor a folder; name {SOURCE_KINDS}"
             )
-    if path.suffix == ".toml":
+    if _is_config(path):
         return _first_readable(find_live_run(path, store, endpoint), path)
     return _from_tape_file(path, store, endpoint)
 
@@ -164,7 +166,7 @@ def find_live_run(
     text, beside = str(place), None
     if "://" not in text:
         path = Path(place, CONFIG_NAME) if _path_kind(Path(place)) == "folder" else Path(place)
-        if path.suffix != ".toml" or _path_kind(path) != "file":
+        if _path_kind(path) != "file" or not _is_config(path):
             raise PlaceUnknown(
                 f"{strip_credentials(text)}: a live run is a folder with a {CONFIG_NAME}, a "
                 "run.toml, or nats://host:port/run"
@@ -180,6 +182,10 @@ def find_live_run(
     return TapeSource(address.run, url=address.nats, stores=stores, address=address)
 
 
+def _is_config(path: Path) -> bool:
+    return path.suffix == ".toml" or (not _looks_like_tape(path) and bool(read_invitation(path)))
+
+
 def _file_in_folder(folder: Path) -> Path:
     for name in (CONFIG_NAME, TAPE_NAME):
         if _path_kind(folder / name) == "file":
@@ -191,9 +197,9 @@ def _file_in_folder(folder: Path) -> Path:
 
 def _first_readable(live: TapeSource, path: Path) -> TapeSource:
     """The live server if it has this run, else the tape file beside the config, or the archive."""
-    assert live.url is not None
-    run, url, stores, tape = live.run, live.url, live.stores, path.parent / TAPE_NAME
-    why_not = _why_not_live(url, run, tape)
+    assert live.address is not None
+    run, stores, tape = live.run, live.stores, path.parent / TAPE_NAME
+    why_not = _why_not_live(live.address, tape)
     if why_not is None:
         return live
     if _path_kind(tape) != "file":
@@ -204,13 +210,9 @@ def _first_readable(live: TapeSource, path: Path) -> TapeSource:
     if recorded_run != run:
         next(read_tape_file(tape), None)  # a changed header does not fit the first record
         raise PlaceUnknown(f"{tape} holds run {recorded_run}, but {path} describes run {run}")
-    return TapeSource(run, path=tape, stores=stores, note=tape_file_note(why_not, tape))
-
-
-def tape_file_note(why_not_live: str, tape: Path) -> str:
-    """Says why a folder's tape file is read. A finished local run is not meant to have a server."""
-    is_finished = _path_kind(tape.with_name("summary.json")) == "file"
-    return f"{'the run is finished' if is_finished else why_not_live}; reading {tape}"
+    if _path_kind(tape.with_name("summary.json")) == "file":  # it is not meant to have a server
+        why_not = "the run is finished"
+    return TapeSource(run, path=tape, stores=stores, note=f"{why_not}; reading {tape}")
 
 
 def _from_store_archive(offline: TapeSource) -> TapeSource:
@@ -252,10 +254,13 @@ def _has_archive(source: TapeSource) -> bool:
         return bool(list_segments(store, source.run))
 
 
-def _why_not_live(url: str, run: str, tape: Path) -> str | None:
+def _why_not_live(address: RunAddress, tape: Path) -> str | None:
     """Why the run is not read from its server, or None when it is."""
     from replay.tape.live_reader import LiveReader
 
+    url, run = address.nats, address.run
+    if address.is_stopped():
+        return "the folder's server is stopped"
     try:
         reader = LiveReader(url, run)
         reader.close()

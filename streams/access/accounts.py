@@ -11,12 +11,14 @@ from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
 from streams.access.permissions import (
+    MESSAGES_OF,
     Identity,
     domains_of,
     heartbeat_subjects_of,
     rights_of,
     services_of,
 )
+from streams.subjects import heartbeat_subject
 
 Roster = Mapping[str, Identity]  # by public key
 
@@ -43,11 +45,23 @@ def accounts_text(run: str, roster: Roster) -> str:
         "  ]",
         "}",
     ]
+    # A server does not export a message that it has imported, so viewers get the heartbeats of
+    # learners and evaluators from their own accounts.
+    viewers = [each.account for _, each in separate if each.role == "viewer"]
+    heartbeats = {
+        each.account: heartbeat_subject(run, each.role, each.id)
+        for _, each in separate
+        if viewers and each.role in MESSAGES_OF
+    }
     for key, identity in separate:
+        subject = heartbeats.get(identity.account)
+        exports = [{"stream": subject, "accounts": viewers}] if subject else []
+        heard = heartbeats if identity.role == "viewer" else {}
         lines += [
             f"{_to_json(identity.account)}: {{",
+            f"  exports: {_to_json(exports)}",
             "  imports: [",
-            *(f"    {line}" for line in _imports(identity, domains)),
+            *(f"    {line}" for line in _imports(identity, domains, heard)),
             "  ]",
             f"  users: [{_user(key, identity, domains)}]",
             "}",
@@ -72,7 +86,8 @@ def _exports(identities: Sequence[Identity], domains: Collection[str]) -> list[s
     return [_to_json(export) for export in exports.values()]
 
 
-def _imports(identity: Identity, domains: Collection[str]) -> list[str]:
+def _imports(identity: Identity, domains: Collection[str], heard: Mapping[str, str]) -> list[str]:
+    """`heard` has the heartbeat subjects of accounts other than the run's."""
     lines = []
     for service in services_of(identity, domains):
         entry: dict[str, Any] = {
@@ -81,8 +96,9 @@ def _imports(identity: Identity, domains: Collection[str]) -> list[str]:
         if service.own_subject != service.run_subject:
             entry["to"] = service.own_subject
         lines.append(_to_json(entry))
-    for subject in heartbeat_subjects_of(identity):
-        lines.append(_to_json({"stream": {"account": identity.run, "subject": subject}}))
+    streams = [(identity.run, subject) for subject in heartbeat_subjects_of(identity)]
+    for account, subject in (*streams, *heard.items()):
+        lines.append(_to_json({"stream": {"account": account, "subject": subject}}))
     return lines
 
 

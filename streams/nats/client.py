@@ -34,6 +34,13 @@ class TolerantClient(Client):
         """The version that the server announces."""
         return str(self._server_info.get("version") or "")
 
+    def _connect_command(self) -> bytes:
+        """nats-py does not tell asyncio's protocol of the upgrade to TLS, so it warns at EOF."""
+        writer = getattr(self._transport, "_io_writer", None)
+        if writer is not None and writer.get_extra_info("sslcontext") is not None:
+            writer.transport.get_protocol()._over_ssl = True
+        return super()._connect_command()
+
     async def _process_msg(
         self, sid: int, subject: bytes, reply: bytes, data: bytes, headers: bytes
     ) -> None:

@@ -44,7 +44,7 @@ class SecuredRun:
         return str(self.keys / f"{name}.nk")
 
     def url(self, name: str) -> str:
-        return add_key_files(self.server.url, self.key(name), None)
+        return add_key_files(self.server.url, self.key(name), self.config.here.nats_ca)
 
     def config_of(self, name: str, **here: object) -> Config:
         """The run's config for a process that uses the key `name`."""

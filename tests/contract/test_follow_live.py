@@ -82,8 +82,8 @@ def test_a_viewer_key_is_enough_to_verify(cli, tmp_path):
         code, _, stderr = cli(
             "replay", "follow", secured.url("learner-a").replace("?", "/auth?"), "--verify"
         )
-        assert code == 3
-        assert "learner a of run auth reads its own part" in stderr
+        assert code == 2
+        assert "(learner a of run auth) reads only a part" in stderr
 
 
 def test_sigterm_stops_following(nats_server, tmp_path):

@@ -32,7 +32,7 @@ def test_a_report_needs_the_key_of_a_viewer(cli, tmp_path):
 
     assert json.loads(viewer.lines[-1])["events"] == len(run.tape)
     for code, _, stderr in (learner, tracker):
-        assert code == 3 and "reads its own part" in stderr
+        assert code == 2 and "reads only a part" in stderr
 
 
 def test_a_damaged_recording_does_not_hide_its_live_run(cli, nats_server, tmp_path):

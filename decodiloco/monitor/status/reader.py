@@ -21,6 +21,7 @@ from decodiloco.config.times import STATUS_CHECK_SECONDS, STATUS_STORE_SECONDS, 
 from decodiloco.connect.backends import Backends
 from decodiloco.connect.run_connection import (
     RunAddress,
+    check_reader_key,
     connect_server,
     read_events,
     read_first_event,
@@ -118,7 +119,7 @@ class StatusReader:
     async def read_range(self, after: int, last: int, apply: Callable[[Envelope], None]) -> None:
         """Applies the records at positions `after + 1` to `last`, which must exist."""
         identity = self.connection.identity
-        # A consumer is faster, but that of a learner's key belongs to the running learner.
+        # A consumer is faster, but a viewer's key may not create one.
         if last - after < TAIL_EVENTS // 10 or (identity and identity.has_own_account):
             async for envelope in read_events(self._tape, last, after):
                 apply(envelope)
@@ -194,13 +195,14 @@ async def open_reader(
     address: RunAddress, wait_seconds: float = STATUS_STORE_SECONDS
 ) -> AsyncIterator[StatusReader]:
     """Connects to a run. Raises ServerUnreachable, PermissionDenied or StreamMissing."""
+    check_reader_key(address.nats, needs_all=True)
     async with AsyncExitStack() as stack:
         connection = await connect_server(address, "status")
         stack.push_async_callback(connection.close)
         monitor = HeartbeatMonitor(address.times or TimesConfig())
         listening = asyncio.create_task(monitor.listen(connection.heartbeats(address.run)))
         stack.callback(listening.cancel)
-        url = address.store or (await read_first_event(connection, address.run)).store
+        url = address.store or address.store_of(await read_first_event(connection, address.run))
         store = TimedStore(url, address.store_endpoint, wait_seconds)
         stack.callback(store.close)
         reader = StatusReader(address, connection, store, monitor)

@@ -6,7 +6,12 @@ import asyncio
 from itertools import islice
 
 from decodiloco.connect.archive import ArchiveReader
-from decodiloco.connect.run_connection import RunAddress, read_run_opening, whole_tape
+from decodiloco.connect.run_connection import (
+    RunAddress,
+    check_reader,
+    connect_server,
+    read_run_opening,
+)
 from decodiloco.connect.wait_for_open import wait_until_open
 from decodiloco.process.logs import get_logger
 from decodiloco.store.backends.open_store import open_store
@@ -15,7 +20,7 @@ from decodiloco.store.run.opening import Opening
 from streams.envelope import Envelope
 from streams.errors import ServerUnreachable
 from streams.events import RunOpened
-from streams.nats.connection import Connection, connect
+from streams.nats.connection import Connection
 from streams.tape import BATCH_MAX
 
 ROLE = "track"
@@ -35,6 +40,7 @@ class RecordFeed:
         """The first record and the opening. Raises ServerUnreachable if there is no archive."""
         address = self._address
         try:
+            check_reader(address)
             await wait_until_open(address, ROLE, wait_seconds)
         except ServerUnreachable as error:
             if address.store is None:
@@ -46,7 +52,7 @@ class RecordFeed:
             raise ServerUnreachable(f"{self.outage}; run {address.run} has no archive either")
         opened = records[0].event
         assert isinstance(opened, RunOpened)
-        store = self._store or await self._open_store(address.store or opened.store)
+        store = self._store or await self._open_store(address.store_of(opened))
         return records[0], await read_run_opening(store, address, opened)
 
     async def read(self, after: int) -> list[Envelope]:
@@ -72,8 +78,8 @@ class RecordFeed:
             await asyncio.to_thread(self._store.close)
 
     async def _read_live(self, after: int) -> list[Envelope]:
-        self._connection = self._connection or await connect(self._address.nats, ROLE)
-        records = await whole_tape(self._connection, self._address.run).read(after)
+        self._connection = self._connection or await connect_server(self._address, ROLE)
+        records = await self._connection.tape(self._address.run).read(after)
         if self.outage is not None:
             get_logger(ROLE).info("the server answers again")
         self.outage = None

@@ -1,8 +1,8 @@
 """AWS IAM policies that give each role the minimum access to the object store.
 
 Blobs are never overwritten, so the bucket policy requires conditional puts. Only the operator and
-the syncer, which applies retention, may delete. A stolen syncer key can therefore delete all of a
-run except its opening and its archive.
+the syncer, which applies retention, may delete a run's blobs. A stolen syncer key can therefore
+delete all of a run except its opening and its archive.
 """
 
 from __future__ import annotations
@@ -65,6 +65,12 @@ def deny_overwrites(bucket: str, folder: str = "") -> dict[str, Any]:
     }
 
 
+def doctor_prefix(run: str, identity: Identity | None) -> str:
+    """Where `doctor` puts its blobs. A learner has a prefix of its own, and may delete in it."""
+    own = f"{identity.id}/" if identity and identity.role == "learner" else ""
+    return prefixes_of(run)["doctor"] + own
+
+
 def _deletable_prefixes(identity: Identity) -> tuple[str, ...]:
     """The prefixes in which a role may delete. The operator's empty prefix matches everything."""
     prefixes = prefixes_of(identity.run)
@@ -73,6 +79,8 @@ def _deletable_prefixes(identity: Identity) -> tuple[str, ...]:
             return tuple(prefixes[kind] for kind in DELETABLE_KINDS)
         case "operator":
             return ("",)
+        case "learner":
+            return (doctor_prefix(identity.run, identity),)
         case _:
             return ()
 
@@ -86,9 +94,11 @@ def _readable_and_writable(identity: Identity) -> tuple[tuple[str, ...], tuple[s
             # A joining learner may take its optimizer state from another learner's checkpoint.
             # It may not write tokens: one stolen key could choose what all learners train on.
             shared = ("opening", "model", "tokens", "global", "checkpoint")
-            return (*(prefixes[kind] for kind in shared), own[0]), own
+            doctor = doctor_prefix(identity.run, identity)
+            return (*(prefixes[kind] for kind in shared), own[0], doctor), (*own, doctor)
         case "evaluator":
-            return (prefixes["opening"], prefixes["model"], prefixes["global"]), ()
+            kinds = ("opening", "model", "global", "snapshot")  # `export` starts at a snapshot
+            return tuple(prefixes[kind] for kind in kinds), ()
         case "viewer":
             return (prefixes["run"],), ()
         case "merger":

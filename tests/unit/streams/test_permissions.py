@@ -197,7 +197,7 @@ def test_accounts_export_exactly_what_each_identity_needs():
     }
     text = accounts_text("r1", roster)
     lines = [line.strip() for line in text.splitlines()]
-    exports = [json.loads(line) for line in lines if '"accounts"' in line]
+    exports = [json.loads(line) for line in lines if '"accounts"' in line and line[0] == "{"]
     for key in ("UA", "UB", "UV"):
         identity = roster[key]
         mine = [item for item in exports if identity.account in item["accounts"]]
