@@ -26,6 +26,7 @@ _FUNCTIONS = {"join": "decodiloco.learner.session", "open_run": "decodiloco.open
 
 def __getattr__(name: str) -> Any:
     if name in _FUNCTIONS:
+        importlib.import_module("decodiloco.errors").check_system()
         return getattr(importlib.import_module(_FUNCTIONS[name]), name)
     if name == "merge":
         return importlib.import_module("decodiloco.merge")

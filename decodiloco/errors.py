@@ -25,6 +25,8 @@ Failure
 
 from __future__ import annotations
 
+import sys
+
 from streams.errors import AskedWrongly, Corrupt, StreamMissing, Trouble
 
 
@@ -90,3 +92,9 @@ class TapeLost(StreamMissing):
 
 class Orphaned(Trouble):
     """The learner had no contact with the run for too long."""
+
+
+def check_system() -> None:
+    """Raises AskedWrongly on Windows, which lacks the signals and file locks that a run needs."""
+    if sys.platform == "win32":
+        raise AskedWrongly("native Windows is not supported; use WSL 2 (`wsl --install`)")

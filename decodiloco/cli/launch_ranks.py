@@ -1,7 +1,7 @@
 """`python -m decodiloco.cli.launch_ranks N ARGUMENTS`: N ranks of one command, for `up --ranks`.
 
 The ranks get torchrun's environment. Unlike under torchrun, the rendezvous listens on loopback
-only, and the kernel kills the ranks when this process is killed. The supervisor restarts it.
+only, and the ranks end when this process is killed. The supervisor restarts it.
 """
 
 from __future__ import annotations
@@ -12,10 +12,12 @@ import os
 import signal
 import socket
 import sys
+import threading
 import time
 from collections.abc import Sequence
 from contextlib import suppress
 from multiprocessing.connection import wait
+from multiprocessing.context import ForkProcess, SpawnProcess
 from multiprocessing.process import BaseProcess
 
 from torch.distributed import TCPStore  # type: ignore[attr-defined]  # implicit export
@@ -26,6 +28,7 @@ from decodiloco.process.signals import handled_signals
 
 LOOPBACK = "127.0.0.1"
 PR_SET_PDEATHSIG = 1  # of prctl(2)
+PRCTL = getattr(ctypes.CDLL(None), "prctl", None)  # only Linux has it
 
 
 def launch(count: int, arguments: Sequence[str]) -> int:
@@ -40,16 +43,13 @@ def launch(count: int, arguments: Sequence[str]) -> int:
         TORCHELASTIC_RUN_ID=f"up-{port}",
         TORCHELASTIC_RESTART_COUNT="0",
         TORCHELASTIC_USE_AGENT_STORE="True",
-        GLOO_SOCKET_IFNAME="lo",
-        NCCL_SOCKET_IFNAME="lo",
+        GLOO_SOCKET_IFNAME=loopback_interface(),
+        NCCL_SOCKET_IFNAME=loopback_interface(),
     )
-    fork = multiprocessing.get_context(
-        "fork"
-    )  # torch is imported once; the store's thread is later
+    # A fork imports torch once; the store's thread starts later. macOS's libraries forbid forks.
+    process = ForkProcess if PRCTL else SpawnProcess
     ranks = [
-        fork.Process(
-            target=_run_rank, args=(rank, os.getpid(), listener, arguments), name=str(rank)
-        )
+        process(target=_run_rank, args=(rank, os.getpid(), listener, arguments), name=str(rank))
         for rank in range(count)
     ]
     for rank in ranks:
@@ -71,15 +71,29 @@ def launch(count: int, arguments: Sequence[str]) -> int:
             rank.join()
 
 
+def loopback_interface() -> str:
+    """`lo0` on macOS, `lo` on Linux."""
+    return "lo0" if any(name == "lo0" for _, name in socket.if_nameindex()) else "lo"
+
+
 def _run_rank(rank: int, parent: int, listener: socket.socket, arguments: Sequence[str]) -> None:
     listener.close()
-    ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
+    if PRCTL:
+        PRCTL(PR_SET_PDEATHSIG, signal.SIGKILL)
+    else:
+        threading.Thread(target=_die_with_parent, name="launcher-watch", daemon=True).start()
     if os.getppid() != parent:
         return
     os.setpgid(0, 0)  # a signal to the launcher's group must arrive once: a second one means "now"
     os.environ.update(RANK=str(rank), LOCAL_RANK=str(rank))
     sys.argv = ["decodiloco", *arguments]
     cli.main()
+
+
+def _die_with_parent() -> None:
+    if parent := multiprocessing.parent_process():
+        parent.join()
+        signal.raise_signal(signal.SIGKILL)
 
 
 def _forward(ranks: Sequence[BaseProcess], number: int) -> None:

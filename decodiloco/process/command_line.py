@@ -13,6 +13,7 @@ from typing import Annotated, Any
 
 import typer
 
+from decodiloco.errors import check_system
 from streams.errors import AskedWrongly, Failure
 from streams.sanitize import sanitize_lines
 
@@ -113,6 +114,7 @@ def run_program(app: typer.Typer) -> None:
     name = app.info.name
     debug = "--debug" in sys.argv
     try:
+        check_system()
         app([argument for argument in sys.argv[1:] if argument != "--debug"], prog_name=name)
     except Failure as failure:
         if debug:

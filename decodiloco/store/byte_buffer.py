@@ -174,8 +174,8 @@ def allocate_bytes(nbytes: int) -> Bytes:
     if nbytes >= MAPPED_BYTES_MIN:
         with suppress(OSError):  # too many mappings, or no memory, which numpy reports
             mapping = mmap.mmap(-1, nbytes, flags=mmap.MAP_PRIVATE)
-            with suppress(AttributeError, OSError):  # fewer page faults, where Linux offers it
-                mapping.madvise(mmap.MADV_HUGEPAGE)
+            with suppress(OSError):  # fewer page faults, where Linux offers it
+                mapping.madvise(getattr(mmap, "MADV_HUGEPAGE", mmap.MADV_NORMAL))
             return np.frombuffer(mapping, np.uint8)
     return np.empty(nbytes, np.uint8)
 

@@ -31,7 +31,8 @@ class StopNotice:
         self.reason: Literal["preempted", "asked"] | None = None
         self.is_graceful = False
         self._first_seconds: float | None = None
-        self._read_fd, write_fd = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
+        self._read_fd, write_fd = os.pipe()
+        os.set_blocking(write_fd, False)
         signal.set_wakeup_fd(write_fd, warn_on_full_buffer=False)
         for number in handled_signals():
             signal.signal(number, self._on_signal)
