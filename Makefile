@@ -14,7 +14,7 @@ BIN := $(VENV)/bin
 PIP := $(BIN)/python -m pip --disable-pip-version-check
 INSTALLED := $(VENV)/.installed
 PYTEST_PARALLEL := $(BIN)/python -m pytest tests --ignore tests/containers --ignore tests/geo \
-  -n 2 --dist loadgroup --no-loadscope-reorder --durations=25
+  --ignore tests/schedulers -n 2 --dist loadgroup --no-loadscope-reorder --durations=25
 # STAND_INS=1 pulls no image: podman builds stand-ins from Debian and Python packages.
 PYTEST_CONTAINERS := $(BIN)/python -m pytest --long -s $(if $(STAND_INS),--stand-ins)
 
@@ -22,7 +22,7 @@ PYTEST_CONTAINERS := $(BIN)/python -m pytest --long -s $(if $(STAND_INS),--stand
 export OMP_NUM_THREADS ?= 1
 
 .PHONY: setup demo check test test-long chaos soak compose-test compose-small compose-chaos \
-  geo-test geo-short fuzz audit bench bench-quick docs study clean \
+  kube-test slurm-test geo-test geo-short fuzz audit bench bench-quick docs study clean \
   check-format check-lint check-types check-imports check-tidy
 
 setup: $(INSTALLED)
@@ -73,7 +73,7 @@ test: setup
 	$(PYTEST_PARALLEL) --ignore tests/tidy \
 	  $(if $(COVERAGE),--cov --cov-config=tests/pure.coverage.ini --cov-report=term:skip-covered)
 
-# The tests marked long, except those in tests/containers and tests/geo.
+# The tests marked long, except those in tests/containers, tests/geo and tests/schedulers.
 test-long: setup
 	$(PYTEST_PARALLEL) --long -m long
 
@@ -85,8 +85,8 @@ chaos: setup
 soak: setup
 	$(BIN)/python -m tests.chaos.soak --minutes $(MINUTES) $(if $(SEED),--seed $(SEED))
 
-# Builds the images, runs the compose cluster and kills one container of each kind, then the
-# contract suite on servers in containers; needs docker, or podman as root.
+# Builds the images, runs the compose cluster and kills one container of each kind, trains a Hugging
+# Face model, then runs the contract suite on servers in containers; needs docker, or podman as root.
 compose-test: setup
 	$(PYTEST_CONTAINERS) tests/containers --full-size --ignore tests/containers/test_chaos.py
 
@@ -97,6 +97,14 @@ compose-small: setup
 # Crash, pause, disconnect, restart of each service of the compose cluster; about ten minutes.
 compose-chaos: setup
 	$(PYTEST_CONTAINERS) tests/containers/test_chaos.py
+
+# The overlay one-node on a Kubernetes of its own, with evictions. Needs root, and says what else.
+kube-test: setup
+	$(BIN)/python -m pytest tests/schedulers/test_kubernetes.py --long -s -rsfE
+
+# The job array on a SLURM of its own, with a time limit and a kill. Needs root, and says what else.
+slurm-test: setup
+	$(BIN)/python -m pytest tests/schedulers/test_slurm.py --long -s -rsfE
 
 # A hub and two regions in network namespaces, one of them cut off; needs root, ip, tc and nginx.
 geo-test: setup

@@ -2,9 +2,11 @@
 #
 #   docker build -f deploy/Dockerfile -t decodiloco:local .
 #
-# BASE         a Python 3.11 (or newer) image; any that has python3, venv and useradd will do
-# TORCH        which torch; TORCH_INDEX is the address of a package index that has it
+# BASE          a Python 3.11 (or newer) image; any that has python3, venv, bash and useradd will do
+# EXTRAS        extras of pyproject.toml, separated by commas; hf trains Hugging Face models
+# TORCH         which torch; TORCH_INDEX is the address of a package index that has it
 # PIP_INDEX_URL, PIP_EXTRA_INDEX_URL, PIP_FIND_LINKS: where the other packages come from
+# PIP_NO_INDEX  1 takes all packages from deploy/wheels, and needs no network
 
 ARG BASE=python:3.11-slim-bookworm
 
@@ -15,27 +17,35 @@ ARG TORCH_INDEX
 ARG PIP_INDEX_URL
 ARG PIP_EXTRA_INDEX_URL
 ARG PIP_FIND_LINKS
+ARG PIP_NO_INDEX
 ENV PIP_DISABLE_PIP_VERSION_CHECK=1 PIP_NO_CACHE_DIR=1
 RUN python3 -m venv /opt/decodiloco
 ENV PATH=/opt/decodiloco/bin:$PATH
 # torch first and by itself: the layer that is largest and changes least.
-RUN pip install ${TORCH_INDEX:+--index-url "$TORCH_INDEX"} "$TORCH"
+RUN --mount=type=bind,source=deploy/wheels,target=/wheels \
+    pip install -f /wheels ${TORCH_INDEX:+--index-url "$TORCH_INDEX"} "$TORCH"
 WORKDIR /source
 COPY pyproject.toml constraints.txt ./
-RUN python3 -c 'import tomllib; print(*tomllib.load(open("pyproject.toml", "rb"))["project"]["dependencies"], sep="\n")' \
-      > requirements.txt \
-    && pip install -c constraints.txt -r requirements.txt
+ARG EXTRAS=hf
+RUN --mount=type=bind,source=deploy/wheels,target=/wheels \
+    python3 -c 'import sys, tomllib; \
+project = tomllib.load(open("pyproject.toml", "rb"))["project"]; \
+extras = [project["optional-dependencies"][name] for name in sys.argv[1].replace(",", " ").split()]; \
+print(*sum(extras, project["dependencies"]), sep="\n")' "$EXTRAS" > requirements.txt \
+    && pip install -f /wheels -c constraints.txt -r requirements.txt
 
 FROM dependencies AS build
 # An ARG applies to one stage only; these are for the build dependencies.
 ARG PIP_INDEX_URL
 ARG PIP_EXTRA_INDEX_URL
 ARG PIP_FIND_LINKS
+ARG PIP_NO_INDEX
 COPY README.md LICENSE ./
 COPY streams streams
 COPY decodiloco decodiloco
 COPY replay replay
-RUN pip wheel --no-deps --wheel-dir /wheel .
+RUN --mount=type=bind,source=deploy/wheels,target=/wheels \
+    pip wheel -f /wheels --no-deps --wheel-dir /wheel .
 
 FROM ${BASE}
 RUN useradd --uid 10001 --user-group --create-home --home-dir /var/lib/decodiloco decodiloco
@@ -44,6 +54,7 @@ ENV PATH=/opt/decodiloco/bin:$PATH PYTHONUNBUFFERED=1 OMP_NUM_THREADS=1
 # Copied, not mounted: podman's build does not see that what it mounts has changed.
 COPY --from=build /wheel /opt/wheel
 RUN pip install --no-cache-dir --no-index --no-deps /opt/wheel/*.whl
+COPY deploy/start-role /usr/local/bin/
 USER 10001:10001
 WORKDIR /var/lib/decodiloco
 STOPSIGNAL SIGTERM

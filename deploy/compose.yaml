@@ -1,5 +1,6 @@
 # A whole run in containers: three NATS servers, an object store, two syncers, four learners, an
-# evaluator, an archive and optionally a merger. See README.md; .env.example lists the variables.
+# evaluator, an archive, the run's page and optionally a merger. See README.md; .env.example lists
+# the variables.
 name: decodiloco
 
 # Docker keeps all output of a container unless it is given a limit.
@@ -13,7 +14,13 @@ x-role: &role
   networks: [run]
   logging: *logging
   env_file: [store.env]
-  volumes: [./run.toml:/etc/decodiloco/run.toml:ro]
+  # /tmp is in memory. Large merge results, checkpoints, a learner's copy of the merged model and
+  # downloads from the Hugging Face hub go to the volume `scratch`.
+  environment: {TMPDIR: /var/tmp, XDG_CACHE_HOME: /var/tmp, HF_HOME: /var/tmp/huggingface}
+  volumes:
+    - ./run.toml:/etc/decodiloco/run.toml:ro
+    - ${DATA_DIR:-./data}:/data:ro
+    - scratch:/var/tmp
   read_only: true
   tmpfs: [/tmp, /var/lib/decodiloco]
   cap_drop: [ALL]
@@ -22,18 +29,11 @@ x-role: &role
   pids_limit: 512
   restart: on-failure
   stop_grace_period: 30s
-  depends_on: &servers
+  # The object store is not among these, so that it can be left out. The roles wait for any store.
+  depends_on:
     nats-1: {condition: service_healthy}
     nats-2: {condition: service_healthy}
     nats-3: {condition: service_healthy}
-    object-store: {condition: service_healthy}
-
-# Large merge results and checkpoints spill to a file, which must be on a disk. A restarted
-# learner finds its checkpoint and the merged model there too.
-x-spilling: &spilling
-  <<: *role
-  environment: &scratch {TMPDIR: /var/tmp, XDG_CACHE_HOME: /var/tmp}
-  volumes: &merging ["./run.toml:/etc/decodiloco/run.toml:ro", "scratch:/var/tmp"]
 
 x-tool: &tool
   <<: *role
@@ -69,8 +69,7 @@ services:
     environment: {SERVER_NAME: nats-3}
     volumes: ["./nats:/etc/nats:ro", "nats-3:/data"]
 
-  # Any S3 store will do: change store_endpoint in run.toml, and remove this service and its
-  # line under `depends_on`.
+  # Any S3 store will do: change store_endpoint in run.toml, and remove this service.
   object-store:
     image: ${OBJECT_STORE_IMAGE:-chrislusf/seaweedfs:4.48}
     command:
@@ -106,24 +105,27 @@ services:
       dockerfile: deploy/Dockerfile
       args:
         BASE: ${BASE_IMAGE:-python:3.11-slim-bookworm}
+        EXTRAS: ${EXTRAS-hf}
         TORCH: ${TORCH:-torch==2.13.0}
         TORCH_INDEX: ${TORCH_INDEX:-}
         PIP_INDEX_URL: ${PIP_INDEX_URL:-}
         PIP_EXTRA_INDEX_URL: ${PIP_EXTRA_INDEX_URL:-}
         PIP_FIND_LINKS: ${PIP_FIND_LINKS:-}
+        PIP_NO_INDEX: ${PIP_NO_INDEX:-}
     restart: "no"
+    entrypoint: ["start-role", "decodiloco"]
     command: ["open", "/etc/decodiloco/run.toml", "--exist-ok"]
 
   syncer-1:
-    <<: *spilling
+    <<: *role
     command: ["syncer", "/etc/decodiloco/run.toml", "--id", "syncer-1"]
   syncer-2:
-    <<: *spilling
+    <<: *role
     command: ["syncer", "/etc/decodiloco/run.toml", "--id", "syncer-2"]
 
   # docker compose --profile mergers up -d: computes the syncer's merges with more threads.
   merger:
-    <<: *spilling
+    <<: *role
     profiles: [mergers]
     command:
       - merger
@@ -134,16 +136,16 @@ services:
       - here.threads=${MERGER_THREADS:-2}
 
   learner-a:
-    <<: *spilling
+    <<: *role
     command: ["learner", "/etc/decodiloco/run.toml", "--id", "a"]
   learner-b:
-    <<: *spilling
+    <<: *role
     command: ["learner", "/etc/decodiloco/run.toml", "--id", "b"]
   learner-c:
-    <<: *spilling
+    <<: *role
     command: ["learner", "/etc/decodiloco/run.toml", "--id", "c"]
   learner-d:
-    <<: *spilling
+    <<: *role
     command: ["learner", "/etc/decodiloco/run.toml", "--id", "d"]
 
   evaluator:
@@ -154,6 +156,15 @@ services:
   archive:
     <<: *role
     command: ["archive", "/etc/decodiloco/run.toml"]
+
+  # docker compose logs page: the address of the run's page, with its token.
+  page:
+    <<: *role
+    restart: unless-stopped
+    hostname: localhost # for that address
+    ports: ["127.0.0.1:${PAGE_PORT:-8642}:${PAGE_PORT:-8642}"]
+    entrypoint: ["start-role", "replay"]
+    command: ["watch", "/etc/decodiloco/run.toml", "--host=0.0.0.0", "--port=${PAGE_PORT:-8642}"]
 
   # docker compose --profile watch up -d: Grafana on http://127.0.0.1:3000
   exporter:
@@ -215,8 +226,6 @@ services:
     command: ["close", "/etc/decodiloco/run.toml"]
   verify:
     <<: *tool
-    environment: *scratch
-    volumes: *merging
     entrypoint: ["replay"]
     command: ["verify", "/etc/decodiloco/run.toml"]
 

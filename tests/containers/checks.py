@@ -2,9 +2,15 @@
 
 from __future__ import annotations
 
+import re
+from urllib.error import HTTPError
+from urllib.request import ProxyHandler, build_opener
+
+import pytest
+
 from replay.tape.source import open_tape
 from streams.events import HardshipInjected, LearnerLeft, RunClosed
-from tests.containers.cluster import ComposeCluster
+from tests.containers.cluster import PAGE, ComposeCluster
 from tests.support.progress import Progress
 
 
@@ -13,6 +19,19 @@ def wait_until_running(cluster: ComposeCluster, service: str) -> None:
     while (state := cluster.project.state(service)) != "running":
         progress.check(state)
         progress.pause()
+
+
+def assert_page_is_served(cluster: ComposeCluster) -> None:
+    """The address in the page's log works on the host, and only with its token."""
+    progress = Progress("the page prints its address")
+    while not (found := re.findall(r"http://localhost:\S+", cluster.project.log(PAGE))):
+        progress.check(None)
+        progress.pause(1.0)
+    browser = build_opener(ProxyHandler({}))
+    with pytest.raises(HTTPError, match="403"):
+        browser.open(found[-1].partition("?")[0], timeout=60)
+    with browser.open(found[-1], timeout=60) as page:
+        assert b"<html" in page.read()
 
 
 def assert_clean_finish(cluster: ComposeCluster, faults: int) -> None:

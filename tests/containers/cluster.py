@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import json
 import os
-import shutil
 import subprocess
 import sys
 from collections.abc import Awaitable, Callable, Iterator, Mapping
@@ -19,14 +18,16 @@ from streams.errors import Trouble
 from streams.events import FragmentMerged, HardshipInjected, RunClosed
 from streams.nats.connection import Connection, connect
 from tests.containers.engine import Engine, Project
+from tests.containers.images import copy_deploy
 from tests.geo.servers import free_ports
 from tests.support.progress import STALL_SECONDS_MAX, Progress
 from tests.tidy.compose import services
 
-ROOT = Path(__file__).resolve().parents[2]
 NATS = ("nats-1", "nats-2", "nats-3")
 SERVERS = (*NATS, "object-store")
+INNER_PORTS = dict.fromkeys(NATS, 4222) | {"object-store": 8333}
 WATCHER = "exporter"
+PAGE = "page"
 LEARNERS = 4
 ENDLESS = 100_000  # merges of a run that the test closes
 RUN = "compose"
@@ -145,24 +146,31 @@ class ComposeCluster:
 
 
 def roles(learners: int) -> tuple[str, ...]:
-    """The services that `up` starts beside the servers, with only so many of the learners."""
+    """The services that `up` starts and that end with the run, with only so many learners."""
     spare = [name for name in services() if name.startswith("learner-")][learners:]
     return tuple(
         name
         for name, service in services().items()
-        if name not in (*SERVERS, *spare) and not service.get("profiles")
+        if name not in (*SERVERS, PAGE, *spare) and not service.get("profiles")
     )
 
 
 @contextmanager
 def running(
-    engine: Engine, folder: Path, images: Mapping[str, str], steps: int, learners: int = LEARNERS
+    engine: Engine,
+    folder: Path,
+    variables: Mapping[str, str],
+    steps: int,
+    learners: int = LEARNERS,
+    tables: str = SMALL,
 ) -> Iterator[ComposeCluster]:
     """Start the cluster. On exit, remove it with its volumes and check that nothing is left."""
-    ports = dict(zip(SERVERS, free_ports(len(SERVERS)), strict=True))
-    copy = _prepare(folder, images, steps, learners, ports)
+    page_port, *server_ports = free_ports(1 + len(SERVERS))
+    ports = dict(zip(SERVERS, server_ports, strict=True))
+    copy = _prepare(folder, {**variables, "PAGE_PORT": str(page_port)}, learners, ports)
+    _write_runs(copy, steps, learners, tables, ports)
     project = Project(engine, copy, f"decodiloco-trial-{os.getpid()}")
-    everybody = (*roles(learners), WATCHER)
+    everybody = (*roles(learners), WATCHER, PAGE)
     try:
         project.compose("up", "-d", "--no-build", *SERVERS)
         project.wait_until_healthy(SERVERS)
@@ -180,23 +188,27 @@ def running(
 
 
 def _prepare(
-    folder: Path, images: Mapping[str, str], steps: int, learners: int, ports: Mapping[str, int]
+    folder: Path, variables: Mapping[str, str], learners: int, ports: Mapping[str, int]
 ) -> Path:
-    """A copy of deploy/ with secrets, images, a shorter run, and ports open on 127.0.0.1.
+    """A copy of deploy/ with secrets, variables, and ports open on 127.0.0.1.
 
-    Learners get few CPU shares, since four of them would starve the observers. `outside.toml`
-    describes the same run as reached from the host.
+    Learners get few CPU shares, since four of them would starve the observers.
     """
-    copy = folder / "deploy"
-    shutil.copytree(ROOT / "deploy", copy)
-    _write(copy / ".env", "".join(f"{name}={image}\n" for name, image in images.items()))
+    copy = copy_deploy(folder / "deploy")
+    _write(copy / ".env", "".join(f"{name}={text}\n" for name, text in variables.items()))
     _write(copy / "store.env", "".join(f"{name}={text}\n" for name, text in SECRETS.items()))
-    inner = dict.fromkeys(NATS, 4222) | {"object-store": 8333}
     opened: dict[str, Any] = {
-        name: {"ports": [f"127.0.0.1:{port}:{inner[name]}"]} for name, port in ports.items()
+        name: {"ports": [f"127.0.0.1:{port}:{INNER_PORTS[name]}"]} for name, port in ports.items()
     }
     last = {role: {"cpu_shares": 64} for role in roles(learners) if role.startswith("learner")}
     _write(copy / "compose.override.yaml", yaml.safe_dump({"services": opened | last}))
+    return copy
+
+
+def _write_runs(
+    copy: Path, steps: int, learners: int, tables: str, ports: Mapping[str, int]
+) -> None:
+    """Shortens run.toml. `outside.toml` describes the same run as reached from the host."""
     run, here = (copy / "run.toml").read_text(encoding="utf-8").split("[here]")
     changes = {
         "inner_steps = 12": "inner_steps = 96",
@@ -206,14 +218,13 @@ def _prepare(
     for was, becomes in changes.items():
         assert run.count(was) == 1
         run = run.replace(was, becomes)
-    run += SMALL
+    run += tables
     _write(copy / "run.toml", f"{run}\n[here]{here}")
     for name, port in ports.items():
-        address = f"//{name}:{inner[name]}"
+        address = f"//{name}:{INNER_PORTS[name]}"
         assert address in here
         here = here.replace(address, f"//127.0.0.1:{port}")
     _write(copy / "outside.toml", f"{run}\n[here]{here}")
-    return copy
 
 
 def _write(path: Path, text: str) -> None:

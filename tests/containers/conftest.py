@@ -21,9 +21,14 @@ def engine(pytestconfig: pytest.Config) -> Engine:
 
 @pytest.fixture(scope="session")
 def images(
-    engine: Engine, tmp_path_factory: pytest.TempPathFactory, pytestconfig: pytest.Config
+    engine: Engine,
+    tmp_path_factory: pytest.TempPathFactory,
+    pytestconfig: pytest.Config,
+    full_size: bool,
 ) -> dict[str, str]:
-    """The compose file's image variables; the images are pulled or built first."""
-    return prepare_images(
-        engine, tmp_path_factory.mktemp("images"), pytestconfig.getoption("--stand-ins")
-    )
+    """The compose file's image variables; the images are pulled or built first.
+
+    Only with --full-size does our image have its default extras, which take long to install.
+    """
+    folder, stand_ins = tmp_path_factory.mktemp("images"), pytestconfig.getoption("--stand-ins")
+    return prepare_images(engine, folder, stand_ins, "hf" if full_size else "")

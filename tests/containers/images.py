@@ -5,10 +5,10 @@ Our own image is always built from deploy/Dockerfile in the working tree.
 
 from __future__ import annotations
 
+import json
 import shutil
 import subprocess
 import sys
-import tomllib
 from pathlib import Path
 
 from streams.nats.server import find_binary
@@ -34,25 +34,36 @@ PULL_SECONDS_MAX = 300.0
 BUILD_SECONDS_MAX = 1800.0
 
 
-def prepare_images(engine: Engine, folder: Path, stand_ins: bool) -> dict[str, str]:
+def prepare_images(engine: Engine, folder: Path, stand_ins: bool, extras: str) -> dict[str, str]:
     """Pull or build all images and return the compose file's image variables."""
     public = {name: value or "" for name, value in variables().items() if name in STAND_INS}
     why = "--stand-ins is given" if stand_ins else _pull(engine, public)
     if why:
         assert engine.program == "podman", f"{why}; stand-ins are built with podman only"
         print(f"stand-ins are built from packages: {why}")
-        images, wheels = STAND_INS, _wheels(folder / "wheels")
         _run(str(Path(__file__).with_name("debian_image.sh")))
-        _with_binary(engine, folder, STAND_INS["NATS_IMAGE"], Path(find_binary()))
+        with_binary(engine, folder, STAND_INS["NATS_IMAGE"], Path(find_binary()))
         weed = Path(sys.executable).with_name("weed")
-        _with_binary(engine, folder, STAND_INS["OBJECT_STORE_IMAGE"], weed)
-    else:
-        images, wheels = public, None
-    _build_ours(engine, images["BASE_IMAGE"], wheels)
-    here = run_command([sys.executable, "-c", DIGEST], ROOT, 60.0)
-    inside = engine.run("run", "--rm", "--entrypoint", "python3", OURS, "-c", DIGEST)
+        with_binary(engine, folder, STAND_INS["OBJECT_STORE_IMAGE"], weed)
+    ours = f"{OURS}-{extras}" if extras else OURS
+    images = {**(STAND_INS if why else public), "DECODILOCO_IMAGE": ours}
+    source = _copy_source(folder / "source")
+    _build_ours(engine, source, {**images, "EXTRAS": extras}, is_offline=bool(why))
+    here = run_command([sys.executable, "-B", "-c", DIGEST], source, 60.0)
+    inside = engine.run("run", "--rm", "--entrypoint", "python3", ours, "-c", DIGEST)
     assert inside == here, "the image is of other source than this tree"
-    return {**images, "DECODILOCO_IMAGE": OURS}
+    shutil.rmtree(source)
+    return images
+
+
+def copy_deploy(copy: Path) -> Path:
+    """A copy of deploy/ without the secrets, settings, text and wheels of whoever uses it here."""
+
+    def private(folder: str, names: list[str]) -> set[str]:
+        is_filled = Path(folder).name in ("data", "wheels")
+        return set(names) - {".gitignore"} if is_filled else {".env", "store.env", "tuned"}
+
+    return shutil.copytree(ROOT / "deploy", copy, ignore=private)
 
 
 def _pull(engine: Engine, public: dict[str, str]) -> str:
@@ -68,35 +79,42 @@ def _pull(engine: Engine, public: dict[str, str]) -> str:
     return ""
 
 
-def _with_binary(engine: Engine, folder: Path, image: str, binary: Path) -> None:
+def with_binary(engine: Engine, folder: Path, image: str, binary: Path, *args: str) -> None:
+    """Builds an image that runs one program of this machine."""
     context = folder / binary.name
     context.mkdir()
     shutil.copy(binary, context)
     (context / "Dockerfile").write_text(
         f"FROM {STAND_INS['BASE_IMAGE']}\n"
         f"COPY {binary.name} /usr/local/bin/\n"
-        f'ENTRYPOINT ["/usr/local/bin/{binary.name}"]\n'
+        f"ENTRYPOINT {json.dumps([f'/usr/local/bin/{binary.name}', *args])}\n"
     )
     engine.run("build", "--tag", image, str(context), seconds=BUILD_SECONDS_MAX)
 
 
-def _wheels(folder: Path) -> Path:
-    """Download the wheels for our image, since the build may have no network."""
-    project = tomllib.loads((ROOT / "pyproject.toml").read_text())
-    torch = variables()["TORCH"] or "torch"
-    pip = (sys.executable, "-m", "pip", "download", "--quiet", "--dest", str(folder))
-    needed = (torch, *project["build-system"]["requires"], *project["project"]["dependencies"])
-    _run(*pip, "--constraint", str(ROOT / "constraints.txt"), *needed)
-    return folder
+def _copy_source(source: Path) -> Path:
+    """The build context, so that wheels and settings are not written into the working tree."""
+    copy_deploy(source / "deploy")
+    lines = (ROOT / ".dockerignore").read_text().splitlines()
+    kept = [line[1:] for line in lines if line.startswith("!") and "/" not in line]
+    for name in (".dockerignore", *kept):
+        (shutil.copytree if (ROOT / name).is_dir() else shutil.copy)(ROOT / name, source / name)
+    return source
 
 
-def _build_ours(engine: Engine, base: str, wheels: Path | None) -> None:
-    dockerfile = str(ROOT / "deploy" / "Dockerfile")
-    args = ["--build-arg", f"BASE={base}", "--file", dockerfile, "--tag", OURS]
-    if wheels is not None:
-        args += ["--volume", f"{wheels}:/wheels:ro", "--build-arg", "PIP_FIND_LINKS=/wheels"]
-        args += ["--build-arg", "PIP_INDEX_URL=file:///wheels/none"]
-    engine.run("build", *args, str(ROOT), seconds=BUILD_SECONDS_MAX)
+def _build_ours(engine: Engine, source: Path, settings: dict[str, str], is_offline: bool) -> None:
+    """Builds as docs/how-to/compose.md says. Offline, the build has no network at all."""
+    deploy, command = source / "deploy", [*engine.compose]
+    if is_offline:
+        project = f".[{settings['EXTRAS']}]" if settings["EXTRAS"] else "."
+        pip = (sys.executable, "-m", "pip", "download", "--quiet", "-d", "deploy/wheels")
+        download = [*pip, "-c", "constraints.txt", project, "hatchling"]
+        run_command(download, source, BUILD_SECONDS_MAX)
+        settings = {**settings, "PIP_NO_INDEX": "1"}
+        command.append("--podman-build-args=--network=none")
+    (deploy / ".env").write_text("".join(f"{name}={text}\n" for name, text in settings.items()))
+    shutil.copy(deploy / "store.env.example", deploy / "store.env")
+    run_command([*command, "build"], deploy, BUILD_SECONDS_MAX)
 
 
 def _run(*command: str) -> None:

@@ -12,7 +12,7 @@ import docker
 import pytest
 from docker.errors import DockerException
 
-from tests.containers.cluster import ROOT
+from tests.tidy.repository import ROOT
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
 

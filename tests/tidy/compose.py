@@ -10,7 +10,7 @@ import yaml
 
 from tests.tidy.repository import ROOT
 
-VARIABLE = re.compile(r"\$\{([A-Z_]+)(?::-([^}]*))?\}")
+VARIABLE = re.compile(r"\$\{([A-Z_]+)(?::?-([^}]*))?\}")
 RUN_TOML = "/etc/decodiloco/run.toml"
 
 
@@ -25,9 +25,12 @@ def services() -> dict[str, dict[str, Any]]:
 
 
 def roles() -> dict[str, list[str]]:
-    """Service name -> argv, for the services that run our image."""
+    """Service name -> argv without `start-role`, for the services that run our image."""
     return {
-        name: [*service.get("entrypoint", ["decodiloco"]), *service["command"]]
+        name: [
+            service.get("entrypoint", ["decodiloco"])[-1],
+            *(VARIABLE.sub(r"\2", word) for word in service["command"]),
+        ]
         for name, service in services().items()
         if "DECODILOCO_IMAGE" in service["image"]
     }

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from decodiloco.config import load_config
-from tests.tidy.compose import RUN_TOML, compose, roles, services, variables
+from tests.tidy.compose import RUN_TOML, VARIABLE, compose, roles, services, variables
 from tests.tidy.programs import check_nats_config, output_of, parse_command
 from tests.tidy.repository import ROOT, text_of
 
@@ -84,7 +84,7 @@ def test_every_image_is_a_variable():
 def test_every_file_that_is_mounted_or_read_is_there():
     for name, service in services().items():
         for volume in service.get("volumes", ()):
-            source = volume.split(":")[0]
+            source = VARIABLE.sub(r"\2", volume).split(":")[0]
             if source.startswith("."):
                 assert (DEPLOY / source).exists(), f"{name}: {source}"
             else:
@@ -144,6 +144,19 @@ def test_the_constraints_name_a_release_once():
     lines = text_of("constraints.txt").splitlines()
     names = [line.partition("==")[0] for line in lines if "==" in line]
     assert len(names) == len(set(names))
+
+
+def test_the_image_trains_hugging_face_models_on_mounted_text():
+    assert variables()["EXTRAS"] == "hf" and "ARG EXTRAS=hf" in text_of("deploy/Dockerfile")
+    for name in ("open", "learner-a", "evaluator"):
+        service = services()[name]
+        assert {"${DATA_DIR:-./data}:/data:ro", "scratch:/var/tmp"} <= set(service["volumes"])
+        assert service["environment"]["HF_HOME"].startswith("/var/tmp/")
+
+
+def test_ports_are_published_on_loopback_only():
+    ports = [port for service in services().values() for port in service.get("ports", ())]
+    assert ports and all(port.startswith("127.0.0.1:") for port in ports)
 
 
 def test_services_that_spill_have_a_scratch_disk():

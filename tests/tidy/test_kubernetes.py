@@ -19,6 +19,7 @@ from tests.tidy.programs import (
     parse_command,
     parse_torchrun,
     run_wrapper,
+    write_script,
     write_stub,
     write_torchrun,
 )
@@ -28,6 +29,7 @@ FOLDER = ROOT / "deploy" / "kubernetes"
 VERSIONS = ("1.31.0", kubernetes_validate.latest_version())
 KUSTOMIZATIONS = sorted(path.parent for path in FOLDER.rglob("kustomization.yaml"))
 RUN_TOML = "/etc/decodiloco/run.toml"
+START_ROLE = ROOT / "deploy" / "start-role"
 TWO = "deploy/kubernetes/overlays/two-regions"
 
 with_kubectl = pytest.mark.skipif(shutil.which("kubectl") is None, reason="no kubectl on the path")
@@ -59,7 +61,8 @@ def kustomize(folder):
 
 def parse_arguments(container):
     arguments = [each.replace("$(JOB_COMPLETION_INDEX)", "0") for each in container["args"]]
-    return parse_command("decodiloco", *arguments).params
+    program = "replay" if "replay" in container["command"] else "decodiloco"
+    return parse_command(program, *arguments).params
 
 
 def name_of(case: tuple[Path, dict[str, Any]]) -> str:
@@ -120,7 +123,7 @@ def test_a_pod_runs_a_valid_command(name, pod, owner):
         if container["image"] != "decodiloco:local":
             continue
         params = parse_arguments(container)
-        assert str(params["run"]) == RUN_TOML
+        assert str(params.get("run") or params["place"]) == RUN_TOML
         if "$(JOB_COMPLETION_INDEX)" in " ".join(container["args"]):
             assert owner["spec"]["completionMode"] == "Indexed"
 
@@ -137,31 +140,42 @@ def test_a_pod_is_unprivileged_and_has_its_volumes_ports_and_limits(name, pod, o
         for probe in ("startupProbe", "readinessProbe", "livenessProbe"):
             if probe in container:
                 assert container[probe]["httpGet"]["port"] in ports
+        # The Pod Security level `restricted`.
+        assert pod["securityContext"]["runAsNonRoot"] is True
+        assert pod["securityContext"]["seccompProfile"] == {"type": "RuntimeDefault"}
+        assert container["securityContext"]["allowPrivilegeEscalation"] is False
+        assert container["securityContext"]["capabilities"] == {"drop": ["ALL"]}
         if container["image"] == "decodiloco:local":
-            assert pod["securityContext"]["runAsNonRoot"] is True
+            assert container["command"][0] == START_ROLE.name
             assert container["securityContext"]["readOnlyRootFilesystem"] is True
-            assert container["securityContext"]["capabilities"] == {"drop": ["ALL"]}
 
 
-ROLES = [
-    (name, pod["containers"][0]["command"])
-    for name, pod, owner in PODS
-    if owner["kind"] == "Job" and "command" in pod["containers"][0]
-]
-
-
-def test_all_long_running_jobs_use_the_same_shell_wrapper():
-    assert [name.split("/")[-1] for name, _ in ROLES] == [
-        "syncers", "learners", "evaluator", "archive", "mergers",
-    ]  # fmt: skip
-    assert all(command == ROLES[0][1] for _, command in ROLES)
-
-
-@pytest.mark.parametrize(("exit_code", "expected"), [(0, 0), (2, 2), (None, 143)])
+@pytest.mark.parametrize(("exit_code", "expected"), [(0, 0), (1, 1), (2, 2), (None, 143)])
 def test_a_job_that_gets_sigterm_does_not_count_as_complete(tmp_path, exit_code, expected):
     write_stub(tmp_path / "decodiloco", exit_code)
     stop = os.kill if exit_code is None else None
-    assert run_wrapper([*ROLES[0][1], "a", "b"], tmp_path, stop) == (expected, ["a b"])
+    assert run_wrapper([START_ROLE, "decodiloco", "a"], tmp_path, stop) == (expected, ["a"])
+
+
+@pytest.mark.parametrize(("seconds", "expected"), [("900", (0, ["a", "a"])), ("0", (3, ["a"]))])
+def test_a_role_is_started_again_while_its_servers_may_be_starting(tmp_path, seconds, expected):
+    write_script(tmp_path / "decodiloco", 'echo "$@"\n[ -e "$0.ran" ] || { : >"$0.ran"; exit 3; }')
+    write_script(tmp_path / "sleep", "")
+    command = [START_ROLE, "decodiloco", "a"]
+    assert run_wrapper(command, tmp_path, None, START_SECONDS=seconds) == expected
+
+
+@with_kubectl
+def test_one_node_leaves_one_of_two_cpus_to_kubernetes():
+    specs = [item.get("spec", {}) for item in kustomize(FOLDER / "overlays/one-node")]
+    millicores = sum(
+        spec.get("parallelism", spec.get("replicas"))
+        * int(container["resources"]["requests"]["cpu"].removesuffix("m"))
+        for spec in specs
+        if "template" in spec
+        for container in spec["template"]["spec"]["containers"]
+    )
+    assert millicores == 925  # as docs/how-to/kubernetes.md says
 
 
 def test_a_failing_index_neither_ends_nor_delays_the_others():

@@ -14,7 +14,11 @@ spec:
         prometheus.io/scrape: "true"
         prometheus.io/port: "9464"
     spec:
-      securityContext: {runAsNonRoot: true, runAsUser: 10001, fsGroup: 10001}
+      securityContext:
+        runAsNonRoot: true
+        runAsUser: 10001
+        fsGroup: 10001
+        seccompProfile: {type: RuntimeDefault}
       containers:
         - name: exporter
           ports:
@@ -22,6 +26,7 @@ spec:
           readinessProbe:
             httpGet: {path: /metrics, port: metrics}
           image: decodiloco:local
+          command: [start-role, decodiloco]
           args:
             - exporter
             - /etc/decodiloco/run.toml

@@ -16,6 +16,7 @@ resources:
   - evaluator.yaml
   - archive.yaml
   - exporter.yaml
+  - page.yaml
 images:
   - name: decodiloco
     newName: decodiloco

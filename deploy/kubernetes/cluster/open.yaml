@@ -23,10 +23,15 @@ spec:
     spec:
       restartPolicy: Never
       terminationGracePeriodSeconds: 30
-      securityContext: {runAsNonRoot: true, runAsUser: 10001, fsGroup: 10001}
+      securityContext:
+        runAsNonRoot: true
+        runAsUser: 10001
+        fsGroup: 10001
+        seccompProfile: {type: RuntimeDefault}
       containers:
         - name: open
           image: decodiloco:local
+          command: [start-role, decodiloco]
           args: ["open", "/etc/decodiloco/run.toml", "--exist-ok"]
           env:
             - name: OMP_NUM_THREADS
@@ -46,4 +51,4 @@ spec:
             - {name: scratch, mountPath: /var/lib/decodiloco}
       volumes:
         - {name: run, configMap: {name: run}}
-        - {name: scratch, emptyDir: {}}
+        - {name: scratch, emptyDir: {}} # on the node's disk: a model from the hub is kept here

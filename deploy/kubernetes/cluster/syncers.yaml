@@ -23,24 +23,15 @@ spec:
     spec:
       restartPolicy: Never
       terminationGracePeriodSeconds: 30
-      securityContext: {runAsNonRoot: true, runAsUser: 10001, fsGroup: 10001}
+      securityContext:
+        runAsNonRoot: true
+        runAsUser: 10001
+        fsGroup: 10001
+        seccompProfile: {type: RuntimeDefault}
       containers:
         - name: syncers
           image: decodiloco:local
-          # On SIGTERM, as in a drain, decodiloco exits with 0. A Job would take that index as complete
-          # and never restart it, so this wrapper exits with 143 instead.
-          command:
-            - /bin/sh
-            - -c
-            - |
-              trap 'stopping=1; [ -z "$pid" ] || kill -TERM "$pid"' TERM
-              decodiloco "$@" & early=$stopping pid=$!
-              [ -z "$early" ] || kill -TERM "$pid"
-              wait "$pid"; code=$?
-              [ -n "$stopping" ] || exit "$code"
-              wait "$pid"
-              exit 143
-            - decodiloco
+          command: [start-role, decodiloco]
           args: ["syncer", "/etc/decodiloco/run.toml", "--id", "syncer-$(JOB_COMPLETION_INDEX)"]
           env:
             - name: OMP_NUM_THREADS

@@ -8,10 +8,12 @@ configMapGenerator:
   - name: run
     behavior: replace
     files: [run.toml]
+# In all 925m of CPU and 3.4 GiB, so that a node of two CPUs has room for Kubernetes' own pods.
+# A request is also a weight: learners take all idle CPU time, and must not starve the others.
 patches:
+  - target: {kind: "Job|Deployment|StatefulSet"}
+    patch: |
+      - {op: replace, path: /spec/template/spec/containers/0/resources/requests, value: {cpu: 75m, memory: 128Mi}}
   - target: {kind: Job, name: learners}
     patch: |
-      - {op: replace, path: /spec/template/spec/containers/0/resources/requests, value: {cpu: 250m, memory: 512Mi}}
-  - target: {kind: Job, name: syncers}
-    patch: |
-      - {op: replace, path: /spec/template/spec/containers/0/resources/requests, value: {cpu: 100m, memory: 256Mi}}
+      - {op: replace, path: /spec/template/spec/containers/0/resources/requests, value: {cpu: 25m, memory: 512Mi}}

@@ -21,12 +21,12 @@ patches:
       apiVersion: batch/v1
       kind: Job
       metadata: {name: all}
-  - target: {kind: Deployment, name: exporter}
+  - target: {kind: Deployment, name: "exporter|page"}
     patch: |
       $patch: delete
       apiVersion: apps/v1
       kind: Deployment
-      metadata: {name: exporter}
+      metadata: {name: all}
   - target: {kind: Service, name: exporter}
     patch: |
       $patch: delete

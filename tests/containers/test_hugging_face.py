@@ -1,0 +1,49 @@
+"""The image trains a Hugging Face model on text that compose mounts."""
+
+import pytest
+
+from replay.tape.source import open_tape
+from streams.events import EvaluationReported
+from tests.containers.checks import assert_clean_finish
+from tests.containers.cluster import running
+from tests.support.tiny_hf import json_lines, numbered_texts, write_model
+from tests.tidy.compose import RUN_TOML
+
+MERGES = 36
+TABLES = """
+[run.model]
+from = "/data/model"
+context = 8
+
+[run.training]
+data = "/data/*.jsonl"
+batch_sequences = 8
+lr = 0.003
+"""
+
+
+@pytest.mark.long
+@pytest.mark.timeout(3600)  # only against a run without end: the waits follow progress
+def test_a_model_from_a_folder_learns_the_mounted_text(engine, images, tmp_path, full_size):
+    if not full_size:
+        pytest.skip("the image has the extra hf only with --full-size")
+    data = tmp_path / "data"
+    write_model(data / "model")
+    (data / "numbers.jsonl").write_bytes(json_lines(numbered_texts(20_000)))
+    for path in data.rglob("*.safetensors"):
+        path.chmod(0o644)  # saved for its owner only
+    (tuned := tmp_path / "tuned").mkdir()
+    tuned.chmod(0o777)
+
+    with running(engine, tmp_path, {**images, "DATA_DIR": str(data)}, MERGES, 2, TABLES) as cluster:
+        assert_clean_finish(cluster, faults=0)
+        events = [envelope.event for envelope in open_tape(cluster.outside)]
+        export = ("status", "export", RUN_TOML, "-o", "/out/model")
+        cluster.project.compose(
+            "--profile", "tools", "run", "--rm", "-T", "-v", f"{tuned}:/out", *export, seconds=600
+        )
+
+    losses = [event.loss for event in events if isinstance(event, EvaluationReported)]
+    print(f"held-out loss: {losses[0]:.2f} at first, {losses[-1]:.2f} at the end")
+    assert losses[-1] < 5  # of 1,002 tokens, an untrained model has ln 1002 = 6.9
+    assert {"config.json", "tokenizer.json"} <= {path.name for path in (tuned / "model").iterdir()}
