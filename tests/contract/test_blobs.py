@@ -120,9 +120,9 @@ def test_lazy_parts_are_uploaded(store):
 
 def test_a_put_that_fails_halfway_leaves_no_blob(store):
     def fail():
-        raise BlobMissing("a part is gone")
+        raise BlobCorrupt("a part is damaged")
 
-    with pytest.raises(BlobMissing, match="a part is gone"):
+    with pytest.raises(BlobCorrupt, match="a part is damaged"):
         store.put("run/half", BackgroundParts([(9 * MIB, lambda: bytes(9 * MIB)), (1, fail)]))
     if store.url.startswith(("gs:", "az:")):
         gc.collect()  # fsspec closes, and so commits, a file that is collected

@@ -105,8 +105,8 @@ def test_an_invalid_nats_address_is_refused(error_of, role, address):
 @pytest.mark.parametrize(
     ("store", "hint"),
     [
-        ("ftp://host/folder", "use memory://name, file:///folder or s3://bucket/prefix"),
-        ("store", "use memory://name, file:///folder or s3://bucket/prefix"),
+        ("ftp://host/folder", "use memory://name, file:///folder, s3://bucket/prefix"),
+        ("store", "use memory://name, file:///folder, s3://bucket/prefix"),
         ("file://store", "a folder needs its full path"),
         ("memory://shared", "each process would have a memory of its own"),
         ("s3://Bucket/x", "is no bucket"),
