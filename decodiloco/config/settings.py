@@ -370,7 +370,8 @@ class HereConfig(ConfigTable):
         "TLS.",
     )
     store: str = Field(
-        description="Address of the store: file:///folder, s3://bucket/prefix or memory://name."
+        description="Address of the store: file:///folder, memory://name, or a bucket and prefix "
+        "after s3://, gs:// or az://."
     )
     store_endpoint: str | None = Field(
         None,

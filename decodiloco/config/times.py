@@ -243,10 +243,6 @@ GATEWAY_UPLOAD_IDLE_SECONDS = Timeout(
 )
 TOKENS_POLL_SECONDS = Timeout(1.0, "the run's host to store a block of text", "another look")
 DOWNLOAD_LOG_SECONDS = Timeout(2.0, "the first download of a learner", "its progress is logged")
-S3_SERVER_SECONDS_MAX = Timeout(
-    30.0, "the embedded S3 server to be ready", "the command fails and prints the log"
-)
-S3_SERVER_STOP_SECONDS_MAX = Timeout(4.0, "the embedded S3 server to stop", "it is killed")
 CONFIG_STORE_SECONDS_MAX = Timeout(
     3.0, "the store, in `config` or for a finished run's summary", "the opening is not read"
 )

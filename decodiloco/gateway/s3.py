@@ -171,6 +171,7 @@ class S3Service:
 
 
 def s3_error(status: int, code: str, message: str) -> web.Response:
+    """An error as S3 clients parse it."""
     response = _xml("Error", Code=code, Message=message)
     response.set_status(status)
     return response

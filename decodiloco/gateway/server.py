@@ -51,6 +51,7 @@ class Gateway:
         tls.load_cert_chain(self._access.tls_file)
         app = web.Application(client_max_size=BODY_BYTES_MAX)
         app.router.add_route("*", "/{path:.*}", self._handle)
+        app.on_response_prepare.append(_hide_versions)
         # aiohttp logs each malformed request with its bytes; an open port gets many.
         quiet = logging.Logger("gateway", logging.CRITICAL)
         runner = web.AppRunner(
@@ -143,6 +144,10 @@ class Gateway:
         finally:
             writer.close()
         return guest
+
+
+async def _hide_versions(_: web.Request, response: web.StreamResponse) -> None:
+    del response.headers["Server"]
 
 
 def _signature(request: web.Request, secret: str, scope: str, headers: str) -> str:

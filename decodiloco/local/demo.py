@@ -175,7 +175,9 @@ def run_cluster(
             display.note('the default run.outer.momentum, 0.9, suits a large H; consider "auto"')
     started = size.learners + (size.spot.learners_max if size.spot else 0)
     for key, needed in (("learners_min", config.run.learners_min), ("quorum", config.run.quorum)):
-        if needed > started:
+        if needed > started and size.listen:
+            display.note(f"run.{key} is {needed}: merging begins when invited machines have joined")
+        elif needed > started:
             display.note(
                 f"WARNING: run.{key} is {needed}, but --learners starts {started}; the run waits "
                 "for more to join"

@@ -132,6 +132,7 @@ def check_ranks(count: int) -> None:
 
 
 def learner_processes(folder: str, count: int, ranks: int = 1) -> tuple[ProcessSpec, ...]:
+    """Learners a, b, c ...; none on a host that only merges."""
     ids = learner_ids(count) if count else ()
     return tuple(_learner_process(folder, id_, ranks) for id_ in ids)
 
@@ -168,6 +169,7 @@ def page_process(folder: str, port: int | None) -> ProcessSpec:
 
 
 def gateway_process(folder: str, address: ListenAddress) -> ProcessSpec:
+    """Serves invited machines at this address."""
     bind = f"{address.bind_host}:{address.bind_port}".removeprefix(":")
     return ProcessSpec("gateway", "gateway", "decodiloco.gateway", (folder, str(address), bind))
 

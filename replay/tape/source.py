@@ -152,7 +152,9 @@ def find_source(
             raise PlaceUnknown(
                 f"{strip_credentials(text)} is neither a file nor a folder; name {SOURCE_KINDS}"
             )
-    if _is_config(path):
+    if read_invitation(path) is not None:  # its machine has no tape file, and no store of its own
+        return find_live_run(path, store, endpoint)
+    if path.suffix == ".toml":
         return _first_readable(find_live_run(path, store, endpoint), path)
     return _from_tape_file(path, store, endpoint)
 

@@ -17,7 +17,6 @@ import subprocess
 import sys
 import time
 from contextlib import suppress
-from functools import cache
 from pathlib import Path
 from typing import IO
 
@@ -151,7 +150,6 @@ class NatsServer:
         return "its log is empty; is the disk full?"
 
 
-@cache
 def find_binary() -> str:
     """The first nats-server on the PATH that is new enough, else the wheel's beside this Python."""
     beside = Path(sys.executable).parent

@@ -15,7 +15,6 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from pathlib import Path
 
-from decodiloco.local.s3_server import S3Server
 from decodiloco.merge.fragment import MergedFragment, MergeOrder, merge_fragment
 from decodiloco.merge.read_ahead import READ_THREADS
 from decodiloco.merge.tensor_compiled import TileExecutor
@@ -27,6 +26,7 @@ from tests.bench.bench_merge import MergeInputs
 from tests.bench.figures import Figure, at_least, at_most, interleaved
 from tests.bench.stored import MEGABYTE, order_of, put_all
 from tests.support.merge_orders import RUN
+from tests.support.s3_server import S3Server
 
 REPEATS = 3
 

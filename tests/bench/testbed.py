@@ -13,9 +13,9 @@ from contextlib import closing, suppress
 from pathlib import Path
 
 from decodiloco.local.run_folder import write_config
-from decodiloco.local.s3_server import S3Server
 from replay import open_tape
 from streams.nats.server import NatsServer
+from tests.support.s3_server import S3Server
 
 BURST_SECONDS = 0.02
 

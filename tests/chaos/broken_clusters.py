@@ -20,7 +20,6 @@ from subprocess import PIPE, STDOUT, Popen
 import pytest
 
 from decodiloco.local.run_folder import write_config
-from decodiloco.local.s3_server import S3Server
 from streams.codec import make_envelope
 from streams.nats.connection import connect
 from streams.nats.server import NatsServer
@@ -29,6 +28,7 @@ from tests.chaos.cluster import ForkedCluster
 from tests.support.builders import offered
 from tests.support.forked import decodiloco
 from tests.support.process_cluster import tiny
+from tests.support.s3_server import S3Server
 
 TIMES = {"heartbeat_seconds": 0.5, "takeover_seconds": 2.0, "lost_seconds": 3.0}
 

@@ -15,7 +15,6 @@ from torch.distributed.fsdp import fully_shard
 
 import decodiloco
 from decodiloco.fragments.trained_tensors import trained_tensors
-from decodiloco.local.s3_server import S3Server
 from streams import events
 from streams.nats.server import NatsServer
 from tests.bench import bench_line
@@ -23,6 +22,7 @@ from tests.ranks.conftest import LiveRun
 from tests.ranks.models import digest_of, train
 from tests.support import forked
 from tests.support.ranks import run_ranks, started_ranks
+from tests.support.s3_server import S3Server
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(480)]
 

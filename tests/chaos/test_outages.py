@@ -6,13 +6,13 @@ import time
 
 import pytest
 
-from decodiloco.local.s3_server import S3Server
 from streams.nats.server import NatsServer
 from tests.chaos.cluster import collect_heartbeats, watched_cluster
 from tests.contract.proxy import Proxy, error_reply, let_through
 from tests.contract.test_s3_access import begin_upload
 from tests.contract.test_s3_faults import unfinished_uploads
 from tests.support.process_cluster import tiny, until
+from tests.support.s3_server import S3Server
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(480)]
 

@@ -6,13 +6,13 @@ import json
 
 import pytest
 
-from decodiloco.local.s3_server import S3Server
 from tests.chaos.cluster import (
     assert_error,
     demo,
     processes_of,
 )
 from tests.support.forked import decodiloco, json_output, replay
+from tests.support.s3_server import S3Server
 
 STEPS = 40
 KILLS = ("--kill", "learner@8", "--kill", "syncer@20")

@@ -11,7 +11,6 @@ from functools import partial
 
 import pytest
 
-from decodiloco.local.s3_server import S3Server
 from streams.nats.server import NatsServer
 from tests.contract.commands import InProcessCli
 from tests.contract.containers import running_nats, running_s3
@@ -19,6 +18,7 @@ from tests.contract.emulators import running_azure, running_gcs
 from tests.contract.ports import memory_ports, nats_ports, new_run, opened_run
 from tests.contract.proxy import Proxy
 from tests.support.nats_cluster import NatsCluster
+from tests.support.s3_server import S3Server
 
 
 @pytest.hookimpl(tryfirst=True)

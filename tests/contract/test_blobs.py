@@ -15,16 +15,24 @@ import fsspec
 import numpy as np
 import pytest
 
+from decodiloco.config import load_config
 from decodiloco.errors import BlobCorrupt, BlobMissing, ConfigInvalid, StoreDenied, StoreUnreachable
-from decodiloco.local.s3_server import S3Server
 from decodiloco.store.backends.open_store import open_store
 from decodiloco.store.blobs import BackgroundParts, LazyParts
 from streams.errors import BadName
+from tests.support.hosted_run import RUN, hosted_run
+from tests.support.s3_server import S3Server
 
 MIB = 1024 * 1024
 
 
-@pytest.fixture(params=["memory", "file", "s3", "s3-in-docker", "gcs", "azure"])
+@pytest.fixture(scope="module")
+def invited(tmp_path_factory):
+    with hosted_run(tmp_path_factory.mktemp("hosted") / "run") as hosted:
+        yield load_config(hosted.invite("guest")).here
+
+
+@pytest.fixture(params=["memory", "file", "s3", "s3-in-docker", "gateway", "gcs", "azure"])
 def location(request, tmp_path):
     """URL and endpoint of an empty store."""
     empty = f"test-{secrets.token_hex(6)}"
@@ -36,6 +44,9 @@ def location(request, tmp_path):
         case "s3":
             server: S3Server = request.getfixturevalue("s3_server")
             yield f"{server.url}/{empty}", server.endpoint
+        case "gateway":  # the one prefix in which a guest may also delete
+            here = request.getfixturevalue("invited")
+            yield f"{here.store}/{RUN}/doctor/guest/{empty}", here.store_endpoint
         case "gcs" | "azure":
             yield f"{request.getfixturevalue(f'{request.param}_bucket')}/{empty}", None
         case _:

@@ -121,3 +121,15 @@ def test_a_second_server_in_the_same_folder_is_rejected(own_server):
     with pytest.raises(Trouble, match="another process runs the NATS server"):
         NatsServer.start(own_server.folder)
     assert own_server.is_running()
+
+
+@pytest.mark.parametrize(("version", "is_taken"), [("2.14.0", True), ("2.10.27", False)])
+def test_a_server_on_the_path_is_preferred_if_it_is_new_enough(
+    tmp_path, monkeypatch, version, is_taken
+):
+    program = tmp_path / "nats-server"
+    program.write_text(f"#!/bin/sh\necho nats-server: v{version}\n")
+    program.chmod(0o755)
+    monkeypatch.setenv("PATH", str(tmp_path))
+
+    assert (find_binary() == str(program)) is is_taken

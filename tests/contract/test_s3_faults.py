@@ -11,7 +11,6 @@ from s3fs import S3FileSystem
 from structlog.testing import capture_logs
 
 from decodiloco.errors import BlobCorrupt, StoreDenied, StoreUnreachable
-from decodiloco.local.s3_server import S3Server
 from decodiloco.process.logs import configure_logging
 from decodiloco.store.backends import s3
 from decodiloco.store.backends.s3 import Credentials, S3Store
@@ -19,6 +18,7 @@ from decodiloco.store.blobs import put_small, read_small
 from streams.manifest import Manifest
 from tests.contract.proxy import ReplyFault, error_reply
 from tests.contract.test_s3_policies import client_of
+from tests.support.s3_server import S3Server
 
 MIB = 1024 * 1024
 LIMIT_SECONDS = 3.0

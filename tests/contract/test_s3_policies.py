@@ -15,12 +15,12 @@ from botocore.config import Config as ClientConfig
 from botocore.exceptions import ClientError
 
 from decodiloco.errors import StoreDenied
-from decodiloco.local.s3_server import S3Server
 from decodiloco.store.backends.open_store import open_store
 from decodiloco.store.backends.s3 import Credentials, S3Store
 from decodiloco.store.run.policies import policy_of
 from decodiloco.training.text.blocks import TokenBlocks, fill_cache
 from streams.access.permissions import Identity, Role
+from tests.support.s3_server import S3Server
 from tests.support.tiny_hf import json_lines, numbered_texts
 from tests.unit.training.test_tokens import opened_on
 

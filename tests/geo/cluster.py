@@ -14,11 +14,11 @@ from typing import Any
 
 from decodiloco.config import Config
 from decodiloco.local.run_folder import write_config
-from decodiloco.local.s3_server import S3Server
 from decodiloco.local.settings import demo_tables
 from tests.geo.net import ROUND_TRIP_MS, RegionNetwork
 from tests.geo.servers import GEO, GeoServer, free_ports, stop_process
 from tests.geo.store_cache import StoreCache
+from tests.support.s3_server import S3Server
 
 REGIONS = ("east", "west")
 STOP_SECONDS_MAX = 40.0

@@ -18,11 +18,13 @@ from blake3 import blake3
 from decodiloco.config import CONFIG_BYTES_MAX, TrainingConfig, load_config, parse_config
 from decodiloco.config.times import INVALID_MESSAGES_SECONDS
 from decodiloco.errors import BlobMissing
+from decodiloco.gateway import s3 as gateway_s3
 from decodiloco.integrations.data import STATE_BYTES_MAX
 from decodiloco.learner.checkpoint.format import NESTING_MAX, NOTES_BYTES_MAX
 from decodiloco.learner.ranks import rendezvous
 from decodiloco.learner.ranks.wire import MESSAGE_BYTES_MAX
 from decodiloco.local import plan
+from decodiloco.local.invitations import GUESTS_MAX
 from decodiloco.operate.keys import KeyRequest, make_keys
 from decodiloco.protocol import offer_gates
 from decodiloco.protocol.admission import LEARNERS_MAX, SENDERS_MAX, Admitted, InvalidMessage
@@ -47,6 +49,7 @@ from replay.tape.file import HEADER_BYTES_MAX as TAPE_HEADER_BYTES_MAX
 from replay.tape.file import MAGIC, VERSION, TapeFileScan, encode_header
 from replay.tape.file import TapeFileHeader as TapeHeader
 from streams import errors
+from streams.access import invitation
 from streams.access.key_file import KEY_BYTES_MAX as KEY_FILE_BYTES_MAX
 from streams.access.key_file import read_key
 from streams.codec import (
@@ -291,6 +294,10 @@ OTHER_LIMITS = f"""
 | a message between ranks, without tensors | {MESSAGE_BYTES_MAX:,} bytes | the learner fails |
 | nested lists and dicts in an optimizer's state | {NESTING_MAX} levels | it is not checkpointed |
 | a checkpoint without its tensors | {NOTES_BYTES_MAX:,} bytes | it is not restored |
+| valid invitations of a run | {GUESTS_MAX} | `invite` refuses |
+| a file with an invitation | {invitation.BYTES_MAX:,} bytes | the rest is not read |
+| one request to a gateway's store, or its answer | {gateway_s3.BODY_BYTES_MAX:,} bytes | refused |
+| unfinished uploads of a guest | {gateway_s3.UPLOADS_MAX} | the oldest ends |
 """
 
 

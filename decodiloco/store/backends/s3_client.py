@@ -112,7 +112,8 @@ class S3Client:
                 "http_session_cls": self._session_class,
                 "max_pool_connections": 32,
                 "tcp_keepalive": True,
-                "user_agent": "decodiloco",  # botocore's own adds 170 bytes to each request
+                # botocore's own has 170 bytes. Without its name, Hugging Face redirects downloads.
+                "user_agent": "decodiloco botocore",
                 "retries": {"mode": "standard", "total_max_attempts": 1},
                 "s3": {"addressing_style": self._addressing},
                 "request_checksum_calculation": "when_required",

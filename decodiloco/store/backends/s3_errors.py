@@ -90,6 +90,7 @@ _DENIAL_CAUSES = {
     "ExpiredToken": _EXPIRED,
     "InvalidToken": _EXPIRED,
     "TokenRefreshRequired": _EXPIRED,
+    "InvitationRevoked": "ask the run's host for a new invitation",
     "InvalidAccessKeyId": f"the key is wrong, revoked or not active yet; check {_KEYS}",
     "SignatureDoesNotMatch": f"a wrong secret; check {_KEYS}, then AWS_DEFAULT_REGION",
 }

@@ -26,6 +26,7 @@ CORPUS_BLOCK_BYTES = 16 * 2**20
 
 
 def put_block(store: BlobStore, prefix: str, payload: bytes) -> None:
+    """Any process stores the same bytes for a block, so writers need no lock."""
     store.put(prefix + blake3(payload).hexdigest(8), [payload])
 
 

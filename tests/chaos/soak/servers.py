@@ -13,8 +13,8 @@ import subprocess
 from contextlib import suppress
 from pathlib import Path
 
-from decodiloco.local.s3_server import S3Server
 from streams.nats.server import NatsServer
+from tests.support.s3_server import S3Server
 
 NATS_MIB = 192
 STORE_MIB = 1024

@@ -141,7 +141,7 @@ def test_s3_is_imported_only_when_an_s3_address_is_opened(tmp_path):
     lines = f"""
 import sys
 from decodiloco.store.backends.open_store import open_store
-import decodiloco.local.s3_server
+import tests.support.s3_server
 for url in ("memory://x", {tmp_path.as_uri()!r}):
     open_store(url).put("run/a", [b"x"])
 sys.exit(any(name in sys.modules for name in ("s3fs", "botocore", "aiohttp", "torch", "nats")))
