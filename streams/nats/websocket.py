@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import ssl
 from urllib.parse import ParseResult
 from urllib.request import getproxies, proxy_bypass
