@@ -43,7 +43,17 @@ def test_a_model_from_a_folder_learns_the_mounted_text(engine, images, tmp_path,
             "--profile", "tools", "run", "--rm", "-T", "-v", f"{tuned}:/out", *export, seconds=600
         )
 
-    losses = [event.loss for event in events if isinstance(event, EvaluationReported)]
-    print(f"held-out loss: {losses[0]:.2f} at first, {losses[-1]:.2f} at the end")
-    assert losses[-1] < 5  # of 1,002 tokens, an untrained model has ln 1002 = 6.9
-    assert {"config.json", "tokenizer.json"} <= {path.name for path in (tuned / "model").iterdir()}
+    evaluations = {e.step: round(e.loss, 2) for e in events if isinstance(e, EvaluationReported)}
+    assert evaluations, "the evaluator has read the held-out text"
+    loss = loss_of(tuned / "model")
+    print(f"held-out loss by merge: {evaluations}; loss of the export: {loss:.2f}")
+    assert loss < 2  # untrained: ln 1002 = 6.9; the best possible: ln 1000 / 7 = 0.99
+
+
+def loss_of(folder):
+    """The loss on one of the texts."""
+    import torch
+    from transformers import AutoModelForCausalLM
+
+    tokens = torch.tensor([[3, 17, 1, 2, 3, 4, 5, 6]])
+    return AutoModelForCausalLM.from_pretrained(folder)(tokens, labels=tokens).loss.item()
