@@ -89,7 +89,10 @@ def resolve_run(location: str, store_endpoint: str | None = None) -> RunAddress:
     here = config.here
     endpoint = store_endpoint or here.store_endpoint
     recorded = toml.parent if _is_file(toml.parent / "run.tape") else None
-    nats = toml.parent / "nats"
+    nats, own_key = toml.parent / "nats", "access/operator.nk"
+    if (here.nats_key or "").endswith(f"/{own_key}") and not _is_file(Path(here.nats_key or "")):
+        key = toml.parent / own_key  # the folder of `up --listen` was moved, or copied without it
+        here = here.model_copy(update={"nats_key": str(key) if _is_file(key) else None})
     return RunAddress(
         here.nats_endpoint,
         config.run.name,

@@ -57,6 +57,9 @@ class AccessFolder:
             self.path.mkdir(mode=0o700, exist_ok=True)
             with (self.path / "lock").open("w") as lock:
                 fcntl.flock(lock, fcntl.LOCK_EX)
+                for path in self.path.glob("*.nk"):
+                    if not path.stat().st_size:  # its writer has crashed
+                        path.unlink()
                 yield
                 operator = read_key(str(self.operator_key))
                 roster = {key.public: key.identity for key in (operator, *self.guests())}
@@ -76,8 +79,11 @@ class AccessFolder:
 
     @property
     def address(self) -> str:
-        """host:port, as other machines reach the gateway."""
-        return self._address.read_text()
+        """host:port, as other machines reach the gateway; empty if the run was not listening."""
+        return self._address.read_text() if self._address.exists() else ""
+
+    def forget_address(self) -> None:
+        self._address.unlink(missing_ok=True)
 
     @property
     def certificate(self) -> str:
@@ -86,7 +92,7 @@ class AccessFolder:
 
     def guests(self) -> list[Key]:
         paths = sorted(set(self.path.glob("*.nk")) - {self.operator_key})
-        return [read_key(str(path)) for path in paths]
+        return [read_key(str(path)) for path in paths if path.stat().st_size]
 
     def revoked(self) -> list[Key]:
         return [read_key(str(path)) for path in self._revoked.glob("*.nk")]
@@ -95,10 +101,11 @@ class AccessFolder:
         """Returns where its file is now."""
         return Path(key.path).rename(self._revoked / f"{key.public}.nk")
 
-    def state(self) -> frozenset[tuple[str, int]]:
-        """Changes whenever a key is added or revoked; a revoked key keeps its inode."""
+    def state(self) -> object:
+        """Changes at once when a key is revoked, and at the end of each `changing`."""
         with os.scandir(self.path) as entries:
-            return frozenset((each.name, each.inode()) for each in entries)
+            names = frozenset((each.name, each.inode()) for each in entries)
+        return names, (self.path / "accounts.conf").stat().st_mtime_ns
 
 
 def write_secret(path: Path, text: str) -> None:

@@ -9,6 +9,7 @@ import asyncio
 import hashlib
 import hmac
 import logging
+import os
 import re
 import socket
 import ssl
@@ -111,13 +112,16 @@ class Gateway:
             try:
                 valid = {key.public: (key, True) for key in self._access.guests()}
                 revoked = {key.public: (key, False) for key in self._access.revoked()}
-            except Failure as error:  # `invite` or `revoke` is at work; the next request retries
+            except (
+                Failure,
+                OSError,
+            ) as error:  # `invite` or `revoke` is at work; the next request retries
                 self._log.warning("cannot read the keys", reason=str(error))
             else:
                 self._keys, self._state = valid | revoked, state
 
     async def _relay_nats(self, request: web.Request, key: Key) -> web.StreamResponse:
-        """NATS checks the guest's key itself, and disconnects it when it is revoked."""
+        """NATS checks the guest's key too. A revoked guest is cut off even before it is told."""
         try:
             reader, writer = await asyncio.open_connection(self._nats.hostname, self._nats.port)
         except OSError:
@@ -137,6 +141,8 @@ class Gateway:
                 sending = group.create_task(send_to_guest())
                 with suppress(OSError):
                     async for message in guest:
+                        if not os.path.exists(key.path):  # noqa: PTH110, ASYNC240 (one quick stat)
+                            break
                         if message.type is WSMsgType.BINARY:
                             writer.write(message.data)
                             await writer.drain()

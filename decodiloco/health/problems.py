@@ -61,7 +61,7 @@ KINDS = {
     "too_few_joined": ProblemKind(
         "error",
         "waiting for learners",
-        "start them with `decodiloco learner`; if they run, their logs say what they wait for",
+        "start them (`decodiloco learner` or `join`); if they run, their logs say what they await",
     ),
     "no_quorum": ProblemKind(
         "error", "the quorum cannot be met", "start the missing learners, or others with new ids"

@@ -104,6 +104,7 @@ class LocalCluster:
         self._is_new_folder = existing_config(folder) is None
         self._spot = size.spot
         self._listen = size.listen
+        self._nats: NatsServer | None = None
         self._access = AccessFolder(folder)
         self._page = page_process(str(folder), size.page_port) if size.page else None
         self._syncers = syncer_processes(str(folder), size.syncers)
@@ -139,6 +140,7 @@ class LocalCluster:
             run = self._config.run
             self._access.create(run.name, run.regions, str(self._listen))
         elif self._access.exists():
+            self._access.forget_address()
             self._display.note("without --listen, invited machines cannot reach this run")
         if port is None:
             self._display.note(f"using the server at {redacted_address(nats)}; it keeps the tape")
@@ -148,7 +150,7 @@ class LocalCluster:
                     f"{redacted_address(nats)} is in use, but the tape is in this folder: taking a "
                     f"free port; give other commands {self._folder}/run.toml"
                 )
-            server = await _start_server(self._folder, port or None)
+            server = self._nats = await _start_server(self._folder, port or None)
             key = {"nats_key": str(self._access.operator_key)} if self._access.exists() else {}
             here = self._config.here.model_copy(update={"nats": server.url, **key})
             self._config = self._config.model_copy(update={"here": here})
@@ -361,6 +363,11 @@ class LocalCluster:
         loop = asyncio.get_running_loop()
         self._last_event_seconds = loop.time()
         while not progress.is_finished():
+            if self._nats is not None and not self._nats.is_running():
+                raise Trouble(
+                    f"nats-server has ended; see {self._folder}/nats/nats-server.log, and run the "
+                    "same command to continue"
+                )
             self._display.tick(progress)
             is_closed = progress.state.closed is not None
             limit_seconds: float = (

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import os
 import re
 from collections.abc import Iterator
 from difflib import get_close_matches
@@ -12,7 +13,7 @@ from pathlib import Path
 from decodiloco.config import Config
 from decodiloco.config.times import RELOAD_POLL_SECONDS, RELOAD_SECONDS_MAX
 from decodiloco.gateway.access import OPERATOR, AccessFolder, write_secret
-from decodiloco.local.run_folder import existing_config
+from decodiloco.local.run_folder import existing_config, existing_summary
 from decodiloco.store.run.policies import policy_of
 from streams.access.invitation import Invitation, read_invitation
 from streams.access.key_file import Key, gateway_secret, make_key
@@ -37,8 +38,14 @@ def invite(
     identity = Identity(run.name, "viewer" if is_viewer else "learner", name, regions)
     if _LOCAL_IDS.fullmatch(name):
         raise AskedWrongly(f"`up` names its own processes like {name!r}; choose a name like home")
+    if existing_summary(folder) is not None:
+        raise AskedWrongly(f"run {run.name} has ended; to share it, copy {folder} without access/")
+    if not access.address:
+        raise AskedWrongly(
+            f"run {run.name} was last started without --listen; restart it with that"
+        )
     store = _store_fields(config, store_profile)
-    _check_replaceable(path)
+    _check_output(path, identity)
     with access.changing():
         guests = access.guests()
         key = next((each for each in guests if each.identity.id == name), None)
@@ -75,15 +82,16 @@ def revoke(folder: Path, name: str) -> Iterator[str]:
     config, access = _open(folder)
     with access.changing():
         guests = {key.identity.id: key for key in access.guests()}
-        if name not in guests:
+        earlier = [key.path for key in access.revoked() if key.identity.id == name]
+        if name not in guests and not earlier:  # an interrupted `revoke` may be repeated
             near = get_close_matches(name, guests) or guests
             raise AskedWrongly(
                 f"run {config.run.name} has no invitation {name!r}; it has "
                 f"{', '.join(near) or 'none'}"
             )
-        path = access.revoke(guests[name])
+        path = access.revoke(guests[name]) if name in guests else earlier[0]
     asyncio.run(_apply(folder, config, str(path), is_valid=False))
-    yield f"revoked the invitation of {guests[name].identity}; its merged work stays"
+    yield f"the invitation of {name} to run {config.run.name} is revoked; merged work stays"
     if not config.here.store.startswith("file://"):
         yield f"its keys for {config.here.store} are not this run's: withdraw them at the provider"
 
@@ -182,9 +190,16 @@ def _bucket_advice(config: Config, identity: Identity, path: Path) -> Iterator[s
         yield f"{file} has the rights that they need; --store-profile adds them to the invitation"
 
 
-def _check_replaceable(path: Path) -> None:
-    if path.exists() and path.suffix != ".invite" and read_invitation(path) is None:
-        raise AskedWrongly(f"{path} exists and is no invitation; name another file with -o")
+def _check_output(path: Path, identity: Identity) -> None:
+    """Only an invitation of the same name is replaced, or a damaged one."""
+    if path.name in ("", "-") or not os.access(path.parent, os.W_OK):
+        raise AskedWrongly(f"cannot write {path}; name a file in a writable folder with -o")
+    try:
+        found = read_invitation(path)
+    except AskedWrongly:
+        return
+    if path.exists() and (found is None or found.id != identity.id):
+        raise AskedWrongly(f"{path} exists and is no invitation of {identity.id}; choose with -o")
 
 
 def _write(path: Path, text: str) -> None:

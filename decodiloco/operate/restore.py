@@ -21,6 +21,7 @@ from decodiloco.connect.backends import Backends
 from decodiloco.connect.evidence import Evidence, TapeEnd, find_evidence, write_note
 from decodiloco.connect.tape_check import check_tape, last_position
 from decodiloco.errors import BlobMissing, Disagreement, TapeBehind
+from decodiloco.gateway.access import AccessFolder
 from decodiloco.merge.self_test import self_test
 from decodiloco.operate.keys import operator_endpoint, roster_learners
 from decodiloco.protocol.batches import EventDraft, TapeWriter, compose_batch
@@ -135,7 +136,7 @@ def restore_run(
         summary = asyncio.run(restore(config, endpoint, learners, old_tape == "replace"))
         yield from summary.describe(time.time())
     yield from _rename_recording(folder / "run.tape")
-    if config.here.nats_key is not None and keys is None:
+    if config.here.nats_key is not None and keys is None and not AccessFolder(folder).exists():
         yield "create the learners' consumers with `decodiloco keys RUN.toml --out DIR --apply`"
 
 

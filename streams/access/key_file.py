@@ -18,7 +18,7 @@ from blake3 import blake3
 
 from streams.access.invitation import Invitation, read_invitation
 from streams.access.permissions import Identity, Role
-from streams.errors import AskedWrongly
+from streams.errors import AskedWrongly, Trouble
 
 KEY_BYTES_MAX = 4096
 MODE = 0o600
@@ -71,8 +71,12 @@ def make_key(folder: Path, identity: Identity) -> Key:
         raise AskedWrongly(f"{path} already exists: keys are never overwritten") from None
     except OSError as error:
         raise AskedWrongly(f"{path} cannot be written: {error.strerror}") from None
-    with os.fdopen(descriptor, "w") as file:
-        file.write(text)
+    try:
+        with os.fdopen(descriptor, "w") as file:
+            file.write(text)
+    except OSError as error:
+        path.unlink()
+        raise Trouble(f"{path} cannot be written: {error.strerror}") from None
     return Key(identity, str(path), _public(seed), seed)
 
 

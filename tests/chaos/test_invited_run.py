@@ -1,5 +1,6 @@
 """A local run of a Hugging Face model is opened to others, who join in every way there is."""
 
+import os
 import shutil
 import signal
 import subprocess
@@ -108,3 +109,19 @@ def test_others_join_a_run_that_began_locally(tmp_path, monkeypatch):
     shutil.rmtree(copy / "access")
     verified = decodiloco("verify", copy)
     assert verified.returncode == 0, verified.stdout + verified.stderr
+
+
+def test_up_ends_with_a_message_when_its_server_dies(tmp_path):
+    (config := tmp_path / "first.toml").write_text('[run]\nname = "first"\nend.merges = 100\n')
+    run, listen = tmp_path / "run", f"127.0.0.1:{free_port()}"
+    with Processes(tmp_path) as processes:
+        options = ("--dir", run, "--learners", 0, "--syncers", 1, "--no-page", "--listen", listen)
+        host = processes.start("up", "decodiloco", "up", config, *options)
+        progress = Progress("a syncer leads")
+        while "leads" not in processes.log("up"):
+            progress.check(host.poll(), processes.log("up"))
+            progress.pause()
+
+        os.kill(int((run / "nats/nats-server.pid").read_text()), signal.SIGKILL)
+
+        assert (host.wait(120), "nats-server has ended" in processes.log("up")) == (3, True)

@@ -8,7 +8,6 @@ import json
 import os
 import shutil
 import signal
-import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import aclosing, suppress
 from dataclasses import dataclass, replace
@@ -35,6 +34,7 @@ from tests.contract.secured_run import SecuredRun, make_certificates, secured_ru
 from tests.contract.test_auth_run import LIMIT_SECONDS, join_run, run_settings, step
 from tests.contract.test_s3_policies import client_of
 from tests.support.connections import only_connections_to
+from tests.support.progress import Progress
 from tests.support.sample_run import SampleRun
 
 pytestmark = pytest.mark.xdist_group("auth_readers")
@@ -114,9 +114,10 @@ def train(secured: SecuredRun) -> dict[str, dict]:
         return RunAddress(secured.url(name), secured.run, here.store, here.store_endpoint)
 
     def step_until(condition: Callable[[], bool]) -> None:
-        deadline = time.monotonic() + LIMIT_SECONDS
+        progress = Progress("the learner is done")
         while not condition():
-            assert time.monotonic() < deadline
+            progress.check(None)
+            progress.pause(0.05)  # syncer and readers share this interpreter
             step(session, model, optimizer)
 
     async def look_and_close() -> dict[str, dict]:
@@ -129,7 +130,7 @@ def train(secured: SecuredRun) -> dict[str, dict]:
         session, model, optimizer = join_run(secured, "a")
         step_until(lambda: session.clock.step >= 4)
         looking = thread.start(look_and_close())
-        step_until(lambda: session.finished)
+        step_until(lambda: session.finished or (looking.done() and not looking.result()))
         session.close()
         return looking.result(LIMIT_SECONDS)
     finally:

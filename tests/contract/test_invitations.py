@@ -6,18 +6,22 @@ import asyncio
 import http.client
 import json
 import random
+import shutil
 from contextlib import aclosing, asynccontextmanager, closing
 
 import pytest
 
 from decodiloco.config import load_config
+from decodiloco.connect.run_connection import resolve_run
 from decodiloco.errors import BlobCorrupt, StoreDenied
+from decodiloco.gateway.access import AccessFolder
 from decodiloco.gateway.s3 import UPLOADS_MAX
 from decodiloco.store.backends.open_store import open_store
 from decodiloco.store.backends.s3 import Credentials, S3Store
 from streams.access.invitation import read_invitation
 from streams.errors import InvitationRevoked, PermissionDenied, ServerUnreachable
 from streams.nats.connection import connect
+from streams.nats.endpoint import Endpoint
 from tests.support.builders import joined, opened, tape_of
 from tests.support.hosted_run import RUN, free_port, hosted_run
 
@@ -224,6 +228,9 @@ def test_no_malformed_request_makes_the_gateway_fail(hosted, guest):
         (("invite", "guest", "--viewer"), "learner guest of run hosted is invited"),
         (("invite", "other", "--store-profile", "x"), "whose here.store is an S3 bucket"),
         (("invite", "other", "-o", "run/run.toml"), "exists and is no invitation"),
+        (("invite", "other", "-o", "guest.invite"), "is no invitation of other"),
+        (("invite", "other", "-o", "nowhere/x"), "cannot write nowhere/x"),
+        (("invite", "other", "-o", "-"), "cannot write -"),
         (("revoke", "gest"), "has no invitation 'gest'; it has guest"),
     ],
 )
@@ -235,13 +242,64 @@ def test_a_wrong_request_is_refused(hosted, guest, cli, monkeypatch, arguments, 
     assert (output.code, message in output.stderr) == (2, True), output
 
 
-def test_an_invitation_to_a_stopped_run_says_so(tmp_path, cli):
+def test_an_invitation_promises_no_more_than_the_run_can_keep(tmp_path, cli):
+    with hosted_run(tmp_path / "run") as stopped:
+        invite = ("decodiloco", "invite", "late", "--dir", stopped.folder, "-o", tmp_path / "x")
+
+    assert "the run is stopped" in cli(*invite).lines[1]
+    AccessFolder(stopped.folder).forget_address()
+    assert "last started without --listen" in cli(*invite).stderr
+    (stopped.folder / "summary.json").write_text("{}")
+    assert "has ended" in cli(*invite).stderr
+
+
+def test_a_key_that_a_crash_left_empty_harms_nobody(hosted, guest):
+    (hosted.folder / "access/learner-torn.nk").touch(0o600)
+
+    assert request(guest, "HEAD", f"/decodiloco/{RUN}/global/f0/none")[0] == 404
+    assert read_invitation(hosted.invite("torn")).id == "torn"
+
+
+async def test_an_interrupted_revoke_cuts_the_guest_off_and_can_be_repeated(hosted):
+    access, path = AccessFolder(hosted.folder), await asyncio.to_thread(hosted.invite, "halfway")
+    async with connected(path) as connection:
+        link = await connection.link.live_link()
+
+        access.revoke(next(key for key in access.guests() if key.identity.id == "halfway"))
+
+        await link.ended.wait()
+    await asyncio.to_thread(hosted.revoke, "halfway")
+    assert "halfway" not in (access.path / "accounts.conf").read_text()
+
+
+@pytest.mark.parametrize("has_keys", [True, False])
+def test_a_moved_folder_needs_no_key_at_its_old_place(tmp_path, has_keys):
     with hosted_run(tmp_path / "run") as stopped:
         pass
+    moved = stopped.folder.rename(tmp_path / "moved")
+    if not has_keys:
+        shutil.rmtree(moved / "access")
 
-    output = cli("decodiloco", "invite", "late", "--dir", stopped.folder, "-o", tmp_path / "x")
+    key = Endpoint.from_url(resolve_run(str(moved)).nats).key
 
-    assert (output.code, "the run is stopped" in output.lines[1]) == (0, True)
+    assert (key and key.path) == (str(moved / "access/operator.nk") if has_keys else None)
+
+
+def test_the_aws_settings_of_a_guest_do_not_apply_to_the_gateway(guest, tmp_path, monkeypatch):
+    (tmp_path / "config").write_text("[broken")
+    settings = {
+        "PROFILE": "missing",
+        "CA_BUNDLE": "missing.pem",
+        "CONFIG_FILE": str(tmp_path / "config"),
+        "USE_FIPS_ENDPOINT": "true",
+        "USE_DUALSTACK_ENDPOINT": "true",
+        "SESSION_TOKEN": "stale",
+    }
+    for name, value in settings.items():
+        monkeypatch.setenv(f"AWS_{name}", value)
+
+    with store_of(guest) as store:
+        assert store.keys(f"{RUN}/opening/") == []
 
 
 def test_with_a_bucket_an_invitation_has_only_the_keys_of_a_named_profile(

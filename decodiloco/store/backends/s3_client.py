@@ -6,6 +6,7 @@ Only `_retry` retries; botocore's and s3fs's retries are off because they would 
 from __future__ import annotations
 
 import math
+import os
 import re
 import threading
 import time
@@ -41,6 +42,19 @@ _PREFIX = re.compile(r"[A-Za-z0-9][\w.-]*(/[A-Za-z0-9][\w.-]*)*", re.ASCII)
 _HOST = re.compile(r"[a-z0-9.:%-]+")  # botocore rejects `_`
 _HOST_LABEL = re.compile(r"[a-z0-9][a-z0-9-]{1,61}[a-z0-9]")
 
+# A gateway is no part of AWS, so a guest's own settings for that must not apply to it.
+_WITHOUT_AWS_SETTINGS = {
+    name: (None, None, os.devnull if name.endswith("_file") else None, None)
+    for name in (
+        "profile",
+        "config_file",
+        "credentials_file",
+        "ca_bundle",
+        "use_fips_endpoint",
+        "use_dualstack_endpoint",
+    )
+}
+
 
 class Credentials(NamedTuple):
     """An access key. Without one, botocore's default chain finds and refreshes credentials."""
@@ -73,7 +87,8 @@ class S3Client:
         self.progress = CallProgress()
         self._reload_lock = threading.Lock()
         self._reloaded_seconds = -math.inf
-        self._files = self._connect(AioSession())
+        is_gateway = self._session_class.trusted is not None
+        self._files = self._connect(AioSession(_WITHOUT_AWS_SETTINGS if is_gateway else None))
 
     def call(self, where: str, method: str, **request: Any) -> Any:
         """The response to a method of botocore's client."""

@@ -18,7 +18,7 @@ from tests.tidy.repository import ROOT
 
 TAPE = ROOT / "tests/golden/tapes/live.tape"
 CONFIG = '[run]\nname = "r"\n[run.end]\n{end}\n[here]\nstore = "memory://"\n'
-WITHOUT_RUN = {"demo", "init", "diff", "goodput", "simulate"}
+WITHOUT_RUN = {"demo", "init", "diff", "goodput", "simulate", "invite", "revoke", "join"}
 
 
 @pytest.fixture

@@ -91,7 +91,7 @@ def test_a_runs_address_means_the_same_to_every_command(address, url):
 
 @pytest.mark.parametrize(
     "address",
-    ["ws://127.0.0.1:80/demo", "wss://nats.example/demo", "http://x/demo", "nats://host:1",
+    ["ws://127.0.0.1:80/demo", "wss://a,nats://b/demo", "http://x/demo", "nats://host:1",
      "nats:///demo", "nats://host:1//", "nats://host:port/demo", "nats://[::1/demo",
      "nats://host:1/a/b"],
 )  # fmt: skip
