@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import sys
+import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import cache
 from typing import Any
 from urllib.parse import urlsplit
 
-_guards: list[tuple[set[tuple[str, int]], list[tuple[Any, ...]]]] = []
+_guards: list[tuple[set[tuple[str, int]], list[tuple[Any, ...]], set[threading.Thread]]] = []
 
 
 @contextmanager
@@ -18,7 +19,9 @@ def only_connections_to(*urls: str) -> Iterator[None]:
     _install_hook()
     allowed = {(str(parts.hostname), int(parts.port or 0)) for parts in map(urlsplit, urls)}
     refused: list[tuple[Any, ...]] = []
-    _guards.append((allowed, refused))
+    # A thread that an earlier test has left may still try to reach that test's server.
+    earlier = {each for each in threading.enumerate() if each.name != "fsspecIO"}
+    _guards.append((allowed, refused, earlier - {threading.current_thread()}))
     try:
         yield
     finally:
@@ -36,7 +39,9 @@ def _on_event(event: str, arguments: tuple[Any, ...]) -> None:
     if not _guards or event not in ("socket.connect", "socket.getaddrinfo"):
         return
     target = arguments[1] if event == "socket.connect" else arguments
-    allowed, refused = _guards[-1]
+    allowed, refused, earlier = _guards[-1]
+    if threading.current_thread() in earlier:
+        return
     if isinstance(target, tuple) and target[:2] not in allowed:  # else a Unix socket
         refused.append(target[:2])
         raise PermissionError(f"{target[:2]} is no server of this test")
