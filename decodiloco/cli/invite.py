@@ -81,6 +81,7 @@ def join(
         raise AskedWrongly(f"{path} invites a viewer, who cannot train: `decodiloco watch {path}`")
     if path.stat().st_mode & OTHER_USERS_MODE:
         typer.echo(sanitize_lines(f"other users can read {path}: chmod 600 {path}"), err=True)
+    typer.echo(f"joining as {invitation.identity} at {invitation.address} ...", err=True)
     roles.learner(path, settings=settings, wait_seconds=wait_seconds)
 
 

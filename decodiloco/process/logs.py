@@ -13,7 +13,7 @@ from streams.json_text import to_json
 
 
 def configure_logging(level: str = "info", **bound: Any) -> None:
-    """Sets up logging for this process; every line has the `bound` fields, such as run and id."""
+    """Sets up logging for this process; JSON lines have the `bound` fields, such as run and id."""
     pretty = sys.stderr.isatty()
     renderer: Any = (
         structlog.dev.ConsoleRenderer()
@@ -26,7 +26,7 @@ def configure_logging(level: str = "info", **bound: Any) -> None:
             structlog.processors.add_log_level,
             structlog.processors.TimeStamper(fmt="iso", utc=True),
             structlog.processors.format_exc_info,
-            _order_keys,
+            _shorten if pretty else _order_keys,
             renderer,
         ],
         wrapper_class=structlog.make_filtering_bound_logger(
@@ -36,6 +36,17 @@ def configure_logging(level: str = "info", **bound: Any) -> None:
         cache_logger_on_first_use=False,
     )
     structlog.contextvars.bind_contextvars(**bound)
+
+
+def _shorten(_logger: Any, _method: str, line: MutableMapping[str, Any]) -> dict[str, Any]:
+    """On a terminal, the id says whose line it is."""
+    repeated = (
+        "part",
+        "role",
+        "run",
+        *(["learner"] if line.get("learner") == line.get("id") else []),
+    )
+    return {key: value for key, value in line.items() if key not in repeated}
 
 
 def _order_keys(_logger: Any, _method: str, line: MutableMapping[str, Any]) -> dict[str, Any]:

@@ -199,7 +199,7 @@ class Link:
                 raise PermissionDenied(self.endpoint.unknown_key_message()) from None
             advice = f"start one there, or correct the address{_tls_hint(error, reason)}"
             if self.endpoint.key is not None and self.endpoint.key.invitation is not None:
-                advice = "check that `decodiloco up --listen` runs there, and that its port is open"
+                advice = "the run has ended, `up --listen` is stopped there, or its port is closed"
             raise ServerUnreachable(
                 f"no NATS server answers at {shown} ({reason}): {advice}"
             ) from None

@@ -133,7 +133,7 @@ def test_the_store_trusts_no_other_certificate(hosted, guest, tmp_path):
 async def test_a_host_or_a_proxy_that_does_not_answer_is_named(
     guest, tmp_path, monkeypatch, no_connect_retries
 ):
-    with pytest.raises(ServerUnreachable, match=r"up --listen` runs there"):
+    with pytest.raises(ServerUnreachable, match=r"`up --listen` is stopped there"):
         async with connected(changed(guest, tmp_path, address=f"127.0.0.1:{free_port()}")):
             pass
     for name in ("no_proxy", "NO_PROXY", "https_proxy"):

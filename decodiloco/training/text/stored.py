@@ -46,7 +46,7 @@ def await_block(store: BlobStore, prefix: str, config: Config) -> bytes:
     log_at_seconds = time.monotonic() + TOKENS_POLL_SECONDS
     end_seconds = time.monotonic() + config.run.times.orphan_seconds_max
     while True:
-        reason = f"{prefix} is not in the store; the run's host fills it with `decodiloco tokenize`"
+        reason = f"{prefix} is not stored yet; `up --listen` or `decodiloco tokenize` stores it"
         try:
             if (payload := read_block(store, prefix)) is not None:
                 return payload
