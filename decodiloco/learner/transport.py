@@ -136,9 +136,7 @@ class Transport:
         state = self.core.state
         if state.incarnation:
             self.wait_log.end("syncer")
-            self.wait_log.info(
-                "joined", position=state.incarnation, learner_step=state.learner_step
-            )
+            self.wait_log.joined(position=state.incarnation, learner_step=state.learner_step)
             # Earlier incarnations have ended, and this one has not begun an upload.
             host, run = self._backends.host, self.core.run.name
             await UploadCleaner(self.store, host, run, state.learner).abort(0.0)

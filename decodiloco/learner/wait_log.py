@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from decodiloco.config.times import DOWNLOAD_LOG_SECONDS
+from decodiloco.config.times import DIAGNOSIS_SECONDS, DOWNLOAD_LOG_SECONDS
 from decodiloco.health.problem_log import ProblemLog
 from decodiloco.health.problems import Problem, format_age, format_size, kind_of_wait
 from decodiloco.health.relay import is_leading, problems_in, wait_values
@@ -25,6 +25,7 @@ class WaitLog:
         self._slow: dict[object, str] = {}
         self._problems = ProblemLog(self._log)
         self._rate = TokenRate()
+        self._deaf_until_seconds = float("-inf")
 
     def begin(self, what: str, why: str) -> None:
         """Logs the start of a wait, and each further kind of cause once."""
@@ -86,8 +87,15 @@ class WaitLog:
             "tokens_per_second": self._rate.measure(self._clock(), tokens_trained),
         }
 
+    def joined(self, **fields: object) -> None:
+        """Logs the join. The leader's last diagnosis may still miss this very learner."""
+        self._deaf_until_seconds = self._clock() + 2 * DIAGNOSIS_SECONDS
+        self._log.info("joined", **fields)
+
     def hear(self, heartbeat: Heartbeat) -> None:
         """Logs the new problems in a leader's heartbeat."""
+        if self._clock() < self._deaf_until_seconds:
+            return
         if is_leading(heartbeat) and "problems" in heartbeat.values:
             problems = problems_in(heartbeat)
             self._problems.update(problems, len(problems) == heartbeat.count("problems"))

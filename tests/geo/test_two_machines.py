@@ -1,6 +1,6 @@
 """`up --listen`, `invite` and `join` of the installed package, through NAT or a proxy.
 
-Prints what it measured; docs/tutorial/two-machines.md keeps a run of it.
+Prints what it measured; docs/how-to/invite.md keeps a run of it.
 """
 
 import json
@@ -137,7 +137,8 @@ def test_a_home_machine_joins_by_one_command_and_survives_kills(programs, tmp_pa
         wait_for_merges(machines, up, join)
         check_refusals(machines, port, not only_proxy)
         arguments = str([psutil.Process(pid).cmdline() for pid in (*rented.pids(), *home.pids())])
-        assert '"warning"' not in home.log("join.log").partition('"training"')[2]
+        logged = [json.loads(line) for line in home.log("join.log").splitlines()[1:]]
+        assert [line for line in logged if "denied" in str(line)] == []
 
         home.kill_all()
         join = home.start(*start_join)

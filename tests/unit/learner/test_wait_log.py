@@ -6,8 +6,12 @@ from collections.abc import Iterator
 import pytest
 from structlog.testing import capture_logs
 
+from decodiloco.health.problems import Problem
+from decodiloco.health.relay import problem_values
 from decodiloco.learner.wait_log import WaitLog
+from decodiloco.process.host import Host
 from decodiloco.process.signals import STOP_SIGNALS, handled_signals
+from streams.heartbeats import Heartbeat
 
 
 def test_a_wait_is_logged_when_it_begins_and_when_it_ends():
@@ -33,6 +37,20 @@ def test_a_wait_is_logged_when_it_begins_and_when_it_ends():
         "trial",
         "a",
     )
+
+
+def test_a_diagnosis_that_may_predate_the_join_is_not_logged():
+    now = [0.0]
+    problem = Problem("too_few_joined", "1 of 2 have joined")
+    values = {"leading": 1, "problems": 1, **problem_values([problem])}
+    with capture_logs() as lines:
+        waits = WaitLog("trial", "a", Host(monotonic=lambda: now[0]))
+        waits.joined(position=5)
+        for now[0] in (1.0, 5.0):
+            waits.hear(Heartbeat(role="syncer", sender="s", values=values))
+            waits.info(f"at {now[0]}")
+
+    assert [line["event"] for line in lines] == ["joined", "at 1.0", problem.text, "at 5.0"]
 
 
 def test_slow_transfers_are_logged_once_and_are_no_wait():
