@@ -150,6 +150,7 @@ class S3Service:
             if each.used_seconds < oldest_seconds or id_ in own[: 1 - UPLOADS_MAX]:
                 del self._uploads[id_]
         id_ = secrets.token_hex(16)
+        # It outlives this request, so no `with` can hold it.
         file = tempfile.TemporaryFile(dir=self._store.folder, buffering=0)  # noqa: SIM115
         self._uploads[id_] = _Upload(guest, key, file)
         return id_

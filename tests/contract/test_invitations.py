@@ -13,7 +13,7 @@ import pytest
 
 from decodiloco.config import load_config
 from decodiloco.connect.run_connection import resolve_run
-from decodiloco.errors import BlobCorrupt, StoreDenied
+from decodiloco.errors import BlobCorrupt, StoreDenied, StoreUnreachable
 from decodiloco.gateway.access import AccessFolder
 from decodiloco.gateway.s3 import UPLOADS_MAX
 from decodiloco.store.backends.open_store import open_store
@@ -126,7 +126,7 @@ def test_the_store_trusts_no_other_certificate(hosted, guest, tmp_path):
     here = load_config(changed(guest, tmp_path, certificate=certificate)).here
 
     with closing(open_store(here.store, here.store_endpoint, 0)) as store:  # noqa: SIM117
-        with pytest.raises(Exception, match="certificate"):
+        with pytest.raises(StoreUnreachable, match="certificate"):
             store.size(f"{RUN}/global/f0/0")
 
 
