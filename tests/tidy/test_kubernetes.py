@@ -203,10 +203,12 @@ def test_consecutive_pods_form_a_learner_under_torchrun(tmp_path, hosts, index, 
     assert spec_of("Service", pod["subdomain"])["clusterIP"] == "None"
     variables = {"HOSTS": str(hosts), "JOB_COMPLETION_INDEX": str(index), "POD_IP": "pod"}
     write_torchrun(tmp_path)
+    write_script(tmp_path / "start-role", 'echo "$@" > "$0.called"; exit 3')
 
     command = container["command"] + container["args"]
     _, (line,) = run_wrapper(command, tmp_path, None, **environment(pod) | variables)
 
+    assert (tmp_path / "start-role.called").read_text() == f"decodiloco status {RUN_TOML}\n"
     options, params = parse_torchrun(line)
     assert (options.nnodes, params["id_"]) == (str(hosts), f"learner-{learner}")
     assert options.rdzv_endpoint == f"learners-{first}.{pod['subdomain']}:29400"

@@ -16,6 +16,8 @@ spec:
             - /bin/sh
             - -c
             - |
+              # Waits for the servers: torchrun would use up its restarts, and hide the exit code.
+              start-role decodiloco status "$2" >/dev/null
               learner=$((JOB_COMPLETION_INDEX / HOSTS))
               first=$((learner * HOSTS))
               exec torchrun --nnodes "$HOSTS" --nproc-per-node gpu --max-restarts 3 \
