@@ -1,10 +1,13 @@
-"""A progress bar, shown only on a terminal."""
+"""Progress on stderr: a bar on a terminal, else a line now and then."""
 
 from __future__ import annotations
 
 import sys
+import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+
+from replay.times import PROGRESS_LINE_SECONDS
 
 ReportProgress = Callable[[int, int], None]
 Notify = Callable[[str], None]
@@ -18,11 +21,25 @@ def ignore_note(text: str) -> None:
     """Discards a note."""
 
 
+def progress_lines(what: str, clock: Callable[[], float]) -> ReportProgress:
+    """For a log file or a pipe. Work that ends soon prints nothing."""
+    began_seconds = printed_seconds = clock()
+
+    def report_progress(done: int, total: int) -> None:
+        nonlocal printed_seconds
+        if clock() - printed_seconds >= PROGRESS_LINE_SECONDS:
+            printed_seconds = clock()
+            count = f"{done:,} of {total:,}" if total else f"{done:,}"
+            print(f"{what}: {count} after {printed_seconds - began_seconds:.0f} s", file=sys.stderr)
+
+    return report_progress
+
+
 @contextmanager
 def progress(what: str) -> Iterator[ReportProgress]:
     """Yields a callback that takes (done, total); a total of 0 means unknown."""
     if not sys.stderr.isatty():
-        yield ignore_progress
+        yield progress_lines(what, time.monotonic)
         return
     from rich.console import Console
     from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeElapsedColumn

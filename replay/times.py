@@ -11,6 +11,7 @@ LAG_SECONDS = Timeout(1.0, "the next lag measurement", "the tape's last position
 BEHIND_SECONDS = Timeout(10.0, "a live verifier to check an event", "it reports falling behind")
 SHADOW_STATUS_SECONDS = Timeout(30.0, "a live verifier's next status line", "it is printed")
 SHADOW_STORE_SECONDS = Timeout(1.0, "an unreachable store", "a live verifier retries its check")
+PROGRESS_LINE_SECONDS = Timeout(60.0, "a command without a terminal", "it prints its progress")
 GIT_SECONDS_MAX = Timeout(60.0, "git to report the commit", "the package version is used")
 PAGE_REFRESH_SECONDS = Timeout(0.5, "the next update of the page", "the tape's end is read")
 PAGE_PROBE_SECONDS = Timeout(3.0, "the page's next look at store, disks and server", "it looks")

@@ -112,10 +112,8 @@ class Gateway:
             try:
                 valid = {key.public: (key, True) for key in self._access.guests()}
                 revoked = {key.public: (key, False) for key in self._access.revoked()}
-            except (
-                Failure,
-                OSError,
-            ) as error:  # `invite` or `revoke` is at work; the next request retries
+            except (Failure, OSError) as error:
+                # `invite` or `revoke` is at work; the next request retries.
                 self._log.warning("cannot read the keys", reason=str(error))
             else:
                 self._keys, self._state = valid | revoked, state
