@@ -49,13 +49,13 @@ def test_a_model_from_a_folder_learns_the_mounted_text(engine, images, tmp_path,
     loss = loss_of(tuned / "model")
     print(f"held-out loss by merge: {evaluations}; loss of the export: {loss:.2f}")
     assert evaluations[max(evaluations)] < 3  # untrained: ln 1002 = 6.9; trained: about 1.2
-    assert loss < 3
+    assert loss < 2  # trained: about ln 1000 / 7 = 0.99
 
 
 def loss_of(folder):
-    """The loss on one of the texts."""
+    """The loss on a text whose first tokens do not also occur in the tail of every text."""
     import torch
     from transformers import AutoModelForCausalLM
 
-    tokens = torch.tensor([[3, 17, 1, 2, 3, 4, 5, 6]])
+    tokens = torch.tensor([[17, 517, 1, 2, 3, 4, 5, 6]])
     return AutoModelForCausalLM.from_pretrained(folder)(tokens, labels=tokens).loss.item()
