@@ -15,6 +15,15 @@ def test_long_work_prints_a_line_a_minute(capsys):
     assert printed.err == "verifying: 1,200 of 4,000 after 61 s\nverifying: 2,500 after 125 s\n"
 
 
+def test_a_command_without_a_terminal_gets_these_lines(capsys, monkeypatch):
+    monkeypatch.setattr("replay.progress.PROGRESS_LINE_SECONDS", 0)
+
+    with progress("verifying") as report:
+        report(1, 2)
+
+    assert capsys.readouterr().err.startswith("verifying: 1 of 2 after ")
+
+
 def test_short_work_prints_nothing(capsys):
     with progress("verifying") as report:
         report(1, 2)
