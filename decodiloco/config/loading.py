@@ -89,6 +89,7 @@ def _tables_of(invitation: Invitation, path: str) -> dict[str, Any]:
         "region": invitation.region,
         "id": invitation.id,
         "text": "run",
+        "device": "auto",
     }
     keys = f"?key={quote(path)}" if invitation.store_key else ""
     if endpoint := invitation.store_endpoint + keys:

@@ -19,6 +19,7 @@ RELEASED_VALUES: Mapping[str, Any] = {
     "codecs.fragment": "fp32",
     "retention.keep_merges": 0,
     "retention.keep_checkpoints": 0,
+    "training.precision": "fp32",
     "training.reader": "bytes",
     "training.shards": 64,
 }
@@ -60,7 +61,7 @@ def folder_differences(existing: Config, requested: Config) -> list[str]:
 
     Of `[here]`, only the store is compared. The file does not say which release's defaults apply,
     so `RELEASED_VALUES` are left to the comparison with the opening, but for those that it names of
-    codecs and adoption.
+    codecs, adoption and precision.
     """
     named = _named_choices(existing.run)
     found = [
@@ -96,7 +97,8 @@ def with_values(run: RunConfig, values: Mapping[str, Any]) -> RunConfig:
 
 def _named_choices(run: RunConfig) -> set[str]:
     tables = {"codecs": run.codecs, "adoption": run.adoption}
-    return {f"{name}.{key}" for name, table in tables.items() for key in table.model_fields_set}
+    named = {f"{name}.{key}" for name, table in tables.items() for key in table.model_fields_set}
+    return named | {f"training.{key}" for key in run.training.model_fields_set & {"precision"}}
 
 
 def _differences(ours: RunConfig, theirs: RunConfig) -> list[tuple[str, Any, Any]]:

@@ -393,7 +393,12 @@ class HereConfig(ConfigTable):
         description="Memory in which a syncer keeps the newest versions instead of reading them "
         "back from the store. The whole model takes 10.5 bytes per parameter.",
     )
-    device: str = Field("cpu", description="Device of the built-in trainer.")
+    device: str = Field(
+        "cpu",
+        description="Device of the built-in trainer: `cpu`, `cuda` (a GPU for each rank), "
+        "`cuda:1`, or a list such as `cuda:2,cuda:3`. `auto`, which `init` and invitations set, "
+        "takes GPUs if there are any.",
+    )
     parallel: Literal["ddp", "fsdp"] = Field(
         "ddp",
         description="How the built-in trainer uses several ranks: replicas (DDP) or shards "

@@ -126,6 +126,9 @@ FIXED_CONSTRAINTS = (
         "a silent request is reported before its next attempt moves bytes",
     ),
     _constraint(
+        "TRAINER_STEP_LOG_SECONDS", "GPU_COLLECTIVE_SECONDS_MAX", "a hung GPU is reported first"
+    ),
+    _constraint(
         "LEARNERS_LEAVE_SECONDS_MAX",
         "TAPE_IDLE_SECONDS_MAX",
         "a closed run times out sooner than one that trains",

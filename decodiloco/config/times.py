@@ -98,11 +98,22 @@ NETWORK_CALL_MARGIN_SECONDS = Timeout(
 )
 NETWORK_STOP_SECONDS = Timeout(5.0, "the network thread to stop", "the process exits without it")
 TRAINER_LOG_SECONDS = Timeout(15.0, "the next log line with step and loss", "a line in the log")
+TRAINER_STEP_LOG_SECONDS = Timeout(
+    300.0, "a step of the built-in trainer, or twice its longest one", "a warning names the device"
+)
 
 # The ranks of one learner.
 
+RANKS_MEET_SECONDS_MAX = Timeout(
+    1800.0, "the other ranks of a learner to build their model and call `join`", "`join` fails"
+)
 RANKS_JOIN_SECONDS_MAX = Timeout(
-    45.0, "the other ranks of a learner to call `join`", "`join` fails"
+    45.0,
+    "a second rank with the id of an unwrapped model; ranks that have met to connect",
+    "the process joins alone; `join` fails",
+)
+GPU_COLLECTIVE_SECONDS_MAX = Timeout(
+    600.0, "a collective of the built-in trainer on GPUs", "NCCL ends the rank"
 )
 RANK_POLL_SECONDS = Timeout(0.05, "the other ranks in `join`, between looks", "another look")
 RANK_CLOSE_SECONDS = Timeout(0.001, "a message that no rank sends", "gloo closes its connections")

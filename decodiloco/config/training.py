@@ -25,6 +25,8 @@ FITTED_KEYS = (
 )
 """The settings whose defaults depend on the model of `model.from`."""
 
+HF_CPU_SEQUENCES = 4  # the default batch of such a model on the CPU
+
 _Beta = Annotated[float, Field(ge=0, lt=1)]
 _FITTED = " With `model.from`, the default is chosen at opening."
 
@@ -119,20 +121,23 @@ class TrainingConfig(ConfigTable):
         "disjoint shards, of which each learner reads one.",
     )
     batch_sequences: int = Field(
-        8, ge=1, le=65536, description="Sequences per inner step." + _FITTED
+        8, ge=1, le=65536, description="Sequences per inner step, at least one per rank." + _FITTED
     )
     micro_batch_sequences: WholePositive | None = Field(
         None,
         description="Gradient accumulation: a rank processes its share of a batch in parts of at "
         "most this many sequences. Default: all at once.",
     )
-    precision: Literal["fp32", "bf16"] = Field(
-        "fp32", description="`bf16` uses autocast; weights and optimizer state stay in float32."
+    precision: Literal["auto", "fp32", "bf16"] = Field(
+        "auto",
+        description="`bf16` uses autocast, and on a GPU also TF32 and FSDP2 gathers in bf16; "
+        "weights and optimizer state stay in float32. `auto`: each learner takes `bf16` if its "
+        "GPU has it, and otherwise `fp32`.",
     )
     activation_checkpointing: bool = Field(
         False, description="Recompute each block's activations in the backward pass."
     )
-    compile: bool = Field(False, description="Compile each block with `torch.compile`.")
+    compile: bool = Field(False, description="Use `torch.compile` on each block; needs g++.")
     optimizer: Literal["adamw", "muon"] = Field(
         "adamw", description="`muon` uses Muon for the matrices of the blocks, AdamW for the rest."
     )

@@ -48,6 +48,7 @@ from decodiloco.local.plan import (
     spot_processes,
     syncer_processes,
     tokenizer_process,
+    with_devices,
 )
 from decodiloco.local.progress import RunProgress
 from decodiloco.local.run_folder import (
@@ -85,6 +86,11 @@ class ClusterSize:
     page: bool = True
     page_port: int | None = None
     listen: ListenAddress | None = None
+    devices: Sequence[str] = ()  # `here.device` of each learner, spot learners last
+
+    @property
+    def learners_max(self) -> int:
+        return self.learners + (self.spot.learners_max if self.spot else 0)
 
 
 class LocalCluster:
@@ -109,10 +115,10 @@ class LocalCluster:
         self._page = page_process(str(folder), size.page_port) if size.page else None
         self._syncers = syncer_processes(str(folder), size.syncers)
         self._mergers = merger_processes(str(folder), size.mergers)
-        self._learners = learner_processes(str(folder), size.learners, size.ranks)
-        self._spot_learners = spot_processes(
-            str(folder), size.spot.learners_max if size.spot else 0, size.ranks
-        )
+        learners = learner_processes(str(folder), size.learners, size.ranks)
+        learners += spot_processes(str(folder), size.learners_max - size.learners, size.ranks)
+        placed = with_devices(learners, size.devices)
+        self._learners, self._spot_learners = placed[: size.learners], placed[size.learners :]
 
     async def run(self, kills: Sequence[Kill]) -> RunProgress:
         """Start or continue the run and follow it to its end; always stop all processes."""

@@ -8,7 +8,7 @@ import sys
 import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
@@ -39,6 +39,7 @@ from decodiloco.local.local_config import (
     local_config,
     with_learners,
 )
+from decodiloco.local.placement import place_learners, with_batch
 from decodiloco.local.plan import Kill, check_ranks, learner_ids, merger_ids, plan_kills, syncer_ids
 from decodiloco.local.progress import RunProgress
 from decodiloco.local.run_folder import (
@@ -119,7 +120,7 @@ def up(
         config = hosted_config(config, folder)
     check_backends(config)
     if size.learners or not size.listen:
-        learner_ids(size.learners + (size.spot.learners_max if size.spot else 0))
+        learner_ids(size.learners_max)
     syncer_ids(size.syncers)
     merger_ids(size.mergers)
     check_ranks(size.ranks)
@@ -167,13 +168,15 @@ def run_cluster(
         check_finished_run(folder, config)
         return finished
     display = Display(sys.stderr if as_json else sys.stdout, time.monotonic)
-    config = prepare_folder(folder, config, size.ranks, display.note)
+    started = size.learners_max
+    devices = place_learners(config.here.device, started, size.ranks, display.note)
+    size = replace(size, devices=devices)
+    config = prepare_folder(folder, config, size, display.note)
     if existing_config(folder) is None:
         config = with_learners(config, max(1, size.learners))
         is_short = expected_versions(config.run) is not None and not is_long(config.run)
         if is_short and "momentum" not in with_recipe(config.run).outer.model_fields_set:
             display.note('the default run.outer.momentum, 0.9, suits a large H; consider "auto"')
-    started = size.learners + (size.spot.learners_max if size.spot else 0)
     for key, needed in (("learners_min", config.run.learners_min), ("quorum", config.run.quorum)):
         if needed > started and size.listen:
             display.note(f"run.{key} is {needed}: merging begins when invited machines have joined")
@@ -221,20 +224,21 @@ def print_summary(summary: dict[str, Any], as_json: bool, *, with_export: bool =
     return 0
 
 
-# What `demo` and `up` check before they start a server: model, device, text and the folder.
+# What `demo` and `up` check before they start a server: model, batch, text and the folder.
 
 
 def prepare_folder(
-    folder: Path, requested: Config, ranks: int, note: Callable[[str], None]
+    folder: Path, requested: Config, size: ClusterSize, note: Callable[[str], None]
 ) -> Config:
     """Check everything that needs no server, and return the config to run with.
 
     Other settings or another text replace the folder's run if it has merged nothing. Otherwise
     they raise ConfigDiffers or TextChanged.
     """
-    config, existing = requested, existing_config(folder)
+    ranks, existing = size.ranks, existing_config(folder)
+    config = new = with_batch(requested, ranks, bool(size.devices))
     if existing is None:
-        text_id = _check_training(requested, ranks)
+        text_id = _check_training(new, ranks)
     else:
         try:
             config, text_id = _check_continuation(folder, existing, requested, ranks)
@@ -243,7 +247,7 @@ def prepare_folder(
             refusal = error
         is_corrected = refusal is not None or config.run != requested.run
         if is_corrected and is_replaceable(folder, existing):
-            config, text_id = requested, _check_training(requested, ranks)
+            config, text_id = new, _check_training(new, ranks)
             kept = set_aside(folder, existing)
             note(f"the earlier run here merged nothing; starting anew, its logs are in {kept}")
         elif refusal is not None:
@@ -286,10 +290,6 @@ def _check_training(config: Config, ranks: int) -> str:
         from decodiloco.training.gpt import build_gpt
 
         trained_tensors(build_gpt(run.model)).layout(run)
-    if config.here.device != "cpu":
-        from decodiloco.training.ranks import rank_device
-
-        rank_device(config.here.device, ranks - 1)
     return text_id
 
 

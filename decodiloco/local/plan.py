@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 import string
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from decodiloco.errors import ConfigInvalid
 from decodiloco.gateway.address import ListenAddress
@@ -129,6 +129,17 @@ def merger_processes(folder: str, count: int) -> tuple[ProcessSpec, ...]:
 def check_ranks(count: int) -> None:
     if not 1 <= count <= RANKS_MAX:
         raise ConfigInvalid(f"--ranks {count}: a learner on one machine has 1 to {RANKS_MAX}")
+
+
+def with_devices(
+    learners: Sequence[ProcessSpec], devices: Sequence[str]
+) -> tuple[ProcessSpec, ...]:
+    """Each learner with its own `here.device`; unchanged if there are no devices."""
+    placed = (
+        replace(each, arguments=(*each.arguments, f"--set=here.device={device}"))
+        for each, device in zip(learners, devices, strict=False)
+    )
+    return tuple(placed if devices else learners)
 
 
 def learner_processes(folder: str, count: int, ranks: int = 1) -> tuple[ProcessSpec, ...]:

@@ -9,10 +9,12 @@ from torch import nn
 
 from decodiloco.config import Config, RunConfig
 from decodiloco.config.resolving import with_defaults
+from decodiloco.config.training import HF_CPU_SEQUENCES
 from decodiloco.errors import ConfigInvalid
 from decodiloco.process.logs import get_logger
 from decodiloco.store.backends.open_store import open_store
 from decodiloco.store.run.model_files import FOLDER, FROZEN, store_model_files
+from decodiloco.training.devices import device_name
 from decodiloco.training.hf_model import (
     CONFIG_FILE,
     check_causal,
@@ -96,7 +98,7 @@ def fitted_defaults(
 
     Raises ConfigInvalid if the context is longer than the model's `positions`.
     """
-    run, is_cpu = config.run, config.here.device == "cpu"
+    run, is_cpu = config.run, device_name(config.here.device) == "cpu"
     context = min(128 if is_cpu else 1024, positions or 1024)
     if "context" in run.model.model_fields_set:
         context = run.model.context
@@ -110,7 +112,7 @@ def fitted_defaults(
     evaluated = min(32768, EVALUATION_PARAMETER_TOKENS * (1 if is_cpu else 4) // parameters)
     values: dict[str, Any] = {
         "model.context": context,
-        "training.batch_sequences": 4 if is_cpu else 8,
+        "training.batch_sequences": HF_CPU_SEQUENCES if is_cpu else 8,
         "training.lr": small_rate if parameters < 10**9 else large_rate,
         "training.held_out_share": round(min(0.1, max(0.01, HELD_OUT_BYTES / (text_bytes + 1))), 2),
         "training.evaluate_tokens": max(1, evaluated // context) * context,

@@ -10,6 +10,7 @@ from torch import nn
 
 from decodiloco.config import EndConfig, RunConfig, TrainingConfig
 from decodiloco.errors import ConfigInvalid
+from decodiloco.training.devices import is_gpu
 from decodiloco.training.muon import MuonWithAdamW
 from decodiloco.training.ranks import blocks_of
 
@@ -29,7 +30,8 @@ def build_optimizer(model: nn.Module, training: TrainingConfig) -> torch.optim.O
         {"params": [each for each in others if each.ndim < 2], "weight_decay": 0.0},
     ]
     if training.optimizer == "adamw":
-        return torch.optim.AdamW(groups, lr=training.lr, betas=training.betas)
+        fused = is_gpu(others[0].device) or None  # on the CPU it would round differently
+        return torch.optim.AdamW(groups, lr=training.lr, betas=training.betas, fused=fused)
     groups.append({"params": hidden, "weight_decay": decay, "muon": True})
     return MuonWithAdamW(groups, training.lr, training.betas)
 

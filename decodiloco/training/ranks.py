@@ -6,13 +6,16 @@ import re
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
+from datetime import timedelta
 from typing import Any, Literal, TypeVar
 
 import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 
+from decodiloco.config.times import GPU_COLLECTIVE_SECONDS_MAX, RANK_LOAD_SECONDS_MAX
 from decodiloco.errors import ConfigInvalid, RankFailed
+from decodiloco.training.devices import first_line, is_gpu, usable_device
 from decodiloco.training.gpt import Gpt
 from streams.errors import AskedWrongly, Failure
 
@@ -20,6 +23,7 @@ Value = TypeVar("Value")
 
 # Gloo raises a plain RuntimeError for a lost peer.
 _LOST_PEER = re.compile(r"gloo/transport|by peer|Timed out waiting")
+_BACKENDS = {"cuda": "cpu:gloo,cuda:nccl", "xpu": "cpu:gloo,xpu:xccl"}
 
 
 @dataclass(frozen=True, slots=True)
@@ -29,6 +33,7 @@ class Ranks:
     device: torch.device
     rank: int = 0
     count: int = 1
+    waiting: dist.ProcessGroup | None = None  # gloo, for waits that may outlast NCCL's time-out
 
     def share_of(self, batch: Tensor) -> tuple[Tensor, float]:
         """This rank's rows of the learner's batch, and the weight of their mean loss.
@@ -36,12 +41,14 @@ class Ranks:
         Gradients are averaged over ranks; with the weight, unequal shares give the batch's mean.
         """
         rows = batch[self.rank :: self.count]
-        if self.device.type == "cuda":  # a copy from pageable memory waits for the device
+        if is_gpu(self.device):  # a copy from pageable memory waits for the device
             rows = rows.contiguous().pin_memory()
-        rows = rows.to(self.device, non_blocking=self.device.type == "cuda")
+        rows = rows.to(self.device, non_blocking=is_gpu(self.device))
         return rows, len(rows) * self.count / len(batch)
 
-    def distribute(self, model: nn.Module, parallel: Literal["ddp", "fsdp"]) -> nn.Module:
+    def distribute(
+        self, model: nn.Module, parallel: Literal["ddp", "fsdp"], precision: str = "fp32"
+    ) -> nn.Module:
         """The model to train, on this rank's device."""
         if self.count == 1:
             return model.to(self.device)
@@ -53,11 +60,17 @@ class Ranks:
         from torch.distributed import fsdp
         from torch.distributed.device_mesh import init_device_mesh
 
-        if not hasattr(fsdp, "fully_shard"):
-            raise ConfigInvalid("here.parallel 'fsdp' needs torch 2.6; upgrade it, or use 'ddp'")
+        if any(getattr(module, "layerdrop", 0) for module in model.modules()):
+            raise ConfigInvalid(
+                "here.parallel 'fsdp' cannot train a model with layerdrop, since its ranks would "
+                "skip different layers; use 'ddp', or a model with layerdrop 0 in its config.json"
+            )
+        policy = fsdp.MixedPrecisionPolicy()
+        if precision == "bf16" and is_gpu(self.device):  # gathers half the bytes
+            policy = fsdp.MixedPrecisionPolicy(torch.bfloat16, reduce_dtype=torch.float32)
         mesh = init_device_mesh(self.device.type, (self.count,))
-        for module in (*blocks_of(model), model):
-            fsdp.fully_shard(module, mesh=mesh)  # moves one block at a time to the device
+        for module in (*blocks_of(model), model):  # moves one block at a time to the device
+            fsdp.fully_shard(module, mesh=mesh, mp_policy=policy)
         return model
 
     def from_first(self, compute: Callable[[], Value]) -> Value:
@@ -70,7 +83,7 @@ class Ranks:
                 outcome = [compute(), 0]
             except Failure as error:
                 outcome = [str(error), error.exit_code]
-        dist.broadcast_object_list(outcome, src=0)
+        dist.broadcast_object_list(outcome, src=0, group=self.waiting)
         if outcome[1]:
             failure = Failure(outcome[0])
             failure.exit_code = outcome[1]
@@ -80,7 +93,7 @@ class Ranks:
 
     def check_same(self, what: str, value: str) -> None:
         """Raises AskedWrongly on all ranks unless they have the same value."""
-        values = _gather(value) if self.count > 1 else [value]
+        values = _gather(value, self.waiting) if self.count > 1 else [value]
         for rank, other in enumerate(values):
             if other != values[0]:
                 raise AskedWrongly(
@@ -105,13 +118,13 @@ def process_group(device_name: str, learner: str) -> Iterator[Ranks]:
     if not (dist.is_available() and dist.is_torchelastic_launched()):
         yield Ranks(usable_device(device_name))
         return
-    device = rank_device(device_name, dist.get_node_local_rank(0))
-    if device.type == "cuda":
-        torch.cuda.set_device(device)
+    device = usable_device(device_name, dist.get_node_local_rank(0))
+    limit = timedelta(seconds=GPU_COLLECTIVE_SECONDS_MAX) if is_gpu(device) else None
     try:
-        dist.init_process_group("cpu:gloo,cuda:nccl" if device.type == "cuda" else "gloo")
-        ranks = Ranks(device, dist.get_rank(), dist.get_world_size())
-        if len(set(_gather(learner))) == ranks.count:
+        dist.init_process_group(_BACKENDS.get(device.type, "gloo"), timeout=limit)
+        waiting = dist.new_group(backend="gloo", timeout=timedelta(seconds=RANK_LOAD_SECONDS_MAX))
+        ranks = Ranks(device, dist.get_rank(), dist.get_world_size(), waiting)
+        if len(set(_gather(learner, waiting))) == ranks.count:
             dist.destroy_process_group()
             ranks = Ranks(device)
         ranks.check_same("--id", learner)
@@ -120,38 +133,12 @@ def process_group(device_name: str, learner: str) -> Iterator[Ranks]:
         if not isinstance(error, dist.DistError) and not _LOST_PEER.search(str(error)):
             raise
         raise RankFailed(
-            f"learner {learner} lost contact with one of its ranks ({_first_line(error)}); the "
+            f"learner {learner} lost contact with one of its ranks ({first_line(error)}); the "
             "launcher's log names the rank that ended first; the same command joins again"
         ) from None
 
 
-def rank_device(name: str, local_rank: int) -> torch.device:
-    """The device of a rank: `cuda` without a number is the GPU of its local rank."""
-    return usable_device(f"cuda:{local_rank}" if name == "cuda" else name)
-
-
-def usable_device(name: str) -> torch.device:
-    """Tests the device with a small operation. Raises ConfigInvalid if that fails.
-
-    Torch raises RuntimeError for an unknown name or a missing driver, AssertionError for a build
-    without the backend, and NotImplementedError for a missing operation.
-    """
-    try:
-        device = torch.device(name)
-        torch.zeros(1, device=device).add_(1).cpu()
-    except (RuntimeError, AssertionError, NotImplementedError) as error:
-        raise ConfigInvalid(
-            f"here.device {name!r} cannot be used on this machine ({_first_line(error)}); "
-            "use 'cpu', or an available device such as 'cuda'"
-        ) from None
-    return device
-
-
-def _gather(value: str) -> list[str]:
+def _gather(value: str, group: dist.ProcessGroup | None) -> list[str]:
     values: list[Any] = [None] * dist.get_world_size()
-    dist.all_gather_object(values, value)
+    dist.all_gather_object(values, value, group)
     return values
-
-
-def _first_line(error: Exception) -> str:
-    return str(error).strip().partition("\n")[0][:160]

@@ -24,7 +24,7 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.utils.checkpoint import checkpoint
 
 from decodiloco.config import Config, RunConfig, TrainingConfig
-from decodiloco.config.resolving import resolve_config
+from decodiloco.config.resolving import resolve_config, with_values
 from decodiloco.config.times import (
     LEAVE_SECONDS_MAX,
     OPEN_WAIT_SECONDS,
@@ -39,11 +39,13 @@ from decodiloco.learner.session import Session, join
 from decodiloco.process.logs import get_logger
 from decodiloco.store.backends.open_store import open_store
 from decodiloco.training.batches import TokenBatches
+from decodiloco.training.devices import check_compiler, choose_precision
 from decodiloco.training.evaluation import logits_of
 from decodiloco.training.opened_config import opened_config
 from decodiloco.training.optimizer import build_optimizer, learning_rate
 from decodiloco.training.ranks import Ranks, blocks_of, process_group
 from decodiloco.training.run_model import build_model
+from decodiloco.training.step_watch import StepWatch
 from decodiloco.training.stop_notice import StopNotice
 from decodiloco.training.text.blocks import TokenBlocks
 from decodiloco.training.text.corpus import Corpus, read_corpus
@@ -73,10 +75,11 @@ def run_learner(config: Config, learner_id: str, wait_seconds: float = OPEN_WAIT
         run = ranks.from_first(lambda: asyncio.run(read_config()).run)
         config = resolve_config(config, run)
         check_batch_split(run.training.batch_sequences, ranks.count)
+        run = fit_to_device(run, ranks)
         resume_batches = _open_text(config, ranks, stack)
-        ranks.check_same("here.parallel", config.here.parallel)
         model = apply_options(build_model(config, ranks), run.training)
-        model = ranks.distribute(model, config.here.parallel)
+        ranks.check_same("here.parallel", config.here.parallel)  # also waits for the slowest rank
+        model = ranks.distribute(model, config.here.parallel, run.training.precision)
         optimizer = build_optimizer(model, run.training)
         seed_random_states(run, f"{learner_id}/{ranks.rank}" if ranks.rank else learner_id)
         with join(config, learner=learner_id, model=model, optimizer=optimizer) as session:
@@ -85,6 +88,16 @@ def run_learner(config: Config, learner_id: str, wait_seconds: float = OPEN_WAIT
             _train(run, session, model, optimizer, batches, ranks, stop)
         if ranks.count > 1:
             stop.exit_process(0)  # a process group's threads can abort the interpreter's shutdown
+
+
+def fit_to_device(run: RunConfig, ranks: Ranks) -> RunConfig:
+    """The settings with this learner's own precision. Raises ConfigInvalid without a compiler."""
+    precision = choose_precision(run.training.precision, ranks.device)
+    get_logger("trainer").info("chose the device", device=str(ranks.device), precision=precision)
+    ranks.check_same("the precision of the device", precision)
+    if run.training.compile:
+        check_compiler(ranks.device)
+    return with_values(run, {"training.precision": precision})
 
 
 def _train(
@@ -100,6 +113,7 @@ def _train(
     logger = get_logger("trainer")
     log_at_seconds = time.monotonic()
     logged: deque[tuple[float, int, int]] = deque(maxlen=LOG_LINES_FOR_RATE)
+    watch = StepWatch(logger.bind(device=str(ranks.device), rank=ranks.rank).warning)
     while not session.finished:
         if session.leave_reason is not None:
             _leave(session, session.leave_reason, stop, run)
@@ -108,12 +122,14 @@ def _train(
         for group in optimizer.param_groups:
             group["lr"] = rate
         batch = torch.from_numpy(batches.next_batch())
-        loss, tokens = train_on_batch(model, optimizer, batch, run.training, ranks)
+        with watch.step():
+            loss, tokens = train_on_batch(model, optimizer, batch, run.training, ranks)
         session.step(tokens=tokens, loss=loss, cursor=batches.cursor, leave=stop.reason)
         if ranks.rank == 0 and time.monotonic() >= log_at_seconds:
             logged.append((time.monotonic(), clock.step, clock.tokens))
             left = time_left_field(run, logged[0], logged[-1])
-            logger.info("training", run_step=clock.step, loss=round(float(loss), 4), **left)
+            with watch.step():  # reading the loss waits for the device
+                logger.info("training", run_step=clock.step, loss=round(float(loss), 4), **left)
             log_at_seconds = time.monotonic() + TRAINER_LOG_SECONDS
     logger.info("finished: this model is the run's last", run_step=session.clock.step)
 

@@ -363,7 +363,7 @@ def check_reproducible(run: RunConfig) -> None:
     used = {
         "model.from": run.model.source,
         "training.micro_batch_sequences": run.training.micro_batch_sequences,
-        "training.precision": run.training.precision != "fp32",
+        "training.precision": run.training.precision == "bf16",
         "training.compile": run.training.compile,
     }
     if names := [name for name, value in used.items() if value]:

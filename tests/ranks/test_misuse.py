@@ -103,7 +103,7 @@ def test_each_mistake_is_named_on_both_ranks(run):
 
 
 def join_on_rank_0(config, rank, kind="ddp"):
-    rendezvous.RANKS_JOIN_SECONDS_MAX = 1
+    rendezvous.RANKS_MEET_SECONDS_MAX = 1
     model, optimizer = model_and_optimizer(kind)
     if rank == 0:
         assert decodiloco.join(config, "a", model, optimizer).leave()

@@ -5,7 +5,7 @@ A collective would hang if a rank does not call `join`. The store shows which ra
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Container, Iterable
 from concurrent.futures import Future
 from dataclasses import dataclass
 from typing import Any
@@ -14,7 +14,12 @@ import torch.distributed as dist
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
-from decodiloco.config.times import RANK_POLL_SECONDS, RANKS_JOIN_SECONDS_MAX
+from decodiloco.config.times import (
+    RANK_POLL_SECONDS,
+    RANK_WAIT_LOG_SECONDS,
+    RANKS_JOIN_SECONDS_MAX,
+    RANKS_MEET_SECONDS_MAX,
+)
 from decodiloco.errors import ModelUnfit
 from decodiloco.fragments.part import is_dtensor
 from decodiloco.fragments.trained_tensors import reshard
@@ -62,18 +67,19 @@ def find_group(
         return None
     found = RankGroup(members.rank(), global_ranks, _store_of_call(call, members), label)
     found.store.set(f"arrived/{found.rank}", pack([label, kind]))
-    arrivals = _await_arrivals(found, host)
-    missing = [rank for rank in range(len(global_ranks)) if rank not in arrivals]
-    absence = (
-        f"{found.describe(missing)} did not call `{call}` within {RANKS_JOIN_SECONDS_MAX:.0f} s; "
-        "call it on every rank, or pass this learner's ranks as `group`"
-    )
-    labels = [label for label, _ in arrivals.values()]
-    if group is None and len(training_ranks) < 2 and len(set(labels)) == len(labels):
-        if missing:
-            host.logger("learner").warning(f"{label} is this process alone", reason=absence)
+    log, began_seconds = host.logger("learner"), host.monotonic()
+    may_be_alone = group is None and len(training_ranks) < 2
+    first_seconds = RANKS_JOIN_SECONDS_MAX if may_be_alone else RANK_WAIT_LOG_SECONDS
+    first_seconds = min(first_seconds, RANKS_MEET_SECONDS_MAX)
+    arrivals = _await_arrivals(found, host, began_seconds + first_seconds)
+    if may_be_alone and len({label for label, _ in arrivals.values()}) == len(arrivals):
+        if absence := _absence(found, arrivals, call, first_seconds):
+            log.warning(f"{label} is this process alone", reason=absence)
         return None
-    if missing:
+    if absence := _absence(found, arrivals, call, first_seconds):
+        log.warning(f"{label} waits", reason=absence, seconds_max=RANKS_MEET_SECONDS_MAX)
+        arrivals = _await_arrivals(found, host, began_seconds + RANKS_MEET_SECONDS_MAX)
+    if absence := _absence(found, arrivals, call, RANKS_MEET_SECONDS_MAX):
         raise AskedWrongly(f"{label}: {absence}")
     _check_arrivals(found, arrivals)
     return found
@@ -102,9 +108,10 @@ def _store_of_call(call: str, members: dist.ProcessGroup) -> Any:
     return prefixed(f"decodiloco/{call}/{number}", store)
 
 
-def _await_arrivals(group: RankGroup, host: Host) -> dict[int, tuple[str, str]]:
+def _await_arrivals(
+    group: RankGroup, host: Host, deadline_seconds: float
+) -> dict[int, tuple[str, str]]:
     keys = [f"arrived/{rank}" for rank in range(len(group.global_ranks))]
-    deadline_seconds = host.monotonic() + RANKS_JOIN_SECONDS_MAX
     while not group.store.check(keys) and host.monotonic() < deadline_seconds:
         host.wait(Future(), RANK_POLL_SECONDS)
     return {
@@ -112,6 +119,17 @@ def _await_arrivals(group: RankGroup, host: Host) -> dict[int, tuple[str, str]]:
         for rank, key in enumerate(keys)
         if group.store.check([key])
     }
+
+
+def _absence(group: RankGroup, arrived: Container[int], call: str, seconds: float) -> str:
+    """A message that names the missing ranks; empty if there are none."""
+    missing = [rank for rank in range(len(group.global_ranks)) if rank not in arrived]
+    if not missing:
+        return ""
+    return (
+        f"{group.describe(missing)} did not call `{call}` within {seconds:.0f} s; "
+        "call it on every rank, or pass this learner's ranks as `group`"
+    )
 
 
 def _check_arrivals(group: RankGroup, arrivals: dict[int, tuple[str, str]]) -> None:

@@ -8,9 +8,9 @@ import torch
 
 from decodiloco.config import ModelConfig, RunConfig, TrainingConfig
 from decodiloco.errors import ConfigInvalid
+from decodiloco.training.devices import usable_device
 from decodiloco.training.gpt import build_gpt
 from decodiloco.training.optimizer import build_optimizer
-from decodiloco.training.ranks import usable_device
 from decodiloco.training.text.corpus import Corpus
 from decodiloco.training.trainer import (
     open_batches,

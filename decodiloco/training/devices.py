@@ -1,0 +1,108 @@
+"""What `here.device` means on this machine, and what the built-in trainer uses of a device."""
+
+from __future__ import annotations
+
+import torch
+
+from decodiloco.errors import ConfigInvalid
+
+
+def is_gpu(device: torch.device) -> bool:
+    """Whether it is an accelerator with streams and pinned memory; Apple's `mps` is not."""
+    return device.type != "cpu" and hasattr(getattr(torch, device.type, None), "Stream")
+
+
+def device_name(setting: str) -> str:
+    """The setting, with the kind of this machine's GPUs or `cpu` in place of `auto`."""
+    if setting != "auto":
+        return setting
+    found = torch.accelerator.current_accelerator() if torch.accelerator.is_available() else None
+    return found.type if found is not None and is_gpu(found) else "cpu"
+
+
+def allowed_devices(setting: str) -> list[torch.device]:
+    """The devices of a setting; `cuda` means all visible GPUs. Creates no context on any.
+
+    Raises ConfigInvalid for an unknown name or a GPU that is not visible.
+    """
+    try:
+        devices = [torch.device(name.strip()) for name in device_name(setting).split(",")]
+    except RuntimeError as error:
+        raise _unusable(setting, first_line(error)) from None
+    if len(devices) == 1 and not is_gpu(devices[0]):
+        return devices
+    kind = devices[0].type
+    module = torch.get_device_module(kind) if is_gpu(devices[0]) else None
+    count = module.device_count() if module and module.is_available() else 0
+    visible = [torch.device(kind, index) for index in range(count)]
+    if visible and devices == [torch.device(kind)]:
+        return visible
+    if not set(devices) <= set(visible):
+        names = ", ".join(map(str, visible)) or "no such GPU"
+        raise _unusable(setting, f"torch {torch.__version__} sees {names}")
+    return devices
+
+
+def usable_device(setting: str, local_rank: int = 0) -> torch.device:
+    """A rank's device, made current and tested with a small operation. Raises ConfigInvalid.
+
+    Torch raises RuntimeError for a missing driver, AssertionError or ImportError for a build
+    without the backend, and NotImplementedError for a missing operation.
+    """
+    devices = allowed_devices(setting)
+    if is_gpu(devices[0]) and setting != str(devices[0]):  # all ranks may share a numbered one
+        check_enough(setting, len(devices), local_rank + 1)
+    device = devices[local_rank % len(devices)]
+    try:
+        if is_gpu(device):  # or streams and libraries would create a context on GPU 0
+            torch.get_device_module(device.type).set_device(device)
+        torch.zeros(1, device=device).add_(1).cpu()
+    except (RuntimeError, AssertionError, ImportError, NotImplementedError) as error:
+        raise _unusable(setting, first_line(error)) from None
+    return device
+
+
+def check_enough(setting: str, gpus: int, ranks: int) -> None:
+    """Raises ConfigInvalid if ranks would share a GPU, which NCCL refuses."""
+    if ranks > gpus:
+        raise ConfigInvalid(
+            f"{ranks} ranks need a GPU each, but here.device {setting!r} has {gpus} on this "
+            "machine; start fewer ranks, give them more GPUs, or set here.device=cpu"
+        )
+
+
+def choose_precision(setting: str, device: torch.device) -> str:
+    """`training.precision` without `auto`. With bf16 on a GPU, float32 products may use TF32."""
+    if not is_gpu(device):
+        return "fp32" if setting == "auto" else setting
+    if setting == "auto":
+        supported = getattr(torch.get_device_module(device.type), "is_bf16_supported", None)
+        native = {"including_emulation": False} if device.type == "cuda" else {}
+        setting = "bf16" if supported and supported(**native) else "fp32"
+    if setting == "bf16":
+        torch.set_float32_matmul_precision("high")
+    return setting
+
+
+def check_compiler(device: torch.device) -> None:
+    """Compiles a small function, so that a missing tool is found before the learner joins."""
+    try:
+        torch.compile(lambda values: values.sin() + 1)(torch.ones(8, device=device))
+    except RuntimeError as error:
+        reason = first_line(getattr(error, "inner_exception", error))
+        raise ConfigInvalid(
+            f"training.compile does not work on {device} of this machine ({reason}); install g++ "
+            "and Python's headers, which our default image lacks, or open a run without it"
+        ) from None
+
+
+def first_line(error: BaseException) -> str:
+    """The start of an error of torch, whose messages can fill a page."""
+    return str(error).strip().partition("\n")[0][:160]
+
+
+def _unusable(setting: str, reason: str) -> ConfigInvalid:
+    return ConfigInvalid(
+        f"here.device {setting!r} cannot be used on this machine ({reason}); "
+        "use 'auto', 'cpu', or an available device such as 'cuda:0'"
+    )
