@@ -3,6 +3,7 @@
 #   docker build -f deploy/Dockerfile -t decodiloco:local .
 #
 # BASE          a Python 3.11 (or newer) image; any that has python3, venv, bash and useradd will do
+#               training.compile needs one with g++, such as python:3.11-bookworm
 # EXTRAS        extras of pyproject.toml, separated by commas; hf trains Hugging Face models
 # TORCH         which torch; TORCH_INDEX is the address of a package index that has it
 # PIP_INDEX_URL, PIP_EXTRA_INDEX_URL, PIP_FIND_LINKS: where the other packages come from

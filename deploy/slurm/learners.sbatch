@@ -4,6 +4,10 @@
 #   sbatch --array=0-7 deploy/slurm/learners.sbatch run.toml
 #   sbatch --array=0-7 --nodes=2 --gpus-per-node=8 -c 64 --mem=0 deploy/slurm/learners.sbatch run.toml
 #
+# A learner's ranks share its batch. For the 16 of the second line, open the run with:
+#
+#   decodiloco open run.toml --set training.batch_sequences=128
+#
 # A task that fails, whose node fails, or that comes to its time limit is queued again, and comes back
 # under its id. Once the run is closed a task ends with 0 and is not queued again.
 #SBATCH --job-name=decodiloco

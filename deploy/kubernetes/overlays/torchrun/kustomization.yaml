@@ -6,5 +6,9 @@ labels:
 resources:
   - ../../cluster
   - service.yaml
+configMapGenerator:
+  - name: run
+    behavior: replace
+    files: [run.toml]
 patches:
   - path: learners.yaml
