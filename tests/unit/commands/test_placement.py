@@ -3,10 +3,12 @@
 import pytest
 
 from decodiloco.cli.start import init
-from decodiloco.config import parse_config
+from decodiloco.config import load_config, parse_config
 from decodiloco.config.loading import read_tables
+from decodiloco.gateway.access import AccessFolder
 from decodiloco.local.local_config import local_config
 from decodiloco.local.placement import with_batch
+from streams.access.invitation import Invitation
 
 
 @pytest.mark.parametrize(
@@ -37,3 +39,14 @@ def test_init_leaves_device_and_batch_to_the_machine(tmp_path):
 
     assert config.here.device == "auto"
     assert with_batch(config, 64, False).run.training.batch_sequences == 64
+
+
+def test_an_invited_machine_chooses_its_device_unless_it_is_set(tmp_path):
+    access, path = AccessFolder(tmp_path), tmp_path / "a.invite"
+    access.create("r", ("home",), "127.0.0.1:1")
+    names = {"run": "r", "regions": ("home",), "role": "learner", "id": "a", "region": "home"}
+    keys = {"certificate": access.certificate, "seed": "SU" + "A" * 56}
+    path.write_text(Invitation(**names, **keys, address="127.0.0.1:1", store="s3://b").text())
+
+    assert load_config(path).here.device == "auto"
+    assert load_config(path, ["here.device=cpu"]).here.device == "cpu"
