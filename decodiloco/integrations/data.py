@@ -62,7 +62,7 @@ class ResumableBatches:
         self._use_state = (use_state and not self._passes.is_indexed) or is_mosaic(self.loader)
         self._check_loader()
         if is_shared and slot and not self._passes.is_shuffled:
-            _warn(
+            warn(
                 "all learners may read the same batches; use a sampler that shuffles, or pass a "
                 "function from the slot to that learner's loader"
             )
@@ -78,6 +78,10 @@ class ResumableBatches:
     def passes(self) -> int:
         """Completed passes over the data, including those of earlier incarnations."""
         return self._at.passes
+
+    def seek(self, passes: int, batches: int) -> None:
+        """Starts at the place where a trainer's own checkpoint was made."""
+        self._at = self._at._replace(passes=passes, batches=batches)
 
     def __iter__(self) -> ResumableBatches:
         return self
@@ -119,7 +123,7 @@ class ResumableBatches:
         if self._use_state and has_ranks and not is_mosaic(loader):
             raise AskedWrongly("use_state: the state of rank 0 does not fit other ranks; remove it")
         if has_ranks and passes.is_indexed and passes.ranks == 1 and loader.generator is None:
-            _warn("all ranks may read the same batches; give the loader a DistributedSampler")
+            warn("all ranks may read the same batches; give the loader a DistributedSampler")
 
     def _read_cursor(self, cursor: Any) -> DataCursor:
         size = self._passes.samples_per_batch
@@ -130,7 +134,7 @@ class ResumableBatches:
                 0 <= number < COUNT_MAX for number in (passes, batches, before, batches * before)
             ):
                 if before != size:
-                    _warn(
+                    warn(
                         f"a batch had {before} samples and now has {size}, so the data resumes "
                         "by the number of samples; some may be repeated or left out in this pass"
                     )
@@ -169,7 +173,7 @@ def _decode_state(encoded: bytes) -> Any:
         raise foreign_cursor(encoded) from None
 
 
-def _warn(message: str) -> None:
+def warn(message: str) -> None:
     warnings.warn(f"decodiloco: {message}", RuntimeWarning, stacklevel=3)
 
 

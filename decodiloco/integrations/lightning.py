@@ -2,21 +2,31 @@
 
 from __future__ import annotations
 
-import warnings
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack
+from functools import partial
 from pathlib import Path
 from typing import Any
 
+import torch
 from lightning.pytorch import Callback
+from lightning.pytorch.callbacks import BaseFinetuning, ModelCheckpoint, StochasticWeightAveraging
 from torch import nn
+from torch.optim.lr_scheduler import LRScheduler
 
 from decodiloco.config import Config
-from decodiloco.integrations.data import DataSource, ResumableBatches
-from decodiloco.integrations.progress import advance_schedule, split_cursor, tokens_in
+from decodiloco.integrations.data import DataSource, ResumableBatches, warn
+from decodiloco.integrations.progress import (
+    Schedule,
+    StatePart,
+    TrainerCounters,
+    TrainerProgress,
+    tokens_in,
+    warn_if_replaced,
+)
 from decodiloco.learner.session import Session, join
-from decodiloco.learner.step_hook import MicroBatches
+from decodiloco.learner.step_hook import MicroBatches, SkippedSteps
 from decodiloco.open_run import open_run
 from streams.errors import AskedWrongly
 
@@ -27,11 +37,14 @@ class LightningLearner(Callback):  # type: ignore[misc]  # mypy skips this extra
         learner = LightningLearner("run.toml", "a")
         Trainer(callbacks=[learner]).fit(module, learner.batches(loader))
 
-    Data and learning rates continue from the cursor. `model` is the part of the LightningModule
-    that the run trains: pass it to keep the tensor names that the model has without Lightning.
+    Data, epochs, schedules and the state of callbacks continue from the cursor. State that cannot
+    is refused, unless its class name is in the set `not_resumed`. `model` is the part of the
+    LightningModule that the run trains: pass it to keep the tensor names that the model has
+    without Lightning.
     """
 
     session: Session
+    _progress: TrainerProgress
 
     def __init__(
         self,
@@ -41,49 +54,51 @@ class LightningLearner(Callback):  # type: ignore[misc]  # mypy skips this extra
         model: nn.Module | None = None,
         count_tokens: Callable[[Any], int] = tokens_in,
     ) -> None:
+        self.not_resumed: set[str] = set()
         self._config, self._learner = config, learner
         self._model, self._count_tokens = model, count_tokens
         self._exits = ExitStack()
+        self._trainer: Any = None
         self._feed: _BatchFeed | None = None
         self._pending = MicroBatches()
-        self._has_stepped = False
-        self._steps = self._steps_max = self._global_step = 0
+        self._monitored: dict[str, float] = {}
+        self._has_joined = self._has_stepped = False
+        self._global_step = self._resumed_batches = 0
         self._cursor: Any = None
 
     def batches(self, data: DataSource, use_state: bool = False) -> Iterable[Any]:
         """What to pass to `fit` or return from `train_dataloader`; see `ResumableBatches`."""
-
-        def resume() -> ResumableBatches:
-            if not hasattr(self, "session"):
-                raise AskedWrongly(
-                    "Lightning read the data before the learner joined; put the LightningLearner "
-                    "in `callbacks`, and use max_steps instead of estimated_stepping_batches"
-                )
-            return ResumableBatches(data, self.session.slot, self._cursor, use_state)
-
-        self._feed = _BatchFeed(data, resume)
+        self._feed = _BatchFeed(data, use_state, self._data_position)
         return self._feed
 
-    def on_fit_start(self, trainer: Any, module: Any) -> None:
-        model = trainer.model if self._model is None else self._model
-        open_run(self._config, model, exist_ok=True)
-        session = join(self._config, self._learner, model, trainer.optimizers)
-        self.session = self._exits.enter_context(session)
-        self._steps, self._cursor = split_cursor(session.cursor)
-        for optimizer in trainer.optimizers:
-            self._exits.enter_context(optimizer.register_step_post_hook(self._after_step))
+    def setup(self, trainer: Any, module: Any, stage: str) -> None:
+        self._trainer = trainer
 
-    def on_train_start(self, trainer: Any, module: Any) -> None:
-        if self._feed is None:
-            message = "the data starts over after a restart; pass learner.batches(loader) to fit"
-            warnings.warn(f"decodiloco: {message}", RuntimeWarning, stacklevel=1)
-        passes = 0 if self._feed is None else self._feed.open().passes
-        if module.automatic_optimization:
-            self._steps_max = trainer.estimated_stepping_batches
-            for each in trainer.lr_scheduler_configs:
-                done = self._steps if each.interval == "step" else passes
-                advance_schedule(each.scheduler, done // each.frequency)
-        self._stop_at_end(trainer)
+    def on_fit_start(self, trainer: Any, module: Any) -> None:
+        schedulers = [each.scheduler for each in trainer.lr_scheduler_configs]
+        held = [each for each in vars(module).values() if isinstance(each, LRScheduler)]
+        schedulers += [each for each in held if each not in schedulers]  # stepped by hand
+        parts = [StatePart("callback_metrics", lambda: self._monitored, self._load_monitored)]
+        parts += [_state_of(each) for each in trainer.callbacks]
+        schedule = Schedule(trainer.optimizers, schedulers)
+        self._progress = TrainerProgress(schedule, parts, self.not_resumed)
+        for each in trainer.callbacks:
+            if why := _why_not_resumable(each):
+                self._progress.refuse(type(each).__name__, why)
+        self._progress.check()
+        # No hook runs between the loading of a checkpoint and the loop, or after a validation and
+        # its plateau scheduler.
+        fit, batches = trainer.fit_loop, trainer.fit_loop.epoch_loop
+        self._wrap(fit, "run", self._run)
+        self._wrap(fit, "on_run_start", self._start)
+        self._wrap(batches, "reset", self._begin_batches)
+        self._wrap(batches, "on_advance_end", self._after_batch)
+        self._wrap(fit, "on_advance_end", self._after_batches)
+        if not (trainer.ckpt_path or trainer.strategy.restore_checkpoint_after_setup):
+            self._join()
+
+    def on_sanity_check_start(self, *_: Any) -> None:
+        self._join()
 
     def on_train_batch_start(self, trainer: Any, *_: Any) -> None:
         self._has_stepped, self._global_step = False, trainer.global_step
@@ -98,13 +113,18 @@ class LightningLearner(Callback):  # type: ignore[misc]  # mypy skips this extra
             self._pending.add(self._count_tokens(batch), loss * trainer.accumulate_grad_batches)
         elif not module.automatic_optimization:
             self._pending.add(self._count_tokens(batch), float("nan"))
-        if self._has_stepped:
-            self._steps += 1
-            cursor = {"steps": self._steps, "data": self._cursor}
-            self.session.step(self._pending.tokens, self._pending.loss, cursor)
-            self._stop_at_end(trainer)
-        if self._has_stepped or trainer.global_step != self._global_step:  # or a scaler skipped
-            self._pending, self._has_stepped = MicroBatches(), False
+        if not self._has_stepped and trainer.global_step != self._global_step:
+            self._pending = MicroBatches()  # a scaler skipped the step
+        if self.session.clock.closing:  # so that the last checkpoint has the final parameters
+            self._report()
+
+    def on_validation_end(self, trainer: Any, module: Any) -> None:
+        """An epoch may end, and read these metrics, before the next validation."""
+        if self._has_joined and not trainer.sanity_checking:
+            readers = (*trainer.lr_scheduler_configs, *trainer.callbacks)
+            names = [getattr(each, "monitor", None) for each in readers]
+            metrics = trainer.callback_metrics.items()
+            self._monitored = {name: float(value) for name, value in metrics if name in names}
 
     def on_train_end(self, *_: Any) -> None:
         self._exits.close()
@@ -112,32 +132,224 @@ class LightningLearner(Callback):  # type: ignore[misc]  # mypy skips this extra
     on_fit_end = on_train_end  # the only call if there is nothing to train
 
     def on_exception(self, trainer: Any, module: Any, error: BaseException) -> None:
-        if trainer.received_sigterm and hasattr(self, "session"):
-            self.session.leave("preempted")
-        self._exits.__exit__(type(error), error, error.__traceback__)
+        with self._exits.pop_all() as exits:
+            if trainer.received_sigterm and self._has_joined:
+                self._report()
+                self.session.leave("preempted")
+            exits.__exit__(type(error), error, error.__traceback__)
 
-    def _after_step(self, *_: object) -> None:
-        self._has_stepped = True
+    def _wrap(self, loop: Any, name: str, wrapper: Callable[..., None]) -> None:
+        method = getattr(loop, name)
 
-    def _stop_at_end(self, trainer: Any) -> None:
-        """Lightning's own count of steps starts at 0 in every incarnation."""
-        if self.session.finished or 0 < self._steps_max <= self._steps:
-            trainer.fit_loop.min_epochs = trainer.fit_loop.epoch_loop.min_steps = None
-            trainer.should_stop = True
+        def wrapped(*args: Any) -> None:
+            is_tuning = self not in self._trainer.callbacks  # a tuner hides the callbacks
+            (method if is_tuning else partial(wrapper, method))(*args)
+
+        setattr(loop, name, wrapped)
+        self._exits.callback(delattr, loop, name)
+
+    def _join(self) -> None:
+        if self._has_joined:
+            return
+        trainer, skipped = self._trainer, SkippedSteps()
+        model = trainer.model if self._model is None else self._model
+        open_run(self._config, model, exist_ok=True)
+        with warn_if_replaced(model, trainer.ckpt_path):
+            session = join(self._config, self._learner, model, trainer.optimizers)
+            self.session = self._exits.enter_context(session)
+        self._has_joined, self._has_stepped, self._pending = True, False, MicroBatches()
+        self._exits.callback(setattr, self, "_has_joined", False)
+        self._progress.read(session.cursor)
+        self._cursor = self._progress.data
+
+        def after_step(optimizer: Any, *_: object) -> None:
+            self._has_stepped |= not skipped.is_skipped(optimizer)
+
+        for optimizer in trainer.optimizers:
+            self._exits.enter_context(optimizer.register_step_post_hook(after_step))
+
+    def _data_position(self) -> tuple[int, Any] | None:
+        """Slot and cursor; None for a tuner, and for an estimate of the steps before the join."""
+        if self._trainer is None:
+            raise AskedWrongly(
+                "Lightning read the data before the learner joined; put the LightningLearner in "
+                "`callbacks`"
+            )
+        is_training = self._has_joined and self in self._trainer.callbacks
+        return (self.session.slot, self._cursor) if is_training else None
+
+    def _run(self, run: Callable[[], None]) -> None:
+        self._join()
+        trainer, progress = self._trainer, self._progress
+        if progress.counters and not progress.counters.others:
+            progress.counters = None  # another kind of trainer wrote them
+        at = progress.counters or _read_counters(trainer)  # those of a checkpoint, or zeros
+        _write_counters(trainer, at)  # `train_dataloader` may read them
+        if self._feed is not None:
+            self._feed.close()
+        trainer.fit_loop._combined_loader = None  # what was read before the join
+        trainer.fit_loop.setup_data()
+        at = at.scaled(_length(trainer))
+        if progress.counters is None and (steps := progress.steps):
+            accumulated = trainer.accumulate_grad_batches
+            at = TrainerCounters.after(steps, accumulated, at.length)
+            at = at._replace(others=(steps, steps * accumulated, steps))
+            done = {"step": steps, "epoch": at.epochs}
+            configs = trainer.lr_scheduler_configs * trainer.lightning_module.automatic_optimization
+            progress.restore_from_counts([done[one.interval] // one.frequency for one in configs])
+        _write_counters(trainer, at)
+        self._resumed_batches = at.batches
+        if self._feed is None:
+            warn("the data starts over after a restart; pass learner.batches(loader) to fit")
+        elif not progress.steps:
+            self._feed.seek(at)
+        progress.restore()
+        self._stop_at_end()
+        run()
+
+    def _start(self, start: Callable[[], None]) -> None:
+        start()
+        self._restore()
+        self._progress.check()
+
+    def _begin_batches(self, reset: Callable[[], None]) -> None:
+        reset()
+        if self._resumed_batches:
+            _set(self._trainer.fit_loop.epoch_loop.batch_progress.current, self._resumed_batches)
+            self._resumed_batches = 0
+            self._restore()  # the hooks for the start of this epoch have run a second time
+
+    def _restore(self) -> None:
+        self._progress.restore()
+        for each in self._trainer.checkpoint_callbacks:
+            if self._trainer.ckpt_path and isinstance(each, ModelCheckpoint):
+                _protect(each, self._trainer.ckpt_path)
+
+    def _after_batch(self, validate: Callable[..., None], *args: Any) -> None:
+        """A step is reported when all that follows from it is done, so its cursor has all state."""
+        validate(*args)
+        trainer = self._trainer
+        is_last = trainer.is_last_batch or trainer.fit_loop.batch_idx + 1 == _length(trainer)
+        if self._has_stepped and not is_last:
+            self._report()
+            if self.session.finished:
+                validate(*args)  # as Lightning does before every early stop
+
+    def _after_batches(self, end: Callable[[], None]) -> None:
+        end()
+        self._report()
+
+    def _report(self) -> None:
+        if self._has_stepped:
+            done, self._pending, self._has_stepped = self._pending, MicroBatches(), False
+            self._progress.steps += 1
+            cursor = self._progress.cursor(self._cursor, _read_counters(self._trainer))
+            self.session.step(done.tokens, done.loss, cursor)
+            self._stop_at_end()
+
+    def _stop_at_end(self) -> None:
+        if self.session.finished:
+            loop = self._trainer.fit_loop
+            loop.min_epochs = loop.epoch_loop.min_steps = None
+            self._trainer.should_stop = True
+
+    def _load_monitored(self, metrics: dict[str, float]) -> None:
+        self._monitored = metrics
+        self._trainer.callback_metrics.update({k: torch.tensor(v) for k, v in metrics.items()})
+
+
+def _length(trainer: Any) -> int:
+    return 0 if trainer.num_training_batches == float("inf") else int(trainer.num_training_batches)
+
+
+def _read_counters(trainer: Any) -> TrainerCounters:
+    epochs, loop = trainer.fit_loop.epoch_progress.current, trainer.fit_loop.epoch_loop
+    batches = loop.batch_progress.current.processed if epochs.started > epochs.processed else 0
+    others = trainer.global_step, loop.batch_progress.total.processed, loop._batches_that_stepped
+    return TrainerCounters(epochs.processed, batches, _length(trainer), others)
+
+
+def _write_counters(trainer: Any, at: TrainerCounters) -> None:
+    """As at the start of an epoch. Lightning's own restart would repeat or skip hooks."""
+    fit, loop = trainer.fit_loop, trainer.fit_loop.epoch_loop
+    steps, batches, loop._batches_that_stepped = at.others
+    _set(fit.epoch_progress.total, at.epochs)
+    _set(fit.epoch_progress.current, at.epochs)
+    _set(loop.batch_progress.total, batches)
+    _set(loop.automatic_optimization.optim_progress.optimizer.step.total, steps)
+    _set(loop.manual_optimization.optim_step_progress.total, steps)
+    fit._restarting = loop.restarting = False
+
+
+def _set(tracker: Any, count: int) -> None:
+    tracker.load_state_dict(dict.fromkeys(tracker.state_dict(), count))
+
+
+def _state_of(callback: Any) -> StatePart:
+    def checkpoint_state() -> dict[str, Any]:
+        state = dict(callback.state_dict())
+        del state["dirpath"]  # a logger makes a new one at each start, which would void the scores
+        if callback.save_top_k == -1:  # the list grows, and only its best entry is ever used
+            best, scores = callback.best_model_path, callback.best_k_models
+            state["best_k_models"] = {best: scores[best]} if best in scores else {}
+        return state
+
+    get = checkpoint_state if isinstance(callback, ModelCheckpoint) else callback.state_dict
+    return StatePart(type(callback).__name__, get, callback.load_state_dict)
+
+
+def _why_not_resumable(callback: Any) -> str:
+    if isinstance(callback, StochasticWeightAveraging):
+        return "it holds a copy of the model"
+    if isinstance(callback, BaseFinetuning):
+        return "it changes which parameters are trained"
+    if type(callback).on_load_checkpoint is not Callback.on_load_checkpoint:
+        return "it needs a whole checkpoint, in on_load_checkpoint"
+    return ""
+
+
+def _protect(callback: Any, resumed: str | Path) -> None:
+    """ModelCheckpoint writes over a path that it knows. Under another spelling it adds `-v1`."""
+
+    def spelled(path: str) -> str:
+        is_resumed = Path(path).absolute() == Path(resumed).absolute()
+        return f"{Path(path).parent}/./{Path(path).name}" if is_resumed else path
+
+    callback.best_k_models = {spelled(path): v for path, v in callback.best_k_models.items()}
+    for name in ("best_model_path", "kth_best_model_path", "last_model_path"):
+        setattr(callback, name, spelled(getattr(callback, name)))
 
 
 class _BatchFeed:
     """Lightning may read ahead, so each batch is kept with its cursor until it is trained."""
 
-    def __init__(self, data: DataSource, resume: Callable[[], ResumableBatches]) -> None:
-        self._data, self._resume = data, resume
+    def __init__(
+        self, data: DataSource, use_state: bool, position: Callable[[], tuple[int, Any] | None]
+    ) -> None:
+        self._data, self._use_state, self._position = data, use_state, position
         self._batches: ResumableBatches | None = None
         self._ahead: deque[tuple[Any, Any]] = deque()
 
+    @property
+    def dataset(self) -> Any:
+        """Limits the batch sizes that a tuner tries."""
+        return self._loader().dataset
+
     def open(self) -> ResumableBatches:
+        if (position := self._position()) is None:
+            return ResumableBatches(self._data, 0, None)
         if self._batches is None:
-            self._batches = self._resume()
+            self._batches = ResumableBatches(self._data, *position, self._use_state)
         return self._batches
+
+    def seek(self, at: TrainerCounters) -> None:
+        """A stream has been read ahead, and starts over as after any checkpoint of Lightning."""
+        if not self._ahead:
+            self.open().seek(at.epochs, at.batches)
+
+    def close(self) -> None:
+        self._batches = None
+        self._ahead.clear()
 
     def take_cursor(self) -> Any:
         if not self._ahead:
@@ -145,13 +357,17 @@ class _BatchFeed:
         return self._ahead.popleft()[1]
 
     def __len__(self) -> int:
-        loader: Any = self._data if isinstance(self._data, Iterable) else self.open().loader
-        return len(loader)  # Lightning takes a TypeError for an endless stream
+        return len(self._loader())  # Lightning takes a TypeError for an endless stream
 
     def __iter__(self) -> Iterator[Any]:
-        yield from [batch for batch, _ in self._ahead]
         batches = self.open()
+        is_trained = batches is self._batches
+        yield from [batch for batch, _ in self._ahead if is_trained]
         for batch in batches:
             if batch is not None:
-                self._ahead.append((batch, batches.cursor))
+                if is_trained:
+                    self._ahead.append((batch, batches.cursor))
                 yield batch
+
+    def _loader(self) -> Any:
+        return self._data if isinstance(self._data, Iterable) else self.open().loader

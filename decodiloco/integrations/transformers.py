@@ -10,16 +10,28 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+import torch.distributed as dist
 from transformers import TrainerCallback
+from transformers.trainer_callback import ExportableState
+from transformers.trainer_utils import has_length
 
 from decodiloco.config import Config
-from decodiloco.integrations.data import DataSource, ResumableBatches
-from decodiloco.integrations.progress import advance_schedule, split_cursor, tokens_in
+from decodiloco.integrations.data import DataSource, ResumableBatches, warn
+from decodiloco.integrations.progress import (
+    Schedule,
+    StatePart,
+    TrainerCounters,
+    TrainerProgress,
+    tokens_in,
+    warn_if_replaced,
+)
 from decodiloco.learner.machine.state import LeaveReason
 from decodiloco.learner.session import Session, join
-from decodiloco.learner.step_hook import Loss
+from decodiloco.learner.step_hook import Loss, SkippedSteps
 from decodiloco.open_run import open_run
 from streams.errors import AskedWrongly
+
+_STATE_KEPT = ("best_metric", "best_global_step", "best_model_checkpoint", "num_input_tokens_seen")
 
 
 class TransformersLearner(TrainerCallback):  # type: ignore[misc]  # mypy skips this extra
@@ -27,13 +39,16 @@ class TransformersLearner(TrainerCallback):  # type: ignore[misc]  # mypy skips 
 
         trainer.add_callback(TransformersLearner(trainer, "run.toml", "a"))
 
-    Data, `global_step` and learning rate continue from the cursor. `data` replaces the trainer's
-    loader; for it and `use_state`, see `ResumableBatches`. Callbacks see neither batches, losses
-    nor errors, so this one wraps three methods of `trainer`.
+    Data, `global_step`, epochs, the schedule and the state of callbacks continue from the cursor.
+    State that cannot is refused, unless its class name is in the set `not_resumed`. `data` replaces
+    the trainer's loader; for it and `use_state`, see `ResumableBatches`. Callbacks see neither
+    batches, losses nor errors, so this one wraps methods of `trainer`.
     """
 
     session: Session
     _batches: ResumableBatches
+    _progress: TrainerProgress
+    _at: TrainerCounters
 
     def __init__(
         self,
@@ -45,53 +60,168 @@ class TransformersLearner(TrainerCallback):  # type: ignore[misc]  # mypy skips 
         use_state: bool = False,
         count_tokens: Callable[[Any], int] = tokens_in,
     ) -> None:
+        self.not_resumed: set[str] = set()
         self._trainer, self._config, self._learner = trainer, config, learner
         self._data, self._use_state, self._count_tokens = data, use_state, count_tokens
-        self._exits = ExitStack()
-        self._tokens = 0
+        self._exits, self._changed_arguments = ExitStack(), ExitStack()
+        self._tokens = self._epochs_max = self._first_step = 0
         self._loss: Loss = 0.0
         self._leave: LeaveReason | None = None
-        trainer.train = partial(self._train, trainer.train)
-        trainer.get_batch_samples = partial(self._get_batch_samples, trainer.get_batch_samples)
-        trainer.training_step = partial(self._training_step, trainer.training_step)
+        self._schedule: Schedule | None = None
+        self._checkpoint: Any = None
+        self._kept: set[str] = set()
+        self._has_stepped = self._is_skipped = self._is_starting = self._is_after_step = False
+        self._lacks_first_step = self._ignores_data_skip = False
+        wrappers: dict[str, Callable[..., Any]] = {
+            "train": self._train,
+            "set_initial_training_values": self._plan,
+            "create_scheduler": self._create_scheduler,
+            "get_batch_samples": self._get_batch_samples,
+            "training_step": self._training_step,
+            "_maybe_log_save_evaluate": self._evaluate_and_report,
+            "_save_checkpoint": self._save,
+        }
+        for name, wrapper in wrappers.items():
+            setattr(trainer, name, partial(wrapper, getattr(trainer, name)))
 
     def on_train_begin(self, args: Any, state: Any, control: Any, **given: Any) -> None:
-        self._exits.close()  # `auto_find_batch_size` begins again after an error
-        self._tokens, self._loss, self._leave = 0, 0.0, None
-        model = self._trainer.model_wrapped
-        open_run(self._config, model, exist_ok=True)
-        session = join(self._config, self._learner, model, given["optimizer"])
-        self.session = self._exits.enter_context(session)
-        state.global_step, cursor = split_cursor(session.cursor)
-        # The trainer divides its logged loss and speed by the steps since these.
-        self._trainer._globalstep_last_logged = state.global_step
-        self._trainer._initial_global_step = state.global_step
-        advance_schedule(given["lr_scheduler"], state.global_step)
-        data = given["train_dataloader"] if self._data is None else self._data
-        self._batches = ResumableBatches(data, session.slot, cursor, self._use_state)
-        control.should_training_stop = session.finished or state.global_step >= state.max_steps
+        trainer, handler = self._trainer, self._trainer.callback_handler
+        self._tokens, self._loss, self._leave, self._has_stepped = 0, 0.0, None, False
+        # First in line, so that the others see the right `state.epoch`.
+        handler.callbacks = [self, *(each for each in handler.callbacks if each is not self)]
+        stateful = [each for each in handler.callbacks if isinstance(each, ExportableState)]
+        parts = [_state_of(each) for each in (state, *stateful)]
+        schedule = self._schedule or Schedule([given["optimizer"]], [given["lr_scheduler"]])
+        self._progress = TrainerProgress(schedule, parts, self.not_resumed)
+        self._progress.check()
+        self._join(given["optimizer"])
+        self._resume(args, state, given["train_dataloader"])
+        control.should_training_stop = self.session.finished or self._is_at_limit(state)
+        saved = Path(args.output_dir).glob("checkpoint-*/trainer_state.json")  # its last file
+        self._kept = {each.parent.name for each in saved}
         is_main = threading.current_thread() is threading.main_thread()
         if is_main and signal.getsignal(signal.SIGTERM) is signal.SIG_DFL:
             signal.signal(signal.SIGTERM, self._on_sigterm)
             self._exits.callback(signal.signal, signal.SIGTERM, signal.SIG_DFL)
+        # The trainer divides its logged loss and speed by what it has done since these.
+        self._lacks_first_step = not hasattr(trainer, "_initial_global_step")
+        self._first_step = trainer._globalstep_last_logged = state.global_step
+        if not self._lacks_first_step:
+            trainer._initial_global_step = state.global_step
+            trainer._initial_num_input_tokens_seen = state.num_input_tokens_seen
 
     def on_step_end(self, args: Any, state: Any, control: Any, **given: Any) -> None:
-        if not self._trainer.accelerator.optimizer_step_was_skipped:
-            cursor = {"steps": state.global_step, "data": self._batches.cursor}
-            self.session.step(self._tokens, self._loss, cursor, self._leave)
-        self._tokens, self._loss = 0, 0.0
-        if self.session.finished or self.session.leave_reason:
-            control.should_training_stop = True
+        self._set_place(state, self._at)
+        control.should_epoch_stop |= self._at.batches == self._at.length  # it may have begun late
+        is_skipped = self._is_skipped or self._trainer.accelerator.optimizer_step_was_skipped
+        self._has_stepped, self._is_after_step = not is_skipped, True
+        if is_skipped:
+            self._tokens, self._loss = 0, 0.0
+        if self.session.clock.closing:  # so that the last checkpoint has the final parameters
+            self._report()
+
+    def on_log(self, args: Any, state: Any, control: Any, logs: Any = (), **given: Any) -> None:
+        """transformers 5.0 divides the final loss and speed by the steps of all incarnations."""
+        if self._lacks_first_step and "train_loss" in logs:
+            steps = state.global_step - self._first_step
+            logs["train_loss"] *= state.global_step / max(1, steps)
+            for name in ("train_samples_per_second", "train_steps_per_second"):
+                logs[name] = logs.get(name, 0) * steps / state.max_steps
+            state.log_history[-1].update(logs)
+
+    def _join(self, optimizer: Any) -> None:
+        model, skipped = self._trainer.model_wrapped, SkippedSteps()
+        open_run(self._config, model, exist_ok=True)
+        with warn_if_replaced(model, self._checkpoint):
+            session = join(self._config, self._learner, model, optimizer)
+            self.session = self._exits.enter_context(session)
+
+        def after_step(inner: Any, *_: object) -> None:
+            self._is_skipped = skipped.is_skipped(inner)
+
+        if self._trainer.accelerator.scaler is not None:
+            self._exits.enter_context(optimizer.optimizer.register_step_post_hook(after_step))
+
+    def _resume(self, args: Any, state: Any, loader: Any) -> None:
+        progress, accumulated = self._progress, args.gradient_accumulation_steps
+        progress.read(self.session.cursor)
+        state.global_step = progress.steps or state.global_step  # or else that of a checkpoint
+        state.num_train_epochs = self._epochs_max
+        length = len(loader) if has_length(loader) else 0
+        at = progress.counters or TrainerCounters.after(state.global_step, accumulated, length)
+        self._set_place(state, at.scaled(length))
+        data = loader if self._data is None else self._data
+        self._batches = ResumableBatches(data, self.session.slot, progress.data, self._use_state)
+        if not progress.steps and not self._ignores_data_skip:
+            self._batches.seek(self._at.epochs, self._at.batches)
+        if progress.steps and progress.counters is None:
+            progress.restore_from_counts([progress.steps])
+        if progress.steps:
+            self._change(args, "eval_on_start", False)  # it would count against the patience
+        self._restore(state)
+        self._is_starting = True
+
+    def _restore(self, state: Any) -> None:
+        self._progress.restore()
+        if not Path(state.best_model_checkpoint or ".").is_dir():
+            warn(f"the best checkpoint so far, {state.best_model_checkpoint}, is missing")
+            state.best_model_checkpoint = None
+
+    def _set_place(self, state: Any, at: TrainerCounters) -> None:
+        length = at.length or state.max_steps * self._trainer.args.gradient_accumulation_steps
+        self._at, state.epoch = at, at.epochs + at.batches / length
+
+    def _is_at_limit(self, state: Any) -> bool:
+        return bool(state.global_step >= state.max_steps or self._at.epochs >= self._epochs_max)
+
+    def _change(self, args: Any, name: str, value: bool) -> None:
+        """Until the first batch."""
+        self._changed_arguments.callback(setattr, args, name, getattr(args, name))
+        setattr(args, name, value)
 
     def _train(self, train: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         if self not in self._trainer.callback_handler.callbacks:
             raise AskedWrongly("pass the TransformersLearner to trainer.add_callback")
-        with self._exits:
-            return train(*args, **kwargs)
+        self._checkpoint = args[0] if args else kwargs.get("resume_from_checkpoint")
+        self._schedule, self._ignores_data_skip = None, self._trainer.args.ignore_data_skip
+        with self._exits, self._changed_arguments:
+            output = train(*args, **kwargs)
+        best = self._trainer.state.best_model_checkpoint
+        if self._trainer.args.load_best_model_at_end and best:
+            warn(f"load_best_model_at_end: the model holds {best}, not the run's weights")
+        return output._replace(training_loss=output.metrics["train_loss"])
 
-    def _get_batch_samples(self, get: Callable[..., Any], _: Any, *args: Any) -> Any:
-        """The trainer checks `should_training_stop` only after a step, so it gets no batch."""
-        return get(iter(()) if self._trainer.control.should_training_stop else self._batches, *args)
+    def _plan(self, plan: Callable[..., Any], args: Any, *others: Any) -> Any:
+        """A checkpoint may be ahead of the cursor, so the trainer must not skip by it."""
+        self._exits.close()  # `auto_find_batch_size` begins again after an error
+        self._change(args, "ignore_data_skip", True)
+        self._epochs_max, *rest = plan(args, *others)
+        return self._epochs_max * (2 if self._checkpoint else 1), *rest
+
+    def _create_scheduler(self, create: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        if self._schedule is not None:
+            self._schedule.rewind()  # `auto_find_batch_size` keeps the optimizer
+        scheduler = create(*args, **kwargs)
+        # The state of a LambdaLR does not show for how many steps it was made.
+        steps = kwargs.get("num_training_steps", 0) * hasattr(scheduler, "lr_lambdas")
+        self._schedule = Schedule([self._trainer.optimizer], [self._trainer.lr_scheduler], steps)
+        return scheduler
+
+    def _get_batch_samples(self, get: Callable[..., Any], _: Any, count: int, *args: Any) -> Any:
+        trainer, at = self._trainer, self._at
+        if self._is_starting:
+            self._is_starting = False
+            self._changed_arguments.close()
+            if at.batches:  # the hooks for the start of this epoch have run a second time
+                self._restore(trainer.state)
+            self._progress.check()
+        if trainer.control.should_training_stop:  # it checks that only after a step
+            count = 0
+        elif at.length:
+            count = min(count, at.length - at.batches)
+            trainer.control.should_epoch_stop |= not count
+        self._at = at._replace(batches=at.batches + count)
+        return get(self._batches, count, *args)
 
     def _training_step(self, step: Callable[..., Any], model: Any, batch: Any, *args: Any) -> Any:
         self._tokens += self._count_tokens(batch)
@@ -99,5 +229,52 @@ class TransformersLearner(TrainerCallback):  # type: ignore[misc]  # mypy skips 
         self._loss = self._loss + share.detach().float()
         return share
 
+    def _evaluate_and_report(self, evaluate: Callable[..., Any], *args: Any, **kwargs: Any) -> None:
+        """Follows each step, and then each epoch. So the cursor has what the step has caused."""
+        is_after_step, self._is_after_step = self._is_after_step, False
+        evaluate(*args, **kwargs)
+        control = self._trainer.control
+        if control.should_epoch_stop:
+            if is_after_step:
+                return
+            self._at = self._at._replace(epochs=self._at.epochs + 1, batches=0)
+            control.should_training_stop |= self._is_at_limit(self._trainer.state)
+        self._report()
+
+    def _report(self) -> None:
+        if self._has_stepped:
+            self._has_stepped, self._progress.steps = False, self._trainer.state.global_step
+            cursor = self._progress.cursor(self._batches.cursor, self._at)
+            self.session.step(self._tokens, self._loss, cursor, self._leave)
+            self._tokens, self._loss = 0, 0.0
+        if self.session.finished or self.session.leave_reason:
+            self._trainer.control.should_training_stop = True
+
+    def _save(self, save: Callable[..., Any], *args: Any, **kwargs: Any) -> None:
+        state = self._trainer.state
+        folder = Path(self._trainer.args.output_dir, f"checkpoint-{state.global_step}")
+        is_kept = [folder.name in self._kept and folder.is_dir()]
+        if dist.is_available() and dist.is_initialized():
+            dist.broadcast_object_list(is_kept)  # saving is a collective
+        if not is_kept[0]:
+            save(*args, **kwargs)
+            return
+        warn(f"{folder} is from an earlier start and is kept; this step is not saved")
+        if state.best_global_step == state.global_step:
+            state.best_model_checkpoint = str(folder)
+
     def _on_sigterm(self, *_: object) -> None:
         self._leave = "preempted"
+
+
+def _state_of(owner: Any) -> StatePart:
+    """Of the `TrainerState` or a callback."""
+
+    def get() -> dict[str, Any]:
+        if not isinstance(owner, ExportableState):
+            return {name: getattr(owner, name) for name in _STATE_KEPT}
+        state = owner.state()
+        arguments = {k: v for k, v in state.get("args", {}).items() if k in vars(owner)}
+        return {**arguments, **state.get("attributes", {})}
+
+    return StatePart(type(owner).__name__, get, vars(owner).update)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable, Iterable
 from typing import Any
 
@@ -9,10 +10,12 @@ import torch
 from torch.optim import Optimizer
 
 from decodiloco.fragments.part import local_tensor
+from decodiloco.learner.device_link import has_streams
 from decodiloco.learner.machine.state import LeaveReason
 from streams.errors import AskedWrongly
 
 INCOMPLETE_STEPS_MAX = 100  # in a row; a gradient scaler skips about 16 to find its scale
+FLAG_LAG_STEPS = 2  # the host is hardly ever further ahead of the device
 _POST_HOOKS = "_optimizer_step_post_hooks"
 
 Loss = float | torch.Tensor
@@ -41,6 +44,34 @@ class MicroBatches:
         return self._nats / self.tokens if self.tokens else float("nan")
 
 
+class SkippedSteps:
+    """Finds the steps that a gradient scaler skips inside a fused optimizer, whose `step` it calls.
+
+    On an accelerator the scaler's flag is read `FLAG_LAG_STEPS` steps late, and that later step is
+    left out instead. The lag is fixed, because all ranks must leave out the same step.
+    """
+
+    def __init__(self) -> None:
+        self._copying: dict[Optimizer, deque[tuple[torch.Tensor, Any]]] = {}
+
+    def is_skipped(self, optimizer: Optimizer) -> bool:
+        """Call it once in a post hook of each step."""
+        flag = getattr(optimizer, "found_inf", None)
+        if flag is None or not has_streams((flag := local_tensor(flag)).device):
+            return bool(flag)
+        backend = torch.get_device_module(flag.device)
+        copy, copied = flag.to("cpu", non_blocking=True, copy=True), backend.Event()
+        copied.record(backend.current_stream(flag.device))
+        copying = self._copying.setdefault(optimizer, deque())
+        copying.append((copy, copied))
+        if len(copying) <= FLAG_LAG_STEPS:
+            return False
+        copy, copied = copying.popleft()
+        with backend.device(flag.device):
+            copied.synchronize()
+        return bool(copy)
+
+
 class StepHook:
     """Calls `report` when every optimizer has stepped since the last micro-batch."""
 
@@ -55,6 +86,7 @@ class StepHook:
         self._report = report
         self._pending = MicroBatches()
         self._stepped: set[Optimizer] = set()
+        self._skipped = SkippedSteps()
         self._depth = self._incomplete_steps = 0
         before, after = map(torch.compiler.disable, (self._before_step, self._after_step))
         self._pre_hooks = [each.register_step_pre_hook(before) for each in optimizers]
@@ -93,8 +125,10 @@ class StepHook:
                 f"session.attach: {type(optimizer).__name__} stepped without a batch; call "
                 "session.record(tokens, loss) for each micro-batch, before optimizer.step()"
             )
+        if self._depth or self._skipped.is_skipped(optimizer):
+            return
         self._stepped.add(optimizer)
-        if not self._depth and len(self._stepped) == len(self._post_hooks):
+        if len(self._stepped) == len(self._post_hooks):
             done, self._pending = self._pending, MicroBatches()
             self._stepped.clear()
             self._incomplete_steps = 0

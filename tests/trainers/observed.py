@@ -17,7 +17,12 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from tests.tidy.repository import ROOT
 
-LIBRARIES = ("transformers.trainer", "transformers.models.gpt2.modeling_gpt2", "lightning")
+LIBRARIES = (
+    "transformers.models.gpt2.modeling_gpt2",
+    "streams.nats.provision",
+    "tests.trainers.lightning_set_ups",
+    "tests.trainers.transformers_set_ups",
+)
 
 
 class Example:

@@ -1,12 +1,15 @@
 """Which optimizer steps `Session.attach` reports, and with what."""
 
+from functools import partial
+
 import pytest
 import torch
 from torch.optim import SGD, AdamW
 
-from decodiloco.learner.step_hook import INCOMPLETE_STEPS_MAX, MicroBatches, StepHook
+from decodiloco.learner.step_hook import INCOMPLETE_STEPS_MAX, MicroBatches, SkippedSteps, StepHook
 from streams.errors import AskedWrongly
 from streams.events import LearnerLeft
+from tests.devices.processes import run_on_devices, sim_log
 from tests.support.learner_cluster import MemoryCluster
 from tests.support.stepped_run import train_plainly
 
@@ -46,8 +49,9 @@ def test_a_step_at_rate_zero_counts_only_if_it_has_a_batch():
     assert len(reports) == 1
 
 
-def test_a_step_that_the_scaler_skips_is_not_reported():
-    model, [optimizer], hook, reports = attached(SGD)
+@pytest.mark.parametrize("kind", [SGD, partial(AdamW, fused=True)])
+def test_a_step_that_the_scaler_skips_is_not_reported(kind):
+    model, [optimizer], hook, reports = attached(kind)
     scaler = torch.amp.GradScaler("cpu")
     for factor in (1.0, 1e38, 1.0):
         hook.record(5, 1.0, b"", None)
@@ -56,6 +60,21 @@ def test_a_step_that_the_scaler_skips_is_not_reported():
         scaler.update()
         optimizer.zero_grad()
     assert [report.tokens for report in reports] == [5, 10]
+
+
+def steps_left_out(device):
+    optimizer, skipped, found = SGD([torch.zeros(1)]), SkippedSteps(), []
+    for flag in (0.0, 1.0, 1.0, 0.0, 0.0, 0.0):
+        optimizer.found_inf = torch.full((), flag, device=device)  # as the scaler sets it
+        found.append(skipped.is_skipped(optimizer))
+    return found, list(sim_log().waits)
+
+
+@pytest.mark.long
+def test_on_a_device_a_later_step_is_left_out_and_the_host_waits_only_for_old_events():
+    found, waits = run_on_devices("sim", steps_left_out)
+    assert found == [False, False, False, True, True, False]
+    assert ["event" in wait for wait in waits] == [True]
 
 
 def test_several_optimizers_are_one_step_even_after_one_was_skipped():

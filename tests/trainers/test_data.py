@@ -9,7 +9,7 @@ import torch
 from torch.utils.data import DataLoader, DistributedSampler, IterableDataset
 
 from decodiloco.integrations.data import ResumableBatches
-from decodiloco.integrations.progress import split_cursor, tokens_in
+from decodiloco.integrations.progress import Schedule, TrainerProgress, tokens_in
 from streams.codec import pack, unpack
 from streams.errors import AskedWrongly
 from streams.event_parts import CURSOR_BYTES_MAX
@@ -104,7 +104,7 @@ def test_any_cursor_resumes_or_is_refused():
         with suppress(AskedWrongly):
             next(ResumableBatches(Numbers(), 0, cursor, use_state=True))
         with pytest.raises(AskedWrongly):
-            split_cursor(cursor)
+            TrainerProgress(Schedule([], []), [], ()).read(cursor)
 
 
 def test_tokens_are_counted_from_shapes():

@@ -9,23 +9,12 @@ from statistics import mean
 import pytest
 
 from streams.events import DeltaOffered, LearnerJoined, LearnerLeft, RunClosed
-from tests.support.forked import CONTEXT, decodiloco
+from tests.support.forked import decodiloco
 from tests.tidy.repository import ROOT
-from tests.trainers.observed import Example, serve
+from tests.trainers.observed import Example
 
 pytestmark = pytest.mark.long
 SAMPLES, SAMPLE_TOKENS = 96, 16
-
-
-@pytest.fixture(scope="module")
-def pipe():
-    ours, theirs = CONTEXT.Pipe()
-    process = CONTEXT.Process(target=serve, args=(theirs,))
-    process.start()
-    theirs.close()
-    yield ours
-    ours.send(None)
-    process.join()
 
 
 @pytest.fixture
