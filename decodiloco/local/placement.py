@@ -35,7 +35,7 @@ def place_learners(
         note(
             f"WARNING: too few GPUs: {learners} learners need {learners * ranks}, and here.device "
             f"{setting!r} has {len(allowed)}, so they share memory and speed; use more GPUs, or "
-            f"at most {len(allowed) // ranks} of --learners"
+            f"--learners {len(allowed) // ranks}"
         )
     return placed
 

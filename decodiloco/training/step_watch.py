@@ -7,13 +7,13 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
-from decodiloco.config.times import RANK_WATCH_SECONDS, TRAINER_STEP_LOG_SECONDS
+from decodiloco.config.times import RANK_WATCH_SECONDS
 
 
 class StepWatch:
     """Calls `warn` once for a step that exceeds `seconds`, and twice the longest earlier step."""
 
-    def __init__(self, warn: Callable[[str], object], seconds: float = TRAINER_STEP_LOG_SECONDS):
+    def __init__(self, warn: Callable[[str], object], seconds: float) -> None:
         self._warn = warn
         self._seconds = seconds
         self._began_seconds: float | None = None

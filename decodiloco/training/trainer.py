@@ -30,6 +30,7 @@ from decodiloco.config.times import (
     OPEN_WAIT_SECONDS,
     STOP_NOTICE_MARGIN_SECONDS,
     TRAINER_LOG_SECONDS,
+    TRAINER_STEP_LOG_SECONDS,
 )
 from decodiloco.errors import ConfigInvalid
 from decodiloco.health.problems import format_age
@@ -113,7 +114,8 @@ def _train(
     logger = get_logger("trainer")
     log_at_seconds = time.monotonic()
     logged: deque[tuple[float, int, int]] = deque(maxlen=LOG_LINES_FOR_RATE)
-    watch = StepWatch(logger.bind(device=str(ranks.device), rank=ranks.rank).warning)
+    warn = logger.bind(device=str(ranks.device), rank=ranks.rank).warning
+    watch = StepWatch(warn, TRAINER_STEP_LOG_SECONDS)
     while not session.finished:
         if session.leave_reason is not None:
             _leave(session, session.leave_reason, stop, run)

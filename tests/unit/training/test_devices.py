@@ -1,7 +1,9 @@
 """The built-in trainer and `up` on the simulated accelerator, each case in a process of its own."""
 
 import importlib
+import os
 import queue
+import socket
 
 import numpy as np
 import pytest
@@ -18,7 +20,7 @@ from decodiloco.training.devices import choose_precision, usable_device
 from decodiloco.training.gpt import build_gpt
 from decodiloco.training.hf_opening import fitted_defaults
 from decodiloco.training.optimizer import build_optimizer
-from decodiloco.training.ranks import Ranks
+from decodiloco.training.ranks import Ranks, process_group
 from decodiloco.training.run_model import evaluation_task
 from decodiloco.training.step_watch import StepWatch
 from decodiloco.training.trainer import train_on_batch
@@ -213,11 +215,39 @@ def test_fsdp_gathers_in_bf16_only_on_a_gpu_and_keeps_float32_weights():
     assert run_ranks(2, dtypes_under_fsdp) == [(expected, True)] * 2
 
 
-def test_a_step_that_does_not_end_is_reported_once():
+def time_outs(port):
+    simulator()
+    rank = dist.get_rank()
+    dist.destroy_process_group()
+    os.environ.update(RANK=str(rank), WORLD_SIZE="2", MASTER_ADDR="127.0.0.1", MASTER_PORT=port)
+    os.environ.update(TORCHELASTIC_RUN_ID="test", TORCHELASTIC_USE_AGENT_STORE="True")
+    os.environ.update(TORCHELASTIC_RESTART_COUNT="0")
+    with process_group("auto", "a") as ranks:
+        groups = dist.group.WORLD, ranks.waiting
+        limits = [each._get_backend(CPU).options._timeout.total_seconds() for each in groups]
+        return str(ranks.device), limits
+
+
+@pytest.mark.long
+def test_collectives_on_gpus_end_after_ten_minutes_but_waits_for_rank_0_do_not():
+    listener = socket.create_server(("127.0.0.1", 0))
+    port = listener.getsockname()[1]
+    options = {"wait_for_workers": False, "master_listen_fd": listener.detach(), "use_libuv": False}
+    _store = dist.TCPStore("127.0.0.1", port, is_master=True, **options)
+
+    found = run_ranks(2, time_outs, str(port))
+
+    assert found == [("sim:0", [600, 21600]), ("sim:1", [600, 21600])]
+
+
+def warnings_of_a_hung_step():
     warnings = queue.Queue()
-    watch = StepWatch(warnings.put, seconds=0)
+    with StepWatch(warnings.put, seconds=0).step():
+        return warnings.get(timeout=60), warnings.empty()
 
-    with watch.step():
-        warning = warnings.get(timeout=60)
 
-    assert "a training step has not ended" in warning and warnings.empty()
+@pytest.mark.long
+def test_a_step_that_does_not_end_is_reported_once():
+    ((warning, is_last),) = run_ranks(1, warnings_of_a_hung_step)
+
+    assert "a training step has not ended" in warning and is_last
