@@ -18,6 +18,7 @@ Failure
     ├── LifeEnded                 a newer incarnation of this learner has joined the run
     │   └── Quarantined               too many of its deltas could not be merged
     ├── RankFailed                another rank of this learner failed, died or did not answer
+    ├── DeviceFailed              a copy to or from the GPU failed
     ├── StreamMissing
     │   └── TapeLost                  the store has a run of which the server has no event
     └── Orphaned                  the learner had no contact with the run for too long
@@ -84,6 +85,10 @@ class Quarantined(LifeEnded):
 
 class RankFailed(Trouble):
     """Another rank of this learner failed, died or did not answer."""
+
+
+class DeviceFailed(Trouble):
+    """A copy to or from the GPU failed, as all calls do after a CUDA error."""
 
 
 class TapeLost(StreamMissing):

@@ -33,6 +33,7 @@ settings.load_profile("seeded")
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--long", action="store_true", help="also run the tests marked long")
     parser.addoption("--full-size", action="store_true", help="inject more faults, for longer")
+    parser.addoption("--real-devices", action="store_true", help="run tests/devices on GPUs")
     parser.addoption(
         "--stand-ins", action="store_true", help="pull no image: build all of them with podman"
     )

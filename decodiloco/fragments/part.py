@@ -7,7 +7,7 @@ import math
 import sys
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, TypeGuard
+from typing import TYPE_CHECKING, Any, TypeGuard
 
 import numpy as np
 import numpy.typing as npt
@@ -54,9 +54,26 @@ def is_dtensor(tensor: torch.Tensor) -> TypeGuard[DTensor]:
     return module is not None and isinstance(tensor, module.DTensor)
 
 
+def is_wrapper(tensor: torch.Tensor) -> bool:
+    """Whether it is a subclass that keeps its values in other tensors, as DTensor does."""
+    return hasattr(tensor, "__tensor_flatten__")
+
+
 def local_tensor(tensor: torch.Tensor) -> torch.Tensor:
-    """This rank's memory of a tensor, to read and write in place."""
-    return tensor._local_tensor.detach() if is_dtensor(tensor) else tensor.detach()
+    """This rank's memory of a tensor, to read and write in place.
+
+    Looks through a wrapper around one tensor of its own shape and dtype, such as the weights of
+    torchao's float8 all-gather.
+    """
+    local: Any = tensor._local_tensor if is_dtensor(tensor) else tensor
+    if is_wrapper(local):
+        members = (getattr(local, name) for name in local.__tensor_flatten__()[0])
+        form = local.shape, local.dtype
+        same = [x for x in members if isinstance(x, torch.Tensor) and (x.shape, x.dtype) == form]
+        if len(same) == 1 and type(local).__name__ != "AsyncCollectiveTensor":  # it must be awaited
+            return local_tensor(same[0])
+    result: torch.Tensor = local.detach()
+    return result
 
 
 def read_local(tensor: torch.Tensor) -> npt.NDArray[np.float32]:

@@ -6,6 +6,7 @@ import itertools
 import sys
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
+from typing import Any
 
 import numpy as np
 import numpy.typing as npt
@@ -16,7 +17,7 @@ from torch.nn.parallel import DistributedDataParallel
 from decodiloco.config import RunConfig
 from decodiloco.errors import ModelUnfit
 from decodiloco.fragments.layout import Dtype, Layout
-from decodiloco.fragments.part import is_dtensor, read_local
+from decodiloco.fragments.part import is_dtensor, is_wrapper, local_tensor, read_local
 from decodiloco.fragments.partition import TensorSpec, partition
 
 _DTYPES: dict[torch.dtype, Dtype] = {
@@ -102,7 +103,7 @@ def _by_memory(parameters: dict[int, nn.Parameter], names: dict[int, list[str]])
     """Groups parameters that are the same memory. Raises ModelUnfit for a partial overlap."""
     groups: dict[int, list[int]] = {}
     for identity, parameter in parameters.items():
-        memory = identity if is_dtensor(parameter) else parameter.untyped_storage().data_ptr()
+        memory = identity if is_wrapper(parameter) else parameter.untyped_storage().data_ptr()
         groups.setdefault(memory, []).append(identity)
     tied: list[list[int]] = []
     for group in groups.values():
@@ -149,6 +150,11 @@ def _check(name: str, parameter: nn.Parameter) -> None:
         why = f"is {str(parameter.dtype).removeprefix('torch.')}; supported are {known}"
     elif parameter.numel() == 0:
         why = "holds no elements"
+    elif is_wrapper(local := local_tensor(parameter)):
+        why = (
+            f"is a {type(local).__name__} without one plain tensor of its values; train it in "
+            "float32 or bfloat16, or freeze it"
+        )
     if why:
         raise ModelUnfit(f"parameter {name} {why}")
 
@@ -223,8 +229,11 @@ def reshard(model: nn.Module) -> None:
 
     After a forward without a backward they keep gathered copies, which would hide an adoption.
     """
+    for module in sharded_modules(model):
+        module.reshard()
+
+
+def sharded_modules(model: nn.Module) -> list[Any]:
+    """Those that were passed to `fully_shard`, outermost first."""
     sharded = getattr(sys.modules.get("torch.distributed.fsdp"), "FSDPModule", None)
-    if sharded is not None:
-        for module in model.modules():
-            if isinstance(module, sharded):
-                module.reshard()
+    return [each for each in model.modules() if isinstance(each, sharded)] if sharded else []

@@ -24,6 +24,7 @@ from threading import Lock
 
 from decodiloco.fragments.schedule import pace_steps, rounds_ahead
 from decodiloco.learner.checkpoint.format import RawArrays
+from decodiloco.learner.device_link import HostTensors
 from decodiloco.learner.disk import Disk
 from decodiloco.learner.jobs import (
     CheckpointJob,
@@ -69,7 +70,7 @@ from decodiloco.learner.machine.state import (
     StoreCheckpoint,
     UploadCheckpoint,
 )
-from decodiloco.learner.tensors.host_copies import Arrays, HostCopy
+from decodiloco.learner.tensors.anchors import HostCopy
 from decodiloco.learner.tensors.model import Handle, LearnerTensors
 from decodiloco.merge.model_digest import model_digest
 from decodiloco.process.host import REAL_HOST
@@ -96,7 +97,7 @@ class LearnerCore:
         self.tensors = tensors
         self._lock = Lock()
         self._copies: dict[int, Handle[HostCopy]] = {}
-        self._fetched: dict[int, tuple[FetchVersion, Handle[Arrays]]] = {}
+        self._fetched: dict[int, tuple[FetchVersion, Handle[HostTensors]]] = {}
         self._captured: list[CheckpointJob | WriteJob] = []
         self._residuals = ResidualStore()
 
@@ -224,11 +225,11 @@ class LearnerCore:
             if isinstance(command, AdoptVersions):
                 self._adopt(command)
 
-    def checkpoint(self) -> None:
-        """Queues a checkpoint of this step, unless there is one."""
+    def checkpoint(self, is_last: bool = False) -> None:
+        """Queues a checkpoint of this step, unless there is one; see `InnerState.capture`."""
         state = self.state
         if state.learner_step > state.checkpointed_step and not (state.closed or state.refresh):
-            self._capture_checkpoint()
+            self._capture_checkpoint(is_last)
 
     def digest(self) -> bytes:
         """The digest of the live tensors, to compare with that of `RunClosed`."""
@@ -371,8 +372,8 @@ class LearnerCore:
                 local.VersionsAdopted(versions, command.refresh, _newest_clock(adopted)),
             )
 
-    def _capture_checkpoint(self) -> None:
-        captured = self.tensors.capture()
+    def _capture_checkpoint(self, is_last: bool = False) -> None:
+        captured = self.tensors.capture(is_last)
         with self._lock:
             state = self.state
             held = residuals.to_store(state)

@@ -11,12 +11,14 @@ from functools import partial
 from typing import Any
 
 from decodiloco.learner.blob_copies import checked_parts
+from decodiloco.learner.checkpoint.capture import CapturedState
 from decodiloco.learner.checkpoint.format import RawArrays
-from decodiloco.learner.checkpoint.inner_state import CapturedState, LoadedState
+from decodiloco.learner.checkpoint.inner_state import LoadedState
+from decodiloco.learner.device_link import HostTensors
 from decodiloco.learner.disk import Disk
 from decodiloco.learner.machine.error_feedback import CodedResidual
 from decodiloco.learner.machine.state import CheckpointRecord, FetchVersion, OfferDelta
-from decodiloco.learner.tensors.host_copies import Arrays, HostCopy
+from decodiloco.learner.tensors.anchors import HostCopy
 from decodiloco.learner.tensors.model import Handle, LearnerTensors
 from decodiloco.learner.versions import VersionFetch
 from decodiloco.store.blobs import BackgroundParts, BlobStore, Part
@@ -76,7 +78,7 @@ class OfferJob:
 class FetchedVersion:
     """A version's tensors, and the bytes that were downloaded for it."""
 
-    arrays: Handle[Arrays]
+    arrays: Handle[HostTensors]
     patch_bytes: int
     version_bytes: int
 

@@ -8,7 +8,14 @@ from dataclasses import dataclass
 from typing import NamedTuple, Protocol
 
 from decodiloco.config.times import LEAVE_RECORDED_SECONDS_MAX, LEAVE_SECONDS_MAX
-from decodiloco.errors import Disagreement, LifeEnded, ModelUnfit, Orphaned, Quarantined
+from decodiloco.errors import (
+    DeviceFailed,
+    Disagreement,
+    LifeEnded,
+    ModelUnfit,
+    Orphaned,
+    Quarantined,
+)
 from decodiloco.learner.machine import checkpoints
 from decodiloco.learner.machine.local_events import CaptureTimed
 from decodiloco.learner.machine.state import LearnerState, LeaveReason
@@ -146,7 +153,7 @@ class Membership:
             raise Orphaned(f"{why} ({result.checkpoint_status})")
         try:
             self._core.tensors.check()
-        except ModelUnfit:
+        except (ModelUnfit, DeviceFailed):
             self.leave("failed", LEAVE_SECONDS_MAX, checkpoint=False)
             raise
 
@@ -230,8 +237,12 @@ def leave_run(
     def is_over() -> bool:
         return core.state.left or bool(core.state.ended_by)
 
-    if checkpoint:
-        core.checkpoint()
+    try:
+        if checkpoint:
+            core.checkpoint(is_last=True)
+    except (RuntimeError, DeviceFailed) as error:  # after a CUDA error every call fails
+        runtime.log_warning(f"leaves without a new checkpoint: {error}".splitlines()[0])
+        checkpoint = False
     spent_seconds = runtime.host.monotonic() - (deadline_seconds - seconds)
     checkpoint_seconds = CHECKPOINT_SHARE * seconds - spent_seconds if checkpoint else 0.0
     core.request_leave(reason, checkpoint_seconds=checkpoint_seconds)

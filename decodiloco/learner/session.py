@@ -26,6 +26,7 @@ from decodiloco.config import Config
 from decodiloco.config.times import LEAVE_SECONDS_MAX
 from decodiloco.connect.backends import Backends
 from decodiloco.fragments.part import local_tensor
+from decodiloco.learner.device_link import has_streams
 from decodiloco.learner.joining import as_config
 from decodiloco.learner.machine.state import LeaveReason
 from decodiloco.learner.members import join_as_rank
@@ -171,8 +172,8 @@ class Session:
         Each rank passes its own tokens and loss; the cursor is that of rank 0. A rank that got a
         stop signal passes `leave`, which sets `leave_reason` on all ranks at this step.
 
-        These errors end the session: ModelUnfit if parameters were replaced, RankFailed,
-        LifeEnded if a newer incarnation of this id has joined,
+        These errors end the session: ModelUnfit if parameters were replaced or moved, RankFailed,
+        DeviceFailed, LifeEnded if a newer incarnation of this id has joined,
         Orphaned if the run was silent for `orphan_seconds_max` (a checkpoint is made first, if
         possible), Disagreement if the final model differs from the run's, StoreDenied or
         PermissionDenied for a missing permission, and any other background failure.
@@ -219,8 +220,9 @@ class Session:
         The checkpoint also goes to the store if that fits the time, at the rate of the last deltas.
 
         Returns whether the message is on the tape or in the inbox for the next leader. Waits at
-        most `within_seconds`, even if store or network hang. Do not call it from a signal handler:
-        set a flag there, and call this between two steps.
+        most `within_seconds`, even if store, network or GPU hang; a checkpoint that does not fit
+        is given up. Do not call it from a signal handler: set a flag there, and call this between
+        two steps.
         """
         _check_reason(reason)
         self._detach()
@@ -301,7 +303,7 @@ class LossReader:
         if not isinstance(loss, torch.Tensor):
             return float(loss)
         loss = local_tensor(loss)
-        return self.read_late(loss) if loss.device.type in ("cuda", "xpu") else float(loss)
+        return self.read_late(loss) if has_streams(loss.device) else float(loss)
 
     def read_late(self, loss: torch.Tensor) -> float:
         """Starts an asynchronous copy, and returns an earlier one. Only the first call waits."""

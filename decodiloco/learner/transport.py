@@ -19,7 +19,14 @@ from decodiloco.config.times import (
     TRANSFER_WAIT_LOG_SECONDS,
 )
 from decodiloco.connect.backends import Backends
-from decodiloco.errors import BlobMissing, Orphaned, RankFailed, StoreDenied, StoreUnreachable
+from decodiloco.errors import (
+    BlobMissing,
+    DeviceFailed,
+    Orphaned,
+    RankFailed,
+    StoreDenied,
+    StoreUnreachable,
+)
 from decodiloco.health.relay import disk_values
 from decodiloco.health.waits import DenialLimit
 from decodiloco.learner.core import LearnerCore
@@ -369,8 +376,11 @@ class Transfers:
                 result = await self._upload(job)
             else:
                 result, line_seconds = await self._retry(job, lambda: self._core.is_wanted(job))
-        except RankFailed:
-            return  # the next step raises it; the transport stays up to send LearnerLeft
+        except (RankFailed, DeviceFailed):
+            # The next step raises it; the transport stays up to send LearnerLeft.
+            if not isinstance(job, WriteJob | CheckpointJob):  # which waits for these
+                return
+            result = None
         if result is None:
             self._core.fail_job(job)
         else:
@@ -432,7 +442,7 @@ class Transfers:
             tries += 1
             try:
                 result = await self._attempt(job, timeout_seconds is not None)
-            except RankFailed:
+            except (RankFailed, DeviceFailed):
                 raise
             except Corrupt as error:
                 corrupt_reads += 1

@@ -13,7 +13,7 @@ import numpy.typing as npt
 
 from decodiloco.config.changes import Changes, settings_at
 from decodiloco.exact import Floats
-from decodiloco.learner.tensors.host_copies import Arrays
+from decodiloco.learner.tensors.anchors import Arrays
 from decodiloco.merge.fragment import (
     AbandonedMerge,
     Contribution,

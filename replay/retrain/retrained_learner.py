@@ -14,10 +14,10 @@ from decodiloco.fragments.part import local_piece
 from decodiloco.fragments.trained_tensors import layout_difference, trained_tensors
 from decodiloco.learner.checkpoint.format import RawArrays
 from decodiloco.learner.checkpoint.inner_state import InnerState
+from decodiloco.learner.device_link import DeviceLink, HostTensors, formats_of
 from decodiloco.learner.machine.error_feedback import CodedResidual, residuals_to_arrays
-from decodiloco.learner.tensors.anchors import Anchors
+from decodiloco.learner.tensors.anchors import Anchors, Arrays, HostCopy
 from decodiloco.learner.tensors.delta import encode_delta
-from decodiloco.learner.tensors.host_copies import Arrays, HostCopy
 from decodiloco.store.backends.memory import MemoryStore
 from decodiloco.store.formats.tensors import PreparedBlob, encode_raw, read_raw
 from decodiloco.store.run.opening import Opening
@@ -124,14 +124,14 @@ class RetrainedLearner:
             each.name: local_piece(parameters[each.model_name], each)
             for each in context.opening.layout.tensors
         }
-        self._anchors = Anchors(run.adoption)
+        self._anchors = Anchors(run.adoption, DeviceLink(torch.device("cpu")))
         self._batches = _batches(incarnation, context)
         self._batch_sizes = BatchSizes(
             incarnation.tokens_by_step, run.model.context, run.training.batch_sequences
         )
         self._clock = context.history.clock(0, 0)
         for fragment, version in enumerate(joined.versions):
-            self._anchors.load(self._parameters, fragment, context.take_version(fragment, version))
+            self._anchors.load(self._live(fragment), fragment, self._version(fragment, version))
             self._clock = self._clock.later(context.history.clock(fragment, version))
         if moments is not None:
             self.load_moments(moments)
@@ -163,8 +163,7 @@ class RetrainedLearner:
         for position, offer in boundary.offers.items():
             if history.is_synthetic and position not in history.merged_at:
                 continue
-            names = self._context.names[offer.fragment]
-            copy = self._anchors.copy(self._parameters, offer.fragment, names, self.step)
+            copy = self._anchors.copy(self._live(offer.fragment), offer.fragment, self.step)
             encoded = self._encode_delta(copy, position, offer)
             yield RecomputedDelta(position, offer, encoded, self._batches.cursor)
         if boundary.is_reset:
@@ -204,15 +203,22 @@ class RetrainedLearner:
         context = self._context
         for adoption in boundary.adoptions:
             fragment, version = adoption.fragment, adoption.version
-            arrays = context.take_version(fragment, version)
+            live, merged = self._live(fragment), self._version(fragment, version)
             if boundary.is_reset:
-                self._anchors.load(self._parameters, fragment, arrays)
+                self._anchors.load(live, fragment, merged)
             else:
-                self._anchors.adopt(self._parameters, fragment, arrays, adoption.merged_step)
+                self._anchors.adopt(live, fragment, merged, adoption.merged_step)
             self._clock = self._clock.later(context.history.clock(fragment, version))
         self.adoptions += len(boundary.adoptions)
         if boundary.is_reset:
             self._inner.reset()
+
+    def _live(self, fragment: int) -> dict[str, torch.Tensor]:
+        return {name: self._parameters[name] for name in self._context.names[fragment]}
+
+    def _version(self, fragment: int, version: int) -> HostTensors:
+        arrays = dict(self._context.take_version(fragment, version))
+        return self._anchors.stage(arrays, formats_of(self._live(fragment)))
 
     def _train(self) -> None:
         run = self._context.opening.run

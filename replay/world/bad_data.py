@@ -9,7 +9,7 @@ from random import Random
 import numpy as np
 from blake3 import blake3
 
-from decodiloco.learner.tensors.host_copies import Arrays
+from decodiloco.learner.tensors.anchors import Arrays
 from decodiloco.store.blobs import BlobStore
 from decodiloco.store.formats.codecs import SMALL_TENSOR_ELEMENTS_MAX
 from decodiloco.store.formats.header import parse_header, render_header

@@ -17,8 +17,9 @@ import torch
 
 from decodiloco.config import RunConfig
 from decodiloco.learner.core import LearnerCore
+from decodiloco.learner.device_link import HostTensors
 from decodiloco.learner.jobs import OfferJob
-from decodiloco.learner.tensors.host_copies import Arrays, HostCopy
+from decodiloco.learner.tensors.anchors import Arrays, HostCopy
 from decodiloco.learner.tensors.model import Handle
 from decodiloco.protocol import draft_events
 from decodiloco.protocol.commands import DeclareLost
@@ -39,9 +40,9 @@ EVALUATE_TOKENS = 16_384
 def poisoned(way: str, copy: HostCopy, seed: int) -> HostCopy:
     """Returns a copy with a corrupted delta. An empty `way` changes nothing."""
     draw = np.random.default_rng(seed)
-    live: Arrays = {}
+    live = HostTensors()
     for name, base in copy.base.items():
-        delta = base - copy.live[name]
+        delta = copy.difference(name)
         if way == "1000x":
             delta = delta * np.float32(1000)
         elif way == "flipped":
@@ -49,7 +50,7 @@ def poisoned(way: str, copy: HostCopy, seed: int) -> HostCopy:
         elif way == "random":
             noise = draw.standard_normal(delta.shape).astype(np.float32)
             delta = noise * (np.linalg.norm(delta) / np.linalg.norm(noise))
-        live[name] = base - delta
+        live[name] = base - torch.from_numpy(delta)
     return replace(copy, live=live)
 
 

@@ -116,7 +116,7 @@ class Event:
 
 class Stream:
     def __init__(self, device=None, priority=0):
-        self.device, self.seen = torch.device("sim", _index(device)), {}
+        self.device, self.seen, self.freed = torch.device("sim", _index(device)), {}, []
 
     def record_event(self, event=None):
         return (event or Event()).record(self)
@@ -177,7 +177,9 @@ def _use(tensor, now, writes):
     if not hasattr(memory, "uses"):
         memory.uses = types.SimpleNamespace(home=now, writes={}, reads={}, recorded=set())
         if isinstance(tensor, SimTensor):
-            weakref.finalize(memory, _check_freed, memory.uses).atexit = False
+            weakref.finalize(memory, now.freed.append, memory.uses).atexit = False
+            while now.freed:
+                _check_reuse(now.freed.pop())
     uses = memory.uses
     earlier = [*uses.writes.items(), *(uses.reads.items() if writes else ())]
     if not all(now.follows(other, at) for other, at in earlier):
@@ -185,10 +187,11 @@ def _use(tensor, now, writes):
     (uses.writes if writes else uses.reads)[now] = next(_ticks)
 
 
-def _check_freed(uses):
+def _check_reuse(uses):
+    """The allocator may give freed memory to the next tensor of the same stream."""
     for other, at in [*uses.reads.items(), *uses.writes.items()]:
         if other not in uses.recorded and not uses.home.follows(other, at):
-            LOG.faults.append("sim: memory is freed while another stream uses it")
+            LOG.faults.append("sim: memory is reused while another stream uses it")
 
 
 class SimTensor(torch.Tensor):
@@ -339,6 +342,11 @@ def _get_rng_state(chosen=None):
     return LOG.random_states.get(_index(chosen), torch.zeros(16, dtype=torch.uint8)).clone()
 
 
+def _manual_seed_all(seed):
+    state = torch.full((16,), seed % 256, dtype=torch.uint8)
+    LOG.random_states.update(dict.fromkeys(DEVICES, state))
+
+
 module = types.ModuleType("torch.sim")
 vars(module).update(
     Stream=Stream,
@@ -352,7 +360,7 @@ vars(module).update(
     is_available=lambda: True,
     is_initialized=lambda: True,
     _is_in_bad_fork=lambda: False,
-    manual_seed_all=lambda seed: None,
+    manual_seed_all=_manual_seed_all,
     synchronize=lambda chosen=None: current_stream(chosen).synchronize(),
     get_rng_state=_get_rng_state,
     set_rng_state=lambda state, chosen=None: LOG.random_states.update({_index(chosen): state}),

@@ -7,16 +7,19 @@ from __future__ import annotations
 
 import random
 import warnings
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Any
+from weakref import WeakSet
 
 import numpy as np
 import torch
 from torch.optim import Optimizer
 
 from decodiloco.errors import BlobCorrupt, ModelUnfit
+from decodiloco.fragments.part import is_dtensor, local_tensor
+from decodiloco.learner.checkpoint.capture import CapturedState, PinnedReserve
 from decodiloco.learner.checkpoint.format import (
     MOMENT_PREFIX,
     NOTES,
@@ -30,8 +33,8 @@ from decodiloco.learner.checkpoint.format import (
 )
 from decodiloco.learner.checkpoint.optimizers import OptimizerState, inner_optimizers
 from decodiloco.learner.checkpoint.reader import StateReader
-from decodiloco.learner.checkpoint.writer import Spool, StateWriter, to_array
-from decodiloco.store.blobs import BlobStore
+from decodiloco.learner.checkpoint.writer import StateWriter
+from decodiloco.learner.device_link import DeviceLink
 from decodiloco.store.formats.tensors import RangeReader, TensorBlob, open_tensors
 from streams.codec import pack, unpack
 from streams.errors import Unreadable
@@ -111,21 +114,6 @@ def read_random(arrays: RawArrays, notes: Mapping[str, Any], device: torch.devic
 
 
 @dataclass(frozen=True, slots=True)
-class CapturedState:
-    """A copy of one rank's state at a step boundary. Its memory or file is freed with it."""
-
-    spool: Spool
-
-    def store(
-        self, store: BlobStore, key_of: Callable[[Manifest], str], extra: RawArrays
-    ) -> Manifest:
-        """Stores it with the `extra` arrays as one blob. Any thread may call this, repeatedly."""
-        encoded = self.spool.encode(extra)
-        store.put(key_of(encoded.manifest), encoded.parts)
-        return encoded.manifest
-
-
-@dataclass(frozen=True, slots=True)
 class LoadedState:
     """State for one `restore`. Only rank 0 reads `extra`, and only from its own checkpoint."""
 
@@ -149,29 +137,50 @@ class InnerState:
         parameters: Mapping[str, torch.Tensor],
         rank: int = 0,
         ranks: int = 1,
+        link: DeviceLink | None = None,
     ) -> None:
         self._optimizers = inner_optimizers(optimizers, parameters)
         self._parameters = parameters
-        self._device = next(iter(parameters.values())).device
+        first = next(iter(parameters.values()))
+        self._link = link or DeviceLink(local_tensor(first).device)
+        # Of the generator. Under FSDP2's CPU offload the parameters are on another device.
+        kind = first.device_mesh.device_type if is_dtensor(first) else first.device.type
+        self._device = first.device if kind == first.device.type else torch.device(kind)
+        self._reserve = PinnedReserve(self._link)
+        self._captured: WeakSet[CapturedState] = WeakSet()
+        self._is_hooked = False  # whether the last step of every optimizer called its hooks
         self._rank, self._ranks = rank, ranks
         self._has_warned = False
         if omitted := self._describe()[1].omitted:
             raise ModelUnfit(f"{omitted[0]}; {_ADVICE}")
 
-    def capture(self) -> CapturedState:
-        """Copies this rank's parts, tensor by tensor. Of replicas only the first is copied."""
+    def after_step(self) -> None:
+        """Call it after each optimizer step, so that the next capture can run beside training."""
+        for optimizer in self._optimizers:
+            optimizer.gate.end_step()
+        self._is_hooked = not any(optimizer.gate.is_bypassed for optimizer in self._optimizers)
+        is_due = self._reserve.is_wanted and all(each.is_spooled for each in self._captured)
+        if is_due and any(optimizer.state for optimizer in self._optimizers):
+            self._reserve.prepare(self._describe()[1].tensors)
+
+    def capture(self, is_last: bool = False) -> CapturedState:
+        """This rank's parts; of replicas only the first is copied.
+
+        They are copied later, if no step follows (`is_last`) or a hook can hold the next one up.
+        """
         notes, writer = self._describe()
         if writer.omitted and not self._has_warned:
             self._has_warned = True
             _warn_omitted("this learner's checkpoints are incomplete", writer.omitted[0])
         arrays, notes["random"] = capture_random(self._device)
         arrays[NOTES] = np.frombuffer(pack(notes), np.uint8)
-        spool = Spool(sum(tensor.nbytes for tensor in writer.tensors.values()))
-        for name, tensor in writer.tensors.items():
-            spool.add(name, to_array(tensor))
-        for name, array in arrays.items():
-            spool.add(name, array)
-        return CapturedState(spool)
+        captured = CapturedState(self._link, writer.tensors, arrays, self._reserve.take())
+        self._captured.add(captured)
+        for optimizer in self._optimizers:
+            optimizer.gate.hold(captured.release)
+        if not (is_last or self._is_hooked):
+            captured.release()
+        return captured
 
     def read(
         self, store: RangeReader, blobs: Sequence[tuple[str, Manifest]], is_own: bool
@@ -203,6 +212,8 @@ class InnerState:
 
     def restore(self, loaded: LoadedState) -> None:
         """Hands the loaded tensors to the optimizers. Raises BlobCorrupt after rolling back."""
+        for optimizer in self._optimizers:
+            optimizer.gate.open()
         before = [optimizer.get() for optimizer in self._optimizers]
         try:
             with _refuse_malformed():
@@ -215,11 +226,15 @@ class InnerState:
             for optimizer, state in zip(self._optimizers, before, strict=True):
                 optimizer.set(state)
             raise
+        for optimizer, state in zip(self._optimizers, before, strict=True):
+            optimizer.keep_addresses(state)
         if loaded.omitted:
             _warn_omitted("the restored checkpoint is incomplete", loaded.omitted)
 
     def reset(self) -> None:
         """Gives every optimizer fresh state. Call it after the parameters are healed."""
+        for optimizer in self._optimizers:
+            optimizer.gate.open()
         for optimizer in self._optimizers:
             optimizer.reset()
 

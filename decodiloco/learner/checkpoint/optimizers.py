@@ -6,7 +6,7 @@ from collections.abc import Callable, Mapping, Sequence
 from copy import deepcopy
 from dataclasses import dataclass
 from typing import Any
-from weakref import WeakKeyDictionary
+from weakref import WeakKeyDictionary, WeakMethod
 
 import torch
 from torch.optim import LBFGS, Adagrad, Adam, AdamW, Optimizer, RMSprop
@@ -104,11 +104,34 @@ def _stamp(value: Any) -> Any:
     return value if isinstance(value, (int, float, str)) else id(value)
 
 
-# What a learner knows about torch optimizers: where their state is, and how to set or reset it.
+class StepGate:
+    """Holds an optimizer's next step until checkpoints have its state. Holds no reference to it."""
+
+    def __init__(self) -> None:
+        self.is_bypassed = False  # the last step called no hook, as in the replay of a CUDA graph
+        self._has_stepped = False
+        self._releases: list[WeakMethod[Callable[[], None]]] = []
+
+    def hold(self, release: Callable[[], None]) -> None:
+        """Calls this method before the next step, unless its object is gone."""
+        self._releases = [*(each for each in self._releases if each()), WeakMethod(release)]
+
+    def open(self) -> None:
+        """Calls them now."""
+        while self._releases:
+            if release := self._releases.pop()():
+                release()
+
+    def before_step(self, *_: Any) -> None:
+        self._has_stepped = True
+        self.open()
+
+    def end_step(self) -> None:
+        self.is_bypassed, self._has_stepped = not self._has_stepped, False
 
 
 # An optimizer can join again, and is then no longer as its constructor left it.
-_first_seen: WeakKeyDictionary[Optimizer, tuple[GroupCounters, FreshState, Group]] = (
+_first_seen: WeakKeyDictionary[Optimizer, tuple[GroupCounters, StepGate, FreshState, Group]] = (
     WeakKeyDictionary()
 )
 
@@ -129,6 +152,8 @@ class InnerOptimizer:
         self._optimizer = optimizer = _unwrapped(optimizer)
         self._layout = parameters
         self._is_builtin = type(optimizer).__module__.startswith("torch.optim.")
+        # Also Adafactor and Muon, which name the package as their module.
+        self._is_of_torch = type(optimizer).__module__.startswith("torch.optim")
         if isinstance(optimizer, LBFGS):
             first = optimizer.param_groups[0]["params"][0]
             if not any(first is parameter for parameter in parameters.values()):
@@ -137,12 +162,15 @@ class InnerOptimizer:
                     "not train; give it only parameters that require gradients"
                 )
         if optimizer not in _first_seen:
-            counters = GroupCounters()
-            if not self._is_builtin and hasattr(optimizer, "_optimizer_step_pre_hooks"):
-                counters.watch(optimizer)
+            counters, gate = GroupCounters(), StepGate()
+            if hasattr(optimizer, "_optimizer_step_pre_hooks"):
+                untraced: Any = torch.compiler.disable
+                optimizer.register_step_pre_hook(untraced(gate.before_step))
+                if not self._is_builtin:
+                    counters.watch(optimizer)
             fresh = {} if self._is_builtin else _fresh_state(optimizer)
-            _first_seen[optimizer] = counters, fresh, deepcopy(self.shared_state())
-        self._counters, self._fresh, self._fresh_shared = _first_seen[optimizer]
+            _first_seen[optimizer] = counters, gate, fresh, deepcopy(self.shared_state())
+        self._counters, self.gate, self._fresh, self._fresh_shared = _first_seen[optimizer]
         self.find_parameters()
 
     def find_parameters(self) -> None:
@@ -214,6 +242,18 @@ class InnerOptimizer:
         self._add_fresh_state()
         self._counters.set(self._optimizer.param_groups, loaded.counters)
 
+    def keep_addresses(self, before: OptimizerState) -> None:
+        """Moves the state into the tensors that it replaced, which a CUDA graph may have captured.
+
+        Only for torch's optimizers: the tensors of others may be master weights.
+        """
+        for parameter in self.parameters.values() if self._is_of_torch else ():
+            fields = self.state.get(parameter, {})
+            for key, old in before.state.get(parameter, {}).items():
+                if _is_like(old, fields.get(key)):
+                    local_tensor(old).copy_(local_tensor(fields[key]))
+                    fields[key] = old
+
     def validate(self) -> None:
         """Runs the optimizer's own checks and upgrades, as `load_state_dict` does."""
         groups = self._optimizer.param_groups
@@ -222,13 +262,18 @@ class InnerOptimizer:
     def reset(self) -> None:
         """Makes the next step that of a new optimizer with the same hyperparameters."""
         self._counters.set(self._optimizer.param_groups, ())
-        if type(self._optimizer) in (Adam, AdamW, Adagrad):
-            # In place: `replay retrain` compares checkpoints that hold these zeros.
-            initial = self._optimizer.defaults.get("initial_accumulator_value", 0)
-            for fields in self.state.values():
-                for key, value in fields.items() if isinstance(fields, dict) else ():
-                    if isinstance(value, torch.Tensor):
-                        local_tensor(value).fill_(initial if key == "sum" else 0)
+        kind, defaults = type(self._optimizer), self._optimizer.defaults
+        may_be_graphed = self.gate.is_bypassed and self._is_of_torch and kind is not LBFGS
+        if kind in (Adam, AdamW, Adagrad) or may_be_graphed:
+            # In place: `replay retrain` compares checkpoints that hold Adam's zeros.
+            initial = {"sum": defaults.get("initial_accumulator_value", 0)}
+            initial |= dict.fromkeys(("mu_product", "mu"), 1)
+            for group in self._optimizer.param_groups:
+                initial |= dict.fromkeys(("eta", "step_size"), group["lr"])
+                for held in group["params"]:
+                    for key, value in self.state.get(held, {}).items():
+                        if isinstance(value, torch.Tensor):
+                            local_tensor(value).fill_(initial.get(key, 0))
             return
         self.state.clear()
         self._add_fresh_state()
@@ -338,6 +383,13 @@ def _fresh_state(optimizer: Optimizer) -> FreshState:
                 return {}
             fresh.setdefault(held, {})[key] = make
     return fresh
+
+
+def _is_like(first: Any, second: Any) -> bool:
+    pair = first, second
+    if not all(isinstance(each, torch.Tensor) and not each.is_sparse for each in pair):
+        return False
+    return len({(type(each), each.shape, each.dtype, each.device) for each in pair}) == 1
 
 
 def _is_copy(value: Any, parameter: torch.Tensor) -> bool:

@@ -105,7 +105,8 @@ class StateWriter:
             values = self._tensor(tensor._values(), f"{path}/values")
             return ["sparse", tuple(tensor.shape), tensor.is_coalesced(), indices, values]
         local, dtype = local_tensor(tensor), str(tensor.dtype).removeprefix("torch.")
-        if type(local) is not torch.Tensor or local.layout != torch.strided or dtype not in DTYPES:
+        is_plain = type(local) is torch.Tensor or type(local) is _plain_type(local.device)
+        if not is_plain or local.layout != torch.strided or dtype not in DTYPES:
             raise self._unfit(path, f"is a {type(local).__name__} of {dtype}, {local.layout}")
         name = MOMENT_PREFIX + path
         while name in self._names:  # two optimizers may have state at the same path
@@ -127,9 +128,14 @@ class StateWriter:
         return ModelUnfit(f"optimizer {self._kind} cannot be checkpointed: its {path} {problem}")
 
 
+def _plain_type(device: torch.device) -> type:
+    """A backend that is written in Python has a subclass for all its tensors."""
+    return type(torch.empty(0, device=device))
+
+
 def to_array(tensor: torch.Tensor) -> npt.NDArray[Any]:
-    """A view if the tensor is contiguous and on the host. Dtypes that blobs lack become bytes."""
-    host = tensor.cpu().contiguous()
+    """A view of a host tensor, if it is contiguous. Dtypes that blobs lack become bytes."""
+    host = tensor.contiguous()
     if host.dtype in (torch.float32, torch.int64, torch.uint8):
         return host.numpy()
     return host.reshape(-1).view(torch.uint8).numpy()

@@ -65,8 +65,8 @@ class PeerTensors:
                         local.drop_anchor(fragment)
                 case ("reset_optimizers",):
                     local.reset_optimizers()
-                case "capture", number:
-                    self._future(number).set_result(local.capture())
+                case "capture", number, is_last:
+                    self._future(number).set_result(local.capture(is_last))
                 case "restore", number:
                     self._reply(Channel.STEP, local.restore, self._await(number))
                 case "read", name:
@@ -86,8 +86,8 @@ class PeerTensors:
                     self._release(numbers)
                 case "scatter", number, name, start, shape:
                     self._receive_slab(number, name, Part(start, shape))
-                case ("acknowledge",):
-                    self._reply(channel, lambda: None)
+                case "stage", number:
+                    self._reply(channel, self._stage, number)
                 case "store_checkpoint", *arguments:
                     self._reply(channel, self._store_checkpoint, *arguments)
                 case "read_checkpoint", *arguments:
@@ -116,6 +116,10 @@ class PeerTensors:
         if name not in arrays:
             arrays[name] = allocate_floats(self._sharding.parts[name].shape)
         self._sharding.receive(name, slab, arrays[name])
+
+    def _stage(self, number: int) -> None:
+        staged = Handle(self.local.stage(self._handles.pop(number).result().value))
+        self._future(number).set_result(staged)
 
     def _store_checkpoint(self, number: int, learner: str, learner_step: int) -> dict[str, Any]:
         captured = self._await(number)

@@ -15,16 +15,18 @@ from typing import Any, TypeVar
 
 from decodiloco.errors import BlobCorrupt, ModelUnfit
 from decodiloco.fragments.part import is_dtensor
+from decodiloco.learner.checkpoint.capture import CapturedState
 from decodiloco.learner.checkpoint.format import RawArrays
-from decodiloco.learner.checkpoint.inner_state import CapturedState, LoadedState
+from decodiloco.learner.checkpoint.inner_state import LoadedState
+from decodiloco.learner.device_link import HostTensors
 from decodiloco.learner.disk import Disk
 from decodiloco.learner.machine.error_feedback import CodedResidual
 from decodiloco.learner.ranks.disks import PeerDisk, SharedDisks
 from decodiloco.learner.ranks.failures import decode_error
 from decodiloco.learner.ranks.sharding import RootSharding, read_slabs, slabs_of
 from decodiloco.learner.ranks.wire import Channel, Wire
+from decodiloco.learner.tensors.anchors import Arrays, HostCopy
 from decodiloco.learner.tensors.delta import encode_differences
-from decodiloco.learner.tensors.host_copies import Arrays, HostCopy
 from decodiloco.learner.tensors.masters import sample_of
 from decodiloco.learner.tensors.model import Handle, LearnerTensors
 from decodiloco.learner.tensors.user_model import UserModel
@@ -74,7 +76,7 @@ class RootTensors(LearnerTensors):
         super().retain_copies(learner_steps)
 
     def adopt(
-        self, fragment: int, version: Handle[Arrays], merged_step: int | None, overwrite: bool
+        self, fragment: int, version: Handle[HostTensors], merged_step: int | None, overwrite: bool
     ) -> None:
         self._request("adopt", version.number, fragment, merged_step, overwrite)
         super().adopt(fragment, version, merged_step, overwrite)
@@ -83,10 +85,10 @@ class RootTensors(LearnerTensors):
         self._request("reset_optimizers")
         super().reset_optimizers()
 
-    def capture(self) -> Handle[CapturedState]:
+    def capture(self, is_last: bool = False) -> Handle[CapturedState]:
         number = next(self._numbers)
-        self._request("capture", number)
-        return self._handle(super().capture().value, number)
+        self._request("capture", number, is_last)
+        return self._handle(super().capture(is_last).value, number)
 
     def restore(self, loaded: Handle[LoadedState]) -> None:
         try:
@@ -117,23 +119,25 @@ class RootTensors(LearnerTensors):
         with self._fragments_lock:
             return encode_differences(shapes, gather, codec, residuals)
 
-    def fetch(self, store: RangeReader, key: str, manifest: Manifest) -> Handle[Arrays]:
-        """A version counts as fetched when every rank has acknowledged its part."""
+    def fetch(self, store: RangeReader, key: str, manifest: Manifest) -> Handle[HostTensors]:
+        """A version counts as fetched when every rank has staged its part."""
         blob, wire, sharding = open_tensors(store, key, manifest), self._wire, self._sharding
-        version: Handle[Arrays] = self._handle({}, next(self._numbers))
+        version = self._handle(HostTensors(), next(self._numbers))
+        arrays: Arrays = {}
         with self._fragments_lock:
             wire.send(Channel.FRAGMENTS, wire.peers, "release", _drain(self._released_copies))
         for name in blob.names:
             if blob.shape(name) != sharding.shapes.get(name):
                 raise BlobCorrupt(f"blob {key}: the model has no {name} of {blob.shape(name)}")
-            own = version.value[name] = allocate_floats(sharding.parts[0][name].shape)
+            own = arrays[name] = allocate_floats(sharding.parts[0][name].shape)
             for slab, values in read_slabs(blob, name):
                 request = "scatter", version.number, name, slab.start, slab.shape
                 with self._fragments_lock:
                     wire.send(Channel.FRAGMENTS, wire.peers, *request)
                     sharding.scatter(name, slab, values, own)
-        with self._fragments_lock, self._on_all_ranks(Channel.FRAGMENTS, "acknowledge"):
-            return version
+        with self._fragments_lock, self._on_all_ranks(Channel.FRAGMENTS, "stage", version.number):
+            version.value.update(self.stage(arrays))
+        return version
 
     def store_checkpoint(
         self,

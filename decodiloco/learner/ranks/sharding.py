@@ -15,7 +15,7 @@ from decodiloco.fragments.layout import LayoutTensor
 from decodiloco.fragments.part import Part, is_tiling, local_tensor, part_in_piece, part_of
 from decodiloco.fragments.trained_tensors import TrainedTensors
 from decodiloco.learner.ranks.wire import Channel, Wire
-from decodiloco.learner.tensors.host_copies import HostCopy
+from decodiloco.learner.tensors.anchors import HostCopy
 from decodiloco.store.byte_buffer import allocate_floats
 from decodiloco.store.formats.codecs import LOSSLESS, encoded_bytes
 from decodiloco.store.formats.tensors import Floats, TensorBlob

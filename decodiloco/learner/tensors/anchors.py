@@ -1,22 +1,56 @@
 """The tensors of a learner's anchors and offered copies, independent of the protocol.
 
-Call all methods on the training thread, between two steps: `load` for every fragment on joining,
-then `copy` and `adopt` at each step boundary.
+Call `load` for every fragment on joining, then `copy` and `adopt` at each step boundary, all on the
+training thread. Arithmetic runs on the model's device, so nothing here waits for an accelerator.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass
 
 import numpy as np
 import torch
 
 from decodiloco.config import AdoptionConfig
 from decodiloco.errors import BlobCorrupt
-from decodiloco.learner.tensors.host_copies import Arrays, CopyEvent, HostBuffers, HostCopy
+from decodiloco.exact import TILE_ELEMENTS
+from decodiloco.learner.device_link import DeviceLink, Formats, HostTensors, Tensors
+from decodiloco.store.byte_buffer import allocate_floats
 from decodiloco.store.formats.tensors import Floats
 
-LiveTensors = Mapping[str, torch.Tensor]
+Arrays = dict[str, Floats]
+
+
+@dataclass(frozen=True, slots=True)
+class HostCopy:
+    """A fragment at a step boundary, and its anchor. Uploads and later boundaries share both."""
+
+    base: HostTensors
+    live: HostTensors
+
+    def difference(self, name: str, part: tuple[slice, ...] = ()) -> Floats:
+        """delta = anchor - live of a tensor or a part of it, as a new array (paper section D.2).
+
+        The anchor is the live tensor's value after the last adoption, so that a fragment
+        without training has a delta of exactly zero, whatever the tensor's dtype.
+        """
+        base, live = self._tensors(name)
+        result = allocate_floats(tuple(live[part].shape))
+        with np.errstate(all="ignore"):  # the merge detects and records non-finite values
+            np.subtract(base[part].float().numpy(), live[part].float().numpy(), out=result)
+        return result
+
+    def difference_tiles(self, name: str) -> Iterator[Floats]:
+        """The same for the flattened tensor, one tile at a time."""
+        base, live = (torch.split(each.view(-1), TILE_ELEMENTS) for each in self._tensors(name))
+        for first, second in zip(base, live, strict=True):
+            yield first.float().numpy() - second.float().numpy()
+
+    def _tensors(self, name: str) -> tuple[torch.Tensor, torch.Tensor]:
+        self.base.wait()
+        self.live.wait()
+        return self.base[name], self.live[name]
 
 
 class Anchors:
@@ -25,32 +59,53 @@ class Anchors:
     The anchor is the merged fragment rounded to the live dtype; a delta is anchor minus live.
     """
 
-    def __init__(self, adoption: AdoptionConfig, buffers: HostBuffers | None = None) -> None:
-        self._alpha = adoption.alpha
+    def __init__(self, adoption: AdoptionConfig, link: DeviceLink) -> None:
         self._carry = adoption.carry
-        self._buffers = buffers or HostBuffers()
-        self._anchors: dict[int, Arrays] = {}
-        self._copies: dict[int, dict[int, Arrays]] = {}
-        self._copied: dict[int, CopyEvent | None] = {}  # of each fragment's newest copy
+        self._alpha = 0.0 if adoption.carry else adoption.alpha
+        self._link = link
+        self._anchors: dict[int, HostTensors] = {}
+        self._copies: dict[int, dict[int, HostTensors]] = {}
 
-    def load(self, parameters: LiveTensors, fragment: int, arrays: Arrays) -> None:
+    def stage(self, arrays: Arrays, live: Formats) -> HostTensors:
+        """A version for `load` or `adopt`: rounded, and in memory that the device can read.
+
+        Any thread may call this. It empties `arrays`, and the result may share their memory.
+        """
+        for name, array in arrays.items():
+            if name not in live or array.shape != live[name][0]:
+                raise BlobCorrupt(f"the model has no {name} of {array.shape}")
+        formats = {
+            name: (array.shape, torch.float32 if self._alpha else live[name][1])
+            for name, array in arrays.items()
+        }
+        if not self._link.is_async and all(kind == torch.float32 for _, kind in formats.values()):
+            return HostTensors({name: torch.from_numpy(arrays.pop(name)) for name in formats})
+        staged = self._link.allocate(formats)
+        for name, tensor in staged.items():
+            tensor.copy_(torch.from_numpy(arrays.pop(name)))
+        return staged
+
+    def load(self, live: Tensors, fragment: int, version: HostTensors) -> None:
         """Overwrites a fragment and drops its copies, regardless of `run.adoption`.
 
         Used on joining, for healing, and at the end of the run.
         """
-        self._anchors[fragment] = write(parameters, arrays, alpha=0.0)
+        for name, merged in self._link.to_device(version).items():
+            live[name].copy_(merged)
+        is_rounded = all(tensor.dtype == live[name].dtype for name, tensor in version.items())
+        self._anchors[fragment] = version if is_rounded else self._link.to_host(live)
         self._copies.pop(fragment, None)
 
-    def copy(
-        self, parameters: LiveTensors, fragment: int, names: Iterable[str], learner_step: int
-    ) -> HostCopy:
+    def drop(self, fragment: int) -> None:
+        """Frees an anchor from which no delta will be computed."""
+        del self._anchors[fragment]
+
+    def copy(self, live: Tensors, fragment: int, learner_step: int) -> HostCopy:
         """Copies the live fragment to the host and pairs it with its anchor."""
-        live, copied = self._buffers.copy_tensors(parameters, names)
-        copy = HostCopy(self._anchors[fragment], live, copied)
+        copy = self._link.to_host(live)
         if self._carry:
-            self._copied[fragment] = copied
-            self._copies.setdefault(fragment, {})[learner_step] = live
-        return copy
+            self._copies.setdefault(fragment, {})[learner_step] = copy
+        return HostCopy(self._anchors[fragment], copy)
 
     def retain_copies(self, fragment: int, learner_steps: Iterable[int]) -> None:
         """Drops the fragment's copies of all other steps, which can no longer be merged."""
@@ -59,90 +114,50 @@ class Anchors:
         self._copies[fragment] = {step: copy for step, copy in copies.items() if step in kept}
 
     def adopt(
-        self, parameters: LiveTensors, fragment: int, arrays: Arrays, merged_step: int | None
+        self, live: Tensors, fragment: int, version: HostTensors, merged_step: int | None
     ) -> None:
         """Writes a merged version into the live tensors by overwriting, blending or carrying.
 
+        Blending is live <- alpha * live + (1 - alpha) * merged, in float32 (paper section D.1).
         `merged_step` is used under *carry* only. It is the step of this learner's copy that was
         made and merged between the anchor and this version, or None if there is no such copy.
         """
-        if not self._carry:
-            self._anchors[fragment] = write(parameters, arrays, self._alpha)
-            return
-        if (copied := self._copied.pop(fragment, None)) is not None:
-            copied.synchronize()
-        anchor, copies = self._anchors[fragment], self._copies.pop(fragment, {})
-        merged = round_to_live_dtype(parameters, arrays)
-        if merged_step is None:
-            add_progress(parameters, merged, anchor)
-            self._copies[fragment] = {
-                step: round_to_live_dtype(parameters, _rebase(copy, anchor, merged))
-                for step, copy in copies.items()
-            }
-        else:  # the other copies from that anchor overlap merged steps, so they are dropped
-            add_progress(parameters, merged, copies[merged_step])
-        self._anchors[fragment] = merged
+        if self._carry:
+            self._carry_over(live, fragment, version, merged_step)
+        elif self._alpha:
+            for name, merged in self._link.to_device(version).items():
+                live[name].copy_(self._alpha * live[name].float() + (1 - self._alpha) * merged)
+            self._anchors[fragment] = self._link.to_host(live)
+        else:
+            self.load(live, fragment, version)
+
+    def _carry_over(
+        self, live: Tensors, fragment: int, version: HostTensors, merged_step: int | None
+    ) -> None:
+        link, copies = self._link, self._copies.pop(fragment, {})
+        base = self._anchors[fragment] if merged_step is None else copies[merged_step]
+        merged, since = link.to_device(version), link.to_device(base)
+        add_progress(live, merged, since)
+        # After a merge of its own, the other copies overlap merged steps, so they are dropped.
+        for step, copy in copies.items() if merged_step is None else ():
+            rebased = {name: tensor.clone() for name, tensor in link.to_device(copy).items()}
+            add_progress(rebased, merged, since)
+            self._copies.setdefault(fragment, {})[step] = link.to_host(rebased)
+        self._anchors[fragment] = version
 
 
-def _rebase(copy: Arrays, anchor: Arrays, merged: Arrays) -> Arrays:
-    """Applies a copy's progress since the anchor to the merged fragment, in float32."""
-    with np.errstate(all="ignore"):
-        return {
-            name: np.asarray(merged[name] + (array - anchor[name])) for name, array in copy.items()
-        }
-
-
-# Writes merged fragments into the live parameters, between two steps on the training thread.
-
-
-def write(parameters: Mapping[str, torch.Tensor], merged: Arrays, alpha: float) -> Arrays:
-    """Blends merged tensors into the live ones and returns the new anchor.
-
-    live <- alpha * live + (1 - alpha) * merged, in float32, then rounded to the live dtype;
-    alpha = 0 overwrites (paper section D.1). The anchor is what the live tensor then holds, as
-    float32. It may share memory with `merged`, so both are read-only.
-    """
-    anchor: Arrays = {}
-    with torch.no_grad():
-        for name, array in merged.items():
-            live = parameters[name]
-            new = torch.from_numpy(array)
-            _check_shape(name, new, live)
-            if alpha:
-                kept = live.detach().to(device="cpu", dtype=torch.float32)
-                new = alpha * kept + (1 - alpha) * new
-            if live.dtype != torch.float32:
-                new = new.to(live.dtype).to(torch.float32)
-            live.copy_(new, non_blocking=live.is_cuda)
-            anchor[name] = new.numpy()
-    return anchor
-
-
-def add_progress(parameters: Mapping[str, torch.Tensor], merged: Arrays, since: Arrays) -> None:
+def add_progress(live: Tensors, merged: Tensors, since: Tensors) -> None:
     """Carries progress over: live <- merged + (live - since), in float32, then the live dtype."""
-    with torch.no_grad():
-        for name, array in merged.items():
-            live = parameters[name]
-            progress = live.to(torch.float32)  # the live tensor itself, if that is float32
-            progress.sub_(_on_device(since[name], live)).add_(_on_device(array, live))
-            live.copy_(progress)
+    for name in merged:
+        for tile, new, old in _tiles(live[name], merged[name], since[name]):
+            # `float` gives the tile itself, if that is float32.
+            tile.copy_(tile.float().sub_(old).add_(new))
 
 
-def round_to_live_dtype(parameters: Mapping[str, torch.Tensor], arrays: Arrays) -> Arrays:
-    """The arrays rounded to the live dtypes, as float32. May share memory with `arrays`."""
-    rounded: Arrays = {}
-    for name, array in arrays.items():
-        live, new = parameters[name], torch.from_numpy(array)
-        _check_shape(name, new, live)
-        rounded[name] = new.to(live.dtype).to(torch.float32).numpy()
-    return rounded
-
-
-def _on_device(array: Floats, live: torch.Tensor) -> torch.Tensor:
-    """Blocks: torch does not track the use of pinned memory that it gets back from numpy."""
-    return torch.from_numpy(array).to(live.device)
-
-
-def _check_shape(name: str, new: torch.Tensor, live: torch.Tensor) -> None:
-    if new.shape != live.shape:
-        raise BlobCorrupt(f"{name}: a merged tensor of {new.shape} for {live.shape}")
+def _tiles(*tensors: torch.Tensor) -> Iterable[tuple[torch.Tensor, ...]]:
+    """On the CPU, temporaries that fit the cache are several times faster than whole ones."""
+    first = tensors[0]
+    if first.device.type != "cpu" or first.numel() <= TILE_ELEMENTS:
+        return [tensors]
+    rows = max(1, TILE_ELEMENTS * len(first) // first.numel())
+    return zip(*(torch.split(tensor, rows) for tensor in tensors), strict=True)

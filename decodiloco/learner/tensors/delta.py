@@ -14,7 +14,7 @@ from decodiloco.learner.machine.error_feedback import (
     encode_residual,
     residual_codec,
 )
-from decodiloco.learner.tensors.host_copies import HostCopy
+from decodiloco.learner.tensors.anchors import HostCopy
 from decodiloco.store.blobs import Part
 from decodiloco.store.byte_buffer import allocate_bytes
 from decodiloco.store.formats.codecs import decode, encoded_bytes, encoded_view, tensor_codec
@@ -30,13 +30,8 @@ def encode_delta(
 
     Unless `residuals` is None, adds them to the delta and also returns the new residual.
     """
-
-    def tiles_of(name: str) -> Iterator[Floats]:
-        return map(np.subtract, _tiles(copy.base[name]), _tiles(copy.live[name]))
-
-    copy.wait()
-    shapes = {name: array.shape for name, array in copy.live.items()}
-    return _encode(shapes, tiles_of, codec, residuals)
+    shapes = {name: tuple(tensor.shape) for name, tensor in copy.live.items()}
+    return encode_differences(shapes, copy.difference_tiles, codec, residuals)
 
 
 def encode_differences(
@@ -45,26 +40,17 @@ def encode_differences(
     codec: str,
     residuals: Sequence[CodedResidual] | None = None,
 ) -> tuple[PreparedBlob, CodedResidual | None]:
-    """Like `encode_delta`, for a delta that is gathered from several ranks.
+    """Like `encode_delta`, for any delta, such as one that is gathered from several ranks.
 
     Calls `difference` once for each name, in sorted order, and drops each result before the next.
     A result is the whole tensor, or an iterator over consecutive slabs of it.
     """
-    return _encode(shapes, lambda name: _tiles(difference(name)), codec, residuals)
-
-
-def _encode(
-    shapes: Shapes,
-    tiles_of: Callable[[str], Iterator[Floats]],
-    codec: str,
-    residuals: Sequence[CodedResidual] | None,
-) -> tuple[PreparedBlob, CodedResidual | None]:
     encoded, sums, lost = [], [], {}
-    for name in sorted(shapes):
+    for name, shape in sorted(shapes.items()):
         held = None if residuals is None else [residual[name] for residual in residuals]
         with np.errstate(all="ignore"):  # the merge detects and records non-finite values
             payload, squares, lost[name] = _encode_tensor(
-                tiles_of(name), math.prod(shapes[name]), tensor_codec(codec, shapes[name]), held
+                _tiles(difference(name)), math.prod(shape), tensor_codec(codec, shape), held
             )
         encoded.append((name, payload))
         sums.append(squares)

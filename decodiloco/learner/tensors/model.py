@@ -12,14 +12,16 @@ from typing import Generic, TypeVar
 
 import torch
 
-from decodiloco.fragments.part import local_piece, read_local
+from decodiloco.fragments.part import local_piece, local_tensor, read_local
+from decodiloco.fragments.trained_tensors import sharded_modules
+from decodiloco.learner.checkpoint.capture import CapturedState
 from decodiloco.learner.checkpoint.format import RawArrays
-from decodiloco.learner.checkpoint.inner_state import CapturedState, InnerState, LoadedState
+from decodiloco.learner.checkpoint.inner_state import InnerState, LoadedState
+from decodiloco.learner.device_link import DeviceLink, HostTensors, formats_of
 from decodiloco.learner.disk import Disk
 from decodiloco.learner.machine.error_feedback import CodedResidual
-from decodiloco.learner.tensors.anchors import Anchors
+from decodiloco.learner.tensors.anchors import Anchors, Arrays, HostCopy
 from decodiloco.learner.tensors.delta import encode_delta
-from decodiloco.learner.tensors.host_copies import Arrays, HostCopy
 from decodiloco.learner.tensors.masters import (
     HiddenMasterWatch,
     keeping_masters,
@@ -60,22 +62,34 @@ class LearnerTensors:
         self._entries = {entry.name: entry for entry in opening.layout.tensors}
         self._optimized = optimized_tensors(model, self.parameters)
         keys = optimizer_keys(model, self.parameters)
-        self._inner_state = InnerState(model.optimizers, keys, rank, ranks)
-        self._anchors = Anchors(opening.run.adoption)
+        self._link = DeviceLink(local_tensor(next(iter(self._optimized.values()))).device)
+        self._inner_state = InnerState(model.optimizers, keys, rank, ranks, self._link)
+        self._anchors = Anchors(opening.run.adoption, self._link)
+        self._sharded_root = sharded_modules(model.module)[:1]
+        fragments = [formats_of(self._live(fragment)) for fragment in range(len(self.names))]
+        self._formats = {name: each for formats in fragments for name, each in formats.items()}
+        if self._link.is_async:
+            # Fills torch's cache for anchors and copies, so that steps find pinned memory there.
+            _ = [self._link.allocate(formats) for formats in 2 * fragments]
         self._guard = ParameterGuard(model.module, self.parameters)
         self._watch = HiddenMasterWatch(model, self.parameters)
 
     # On the training thread, between two steps.
 
     def check(self) -> None:
-        """Raises ModelUnfit if parameters were replaced, or an adoption was undone."""
+        """Call it after each optimizer step.
+
+        Raises ModelUnfit if parameters were replaced or an adoption was undone, and DeviceFailed.
+        """
+        if self._link.failure is not None:
+            raise self._link.failure
         self._guard.check()
         self._watch.check()
+        self._inner_state.after_step()
 
     def copy(self, fragment: int, learner_step: int) -> Handle[HostCopy]:
         """Copies a fragment to host memory."""
-        names = self.names[fragment]
-        return Handle(self._anchors.copy(self._live(fragment), fragment, names, learner_step))
+        return Handle(self._anchors.copy(self._live(fragment), fragment, learner_step))
 
     def retain_copies(self, learner_steps: Sequence[Collection[int]]) -> None:
         """Under *carry*, keeps only the copies of these steps, by fragment."""
@@ -83,7 +97,7 @@ class LearnerTensors:
             self._anchors.retain_copies(fragment, steps)
 
     def adopt(
-        self, fragment: int, version: Handle[Arrays], merged_step: int | None, overwrite: bool
+        self, fragment: int, version: Handle[HostTensors], merged_step: int | None, overwrite: bool
     ) -> None:
         """Writes a version into masters and parameters; see `Anchors.adopt` and `Anchors.load`."""
         pieces, live = self.opening.layout.tensors_of(fragment), self._live(fragment)
@@ -98,19 +112,21 @@ class LearnerTensors:
                 local_piece(self.parameters[name], piece).copy_(live[piece.name])
         self._call_on_adopt(fragment)
         self._watch.after_adoption()
+        for module in self._sharded_root:  # its all-gather would wait only for the user's event
+            module.set_post_optim_event(None)
 
     def drop_anchor(self, fragment: int) -> None:
         """Frees an anchor from which no delta will be computed."""
-        self._anchors.load({}, fragment, {})
+        self._anchors.drop(fragment)
 
     def reset_optimizers(self) -> None:
         """Gives the optimizers fresh state."""
         with keeping_masters(self.model):
             self._inner_state.reset()
 
-    def capture(self) -> Handle[CapturedState]:
-        """Copies the optimizers' state and the random states."""
-        return Handle(self._inner_state.capture())
+    def capture(self, is_last: bool = False) -> Handle[CapturedState]:
+        """See `InnerState.capture`."""
+        return Handle(self._inner_state.capture(is_last))
 
     def restore(self, loaded: Handle[LoadedState]) -> None:
         """Installs a checkpoint. Raises BlobCorrupt if the optimizers refuse it."""
@@ -136,9 +152,13 @@ class LearnerTensors:
         """A copy's delta in this codec, and its residual."""
         return encode_delta(copy.value, codec, residuals)
 
-    def fetch(self, store: RangeReader, key: str, manifest: Manifest) -> Handle[Arrays]:
-        """Reads a version of a fragment, from the store or the disk."""
-        return Handle(read_tensors(store, key, manifest))
+    def fetch(self, store: RangeReader, key: str, manifest: Manifest) -> Handle[HostTensors]:
+        """Reads a version of a fragment from the store or the disk, ready to be adopted."""
+        return Handle(self.stage(read_tensors(store, key, manifest)))
+
+    def stage(self, arrays: Arrays) -> HostTensors:
+        """See `Anchors.stage`."""
+        return self._anchors.stage(arrays, self._formats)
 
     def store_checkpoint(
         self,
@@ -167,7 +187,7 @@ class LearnerTensors:
         extra: RawArrays,
     ) -> tuple[tuple[Manifest, ...], bool]:
         """Like `store_checkpoint`, to each rank's disk; also whether all disks took their blobs."""
-        encoded = captured.value.spool.encode(extra)
+        encoded = captured.value.encode(extra)
         key = checkpoint_key(self.opening.run.name, learner, learner_step, encoded.manifest)
         is_durable = disk.put(key, encoded.parts)
         if not is_durable:

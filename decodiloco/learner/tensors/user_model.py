@@ -84,7 +84,7 @@ class ParameterGuard:
 
     def __init__(self, module: nn.Module, parameters: Mapping[str, nn.Parameter]) -> None:
         self._module = module
-        self._joined = [(name, each, each.shape, each.dtype) for name, each in parameters.items()]
+        self._joined = [(name, each, _form_of(each)) for name, each in parameters.items()]
         self._uses = self._count_uses()
         self._links = self._list_links()
 
@@ -93,9 +93,9 @@ class ParameterGuard:
         if not self._is_unchanged():
             reshard(self._module)
             self._check_uses()
-        for name, parameter, shape, dtype in self._joined:
-            if parameter.shape != shape or parameter.dtype != dtype:
-                raise _changed(name, f"became {parameter.dtype} {tuple(parameter.shape)}")
+        for name, parameter, form in self._joined:
+            if _form_of(parameter) != form:
+                raise _changed(name, "became {} {} on {}".format(*_form_of(parameter)))
 
     def _is_unchanged(self) -> bool:
         return all(members.get(key) is value for members, key, value in self._links)
@@ -103,7 +103,7 @@ class ParameterGuard:
     def _check_uses(self) -> None:
         """A new wrapper is harmless; a parameter that is replaced, or untied, is not."""
         uses = self._count_uses()
-        for name, parameter, _, _ in self._joined:
+        for name, parameter, _ in self._joined:
             if uses[id(parameter)] < self._uses[id(parameter)]:
                 raise _changed(name, "was replaced")
         self._links = self._list_links()
@@ -120,8 +120,12 @@ class ParameterGuard:
         return links
 
 
+def _form_of(tensor: torch.Tensor) -> tuple[torch.dtype, tuple[int, ...], torch.device]:
+    return tensor.dtype, tuple(tensor.shape), tensor.device
+
+
 def _changed(name: str, how: str) -> ModelUnfit:
     return ModelUnfit(
         f"parameter {name} {how} after the join, so the run no longer trains this model; load, "
-        "convert, resize and shard the model before `join`, and change it only in place afterwards"
+        "convert, move, resize and shard the model before `join`, and then change it only in place"
     )

@@ -99,7 +99,8 @@ def test_on_adopt_is_told_the_rows_and_a_rounded_model_is_warned_of_them():
     with pytest.warns(RuntimeWarning, match=r"splits 0 by rows.*parameters.rows"):
         tensors = LearnerTensors(opening, trained)
     [piece] = opening.layout.tensors_of(1)
-    tensors.adopt(1, Handle({piece.name: np.ones(piece.shape, np.float32)}), None, overwrite=True)
+    version = tensors.stage({piece.name: np.ones(piece.shape, np.float32)})
+    tensors.adopt(1, Handle(version), None, overwrite=True)
 
     assert [(list(each), each.rows) for each in calls] == [(["0"], {"0": slice(2**15, 2**16)})]
     assert model[0].sum(1).tolist() == [0.0] * 2**15 + [8.0] * 2**15

@@ -15,6 +15,7 @@ from torch import nn
 
 from decodiloco.config import AdoptionConfig
 from decodiloco.learner.core import LearnerCore
+from decodiloco.learner.device_link import DeviceLink, HostTensors
 from decodiloco.learner.jobs import FetchJob, Job
 from decodiloco.learner.machine.state import Anchor, FragmentState
 from decodiloco.learner.tensors.anchors import Anchors
@@ -136,11 +137,11 @@ def test_a_copy_is_subtracted_only_when_the_version_that_holds_it_is_adopted():
 
 def test_what_was_copied_before_an_overwrite_is_never_subtracted():
     parameters = {"t": torch.ones(2)}
-    anchors = Anchors(AdoptionConfig(carry=True))
-    zero = {"t": np.zeros(2, np.float32)}
+    anchors = Anchors(AdoptionConfig(carry=True), DeviceLink(torch.device("cpu")))
+    zero = HostTensors(t=torch.zeros(2))
     anchors.load(parameters, 0, zero)
     parameters["t"] += 1
-    anchors.copy(parameters, 0, ["t"], 4)
+    anchors.copy(parameters, 0, 4)
     anchors.load(parameters, 0, zero)
     with pytest.raises(KeyError):
         anchors.adopt(parameters, 0, zero, 4)

@@ -5,11 +5,13 @@ import weakref
 
 import numpy as np
 import pytest
+import torch
 
 from decodiloco.exact import TILE_ELEMENTS
+from decodiloco.learner.device_link import HostTensors
 from decodiloco.learner.machine.error_feedback import decode_residual, encode_residual
+from decodiloco.learner.tensors.anchors import HostCopy
 from decodiloco.learner.tensors.delta import encode_delta, encode_differences
-from decodiloco.learner.tensors.host_copies import HostCopy
 from decodiloco.store.formats.codecs import CODECS, decode, encode, tensor_codec
 from decodiloco.store.formats.tensors import encode_tensors
 
@@ -19,6 +21,12 @@ SHAPES = {"tiles": (3, TILE_ELEMENTS // 2 + 11), "scalar": (), "empty": (0, 4), 
 def drawn(seed):
     draw = np.random.default_rng(seed)
     return {name: draw.random(shape, np.float32) for name, shape in SHAPES.items()}
+
+
+def copy_of(*pair):
+    return HostCopy(
+        *(HostTensors(zip(x, map(torch.from_numpy, x.values()), strict=True)) for x in pair)
+    )
 
 
 def held(array, codec):
@@ -32,8 +40,8 @@ def coded(array, codec):
 @pytest.mark.parametrize("codec", CODECS)
 @pytest.mark.parametrize("count", [None, 0, 2])
 def test_blob_and_residual_are_those_of_whole_tensors(codec, count):
-    copy, residuals = HostCopy(drawn(0), drawn(1)), None if count is None else []
-    whole = {name: copy.base[name] - copy.live[name] for name in SHAPES}
+    copy, residuals = copy_of(drawn(0), drawn(1)), None if count is None else []
+    whole = {name: drawn(0)[name] - drawn(1)[name] for name in SHAPES}
     sent = {name: tensor_codec(codec, shape) for name, shape in SHAPES.items()}
     for added in map(drawn, range(2, 2 + (count or 0))):
         residuals.append({name: held(added[name], sent[name]) for name in SHAPES})
@@ -77,7 +85,7 @@ def test_encoding_allocates_the_blob_and_a_few_tiles():
     arrays = {"a": np.zeros(24 * TILE_ELEMENTS, np.float32)}
     tracemalloc.start()
     try:
-        encode_delta(HostCopy(arrays, arrays), "bf16")
+        encode_delta(copy_of(arrays, arrays), "bf16")
         _, peak_bytes = tracemalloc.get_traced_memory()
     finally:
         tracemalloc.stop()

@@ -12,8 +12,8 @@ from decodiloco.learner.machine.error_feedback import (
     residuals_from_arrays,
     residuals_to_arrays,
 )
+from decodiloco.learner.tensors.anchors import Arrays
 from decodiloco.learner.tensors.delta import encode_differences
-from decodiloco.learner.tensors.host_copies import Arrays
 from replay.retrain.merged_model import tensors_of
 from streams.events import CheckpointStored, DeltaOffered
 from tests.support.merge_orders import numbers

@@ -9,6 +9,7 @@ from torch import nn, optim
 
 from decodiloco.errors import BlobCorrupt, ModelUnfit
 from decodiloco.learner.checkpoint.inner_state import InnerState
+from decodiloco.store.backends.memory import MemoryStore
 from tests.support.checkpoints import captured_arrays, restore_arrays
 
 
@@ -213,3 +214,41 @@ def test_what_cannot_be_restored_is_refused_by_name():
     for reason, optimizer in refused.items():
         with pytest.raises(ModelUnfit, match=reason):
             InnerState([optimizer], {"weight": held})
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_a_capture_beside_training_has_the_state_of_its_own_step(kind):
+    trainer, store = Trainer(kind), MemoryStore("checkpoints")
+    trainer.train()
+    trainer.state.after_step()
+    expected = trainer.state.capture().store(store, lambda _: "now", {})
+
+    captured = trainer.state.capture()
+    trainer.train()
+
+    assert captured.store(store, lambda _: "later", {}) == expected
+
+
+GRAPHED = sorted(KINDS.keys() & vars(optim).keys() - {"LBFGS", "SparseAdam"})
+
+
+def addresses(trainer):
+    fields = [each for optimizer in trainer.optimizers for each in optimizer.state.values()]
+    return [id(value) for each in fields for _, value in sorted(each.items())]
+
+
+@pytest.mark.parametrize("kind", GRAPHED)
+def test_restore_and_reset_keep_the_tensors_that_a_cuda_graph_has_captured(kind):
+    first, warmed = Trainer(kind), Trainer(kind)
+    first.train(), first.train(), warmed.train()
+    held, before = [dict(each) for each in warmed.optimizers[0].state.values()], addresses(warmed)
+
+    restore_arrays(warmed.state, captured_arrays(first.state))
+    restored = warmed.moments()
+    warmed.state.after_step()
+    warmed.state.after_step()  # a replay calls no hook
+    warmed.state.reset()
+
+    assert restored == first.moments()
+    assert addresses(warmed) == before and len(held) == len(warmed.optimizers[0].state)
+    assert Trainer(kind, like=warmed).train() == warmed.train()

@@ -12,6 +12,7 @@ from torch import nn
 
 from decodiloco.errors import BlobCorrupt, StoreUnreachable
 from decodiloco.fragments.trained_tensors import trained_tensors
+from decodiloco.learner.checkpoint.capture import free_memory_bytes
 from decodiloco.learner.checkpoint.inner_state import InnerState
 from decodiloco.store.backends.local import LocalStore
 from decodiloco.store.backends.memory import MemoryStore
@@ -168,3 +169,21 @@ def test_a_malformed_checkpoint_is_refused_and_changes_nothing(defect):
     with pytest.raises(BlobCorrupt, match="does not fit this model"):
         restore_arrays(inner(optimizer, model), arrays, is_own=True)
     assert repr(optimizer.state_dict()) == repr(moments) and random.getstate() == states
+
+
+@pytest.mark.parametrize(
+    ("groups", "limit"),
+    [
+        ("0::/job/step\n", "job/memory.max"),
+        ("5:cpu,cpuacct:/\n4:memory:/job\n", "memory/job/memory.limit_in_bytes"),
+    ],
+)
+def test_free_memory_is_limited_by_the_control_group(tmp_path, groups, limit):
+    files = {"proc/self/cgroup": groups, "sys/fs/cgroup/job/step/memory.max": "max\n"}
+    for name, text in (files | {f"sys/fs/cgroup/{limit}": "1000\n"}).items():
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / name).write_text(text)
+
+    assert free_memory_bytes(0, tmp_path) == 1000
+    assert free_memory_bytes(1, tmp_path) == 0
+    assert free_memory_bytes(1, tmp_path / "no-groups") > 1000

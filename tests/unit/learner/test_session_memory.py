@@ -16,7 +16,7 @@ def test_the_versions_of_the_join_are_freed_when_newer_ones_are_adopted():
             with loop.session:
                 anchors = loop.session._member._core.tensors._anchors
                 first = [
-                    weakref.ref(array.base)
+                    weakref.ref(array.untyped_storage())
                     for fragment in anchors._anchors.values()
                     for array in fragment.values()
                 ]

@@ -53,7 +53,7 @@ def train_across_an_adoption(model, optimizer, **arguments):
     tensors = LearnerTensors(opening_of(model), UserModel(model, (optimizer,), **arguments))
     train_plainly(model, optimizer, 0)
     version = {name: torch.full(p.shape, 5.0).numpy() for name, p in model.named_parameters()}
-    tensors.adopt(0, Handle(version), None, overwrite=False)
+    tensors.adopt(0, Handle(tensors.stage(version)), None, overwrite=False)
     train_plainly(model, optimizer, 1)
     tensors.check()
     return max((parameter - 5).abs().max().item() for parameter in model.parameters())
@@ -98,7 +98,7 @@ def test_masters_in_the_state_follow_the_run_after_that_state_is_replaced(way, e
 
     def adopt(value):
         version = {name: torch.full(p.shape, value).numpy() for name, p in model.named_parameters()}
-        tensors.adopt(0, Handle(version), None, overwrite=True)
+        tensors.adopt(0, Handle(tensors.stage(version)), None, overwrite=True)
 
     def values_after_a_step():
         optimizer.step()

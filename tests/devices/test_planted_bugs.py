@@ -1,0 +1,84 @@
+"""The scenario fails on the simulated accelerator for each of these changes to the product."""
+
+import __future__
+
+import inspect
+import textwrap
+
+import pytest
+import torch
+
+from decodiloco.learner.checkpoint.capture import CapturedState
+from decodiloco.learner.checkpoint.optimizers import StepGate
+from decodiloco.learner.device_link import DeviceLink
+from decodiloco.learner.tensors.anchors import Anchors, HostCopy
+from tests.devices.scenario import play
+
+UNORDERED, FREED = "without an order", "reused while another stream"
+OTHER_BITS, STALLS = "other bits", "the training thread waits"
+BUGS = {
+    "a copy does not wait for the step": (
+        DeviceLink.fill,
+        ("self._down.wait_stream(self._backend.current_stream(self.device))", "pass"),
+        UNORDERED,
+    ),
+    "a clone is freed during its copy": (
+        DeviceLink.fill, ("tensor.record_stream(self._down)", "pass"), FREED
+    ),
+    "the live tensor is copied, not a clone": (
+        DeviceLink.to_host, (".clone(memory_format=layout)", ""), UNORDERED
+    ),
+    "a delta is read before its copy ends": (
+        HostCopy._tensors, ("self.live.wait()", "pass"), OTHER_BITS
+    ),
+    "an adoption does not wait for its upload": (
+        DeviceLink.to_device, ("training.wait_stream(stream)", "pass"), UNORDERED
+    ),
+    "an upload is freed during its adoption": (
+        DeviceLink.to_device, ("tensor.record_stream(training)", "pass"), FREED
+    ),
+    "a copy is uploaded before it is complete": (
+        DeviceLink.to_device, ("stream.wait_event(host.copied)", "pass"), UNORDERED
+    ),
+    "a version stays in pageable memory": (
+        Anchors.stage, ("not self._link.is_async and ", ""), STALLS
+    ),
+    "an adoption computes with host tensors": (
+        Anchors._carry_over, ("link.to_device(base)", "base"), "all tensors on one device"
+    ),
+    "a step changes the state during its checkpoint": (
+        StepGate.before_step, ("self.open()", "pass"), UNORDERED
+    ),
+    "a checkpoint is written before its copy ends": (
+        CapturedState.encode, ("self._copies.wait()", "pass"), OTHER_BITS
+    ),
+    "a thread creates a context on GPU 0": (
+        DeviceLink._synchronize, ("with self._selected():", "if True:"), "contexts on the devices"
+    ),
+}  # fmt: skip
+
+
+def plant(function, old, new):
+    source, scope = textwrap.dedent(inspect.getsource(function)), {}
+    assert source.count(old) == 1, f"{function.__qualname__} no longer has {old}"
+    flags = __future__.annotations.compiler_flag
+    exec(compile(source.replace(old, new), "planted", "exec", flags), function.__globals__, scope)
+    function.__code__ = scope[function.__name__].__code__
+
+
+def play_with_bug(device, name, folder):
+    expected = play(torch.device("cpu"), "carry", torch.float32, folder)
+    function, change, _ = BUGS[name]
+    plant(function, *change)
+    found = play(device, "carry", torch.float32, folder)
+    if found != expected or found.stalls:
+        raise AssertionError(STALLS if found == expected else OTHER_BITS)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("name", BUGS)
+def test_a_planted_bug_is_caught(on_sim, tmp_path, name):
+    with pytest.raises(AssertionError) as caught:
+        on_sim(play_with_bug, name, tmp_path)
+
+    assert BUGS[name][2] in str(caught.value).splitlines()[-1]

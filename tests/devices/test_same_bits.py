@@ -1,0 +1,44 @@
+"""A learner on a device makes the blobs that it makes on the CPU, and its steps never wait."""
+
+import pytest
+import torch
+
+from tests.devices.scenario import SETTINGS, play
+
+CPU = torch.device("cpu")
+DTYPES = [pytest.param(torch.float32, marks=pytest.mark.long), torch.bfloat16]
+
+
+def play_here_and_on_cpu(device, *arguments):
+    return play(device, *arguments), play(CPU, *arguments[:3])
+
+
+@pytest.mark.parametrize("dtype", DTYPES, ids=str)
+@pytest.mark.parametrize("name", SETTINGS)
+def test_one_device_gives_the_bits_of_the_cpu_without_a_stall(on_devices, tmp_path, name, dtype):
+    found, expected = on_devices(play_here_and_on_cpu, name, dtype, tmp_path)
+
+    assert found == expected
+    assert not found.stalls
+    assert found.seen["healings"] == found.seen["moments from own"] == 1
+    assert found.seen["checkpoints"] >= 6 and found.seen["merges"] >= 40
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("kind", "name", "dtype"),
+    [
+        ("ddp", "carry", torch.float32),
+        ("ddp", "overwrite", torch.bfloat16),
+        ("fsdp", "patches", torch.bfloat16),
+        ("fsdp", "alpha", torch.float32),
+    ],
+    ids=str,
+)
+def test_two_ranks_give_the_bits_of_one_cpu(on_devices, tmp_path, kind, name, dtype):
+    found, _ = on_devices(play, name, dtype, tmp_path, kind, ranks=2)
+
+    assert found == play(CPU, name, dtype, tmp_path)
+    # Replicas are compared at the 1st and the 16th copy of an incarnation.
+    assert {key.partition(":")[0].rpartition(".")[2] for key in found.stalls} <= {"sample_of"}
+    assert found.stalls.total() <= (4 if kind == "ddp" else 0)
