@@ -3,16 +3,19 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Iterator
+from concurrent.futures import Future
+from contextlib import contextmanager
 from functools import lru_cache
 from pathlib import Path
 
-import torch
+import torch.distributed as dist
 from torch import nn
 
 from decodiloco.config import Config, RunConfig
 from decodiloco.config.changes import with_chosen_limits
 from decodiloco.config.recipe import with_chosen_outer
-from decodiloco.config.times import OPEN_WAIT_SECONDS
+from decodiloco.config.times import OPEN_WAIT_SECONDS, RANK_LOAD_SECONDS_MAX, RANK_POLL_SECONDS
 from decodiloco.connect.backends import Backends
 from decodiloco.connect.run_connection import RunAddress
 from decodiloco.connect.tape_check import check_tape, compare_with_store, last_position
@@ -20,10 +23,11 @@ from decodiloco.fragments.part import is_dtensor
 from decodiloco.fragments.partition import with_fitted_fragments
 from decodiloco.fragments.trained_tensors import TrainedTensors, trained_tensors
 from decodiloco.learner.joining import as_config, read_opening
-from decodiloco.learner.ranks.rendezvous import find_group
+from decodiloco.learner.ranks.rendezvous import find_group, prefixed
 from decodiloco.learner.ranks.sharding import open_on_root
 from decodiloco.learner.ranks.wire import Wire
 from decodiloco.process.host import REAL_HOST, Host
+from decodiloco.process.threads import run_blocking
 from decodiloco.protocol.state import RULES_VERSION
 from decodiloco.store.backends.open_store import open_store, url_to_record
 from decodiloco.store.blobs import BlobStore
@@ -45,7 +49,7 @@ def open_run(
     places: Backends | None = None,
     *,
     exist_ok: bool = False,
-    group: torch.distributed.ProcessGroup | None = None,
+    group: dist.ProcessGroup | None = None,
 ) -> None:
     """Open the run that the config describes, with this model's parameters as version 0.
 
@@ -56,6 +60,7 @@ def open_run(
     If `places` is given, its connections replace the config's addresses and are left open.
 
     For a sharded model, call it on every rank, or on those of `group`: rank 0 gathers the model.
+    Otherwise any ranks may call it, and only the first of them uploads the model.
     """
     config = as_config(config)
     trained = trained_tensors(model)
@@ -64,7 +69,7 @@ def open_run(
 
     def open_with(whole: TrainedTensors) -> None:
         try:
-            asyncio.run(_open(config, whole, places))
+            run_blocking(_open(config, whole, places))
         except StreamExists:
             if not exist_ok:
                 raise
@@ -74,12 +79,39 @@ def open_run(
     if is_sharded and (ranks := find_group("open_run", label, model, group, REAL_HOST)):
         open_on_root(Wire(ranks, REAL_HOST), trained, open_with)
     else:
-        open_with(trained)
+        with _one_rank_first(config.run.name, group):
+            open_with(trained)
+
+
+@contextmanager
+def _one_rank_first(run: str, group: dist.ProcessGroup | None) -> Iterator[None]:
+    """The first rank of a job to call this goes alone, so that the others find the run open.
+
+    It is no collective: a job may also open its run from rank 0 only.
+    """
+    is_job = dist.is_available() and dist.is_initialized()
+    members = (group or dist.group.WORLD) if is_job else None
+    if not isinstance(members, dist.ProcessGroup) or members.size() == 1:
+        yield
+        return
+    store = prefixed(
+        f"decodiloco/open/{run}", dist.distributed_c10d._get_process_group_store(members)
+    )
+    if store.add("callers", 1) == 1:
+        try:
+            yield
+        finally:
+            store.set("done", "")
+        return
+    deadline_seconds = REAL_HOST.monotonic() + RANK_LOAD_SECONDS_MAX
+    while not store.check(["done"]) and REAL_HOST.monotonic() < deadline_seconds:
+        REAL_HOST.wait(Future(), RANK_POLL_SECONDS)
+    yield
 
 
 def check_not_open(config: Config) -> None:
     """Raises what `open_run` raises for a run that exists or has existed; needs no model."""
-    asyncio.run(_open(config, None, None))
+    run_blocking(_open(config, None, None))
 
 
 async def _open(config: Config, trained: TrainedTensors | None, places: Backends | None) -> None:

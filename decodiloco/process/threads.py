@@ -26,6 +26,15 @@ def wait_until_done(future: Future[Any], seconds: float | None) -> bool:
     return future.done()
 
 
+def run_blocking(coroutine: Coroutine[Any, Any, T]) -> T:
+    """Like `asyncio.run`, also on a thread that runs an event loop, as that of a notebook does."""
+    thread = NetworkThread("decodiloco-call")
+    try:
+        return thread.call(coroutine)
+    finally:
+        thread.stop()
+
+
 class BackgroundLoop(Protocol):
     """An event loop that runs beside the calling thread."""
 

@@ -1,5 +1,6 @@
 """Learners of several ranks in real runs: real gradients, network threads and kills."""
 
+import asyncio
 from itertools import count
 
 import pytest
@@ -9,11 +10,12 @@ from structlog.testing import capture_logs
 from torch.nn.parallel import DistributedDataParallel
 
 import decodiloco
+import replay
 from decodiloco.fragments.part import local_tensor
 from decodiloco.fragments.trained_tensors import trained_tensors
 from streams import events
 from streams.errors import StreamExists
-from tests.ranks.models import Uneven, digest_of, model_and_optimizer, train, whole
+from tests.ranks.models import Uneven, digest_of, distribute, model_and_optimizer, train, whole
 from tests.support import forked
 from tests.support.ranks import run_ranks, started_ranks
 
@@ -185,3 +187,30 @@ def test_one_job_may_hold_several_learners(run):
 
     tokens = {left.learner: left.tokens_trained for left in run.events_of(events.LearnerLeft)}
     assert tokens == {"a": 32, "b": 32, "r0": 16, "r1": 16, "r2": 16, "r3": 16}
+
+
+def open_from_every_rank_and_then_from_one(config):
+    model = Uneven(seed=dist.get_rank())  # so that each would upload blobs of its own
+    dist.barrier()
+    decodiloco.open_run(config, model, exist_ok=True)
+    replicated = distribute(model, "ddp")
+    if dist.get_rank() == 0:
+        decodiloco.open_run(config, replicated, exist_ok=True)
+
+
+def test_of_ranks_with_whole_models_only_one_uploads_the_opening(run):
+    config = run.configure()
+
+    run_ranks(3, open_from_every_rank_and_then_from_one, config)
+
+    stored = [path for path in (run.folder / "store").glob("*/global/**/*") if path.is_file()]
+    assert len(stored) == config.run.fragments
+
+
+def test_a_notebook_opens_joins_and_reads_a_run_inside_its_event_loop(run):
+    async def cell():
+        config, model = run.start(), Uneven()
+        decodiloco.join(config, "a", model, torch.optim.AdamW(model.parameters())).close()
+        return next(replay.open_tape(run.path)).event.kind, replay.state_at(run.path, 1).position
+
+    assert asyncio.run(cell()) == ("run_opened", 1)
