@@ -158,6 +158,9 @@ def doctor(
             min=1, max=10**12, help="Steps that a learner will take; default from run.end."
         ),
     ] = None,
+    device: Annotated[
+        bool, typer.Option("--device", help="Check this machine's GPUs instead; needs no run.")
+    ] = False,
     as_json: AsJson = False,
 ) -> None:
     """Check the installation, time-outs, NATS server, store and permissions from this machine.
@@ -166,6 +169,16 @@ def doctor(
     """
     from decodiloco.config import load_config
 
+    if device:
+        if run or config or settings or step_seconds or steps:
+            raise typer.BadParameter(
+                "it takes no run and no option but --json", param_hint="--device"
+            )
+        from decodiloco.cli.launch_ranks import loopback_interface
+        from decodiloco.operate.device_check import check_devices
+        from decodiloco.operate.doctor import print_report
+
+        raise typer.Exit(print_report(check_devices(loopback_interface()), as_json))
     if step_seconds is not None and isnan(step_seconds):
         raise typer.BadParameter("nan is not a number of seconds", param_hint="--step-seconds")
     loaded = load_config(find_run_config(run, config, settings), settings or ())

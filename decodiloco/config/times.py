@@ -115,6 +115,7 @@ RANKS_JOIN_SECONDS_MAX = Timeout(
 GPU_COLLECTIVE_SECONDS_MAX = Timeout(
     600.0, "a collective of the built-in trainer on GPUs", "NCCL ends the rank"
 )
+DEVICE_CHECK_SECONDS_MAX = Timeout(300.0, "a result of `doctor --device`", "the check fails")
 RANK_POLL_SECONDS = Timeout(0.05, "the other ranks in `join`, between looks", "another look")
 RANK_CLOSE_SECONDS = Timeout(0.001, "a message that no rank sends", "gloo closes its connections")
 RANK_WAIT_LOG_SECONDS = Timeout(30.0, "another rank", "the log names that rank")
