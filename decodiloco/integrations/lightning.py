@@ -154,7 +154,8 @@ class LightningLearner(Callback):  # type: ignore[misc]  # mypy skips this extra
         trainer, skipped = self._trainer, SkippedSteps()
         model = trainer.model if self._model is None else self._model
         open_run(self._config, model, exist_ok=True)
-        with warn_if_replaced(model, trainer.ckpt_path):
+        is_own = not Path(trainer.ckpt_path or "").name.startswith(".")  # not a tuner's
+        with warn_if_replaced(model, is_own and trainer.ckpt_path):
             session = join(self._config, self._learner, model, trainer.optimizers)
             self.session = self._exits.enter_context(session)
         self._has_joined, self._has_stepped, self._pending = True, False, MicroBatches()
@@ -288,7 +289,7 @@ def _set(tracker: Any, count: int) -> None:
 def _state_of(callback: Any) -> StatePart:
     def checkpoint_state() -> dict[str, Any]:
         state = dict(callback.state_dict())
-        del state["dirpath"]  # a logger makes a new one at each start, which would void the scores
+        state.pop("dirpath", None)  # a logger makes one at each start, which would void the scores
         if callback.save_top_k == -1:  # the list grows, and only its best entry is ever used
             best, scores = callback.best_model_path, callback.best_k_models
             state["best_k_models"] = {best: scores[best]} if best in scores else {}

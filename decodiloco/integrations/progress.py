@@ -263,19 +263,19 @@ def _is_replayable(scheduler: Any) -> bool:
 
 
 @contextmanager
-def warn_if_replaced(model: nn.Module, checkpoint: object) -> Iterator[None]:
-    """Put it around `join`, which overwrites what the trainer has loaded from `checkpoint`."""
+def warn_if_replaced(model: nn.Module, has_checkpoint: object) -> Iterator[None]:
+    """Put it around `join`, which overwrites what the trainer has loaded from a checkpoint."""
 
     def sums() -> list[float]:
-        tensors = model.parameters() if checkpoint else ()
+        tensors = model.parameters() if has_checkpoint else ()
         return [float(local_tensor(each).detach().float().sum()) for each in tensors]
 
     before = sums()
     yield
     if sums() != before:
         warn(
-            f"training continues from the run's weights, not from those of checkpoint "
-            f"{checkpoint}; to train those, open a new run"
+            "training continues from the run's weights, not from those of the trainer's "
+            "checkpoint; to train those, open a new run"
         )
 
 

@@ -189,7 +189,9 @@ class TransformersLearner(TrainerCallback):  # type: ignore[misc]  # mypy skips 
         best = self._trainer.state.best_model_checkpoint
         if self._trainer.args.load_best_model_at_end and best:
             warn(f"load_best_model_at_end: the model holds {best}, not the run's weights")
-        return output._replace(training_loss=output.metrics["train_loss"])
+        if self._lacks_first_step:
+            output = output._replace(training_loss=output.metrics["train_loss"])
+        return output
 
     def _plan(self, plan: Callable[..., Any], args: Any, *others: Any) -> Any:
         """A checkpoint may be ahead of the cursor, so the trainer must not skip by it."""
@@ -204,7 +206,8 @@ class TransformersLearner(TrainerCallback):  # type: ignore[misc]  # mypy skips 
         scheduler = create(*args, **kwargs)
         # The state of a LambdaLR does not show for how many steps it was made.
         steps = kwargs.get("num_training_steps", 0) * hasattr(scheduler, "lr_lambdas")
-        self._schedule = Schedule([self._trainer.optimizer], [self._trainer.lr_scheduler], steps)
+        if (optimizer := self._trainer.optimizer) is not None:  # a user may call it before `train`
+            self._schedule = Schedule([optimizer], [self._trainer.lr_scheduler], steps)
         return scheduler
 
     def _get_batch_samples(self, get: Callable[..., Any], _: Any, count: int, *args: Any) -> Any:

@@ -85,7 +85,7 @@ class Module(lightning.LightningModule):
 
     def train_dataloader(self):
         loader = DataLoader(ROWS, self.batch_size, shuffle=True)
-        if self.start.set_up == "stream":
+        if self.start.set_up in ("stream", "to_the_end"):
             loader = DataLoader(Stream())
         if self.start.set_up == "spawn":
             return self.given

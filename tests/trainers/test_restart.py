@@ -189,6 +189,15 @@ def test_a_cursor_of_a_released_version_continues_data_epochs_and_schedule(run, 
     assert starts.train(trainer, "plain", stop_at=13).steps() == whole.steps(7)
 
 
+def test_the_mean_loss_of_transformers_is_that_of_the_steps_since_the_restart(starts):
+    starts.new_run()
+    starts.train("transformers", "plain", stop_at=7)
+
+    [end] = starts.train("transformers", "plain", stop_at=9).of("end")
+
+    assert end["loss"] == pytest.approx(2)
+
+
 def test_a_changed_rate_takes_effect_at_the_step_of_the_restart(starts):
     alone = starts.train("lightning", "plain", config=None, rate=0.02, stop_at=9)
     starts.new_run()

@@ -36,7 +36,8 @@ class Model(torch.nn.Linear):
     def forward(self, x, return_loss=True):
         if not self.training:
             return {"loss": torch.tensor(metric_at(self.step()))}
-        return {"loss": (super().forward(x / 20) - 1).square().mean() * self.see(x)}
+        loss = (super().forward(x / 20) - 1).square().mean() * self.see(x)
+        return {"loss": loss - loss.detach() + 2}  # so the mean loss is known
 
 
 class Stream(torch.utils.data.IterableDataset):
