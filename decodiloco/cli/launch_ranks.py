@@ -7,12 +7,10 @@ only, and the ranks end when this process is killed. The supervisor restarts it.
 from __future__ import annotations
 
 import ctypes
-import multiprocessing
 import os
 import signal
 import socket
 import sys
-import threading
 import time
 from collections.abc import Sequence
 from contextlib import suppress
@@ -24,6 +22,7 @@ from torch.distributed import TCPStore  # type: ignore[attr-defined]  # implicit
 
 from decodiloco import cli
 from decodiloco.config.times import SIGKILL_SECONDS, SIGTERM_SECONDS
+from decodiloco.local.rank_processes import die_with_parent, stay_on_loopback
 from decodiloco.process.signals import handled_signals
 
 LOOPBACK = "127.0.0.1"
@@ -43,9 +42,8 @@ def launch(count: int, arguments: Sequence[str]) -> int:
         TORCHELASTIC_RUN_ID=f"up-{port}",
         TORCHELASTIC_RESTART_COUNT="0",
         TORCHELASTIC_USE_AGENT_STORE="True",
-        GLOO_SOCKET_IFNAME=loopback_interface(),
-        NCCL_SOCKET_IFNAME=loopback_interface(),
     )
+    stay_on_loopback()
     # A fork imports torch once; the store's thread starts later. macOS's libraries forbid forks.
     process = ForkProcess if PRCTL else SpawnProcess
     ranks = [
@@ -72,29 +70,18 @@ def launch(count: int, arguments: Sequence[str]) -> int:
             rank.join()
 
 
-def loopback_interface() -> str:
-    """`lo0` on macOS, `lo` on Linux."""
-    return "lo0" if any(name == "lo0" for _, name in socket.if_nameindex()) else "lo"
-
-
 def _run_rank(rank: int, parent: int, listener: socket.socket, arguments: Sequence[str]) -> None:
     listener.close()
     if PRCTL:
         PRCTL(PR_SET_PDEATHSIG, signal.SIGKILL)
     else:
-        threading.Thread(target=_die_with_parent, name="launcher-watch", daemon=True).start()
+        die_with_parent()
     if os.getppid() != parent:
         return
     os.setpgid(0, 0)  # a signal to the launcher's group must arrive once: a second one means "now"
     os.environ.update(RANK=str(rank), LOCAL_RANK=str(rank))
     sys.argv = ["decodiloco", *arguments]
     cli.main()
-
-
-def _die_with_parent() -> None:
-    if parent := multiprocessing.parent_process():
-        parent.join()
-        signal.raise_signal(signal.SIGKILL)
 
 
 def _forward(ranks: Sequence[BaseProcess], number: int) -> None:

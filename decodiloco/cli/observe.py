@@ -174,11 +174,10 @@ def doctor(
             raise typer.BadParameter(
                 "it takes no run and no option but --json", param_hint="--device"
             )
-        from decodiloco.cli.launch_ranks import loopback_interface
         from decodiloco.operate.device_check import check_devices
         from decodiloco.operate.doctor import print_report
 
-        raise typer.Exit(print_report(check_devices(loopback_interface()), as_json))
+        raise typer.Exit(print_report(check_devices(), as_json))
     if step_seconds is not None and isnan(step_seconds):
         raise typer.BadParameter("nan is not a number of seconds", param_hint="--step-seconds")
     loaded = load_config(find_run_config(run, config, settings), settings or ())

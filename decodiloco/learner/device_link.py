@@ -35,8 +35,8 @@ class HostTensors(dict[str, torch.Tensor]):
     wait: Callable[[], None] = staticmethod(lambda: None)
 
 
-def has_streams(device: torch.device) -> bool:
-    """Whether copies can overlap with kernels, as on CUDA and XPU, but not on MPS."""
+def is_gpu(device: torch.device) -> bool:
+    """Whether it has streams and pinned memory, as CUDA and XPU do; Apple's `mps` does not."""
     return device.type != "cpu" and hasattr(getattr(torch, device.type, None), "Stream")
 
 
@@ -52,7 +52,7 @@ class DeviceLink:
 
     def __init__(self, device: torch.device) -> None:
         self.device = device
-        self.is_async = has_streams(device)
+        self.is_async = is_gpu(device)
         self.failure: DeviceFailed | None = None
         if self.is_async:
             self._backend: Any = torch.get_device_module(device)

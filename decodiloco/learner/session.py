@@ -26,7 +26,7 @@ from decodiloco.config import Config
 from decodiloco.config.times import LEAVE_SECONDS_MAX
 from decodiloco.connect.backends import Backends
 from decodiloco.fragments.part import local_tensor
-from decodiloco.learner.device_link import has_streams
+from decodiloco.learner.device_link import is_gpu
 from decodiloco.learner.joining import as_config
 from decodiloco.learner.machine.state import LeaveReason
 from decodiloco.learner.members import join_as_rank
@@ -303,7 +303,7 @@ class LossReader:
         if not isinstance(loss, torch.Tensor):
             return float(loss)
         loss = local_tensor(loss)
-        return self.read_late(loss) if has_streams(loss.device) else float(loss)
+        return self.read_late(loss) if is_gpu(loss.device) else float(loss)
 
     def read_late(self, loss: torch.Tensor) -> float:
         """Starts an asynchronous copy, and returns an earlier one. Only the first call waits."""

@@ -10,7 +10,7 @@ import torch
 from torch.optim import Optimizer
 
 from decodiloco.fragments.part import local_tensor
-from decodiloco.learner.device_link import has_streams
+from decodiloco.learner.device_link import is_gpu
 from decodiloco.learner.machine.state import LeaveReason
 from streams.errors import AskedWrongly
 
@@ -57,7 +57,7 @@ class SkippedSteps:
     def is_skipped(self, optimizer: Optimizer) -> bool:
         """Call it once in a post hook of each step."""
         flag = getattr(optimizer, "found_inf", None)
-        if flag is None or not has_streams((flag := local_tensor(flag)).device):
+        if flag is None or not is_gpu((flag := local_tensor(flag)).device):
             return bool(flag)
         backend = torch.get_device_module(flag.device)
         copy, copied = flag.to("cpu", non_blocking=True, copy=True), backend.Event()

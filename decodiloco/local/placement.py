@@ -19,10 +19,11 @@ def place_learners(
     """
     if setting == "cpu" or not learners:
         return []
-    from decodiloco.training import devices  # torch takes seconds to load
+    from decodiloco.learner.device_link import is_gpu  # torch takes seconds to load
+    from decodiloco.training import devices
 
     allowed = devices.allowed_devices(setting)
-    if not devices.is_gpu(allowed[0]):
+    if not is_gpu(allowed[0]):
         found = devices.usable_device(setting)
         why = ", since torch finds no GPU" if setting == "auto" else ""
         note(f"learners train on {found}{why}")

@@ -6,7 +6,6 @@ A GPU can hang or end its process, so this one never uses a GPU.
 from __future__ import annotations
 
 import multiprocessing
-import os
 import signal
 import tempfile
 import threading
@@ -23,6 +22,7 @@ import torch.distributed as dist
 from decodiloco.config.times import DEVICE_CHECK_SECONDS_MAX
 from decodiloco.errors import DeviceFailed
 from decodiloco.learner.device_link import DeviceLink
+from decodiloco.local.rank_processes import die_with_parent, stay_on_loopback
 from decodiloco.operate.checks import describe_installation
 from decodiloco.operate.device_run import check_run, fitting_batch, synchronize
 from decodiloco.operate.doctor import DoctorReport
@@ -35,8 +35,8 @@ COPIED_BYTES = 2**26
 ADVICE = "try `make gpu-test` in a checkout, and report it with the line `installation`"
 
 
-def check_devices(loopback: str) -> DoctorReport:
-    """Without a GPU, that is a failure, and the CPU is checked. Ranks talk over `loopback`."""
+def check_devices() -> DoctorReport:
+    """Without a GPU, that is a failure, and the CPU is checked."""
     report, kind, count = DoctorReport(), "cpu", 1
     report.add_success("installation", "; ".join(describe_installation()))
     accelerator = torch.accelerator.current_accelerator()
@@ -52,7 +52,7 @@ def check_devices(loopback: str) -> DoctorReport:
             for rank in range(count):
                 ours, theirs = context.Pipe(duplex=False)
                 device = torch.device(kind if kind == "cpu" else f"{kind}:{rank}")
-                arguments = Ranks(device, rank, count), Path(folder), loopback, theirs, barrier
+                arguments = Ranks(device, rank, count), Path(folder), theirs, barrier
                 processes.append(context.Process(target=_check, args=arguments, daemon=True))
                 processes[-1].start()
                 theirs.close()
@@ -88,10 +88,10 @@ def _collect(report: DoctorReport, doing: dict[Connection, str], barrier: Barrie
                 del doing[pipe]
 
 
-def _check(ranks: Ranks, folder: Path, loopback: str, pipe: Connection, barrier: Barrier) -> None:
+def _check(ranks: Ranks, folder: Path, pipe: Connection, barrier: Barrier) -> None:
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # the parent ends this process
-    threading.Thread(target=_exit_with_parent, daemon=True).start()
-    os.environ.update(GLOO_SOCKET_IFNAME=loopback, NCCL_SOCKET_IFNAME=loopback)
+    die_with_parent()
+    stay_on_loopback()
     configure_logging("error")
     torch.set_num_threads(1)
     device, alone = ranks.device, Ranks(ranks.device)
@@ -110,12 +110,6 @@ def _check(ranks: Ranks, folder: Path, loopback: str, pipe: Connection, barrier:
             pipe.send((False, f"{type(error).__name__}: {first_line(error)}"))
             return
     pipe.send("")
-
-
-def _exit_with_parent() -> None:
-    if parent := multiprocessing.parent_process():
-        parent.join()
-        signal.raise_signal(signal.SIGKILL)
 
 
 def _copy_rates(device: torch.device) -> str:

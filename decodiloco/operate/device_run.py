@@ -35,7 +35,7 @@ from streams.memory import MemoryHeartbeats, MemoryInbox, MemoryTape
 LAYERS, WIDTH = 4, 1024
 MERGES = 12
 TIMED_STEPS = 8
-STEP_SECONDS_MIN = 0.1  # the batch grows to this, so that the device lags behind the host
+STEPS_PER_SECOND = 10  # the batch grows to this, so that the device lags behind the host
 BATCH_MAX = 2**16
 UNIT = 2**-10
 TURN_STEPS = 61  # then updates change their sign: with 64 to start from, bfloat16 stays exact
@@ -94,13 +94,13 @@ def synchronize(device: torch.device) -> None:
 
 
 def fitting_batch(device: torch.device, dtype: torch.dtype) -> int:
-    """The smallest power of two whose step takes about `STEP_SECONDS_MIN`."""
+    """One that gives about `STEPS_PER_SECOND`."""
     seconds = 0.0
     batch = 1
-    while batch < BATCH_MAX and seconds < STEP_SECONDS_MIN / 4:
+    while batch < BATCH_MAX and 4 * seconds * STEPS_PER_SECOND < 1:
         batch *= 4
         seconds = _Training(Ranks(device), dtype, batch).timed()
-    return min(BATCH_MAX, batch * max(1, round(STEP_SECONDS_MIN / seconds)))
+    return min(BATCH_MAX, batch * max(1, round(1 / (seconds * STEPS_PER_SECOND))))
 
 
 def check_run(ranks: Ranks, dtype: torch.dtype, batch: int, folder: Path) -> StepSeconds:
@@ -177,6 +177,6 @@ def _config(folder: Path) -> Config:
         "codecs": {"delta": "fp32", "fragment": "fp32"},
         "adoption": {"carry": True},
         "training": {"checkpoint_steps": 2 * TIMED_STEPS},
-        "window": {"step_seconds": STEP_SECONDS_MIN, "upload_seconds": STEP_SECONDS_MIN},
+        "window": dict.fromkeys(("step_seconds", "upload_seconds"), 1 / STEPS_PER_SECOND),
     }
     return parse_config({"run": run, "here": {"store": folder.as_uri(), "disk": str(folder)}})

@@ -5,11 +5,7 @@ from __future__ import annotations
 import torch
 
 from decodiloco.errors import ConfigInvalid
-
-
-def is_gpu(device: torch.device) -> bool:
-    """Whether it is an accelerator with streams and pinned memory; Apple's `mps` is not."""
-    return device.type != "cpu" and hasattr(getattr(torch, device.type, None), "Stream")
+from decodiloco.learner.device_link import is_gpu
 
 
 def device_name(setting: str) -> str:

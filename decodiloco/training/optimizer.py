@@ -10,7 +10,7 @@ from torch import nn
 
 from decodiloco.config import EndConfig, RunConfig, TrainingConfig
 from decodiloco.errors import ConfigInvalid
-from decodiloco.training.devices import is_gpu
+from decodiloco.learner.device_link import is_gpu
 from decodiloco.training.muon import MuonWithAdamW
 from decodiloco.training.ranks import blocks_of
 

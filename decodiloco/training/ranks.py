@@ -15,7 +15,8 @@ from torch import Tensor, nn
 
 from decodiloco.config.times import GPU_COLLECTIVE_SECONDS_MAX, RANK_LOAD_SECONDS_MAX
 from decodiloco.errors import ConfigInvalid, RankFailed
-from decodiloco.training.devices import first_line, is_gpu, usable_device
+from decodiloco.learner.device_link import is_gpu
+from decodiloco.training.devices import first_line, usable_device
 from decodiloco.training.gpt import Gpt
 from streams.errors import AskedWrongly, Failure
 

@@ -1,7 +1,5 @@
 """The scenario fails on the simulated accelerator for each of these changes to the product."""
 
-import __future__
-
 import inspect
 import textwrap
 
@@ -59,11 +57,10 @@ BUGS = {
 
 
 def plant(function, old, new):
-    source, scope = textwrap.dedent(inspect.getsource(function)), {}
+    source = textwrap.dedent(inspect.getsource(function))
     assert source.count(old) == 1, f"{function.__qualname__} no longer has {old}"
-    flags = __future__.annotations.compiler_flag
-    exec(compile(source.replace(old, new), "planted", "exec", flags), function.__globals__, scope)
-    function.__code__ = scope[function.__name__].__code__
+    module = compile(source.replace(old, new), "planted", "exec")
+    function.__code__ = next(each for each in module.co_consts if inspect.iscode(each))
 
 
 def play_with_bug(device, name, folder):

@@ -10,7 +10,8 @@ DIRECT = re.compile(
     re.MULTILINE,
 )
 # The simulator runs learners of one rank. Ranks talk through torch.distributed, in real time.
-NOT_SIMULATED = [("wire.py", "from datetime"), ("wire.py", "Thread(")]
+# Its learners have no GPU, for which capture.py pins memory.
+NOT_SIMULATED = [("capture.py", "Thread("), ("wire.py", "from datetime"), ("wire.py", "Thread(")]
 
 
 def test_simulated_programs_do_not_bypass_their_host():
