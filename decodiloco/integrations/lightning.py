@@ -316,6 +316,7 @@ def _protect(callback: Any, resumed: str | Path) -> None:
         is_resumed = Path(path).absolute() == Path(resumed).absolute()
         return f"{Path(path).parent}/./{Path(path).name}" if is_resumed else path
 
+    callback._enable_version_counter = True
     callback.best_k_models = {spelled(path): v for path, v in callback.best_k_models.items()}
     for name in ("best_model_path", "kth_best_model_path", "last_model_path"):
         setattr(callback, name, spelled(getattr(callback, name)))

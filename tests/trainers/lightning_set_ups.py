@@ -193,7 +193,12 @@ def options(start):
             logger = lightning.pytorch.loggers.CSVLogger(start.folder)
             return {"callbacks": given, "logger": logger, "max_epochs": 100, **saving}
         case "saves" | "loads_late":
-            saver = callbacks.ModelCheckpoint(start.folder, every_n_train_steps=1, save_last=True)
+            saver = callbacks.ModelCheckpoint(
+                start.folder,
+                every_n_train_steps=1,
+                save_last=True,
+                enable_version_counter=start.set_up == "saves",
+            )
             strategy = LoadsLate() if start.set_up == "loads_late" else "auto"
             return {"callbacks": [saver], "strategy": strategy, "max_steps": 14, **saving}
         case "to_the_end":
