@@ -84,6 +84,15 @@ def test_fsdp_on_cpus_is_refused():
         Ranks(torch.device("cpu"), 0, 2).distribute(torch.nn.Linear(2, 2), "fsdp")
 
 
+def test_doctor_checks_the_cpu_where_there_is_no_gpu():
+    command = [sys.executable, "-m", "decodiloco", "doctor", "--device"]
+    hidden = os.environ | {"CUDA_VISIBLE_DEVICES": ""}
+
+    done = subprocess.run(command, env=hidden, capture_output=True, text=True)
+
+    assert done.returncode == 2 and "give the CPU's digests" in done.stdout, done.stderr
+
+
 def test_a_run_that_listens_ends(tmp_path):
     """It makes keys and a certificate, and starts the gateway."""
     (tmp_path / "run.toml").write_text(to_toml({"run": tiny(end={"merges": 8})}))
