@@ -39,9 +39,8 @@ def check_devices() -> DoctorReport:
     """Without a GPU, that is a failure, and the CPU is checked."""
     report, kind, count = DoctorReport(), "cpu", 1
     report.add_success("installation", "; ".join(describe_installation()))
-    accelerator = torch.accelerator.current_accelerator()
-    if accelerator and torch.accelerator.device_count():
-        kind, count = accelerator.type, torch.accelerator.device_count()
+    if torch.accelerator.is_available() and (found := torch.accelerator.current_accelerator()):
+        kind, count = found.type, torch.accelerator.device_count()
     else:
         remedy = "check the driver and CUDA_VISIBLE_DEVICES, and that torch is a build for your GPU"
         report.add_failure("GPU", AskedWrongly(f"torch {torch.__version__} finds none; {remedy}"))
