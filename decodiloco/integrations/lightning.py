@@ -22,6 +22,7 @@ from decodiloco.integrations.progress import (
     StatePart,
     TrainerCounters,
     TrainerProgress,
+    has_stopped,
     tokens_in,
     warn_if_replaced,
 )
@@ -205,6 +206,8 @@ class LightningLearner(Callback):  # type: ignore[misc]  # mypy skips this extra
         elif not progress.steps:
             self._feed.seek(at)
         progress.restore()
+        for each in trainer.early_stopping_callbacks if progress.steps else ():
+            trainer.should_stop |= has_stopped(each, each.wait_count, each.patience)
         self._stop_at_end()
         run()
 

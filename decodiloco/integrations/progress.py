@@ -255,6 +255,14 @@ class TrainerProgress:
         self._lost.add(key)
 
 
+def has_stopped(callback: Any, waited: int, patience: int) -> bool:
+    """Whether early stopping had ended an earlier incarnation. It would act only an epoch later."""
+    if has_waited := waited >= max(1, patience):
+        name = type(callback).__name__
+        warn(f"{name} has stopped this learner; not_resumed.add({name!r}) lets it train on")
+    return has_waited
+
+
 def _is_replayable(scheduler: Any) -> bool:
     """Whether its rates depend only on how often it has stepped."""
     arguments = inspect.signature(scheduler.step).parameters.values()

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 import torch.distributed as dist
-from transformers import TrainerCallback
+from transformers import EarlyStoppingCallback, TrainerCallback
 from transformers.trainer_callback import ExportableState
 from transformers.trainer_utils import has_length
 
@@ -22,6 +22,7 @@ from decodiloco.integrations.progress import (
     StatePart,
     TrainerCounters,
     TrainerProgress,
+    has_stopped,
     tokens_in,
     warn_if_replaced,
 )
@@ -97,6 +98,9 @@ class TransformersLearner(TrainerCallback):  # type: ignore[misc]  # mypy skips 
         self._join(given["optimizer"])
         self._resume(args, state, given["train_dataloader"])
         control.should_training_stop = self.session.finished or self._is_at_limit(state)
+        for each in (each for each in stateful if isinstance(each, EarlyStoppingCallback)):
+            waited, patience = each.early_stopping_patience_counter, each.early_stopping_patience
+            control.should_training_stop |= has_stopped(each, waited, patience)
         saved = Path(args.output_dir).glob("checkpoint-*/trainer_state.json")  # its last file
         self._kept = {each.parent.name for each in saved}
         is_main = threading.current_thread() is threading.main_thread()

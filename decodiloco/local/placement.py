@@ -38,6 +38,10 @@ def place_learners(
             f"{setting!r} has {len(allowed)}, so they share memory and speed; use more GPUs, or "
             f"--learners {len(allowed) // ranks}"
         )
+    elif learners * ranks < len(allowed):
+        note(
+            f"{len(allowed) - learners * ranks} of the GPUs stay idle; raise --learners or --ranks"
+        )
     return placed
 
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from textwrap import shorten
+
 import torch
 
 from decodiloco.errors import ConfigInvalid
@@ -22,9 +24,10 @@ def allowed_devices(setting: str) -> list[torch.device]:
     Raises ConfigInvalid for an unknown name or a GPU that is not visible.
     """
     try:
-        devices = [torch.device(name.strip()) for name in device_name(setting).split(",")]
-    except RuntimeError as error:
-        raise _unusable(setting, first_line(error)) from None
+        names = dict.fromkeys(name.strip() for name in device_name(setting).split(","))
+        devices = [torch.device(name) for name in names]
+    except RuntimeError:
+        raise _unusable(setting, "torch knows no device of this name") from None
     if len(devices) == 1 and not is_gpu(devices[0]):
         return devices
     kind = devices[0].type
@@ -34,8 +37,8 @@ def allowed_devices(setting: str) -> list[torch.device]:
     if visible and devices == [torch.device(kind)]:
         return visible
     if not set(devices) <= set(visible):
-        names = ", ".join(map(str, visible)) or "no such GPU"
-        raise _unusable(setting, f"torch {torch.__version__} sees {names}")
+        seen = ", ".join(map(str, visible)) or "no such GPU"
+        raise _unusable(setting, f"torch {torch.__version__} sees {seen}")
     return devices
 
 
@@ -94,11 +97,11 @@ def check_compiler(device: torch.device) -> None:
 
 def first_line(error: BaseException) -> str:
     """The start of an error of torch, whose messages can fill a page."""
-    return str(error).strip().partition("\n")[0][:160]
+    return shorten(str(error).strip().partition("\n")[0], 160, placeholder=" ...")
 
 
 def _unusable(setting: str, reason: str) -> ConfigInvalid:
     return ConfigInvalid(
         f"here.device {setting!r} cannot be used on this machine ({reason}); "
-        "use 'auto', 'cpu', or an available device such as 'cuda:0'"
+        "use 'auto', 'cpu', or GPUs that `decodiloco doctor --device` lists, as in 'cuda:0,cuda:1'"
     )

@@ -96,6 +96,9 @@ def test_a_kill_changes_no_rate_place_sample_or_state(run, starts, trainer, set_
         if (trainer, set_up) != ("transformers", "tuned"):
             assert [text for text in part.texts() if "checkpoint-" not in text] == []
     assert parts[-1].steps() == whole.steps(firsts[-1])
+    if set_up == "callbacks":
+        again = starts.train(trainer, set_up)
+        assert again.steps() == [] and any("has stopped this" in text for text in again.texts())
     if set_up not in ("tuned", "stream"):
         alone = starts.train(trainer, set_up, config=None, folder=str(run.folder / "alone"))
         assert without_samples(whole.steps()) == without_samples(alone.steps())
