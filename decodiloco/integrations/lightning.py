@@ -207,27 +207,31 @@ class LightningLearner(Callback):  # type: ignore[misc]  # mypy skips this extra
             self._feed.seek(at)
         progress.restore()
         for each in trainer.early_stopping_callbacks if progress.steps else ():
-            trainer.should_stop |= has_stopped(each, each.wait_count, each.patience)
+            waited = max(1, each.patience) if each.stopped_epoch else each.wait_count
+            trainer.should_stop |= has_stopped(each, waited, each.patience)
         self._stop_at_end()
         run()
 
     def _start(self, start: Callable[[], None]) -> None:
         start()
-        self._restore()
+        self._progress.restore()
         self._progress.check()
+        for each in self._trainer.checkpoint_callbacks:
+            if self._trainer.ckpt_path and isinstance(each, ModelCheckpoint):
+                each._enable_version_counter = True
+                resumed, name = (
+                    Path(self._trainer.ckpt_path).absolute(),
+                    each.format_checkpoint_name,
+                )
+                each.format_checkpoint_name = partial(_name_beside, resumed, name)
+                self._exits.callback(delattr, each, "format_checkpoint_name")
 
     def _begin_batches(self, reset: Callable[[], None]) -> None:
         reset()
         if self._resumed_batches:
             _set(self._trainer.fit_loop.epoch_loop.batch_progress.current, self._resumed_batches)
             self._resumed_batches = 0
-            self._restore()  # the hooks for the start of this epoch have run a second time
-
-    def _restore(self) -> None:
-        self._progress.restore()
-        for each in self._trainer.checkpoint_callbacks:
-            if self._trainer.ckpt_path and isinstance(each, ModelCheckpoint):
-                _protect(each, self._trainer.ckpt_path)
+            self._progress.restore()  # the hooks for the start of this epoch have run a second time
 
     def _after_batch(self, validate: Callable[..., None], *args: Any) -> None:
         """A step is reported when all that follows from it is done, so its cursor has all state."""
@@ -305,6 +309,8 @@ def _state_of(callback: Any) -> StatePart:
 def _why_not_resumable(callback: Any) -> str:
     if isinstance(callback, StochasticWeightAveraging):
         return "it holds a copy of the model"
+    if type(callback).__name__ == "SpikeDetection":
+        return "it cannot load its own state"
     if isinstance(callback, BaseFinetuning):
         return "it changes which parameters are trained"
     if type(callback).on_load_checkpoint is not Callback.on_load_checkpoint:
@@ -312,17 +318,10 @@ def _why_not_resumable(callback: Any) -> str:
     return ""
 
 
-def _protect(callback: Any, resumed: str | Path) -> None:
-    """ModelCheckpoint writes over a path that it knows. Under another spelling it adds `-v1`."""
-
-    def spelled(path: str) -> str:
-        is_resumed = Path(path).absolute() == Path(resumed).absolute()
-        return f"{Path(path).parent}/./{Path(path).name}" if is_resumed else path
-
-    callback._enable_version_counter = True
-    callback.best_k_models = {spelled(path): v for path, v in callback.best_k_models.items()}
-    for name in ("best_model_path", "kth_best_model_path", "last_model_path"):
-        setattr(callback, name, spelled(getattr(callback, name)))
+def _name_beside(resumed: Path, name: Callable[..., str], *args: Any, **given: Any) -> str:
+    """ModelCheckpoint would write over its own last or best file, also over the resumed one."""
+    path, later = name(*args, **given), {**given, "ver": (given.get("ver") or 0) + 1}
+    return name(*args, **later) if Path(path).absolute() == resumed else path
 
 
 class _BatchFeed:

@@ -71,14 +71,14 @@ class Schedule:
     def __init__(self, optimizers: Sequence[Any], schedulers: Sequence[Any], key: int = 0) -> None:
         self._optimizers, self._schedulers, self._key = optimizers, schedulers, key
         self.name = "+".join(type(each).__name__ for each in schedulers) or "param_groups"
-        self.is_replayable = all(map(_is_replayable, schedulers))
+        self.is_replayable = all(_is_replayable(x) and _count(x) is not None for x in schedulers)
         self.built = b""
         with suppress(ValueError):
             self.built = self.pack()
 
     @property
     def counts(self) -> list[int]:
-        return [int(getattr(each, "last_epoch", 0)) for each in self._schedulers]
+        return [_count(each) or 0 for each in self._schedulers]
 
     @property
     def rate(self) -> float | None:
@@ -175,7 +175,10 @@ class TrainerProgress:
             if states.get(key, b"") is None:
                 self.refuse(part.name, "the cursor could not keep it")
             elif key in states:
-                part.set(unpack_state(states[key]))
+                try:
+                    part.set(unpack_state(states[key]))
+                except (AttributeError, LookupError, TypeError, ValueError) as error:
+                    self.refuse(part.name, f"loading it raises {error!r}")
 
     def check(self) -> None:
         """Raises AskedWrongly for state that cannot be kept. Later losses are warnings."""
@@ -261,6 +264,14 @@ def has_stopped(callback: Any, waited: int, patience: int) -> bool:
         name = type(callback).__name__
         warn(f"{name} has stopped this learner; not_resumed.add({name!r}) lets it train on")
     return has_waited
+
+
+def _count(scheduler: Any) -> int | None:
+    """How often it has stepped, if it knows. A ChainedScheduler leaves that to its members."""
+    members = getattr(scheduler, "_schedulers", None)
+    if hasattr(scheduler, "last_epoch"):
+        return int(scheduler.last_epoch)
+    return _count(members[0]) if members else None
 
 
 def _is_replayable(scheduler: Any) -> bool:

@@ -103,6 +103,13 @@ class TransformersLearner(TrainerCallback):  # type: ignore[misc]  # mypy skips 
             control.should_training_stop |= has_stopped(each, waited, patience)
         saved = Path(args.output_dir).glob("checkpoint-*/trainer_state.json")  # its last file
         self._kept = {each.parent.name for each in saved}
+        is_new = not (self._checkpoint or state.global_step)
+        if is_new and self._kept and args.load_best_model_at_end:
+            raise AskedWrongly(
+                f"{args.output_dir} has {min(self._kept)} from another training, which is never "
+                "overwritten and which load_best_model_at_end could load; use another output_dir, "
+                "or pass resume_from_checkpoint"
+            )
         is_main = threading.current_thread() is threading.main_thread()
         if is_main and signal.getsignal(signal.SIGTERM) is signal.SIG_DFL:
             signal.signal(signal.SIGTERM, self._on_sigterm)

@@ -35,6 +35,7 @@ class Log:
     contexts: set = field(default_factory=set)  # the devices that would have a CUDA context
     random_states: dict = field(default_factory=dict)
     pinned_bytes: int = 0  # including the allocator's cache
+    pinned_bytes_max: float = float("inf")
     device_seconds: float = 0.0  # what the main thread spent on work that a GPU does by itself
     error: str = ""  # once set, every call fails, as after a device-side assert
 
@@ -320,6 +321,8 @@ def _pin(tensor):
             _cached[_freed_blocks.pop()] += 1
         if _cached[size]:
             _cached[size] -= 1
+        elif LOG.pinned_bytes + size > LOG.pinned_bytes_max:
+            raise RuntimeError("sim: out of memory to pin")
         else:
             LOG.pinned_bytes += size
             _note(LOG.pinnings, size)

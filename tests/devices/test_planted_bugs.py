@@ -41,8 +41,8 @@ BUGS = {
     "a version stays in pageable memory": (
         Anchors.stage, ("not self._link.is_async and ", ""), STALLS
     ),
-    "an adoption computes with host tensors": (
-        Anchors._carry_over, ("link.to_device(base)", "base"), "all tensors on one device"
+    "an adoption uploads a copy on the training stream": (
+        Anchors._carry_over, ("link.to_device(base)", "base"), UNORDERED
     ),
     "a step changes the state during its checkpoint": (
         StepGate.before_step, ("self.open()", "pass"), UNORDERED

@@ -178,6 +178,42 @@ def test_without_memory_to_pin_a_checkpoint_holds_the_next_step_up_and_warns(on_
     on_devices(checkpoint_without_room)
 
 
+def refuse_to_pin(device):
+    weight = torch.nn.Parameter(torch.ones(40, 3, device=device))
+    optimizer, link = torch.optim.AdamW([weight]), DeviceLink(device)
+    state = InnerState([optimizer], {"weight": weight}, link=link)
+    weight.grad = torch.ones_like(weight)
+    optimizer.step()
+    sim_log().pinned_bytes_max = 0
+    with pytest.warns(RuntimeWarning, match="the driver refuses to pin it"):
+        state.after_step()
+        await_pinning()
+    return link.failure
+
+
+def test_a_learner_goes_on_if_the_memory_for_checkpoints_cannot_be_pinned(on_sim):
+    assert on_sim(refuse_to_pin) is None
+
+
+def train_with_one_master_on_host(device, adoption):
+    cluster, model = MemoryCluster(end={"steps": 6}, adoption=adoption), small_model().to(device)
+    first, *others = model.parameters()
+    master = first.detach().cpu()
+    optimizer = torch.optim.AdamW([master, *others])
+    arguments = cluster.config, "a", model, optimizer, cluster.backends
+    with cluster.syncer(), decodiloco.join(*arguments, masters={first: master}) as session:
+        while not session.finished:
+            for each in (master, *others):
+                each.grad = torch.ones_like(each)
+            optimizer.step()
+            session.step(8, 1.0)
+
+
+@pytest.mark.parametrize("adoption", [{"carry": True}, {"alpha": 0.5}], ids=str)
+def test_some_masters_may_be_on_the_host(on_devices, adoption):
+    on_devices(train_with_one_master_on_host, adoption)
+
+
 def pin_llama_fragment(device):
     """An eighth of the width of a fragment of Llama 2 7B: one and a third layers."""
     shapes = [(512, 512)] * 5 + [(1376, 512)] * 4 + [(512,)] * 3

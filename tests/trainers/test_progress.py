@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 import torch
 from torch.optim import SGD
-from torch.optim.lr_scheduler import ExponentialLR, ReduceLROnPlateau
+from torch.optim.lr_scheduler import ChainedScheduler, ExponentialLR, ReduceLROnPlateau
 
 from decodiloco.integrations.data import STATE_BYTES_MAX
 from decodiloco.integrations.packing import StatePacker, unpack_state
@@ -61,11 +61,26 @@ def test_state_comes_back_with_its_types():
     assert repr(unpack_state(packed)) == repr({**state, "mean": 2.0})
 
 
-def test_a_schedule_with_too_many_rates_is_stepped_again():
-    first = Start(groups=300)
+def chained(optimizer, gamma):
+    return ChainedScheduler([ExponentialLR(optimizer, gamma) for _ in range(2)])
+
+
+def test_state_that_its_owner_cannot_load_is_refused_by_name():
+    cursor, second = Start().step(), Start()
+    broken = StatePart("Small", dict, lambda state: state["missing"])
+    second.progress = TrainerProgress(
+        Schedule([second.optimizer], [second.scheduler]), [broken], ()
+    )
+    with pytest.raises(AskedWrongly, match=r"Small cannot come back.*raises KeyError"):
+        second.resumed(cursor)
+
+
+@pytest.mark.parametrize("kind", [ExponentialLR, chained])
+def test_a_schedule_with_too_many_rates_is_stepped_again(kind):
+    first = Start(kind, groups=300)
     cursor = [first.step() for _ in range(5)][-1]
 
-    second = Start(groups=300).resumed(cursor)
+    second = Start(kind, groups=300).resumed(cursor)
 
     assert (second.rates(), second.small) == (first.rates(), {"count": 5})
 

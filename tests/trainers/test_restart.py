@@ -140,6 +140,15 @@ def test_transformers_keeps_checkpoints_of_steps_that_it_trains_again(starts):
     ] * 2
 
 
+def test_transformers_never_loads_the_best_checkpoint_of_another_training(starts):
+    starts.train("transformers", "callbacks", config=None)
+    starts.new_run()
+
+    records = starts.train("transformers", "callbacks")
+
+    assert records.steps() == [] and "use another output_dir" in records.texts("refusal")[0]
+
+
 @pytest.mark.parametrize(
     ("trainer", "set_up", "name"),
     [

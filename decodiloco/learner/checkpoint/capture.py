@@ -100,19 +100,15 @@ class PinnedReserve:
             sharers = max(1, torch.get_device_module(self._link.device).device_count())
             room_bytes = FREE_MEMORY_SHARE * free_memory_bytes(sharers) / sharers
             if size_bytes > room_bytes:
-                warnings.warn(
-                    f"checkpoints will pause training: copying the optimizer's state beside it "
-                    f"takes {size_bytes / 1e9:.1f} GB of host memory, and {room_bytes / 1e9:.1f} "
-                    "GB can be spared for each GPU; give the job more memory",
-                    RuntimeWarning,
-                    stacklevel=1,
-                )
+                _warn_of_pauses(size_bytes, f"{room_bytes / 1e9:.2f} GB can be spared for each GPU")
                 return
         self._has_room = True
 
         def allocate() -> None:
-            with suppress(DeviceFailed):  # the next step raises it
-                self._ready.append(self._link.allocate(formats))
+            try:  # with a link of its own, since the learner can do without this memory
+                self._ready.append(DeviceLink(self._link.device).allocate(formats))
+            except (DeviceFailed, RuntimeError):
+                _warn_of_pauses(size_bytes, "the driver refuses to pin it")
 
         threading.Thread(target=allocate, name="decodiloco-pinning").start()
 
@@ -122,6 +118,14 @@ class PinnedReserve:
             return HostTensors()
         self.is_wanted = True
         return self._ready.pop()
+
+
+def _warn_of_pauses(size_bytes: int, why: str) -> None:
+    message = (
+        f"checkpoints will pause training: copying the optimizer's state beside it takes "
+        f"{size_bytes / 1e9:.2f} GB of host memory, and {why}; give the job more memory"
+    )
+    warnings.warn(message, RuntimeWarning, stacklevel=1)
 
 
 def free_memory_bytes(processes: int, root: Path = Path("/")) -> int:

@@ -178,7 +178,10 @@ class InnerState:
         self._captured.add(captured)
         for optimizer in self._optimizers:
             optimizer.gate.hold(captured.release)
-        if not (is_last or self._is_hooked):
+        # Other devices, such as Apple's, must not be used by two threads.
+        shared = {torch.device("cpu"), *([self._link.device] if self._link.is_async else [])}
+        is_shared = all(tensor.device in shared for tensor in writer.tensors.values())
+        if not (is_shared and (is_last or self._is_hooked)):
             captured.release()
         return captured
 

@@ -126,7 +126,8 @@ class Anchors:
             self._carry_over(live, fragment, version, merged_step)
         elif self._alpha:
             for name, merged in self._link.to_device(version).items():
-                live[name].copy_(self._alpha * live[name].float() + (1 - self._alpha) * merged)
+                new = (1 - self._alpha) * merged.to(live[name].device)
+                live[name].copy_(self._alpha * live[name].float() + new)
             self._anchors[fragment] = self._link.to_host(live)
         else:
             self.load(live, fragment, version)
@@ -151,7 +152,7 @@ def add_progress(live: Tensors, merged: Tensors, since: Tensors) -> None:
     for name in merged:
         for tile, new, old in _tiles(live[name], merged[name], since[name]):
             # `float` gives the tile itself, if that is float32.
-            tile.copy_(tile.float().sub_(old).add_(new))
+            tile.copy_(tile.float().sub_(old.to(tile.device)).add_(new.to(tile.device)))
 
 
 def _tiles(*tensors: torch.Tensor) -> Iterable[tuple[torch.Tensor, ...]]:

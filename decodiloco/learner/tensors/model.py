@@ -62,7 +62,9 @@ class LearnerTensors:
         self._entries = {entry.name: entry for entry in opening.layout.tensors}
         self._optimized = optimized_tensors(model, self.parameters)
         keys = optimizer_keys(model, self.parameters)
-        self._link = DeviceLink(local_tensor(next(iter(self._optimized.values()))).device)
+        devices = {local_tensor(tensor).device for tensor in self._optimized.values()}
+        # With only some masters on the host, every copy blocks.
+        self._link = DeviceLink(devices.pop() if len(devices) == 1 else torch.device("cpu"))
         self._inner_state = InnerState(model.optimizers, keys, rank, ranks, self._link)
         self._anchors = Anchors(opening.run.adoption, self._link)
         self._sharded_root = sharded_modules(model.module)[:1]
