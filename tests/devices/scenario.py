@@ -45,6 +45,7 @@ class Outcome:
     digests: list = field(default_factory=list)  # of every delta and version, and the final model
     seen: Counter = field(default_factory=Counter)
     stalls: Counter = field(default_factory=Counter, compare=False)  # of the training thread
+    pinnings: int = field(default=0, compare=False)  # the same
 
 
 class ThreadedRun(SteppedRun):
@@ -151,9 +152,11 @@ class _Script:
     def _step(self, core):
         log, before = sim_log(), core.state
         waits = Counter(log.waits if log else ())
+        pinnings = log.pinnings.total() if log else 0
         core.tensors.check()
         core.step(8, 1.0)
         self.outcome.stalls += log.waits - waits if log else Counter()
+        self.outcome.pinnings += log.pinnings.total() - pinnings if log else 0
         self.outcome.seen["healings"] += core.state.healed_step != before.healed_step
         self.outcome.seen["checkpoints"] += core.state.checkpointed_step > before.checkpointed_step
 

@@ -20,6 +20,7 @@ def test_one_device_gives_the_bits_of_the_cpu_without_a_stall(on_devices, tmp_pa
 
     assert found == expected
     assert not found.stalls
+    assert found.pinnings <= 12  # only when more copies are held than ever before
     assert found.seen["healings"] == found.seen["moments from own"] == 1
     assert found.seen["checkpoints"] >= 6 and found.seen["merges"] >= 40
 
