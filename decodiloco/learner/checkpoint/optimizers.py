@@ -259,12 +259,18 @@ class InnerOptimizer:
         groups = self._optimizer.param_groups
         self._optimizer.__setstate__({"state": self.state, "param_groups": groups})
 
+    def _may_be_graphed(self) -> bool:
+        """A replay calls no hook, and advances nothing but dense tensors."""
+        if not (self.gate.is_bypassed and self._is_of_torch):
+            return False
+        values = (value for fields in self.state.values() for value in fields.values())
+        return all(isinstance(each, torch.Tensor) and not each.is_sparse for each in values)
+
     def reset(self) -> None:
         """Makes the next step that of a new optimizer with the same hyperparameters."""
         self._counters.set(self._optimizer.param_groups, ())
         kind, defaults = type(self._optimizer), self._optimizer.defaults
-        may_be_graphed = self.gate.is_bypassed and self._is_of_torch and kind is not LBFGS
-        if kind in (Adam, AdamW, Adagrad) or may_be_graphed:
+        if kind in (Adam, AdamW, Adagrad) or self._may_be_graphed():
             # In place: `replay retrain` compares checkpoints that hold Adam's zeros.
             initial = {"sum": defaults.get("initial_accumulator_value", 0)}
             initial |= dict.fromkeys(("mu_product", "mu"), 1)

@@ -137,6 +137,19 @@ def test_a_reset_optimizer_steps_like_a_new_one_also_in_a_second_session(kind):
     assert healed.train() == new.train()
 
 
+@pytest.mark.parametrize("kind", [kind for kind in KINDS if kind != "SGD with dampening"])
+def test_a_reset_after_a_skipped_step_is_complete(kind):
+    """A step that a scaler skips looks like a graph's replay, which dampens even its first step."""
+    healed = Trainer(kind)
+    healed.train()
+    healed.state.after_step()
+    healed.state.after_step()
+
+    healed.state.reset()
+
+    assert Trainer(kind, like=healed).train() == healed.train()
+
+
 @pytest.mark.parametrize("kind", ["AdamW", "counting"])
 def test_hyperparameters_are_left_to_the_user(kind):
     first, second = Trainer(kind), Trainer(kind)
