@@ -103,6 +103,7 @@ def test_the_first_tutorial_quotes_the_summary_of_a_demo(finished_demo):
     summary = json.loads((finished_demo / "summary.json").read_text()) | {
         "dir": "runs/demo",
         "learner_steps": dict.fromkeys("abc", 1),
+        "refused": 0,  # an offer may cross the closing of a window
         "kills": 2,
         "struck": [{"target": target, "step": 1} for target in ("c", "syncer-1")],
         "takeover_seconds": 2.0,

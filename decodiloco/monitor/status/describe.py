@@ -1,6 +1,6 @@
 """The description of each event that the demo, `status` and `replay show` print.
 
-Pure, and cheap to import: knows the events and nothing else.
+Pure, and cheap to import: knows no state of a run.
 """
 
 from __future__ import annotations
@@ -9,6 +9,7 @@ import math
 from collections.abc import Callable, Mapping
 from typing import Literal, NamedTuple, assert_never
 
+from decodiloco.health.activity import HARMLESS_REFUSALS
 from streams.events import (
     CheckpointStored,
     CheckpointWritten,
@@ -71,7 +72,8 @@ def describe(event: Event) -> Description:
             return Description(f"{text} loss {loss}", learner=event.learner)
         case DeltaRefused():
             text = f"refused r{event.round} f{event.fragment}: {event.reason}"
-            return Description(text, "alarm", event.learner)
+            is_harmless = event.reason.startswith(HARMLESS_REFUSALS)
+            return Description(text, "notice" if is_harmless else "alarm", event.learner)
         case CheckpointStored() | CheckpointWritten():
             size = format_bytes(sum(each.bytes for each in (event.manifest, *event.parts)))
             where = " on its disk" if isinstance(event, CheckpointWritten) else ""

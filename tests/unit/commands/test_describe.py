@@ -14,6 +14,7 @@ from tests.support.builders import (
     merged,
     offered,
     one_of_each,
+    refused,
     window_closed,
     written,
 )
@@ -48,6 +49,19 @@ def test_every_event_has_a_short_text():
 )
 def test_an_event_reads_as_a_log_line(event, level, text):
     assert (describe(event).level, str(describe(event))) == (level, text)
+
+
+@pytest.mark.parametrize(
+    ("reason", "level"),
+    [
+        ("the run is closed", "notice"),
+        ("overlaps: begins at step 3; merged or merging up to 5", "notice"),
+        ("overlaps: begins at token 300; settled or merging up to 400", "alarm"),
+        ("too old: 9 versions behind", "alarm"),
+    ],
+)
+def test_an_offer_that_crossed_a_closing_is_no_alarm(reason, level):
+    assert describe(refused("a", reason)).level == level
 
 
 def test_a_merge_says_what_became_of_each_offer():
