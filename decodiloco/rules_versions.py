@@ -55,8 +55,9 @@ class RuleSet:
     median learner, and each learner answers every open round."""
 
     discounts_stale_deltas: bool
-    """A delta whose base is not the newest version weighs less, and its direction earns no penalty
-    points: a sound one can oppose the fresh ones."""
+    """A delta whose base is not the newest version weighs less. Sound stale and fresh deltas can
+    oppose each other, so direction earns no penalty points if the delta or most of its window is
+    stale."""
 
     drops_the_last_steps: bool
     """All work that the final model overwrites counts as dropped. Otherwise it counts as lost in

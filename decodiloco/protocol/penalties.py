@@ -3,7 +3,7 @@
 - A delta that was left out because of its contents adds 4 points, which are one strike.
 - A merged delta whose direction was doubted adds 1 point; any other merged delta removes 1.
 - With `one_strike_per_stretch`, a stretch of work adds at most 4 points over all its offers.
-- With `discounts_stale_deltas`, the direction of a stale delta adds none.
+- With `discounts_stale_deltas`, direction adds none if the delta or most of its window is stale.
 - From 8 points on, deltas with a doubtful direction are left out.
 - After `gates.strikes` strikes the incarnation is quarantined.
 - A new incarnation starts without points.
@@ -11,7 +11,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 
 from decodiloco.merge.gates import DIRECTION, STORE_REASONS
 from decodiloco.protocol.pending_offers import PendingOffer
@@ -27,21 +27,27 @@ STRETCH_CYCLES_MAX = 8  # times `inner_steps`; ends the stretch of a learner tha
 
 
 def apply_penalties(
-    state: RunState, merged: Iterable[int], doubted: Iterable[int], left_out: Iterable[LeftOut]
+    state: RunState,
+    window: Sequence[int],
+    merged: Iterable[int],
+    doubted: Iterable[int],
+    left_out: Iterable[LeftOut],
 ) -> RunState:
-    """Updates the points after a merge of these offers, which are not settled yet."""
+    """Updates the points after a merge of the offers in `window`, which are not settled yet."""
     doubts, left_out = frozenset(doubted), tuple(left_out)
     if not (doubts or left_out or any(each.marks for each in state.learners.values())):
         return state  # the common case: nobody has points
+    stale = [position for position in window if state.versions_behind(position)]
+    excused = window if 2 * len(stale) > len(window) else stale
     for position in merged:
         if position not in doubts:
             state = _add_points(state, position, -1, "")
-        elif not state.versions_behind(position):
+        elif position not in excused:
             state = _add_points(state, position, 1, "direction: doubted")
     for each in left_out:
+        is_excused = each.reason.startswith(DIRECTION) and each.position in excused
         # A blob that is missing, unreachable or corrupt may be the fault of the store.
-        is_stale = each.reason.startswith(DIRECTION) and state.versions_behind(each.position)
-        if not (each.reason.startswith(STORE_REASONS) or is_stale):
+        if not (each.reason.startswith(STORE_REASONS) or is_excused):
             state = _add_points(state, each.position, STRIKE_POINTS, each.reason)
     return state
 

@@ -86,7 +86,9 @@ def on_fragment_merged(state: RunState, event: FragmentMerged) -> RunState:
     assert event.step == state.step + 1
     assert frozenset(event.doubted) <= frozenset(event.contributions)
     # Penalties look up the offers, which settling removes.
-    state = penalties.apply_penalties(state, event.contributions, event.doubted, event.left_out)
+    state = penalties.apply_penalties(
+        state, round_.offers, event.contributions, event.doubted, event.left_out
+    )
     state = offers.settle_offers(state, _offer_fates(event.contributions, event.left_out))
     fragments = list(state.fragments)
     fragments[event.fragment] = FragmentVersion(
@@ -116,7 +118,7 @@ def on_merge_abandoned(state: RunState, event: MergeAbandoned) -> RunState:
     """
     round_ = state.rounds[event.round]
     assert not round_.is_open, "only a closed round is abandoned"
-    state = penalties.apply_penalties(state, (), (), event.left_out)
+    state = penalties.apply_penalties(state, round_.offers, (), (), event.left_out)
     state = offers.settle_offers(state, _offer_fates((), event.left_out))
     again = replace(
         round_, offers=(), distrusted=(), closed_at=0, lowered_quorum=0, since=state.position

@@ -245,9 +245,15 @@ class Ledger:
             total = min(total, learner.points_before_stretch + STRIKE_POINTS)
         learner.penalty_points = total
 
-    def _add_strikes(self, left_out: Iterable[LeftOut]) -> None:
+    def _excused_offers(self, round_number: int) -> set[int]:
+        """Those whose direction earns no points: the stale ones, or all if most are stale."""
+        window = set(self.rounds[round_number].window or ())
+        stale = set(filter(self.versions_behind, window))
+        return window if len(stale) > len(window - stale) else stale
+
+    def _add_strikes(self, left_out: Iterable[LeftOut], excused: set[int]) -> None:
         for each in left_out:
-            is_excused = each.reason.startswith("direction") and self.versions_behind(each.position)
+            is_excused = each.reason.startswith("direction") and each.position in excused
             if not (each.reason.startswith(STORE_REASONS) or is_excused):
                 self._add_points(each.position, STRIKE_POINTS)
 
@@ -305,8 +311,8 @@ class Ledger:
                     self.unreported_superseded.pop(position, None)
             case MergeAbandoned():
                 round_ = self.rounds[event.round]
+                self._add_strikes(event.left_out, self._excused_offers(event.round))
                 round_.window, round_.opened_at = None, self.position
-                self._add_strikes(event.left_out)
                 for each in event.left_out:
                     del self.offers[each.position]
                 self._keep_newest_offers(round_.fragment)
@@ -325,9 +331,10 @@ class Ledger:
             newest[learner] = position
 
     def _merge(self, event: FragmentMerged) -> None:
-        self._add_strikes(event.left_out)
+        excused = self._excused_offers(event.round)
+        self._add_strikes(event.left_out, excused)
         for position in event.contributions:
-            if position not in event.doubted or not self.versions_behind(position):
+            if position not in event.doubted or position not in excused:
                 self._add_points(position, 1 if position in event.doubted else -1)
             offer = self.offers.pop(position)
             learner = self.learners[offer.learner]

@@ -141,6 +141,7 @@ class ReferenceRound:
     closed_at: int = 0
     lowered: int = 0
     window: list[int] = field(default_factory=list)
+    excused: list[int] = field(default_factory=list)  # of these, whose direction earns no points
 
 
 class ReferenceFold:
@@ -241,12 +242,13 @@ class ReferenceFold:
             case WindowClosed(round=number, offers=offers):
                 self.rounds[number].closed_at = self.position
                 self.rounds[number].window = list(offers)
+                self.rounds[number].excused = self._excused(offers)
                 self.rounds[number].lowered = self.lowered
             case FragmentMerged() as event:
                 self._merged(event)
             case MergeAbandoned(round=number, left_out=left_out):
                 for each in left_out:
-                    self._strike(each)
+                    self._strike(each, number)
                     self._end(each.position, "left_out")
                 self.rounds[number].closed_at, self.rounds[number].window = 0, []
                 self.rounds[number].lowered = 0
@@ -284,11 +286,11 @@ class ReferenceFold:
         for position in event.contributions:
             if position not in event.doubted:
                 self._add_points(position, -1)
-            elif not self._is_excused(position):
+            elif position not in self.rounds[event.round].excused:
                 self._add_points(position, 1)
             self._end(position, "merged")
         for each in event.left_out:
-            self._strike(each)
+            self._strike(each, event.round)
             self._end(each.position, "left_out")
         self.step = event.step
         self.versions[event.fragment] = event.version
@@ -317,12 +319,17 @@ class ReferenceFold:
             tokens.leave(learner.trained, DIED)
             tokens.cut(learner.trained)
 
-    def _strike(self, each: LeftOut) -> None:
-        is_excused = each.reason.startswith("direction") and self._is_excused(each.position)
+    def _strike(self, each: LeftOut, number: int) -> None:
+        excused = self.rounds[number].excused
+        is_excused = each.reason.startswith("direction") and each.position in excused
         if not (each.reason.startswith(STORE_REASONS) or is_excused):
             self._add_points(each.position, 4)
 
-    def _is_excused(self, position: int) -> bool:
+    def _excused(self, window: Iterable[int]) -> list[int]:
+        stale = {position: self._is_stale(position) for position in window}
+        return [at for at in stale if stale[at] or sum(stale.values()) > len(stale) / 2]
+
+    def _is_stale(self, position: int) -> bool:
         offer = self.offers[position]
         return self.rules >= 3 and offer.base_version < self.versions[offer.fragment]
 

@@ -180,13 +180,14 @@ def test_the_closing_pass_waits_for_a_learner_that_other_windows_pass_over():
     assert reason_to_close(driver, 2) == "grace ended"
 
 
-def three_versions_behind(**settings):
-    driver = with_learners("ab", fragments=1, **settings)
+def three_versions_behind(learners="ab", **settings):
+    driver = with_learners(learners, fragments=1, **settings)
     for _ in range(3):
         number = driver.open_round()
         driver.send(driver.adopt_and_offer("a", number))
         driver.close_and_merge(number)
-    driver.train("b")
+    for learner in learners[1:]:
+        driver.train(learner)
     return driver, driver.open_round()
 
 
@@ -210,6 +211,28 @@ def test_a_stale_delta_weighs_less_and_its_direction_is_no_strike(rules, weights
     assert [each.weight / fresh.weight for each in (fresh, stale)] == weights
     driver.merge(number, (left_out(stale.position, "direction: opposed"),))
     assert driver.state.learners["b"].marks == points
+
+
+@pytest.mark.parametrize(
+    ("rules", "stale", "reason", "points"),
+    [
+        (3, "bc", "direction: opposed", 0),
+        (3, "b", "direction: opposed", 4),
+        (3, "bc", "extreme norm", 4),
+        (2, "bc", "direction: opposed", 4),
+    ],
+)
+def test_opposing_a_window_of_mostly_stale_deltas_is_no_strike(rules, stale, reason, points):
+    driver, number = three_versions_behind("abc", rules=rules, merge={"staleness_versions_max": 3})
+    for learner in "abc":
+        offer = driver.offer if learner in stale else driver.adopt_and_offer
+        driver.send(offer(learner, number))
+    driver.close_window(number)
+    fresh = merge_order(driver.state, number).contributions[0]
+
+    driver.merge(number, (left_out(fresh.position, reason),))
+
+    assert driver.state.learners["a"].marks == points
 
 
 def test_a_run_of_older_rules_takes_no_report_of_a_line():
