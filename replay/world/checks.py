@@ -56,6 +56,7 @@ class WorldChecks:
         self._quiet = invariants.QuietWithoutFaults()
         self._exits = invariants.ExitsAreExpected()
         self._losses = invariants.LossIsNoVerdict()
+        self._offers = invariants.OffersAreWellFormed()
         self._started_early: set[Process] = set()
         self._branches = branches
         self._uploads: dict[tuple[greenlet, str], str] = {}
@@ -70,7 +71,8 @@ class WorldChecks:
 
     def counts(self) -> Counter[str]:
         own = self.messages, self.model, self._residuals, self._quiet, self._exits, self._losses
-        counts = {each.name: each.checked for each in (*own, *self.traffic.invariants)}
+        checked = *own, self._offers, *self.traffic.invariants
+        counts = {each.name: each.checked for each in checked}
         return Counter({**self.tape.counts(), **counts})
 
     def on_record(self, envelope: Envelope) -> None:
@@ -81,6 +83,7 @@ class WorldChecks:
         self.records.append(envelope)
         self._residuals.check(self.tape.ledger, envelope)
         self._losses.check(self.tape.ledger, envelope)
+        self._offers.check(self.tape.ledger, envelope)
         if isinstance(event, FragmentMerged | MergeAbandoned) and self._opposes_stale(event):
             self._branches["a stale delta points elsewhere"] += 1
             self.had_fault = True

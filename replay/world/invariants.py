@@ -44,6 +44,19 @@ class LossIsNoVerdict(Invariant):
             self.require("loss" not in event.reason, fault, envelope.position)
 
 
+class OffersAreWellFormed(Invariant):
+    """No offer of a shipped learner is refused for its round, base, counters or adoptions."""
+
+    name = "offers well formed"
+    _REASONS = ("unknown", "fragment", "counters", "adopted", "held", "residuals")
+
+    def check(self, ledger: Ledger, envelope: Envelope) -> None:
+        event = envelope.event
+        if isinstance(event, DeltaRefused):
+            fault = f"an offer of {event.learner} is refused: {event.reason}"
+            self.require(not event.reason.startswith(self._REASONS), fault, envelope.position)
+
+
 class ResidualsMergedOnce(Invariant):
     """A residual is that of a merged offer of the same learner and fragment, and is merged once."""
 
@@ -103,6 +116,7 @@ WORLD_INVARIANTS = (
     MessagesAreRecorded,
     ModelStaysBounded,
     LossIsNoVerdict,
+    OffersAreWellFormed,
     ResidualsMergedOnce,
     DisksSpareDownloads,
     CheckpointsWithinBudget,

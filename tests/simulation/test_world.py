@@ -52,6 +52,17 @@ def test_without_faults_most_trained_tokens_are_merged():
     assert merged > sum(learner.tokens_trained for learner in learners) / 2
 
 
+@pytest.mark.parametrize(
+    "seed",
+    [
+        pytest.param(13, id="a fragment is skipped before the closing pass"),
+        pytest.param(130, id="stale deltas outvote a fresh one"),
+    ],
+)
+def test_slow_lines_alone_raise_no_alarm(seed):
+    assert World(seed, (), 24, ReferenceFold).play().broken is None
+
+
 @pytest.mark.long
 def test_a_leader_replaces_mergers_that_fail():
     outcome = World(118, NEED_MERGERS, MERGES, ReferenceFold).play()

@@ -31,12 +31,14 @@ def due_offers(state: LearnerState, soon: Collection[int] = ()) -> list[tuple[in
     ranked = []
     for index, fragment in enumerate(state.fragments):
         number = _unanswered_round(fragment)
-        if not (number or index in soon or fragment.skipped >= SKIPPED_MAX):
+        # The closing pass opens each fragment once more; after that no merge would take the offer.
+        is_out_of_turn = not number and fragment.skipped >= SKIPPED_MAX and not state.closing
+        if not (number or index in soon or is_out_of_turn):
             continue
         is_stalled = bool(number) and _is_stalled(state, fragment)
         if index in under_way and not is_stalled and not _answers_in_time(state, fragment):
             continue  # that offer joins the merge; a newer one would come too late to replace it
-        if not number and fragment.skipped >= SKIPPED_MAX and not state.closing:
+        if is_out_of_turn:
             number = state.round - (state.round - 1 - index) % count  # its last round
         urgency = not is_stalled, index in under_way, -fragment.skipped, not number, number
         ranked.append((urgency, index, number))

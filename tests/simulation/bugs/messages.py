@@ -2,7 +2,7 @@
 
 from dataclasses import replace
 
-from decodiloco.learner.machine import commands, outbox, rounds
+from decodiloco.learner.machine import commands, outbox, rounds, turns
 from decodiloco.learner.machine import rounds as versions
 from decodiloco.learner.machine.state import FragmentCopy
 from decodiloco.protocol import admission, draft_events, machine, offer_gates
@@ -82,7 +82,19 @@ def staleness_unchecked():
     yield without_gates("staleness")
 
 
-@bug("goes on")
+@bug("offers well formed", rules_min=3)
+def offer_without_a_round():
+    """In the closing pass, a skipped fragment is offered although no round asks for it."""
+
+    def wrong(due_offers, state, soon=()):
+        fragments = enumerate(state.fragments if state.closing else ())
+        skipped = [index for index, each in fragments if each.skipped >= turns.SKIPPED_MAX]
+        return due_offers(state, {*soon, *skipped})
+
+    yield around(turns, "due_offers", wrong)
+
+
+@bug("offers well formed")
 def adoptions_unreported():
     """Learners never report what they adopted."""
     yield constant(outbox, "_reportable_adoptions", ())

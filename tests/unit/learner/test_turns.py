@@ -47,6 +47,22 @@ def test_a_fragment_that_was_skipped_twice_is_offered_first_and_out_of_turn():
     assert due(learner) == [(0, 5), (1, 6)]
 
 
+def test_in_the_closing_pass_a_skipped_fragment_waits_for_its_round():
+    learner = learner_of()
+    for number in range(1, 6):
+        learner.open(number)
+        learner.finish_round(number, 900 + number)
+    learner.adopt(2)
+    learner.record(builders.closing())
+    learner.open(6)
+    learner.step()
+    learner.step(0, 1)
+    assert due(learner) == [(1, 6)]
+
+    learner.open(9)
+    assert due(learner) == [(0, 9), (1, 6)]
+
+
 def test_a_late_offer_is_replaced_only_in_time_or_when_its_round_lacks_the_quorum():
     learner = learner_of()
     learner.open(1)
