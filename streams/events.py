@@ -31,6 +31,10 @@ from streams.manifest import Digest, Manifest
 
 Fact = EventBase  # old public name
 
+# How the reason begins if an offer was under way when the run closed, or when a window closed with
+# an older offer of its learner.
+HARMLESS_REFUSALS = ("the run is closed", "overlaps: begins at step")
+
 
 class LearnerJoined(EventBase):
     """A learner joined. The position of this event is the learner's incarnation.

@@ -19,8 +19,6 @@ from streams.sanitize import sanitize
 REFUSALS_KEPT_MAX = 1000
 REPLACEMENTS_KEPT_MAX = 100
 OFFERS_KEPT_MAX = 16_384
-# Offers that were under way when the run closed, or a window with an older offer of their learner.
-HARMLESS_REFUSALS = ("the run is closed", "overlaps: begins at step")
 
 
 @dataclass(slots=True)
@@ -99,7 +97,7 @@ class RunActivity:
                 learner.why = sanitize(event.why)
             case events.CheckpointStored() | events.CheckpointWritten():
                 self._see(event.learner, "live")
-            case events.DeltaRefused() if not event.reason.startswith(HARMLESS_REFUSALS):
+            case events.DeltaRefused() if not event.reason.startswith(events.HARMLESS_REFUSALS):
                 self._refuse(event.learner, event.reason)
             case events.MessageRefused():
                 sender = "".join(event.source.split(".")[3:4]) or event.source

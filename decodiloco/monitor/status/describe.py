@@ -1,6 +1,6 @@
 """The description of each event that the demo, `status` and `replay show` print.
 
-Pure, and cheap to import: knows no state of a run.
+Pure, and cheap to import: knows the events and nothing else.
 """
 
 from __future__ import annotations
@@ -9,8 +9,8 @@ import math
 from collections.abc import Callable, Mapping
 from typing import Literal, NamedTuple, assert_never
 
-from decodiloco.health.activity import HARMLESS_REFUSALS
 from streams.events import (
+    HARMLESS_REFUSALS,
     CheckpointStored,
     CheckpointWritten,
     DeltaOffered,
