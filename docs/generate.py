@@ -188,7 +188,8 @@ def invariants_page() -> str:
         GENERATED,
         "Properties of every run. `replay simulate` checks them during a simulation,",
         "`replay verify --invariants` on a recorded run; both print how often each was checked.",
-        "The last ten need information that is not on a tape; only simulations check them.\n",
+        f"The last {len(WORLD_INVARIANTS)} need information that is not on a tape; only "
+        "simulations check them.\n",
         "| invariant | property |",
         "|---|---|",
     ]
