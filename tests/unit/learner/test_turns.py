@@ -35,12 +35,17 @@ def test_two_uploads_are_under_way_at_most(rules, count):
     assert due(learner) == [(0, 1), (1, 2), (2, 3), (3, 4)][:count]
 
 
-def test_a_fragment_that_was_skipped_twice_is_offered_first_and_out_of_turn():
+def after_five_skipped_rounds():
     learner = learner_of()
     for number in range(1, 6):
         learner.open(number)
         learner.finish_round(number, 900 + number)
     learner.adopt(2)
+    return learner
+
+
+def test_a_fragment_that_was_skipped_twice_is_offered_first_and_out_of_turn():
+    learner = after_five_skipped_rounds()
     learner.open(6)
     learner.step()
     learner.step(*fragments_to_copy(learner.state))
@@ -48,11 +53,7 @@ def test_a_fragment_that_was_skipped_twice_is_offered_first_and_out_of_turn():
 
 
 def test_in_the_closing_pass_a_skipped_fragment_waits_for_its_round():
-    learner = learner_of()
-    for number in range(1, 6):
-        learner.open(number)
-        learner.finish_round(number, 900 + number)
-    learner.adopt(2)
+    learner = after_five_skipped_rounds()
     learner.record(builders.closing())
     learner.open(6)
     learner.step()
