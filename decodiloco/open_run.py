@@ -22,6 +22,7 @@ from decodiloco.connect.tape_check import check_tape, compare_with_store, last_p
 from decodiloco.fragments.part import is_dtensor
 from decodiloco.fragments.partition import with_fitted_fragments
 from decodiloco.fragments.trained_tensors import TrainedTensors, trained_tensors
+from decodiloco.fragments.untrained import adapter_config, add_shards, untrained_shards
 from decodiloco.learner.joining import as_config, read_opening
 from decodiloco.learner.ranks.rendezvous import find_group, prefixed
 from decodiloco.learner.ranks.sharding import open_on_root
@@ -53,6 +54,8 @@ def open_run(
 ) -> None:
     """Open the run that the config describes, with this model's parameters as version 0.
 
+    Frozen parameters and buffers are not stored. Their checksums are, and `join` compares them.
+
     Raises StreamExists when the run is open already, unless `exist_ok`; ConfigDiffers when it is
     open under another config; TapeLost or TapeBehind when the store proves that its tape is lost or
     an old copy; ConfigInvalid when the model has too few tensors for `run.fragments`; ModelUnfit
@@ -77,7 +80,7 @@ def open_run(
     is_sharded = any(map(is_dtensor, trained.tensors.values()))
     label = f"the opener of run {config.run.name}"
     if is_sharded and (ranks := find_group("open_run", label, model, group, REAL_HOST)):
-        open_on_root(Wire(ranks, REAL_HOST), trained, open_with)
+        open_on_root(Wire(ranks, REAL_HOST), trained, config.run.unchecked_tensors, open_with)
     else:
         with _one_rank_first(config.run.name, group):
             open_with(trained)
@@ -192,6 +195,7 @@ def store_opening(run: RunConfig, trained: TrainedTensors, store: BlobStore) -> 
     The opening's settings have a number for every "auto" of `run.outer`, all limits of
     `run.adapt`, and fragments that fit.
     """
+    adapter = adapter_config(trained.module)
     run = with_chosen_outer(with_chosen_limits(with_fitted_fragments(run, trained.specs)))
     layout = trained.layout(run)
     manifests: list[Manifest] = []
@@ -204,7 +208,11 @@ def store_opening(run: RunConfig, trained: TrainedTensors, store: BlobStore) -> 
         encoded = encode_tensors(arrays, LOSSLESS)
         store.put(global_key(run.name, fragment, 0, encoded.manifest), encoded.parts)
         manifests.append(encoded.manifest)
-    opening = Opening(run, layout, tuple(manifests))
+    if trained.untrained is None:
+        untrained = add_shards([untrained_shards(trained.module, run.unchecked_tensors)])
+    else:
+        untrained = trained.untrained()
+    opening = Opening(run, layout, tuple(manifests), untrained=untrained, adapter=adapter)
     payload, manifest = encode_opening(opening)
     store.put(opening_key(run.name, manifest), [payload])
     return opening

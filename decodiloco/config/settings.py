@@ -294,6 +294,12 @@ class RunConfig(ConfigTable):
     snapshot_merges: WholePositive | None = Field(
         None, description="Merges between two snapshots of the syncer's state; default P."
     )
+    unchecked_tensors: tuple[str, ...] = Field(
+        (),
+        max_length=100,
+        description="Frozen parameters and buffers that may differ between learners, as patterns "
+        'such as `"ema.*"`. All others are compared with those of the opening.',
+    )
     window: WindowConfig = Field(default_factory=WindowConfig)
     merge: MergeConfig = Field(default_factory=MergeConfig)
     gates: GatesConfig = Field(default_factory=GatesConfig)

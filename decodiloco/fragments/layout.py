@@ -7,7 +7,7 @@ from collections import Counter
 from collections.abc import Iterable
 from functools import cached_property
 from types import EllipsisType
-from typing import Annotated, Any, Literal
+from typing import Annotated, Any, Literal, NamedTuple
 
 import numpy as np
 from blake3 import blake3
@@ -21,6 +21,20 @@ TENSORS_MAX = 100_000
 
 Dtype = Literal["float32", "bfloat16", "float16"]
 TensorName = Annotated[str, StringConstraints(min_length=1, max_length=300)]
+
+
+class UntrainedTensor(NamedTuple):
+    """A frozen parameter or a buffer, with the checksums of `fragments.untrained`.
+
+    `rounded` is that of the values in bfloat16. Both are None for a tensor on the meta device.
+    """
+
+    name: str
+    shape: tuple[int, ...]
+    dtype: str
+    is_buffer: bool
+    checksum: int | None
+    rounded: int | None
 
 
 class LayoutTensor(EventPart):

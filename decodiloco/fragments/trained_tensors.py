@@ -16,7 +16,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 from decodiloco.config import RunConfig
 from decodiloco.errors import ModelUnfit
-from decodiloco.fragments.layout import Dtype, Layout
+from decodiloco.fragments.layout import Dtype, Layout, UntrainedTensor
 from decodiloco.fragments.part import is_dtensor, is_wrapper, local_tensor, read_local
 from decodiloco.fragments.partition import TensorSpec, partition
 
@@ -34,11 +34,16 @@ _ADVICE = "use DistributedDataParallel, or FSDP2 (torch.distributed.fsdp.fully_s
 
 @dataclass(frozen=True, slots=True)
 class TrainedTensors:
-    """The trained tensors of a module: their specs, and by name the parameters and their values."""
+    """The trained tensors of a module: their specs, and by name the parameters and their values.
+
+    For a sharded module, `untrained` gathers what the other ranks have of the rest.
+    """
 
     specs: tuple[TensorSpec, ...]
     tensors: dict[str, nn.Parameter]
     read: Callable[[str], npt.NDArray[np.float32]]
+    module: nn.Module
+    untrained: Callable[[], tuple[UntrainedTensor, ...]] | None = None
 
     def layout(self, run: RunConfig) -> Layout:
         """The layout that these tensors have in a run."""
@@ -49,7 +54,7 @@ def trained_tensors(model: nn.Module, unwrap: bool = True) -> TrainedTensors:
     """The trainable parameters of a module, with shared memory counted once.
 
     Tied weights get the first of their sorted names; the others become aliases. Buffers and frozen
-    parameters are excluded and stay local to each learner. Raises ModelUnfit with the name of an
+    parameters are excluded. Raises ModelUnfit with the name of an
     unsupported tensor and the reason.
 
     Without `unwrap`, names keep the prefixes of DDP and activation checkpointing, as they do in
@@ -87,7 +92,7 @@ def trained_tensors(model: nn.Module, unwrap: bool = True) -> TrainedTensors:
         )
         tensors[known_as[0]] = parameter
     specs.sort(key=lambda spec: spec.name)
-    return TrainedTensors(tuple(specs), tensors, lambda name: read_local(tensors[name]))
+    return TrainedTensors(tuple(specs), tensors, lambda name: read_local(tensors[name]), model)
 
 
 def _embeddings(model: nn.Module) -> frozenset[int]:
@@ -196,16 +201,22 @@ def layout_difference(ours: Layout, theirs: Layout) -> str | None:
 # The wrappers that users put around a model: which are transparent, and which are refused.
 
 
-def unwrapped_parameters(model: nn.Module, prefix: str = "") -> Iterator[tuple[str, nn.Parameter]]:
+def unwrapped_parameters(model: nn.Module) -> Iterator[tuple[str, nn.Parameter]]:
     """All parameters, named as without DDP, torch.compile and activation checkpointing."""
-    for name, parameter in model._parameters.items():
-        if parameter is not None:
-            yield prefix + name, parameter
+    for prefix, module in unwrapped_modules(model):
+        for name, parameter in module._parameters.items():
+            if parameter is not None:
+                yield prefix + name, parameter
+
+
+def unwrapped_modules(model: nn.Module, prefix: str = "") -> Iterator[tuple[str, nn.Module]]:
+    """All modules, each with the prefix of its tensors' names."""
+    yield prefix, model
     is_data_parallel = isinstance(model, DistributedDataParallel | nn.DataParallel)
     for name, child in model._modules.items():
         if child is not None:
             is_wrapped = name in _WRAPPED_ATTRIBUTES or (is_data_parallel and name == "module")
-            yield from unwrapped_parameters(child, prefix if is_wrapped else f"{prefix}{name}.")
+            yield from unwrapped_modules(child, prefix if is_wrapped else f"{prefix}{name}.")
 
 
 def check_wrappers(model: nn.Module) -> None:

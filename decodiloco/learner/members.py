@@ -22,6 +22,7 @@ from decodiloco.learner.membership import Member, Membership, SessionView, StepR
 from decodiloco.learner.ranks.failures import restart_warning
 from decodiloco.learner.ranks.peer_tensors import PeerTensors
 from decodiloco.learner.ranks.root_tensors import RootTensors
+from decodiloco.learner.ranks.sharding import gather_untrained, send_untrained
 from decodiloco.learner.ranks.wire import Channel, Wire
 from decodiloco.learner.runtime import LearnerRuntime
 from decodiloco.learner.tensors.user_model import UserModel
@@ -60,6 +61,7 @@ class RootMember:
     def __init__(self, runtime: LearnerRuntime, model: UserModel, wire: Wire) -> None:
         def open_tensors(opening: Opening) -> RootTensors:
             self._tensors = RootTensors(opening, model, wire)
+            model.check_untrained(opening, partial(gather_untrained, wire))
             return self._tensors
 
         self._wire = wire
@@ -139,6 +141,8 @@ class PeerMember:
             self._tensors = PeerTensors(
                 model, wire, self._store, partial(open_disk, config, places)
             )
+            if (opening := self._tensors.local.opening).untrained is not None:
+                send_untrained(wire, model.module, opening.run.unchecked_tensors)
             self._follow()
         except BaseException:
             self._release()

@@ -26,6 +26,7 @@ from decodiloco.config import Config
 from decodiloco.config.times import LEAVE_SECONDS_MAX
 from decodiloco.connect.backends import Backends
 from decodiloco.fragments.part import local_tensor
+from decodiloco.fragments.untrained import add_shards, untrained_shards
 from decodiloco.learner.device_link import is_gpu
 from decodiloco.learner.joining import as_config
 from decodiloco.learner.machine.state import LeaveReason
@@ -38,6 +39,7 @@ from decodiloco.learner.step_hook import MicroBatches, StepHook
 from decodiloco.learner.tensors.model import LearnerTensors
 from decodiloco.learner.tensors.user_model import Masters, OnAdopt, UserModel, as_optimizers
 from decodiloco.process.host import REAL_HOST
+from decodiloco.store.run.opening import Opening
 from streams.codec import pack, unpack
 from streams.errors import AskedWrongly
 from streams.event_parts import CURSOR_BYTES_MAX
@@ -87,8 +89,8 @@ def join(
     of a tensor that is split by rows, only `parameters.rows[name]` were written.
 
     Raises AskedWrongly if the run is not open, ConfigDiffers or LayoutDiffers if config or model do
-    not match the run, ModelUnfit for an unsupported model, and Orphaned if no syncer admits the
-    learner within `orphan_seconds_max`.
+    not match the run, frozen values included, ModelUnfit for an unsupported model, and Orphaned if
+    no syncer admits the learner within `orphan_seconds_max`.
 
     `places` are open backends to use instead of the config's addresses; they are left open.
     """
@@ -102,8 +104,13 @@ def join(
     ranks = find_group("join", f"learner {learner} of run {config.run.name}", model, group, host)
     if ranks is not None:
         return Session(join_as_rank(config, learner, trained, Wire(ranks, host), places))
-    runtime = LearnerRuntime(config, learner, places)
-    return Session(Membership(runtime, lambda opening: LearnerTensors(opening, trained)))
+
+    def open_tensors(opening: Opening) -> LearnerTensors:
+        tensors = LearnerTensors(opening, trained)
+        trained.check_untrained(opening, lambda *given: add_shards([untrained_shards(*given)]))
+        return tensors
+
+    return Session(Membership(LearnerRuntime(config, learner, places), open_tensors))
 
 
 class Session:
@@ -172,8 +179,8 @@ class Session:
         Each rank passes its own tokens and loss; the cursor is that of rank 0. A rank that got a
         stop signal passes `leave`, which sets `leave_reason` on all ranks at this step.
 
-        These errors end the session: ModelUnfit if parameters were replaced or moved, RankFailed,
-        DeviceFailed, LifeEnded if a newer incarnation of this id has joined,
+        These errors end the session: ModelUnfit if parameters were replaced, moved or unfrozen,
+        RankFailed, DeviceFailed, LifeEnded if a newer incarnation of this id has joined,
         Orphaned if the run was silent for `orphan_seconds_max` (a checkpoint is made first, if
         possible), Disagreement if the final model differs from the run's, StoreDenied or
         PermissionDenied for a missing permission, and any other background failure.

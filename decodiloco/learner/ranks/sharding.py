@@ -11,9 +11,10 @@ import torch
 
 from decodiloco.config.times import RANK_LOAD_SECONDS_MAX
 from decodiloco.errors import BlobCorrupt, ModelUnfit
-from decodiloco.fragments.layout import LayoutTensor
+from decodiloco.fragments.layout import LayoutTensor, UntrainedTensor
 from decodiloco.fragments.part import Part, is_tiling, local_tensor, part_in_piece, part_of
 from decodiloco.fragments.trained_tensors import TrainedTensors
+from decodiloco.fragments.untrained import add_shards, untrained_shards
 from decodiloco.learner.ranks.wire import Channel, Wire
 from decodiloco.learner.tensors.anchors import HostCopy
 from decodiloco.store.byte_buffer import allocate_floats
@@ -193,15 +194,37 @@ def _receive_into(wire: Wire, channel: Channel, rank: int, target: torch.Tensor)
 # Lets rank 0 read a sharded model one whole tensor at a time, to open a run with it.
 
 
+def send_untrained(wire: Wire, model: torch.nn.Module, unchecked: Sequence[str]) -> None:
+    """A peer's side of `gather_untrained`."""
+    shards = untrained_shards(model, unchecked)
+    wire.send(Channel.STEP, [0], [(start, *tensor) for start, tensor in shards])
+
+
+def gather_untrained(
+    wire: Wire, model: torch.nn.Module, unchecked: Sequence[str]
+) -> tuple[UntrainedTensor, ...]:
+    """The checksums of the whole frozen parameters and buffers, on rank 0."""
+    ranks = [untrained_shards(model, unchecked)]
+    for (shards,) in wire.receive(Channel.STEP, wire.peers):
+        ranks.append([(start, UntrainedTensor(*fields)) for start, *fields in shards])
+    return add_shards(ranks)
+
+
 def open_on_root(
-    wire: Wire, trained: TrainedTensors, open_run: Callable[[TrainedTensors], None]
+    wire: Wire,
+    trained: TrainedTensors,
+    unchecked: Sequence[str],
+    open_run: Callable[[TrainedTensors], None],
 ) -> None:
     """Call it on all ranks. They return when rank 0 has run `open_run`, or raise its error."""
     with wire.collective("open_run", RANK_LOAD_SECONDS_MAX):
         if wire.group.rank:
             peer = PeerSharding(wire, trained.tensors)
             while request := wire.receive(Channel.STEP, [0])[0]:
-                peer.send(Channel.STEP, trained.read(*request))
+                if request[0] is None:
+                    send_untrained(wire, trained.module, unchecked)
+                else:
+                    peer.send(Channel.STEP, trained.read(*request))
         else:
             root = RootSharding(wire, trained.tensors)
 
@@ -209,6 +232,10 @@ def open_on_root(
                 wire.send(Channel.STEP, root.senders(name), name)
                 return root.gather(Channel.STEP, name, trained.read(name))
 
-            open_run(replace(trained, read=gather))
+            def untrained() -> tuple[UntrainedTensor, ...]:
+                wire.send(Channel.STEP, wire.peers, None)
+                return gather_untrained(wire, trained.module, unchecked)
+
+            open_run(replace(trained, read=gather, untrained=untrained))
             wire.send(Channel.STEP, wire.peers)
     wire.finish()

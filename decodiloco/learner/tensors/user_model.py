@@ -12,17 +12,21 @@ from torch import nn
 from torch.optim import Optimizer
 
 from decodiloco.errors import LayoutDiffers, ModelUnfit
-from decodiloco.fragments.layout import Layout, LayoutTensor
+from decodiloco.fragments.layout import Layout, LayoutTensor, UntrainedTensor
 from decodiloco.fragments.trained_tensors import (
     layout_difference,
     reshard,
     trained_tensors,
     unwrapped_parameters,
 )
+from decodiloco.fragments.untrained import differences
 from decodiloco.store.run.opening import Opening
 from streams.errors import AskedWrongly
 
+FROZEN_STEPS_MIN = 20  # shorter pauses are normal where two optimizers take turns
+
 OnAdopt = Callable[[Mapping[str, nn.Parameter]], None]
+ReadUntrained = Callable[[nn.Module, Sequence[str]], Sequence[UntrainedTensor]]
 Masters = Mapping[torch.Tensor, torch.Tensor]
 
 
@@ -69,6 +73,26 @@ class UserModel:
             return trained.tensors
         raise LayoutDiffers(f"run {opening.run.name} was opened with another model: {difference}")
 
+    def check_untrained(self, opening: Opening, read: ReadUntrained) -> None:
+        """Raises LayoutDiffers for another frozen parameter. A buffer may be state: it warns."""
+        if opening.untrained is None:
+            return
+        ours = read(self.module, opening.run.unchecked_tensors)
+        way_out = "open the run with its name in run.unchecked_tensors"
+        if found := differences(opening.untrained, ours):
+            raise LayoutDiffers(
+                f"run {opening.run.name}: frozen parameter {found[0]} ({len(found)} in all); load "
+                "the same revision in the same dtype, and seed what is drawn at random. If it may "
+                f"differ, {way_out}"
+            )
+        if found := differences(opening.untrained, ours, of_buffers=True):
+            warnings.warn(
+                f"run {opening.run.name}: buffer {found[0]} ({len(found)} in all), and buffers are "
+                f"not merged. If it is a constant, seed or load it alike; otherwise {way_out}",
+                RuntimeWarning,
+                stacklevel=1,
+            )
+
 
 def as_optimizers(given: Optimizer | Iterable[Optimizer]) -> tuple[Optimizer, ...]:
     """One optimizer or several, as a tuple. Raises AskedWrongly for anything else."""
@@ -80,13 +104,15 @@ def as_optimizers(given: Optimizer | Iterable[Optimizer]) -> tuple[Optimizer, ..
 
 
 class ParameterGuard:
-    """Notices when the parameters of the join are no longer those of the model."""
+    """Notices when the parameters of the join are no longer those that the model trains."""
 
     def __init__(self, module: nn.Module, parameters: Mapping[str, nn.Parameter]) -> None:
         self._module = module
         self._joined = [(name, each, _form_of(each)) for name, each in parameters.items()]
         self._uses = self._count_uses()
-        self._links = self._list_links()
+        self._trained = {id(each) for each in module.parameters() if each.requires_grad}
+        self._frozen_steps: Counter[str] = Counter()
+        self._take_stock()
 
     def check(self) -> None:
         """Raises ModelUnfit. Walks the model only if one of its attributes has changed."""
@@ -96,9 +122,25 @@ class ParameterGuard:
         for name, parameter, form in self._joined:
             if _form_of(parameter) != form:
                 raise _changed(name, "became {} {} on {}".format(*_form_of(parameter)))
+        for name, parameter in self._others:
+            if parameter.requires_grad:
+                raise ModelUnfit(
+                    f"parameter {name} became trainable after the join, but the run does not merge "
+                    "it; open a run with all parameters trainable that will ever be"
+                )
+        frozen = [name for name, each, _ in self._joined if not each.requires_grad]
+        self._frozen_steps = Counter({name: self._frozen_steps[name] + 1 for name in frozen})
+        if late := [name for name in frozen if self._frozen_steps[name] == FROZEN_STEPS_MIN]:
+            warnings.warn(
+                f"parameter {late[0]} ({len(late)} in all) was frozen after the join, but the run "
+                "still merges and changes it; to keep its values, open a run with it frozen",
+                RuntimeWarning,
+                stacklevel=1,
+            )
 
     def _is_unchanged(self) -> bool:
-        return all(members.get(key) is value for members, key, value in self._links)
+        is_same = all(members.get(key) is value for members, key, value in self._links)
+        return is_same and all(len(members) == size for members, size in self._sizes)
 
     def _check_uses(self) -> None:
         """A new wrapper is harmless; a parameter that is replaced, or untied, is not."""
@@ -106,18 +148,18 @@ class ParameterGuard:
         for name, parameter, _ in self._joined:
             if uses[id(parameter)] < self._uses[id(parameter)]:
                 raise _changed(name, "was replaced")
-        self._links = self._list_links()
+        self._take_stock()
 
     def _count_uses(self) -> Counter[int]:
         return Counter(id(each) for _, each in unwrapped_parameters(self._module))
 
-    def _list_links(self) -> list[tuple[Mapping[str, object], str, object]]:
-        links: list[tuple[Mapping[str, object], str, object]] = []
-        for module in self._module.modules():
-            for members in (module._parameters, module._modules):
-                if isinstance(members, dict):  # those of a scripted module are views
-                    links += [(members, key, value) for key, value in members.items()]
-        return links
+    def _take_stock(self) -> None:
+        tables = [t for each in self._module.modules() for t in (each._parameters, each._modules)]
+        tables = [each for each in tables if isinstance(each, dict)]  # a scripted module has views
+        self._links = [(members, *item) for members in tables for item in members.items()]
+        self._sizes = [(members, len(members)) for members in tables]
+        named = unwrapped_parameters(self._module)
+        self._others = [(name, each) for name, each in named if id(each) not in self._trained]
 
 
 def _form_of(tensor: torch.Tensor) -> tuple[torch.dtype, tuple[int, ...], torch.device]:

@@ -6,13 +6,13 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from blake3 import blake3
-from pydantic import ValidationError
+from pydantic import TypeAdapter, ValidationError
 
 from decodiloco.config import RunConfig
 from decodiloco.config.resolving import stored_run_config
 from decodiloco.config.validation_messages import validation_messages
 from decodiloco.errors import BlobCorrupt
-from decodiloco.fragments.layout import Layout
+from decodiloco.fragments.layout import Layout, UntrainedTensor
 from streams.codec import pack, unpack
 from streams.errors import Unreadable
 from streams.events import RunOpened
@@ -20,7 +20,8 @@ from streams.manifest import Manifest
 from streams.sanitize import describe_first_error, sanitize
 
 OPENING_BYTES_MAX = 64 * 1024 * 1024
-SCHEMA = 1
+SCHEMA = 2  # schema 1 ends after the manifests
+_REST = TypeAdapter(tuple[tuple[UntrainedTensor, ...], str | None])
 
 
 @dataclass(frozen=True, slots=True)
@@ -28,13 +29,17 @@ class Opening:
     """What a process must know before it can apply the event after `RunOpened`.
 
     `fragments` has one manifest per fragment: its initial parameters. `stored` are the settings as
-    stored in the blob, in canonical msgpack; empty until the blob is written.
+    stored in the blob, in canonical msgpack; empty until the blob is written. `untrained` is the
+    rest of the model, or None if an older release opened the run. `adapter` is the
+    adapter_config.json of a PEFT model.
     """
 
     run: RunConfig
     layout: Layout
     fragments: tuple[Manifest, ...]
     stored: bytes = field(default=b"", compare=False, repr=False)
+    untrained: tuple[UntrainedTensor, ...] | None = field(default=None, repr=False)
+    adapter: str | None = field(default=None, repr=False)
 
     @property
     def config_digest(self) -> bytes:
@@ -47,12 +52,14 @@ class Opening:
 
 def encode_opening(opening: Opening) -> tuple[bytes, Manifest]:
     """The blob and its manifest, whose digest is the blake3 of the whole blob."""
+    rest = [] if opening.untrained is None else [[*map(list, opening.untrained)], opening.adapter]
     payload = pack(
         [
-            SCHEMA,
+            SCHEMA if rest else 1,
             _plain_settings(opening),
             opening.layout.as_plain(),
             [manifest.model_dump() for manifest in opening.fragments],
+            *rest,
         ]
     )
     assert len(payload) <= OPENING_BYTES_MAX
@@ -78,8 +85,8 @@ def decode_opening(payload: bytes, manifest: Manifest) -> Opening:
     if len(payload) != manifest.bytes or blake3(payload).digest() != manifest.digest:
         raise BlobCorrupt("the opening's bytes do not match the digest in RunOpened")
     try:
-        schema, run, layout, fragments = unpack(payload, OPENING_BYTES_MAX)
-        if schema != SCHEMA:
+        schema, run, layout, fragments, *rest = unpack(payload, OPENING_BYTES_MAX)
+        if (schema, len(rest)) not in ((1, 0), (SCHEMA, 2)):
             raise BlobCorrupt(
                 f"opening of schema {sanitize(str(schema)[:20])}; this build reads {SCHEMA}"
             )
@@ -88,6 +95,7 @@ def decode_opening(payload: bytes, manifest: Manifest) -> Opening:
             Layout.model_validate(layout),
             tuple(Manifest.model_validate(fragment) for fragment in fragments),
             pack(run),
+            *(_REST.validate_python(rest) if rest else (None, None)),
         )
     except (Unreadable, ValidationError, ValueError, TypeError) as error:
         raise BlobCorrupt(f"the opening cannot be read: {describe_first_error(error)}") from None

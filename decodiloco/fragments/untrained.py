@@ -1,0 +1,177 @@
+"""Checksums of what a model has besides its trained parameters, and their comparison.
+
+The checksum of a tensor x is the sum of bits(x[i, j, ...]) · a[i] · b[j] · ... modulo 2^64, with
+fixed odd numbers a, b, ... for each axis, and the bits of the values as float32. So the checksums
+of shards add up to that of the whole, and any single changed value changes it. It detects
+accidents, not forgery.
+"""
+
+from __future__ import annotations
+
+import json
+import math
+from collections.abc import Iterator, Sequence
+from fnmatch import fnmatchcase
+from typing import Any
+
+import numpy as np
+import torch
+from blake3 import blake3
+from torch import nn
+from torch.nn.parameter import is_lazy
+
+from decodiloco.errors import ModelUnfit
+from decodiloco.fragments.layout import UntrainedTensor
+from decodiloco.fragments.part import is_wrapper, local_tensor, part_of
+from decodiloco.fragments.trained_tensors import reshard, unwrapped_modules
+
+CHUNK_ELEMENTS = 2**18
+_RUNNING_STATISTICS = ("running_mean", "running_var", "num_batches_tracked")
+
+Shard = tuple[tuple[int, ...], UntrainedTensor]
+"""Where a rank's part of a tensor starts, and the checksums of that part."""
+
+
+def untrained_shards(model: nn.Module, unchecked: Sequence[str] = ()) -> list[Shard]:
+    """This rank's frozen parameters and buffers, but for names that match `unchecked`."""
+    reshard(model)
+    shards: list[Shard] = []
+    known: dict[int, tuple[int | None, int | None]] = {}  # a tied tensor is read once
+    for name, tensor, is_buffer in _untrained(model):
+        if not any(fnmatchcase(name, pattern) for pattern in unchecked):
+            start = part_of(tensor).start
+            if id(tensor) not in known:
+                known[id(tensor)] = _checksums(local_tensor(tensor), start)
+            dtype = str(tensor.dtype).removeprefix("torch.")
+            form = name, tuple(tensor.shape), dtype, is_buffer
+            shards.append((start, UntrainedTensor(*form, *known[id(tensor)])))
+    return shards
+
+
+def add_shards(ranks: Sequence[Sequence[Shard]]) -> tuple[UntrainedTensor, ...]:
+    """The whole tensors, by name. Raises ModelUnfit if replicas of a frozen parameter differ."""
+    parts: dict[str, dict[tuple[int, ...], UntrainedTensor]] = {}
+    for rank, shards in enumerate(ranks):
+        for start, tensor in shards:
+            first = parts.setdefault(tensor.name, {}).setdefault(start, tensor)
+            if first.checksum == 0:  # an empty shard starts where another one does
+                parts[tensor.name][start] = tensor
+            elif tensor.checksum not in (first.checksum, 0) and not tensor.is_buffer:
+                raise ModelUnfit(
+                    f"frozen parameter {tensor.name} has other values on rank {rank} than on the "
+                    "ranks before; load the same weights on all ranks of a learner"
+                )
+    return tuple(_whole(list(parts[name].values())) for name in sorted(parts))
+
+
+def differences(
+    run: Sequence[UntrainedTensor], ours: Sequence[UntrainedTensor], of_buffers: bool = False
+) -> list[str]:
+    """A phrase for each frozen parameter, or each buffer, that is not as in the run.
+
+    A bfloat16 tensor equals a wider one that rounds to it.
+    """
+    there, here = (
+        {each.name: each for each in tensors if each.is_buffer == of_buffers}
+        for tensors in (run, ours)
+    )
+    found = []
+    for name in sorted(there.keys() | here.keys()):
+        a, b = here.get(name), there.get(name)
+        if a is None or b is None:
+            found.append(f"{name} is only in {'this model' if a else 'the run'}")
+        elif a.shape != b.shape:
+            found.append(f"{name} has shape {a.shape} here and {b.shape} in the run")
+        elif not _has_same_values(a, b):
+            dtypes = f" ({a.dtype} here, {b.dtype} there)" if a.dtype != b.dtype else ""
+            found.append(f"{name} has other values than in the run{dtypes}")
+    return found
+
+
+def _has_same_values(a: UntrainedTensor, b: UntrainedTensor) -> bool:
+    if "bfloat16" in (a.dtype, b.dtype) and a.rounded == b.rounded:
+        return True
+    return None in (a.checksum, b.checksum) or a.checksum == b.checksum
+
+
+def frozen_difference(run: Sequence[UntrainedTensor] | None, model: nn.Module) -> str | None:
+    """The first of the run's frozen parameters that an unsharded model lacks or has otherwise."""
+    if run is None:
+        return None
+    names = {each.name for each in run}
+    ours = [each for _, each in untrained_shards(model) if each.name in names]
+    return next(iter(differences(run, ours)), None)
+
+
+def adapter_config(model: nn.Module) -> str | None:
+    """The adapter_config.json of a model with exactly one PEFT adapter."""
+    for module in model.modules():
+        configs = vars(module).get("peft_config") or vars(module).get("_peft_config")
+        if isinstance(configs, dict):
+            if len(configs) != 1:
+                return None
+            values = next(iter(configs.values())).to_dict()
+            return json.dumps(values, indent=2, sort_keys=True, default=_plain)
+    return None
+
+
+def _plain(value: object) -> object:
+    return sorted(value) if isinstance(value, set) else str(value)
+
+
+def _untrained(model: nn.Module) -> Iterator[tuple[str, torch.Tensor, bool]]:
+    """Buffers outside the state dict follow from the code, and statistics from a learner's data."""
+    for prefix, module in unwrapped_modules(model):
+        for name, parameter in module._parameters.items():
+            if parameter is not None and not parameter.requires_grad and not is_lazy(parameter):
+                yield prefix + name, parameter, False
+        skipped = (*getattr(module, "_non_persistent_buffers_set", ()), *_RUNNING_STATISTICS)
+        for name, buffer in module._buffers.items():
+            if buffer is not None and name not in skipped and not is_lazy(buffer):
+                yield prefix + name, buffer, True
+
+
+def _checksums(values: torch.Tensor, start: Sequence[int]) -> tuple[int | None, int | None]:
+    """Of the values, and of them in bfloat16. None for values that this process does not have."""
+    if values.is_meta:
+        return None, None
+    if values.is_quantized or is_wrapper(values):
+        values = values.dequantize()
+    if values.is_complex():
+        values, start = torch.view_as_real(values), (*start, 0)
+    values, start = values.to_dense().reshape(values.shape or (1,)), start or (0,)
+    factors = [_factors(axis, first, values.shape[axis]) for axis, first in enumerate(start)]
+    rows = max(1, CHUNK_ELEMENTS // max(1, math.prod(values.shape[1:])))
+    exact = rounded = 0
+    for first in range(0, len(values), rows):
+        chunk = values[first : first + rows].cpu()
+        own = [factors[0][first : first + rows], *factors[1:]]
+        exact += (added := _weighted_sum(chunk, own))
+        is_wide = chunk.is_floating_point() and chunk.dtype != torch.bfloat16
+        rounded += _weighted_sum(chunk.bfloat16(), own) if is_wide else added
+    return exact % 2**64, rounded % 2**64
+
+
+def _weighted_sum(values: torch.Tensor, factors: Sequence[Any]) -> int:
+    total: Any
+    if values.is_floating_point():
+        total = (values.float() + 0.0).numpy().view(np.uint32).astype(np.uint64)  # -0 becomes 0
+    else:
+        total = values.long().numpy().astype(np.uint64)
+    for each in reversed(factors):
+        total = total @ each
+    return int(total)
+
+
+def _factors(axis: int, first: int, count: int) -> Any:
+    drawn = blake3(b"decodiloco checksum %d" % axis).digest(8 * count, seek=8 * first)
+    return np.frombuffer(drawn, "<u8") | np.uint64(1)
+
+
+def _whole(parts: Sequence[UntrainedTensor]) -> UntrainedTensor:
+    if any(each.checksum is None for each in parts):
+        return parts[0]._replace(checksum=None, rounded=None)
+    return parts[0]._replace(
+        checksum=sum(each.checksum or 0 for each in parts) % 2**64,
+        rounded=sum(each.rounded or 0 for each in parts) % 2**64,
+    )
