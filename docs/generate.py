@@ -19,7 +19,7 @@ from decodiloco.config import ConfigTable, HereConfig, RunConfig, TimesConfig
 from decodiloco.config import times as run_times
 from decodiloco.config.changes import with_chosen_limits
 from decodiloco.config.time_constraints import FIXED_CONSTRAINTS, SETTING_CONSTRAINTS
-from decodiloco.config.validation_messages import key_of
+from decodiloco.config.validation_messages import key_of, type_of
 from decodiloco.monitor.metrics.families import FAMILIES
 from decodiloco.operate.forecast import LearnerSpeeds, even_layout, forecast
 from decodiloco.protocol.lines import LineSettings
@@ -440,7 +440,7 @@ def _settings(path: str, table: type[ConfigTable]) -> list[str]:
     inner: list[str] = []
     rows = []
     for name, field in table.model_fields.items():
-        kind = field.annotation
+        kind = type_of(field)
         if isinstance(kind, type) and issubclass(kind, ConfigTable):
             inner += _settings(f"{path}.{name}", kind)
             continue
@@ -464,6 +464,8 @@ def _bounds(schema: dict[str, Any]) -> str:
         return "left out"
     if "const" in schema or "enum" in schema:
         return ", ".join(f"`{value}`" for value in schema.get("enum", [schema.get("const")]))
+    if schema["type"] == "array" and not {"minItems", "maxItems"} <= schema.keys():
+        return "list of texts"
     if schema["type"] == "array":
         what = "ids" if schema.get("items", {}).get("type") == "string" else "numbers"
         counts = sorted({schema["minItems"], schema["maxItems"]})

@@ -7,6 +7,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Literal
 
+from decodiloco.config.lora import LoraConfig
 from decodiloco.config.overrides import apply_override
 from decodiloco.config.recipe import with_recipe
 from decodiloco.config.resolving import OUTER_KEYS, flatten
@@ -71,8 +72,9 @@ def _stored_keys(tables: Mapping[str, Any]) -> list[str]:
 
 
 def _defaults() -> dict[str, Any]:
-    plain = Config(run=RunConfig(name="any"), here=HereConfig(store="any"))
-    return {**flatten(plain.model_dump(mode="json")), "run.name": None, "here.store": None}
+    plain = Config(run=RunConfig(name="any"), here=HereConfig(store="any")).model_dump(mode="json")
+    lora = flatten(LoraConfig().model_dump(mode="json"), "run.model.lora.")
+    return {**flatten(plain), **lora, "run.name": None, "here.store": None}
 
 
 def _fitted_keys(run: RunConfig) -> tuple[str, ...]:

@@ -7,6 +7,7 @@ value, and a key that an older opening lacks has the value that describes the ol
 from __future__ import annotations
 
 from collections.abc import Mapping
+from functools import reduce
 from typing import Any
 
 from decodiloco.config.settings import Config, RunConfig
@@ -109,11 +110,16 @@ def _differences(ours: RunConfig, theirs: RunConfig) -> list[tuple[str, Any, Any
     here = _given(ours)
     here["regions"] = list(ours.regions)
     there = flatten(theirs.model_dump(mode="json"))
+    if ours.model.lora and not theirs.model.lora:
+        return [("model.lora", "given", None)]
+    there.setdefault("model.lora", None)
     return [(key, here[key], there[key]) for key in sorted(here) if here[key] != there[key]]
 
 
 def _given(run: RunConfig) -> dict[str, Any]:
     given = flatten(run.model_dump(mode="json", exclude_unset=True))
+    if run.model.lora:  # the table may be empty
+        given.setdefault("model.lora.store_base", run.model.lora.store_base)
     return {key: value for key, value in given.items() if key not in OUTER_KEYS or value != "auto"}
 
 
@@ -131,8 +137,8 @@ def flatten(table: Mapping[str, Any], prefix: str = "") -> dict[str, Any]:
 def _nested(flat: Mapping[str, Any]) -> dict[str, Any]:
     tables: dict[str, Any] = {}
     for path, value in flat.items():
-        table, _, key = path.rpartition(".")
-        (tables.setdefault(table, {}) if table else tables)[key] = value
+        *above, key = path.split(".")
+        reduce(lambda table, name: table.setdefault(name, {}), above, tables)[key] = value
     return tables
 
 

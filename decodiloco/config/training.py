@@ -6,6 +6,7 @@ from typing import Annotated, Literal
 
 from pydantic import Field, model_validator
 
+from decodiloco.config.lora import LoraConfig
 from decodiloco.config.table import (
     FLOAT32_MAX,
     ConfigTable,
@@ -60,6 +61,7 @@ class ModelConfig(ConfigTable):
     seed: Annotated[int, new_runs_at_most(2**64 - 1)] = Field(
         0, ge=0, description="Seed of the initial parameters, drawn at opening."
     )
+    lora: LoraConfig | None = Field(None)
 
     @property
     def source(self) -> str | None:
@@ -71,6 +73,8 @@ class ModelConfig(ConfigTable):
     def _check_source(self) -> ModelConfig:
         given = self.model_fields_set  # an opening has all keys
         unused = [key for key in ("layers", "width", "heads", "tied") if key in given]
+        if self.lora and (not self.source or self.weights == "fresh"):
+            raise ValueError("lora adapts a pretrained model; set `from`, and leave out `weights`")
         if self.source and unused and "files" not in given:
             raise ValueError(
                 f"`from` determines the architecture; leave out {', '.join(unused)}, which only "

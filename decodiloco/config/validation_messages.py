@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator, Sequence
 from difflib import SequenceMatcher
-from typing import Any, cast, get_args
+from typing import Any, get_args
 
 from pydantic import AliasChoices, BaseModel, ValidationError
 from pydantic.fields import FieldInfo
@@ -96,14 +96,14 @@ def _setting_path(loc: Sequence[Any], root: type[BaseModel]) -> list[str]:
             break
         keys.append(str(part))
         field = table.model_fields.get(str(part))
-        table = field.annotation if field else None
+        table = type_of(field) if field else None
     return keys
 
 
 def _table_at(keys: Sequence[Any], root: type[BaseModel]) -> type[BaseModel]:
     table = root
     for key in keys:
-        table = cast(type[BaseModel], table.model_fields[str(key)].annotation)
+        table = type_of(table.model_fields[str(key)])
     return table
 
 
@@ -116,10 +116,15 @@ def key_of(name: str, field: FieldInfo) -> str:
     return str(alias.choices[0]) if isinstance(alias, AliasChoices) else name
 
 
+def type_of(field: FieldInfo) -> Any:
+    """The type of a field; of a table that may be left out, the table."""
+    return next(filter(_is_table, get_args(field.annotation)), field.annotation)
+
+
 def key_paths(table: type[BaseModel], prefix: KeyPath = ()) -> Iterator[tuple[KeyPath, Any]]:
     """Path and type of everything in a table and the tables below it."""
     for name, field in table.model_fields.items():
-        annotation: Any = field.annotation
+        annotation = type_of(field)
         yield (*prefix, key_of(name, field)), annotation
         if _is_table(annotation):
             yield from key_paths(annotation, (*prefix, name))

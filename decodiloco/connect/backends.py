@@ -52,9 +52,14 @@ class Backends:
 
 
 def disk_folder(config: Config) -> Path:
-    """`here.disk`, else decodiloco/ in the user's cache folder, or in TMPDIR without a home."""
-    if config.here.disk:
-        return Path(os.path.expanduser(config.here.disk)).absolute()  # noqa: PTH111  # never raises
+    """The folder of `here.disk`."""
+    return cache_folder(config.here.disk)
+
+
+def cache_folder(disk: str | None) -> Path:
+    """`disk`, else decodiloco/ in the user's cache folder, or in TMPDIR without a home."""
+    if disk:
+        return Path(os.path.expanduser(disk)).absolute()  # noqa: PTH111  # never raises
     caches = (os.environ.get("XDG_CACHE_HOME", ""), os.path.expanduser("~/.cache"))  # noqa: PTH111
     cache = next((each for each in caches if Path(each).is_absolute()), None)
     return Path(cache or tempfile.gettempdir(), "decodiloco")

@@ -66,7 +66,7 @@ def explicit_settings(config: Config) -> dict[str, Any]:
 
 def _lines(table: Mapping[str, Any], path: tuple[str, ...]) -> Iterator[str]:
     plain = {key: value for key, value in table.items() if not isinstance(value, Mapping)}
-    if path and plain:
+    if path and (plain or path[-1] == "lora"):  # that table counts even if it is empty
         yield f"\n[{'.'.join(path)}]"
     for key, value in plain.items():
         yield f"{key} = {_literal(value)}"

@@ -2,19 +2,24 @@
 
 from __future__ import annotations
 
+import tempfile
 from contextlib import closing
+from dataclasses import dataclass
+from pathlib import Path
 from typing import Any
 
+import torch
 from torch import nn
 
 from decodiloco.config import Config, RunConfig
 from decodiloco.config.resolving import with_defaults
-from decodiloco.config.training import HF_CPU_SEQUENCES
+from decodiloco.connect.backends import disk_folder
 from decodiloco.errors import ConfigInvalid
-from decodiloco.process.logs import get_logger
+from decodiloco.fragments.untrained import adapter_config
 from decodiloco.store.backends.open_store import open_store
 from decodiloco.store.run.model_files import FOLDER, FROZEN, store_model_files
-from decodiloco.training.devices import device_name
+from decodiloco.training import lora
+from decodiloco.training.base_folder import base_files, weight_files
 from decodiloco.training.hf_model import (
     CONFIG_FILE,
     check_causal,
@@ -29,15 +34,10 @@ from decodiloco.training.text.hf_source import (
     fetch_folder,
     read_files,
     read_tokenizer,
-    training_tokenizer,
 )
 from decodiloco.training.text.plan import find_text
-from decodiloco.training.text.sample import text_files_to_store
+from decodiloco.training.text.sample import prepare_text
 from streams.errors import AskedWrongly
-
-LARGE_PARAMETERS = 10**7
-EVALUATION_PARAMETER_TOKENS = 2 * 10**11  # the evaluator has one CPU thread
-HELD_OUT_BYTES = 10**6
 
 
 def prepare_opening(config: Config) -> tuple[Config, nn.Module]:
@@ -45,83 +45,96 @@ def prepare_opening(config: Config) -> tuple[Config, nn.Module]:
     if config.run.model.files:
         raise ConfigInvalid("run.model.files is set when the run is opened; leave it out")
     found = find_text(config.run.training.data)
-    model, tokenizer, folder = _load(config.run)
+    source = find_source(config.run)
+    config = config.model_copy(update={"run": source.run})
+    model, weights = _adapted(config, source) if source.run.model.lora else _whole(source)
     check_causal(model)
     if config.run.training.optimizer == "muon":
         hidden_matrices(model)  # raises here what every learner would raise
-    parameters = sum(parameter.numel() for parameter in model.parameters())
-    positions = getattr(model.config.get_text_config(), "max_position_embeddings", None)
-    text_bytes = sum(file.stored_bytes for file in found.values())
-    defaults = fitted_defaults(config, parameters, positions, text_bytes)
-    get_logger("trainer").info("chose defaults for this model", parameters=parameters, **defaults)
-    run = with_defaults(config.run, defaults)
-    backend = training_tokenizer(tokenizer, len(model.get_input_embeddings().weight))
-    files = {
-        **{FOLDER + name: payload for name, payload in folder.items()},
-        FROZEN: frozen_tensors(model),
-        **text_files_to_store(run, found, backend, tokenizer.eos_token_id),
-    }
+    run, text_files = prepare_text(config, found, model, source.tokenizer)
+    files = {FOLDER + name: payload for name, payload in source.files.items()}
+    files |= {**weights, **text_files}
     with closing(open_store(config.here.store, config.here.store_endpoint)) as store:
         run = with_defaults(run, {"model.files": store_model_files(store, run.name, files)})
     return config.model_copy(update={"run": run}), model
 
 
-def _load(run: RunConfig) -> tuple[Any, Any, dict[str, bytes]]:
-    """The model, its tokenizer, and the files of both without the weights."""
-    source, other, is_fresh = run.model.source, run.training.tokenizer, run.model.weights == "fresh"
-    assert source is not None
-    folder = fetch_folder("run.model.from", source, with_weights=not is_fresh)
+@dataclass(frozen=True, slots=True)
+class ModelSource:
+    """What `model.from` names; for an adapter, `name` and `folder` are those of its base.
+
+    `files` are config and tokenizer. `run` has the defaults that an adapter brings.
+    """
+
+    run: RunConfig
+    name: str
+    folder: Path
+    tokenizer: Any
+    files: dict[str, bytes]
+    adapter: tuple[dict[str, Any], Path] | None
+
+
+def find_source(run: RunConfig, with_weights: bool = True) -> ModelSource:
+    """Downloads what is on the hub, and reads all but the weights."""
+    name, other, is_fresh = run.model.source, run.training.tokenizer, run.model.weights == "fresh"
+    assert name is not None
+    with_weights, adapter = with_weights and not is_fresh, None
+    folder = tokenizer_folder = fetch_folder("run.model.from", name, with_weights)
+    if (folder / lora.ADAPTER_CONFIG).exists():
+        run, values = lora.read_adapter(run, folder)
+        adapter, name = (values, folder), values["base_model_name_or_path"]
+        if values.get("revision") and not Path(name).is_dir():
+            name = f"{name}@{values['revision']}"
+        folder = fetch_folder("the adapter's base_model_name_or_path", name, with_weights)
+        if not (tokenizer_folder / "tokenizer_config.json").exists():
+            tokenizer_folder = folder
+    if run.model.lora:
+        run = with_defaults(run, {"training.lr": lora.LORA_LR})
     files = read_files(folder, (CONFIG_FILE, "generation_config.json"))
     if CONFIG_FILE not in files:
         raise AskedWrongly(
-            f"run.model.from {source!r} has no {CONFIG_FILE}; name what `save_pretrained` wrote"
+            f"run.model.from {name!r} has no {CONFIG_FILE}; name what `save_pretrained` wrote"
         )
     parse_model_config(files[CONFIG_FILE])  # otherwise the tokenizer gets the blame
-    tokenizer_folder = fetch_folder("run.training.tokenizer", other, False) if other else folder
-    tokenizer, tokenizer_files = read_tokenizer(tokenizer_folder, other or source)
+    if other:
+        tokenizer_folder = fetch_folder("run.training.tokenizer", other, False)
+    tokenizer, tokenizer_files = read_tokenizer(tokenizer_folder, other or name)
     if is_fresh and other:  # the generation config has ids of the model's own tokenizer
         files = {CONFIG_FILE: config_for_tokenizer(files[CONFIG_FILE], tokenizer)}
-    if is_fresh:
-        model = fresh_model(files[CONFIG_FILE], run.model.seed)
+    return ModelSource(run, name, folder, tokenizer, {**files, **tokenizer_files}, adapter)
+
+
+def _whole(source: ModelSource) -> tuple[Any, dict[str, Any]]:
+    """The model to train in full, and the model files with its untrained tensors."""
+    if source.run.model.weights == "fresh":
+        model = fresh_model(source.files[CONFIG_FILE], source.run.model.seed)
     else:
-        model = pretrained_model(files[CONFIG_FILE], folder)
-    return model, tokenizer, {**files, **tokenizer_files}
+        model = pretrained_model(source.files[CONFIG_FILE], source.folder)
+    return model, {FROZEN: frozen_tensors(model)}
 
 
-# Defaults that depend on the model, the text and the opener's `here.device`.
-
-
-def fitted_defaults(
-    config: Config, parameters: int, positions: int | None, text_bytes: int
-) -> dict[str, Any]:
-    """Values for the settings that the config leaves out, by `table.key`.
-
-    Raises ConfigInvalid if the context is longer than the model's `positions`.
-    """
-    run, is_cpu = config.run, device_name(config.here.device) == "cpu"
-    context = min(128 if is_cpu else 1024, positions or 1024)
-    if "context" in run.model.model_fields_set:
-        context = run.model.context
-    if positions and context > positions:
-        raise ConfigInvalid(
-            f"run.model.context is {context}, but {run.model.source} has {positions} positions; "
-            "set it lower or leave it out"
-        )
-    is_pretrained = run.model.weights == "pretrained"
-    small_rate, large_rate = (5e-5, 2e-5) if is_pretrained else (6e-4, 3e-4)
-    evaluated = min(32768, EVALUATION_PARAMETER_TOKENS * (1 if is_cpu else 4) // parameters)
-    values: dict[str, Any] = {
-        "model.context": context,
-        "training.batch_sequences": HF_CPU_SEQUENCES if is_cpu else 8,
-        "training.lr": small_rate if parameters < 10**9 else large_rate,
-        "training.held_out_share": round(min(0.1, max(0.01, HELD_OUT_BYTES / (text_bytes + 1))), 2),
-        "training.evaluate_tokens": max(1, evaluated // context) * context,
-    }
-    if parameters >= LARGE_PARAMETERS:
-        values["retention.keep_merges"] = 4 * run.fragments
-    return {path: value for path, value in values.items() if not _is_given(run, path)}
-
-
-def _is_given(run: RunConfig, path: str) -> bool:
-    table, key = path.split(".")
-    return key in getattr(run, table).model_fields_set
+def _adapted(config: Config, source: ModelSource) -> tuple[Any, dict[str, Any]]:
+    """The model with its adapter, and the model files from which a learner builds it."""
+    settings, folder = source.run.model.lora, source.folder
+    assert settings is not None
+    base = pretrained_model(source.files[CONFIG_FILE], folder, torch.bfloat16)
+    lora.check_names(settings, base)
+    is_local = Path(source.name).expanduser().is_dir()
+    name = str(folder.resolve()) if is_local else source.name.partition("@")[0]
+    revision = None if is_local else folder.name  # the hub's cache names it by its commit
+    is_stored = is_local or settings.store_base
+    stored_bytes = sum(path.stat().st_size for path in weight_files(folder))
+    if is_stored and stored_bytes > 3 * base.num_parameters():  # they are not 16 bits wide
+        disk_folder(config).mkdir(parents=True, exist_ok=True)
+        with tempfile.TemporaryDirectory(dir=disk_folder(config)) as narrow:
+            base.save_pretrained(narrow)
+            base = pretrained_model(source.files[CONFIG_FILE], Path(narrow), torch.bfloat16)
+            files = base_files(Path(narrow), None)
+    else:
+        files = base_files(folder, None if is_stored else f"{name}@{revision}")
+    values = source.adapter[0] if source.adapter else lora.new_adapter(settings)
+    values = {**values, "base_model_name_or_path": name, "revision": revision}
+    model = lora.with_adapter(base, values, "fp32", source.run.model.seed)
+    if source.adapter:
+        lora.load_adapter(model, source.adapter[1])
+    return model, {**files, lora.ADAPTER_FILE: str(adapter_config(model)).encode()}

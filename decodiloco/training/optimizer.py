@@ -23,7 +23,7 @@ def build_optimizer(model: nn.Module, training: TrainingConfig) -> torch.optim.O
     """The optimizer of `training.optimizer`. Biases and the gains of norms get no weight decay."""
     hidden = hidden_matrices(model) if training.optimizer == "muon" else []
     taken = set(hidden)
-    others = [parameter for parameter in model.parameters() if parameter not in taken]
+    others = [each for each in model.parameters() if each.requires_grad and each not in taken]
     decay = training.weight_decay
     groups: list[dict[str, Any]] = [
         {"params": [each for each in others if each.ndim >= 2], "weight_decay": decay},
@@ -38,7 +38,8 @@ def build_optimizer(model: nn.Module, training: TrainingConfig) -> torch.optim.O
 
 def hidden_matrices(model: nn.Module) -> list[nn.Parameter]:
     """The matrices inside the model's blocks. Raises ConfigInvalid if there are none."""
-    matrices = [each for each in nn.ModuleList(blocks_of(model)).parameters() if each.ndim == 2]
+    inside = nn.ModuleList(blocks_of(model)).parameters()
+    matrices = [each for each in inside if each.ndim == 2 and each.requires_grad]
     if not matrices:
         raise ConfigInvalid(
             f"{type(model).__name__} has no list of blocks with matrices for Muon; open the run "

@@ -14,8 +14,8 @@ from decodiloco.local.local_config import with_learners
 from decodiloco.open_run import store_opening
 from decodiloco.store.backends.memory import MemoryStore
 from decodiloco.store.run.opening import decode_opening, encode_opening
+from decodiloco.training.fitted_defaults import fitted_defaults
 from decodiloco.training.gpt import build_gpt
-from decodiloco.training.hf_opening import fitted_defaults
 
 AUTO = {"lr": "auto", "momentum": "auto"}
 LONG = {"inner_steps": 100, "end": {"steps": 2400}}

@@ -17,8 +17,8 @@ from decodiloco.learner.checkpoint.inner_state import InnerState
 from decodiloco.local.placement import place_learners
 from decodiloco.store.backends.memory import MemoryStore
 from decodiloco.training.devices import choose_precision, usable_device
+from decodiloco.training.fitted_defaults import fitted_defaults
 from decodiloco.training.gpt import build_gpt
-from decodiloco.training.hf_opening import fitted_defaults
 from decodiloco.training.optimizer import build_optimizer
 from decodiloco.training.ranks import Ranks, process_group
 from decodiloco.training.run_model import evaluation_task

@@ -1,0 +1,187 @@
+"""Puts a LoRA adapter of PEFT on a model whose frozen matrices stay in bfloat16."""
+
+from __future__ import annotations
+
+import json
+import warnings
+from contextlib import closing
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import safetensors.torch
+import torch
+from torch import Tensor, nn
+
+from decodiloco.config import Config, RunConfig
+from decodiloco.config.lora import LoraConfig
+from decodiloco.config.resolving import with_defaults
+from decodiloco.errors import ConfigInvalid
+from decodiloco.process.logs import get_logger
+from decodiloco.store.backends.open_store import open_store
+from decodiloco.store.run.model_files import FOLDER, ModelFiles
+from decodiloco.training.base_folder import base_folder
+from decodiloco.training.hf_model import CONFIG_FILE, pretrained_model
+from decodiloco.training.ranks import Ranks
+from decodiloco.training.text.hf_source import import_hf, refusing
+from streams.errors import AskedWrongly
+
+ADAPTER_CONFIG = "adapter_config.json"
+ADAPTER_WEIGHTS = "adapter_model.safetensors"
+ADAPTER_FILE = f"adapter/{ADAPTER_CONFIG}"
+LORA_LR = 2e-4
+_INITS_THAT_KEEP_THE_BASE = (True, False, "gaussian", "eva", "orthogonal")
+
+
+def adapted_model(config: Config, ranks: Ranks, precision: str) -> nn.Module:
+    """The model of an open run on the CPU, without the run's parameters."""
+
+    def find() -> tuple[bytes, bytes, Path]:
+        with closing(open_store(config.here.store, config.here.store_endpoint)) as store:
+            files = ModelFiles(store, config.run)
+            folder = base_folder(files, config.here.disk)
+            return files.read(FOLDER + CONFIG_FILE), files.read(ADAPTER_FILE), folder
+
+    ranks.from_first(find)  # the other ranks of its machine then find the weights there
+    model_config, adapter, folder = find()
+    base = pretrained_model(model_config, folder, torch.bfloat16)
+    model: nn.Module = with_adapter(base, json.loads(adapter), precision)
+    return model
+
+
+def new_adapter(lora: LoraConfig) -> dict[str, Any]:
+    """The settings under the names of adapter_config.json."""
+    return {
+        "peft_type": "LORA",
+        "task_type": "CAUSAL_LM",
+        "r": lora.rank,
+        "lora_alpha": lora.alpha or 2 * lora.rank,
+        "target_modules": lora.targets if isinstance(lora.targets, str) else list(lora.targets),
+        "lora_dropout": lora.dropout,
+        "modules_to_save": list(lora.modules_to_save) or None,
+    }
+
+
+def check_names(lora: LoraConfig, base: nn.Module) -> None:
+    """PEFT ignores a name that matches nothing, as long as another one does."""
+    names = [f".{name}" for name, _ in base.named_modules()]
+    targets = () if isinstance(lora.targets, str) else lora.targets
+    for key, wanted in (("targets", targets), ("modules_to_save", lora.modules_to_save)):
+        for each in wanted:
+            if not any(name.endswith(f".{each}") for name in names):
+                known = {name.split(".")[-2] for name, _ in base.named_parameters() if "." in name}
+                raise ConfigInvalid(
+                    f"run.model.lora.{key}: {type(base).__name__} has no module {each!r}; it has "
+                    f"{', '.join(sorted(known))}"
+                )
+
+
+def read_adapter(run: RunConfig, folder: Path) -> tuple[RunConfig, dict[str, Any]]:
+    """The settings with a table that describes the adapter in `model.from`, and its config."""
+    where, advice = f"the adapter {run.model.source}", "merge it into its model and name that"
+    with refusing(f"{where} cannot be read", "name what PEFT's `save_pretrained` wrote"):
+        adapter = {**json.loads((folder / ADAPTER_CONFIG).read_bytes())}
+        if adapter.get("peft_type") != "LORA" or adapter.get("megatron_config"):
+            raise AskedWrongly(f"{where} is not a plain LoRA adapter; {advice}")
+        if adapter.get("init_lora_weights", True) not in _INITS_THAT_KEEP_THE_BASE:
+            raise AskedWrongly(f"{where} has an init_lora_weights that changes the base; {advice}")
+        if not isinstance(adapter.get("base_model_name_or_path") or None, str):
+            raise AskedWrongly(f"{where} names no base; set base_model_name_or_path in its config")
+        if run.model.weights == "fresh" or (
+            run.model.lora and run.model.lora.model_fields_set - {"store_base"}
+        ):
+            raise ConfigInvalid(
+                f"{where} has its own settings; leave out model.weights, and all of "
+                "[run.model.lora] but store_base"
+            )
+        values = {"rank": adapter["r"], "alpha": adapter["lora_alpha"]}
+        values["dropout"] = adapter.get("lora_dropout", 0.0)
+        values["modules_to_save"] = adapter.get("modules_to_save") or ()
+        if isinstance(targets := adapter.get("target_modules"), list):
+            values["targets"] = sorted({name.rpartition(".")[2] for name in targets})
+        run = with_defaults(run, {f"model.lora.{key}": value for key, value in values.items()})
+    return run, {**adapter, "init_lora_weights": True, "inference_mode": False}
+
+
+def load_adapter(model: Any, folder: Path) -> None:
+    """Raises AskedWrongly unless the folder has a value for each trained tensor."""
+    peft, advice = import_hf("peft"), f"name a folder with a complete {ADAPTER_WEIGHTS}"
+    with refusing(f"the adapter in {folder} cannot be loaded", advice):
+        saved = safetensors.torch.load_file(folder / ADAPTER_WEIGHTS)
+        wanted = peft.get_peft_model_state_dict(model, save_embedding_layers=False)
+        if missing := sorted(wanted.keys() - saved.keys()):
+            raise AskedWrongly(f"the adapter in {folder} lacks {missing[0]}; {advice}")
+        peft.set_peft_model_state_dict(model, {name: saved[name] for name in wanted})
+        state = {name.replace(".base_layer", ""): each for name, each in model.state_dict().items()}
+        for name in sorted(saved.keys() - wanted.keys()):  # PEFT saves some frozen embeddings too
+            own = state.get(name.replace(".base_layer", ""))
+            if own is None or not torch.equal(own.bfloat16(), saved[name].bfloat16()):
+                raise AskedWrongly(
+                    f"the adapter in {folder} changes {name} of its base; merge it into its model "
+                    "and name that"
+                )
+
+
+def with_adapter(base: Any, adapter: dict[str, Any], precision: str, seed: int = 0) -> Any:
+    """Wraps a model that was loaded in bfloat16. What is trained, and activations, are float32."""
+    peft = import_hf("peft")
+    with (
+        refusing(f"PEFT cannot adapt {type(base).__name__}", "set run.model.lora.targets"),
+        torch.random.fork_rng(devices=()),
+        warnings.catch_warnings(),
+    ):
+        warnings.filterwarnings("ignore", "fan_in_fan_out|The base model name")
+        torch.default_generator.manual_seed(seed)
+        base.name_or_path = adapter.get("base_model_name_or_path")  # PEFT copies it from there
+        model = peft.get_peft_model(base, peft.LoraConfig.from_peft_type(**adapter))
+    _keep_matrices_narrow(model, keeps_all=precision == "bf16")
+    try:
+        with torch.no_grad(), torch.autocast("cpu", torch.bfloat16, enabled=precision == "bf16"):
+            model.eval()(torch.tensor([[3, 4]]))
+    except RuntimeError as error:  # it multiplies by the weight of a layer without calling it
+        get_logger("trainer").warning("holding the frozen model in float32", reason=str(error))
+        model.float()
+    return model
+
+
+def _keep_matrices_narrow(model: nn.Module, keeps_all: bool) -> None:
+    """Frozen layers widen their weights for each product, unless autocast is on.
+
+    Without `keeps_all`, other frozen matrices, such as fused experts, become float32.
+    """
+    narrow: set[Tensor] = set()
+    for module in model.modules():
+        weight = module._parameters.get("weight")
+        if weight is None or weight.requires_grad:
+            continue
+        is_transposed = type(module).__name__ == "Conv1D"
+        if isinstance(module, nn.Embedding):
+            module.register_forward_hook(lambda _module, _inputs, rows: rows.float())
+            narrow.add(weight)
+        elif is_transposed or type(module).forward is nn.Linear.forward:
+            module.forward = partial(_linear, module, is_transposed)
+            narrow.add(weight)
+    for each in model.parameters():
+        if each.requires_grad or not (each in narrow or (keeps_all and each.ndim > 1)):
+            each.data = each.data.float()
+
+
+def _linear(layer: Any, is_transposed: bool, inputs: Tensor) -> Tensor:
+    weight = layer.weight.T if is_transposed else layer.weight
+    if torch.is_autocast_enabled(inputs.device.type):
+        return nn.functional.linear(inputs, weight, layer.bias)
+    outputs: Tensor = _WideProduct.apply(inputs.float(), weight)  # type: ignore[no-untyped-call]
+    return outputs if layer.bias is None else outputs + layer.bias
+
+
+class _WideProduct(torch.autograd.Function):
+    """x Wᵀ in float32 for a frozen W. Autograd would keep the float32 copy of every W."""
+
+    @staticmethod
+    def forward(context: Any, inputs: Tensor, weight: Tensor) -> Tensor:
+        context.save_for_backward(weight)
+        return nn.functional.linear(inputs, weight.float())
+
+    @staticmethod
+    def backward(context: Any, gradient: Tensor) -> tuple[Tensor, None]:
+        return gradient @ context.saved_tensors[0].float(), None

@@ -1,0 +1,141 @@
+"""LoRA in the built-in trainer: what an opening stores, and what a learner builds from it."""
+
+import json
+import shutil
+
+import pytest
+import torch
+
+from decodiloco.config import Config
+from decodiloco.config.resolving import first_difference
+from decodiloco.errors import ConfigInvalid
+from decodiloco.fragments.trained_tensors import trained_tensors
+from decodiloco.fragments.untrained import adapter_config, frozen_difference
+from decodiloco.local.settings import explicit_settings, to_toml
+from decodiloco.open_run import store_opening
+from decodiloco.store.backends.memory import MemoryStore
+from decodiloco.training.hf_opening import prepare_opening
+from decodiloco.training.ranks import Ranks
+from decodiloco.training.run_model import build_model
+from streams.errors import AskedWrongly
+from tests.support.tiny_hf import json_lines, numbered_texts, write_model
+
+TOKENS = torch.tensor([[3, 1, 4, 1, 5, 9]])
+CPU = Ranks(torch.device("cpu"))
+
+
+def config_of(folder, source="model", **model):
+    (folder / "a.jsonl").write_bytes(json_lines(numbered_texts(200)))
+    run = {
+        "name": "lora",
+        "model": {"from": str(folder / source), **model},
+        "training": {"data": str(folder / "a.jsonl")},
+    }
+    here = {"store": f"file://{folder}/store", "disk": str(folder / "disk")}
+    return Config.model_validate({"run": run, "here": here})
+
+
+def randomized(model):
+    for each in model.parameters():
+        if each.requires_grad:
+            each.data.normal_(std=0.1, generator=torch.manual_seed(each.numel()))
+    return model
+
+
+def gradients(model):
+    model.eval()(TOKENS, labels=TOKENS).loss.backward()
+    return {name: each.grad for name, each in model.named_parameters() if each.requires_grad}
+
+
+@pytest.mark.parametrize("kind", ["llama", "gpt2"])
+@pytest.mark.parametrize("saved", [[], ["lm_head"]])
+def test_a_learner_holds_the_base_in_bf16_and_has_the_gradients_of_plain_peft(
+    tmp_path, kind, saved
+):
+    import peft
+
+    base = write_model(tmp_path / "model", kind, tie_word_embeddings=False).bfloat16().float()
+    config, opened = prepare_opening(config_of(tmp_path, lora={"modules_to_save": saved}))
+    opening = store_opening(config.run, trained_tensors(opened), MemoryStore("m"))
+    shutil.rmtree(tmp_path / "model")
+
+    model = build_model(config, CPU)
+
+    frozen = [each for each in model.parameters() if not each.requires_grad and each.ndim == 2]
+    assert {each.dtype for each in frozen} == {torch.bfloat16}
+    assert frozen_difference(opening.untrained, model) is None
+    assert config.run.training.lr == 2e-4
+    plain = peft.get_peft_model(base, peft.LoraConfig.from_peft_type(**json.loads(opening.adapter)))
+    torch.testing.assert_close(gradients(randomized(model)), gradients(randomized(plain)))
+
+
+def test_a_damaged_copy_of_the_base_is_mended(tmp_path):
+    write_model(tmp_path / "model")
+    config, _ = prepare_opening(config_of(tmp_path, lora={}))
+    build_model(config, CPU)
+    [copy] = (tmp_path / "disk").rglob("*.safetensors")
+    whole = copy.read_bytes()
+
+    for damaged in (whole[:100], whole[:-1] + b"x", whole + b"more"):
+        copy.write_bytes(damaged)
+        build_model(config, CPU)
+        assert copy.read_bytes() == whole
+
+
+def save_adapter(folder, **settings):
+    import peft
+    from transformers import AutoModelForCausalLM
+
+    write_model(folder / "model").bfloat16().save_pretrained(folder / "model")
+    base = AutoModelForCausalLM.from_pretrained(folder / "model", dtype=torch.float32)
+    lora = peft.LoraConfig(r=3, target_modules=["q_proj", "v_proj"], **settings)
+    model = randomized(peft.get_peft_model(base, lora))
+    model.save_pretrained(folder / "adapter")
+    return model
+
+
+@pytest.mark.parametrize("settings", [{}, {"use_dora": True}, {"modules_to_save": ["lm_head"]}])
+def test_an_adapter_folder_is_version_zero(tmp_path, settings):
+    saved = save_adapter(tmp_path, **settings)
+
+    config, model = prepare_opening(config_of(tmp_path, "adapter"))
+
+    torch.testing.assert_close(model(TOKENS).logits, saved(TOKENS).logits)
+    assert (config.run.model.lora.rank, config.run.model.lora.targets) == (3, ("q_proj", "v_proj"))
+    assert adapter_config(build_model(config, CPU)) == adapter_config(model)
+
+
+@pytest.mark.parametrize(
+    ("change", "message"),
+    [
+        ({"peft_type": "IA3"}, "not a plain LoRA adapter"),
+        ({"init_lora_weights": "pissa"}, "changes the base"),
+        ({"base_model_name_or_path": None}, "names no base"),
+        ({"base_model_name_or_path": "./gone"}, "base_model_name_or_path './gone' is not a folder"),
+        ({"target_modules": ["q_proj", "k_proj"]}, "lacks .*k_proj"),
+        ({"target_modules": ["q_proj"]}, "changes .*v_proj"),
+        ({"r": 4}, "cannot be loaded"),
+    ],
+)
+def test_an_unfit_adapter_is_refused(tmp_path, change, message):
+    save_adapter(tmp_path)
+    path = tmp_path / "adapter/adapter_config.json"
+    path.write_text(json.dumps(json.loads(path.read_text()) | change))
+
+    with pytest.raises(AskedWrongly, match=message):
+        prepare_opening(config_of(tmp_path, "adapter"))
+
+
+def test_a_target_that_matches_nothing_is_refused_with_the_names_that_exist(tmp_path):
+    write_model(tmp_path / "model")
+
+    with pytest.raises(ConfigInvalid, match=r"no module 'query'; it has .*k_proj"):
+        prepare_opening(config_of(tmp_path, lora={"targets": ["q_proj", "query"]}))
+
+
+def test_an_empty_table_counts(tmp_path):
+    full, lora = config_of(tmp_path), config_of(tmp_path, lora={})
+
+    assert "[run.model.lora]" in to_toml(explicit_settings(lora))
+    assert "run.model.lora" in first_difference(lora.run, full.run)
+    assert first_difference(full.run, lora.run) is None
