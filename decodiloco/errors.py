@@ -11,6 +11,7 @@ Failure
 │   ├── ConfigDiffers             this config is not the one that the run was opened with
 │   ├── LayoutDiffers             this model is not the one that the run was opened with
 │   ├── ModelUnfit                a model that cannot be trained here, and why
+│   ├── NotExportable             a run does not fit a transformers model, or none is named
 │   └── RulesUnknown              the run uses a rules version that this build does not support
 └── Trouble                    3
     ├── StoreUnreachable          the object store does not answer, or not in time
@@ -61,6 +62,10 @@ class LayoutDiffers(AskedWrongly):
 
 class ModelUnfit(AskedWrongly):
     """A model that cannot be trained here."""
+
+
+class NotExportable(AskedWrongly):
+    """A run does not fit a transformers model, or none is named."""
 
 
 class RulesUnknown(AskedWrongly):

@@ -20,6 +20,7 @@ Failure
 
 from __future__ import annotations
 
+from decodiloco.errors import NotExportable as NotExportable
 from streams.errors import AskedWrongly, Corrupt, Trouble
 
 
@@ -63,10 +64,6 @@ class InvariantBroken(Corrupt):
 
 class PlaceUnknown(AskedWrongly):
     """The argument is not a run, a server address or a tape file."""
-
-
-class NotExportable(AskedWrongly):
-    """A run does not fit a transformers model, or none is named."""
 
 
 class NotReached(AskedWrongly):

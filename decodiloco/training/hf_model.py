@@ -49,7 +49,7 @@ def fresh_model(config: bytes, seed: int) -> Any:
         return loader.from_config(parsed, dtype=torch.float32, trust_remote_code=False)
 
 
-def pretrained_model(config: bytes, folder: Path) -> Any:
+def pretrained_model(config: bytes, folder: Path, dtype: torch.dtype = torch.float32) -> Any:
     """A model with the weights in a folder. Raises AskedWrongly unless it has all of them."""
     loader = import_hf("transformers").AutoModelForCausalLM
     if not any(folder.glob(WEIGHT_FILES)):
@@ -67,7 +67,7 @@ def pretrained_model(config: bytes, folder: Path) -> Any:
         model, report = loader.from_pretrained(
             folder,
             config=parse_model_config(config),
-            dtype=torch.float32,
+            dtype=dtype,
             use_safetensors=True,
             trust_remote_code=False,
             local_files_only=True,

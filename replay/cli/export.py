@@ -27,7 +27,7 @@ LikeOption = Annotated[
     typer.Option(
         metavar="MODEL",
         help="For a run of your own loop: the hub name or folder of its transformers model, the "
-        "source of all that the run does not train.",
+        "source of all that the run does not train. For an adapter: its base, or its saved folder.",
     ),
 ]
 
@@ -50,6 +50,9 @@ def export(
         int | None, typer.Option("--at", min=1, metavar="POSITION", help="After this position.")
     ] = None,
     like: LikeOption = None,
+    merged: Annotated[
+        bool, typer.Option("--merged", help="For an adapter: write its base with it merged in.")
+    ] = False,
     dtype: Annotated[
         WeightDtype, typer.Option(help="Of the weights; float32 is exact.")
     ] = WeightDtype.float32,
@@ -63,6 +66,7 @@ def export(
     """Write the merged model, by default the newest, as a folder that `from_pretrained` loads.
 
     The folder has the weights, config and tokenizer. The built-in decoder is written as a GPT-2.
+    A run of a PEFT adapter is written as that adapter.
     """
     from replay.export.choice import exported_model
     from replay.export.folder import staged_folder, write_model
@@ -77,19 +81,20 @@ def export(
     with progress("folding") as report_progress:
         state = rebuild_state(source, moment, report_progress, print_note)
     with closing(state), staged_folder(output) as staging:
-        model = exported_model(state, like, print_note).as_dtype(dtype.value)
+        model = exported_model(state, like, print_note, merged).as_dtype(dtype.value)
         with progress("writing") as report_progress:
             files = write_model(staging, model, state.origin, shard_bytes_max, report_progress)
     if not any(re.search("token|vocab|processor", name) for name in files):
         print_note(f"the model came without a tokenizer or processor; save yours into {output}")
-    architecture = model.config["architectures"][0]
     size_bytes = sum(tensor.size_bytes for tensor in model.tensors)
     if as_json:
-        fields = {"dir": str(output), "architecture": architecture, "dtype": dtype.value}
-        print_json({**state.origin, **fields, "bytes": size_bytes, "files": files})
+        fields = {"dir": str(output), "architecture": model.architecture, "dtype": dtype.value}
+        contents = {"adapter": model.is_adapter, "bytes": size_bytes, "files": files}
+        print_json({**state.origin, **fields, **contents})
         return
     print(f"run {state.run} at merge {state.step}, {state.tokens:,} tokens trained")
-    print(f"{architecture} written to {output}: {size_bytes / 1e6:,.1f} MB in {dtype.value}")
+    what = f"adapter for {model.architecture}" if model.is_adapter else model.architecture
+    print(f"{what} written to {output}: {size_bytes / 1e6:,.1f} MB in {dtype.value}")
 
 
 def _parse_size(text: str) -> int:

@@ -11,11 +11,17 @@ from pathlib import Path
 import numpy as np
 
 from decodiloco.config import ModelConfig
+from decodiloco.training.export.model import (
+    GENERATION_CONFIG,
+    TOKENIZER_CONFIG,
+    ExportedModel,
+    LazyTensor,
+    encode_json,
+)
 from replay.errors import NotExportable
-from replay.export.model import GENERATION_CONFIG, TOKENIZER_CONFIG, ExportedModel, encode_json
 from replay.progress import Notify
 from replay.state.rebuild import StateAt
-from replay.state.weights_file import LazyTensor, save_weights
+from replay.state.weights_file import save_weights
 
 _INSTALL = "pip install 'decodiloco[hf]'"
 
@@ -25,26 +31,32 @@ _TOKEN_IDS = {"bos_token_id": 0, "eos_token_id": 0, "pad_token_id": 0}
 _EMBEDDINGS = ("transformer.wte", "transformer.wpe", "lm_head")
 
 
-def exported_model(state: StateAt, like: str | None, note: Notify) -> ExportedModel:
-    """The model named `like`, the one stored with the run, or the built-in decoder."""
+def exported_model(
+    state: StateAt, like: str | None, note: Notify, merged: bool = False
+) -> ExportedModel:
+    """The model named `like`, the one stored with the run, or the built-in decoder.
+
+    A run of an adapter gives that adapter, or with `merged` its base with the adapter merged in.
+    """
     settings = state.opening.run.model
-    if like is None and not settings.files:
+    if like is None and not settings.files and not state.opening.adapter:
         if model := byte_decoder_as_gpt2(settings, state.lazy_parameters()):
             return model
         raise NotExportable(
-            f"run {state.run} stores no model config; name its hub model or folder with --like. "
-            "For a model that is not from transformers, use `replay state -o FILE`"
+            f"run {state.run} stores no model config; name its hub model or folder with --like, "
+            "or the folder of its saved adapter. For a model that is not from transformers, use "
+            "`replay state -o FILE`"
         )
     if not find_spec("transformers"):
         raise NotExportable(f"exporting run {state.run} needs transformers: {_INSTALL}")
-    from replay.export.transformers_model import transformers_model
+    from replay.export.run_model import run_model
 
-    return transformers_model(state, like, note)
+    return run_model(state, like, note, merged)
 
 
 def save_state(state: StateAt, path: Path, like: str | None, note: Notify) -> None:
     """`replay state -o`: a checkpoint if the transformers model is known, else the parameters."""
-    is_stored = bool(state.opening.run.model.files)
+    is_stored = bool(state.opening.run.model.files) and not state.opening.adapter
     if like is not None or (is_stored and find_spec("transformers")):
         model = exported_model(state, like, note)
         kept = {tensor.name: tensor for tensor in model.tensors}
@@ -95,7 +107,7 @@ def byte_decoder_as_gpt2(model: ModelConfig, trained: Sequence[LazyTensor]) -> E
         "tokenizer.json": encode_json(_tokenizer()),
     }
     tensors = [each for weight in trained for each in _convert(weight, layers[weight.name][0])]
-    return ExportedModel(config, files, tensors)
+    return ExportedModel("GPT2LMHeadModel", config, files, tensors)
 
 
 def _layers(model: ModelConfig) -> Iterator[tuple[str, str, tuple[int, ...]]]:

@@ -1,4 +1,4 @@
-"""Writes a Hugging Face folder. It has a config.json only when it is complete."""
+"""Writes a Hugging Face folder. It has its config file only when it is complete."""
 
 from __future__ import annotations
 
@@ -10,15 +10,22 @@ from contextlib import ExitStack, contextmanager, suppress
 from itertools import count
 from pathlib import Path
 
+from decodiloco.training.export.model import (
+    ADAPTER_CONFIG,
+    ADAPTER_WEIGHTS,
+    CONFIG,
+    WEIGHTS,
+    WEIGHTS_INDEX,
+    ExportedModel,
+    LazyTensor,
+    encode_json,
+)
 from replay.errors import Unwritable
-from replay.export.model import CONFIG, ExportedModel, encode_json
 from replay.progress import ReportProgress
-from replay.state.weights_file import LazyTensor, write_weights
+from replay.state.weights_file import write_weights
 from streams.errors import AskedWrongly
 
 STAGING = ".unfinished-export"
-WEIGHTS = "model.safetensors"
-WEIGHTS_INDEX = "model.safetensors.index.json"
 
 
 @contextmanager
@@ -46,7 +53,9 @@ def staged_folder(folder: Path) -> Iterator[Path]:
             staging.mkdir()
             stack.callback(shutil.rmtree, staging, ignore_errors=True)
             yield staging
-            for path in sorted(staging.iterdir(), key=lambda path: path.name == CONFIG):
+            for path in sorted(
+                staging.iterdir(), key=lambda path: path.name in (CONFIG, ADAPTER_CONFIG)
+            ):
                 path.rename(folder / path.name)
     except BlockingIOError:
         raise Unwritable(f"folder {folder}: another export is writing it") from None
@@ -63,7 +72,12 @@ def write_model(
 ) -> list[str]:
     """Writes all files and returns their names. Raises OSError."""
     shards = _split(model.tensors, shard_bytes_max)
-    files = {**model.files, CONFIG: encode_json(model.config)}
+    if model.is_adapter:  # PEFT reads a single file
+        shards = {ADAPTER_WEIGHTS: list(model.tensors)}
+    files = {
+        **model.files,
+        ADAPTER_CONFIG if model.is_adapter else CONFIG: encode_json(model.config),
+    }
     if len(shards) > 1:
         index = {
             "metadata": {"total_size": sum(tensor.size_bytes for tensor in model.tensors)},
@@ -71,6 +85,8 @@ def write_model(
         }
         files[WEIGHTS_INDEX] = encode_json(index)
     for name, payload in files.items():
+        assert ".." not in Path(name).parts and not Path(name).is_absolute(), name
+        (folder / name).parent.mkdir(exist_ok=True)
         (folder / name).write_bytes(payload)
     done, total = count(1), len(model.tensors)
     for name, shard in shards.items():

@@ -22,13 +22,14 @@ from decodiloco.store.formats.tensors import TensorBlob, open_tensors
 from decodiloco.store.keys import global_key, opening_key, outer_key
 from decodiloco.store.run.model_files import ModelFiles
 from decodiloco.store.run.opening import Opening, decode_named_opening
+from decodiloco.training.export.model import LazyTensor
 from replay.errors import Differs, NotReached
 from replay.progress import Notify, ReportProgress, ignore_note, ignore_progress
 from replay.state.blob_checks import CHUNK_ELEMENTS, check_layout, read_small_blob
 from replay.state.checked_fold import next_state
 from replay.state.moment import Moment, parse_moment
 from replay.state.nearest_snapshot import SnapshotFold, find_nearest_snapshot
-from replay.state.weights_file import LazyTensor, save_weights
+from replay.state.weights_file import save_weights
 from replay.tape.horizon import NO_HORIZON, BlobHorizon
 from replay.tape.source import TapeSource, find_source
 from streams.envelope import Envelope

@@ -3,51 +3,12 @@
 from __future__ import annotations
 
 import json
-import math
 import os
-from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
-from typing import Any
 
-import numpy as np
-import numpy.typing as npt
-
+from decodiloco.training.export.model import DTYPES, LazyTensor
 from replay.tape.output_file import output_file
-
-Piece = npt.NDArray[Any]
-
-# By torch's name: the name in a safetensors header, and the bytes per element.
-DTYPES = {
-    "float64": ("F64", 8),
-    "float32": ("F32", 4),
-    "float16": ("F16", 2),
-    "bfloat16": ("BF16", 2),
-    "int64": ("I64", 8),
-    "int32": ("I32", 4),
-    "int16": ("I16", 2),
-    "int8": ("I8", 1),
-    "uint8": ("U8", 1),
-    "bool": ("BOOL", 1),
-}
-
-
-@dataclass(frozen=True, slots=True)
-class LazyTensor:
-    """A tensor that is read on demand: `pieces` yields its elements in row-major order."""
-
-    name: str
-    shape: tuple[int, ...]
-    pieces: Callable[[], Iterable[Piece]]
-    dtype: str = "float32"
-
-    @property
-    def size_bytes(self) -> int:
-        return math.prod(self.shape) * DTYPES[self.dtype][1]
-
-    def read(self) -> Piece:
-        """The whole tensor, as a new array."""
-        return np.concatenate([piece.ravel() for piece in self.pieces()]).reshape(self.shape)
 
 
 def write_weights(

@@ -7,7 +7,13 @@ from pathlib import Path
 import torch
 
 from decodiloco.config import RunConfig
+from decodiloco.fragments.trained_tensors import trained_tensors
+from decodiloco.open_run import store_opening
+from decodiloco.protocol.state import RULES_VERSION
 from decodiloco.store.backends.open_store import open_store
+from decodiloco.store.run.opening import run_opened_event
+from streams.codec import make_envelope
+from streams.envelope import genesis_digest
 from tests.support.forged_tapes import write_tape
 from tests.support.stepped_run import SteppedRun
 
@@ -33,11 +39,16 @@ def perturb(model):
     return model.eval()
 
 
-def opened_tape(folder: Path, module, **settings) -> Path:
+def opened_tape(folder: Path, module, is_older=False, **settings) -> Path:
     """The tape of a run whose newest parameters are those of `module`."""
     run = RunConfig.model_validate({"name": "trial", "fragments": 2, **settings})
-    stepped = SteppedRun(run, module, open_store((folder / "store").as_uri()))
-    return write_tape(folder / "run.tape", stepped.tape)
+    store = open_store((folder / "store").as_uri())
+    if is_older:  # records neither an adapter nor frozen tensors
+        return write_tape(folder / "run.tape", SteppedRun(run, module, store).tape)
+    opening = store_opening(run, trained_tensors(module), store)
+    event = run_opened_event(opening, store.url, RULES_VERSION)
+    first = make_envelope(1, genesis_digest(run.name), 0, "opener", None, 0.0, event)
+    return write_tape(folder / "run.tape", [first])
 
 
 def saved_language_model(folder: Path, kind: str, **settings):

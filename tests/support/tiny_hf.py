@@ -2,6 +2,8 @@
 
 import json
 
+from decodiloco.config import parse_config
+
 WORDS = 1000
 END = WORDS
 
@@ -37,3 +39,13 @@ def write_model(folder, kind="llama", **settings):
     tokenizer = PreTrainedTokenizerFast(tokenizer_object=number_tokenizer(), eos_token="<end>")
     tokenizer.save_pretrained(folder)
     return model
+
+
+def config_of(folder, model=None, **training):
+    (folder / "a.jsonl").write_bytes(json_lines(numbered_texts(300)))
+    run = {
+        "name": "r",
+        "model": {"from": str(folder / "model"), **(model or {})},
+        "training": {"data": str(folder / "a.jsonl"), **training},
+    }
+    return parse_config({"run": run, "here": {"store": f"file://{folder}/store"}})

@@ -22,7 +22,9 @@ FOLDER = "folder/"  # config and tokenizer files, as in the model's folder
 FROZEN = "tensors/frozen.safetensors"  # the rest of the state dict: buffers, frozen parameters
 FILE_BYTES_MAX = 4 * 2**30
 
-_Name = Annotated[str, Field(pattern=r"^[a-z]+/\w[\w.-]*$")]
+# Names become paths of an export, so no part is empty or begins with a dot.
+NAME_PATTERN = r"^[a-z]+(/\w[\w .+-]*){1,2}$"
+_Name = Annotated[str, Field(pattern=NAME_PATTERN)]
 _Digest = Annotated[str, Field(pattern=r"^[0-9a-f]{64}$")]
 _INDEX = TypeAdapter(dict[_Name, _Digest])
 
@@ -51,7 +53,7 @@ class ModelFiles:
         return self._read(name, self._digests[name])
 
     def folder(self) -> dict[str, bytes]:
-        """The files of a Hugging Face folder without its weights, by file name."""
+        """The files of a Hugging Face folder without its weights, by their paths in it."""
         names = (name for name in self._digests if name.startswith(FOLDER))
         return {name.removeprefix(FOLDER): self.read(name) for name in names}
 

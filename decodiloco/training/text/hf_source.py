@@ -6,6 +6,7 @@ Transformers is only ever given local folders, and runs no code from them.
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from importlib import import_module
@@ -13,18 +14,19 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
+from decodiloco.store.run.model_files import FOLDER, NAME_PATTERN
 from streams.errors import AskedWrongly, Failure, Trouble
 from streams.sanitize import sanitize
 
-SMALL_FILES = ("*.json", "*.txt", "*.model", "*.jinja")
 WEIGHT_FILES = "model*.safetensors"
+# What serving a model needs besides its weights.
+MODEL_FILES = ("config.json", "generation_config.json", "*processor_config.json")
 TOKENIZER_FILES = (
-    "tokenizer.json",
-    "tokenizer_config.json",
-    "special_tokens_map.json",
-    "added_tokens.json",
-    "chat_template.jinja",
-)
+    "tokenizer*", "*vocab*.json", "vocab*", "merges.txt", "*.model", "*.spm", "*.tiktoken",
+    "tekken.json", "special_tokens_map.json", "added_tokens.json", "normalizer.json",
+    "chat_template.*", "additional_chat_templates/*.jinja",
+)  # fmt: skip
+SMALL_FILES = ("*.json", "*.txt", *TOKENIZER_FILES)
 
 
 def fetch_folder(setting: str, source: str, with_weights: bool) -> Path:
@@ -36,9 +38,12 @@ def fetch_folder(setting: str, source: str, with_weights: bool) -> Path:
     name, _, revision = source.partition("@")
     download = import_hf("huggingface_hub").snapshot_download
     wanted = [*SMALL_FILES, WEIGHT_FILES] if with_weights else [*SMALL_FILES]
+    unwanted = ["*/*.safetensors", "*/*.json", "*/*.txt"]  # the hub's `*` also matches a slash
     try:
         return Path(
-            download(name, revision=revision or None, allow_patterns=wanted, ignore_patterns="*/*")
+            download(
+                name, revision=revision or None, allow_patterns=wanted, ignore_patterns=unwanted
+            )
         )
     except Exception as error:  # of the hub's client, its HTTP library or the disk
         responses = (getattr(each, "response", None) for each in (error, error.__cause__))
@@ -54,9 +59,19 @@ def fetch_folder(setting: str, source: str, with_weights: bool) -> Path:
         ) from None
 
 
-def read_files(folder: Path, names: Iterable[str]) -> dict[str, bytes]:
-    """Those of the files that exist, unchanged: older releases cannot read what newer ones save."""
-    return {name: (folder / name).read_bytes() for name in names if (folder / name).is_file()}
+def read_files(folder: Path, patterns: Iterable[str]) -> dict[str, bytes]:
+    """The files that match, unchanged: older transformers cannot read what newer ones save."""
+    paths = sorted(path for each in patterns for path in folder.glob(each))
+    names = {
+        path.relative_to(folder).as_posix(): path
+        for path in paths
+        if path.is_file() and path.name[0] != "."
+    }
+    for name, path in names.items():
+        if not re.fullmatch(NAME_PATTERN, FOLDER + name):
+            raise AskedWrongly(f"rename {path}: use letters, digits, spaces and `._+-` only")
+    with refusing(f"the files in {folder} cannot be read", "check their permissions"):
+        return {name: path.read_bytes() for name, path in names.items()}
 
 
 def read_tokenizer(folder: Path, source: str) -> tuple[Any, dict[str, bytes]]:

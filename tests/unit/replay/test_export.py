@@ -10,10 +10,10 @@ from safetensors.torch import load_file
 from torch import nn
 
 from decodiloco.config import ModelConfig
+from decodiloco.training.export.transformers_model import portable_config
 from decodiloco.training.gpt import build_gpt
 from replay import state_at
 from replay.export.folder import STAGING, staged_folder
-from replay.export.transformers_model import portable_config
 from tests.support.exported_runs import opened_tape
 from tests.support.forged_tapes import flip_byte
 
@@ -114,7 +114,7 @@ def test_a_state_file_has_the_format_and_every_tied_name(replay, tmp_path, out):
 
     torch.testing.assert_close(load_file(out), model.state_dict(), rtol=0, atol=0)
     with safe_open(out, "pt") as file:
-        origin = '{"run": "trial", "position": 2, "step": 0}'
+        origin = '{"run": "trial", "position": 1, "step": 0}'
         assert file.metadata() == {"format": "pt", "decodiloco": origin}
 
 

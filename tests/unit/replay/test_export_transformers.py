@@ -10,8 +10,8 @@ from torch import nn
 from decodiloco.config import ModelConfig
 from decodiloco.store.backends.open_store import open_store
 from decodiloco.store.run.model_files import FOLDER, FROZEN, store_model_files
+from decodiloco.training.export.transformers_model import with_declared_names
 from decodiloco.training.gpt import build_gpt
-from replay.export.transformers_model import with_declared_names
 from tests.support.exported_runs import SIZES, TOKENS, opened_tape, perturb, saved_language_model
 
 pytestmark = pytest.mark.long
@@ -182,7 +182,6 @@ def test_tensors_that_a_checkpoint_fuses_are_converted_together(export, like, ou
         ({"vocab_size": 40}, "shape (32, 16) in the run, but (40, 16)"),
         ({"num_hidden_layers": 1}, "no place for 9 of the run's tensors"),
         ({"num_hidden_layers": 3}, "needs tensor model.layers.2."),
-        ({"tie_word_embeddings": True}, "such as lm_head.weight"),
         ({"architectures": ["Mine"]}, "set `architectures`"),
         ({"model_type": "mine"}, "cannot build the model"),
         ({"quantization_config": {"bits": 4}}, "is quantized"),
@@ -206,5 +205,19 @@ def test_a_damaged_file_is_refused(export, like, name, text):
     assert str(like) in export(model, exit_code=2).splitlines()[-1]
 
 
+@pytest.mark.parametrize("frozen", ["nothing", "lm_head"])
+def test_a_head_that_the_config_wrongly_calls_tied_is_kept(export, like, out, frozen):
+    model = saved_language_model(like, "llama")
+    for name, parameter in model.named_parameters():
+        parameter.requires_grad = frozen not in name
+    (like / "config.json").write_text(
+        json.dumps(model.config.to_dict() | {"tie_word_embeddings": True})
+    )
+
+    assert "tie_word_embeddings = false" in export(perturb(model))
+    check_same_as_save_pretrained(out, model)
+    assert json.loads((out / "config.json").read_text())["tie_word_embeddings"] is False
+
+
 def test_a_missing_folder_is_refused(export):
-    assert "no such folder" in export(nn.Linear(2, 2), exit_code=2)
+    assert "is not a folder" in export(nn.Linear(2, 2), exit_code=2)

@@ -6,26 +6,16 @@ import shutil
 import pytest
 import torch
 
-from decodiloco.config import parse_config
 from decodiloco.fragments.trained_tensors import trained_tensors
 from decodiloco.training.evaluation import load_parameters, mean_loss
-from decodiloco.training.hf_opening import fitted_defaults, prepare_opening
+from decodiloco.training.fitted_defaults import fitted_defaults
+from decodiloco.training.hf_opening import prepare_opening
 from decodiloco.training.ranks import Ranks
 from decodiloco.training.run_model import evaluation_task
 from decodiloco.training.trainer import apply_options, train_on_batch
 from replay.retrain.retraining import check_reproducible
 from streams.errors import AskedWrongly
-from tests.support.tiny_hf import END, json_lines, numbered_texts, write_model
-
-
-def config_of(folder, model=None, **training):
-    (folder / "a.jsonl").write_bytes(json_lines(numbered_texts(300)))
-    run = {
-        "name": "r",
-        "model": {"from": str(folder / "model"), **(model or {})},
-        "training": {"data": str(folder / "a.jsonl"), **training},
-    }
-    return parse_config({"run": run, "here": {"store": f"file://{folder}/store"}})
+from tests.support.tiny_hf import END, config_of, write_model
 
 
 @pytest.mark.long

@@ -3,21 +3,41 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from functools import partial
 from itertools import accumulate
 
 import torch
 
-from decodiloco.fragments.layout import Layout
-from replay.errors import NotExportable
-from replay.export.architecture import Architecture, Conversion, Tensors
-from replay.export.template import Template, lazy_like
-from replay.state.weights_file import LazyTensor
+from decodiloco.errors import NotExportable
+from decodiloco.training.export.architecture import Architecture, Conversion, Tensors
+from decodiloco.training.export.model import LazyTensor
+from decodiloco.training.export.template import Template, lazy_like
 
 _ADVICE = (
     "call `save_pretrained` on the model that the run trains, and name that folder with --like"
 )
+
+
+@dataclass(frozen=True, slots=True)
+class Trained:
+    """`tensors` has a tied tensor under each of its names; `names` are those of each tensor."""
+
+    tensors: Sequence[LazyTensor]
+    names: Sequence[Sequence[str]]
+
+
+def all_tensors(model: torch.nn.Module) -> Trained:
+    """The state dict of a live model, without a copy."""
+    state = model.state_dict(keep_vars=True)
+    names: dict[int, list[str]] = {}
+    for name, tensor in state.items():
+        if name not in (getattr(model, "_keys_to_ignore_on_save", None) or ()):
+            names.setdefault(id(tensor), []).append(name)
+    kept = [name for each in names.values() for name in each]
+    return Trained(
+        [lazy_like(name, state[name], state[name].detach) for name in kept], [*names.values()]
+    )
 
 
 class TensorMatcher:
@@ -30,8 +50,7 @@ class TensorMatcher:
         self,
         architecture: Architecture,
         template: Template,
-        layout: Layout,
-        trained: Sequence[LazyTensor],
+        trained: Trained,
     ) -> None:
         self.conversions = architecture.conversions()
         self.copied: list[str] = []
@@ -41,13 +60,17 @@ class TensorMatcher:
             *architecture.tied,
             *(name for each in self.conversions for name in each.in_model | each.in_checkpoint),
         }
-        prefix = _wrapper_prefix([tensor.name for tensor in trained], self._known)
-        self._trained = {each.name.removeprefix(prefix): each for each in trained}
+        prefix = wrapper_prefix([tensor.name for tensor in trained.tensors], self._known)
+        self._trained = {each.name.removeprefix(prefix): each for each in trained.tensors}
         self._unused = {
-            each.name: [name.removeprefix(prefix) for name in (each.name, *each.aliases)]
-            for each in layout.model_tensors
+            names[0]: [name.removeprefix(prefix) for name in names] for names in trained.names
         }
         self._first_names = {name: key for key, names in self._unused.items() for name in names}
+
+    def is_untied(self) -> bool:
+        """Whether the run has tensors apart that the config claims to be one."""
+        first = self._first_names
+        return any(first.get(a) != first.get(b) for a, b in self._architecture.tied.items())
 
     def match(self) -> list[LazyTensor]:
         """The checkpoint's tensors. Raises NotExportable unless they include every trained one."""
@@ -117,14 +140,14 @@ class TensorMatcher:
         if not unused:
             return
         is_adapter = any("lora_" in name for name in unused)
-        advice = "write adapters with `replay state -o`, without --like" if is_adapter else _ADVICE
+        advice = "name the folder of the saved adapter with --like" if is_adapter else _ADVICE
         raise NotExportable(
             f"{self._architecture.name} of {self._template.description} has no place for "
             f"{len(unused)} of the run's tensors, such as {unused[0]}; {advice}"
         )
 
 
-def _wrapper_prefix(names: Sequence[str], known: Collection[str]) -> str:
+def wrapper_prefix(names: Sequence[str], known: Collection[str]) -> str:
     """The path of the model in the module that joined, such as `model.` in a LightningModule."""
     prefixes = accumulate((f"{part}." for part in names[0].split(".")), initial="")
     shared = [prefix for prefix in prefixes if all(name.startswith(prefix) for name in names)]

@@ -16,9 +16,11 @@ from typing import Any
 import torch
 import transformers
 
-from replay.errors import NotExportable
-from replay.export.model import CONFIG, encode_json
-from replay.export.template import Template, library_errors
+from decodiloco.errors import NotExportable
+from decodiloco.training.export.model import CONFIG, encode_json
+from decodiloco.training.export.template import Template, library_errors
+
+CAUSAL = "AutoModelForCausalLM"
 
 Tensors = dict[str, torch.Tensor]
 
@@ -33,13 +35,13 @@ class Conversion:
 
 
 class Architecture:
-    """The model class that a config names; with `is_causal` or without a name, its causal LM.
+    """The tensors of a model from `build_on_meta`.
 
     `tied` maps the names that a checkpoint omits to the name that it keeps.
     """
 
-    def __init__(self, template: Template, is_causal: bool) -> None:
-        self.model = _build_on_meta(template, is_causal)
+    def __init__(self, model: Any) -> None:
+        self.model = model
         self.name = type(self.model).__name__
         self.tied: dict[str, str] = {}
         self._tensors: Tensors = {}
@@ -90,20 +92,32 @@ class Architecture:
         return is_buffer or any(pattern in name for pattern in patterns)
 
 
-def _build_on_meta(template: Template, is_causal: bool) -> Any:
+def parse_config(template: Template) -> Any:
+    """The config object of transformers. No remote code is run."""
     fields = template.read_json(CONFIG)
     if fields.get("quantization_config"):
         raise NotExportable(f"{template.description} is quantized; name the original with --like")
-    library: Any = transformers
-    what = f"transformers {library.__version__} cannot build the model of {template.description}"
-    with library_errors(what), TemporaryDirectory() as folder:
+    with library_errors(_cannot_build(template)), TemporaryDirectory() as folder:
         Path(folder, CONFIG).write_bytes(encode_json(fields))
-        config = library.AutoConfig.from_pretrained(folder, trust_remote_code=False)
-        if is_causal or not config.architectures:
-            kind = library.MODEL_FOR_CAUSAL_LM_MAPPING.get(type(config), None)
-        else:
-            kind = getattr(library, config.architectures[0], None)
-        if kind is None:
-            raise NotExportable(f"{what}: set `architectures` in {CONFIG} to one of its classes")
-        with torch.device("meta"):
-            return kind._from_config(config, attn_implementation="eager", dtype=torch.float32)
+        return transformers.AutoConfig.from_pretrained(folder, trust_remote_code=False)
+
+
+def build_on_meta(template: Template, auto_class: str | None) -> Any:
+    """The model that an auto class of transformers builds, or else the config's own."""
+    config = parse_config(template)
+    options = {"attn_implementation": "eager", "dtype": torch.float32}
+    with library_errors(_cannot_build(template)), torch.device("meta"):
+        if auto_class or not config.architectures:
+            loader = getattr(transformers, auto_class or CAUSAL)
+            return loader.from_config(config, trust_remote_code=False, **options)
+        if kind := getattr(transformers, config.architectures[0], None):
+            return kind._from_config(config, **options)
+    raise NotExportable(
+        f"{_cannot_build(template)}: set `architectures` in {CONFIG} to one of its classes"
+    )
+
+
+def _cannot_build(template: Template) -> str:
+    return (
+        f"transformers {transformers.__version__} cannot build the model of {template.description}"
+    )

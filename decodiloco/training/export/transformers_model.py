@@ -2,32 +2,63 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from typing import Any
 
-from replay.export.architecture import Architecture
-from replay.export.matching import TensorMatcher
-from replay.export.model import (
+from decodiloco.errors import NotExportable
+from decodiloco.training.export.architecture import Architecture, build_on_meta, parse_config
+from decodiloco.training.export.matching import TensorMatcher, Trained
+from decodiloco.training.export.model import (
+    ADAPTER_CONFIG,
     CONFIG,
     GENERATION_CONFIG,
     TOKENIZER_CONFIG,
     ExportedModel,
+    Notify,
     encode_json,
 )
-from replay.export.template import Template, named_template, stored_template
-from replay.progress import Notify
-from replay.state.rebuild import StateAt
+from decodiloco.training.export.template import Template
 
 
-def transformers_model(state: StateAt, like: str | None, note: Notify) -> ExportedModel:
-    """The template is the model named `like`, or else the one that is stored with the run."""
-    template = stored_template(state.model_files()) if like is None else named_template(like)
-    architecture = Architecture(template, is_causal=like is None)
-    matcher = TensorMatcher(architecture, template, state.opening.layout, state.lazy_parameters())
+def transformers_model(
+    template: Template, trained: Trained, auto_classes: Sequence[str | None], note: Notify
+) -> ExportedModel:
+    """The model as the first of `auto_classes` that fits; None is the class that the config names.
+
+    Raises NotExportable, with the reason of the first, if none does.
+    """
+    try:
+        return _as_class(template, trained, auto_classes[0], note)
+    except NotExportable:
+        if auto_classes[1:]:
+            with suppress(NotExportable):
+                return transformers_model(template, trained, auto_classes[1:], note)
+        raise
+
+
+def _as_class(
+    template: Template, trained: Trained, auto_class: str | None, note: Notify
+) -> ExportedModel:
+    architecture = Architecture(build_on_meta(template, auto_class))
+    matcher = TensorMatcher(architecture, template, trained)
+    if is_untied := matcher.is_untied():
+        template = template.with_config(untied_config(template.read_json(CONFIG)))
+        architecture = Architecture(build_on_meta(template, auto_class))
+        matcher = TensorMatcher(architecture, template, trained)
     tensors = matcher.match()
+    if is_untied:
+        note("the head differs from the embedding, so the config gets tie_word_embeddings = false")
     _note_copied(matcher.copied, template, note)
-    config = portable_config(template.read_json(CONFIG), note)
-    config = with_declared_names(config, architecture.model.config)
+    config, parsed = template.read_json(CONFIG), architecture.model.config
+    if type(parsed) is not type(parse_config(template)):
+        note(
+            f"{architecture.name} is the language model of {template.description}; its other "
+            "parts, such as a vision encoder, are neither trained nor exported"
+        )
+        config = json.loads(parsed.to_json_string())
+    config = with_declared_names(portable_config(config, note), parsed)
     config["architectures"] = [architecture.name]
     fixed_dtype = frozenset(
         name
@@ -35,18 +66,28 @@ def transformers_model(state: StateAt, like: str | None, note: Notify) -> Export
         if any(map(architecture.keeps_dtype, each.in_model))
         for name in each.in_checkpoint
     )
-    files = _other_files(template, architecture)
-    return ExportedModel(config, files, tensors, architecture.tied, fixed_dtype)
+    files = serving_files(template)
+    if GENERATION_CONFIG not in files and architecture.model.can_generate():
+        files[GENERATION_CONFIG] = architecture.model.generation_config.to_json_string().encode()
+    return ExportedModel(architecture.name, config, files, tensors, architecture.tied, fixed_dtype)
 
 
-def _other_files(template: Template, architecture: Architecture) -> dict[str, bytes]:
-    files = {name: payload for name, payload in template.files.items() if name != CONFIG}
+def serving_files(template: Template) -> dict[str, bytes]:
+    """The template's files but for its config: tokenizer, chat templates, processors."""
+    configs = (CONFIG, ADAPTER_CONFIG)
+    files = {name: payload for name, payload in template.files.items() if name not in configs}
     if TOKENIZER_CONFIG in files:
         fields = portable_tokenizer_config(template.read_json(TOKENIZER_CONFIG))
         files[TOKENIZER_CONFIG] = encode_json(fields)
-    if GENERATION_CONFIG not in files and architecture.model.can_generate():
-        files[GENERATION_CONFIG] = architecture.model.generation_config.to_json_string().encode()
     return files
+
+
+def untied_config(config: Mapping[str, Any]) -> dict[str, Any]:
+    """A config.json whose head is a tensor of its own."""
+    parts = {
+        key: untied_config(config[key]) for key in ("text_config", "decoder") if config.get(key)
+    }
+    return {**config, **parts, "tie_word_embeddings": False}
 
 
 def _note_copied(names: Sequence[str], template: Template, note: Notify) -> None:

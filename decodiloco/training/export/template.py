@@ -3,30 +3,36 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cache, partial
 from pathlib import Path
 from typing import Any
 
 import torch
-from huggingface_hub import snapshot_download
 from safetensors import safe_open
 from safetensors.torch import load
 
+from decodiloco.errors import NotExportable
 from decodiloco.store.run.model_files import FROZEN, ModelFiles
-from replay.errors import NotExportable
-from replay.export.folder import WEIGHTS, WEIGHTS_INDEX
-from replay.export.model import CONFIG, GENERATION_CONFIG
-from replay.state.weights_file import DTYPES, LazyTensor, Piece
+from decodiloco.training.export.model import (
+    ADAPTER_CONFIG,
+    CONFIG,
+    DTYPES,
+    WEIGHTS,
+    WEIGHTS_INDEX,
+    LazyTensor,
+    Piece,
+    encode_json,
+)
+from decodiloco.training.text.hf_source import (
+    MODEL_FILES,
+    TOKENIZER_FILES,
+    fetch_folder,
+    read_files,
+)
 from streams.errors import Failure
-
-_FILES = (
-    CONFIG, GENERATION_CONFIG, "tokenizer*", "vocab*", "merges.txt", "*.model", "*.spm",
-    "*.tiktoken", "special_tokens_map.json", "added_tokens.json", "normalizer.json",
-    "chat_template.*", "*processor_config.json",
-)  # fmt: skip
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,6 +46,9 @@ class Template:
     files: Mapping[str, bytes]
     tensors: Callable[[], Mapping[str, LazyTensor]]
     is_checkpoint: bool = False
+
+    def with_config(self, fields: Mapping[str, Any]) -> Template:
+        return replace(self, files={**self.files, CONFIG: encode_json(fields)})
 
     def read_json(self, name: str) -> dict[str, Any]:
         if name not in self.files:
@@ -58,13 +67,12 @@ def stored_template(files: ModelFiles) -> Template:
     return Template("the run's initial model", files.folder(), cache(tensors))
 
 
-def named_template(name: str) -> Template:
-    """A folder, or else a model on the hub."""
-    folder = _local_folder(name, _FILES)
-    with library_errors(f"--like {name}"):
-        paths = sorted(path for pattern in _FILES for path in folder.glob(pattern))
-        files = {path.name: path.read_bytes() for path in paths if path.is_file()}
-    return Template(name, files, cache(partial(_checkpoint_tensors, name)), is_checkpoint=True)
+def named_template(name: str, setting: str = "--like") -> Template:
+    """A folder, or else a model on the hub. `setting` is where the name comes from."""
+    folder = fetch_folder(setting, name, with_weights=False)
+    files = read_files(folder, (*MODEL_FILES, *TOKENIZER_FILES, ADAPTER_CONFIG))
+    weights = partial(fetch_folder, setting, name, with_weights=True)
+    return Template(name, files, cache(lambda: _checkpoint_tensors(weights())), is_checkpoint=True)
 
 
 def lazy_like(name: str, like: torch.Tensor, read: Callable[[], torch.Tensor]) -> LazyTensor:
@@ -75,7 +83,7 @@ def lazy_like(name: str, like: torch.Tensor, read: Callable[[], torch.Tensor]) -
         raise NotExportable(f"tensor {name} has dtype {dtype_name}, which cannot be exported")
 
     def pieces() -> Iterator[Piece]:
-        yield read().to(dtype).numpy()
+        yield read().detach().to(dtype).numpy()
 
     return LazyTensor(name, tuple(like.shape), pieces, dtype_name)
 
@@ -91,19 +99,9 @@ def library_errors(what: str) -> Iterator[None]:
         raise NotExportable(f"{what}: {' '.join(str(error).split())[:400]}") from None
 
 
-def _local_folder(name: str, patterns: Sequence[str]) -> Path:
-    with library_errors(f"--like {name} is not a folder, and cannot be read from the hub"):
-        if Path(name).is_dir():
-            return Path(name)
-        if name.startswith(("/", ".")) or Path(name).exists():
-            raise NotExportable(f"--like {name}: no such folder")
-        return Path(snapshot_download(name, allow_patterns=list(patterns), ignore_patterns="*/*"))
-
-
-def _checkpoint_tensors(name: str) -> dict[str, LazyTensor]:
-    folder = _local_folder(name, (WEIGHTS, WEIGHTS_INDEX, "model*-of-*.safetensors"))
+def _checkpoint_tensors(folder: Path) -> dict[str, LazyTensor]:
     tensors = {}
-    with library_errors(f"the weights of {name} cannot be read"):
+    with library_errors(f"the weights of {folder} cannot be read"):
         for path in _weight_files(folder):
             with safe_open(path, "pt") as file:
                 for key in list(file.keys()):

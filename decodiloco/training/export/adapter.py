@@ -1,0 +1,196 @@
+"""A run's PEFT adapter: as the folder that PEFT loads, or merged into its base by PEFT."""
+
+from __future__ import annotations
+
+import copy
+import re
+import warnings
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import peft
+import torch
+from torch import nn
+
+from decodiloco.errors import NotExportable
+from decodiloco.fragments.layout import UntrainedTensor
+from decodiloco.fragments.untrained import frozen_difference
+from decodiloco.training.export.architecture import CAUSAL, Architecture, build_on_meta
+from decodiloco.training.export.matching import Trained, all_tensors, wrapper_prefix
+from decodiloco.training.export.model import GENERATION_CONFIG, ExportedModel, Notify
+from decodiloco.training.export.template import Template, library_errors
+from decodiloco.training.export.transformers_model import serving_files, transformers_model
+
+_PREFIX = "base_model.model."  # of a PeftModel; `add_adapter` of transformers has none
+_AUTO_CLASSES = {
+    "CAUSAL_LM": CAUSAL,
+    "SEQ_2_SEQ_LM": "AutoModelForSeq2SeqLM",
+    "SEQ_CLS": "AutoModelForSequenceClassification",
+    "TOKEN_CLS": "AutoModelForTokenClassification",
+    "QUESTION_ANS": "AutoModelForQuestionAnswering",
+    "FEATURE_EXTRACTION": "AutoModel",
+}
+_ADVICE = (
+    "name the model that the adapter was trained on with --like, or use `replay state -o FILE`"
+)
+
+
+class Adapter:
+    """The trained tensors in their places in `base`, as the adapter_config.json `config` has them.
+
+    Raises NotExportable unless each has a place, and each place of the adapter a tensor.
+    """
+
+    def __init__(self, config: Mapping[str, Any], base: Template, trained: Trained) -> None:
+        self._config, self._base, self._trained = config, base, trained
+        self._name = _adapter_name(trained)
+        self._auto_class = _AUTO_CLASSES.get(config.get("task_type") or "")
+        try:
+            self._place(self._auto_class)
+        except NotExportable:
+            with suppress(NotExportable):  # a causal task on a model with its vision encoder
+                return self._place(None if self._auto_class else CAUSAL)
+            raise
+
+    def exported(self) -> ExportedModel:
+        """The adapter as `save_pretrained` of PEFT writes it. No weights of the base are read."""
+        config = {**self._config, "inference_mode": True}
+        if not config.get("task_type"):
+            kind = self._kind
+            config["auto_mapping"] = {
+                "base_model_class": kind.__name__,
+                "parent_library": kind.__module__,
+            }
+        tensors = [
+            replace(each, name=self._saved_names.get(name, name))
+            for name, each in self._tensors.items()
+        ]
+        files = serving_files(self._base)
+        files.pop(GENERATION_CONFIG, None)  # PEFT takes that of the base
+        return ExportedModel(self._kind.__name__, config, files, tensors, is_adapter=True)
+
+    def merged(
+        self, folder: Path, frozen: Sequence[UntrainedTensor] | None, note: Notify
+    ) -> ExportedModel:
+        """The base in `folder` with the adapter merged in, in float32.
+
+        Raises NotExportable if the base lacks the values of `frozen`, which the run recorded.
+        """
+        for dtype in (torch.float32, torch.bfloat16):  # learners may have loaded it rounded
+            model, difference = self._load(folder, dtype, frozen or ())
+            if difference is None:
+                break
+            model = None  # frees it
+        else:
+            raise NotExportable(
+                f"{self._base.description} is not the base of this run: {difference}; {_ADVICE}"
+            )
+        if frozen is None:
+            note(f"the run has no record of its base; {self._base.description} is not checked")
+        for name, tensor in self._tensors.items():
+            model.get_parameter(name).data = torch.from_numpy(tensor.read())
+        _untie(model)  # an update of the head must not reach the embedding
+        with _peft_errors("PEFT cannot merge this adapter; export it without --merged"):
+            base = model.merge_and_unload()
+        state = base.state_dict(keep_vars=True)
+        for name, kept in self._tied.items():
+            if state[name].equal(state[kept]):
+                _set_parameter(base, name, state[kept])
+        return transformers_model(self._base, all_tensors(base), [self._auto_class], note)
+
+    def _place(self, auto_class: str | None) -> None:
+        base = build_on_meta(self._base, auto_class)
+        self._auto_class, self._kind, self._tied = auto_class, type(base), Architecture(base).tied
+        self._base_config = copy.deepcopy(base.config)
+        with torch.device("meta"):  # some initializations compute with the base's values
+            model = self._attach(
+                base, {"init_lora_weights": True} if "init_lora_weights" in self._config else {}
+            )
+        state = model.state_dict(keep_vars=True)
+        names = {name.removeprefix(_PREFIX): name for name in state} | {
+            name: name for name in state
+        }
+        self._prefix = wrapper_prefix([each.name for each in self._trained.tensors], names)
+        self._names, self._tensors = names, {}
+        where = f"{self._kind.__name__} of {self._base.description}"
+        for tensor in self._trained.tensors:
+            if (name := names.get(tensor.name.removeprefix(self._prefix))) is None:
+                raise NotExportable(f"{where} has no place for tensor {tensor.name}; {_ADVICE}")
+            if tensor.shape != (shape := tuple(state[name].shape)):
+                raise NotExportable(
+                    f"tensor {tensor.name} has shape {tensor.shape} in the run, but {shape} in "
+                    f"{where}; {_ADVICE}"
+                )
+            self._tensors[name] = tensor
+        marks = {name: torch.empty(0) for name in state}  # tied tensors get one each
+        with _peft_errors(f"PEFT cannot save this adapter of {where}"):
+            saved = peft.get_peft_model_state_dict(
+                model, marks, self._name, save_embedding_layers=False
+            )
+        live_names = {id(mark): name for name, mark in marks.items()}
+        self._saved_names = {live_names[id(mark)]: name for name, mark in saved.items()}
+        if missing := sorted(self._saved_names.keys() - self._tensors.keys()):
+            raise NotExportable(
+                f"the adapter has tensor {missing[0]} in {where}, which the run does not train; "
+                f"{_ADVICE}"
+            )
+
+    def _attach(self, base: Any, changes: Mapping[str, Any]) -> Any:
+        with _peft_errors(f"PEFT cannot put the adapter on {self._base.description}"):
+            fields = {**copy.deepcopy(self._config), **changes, "inference_mode": False}
+            return peft.get_peft_model(base, peft.PeftConfig.from_peft_type(**fields), self._name)
+
+    def _load(
+        self, folder: Path, dtype: torch.dtype, frozen: Sequence[UntrainedTensor]
+    ) -> tuple[Any, str | None]:
+        """The base in float32 with an untrained adapter, and its first difference from `frozen`."""
+        with _peft_errors(f"the weights of {self._base.description} cannot be loaded"):
+            base = self._kind.from_pretrained(
+                folder, config=self._base_config, dtype=dtype, use_safetensors=True
+            )
+        model = self._attach(base.float(), {})
+        expected = []
+        for each in frozen:
+            name = each.name.removeprefix(self._prefix)
+            # PEFT replaces an `original_module`, which may be a random head, by its trained copy.
+            if (
+                each.name.startswith(self._prefix)
+                and name in self._names
+                and not each.is_buffer
+                and ".original_module." not in name
+            ):
+                expected.append(each._replace(name=self._names[name]))
+                parameter = model.get_parameter(self._names[name]).requires_grad_(False)
+                parameter.data = parameter.data.to(getattr(torch, each.dtype)).float()
+        return model, frozen_difference(expected, model)
+
+
+def _adapter_name(trained: Trained) -> str:
+    """PEFT has it in the name of each tensor: `lora_A.default.weight`."""
+    found = (
+        re.search(r"\.(?:lora_\w+|modules_to_save)\.([^.]+)", each.name) for each in trained.tensors
+    )
+    return next((match[1] for match in found if match), "default")
+
+
+def _untie(model: nn.Module) -> None:
+    seen = set()
+    for name, parameter in list(model.named_parameters(remove_duplicate=False)):
+        if id(parameter) in seen:
+            _set_parameter(model, name, nn.Parameter(parameter.detach().clone()))
+        seen.add(id(parameter))
+
+
+def _set_parameter(model: nn.Module, name: str, parameter: nn.Parameter) -> None:
+    path, _, attribute = name.rpartition(".")
+    setattr(model.get_submodule(path), attribute, parameter)
+
+
+@contextmanager
+def _peft_errors(what: str) -> Iterator[None]:
+    """PEFT's warnings concern training, or the tied weights that `merged` handles."""
+    with library_errors(what), warnings.catch_warnings(action="ignore"):
+        yield

@@ -1,0 +1,79 @@
+"""Finds what a run does not train: stored with it, named by its adapter, or named by `--like`."""
+
+from __future__ import annotations
+
+import json
+from dataclasses import replace
+from importlib.util import find_spec
+from pathlib import Path
+from typing import Any
+
+from decodiloco.training.base_folder import base_folder
+from decodiloco.training.export.architecture import CAUSAL
+from decodiloco.training.export.matching import Trained
+from decodiloco.training.export.model import ADAPTER_CONFIG, CONFIG, ExportedModel
+from decodiloco.training.export.template import Template, named_template, stored_template
+from decodiloco.training.export.transformers_model import transformers_model
+from decodiloco.training.text.hf_source import fetch_folder
+from replay.errors import NotExportable
+from replay.progress import Notify
+from replay.state.rebuild import StateAt
+
+
+def run_model(state: StateAt, like: str | None, note: Notify, merged: bool) -> ExportedModel:
+    """The transformers model of a run, or its PEFT adapter."""
+    names = [(each.name, *each.aliases) for each in state.opening.layout.model_tensors]
+    trained = Trained(state.lazy_parameters(), names)
+    named = None if like is None else named_template(like)
+    if state.opening.adapter or (
+        named and ADAPTER_CONFIG in named.files and CONFIG not in named.files
+    ):
+        return _adapter(state, named, trained, note, merged)
+    if named is None:
+        return transformers_model(stored_template(state.model_files()), trained, [CAUSAL], note)
+    # A loop may have loaded only the language model of a model that also has a vision encoder.
+    is_nested = "text_config" in named.read_json(CONFIG)
+    return transformers_model(named, trained, [None, CAUSAL] if is_nested else [None], note)
+
+
+def _adapter(
+    state: StateAt, like: Template | None, trained: Trained, note: Notify, merged: bool
+) -> ExportedModel:
+    if not find_spec("peft"):
+        raise NotExportable(f"run {state.run} trains an adapter: pip install 'decodiloco[hf]'")
+    from decodiloco.training.export.adapter import Adapter
+
+    config: dict[str, Any] = json.loads(state.opening.adapter or "{}")
+    if like and not config:
+        config = like.read_json(ADAPTER_CONFIG)
+    is_stored = like is None and bool(state.opening.run.model.files)
+    if is_stored:
+        base = stored_template(state.model_files())
+    elif like and CONFIG in like.files:
+        base, folder = like, Path(like.description).expanduser()
+        name, _, revision = like.description.partition("@")
+        name, revision = (str(folder.resolve()), "") if folder.is_dir() else (name, revision)
+        config |= {"base_model_name_or_path": name, "revision": revision or None}
+    else:
+        base = _named_base(config, state.run)
+        base = replace(base, files={**base.files, **(like.files if like else {})})
+    adapter = Adapter(config, base, trained)
+    if not merged:
+        return adapter.exported()
+    if is_stored:
+        folder = base_folder(state.model_files())
+    else:
+        folder = fetch_folder("the adapter's base", base.description, with_weights=True)
+    return adapter.merged(folder, state.opening.untrained, note)
+
+
+def _named_base(config: dict[str, Any], run: str) -> Template:
+    name, revision = config.get("base_model_name_or_path"), config.get("revision")
+    if not name or (name.startswith(("/", ".")) and not Path(name).is_dir()):
+        problem = f"its base {name} is not on this machine" if name else "does not name its base"
+        raise NotExportable(
+            f"run {run} trains an adapter, and {problem}; name that model with --like, or use "
+            "`replay state -o FILE`"
+        )
+    is_pinned = revision and not Path(name).is_dir()
+    return named_template(f"{name}@{revision}" if is_pinned else name, "the adapter's base")
