@@ -1,0 +1,51 @@
+"""A LoRA run by real processes: one rank, DDP and FSDP2 in turn, each killed."""
+
+import shutil
+
+import pytest
+import torch
+
+from streams.events import DeltaOffered, EvaluationReported
+from tests.chaos.cluster import watched_cluster
+from tests.chaos.test_trainer_ranks import train
+from tests.support.process_cluster import until
+from tests.support.tape_queries import select_events
+from tests.support.tiny_hf import json_lines, numbered_texts, write_model
+
+pytestmark = pytest.mark.long
+
+
+@pytest.mark.parametrize(("precision", "optimizer"), [("fp32", "adamw"), ("bf16", "muon")])
+async def test_an_adapter_is_trained_from_the_store_alone(tmp_path, precision, optimizer):
+    from peft import PeftModel
+
+    base = write_model(tmp_path / "model")
+    (text := tmp_path / "a.jsonl").write_bytes(json_lines(numbered_texts(100)))
+    options = {"precision": precision, "optimizer": optimizer, "activation_checkpointing": True}
+    settings = {
+        "inner_steps": 8,
+        "model": {"from": str(tmp_path / "model"), "lora": {"modules_to_save": ["lm_head"]}},
+        "training": {"data": str(text), "lr": 0.01, "batch_sequences": 3, **options},
+    }
+    async with watched_cluster(tmp_path, **settings) as (cluster, follower):
+        shutil.rmtree(tmp_path / "model")
+        cluster.start("syncer", "one")
+        cluster.start("evaluator", "evaluator")
+
+        await train(cluster, follower, "first", 1)
+        cluster.kill("first")
+        await train(cluster, follower, "second", 2, "ddp")
+        cluster.kill("second")
+        await train(cluster, follower, "third", 2, "fsdp")
+        await until(lambda: len(select_events(follower.tape, DeltaOffered)) > 24, "offers", 120)
+        await cluster.close_run(follower, "third", "evaluator")
+
+        losses = [each.loss for each in select_events(follower.tape, EvaluationReported)]
+        assert losses[-1] < losses[0] - 0.5
+        cluster.verified()
+        exported = cluster.replay("export", tmp_path / "exported.tape", "-o", tmp_path / "adapter")
+        assert exported.returncode == 0, exported.stderr
+    tokens = torch.tensor([[0, 5, 1, 2, 3, 4, 5, 6]])
+    before = base(tokens, labels=tokens).loss
+    after = PeftModel.from_pretrained(base, tmp_path / "adapter")(tokens, labels=tokens).loss
+    assert after < before - 0.5
