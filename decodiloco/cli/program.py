@@ -11,7 +11,7 @@ from typing import Any
 
 from typer.core import TyperGroup
 
-from decodiloco.cli import invite, maintain, observe, roles, start
+from decodiloco.cli import data, invite, maintain, observe, roles, start
 from decodiloco.process.command_line import examples, new_program, run_program
 
 _SECTIONS: dict[str, list[str]] = {}
@@ -60,6 +60,11 @@ _add(
     "config --set outer.lr=0.4",
     "config runs/demo --json",
     "config --schema",
+)  # fmt: skip
+_add(
+    "Start", "data", data.show_data, "Show the files, tokens and a sample of the data.",
+    "data",
+    "data run.toml --set training.data=chats.jsonl --all",
 )  # fmt: skip
 _add(
     "Start", "up", start.up, "Run a whole cluster for your config on this machine.",

@@ -61,7 +61,9 @@ class ModelConfig(ConfigTable):
     seed: Annotated[int, new_runs_at_most(2**64 - 1)] = Field(
         0, ge=0, description="Seed of the initial parameters, drawn at opening."
     )
-    lora: LoraConfig | None = Field(None)
+    lora: LoraConfig | None = Field(
+        None, description="With `from`: train a LoRA adapter, and leave the model frozen."
+    )
 
     @property
     def source(self) -> str | None:
@@ -99,11 +101,20 @@ class TrainingConfig(ConfigTable):
     )
     data: str = Field(
         "stdlib",
-        description="Training text: an fsspec glob of text, JSON lines or Parquet files, or "
+        description="Training text or chats: an fsspec glob of text, JSON, CSV or Parquet files; "
+        "with `model.from` also a data set's folder or `hf://datasets/OWNER/NAME`; or "
         "`stdlib` for the source code of Python's standard library.",
     )
     text_field: str = Field(
-        "text", description="Field of JSON lines, or column of Parquet files, that has the text."
+        "text",
+        description="Field or column that has the text, or a list of messages. If it is left "
+        "out, records that are chats are recognized by their fields.",
+    )
+    chat_template: str | None = Field(
+        None,
+        min_length=1,
+        description="Chat template: a Jinja file, or the hub name or folder of a model that has "
+        "one; `none` joins prompts and completions as they are. Default: the tokenizer's own.",
     )
     tokenizer: str | None = Field(
         None, min_length=1, description="Hub name or folder of the tokenizer; default `model.from`."
@@ -130,7 +141,7 @@ class TrainingConfig(ConfigTable):
     micro_batch_sequences: WholePositive | None = Field(
         None,
         description="Gradient accumulation: a rank processes its share of a batch in parts of at "
-        "most this many sequences. Default: all at once.",
+        "most this many sequences. Default: all at once, unless chats lengthen the context.",
     )
     precision: Literal["auto", "fp32", "bf16"] = Field(
         "auto",

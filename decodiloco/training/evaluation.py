@@ -14,8 +14,10 @@ from torch import nn
 from decodiloco.errors import LayoutDiffers
 from decodiloco.training.gpt import Gpt
 from decodiloco.training.text.corpus import Corpus
+from decodiloco.training.text.encoding import ID_BITS, RECORD_START, UNTRAINED
 
 SEQUENCES = 16
+IGNORED = -100  # the target that `cross_entropy` skips
 
 
 def held_out_loss(gpt: Gpt, corpus: Corpus, tokens: int, sequences: int = SEQUENCES) -> float:
@@ -29,7 +31,7 @@ def held_out_loss(gpt: Gpt, corpus: Corpus, tokens: int, sequences: int = SEQUEN
 
 
 def mean_loss(model: nn.Module, windows: NDArray[Any], sequences: int) -> float:
-    """Mean cross-entropy over windows (rows of context + 1 tokens), `sequences` at a time."""
+    """Mean cross-entropy of the trained tokens in windows (rows of context + 1), in batches."""
     device = next(model.parameters()).device
     total = 0.0
     was_training = model.training
@@ -37,12 +39,46 @@ def mean_loss(model: nn.Module, windows: NDArray[Any], sequences: int) -> float:
     with torch.no_grad():
         for first in range(0, len(windows), sequences):
             batch = torch.from_numpy(windows[first : first + sequences].astype(np.int64))
-            batch = batch.to(device)
-            logits = logits_of(model(batch[:, :-1]))
-            losses = functional.cross_entropy(logits, batch[:, 1:].flatten(), reduction="none")
+            output, targets = predict(model, batch.to(device), is_packed(batch))
+            losses = functional.cross_entropy(logits_of(output), targets, reduction="none")
             total += float(losses.double().sum())
     model.train(was_training)
-    return total / windows[:, 1:].size
+    return total / int((windows[:, 1:].astype(np.int64) < UNTRAINED).sum())
+
+
+def is_packed(windows: torch.Tensor) -> bool:
+    """Whether windows have records that must not attend to one another. Waits for the device."""
+    return bool((windows[:, 0] & RECORD_START).any())
+
+
+def predict(model: nn.Module, windows: torch.Tensor, packed: bool) -> tuple[Any, torch.Tensor]:
+    """The model's output for windows of flagged tokens, and the flat targets of its logits.
+
+    Transformers keeps records apart where their positions restart, unless it uses a cache.
+    """
+    inputs, targets, options = windows[:, :-1], windows[:, 1:], {}
+    if packed:
+        columns = torch.arange(inputs.shape[1], device=inputs.device)
+        starts = (columns * (inputs & RECORD_START).bool()).cummax(1).values
+        options = {"position_ids": columns - starts, "use_cache": False}
+    output = model(inputs & ID_BITS, **options)
+    return output, targets.masked_fill(targets >= UNTRAINED, IGNORED).flatten()
+
+
+def keeps_records_apart(model: nn.Module) -> bool:
+    """Whether `predict` gives packed records the logits that they have alone."""
+    plain = torch.tensor([[3, 4, 5, 6, 7, 8, 9], [9, 8, 3, 6, 7, 8, 9]])
+    flagged = plain + torch.tensor([1, 0, 0, 1, 0, 0, 0]) * RECORD_START
+    with torch.no_grad():
+        together = predict(model.eval(), plain, False)[0].logits.float()
+        try:
+            apart = predict(model, flagged, True)[0].logits.float()
+        except Exception:  # a model that takes no positions can fail in any way
+            return False
+    leak, shift = apart[0, 3:] - apart[1, 3:], apart[:, :3] - together[:, :3]
+    influence = (together[0, 3:] - together[1, 3:]).norm()
+    # The shift shows positions that do not count from 0. It includes the rounding of bf16.
+    return bool(leak.norm() <= 1e-3 * influence and shift.norm() <= 0.05 * together[:, :3].norm())
 
 
 def logits_of(output: Any) -> torch.Tensor:

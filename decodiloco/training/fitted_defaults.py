@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import math
+from collections.abc import Sequence
 from typing import Any
 
 from decodiloco.config import Config, RunConfig
@@ -12,17 +14,28 @@ from decodiloco.training.devices import device_name
 LARGE_PARAMETERS = 10**7
 EVALUATION_PARAMETER_TOKENS = 2 * 10**11  # the evaluator has one CPU thread
 HELD_OUT_BYTES = 10**6
+FITTED_CONTEXT_MAX = 4096
+CONTEXT_STEP = 64
 
 
 def fitted_defaults(
-    config: Config, parameters: int, positions: int | None, text_bytes: int
+    config: Config,
+    parameters: int,
+    positions: int | None,
+    text_bytes: int,
+    chat_lengths: Sequence[int] = (),
 ) -> dict[str, Any]:
     """Values for the settings that the config leaves out, by `table.key`.
 
+    `chat_lengths` are the tokens of sampled chats. The context fits all but rare outliers.
     Raises ConfigInvalid if the context is longer than the model's `positions`.
     """
     run, is_cpu = config.run, device_name(config.here.device) == "cpu"
-    context = min(128 if is_cpu else 1024, positions or 1024)
+    context = usual = min(128 if is_cpu else 1024, positions or 1024)
+    if lengths := sorted(chat_lengths):
+        longest = max(each for each in lengths if each <= 2 * lengths[len(lengths) * 99 // 100])
+        fitting = math.ceil(longest / CONTEXT_STEP) * CONTEXT_STEP
+        context = min(max(usual, fitting), FITTED_CONTEXT_MAX, positions or FITTED_CONTEXT_MAX)
     if "context" in run.model.model_fields_set:
         context = run.model.context
     if positions and context > positions:
@@ -40,6 +53,9 @@ def fitted_defaults(
         "training.held_out_share": round(min(0.1, max(0.01, HELD_OUT_BYTES / (text_bytes + 1))), 2),
         "training.evaluate_tokens": max(1, evaluated // context) * context,
     }
+    if lengths and context > usual:  # long chats must not multiply the memory of a step
+        at_once = values["training.batch_sequences"] * usual // context
+        values["training.micro_batch_sequences"] = max(1, at_once)
     if parameters >= LARGE_PARAMETERS:
         values["retention.keep_merges"] = 4 * run.fragments
     return {path: value for path, value in values.items() if not _is_given(run, path)}

@@ -18,8 +18,10 @@ from decodiloco.store.run.model_files import FOLDER, FROZEN, ModelFiles
 from decodiloco.training.evaluation import SEQUENCES, even_windows
 from decodiloco.training.gpt import build_gpt
 from decodiloco.training.hf_model import CONFIG_FILE, stored_model
+from decodiloco.training.lora import adapted_model
 from decodiloco.training.ranks import Ranks
 from decodiloco.training.text.corpus import Corpus, read_corpus
+from decodiloco.training.text.plan import PLAN_FILE, parse_plan
 from decodiloco.training.text.sample import HELD_OUT_FILE
 
 EVALUATED_TOKENS_AT_ONCE = 512  # each has a logit for the whole vocabulary
@@ -35,10 +37,12 @@ class EvaluationTask:
     digest: bytes
 
 
-def build_model(config: Config, ranks: Ranks) -> nn.Module:
+def build_model(config: Config, ranks: Ranks, precision: str = "fp32") -> nn.Module:
     """The run's model on the CPU, without the run's parameters."""
     if not config.run.model.source:
         return build_gpt(config.run.model)
+    if config.run.model.lora:
+        return adapted_model(config, ranks, precision)
     return stored_model(*ranks.from_first(lambda: _read(config, FOLDER + CONFIG_FILE, FROZEN)))
 
 
@@ -47,10 +51,15 @@ def evaluation_task(config: Config) -> EvaluationTask:
     run, context = config.run, config.run.model.context
     if not run.model.source:
         return byte_task(run, read_corpus(run.training, context))
-    (held_out,) = _read(config, HELD_OUT_FILE)
+    held_out, plan = _read(config, HELD_OUT_FILE, PLAN_FILE)
+    tokens = np.frombuffer(held_out, "<u4")
+    if parse_plan(plan, run.training).chat:  # the opening has chosen whole windows
+        windows = tokens.reshape(-1, context + 1)
+    else:
+        windows = even_windows(tokens, context, run.training.evaluate_tokens)
     return EvaluationTask(
         build_model(config, Ranks(torch.device("cpu"))),
-        even_windows(np.frombuffer(held_out, "<u4"), context, run.training.evaluate_tokens),
+        windows,
         max(1, EVALUATED_TOKENS_AT_ONCE // context),
         blake3(held_out).digest(),
     )

@@ -41,7 +41,7 @@ from decodiloco.process.logs import get_logger
 from decodiloco.store.backends.open_store import open_store
 from decodiloco.training.batches import TokenBatches
 from decodiloco.training.devices import check_compiler, choose_precision
-from decodiloco.training.evaluation import logits_of
+from decodiloco.training.evaluation import is_packed, logits_of, predict
 from decodiloco.training.opened_config import opened_config
 from decodiloco.training.optimizer import build_optimizer, learning_rate
 from decodiloco.training.ranks import Ranks, blocks_of, process_group
@@ -50,6 +50,7 @@ from decodiloco.training.step_watch import StepWatch
 from decodiloco.training.stop_notice import StopNotice
 from decodiloco.training.text.blocks import TokenBlocks
 from decodiloco.training.text.corpus import Corpus, read_corpus
+from decodiloco.training.text.encoding import UNTRAINED
 from decodiloco.training.text.shards import (
     Batches,
     TextChanged,
@@ -78,7 +79,7 @@ def run_learner(config: Config, learner_id: str, wait_seconds: float = OPEN_WAIT
         check_batch_split(run.training.batch_sequences, ranks.count)
         run = fit_to_device(run, ranks)
         resume_batches = _open_text(config, ranks, stack)
-        model = apply_options(build_model(config, ranks), run.training)
+        model = apply_options(build_model(config, ranks, run.training.precision), run.training)
         ranks.check_same("here.parallel", config.here.parallel)  # also waits for the slowest rank
         model = ranks.distribute(model, config.here.parallel, run.training.precision)
         optimizer = build_optimizer(model, run.training)
@@ -261,34 +262,43 @@ def train_on_batch(
 ) -> tuple[Tensor, int]:
     """One step on the learner's batch (sequences, context + 1). This rank's mean loss and tokens.
 
-    All ranks make equally many passes, because each has collectives under FSDP. A rank that has
-    run out of sequences repeats one with weight 0.
+    Only trained tokens count, and each weighs the same in any part and on any rank. All ranks
+    make equally many passes, because each has collectives under FSDP. A rank that has run out of
+    sequences repeats one with weight 0.
     """
-    windows, weight = ranks.share_of(batch)
+    is_trained, packed = batch[:, 1:] < UNTRAINED, is_packed(batch)
+    if not training.compile:  # padding at the end costs time, but so would a new shape there
+        batch = batch[:, : int(is_trained.any(0).nonzero().max()) + 2]
+    windows, _ = ranks.share_of(batch)
+    counts = is_trained.sum(1)[ranks.rank :: ranks.count]
+    tokens = int(counts.sum())
+    weight = tokens * ranks.count / int(is_trained.sum())  # gradients are averaged over ranks
     longest = math.ceil(len(batch) / ranks.count)
     passes = math.ceil(longest / (training.micro_batch_sequences or longest))
     mean = torch.zeros((), device=ranks.device)
     optimizer.zero_grad(set_to_none=True)
     for number, part in enumerate(windows.tensor_split(passes), 1):
-        share = len(part) / len(windows)
+        share = int(counts.tensor_split(passes)[number - 1].sum()) / tokens
         delayed: Any = nullcontext()
         if number < passes and isinstance(model, DistributedDataParallel):
             delayed = model.no_sync()
         with delayed:
-            loss, objective = _losses(model, part if share else windows[:1], training)
+            loss, objective = _losses(model, part if share else windows[:1], training, packed)
             torch.autograd.backward(objective * (weight * share))
         mean += loss.detach() * share
     nn.utils.clip_grad_norm_(model.parameters(), training.clip)
     optimizer.step()
-    return mean, windows[:, 1:].numel()
+    return mean, tokens
 
 
-def _losses(model: nn.Module, windows: Tensor, training: TrainingConfig) -> tuple[Tensor, Tensor]:
+def _losses(
+    model: nn.Module, windows: Tensor, training: TrainingConfig, packed: bool
+) -> tuple[Tensor, Tensor]:
     """The cross-entropy, and that plus the router loss of a mixture of experts that returns one."""
     is_mixed = training.precision == "bf16"
     with torch.autocast(windows.device.type, torch.bfloat16) if is_mixed else nullcontext():
-        output = model(windows[:, :-1])
-    loss = functional.cross_entropy(logits_of(output), windows[:, 1:].flatten())
+        output, targets = predict(model, windows, packed)
+    loss = functional.cross_entropy(logits_of(output), targets)
     router_loss = getattr(output, "aux_loss", None)
     if router_loss is None:
         return loss, loss

@@ -12,7 +12,6 @@ from contextlib import closing
 from itertools import islice
 
 import numpy as np
-from pydantic import TypeAdapter
 from rich.console import Console
 from rich.progress import track
 
@@ -24,16 +23,12 @@ from decodiloco.store.backends.open_store import open_store
 from decodiloco.store.blobs import BlobStore
 from decodiloco.store.keys import prefixes_of
 from decodiloco.store.run.model_files import ModelFiles
+from decodiloco.training.text.data_set import at_revision, with_tables
 from decodiloco.training.text.documents import Document
-from decodiloco.training.text.encoding import (
-    END_TOKEN_FILE,
-    TOKENIZER_FILE,
-    TextEncoder,
-    TokenIds,
-    select_texts,
-)
+from decodiloco.training.text.encoding import END_TOKEN_FILE, TOKENIZER_FILE, TokenIds
 from decodiloco.training.text.files import TextFile
-from decodiloco.training.text.plan import PLAN_FILE, PlannedFile, TextPlan, find_text
+from decodiloco.training.text.plan import PLAN_FILE, TextPlan, find_text, parse_plan
+from decodiloco.training.text.sample import warn_of_losses
 from decodiloco.training.text.shards import first_window, window_order
 from decodiloco.training.text.stored import await_block, put_block, read_block, store_corpus
 from streams.errors import AskedWrongly, Failure
@@ -49,9 +44,11 @@ class TokenBlocks:
     def __init__(self, config: Config, store: BlobStore, must_store: bool = False) -> None:
         run = config.run
         files = ModelFiles(store, run)
-        planned = TypeAdapter(list[PlannedFile]).validate_json(files.read(PLAN_FILE))
-        self._plan = TextPlan(planned, run.training.text_field)
-        self._encoder = TextEncoder(files.read(TOKENIZER_FILE), int(files.read(END_TOKEN_FILE)))
+        self._stored = parse_plan(files.read(PLAN_FILE), run.training)
+        self._plan = TextPlan(self._stored.files, self._stored.field)
+        self._encoder = self._stored.encoder(
+            files.read(TOKENIZER_FILE), int(files.read(END_TOKEN_FILE)), run.model.context
+        )
         self._config = config
         self._store = store
         self._must_store = must_store
@@ -98,14 +95,15 @@ class TokenBlocks:
         if documents is None:
             return b""
         self.tokenized += 1
-        share = self._config.run.training.held_out_share
-        texts = list(select_texts(documents, share, held_out=False))
-        return self._encoder.encode(texts or [""]).tobytes()
+        self._encoder.counts.clear()
+        tokens = self._encoder.encode_block(documents, self._stored.held_out_share, held_out=False)
+        warn_of_losses(self._encoder.counts, self._config.run.model.context, f"shard {shard}")
+        return (tokens if len(tokens) else self._encoder.encode([""])).tobytes()
 
     def _find_text(self) -> dict[str, TextFile]:
         """The files on this machine, compared with the plan by name and size."""
         data = self._config.run.training.data
-        found = find_text(data)
+        found = find_text(at_revision(data, self._stored.revision))
         for file in self._plan.files:
             where = f"training.data {data!r}: {sanitize(file.name)}"
             if file.name not in found:
@@ -118,9 +116,9 @@ class TokenBlocks:
                         "true, which may leak held-out text"
                     )
                 self._log.warning("the text has changed; cached tokens stay in use", reason=change)
-        if added := len(found) - len(self._plan.files):
+        if (added := len(found) - len(self._plan.files) - self._stored.other_files) > 0:
             self._log.warning("files added after the opening are not trained on", files=added)
-        return found
+        return with_tables(found) if self._stored.has_tables else found
 
     def _tolerate(self, error: Failure) -> None:
         if self._must_store:

@@ -16,7 +16,7 @@ from blake3 import blake3
 
 from decodiloco.config import TrainingConfig
 from decodiloco.process.logs import get_logger
-from decodiloco.training.text.documents import Document, read_documents
+from decodiloco.training.text.documents import TABLE_NAME, Document, read_documents
 from decodiloco.training.text.files import TextFile, find_files
 from decodiloco.training.text.shards import Tokens
 from streams.errors import AskedWrongly, Trouble
@@ -59,6 +59,12 @@ def read_corpus(training: TrainingConfig, context: int) -> Corpus:
         is_decoded = training.reader == "documents"
         files = find_files(training.data, like_shell=is_decoded)
         _check_size(training, sum(file.stored_bytes for file in files))
+        if tables := [file.name for file in files if TABLE_NAME.search(file.name)]:
+            get_logger("trainer").warning(
+                "without model.from, CSV and TSV files are plain text with all their columns; "
+                "convert them to JSON lines to train on training.text_field alone",
+                first=tables[0],
+            )
         if is_decoded:
             kept, held = _split_documents(files, training, context)
         else:
@@ -100,6 +106,11 @@ def _split_files(
 def _documents(files: Sequence[TextFile], training: TrainingConfig) -> Iterator[Document]:
     total_bytes = 0
     for document in read_documents(files, training.text_field):
+        if document.is_chat:
+            raise AskedWrongly(
+                f"training text {document.file!r} has chats, which the byte decoder cannot "
+                "train on; set model.from to a model with a chat template"
+            )
         total_bytes += len(document.text.encode())
         _check_size(training, total_bytes)
         yield document

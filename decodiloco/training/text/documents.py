@@ -1,4 +1,4 @@
-"""Streams the documents in text, JSON lines and Parquet files, compressed or not.
+"""Streams the documents in text, JSON, CSV and Parquet files, compressed or not.
 
 Memory does not grow with the size of a file. Nothing here knows about tokens or the held-out part.
 """
@@ -20,11 +20,22 @@ from dataclasses import dataclass
 from typing import IO, Any
 
 from decodiloco.training.text.files import TextFile
+from decodiloco.training.text.records import (
+    ANY_FIELD,
+    CHAT_KEYS,
+    RECORD_CHARACTERS_MAX,
+    NotText,
+    Record,
+    array_items,
+    chat_of,
+    has_chat,
+    no_field,
+    table_rows,
+)
 from streams.errors import AskedWrongly, Trouble
 from streams.sanitize import sanitize
 
 PIECE_CHARACTERS = 2**20
-RECORD_CHARACTERS_MAX = 2**26
 HEAD_BYTES = 512
 WORD_BYTES_MAX = 4096
 PARQUET_BATCH_ROWS = 256
@@ -39,7 +50,9 @@ OTHER_FORMATS = {
     rb"PAR1\x15": "a compressed Parquet file; decompress it",
     rb"version https://git-lfs": "a Git LFS pointer; fetch the file with `git lfs pull`",
 }
-_JSON_NAME = re.compile(r"\.(jsonl?|ndjson)(\.(gz|bz2|xz|zstd?))?$", re.IGNORECASE)
+COMPRESSED = r"(\.(gz|bz2|xz|zstd?))?"
+TABLE_NAME = re.compile(rf"\.[ct]sv{COMPRESSED}$", re.IGNORECASE)
+_JSON_NAME = re.compile(rf"\.(jsonl?|ndjson){COMPRESSED}$", re.IGNORECASE)
 _PACKED_NAME = re.compile(r"\.(gz|bz2|xz|zstd?|parquet)$", re.IGNORECASE)
 _CONTROL_BYTES = bytes([*range(1, 7), *range(14, 27), *range(28, 32)])  # not those of terminals
 
@@ -49,37 +62,35 @@ class Document:
     """A record or a plain file; never empty. `record` is the line or row from 1, else None.
 
     A long plain file comes in pieces of one to two `PIECE_CHARACTERS`, which end with a line if
-    they can. All pieces but the first have `is_continuation`.
+    they can. All pieces but the first have `is_continuation`. The text of a chat is the JSON of
+    `chat_of`.
     """
 
     file: str
     text: str
     record: int | None = None
     is_continuation: bool = False
-
-
-class _NotText(Exception):
-    """Why a file cannot be trained on, and what to do."""
+    is_chat: bool = False
 
 
 def read_documents(files: Iterable[TextFile], field: str = "text") -> Iterator[Document]:
     """Yields the documents of the files in order; `field` holds the text of a record.
 
-    Compression, Parquet and encoding are recognized by content, JSON lines by name. Raises
+    Compression, Parquet and encoding are recognized by content, JSON by name. Raises
     AskedWrongly for a file that is damaged or not text, and Trouble for one that cannot be read.
     """
     for file in files:
         with _opened(file) as stream:
-            yield from _documents(stream, file.name, field)
+            yield from _documents(stream, file, field)
 
 
 def can_seek(file: TextFile) -> bool:
     """Whether a file is uncompressed UTF-8, so that `read_span` can begin anywhere in it."""
-    if _PACKED_NAME.search(file.name):
+    if file.is_table or _PACKED_NAME.search(file.name):
         return False
     with _opened(file, block_size=WORD_BYTES_MAX) as stream:
         head = stream.read(WORD_BYTES_MAX)
-        if head.startswith(b"PAR1\x15"):
+        if head.startswith(b"PAR1\x15") or _is_array(file.name, head, "utf-8-sig"):
             return False
         _check_format(head)
         try:
@@ -106,8 +117,8 @@ def read_span(file: TextFile, start: int, stop: int, field: str) -> Iterator[Doc
         text = io.TextIOWrapper(span, encoding, "surrogateescape", newline="")
         try:
             yield from _json_lines(text, file.name, field) if is_json else _pieces(text, file.name)
-        except _NotText as error:
-            raise _NotText(f"counting from byte {first}, {error}" if first else error) from None
+        except NotText as error:
+            raise NotText(f"counting from byte {first}, {error}" if first else error) from None
 
 
 def _boundary(stream: IO[bytes], offset: int, is_json: bool, bytes_max: int) -> int:
@@ -132,7 +143,7 @@ def _opened(file: TextFile, **options: int) -> Iterator[IO[bytes]]:
     try:
         with file.filesystem.open(file.path, "rb", **options) as stream:
             yield stream
-    except _NotText as error:
+    except NotText as error:
         raise AskedWrongly(f"{where}: {error}, or leave it out of training.data") from None
     except Exception as error:  # each fsspec backend and each codec has its own error classes
         reason = sanitize(str(error))
@@ -150,23 +161,33 @@ def _is_damage(error: Exception) -> bool:
     return is_codec or isinstance(error, kinds)
 
 
-def _documents(stored: IO[bytes], name: str, field: str) -> Iterator[Document]:
-    head, stream = _peek(stored)
+def _documents(stored: IO[bytes], file: TextFile, field: str) -> Iterator[Document]:
+    name, (head, stream) = file.name, _peek(stored)
     if head.startswith(b"PAR1\x15"):
         return _parquet_rows(stored, name, field)
     head, stream = _peek(_decompress(stream, head))
     _check_format(head)
     if name.lower().endswith(".parquet"):
-        raise _NotText("not a Parquet file despite its name; get the file again")
+        raise NotText("not a Parquet file despite its name; get the file again")
     marked = (encoding for encoding, marks in BYTE_ORDER_MARKS.items() if head.startswith(marks))
-    text = io.TextIOWrapper(stream, next(marked, "utf-8-sig"), "surrogateescape", newline="")
+    encoding = next(marked, "utf-8-sig")
+    text = io.TextIOWrapper(stream, encoding, "surrogateescape", newline="")
+    if file.is_table:
+        rows = table_rows(_lines(text), field)
+        return (each for line, row in rows for each in _record(name, line, field, row, "line"))
+    if _is_array(name, head, encoding):
+        return _json_array(text, name, field)
     return _json_lines(text, name, field) if _JSON_NAME.search(name) else _pieces(text, name)
+
+
+def _is_array(name: str, head: bytes, encoding: str) -> bool:
+    return bool(_JSON_NAME.search(name)) and head.decode(encoding, "ignore").lstrip()[:1] == "["
 
 
 def _check_format(head: bytes) -> None:
     for signature, reason in OTHER_FORMATS.items():
         if re.match(signature, head):
-            raise _NotText(reason)
+            raise NotText(reason)
 
 
 def _decompress(stream: IO[bytes], head: bytes) -> Any:
@@ -193,55 +214,80 @@ def _check_text(text: str, first_line: int) -> None:
     binary = "binary data, or UTF-16 without a byte order mark; convert it to UTF-8"
     if "\0" in text:
         line = first_line + text.count("\n", 0, text.index("\0"))
-        raise _NotText(f"line {line} has a NUL byte: {binary}")
+        raise NotText(f"line {line} has a NUL byte: {binary}")
     try:
         encoded = text.encode()
     except UnicodeEncodeError as error:  # a byte that the decoder has escaped
         line = first_line + text.count("\n", 0, error.start)
-        raise _NotText(
+        raise NotText(
             f"line {line} is not UTF-8; convert it (such as `iconv -f cp1252 -t utf-8`)"
         ) from None
     if len(encoded.translate(None, _CONTROL_BYTES)) < 0.9 * len(encoded):
-        raise _NotText(f"over a tenth of it is control characters: {binary}")
+        raise NotText(f"over a tenth of it is control characters: {binary}")
+
+
+def _lines(text: IO[str]) -> Iterator[str]:
+    for number, line in enumerate(iter(lambda: text.readline(RECORD_CHARACTERS_MAX + 1), ""), 1):
+        if len(line) > RECORD_CHARACTERS_MAX:
+            raise NotText(f"line {number} has over {RECORD_CHARACTERS_MAX:,} characters; split it")
+        if not line.isspace():
+            _check_text(line, number)
+        yield line
 
 
 def _json_lines(text: IO[str], name: str, field: str) -> Iterator[Document]:
-    for number, line in enumerate(iter(lambda: text.readline(RECORD_CHARACTERS_MAX + 1), ""), 1):
-        if len(line) > RECORD_CHARACTERS_MAX:
-            raise _NotText(f"line {number} has over {RECORD_CHARACTERS_MAX:,} characters; split it")
+    for number, line in enumerate(_lines(text), 1):
         if line.isspace():
             continue
-        _check_text(line, number)
         try:
             record = json.loads(line.removeprefix("\ufeff"), strict=False)
         except (ValueError, RecursionError):
             record = None
         if not isinstance(record, dict):
-            raise _NotText(
-                f"line {number} is not a JSON object; write one a line (`jq -c '.[]'` converts "
-                "an array)"
-            )
-        if field not in record:
-            raise _no_field(f"line {number} has no field", field, record)
-        yield from _record(name, number, field, record[field])
+            raise NotText(f"line {number} is not a JSON object; write one a line, or one array")
+        yield from _record(name, number, field, record, "line")
+
+
+def _json_array(text: IO[str], name: str, field: str) -> Iterator[Document]:
+    for number, (record, source) in enumerate(array_items(text), 1):
+        if not isinstance(record, dict):
+            raise NotText(f'record {number} is not a JSON object; write it as {{"text": ...}}')
+        try:
+            _check_text(source, 1)
+        except NotText as error:
+            raise NotText(f"in record {number}, {error}") from None
+        yield from _record(name, number, field, record, "record")
 
 
 def _parquet_rows(stream: IO[bytes], name: str, field: str) -> Iterator[Document]:
     parquet = _import_extra("pyarrow.parquet", "Parquet")
     table = parquet.ParquetFile(stream, buffer_size=PIECE_CHARACTERS, pre_buffer=False)
-    if field not in table.schema_arrow.names:
-        raise _no_field("it has no column", field, table.schema_arrow.names)
-    batches = table.iter_batches(PARQUET_BATCH_ROWS, columns=[field], use_threads=False)
-    values = (value for batch in batches for value in batch.column(0).to_pylist())
-    for number, value in enumerate(values, 1):
-        yield from _record(name, number, field, value)
+    names = table.schema_arrow.names
+    if (field or "text") not in names and not has_chat(names):
+        raise no_field("it has no column", field, names)
+    is_text = field in names and not table.schema_arrow.field(field).type.num_fields
+    wanted = {field or "text", *(CHAT_KEYS if has_chat(names) and not is_text else ())}
+    columns = [each for each in names if each in wanted]
+    batches = table.iter_batches(PARQUET_BATCH_ROWS, columns=columns, use_threads=False)
+    for number, row in enumerate((row for batch in batches for row in batch.to_pylist()), 1):
+        yield from _record(name, number, field, row, "row")
 
 
-def _record(name: str, number: int, field: str, value: object) -> Iterator[Document]:
+def _record(name: str, number: int, field: str, record: Record, unit: str) -> Iterator[Document]:
     """The record's document, unless its text is empty or null."""
+    key, chat = field or "text", None
+    is_unnamed = field == ANY_FIELD or (field == "text" and key not in record)
+    if is_unnamed or isinstance(record.get(key), list):
+        try:
+            chat = chat_of(record, field)
+        except NotText as error:
+            raise NotText(f"{unit} {number}: {error}") from None
+    if not chat and key not in record:
+        raise no_field(f"{unit} {number} has no field", field, record)
+    value = json.dumps(chat, ensure_ascii=False, default=str) if chat else record[key]
     if not isinstance(value, str | None):
-        raise _NotText(
-            f"{field!r} of record {number} is of type {type(value).__name__}, not text; "
+        raise NotText(
+            f"{key!r} of record {number} is of type {type(value).__name__}, not text; "
             "set training.text_field"
         )
     if value:
@@ -249,19 +295,14 @@ def _record(name: str, number: int, field: str, value: object) -> Iterator[Docum
             value.encode()
         except UnicodeEncodeError:  # JSON allows half an emoji, and scraped text has them
             value = re.sub("[\ud800-\udfff]", "\ufffd", value)
-        yield Document(name, value, number)
-
-
-def _no_field(what: str, field: str, known: Iterable[str]) -> _NotText:
-    names = sanitize(", ".join(known)[:200])
-    return _NotText(f"{what} {field!r} (there are: {names}); set training.text_field")
+        yield Document(name, value, number, is_chat=bool(chat))
 
 
 def _import_extra(module: str, kind: str) -> Any:
     try:
         return importlib.import_module(module)
     except ImportError:
-        raise _NotText(f'{kind} needs pyarrow; pip install "decodiloco[data]"') from None
+        raise NotText(f'{kind} needs pyarrow; pip install "decodiloco[data]"') from None
 
 
 def _peek(stream: IO[bytes]) -> tuple[bytes, IO[bytes]]:

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Iterator
+from collections import Counter
+from collections.abc import Iterable, Iterator, Sequence
 from itertools import groupby, islice
 from typing import Any
 
@@ -13,9 +14,14 @@ from numpy.typing import NDArray
 
 from decodiloco.training.text.documents import Document
 from decodiloco.training.text.hf_source import import_hf
+from streams.errors import AskedWrongly
+from streams.sanitize import sanitize
 
 TOKENIZER_FILE = "data/tokenizer.json"
 END_TOKEN_FILE = "data/end-token"
+UNTRAINED = 2**31  # a flag on a token: predicting it has no loss
+RECORD_START = 2**30  # a flag on a token: it and those after it do not attend to earlier ones
+ID_BITS = RECORD_START - 1
 WHOLE_RECORD_CHARACTERS = 2**14
 PASSAGES_JOINED_MAX = 256  # the tokenizer needs about 100 bytes for each character of a text
 TEXTS_AT_ONCE = 256
@@ -34,6 +40,28 @@ class TextEncoder:
         self._end_token = end_token
         self.vocabulary: int = max(self._tokenizer.get_vocab().values()) + 1
         self.dtype = np.dtype("<u2" if self.vocabulary <= 2**16 else "<u4")
+        self.counts: Counter[str] = Counter()  # of all that `encode_block` has encoded
+
+    def encode_block(self, documents: Sequence[Document], share: float, held_out: bool) -> TokenIds:
+        """The tokens of the held-out text of the documents, or of all other text."""
+        if chat := next((each for each in documents if each.is_chat), None):
+            raise AskedWrongly(
+                f"training text {sanitize(chat.file)} has chats, but the run trains on plain "
+                "text; leave one of the two out of training.data"
+            )
+        texts = list(select_texts(documents, share, held_out))
+        tokens = self.encode(texts)
+        self.counts.update(records=len(texts), tokens=len(tokens), trained_tokens=len(tokens))
+        return tokens
+
+    def sequences(self, document: Document) -> list[TokenIds]:
+        """The uncut tokens of one document."""
+        return [self.encode([document.text])]
+
+    def decode(self, tokens: TokenIds) -> str:
+        """The text of tokens, with the special ones."""
+        ids = (tokens.astype(np.int64) & ID_BITS).tolist()
+        return str(self._tokenizer.decode(ids, skip_special_tokens=False))
 
     def encode(self, texts: Iterable[str]) -> TokenIds:
         """The texts in a row, each with the tokenizer's own special tokens and one end token."""
@@ -47,6 +75,11 @@ class TextEncoder:
         return np.concatenate(rows)
 
 
+def phase_of(text: str) -> float:
+    """A number in [0, 1) from the hash of a text."""
+    return int.from_bytes(blake3(text.encode()).digest(6), "big") / 2**48
+
+
 def select_texts(documents: Iterable[Document], share: float, held_out: bool) -> Iterator[str]:
     """The held-out texts of the documents, or all the others.
 
@@ -55,7 +88,7 @@ def select_texts(documents: Iterable[Document], share: float, held_out: bool) ->
     """
     for document in documents:
         text = document.text
-        phase = int.from_bytes(blake3(text.encode()).digest(6), "big") / 2**48
+        phase = phase_of(text)
         is_whole = document.record is not None and len(text) <= WHOLE_RECORD_CHARACTERS
         sides = [
             (int(phase + (number + 1) * share) > int(phase + number * share), passage)

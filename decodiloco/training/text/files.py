@@ -24,6 +24,7 @@ class TextFile:
     path: str
     name: str
     stored_bytes: int
+    is_table: bool = False  # the byte decoder and runs of earlier releases read CSV as plain text
 
 
 def find_files(pattern: str, like_shell: bool = True) -> list[TextFile]:
@@ -49,6 +50,11 @@ def find_files(pattern: str, like_shell: bool = True) -> list[TextFile]:
         raise AskedWrongly(f"training.data {pattern!r}: {error}") from None
     except Exception as error:  # each fsspec backend has its own error classes
         raise Trouble(f"training.data {pattern!r}: {type(error).__name__}: {error}") from None
+    if not sizes and pattern.startswith("hf://"):
+        raise AskedWrongly(
+            f"training.data {pattern!r} matches no file; write hf://datasets/OWNER/NAME, check "
+            "name and revision, and for a private or gated data set run `hf auth login`"
+        )
     if not sizes:
         raise AskedWrongly(
             f"training.data {pattern!r} matches no file; "

@@ -15,10 +15,13 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import accumulate, chain, islice
 from typing import Literal
 
-from pydantic import BaseModel, ConfigDict
+from pydantic import BaseModel, ConfigDict, TypeAdapter
 
+from decodiloco.config import TrainingConfig
+from decodiloco.training.text.chats import ChatEncoder, ChatFormat
 from decodiloco.training.text.corpus import STDLIB
 from decodiloco.training.text.documents import Document, can_seek, read_documents, read_span
+from decodiloco.training.text.encoding import TextEncoder
 from decodiloco.training.text.files import TextFile, find_files
 from streams.errors import AskedWrongly
 
@@ -38,6 +41,35 @@ class PlannedFile(BaseModel):
     stored_bytes: int
     access: Literal["whole", "spans", "stream"]
     parts: int
+
+
+class StoredPlan(BaseModel):
+    """The content of `PLAN_FILE`: which files a run reads, and how."""
+
+    model_config = ConfigDict(frozen=True, extra="forbid")
+
+    files: list[PlannedFile]
+    field: str
+    held_out_share: float  # 0 if a validation split is held out instead
+    other_files: int = 0  # found at the opening, but not trained on
+    has_tables: bool = True
+    revision: str | None = None  # of a data set on the hub
+    chat: ChatFormat | None = None
+
+    def encoder(self, tokenizer: bytes, end_token: int, context: int) -> TextEncoder:
+        """The encoder for this kind of text."""
+        if self.chat:
+            return ChatEncoder(tokenizer, end_token, self.chat, context)
+        return TextEncoder(tokenizer, end_token)
+
+
+def parse_plan(payload: bytes, training: TrainingConfig) -> StoredPlan:
+    """Earlier releases stored only the list of files."""
+    if not payload.startswith(b"["):
+        return StoredPlan.model_validate_json(payload)
+    files = TypeAdapter(list[PlannedFile]).validate_json(payload)
+    field, share = training.text_field, training.held_out_share
+    return StoredPlan(files=files, field=field, held_out_share=share, has_tables=False)
 
 
 class TextPlan:
@@ -62,6 +94,13 @@ class TextPlan:
         file, part = self._streams[shard - self._cut_shards]
         blocks = _blocks(read_documents([found[file.name]], self._field))
         return islice(blocks, part, None, file.parts)
+
+    def stored_bytes(self, shard: int) -> float:
+        """About how much of the files a shard has."""
+        if shard < self._cut_shards:
+            return sum(file.stored_bytes for file in self._cut) / self._cut_shards
+        file, _ = self._streams[shard - self._cut_shards]
+        return file.stored_bytes / file.parts
 
     def _span(self, span: int, found: Mapping[str, TextFile]) -> Iterator[Document]:
         index = bisect_right(self._first_spans, span) - 1

@@ -2,72 +2,256 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+import json
+import re
+import time
+from collections import Counter
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, replace
+from itertools import islice
+from pathlib import Path
+from typing import Any
 
 import numpy as np
-from pydantic import TypeAdapter
 
-from decodiloco.config import RunConfig
-from decodiloco.training.text.encoding import (
-    END_TOKEN_FILE,
-    TOKENIZER_FILE,
-    TextEncoder,
-    TokenIds,
-    select_texts,
-)
+from decodiloco.config import Config, RunConfig
+from decodiloco.config.resolving import with_defaults
+from decodiloco.process.logs import get_logger
+from decodiloco.store.run.model_files import FOLDER
+from decodiloco.training.evaluation import keeps_records_apart
+from decodiloco.training.fitted_defaults import fitted_defaults
+from decodiloco.training.text.chats import TEMPLATE_ADVICE, ChatEncoder, ChatFormat
+from decodiloco.training.text.data_set import DataSet, at_revision, hub_revision, select_files
+from decodiloco.training.text.documents import Document
+from decodiloco.training.text.encoding import END_TOKEN_FILE, TOKENIZER_FILE, TextEncoder, TokenIds
 from decodiloco.training.text.files import TextFile
-from decodiloco.training.text.plan import PLAN_FILE, PlannedFile, TextPlan, plan_text
+from decodiloco.training.text.hf_source import (
+    fetch_folder,
+    read_tokenizer,
+    refusing,
+    training_tokenizer,
+)
+from decodiloco.training.text.plan import PLAN_FILE, StoredPlan, TextPlan, find_text, plan_text
+from decodiloco.training.text.records import ANY_FIELD
 from decodiloco.training.text.shards import window_order
 from streams.errors import AskedWrongly
 
 HELD_OUT_FILE = "data/held-out.u32"
 SAMPLED_SHARDS_MIN = 8
 SAMPLED_BLOCKS_MAX = 512
+COUNTED_BLOCKS = 4
+NAMES_LOGGED = 8
+LOSSES = {
+    "cut": "lose their end, since they are longer than model.context = {}",
+    "dropped": "are left out, since no answer begins within model.context = {}",
+    "unanswered": "are left out, since they have no answer to train on",
+    "split": "become several sequences, since the template rewrites earlier turns",
+}
+_TODAY = re.compile(r"""strftime_now\s*\(\s*(?:"([^"]*)"|'([^']*)'|[^()]*)\s*\)""")
 
 
-def text_files_to_store(
-    run: RunConfig, found: Mapping[str, TextFile], tokenizer: bytes, end_token: int
-) -> dict[str, bytes]:
+@dataclass(frozen=True, slots=True)
+class ChosenText:
+    """The text of a run that is not open yet. `run` has the defaults that fit it."""
+
+    run: RunConfig
+    files: DataSet
+    stored: StoredPlan
+    tokenizer: bytes
+    end_token: int
+    defaults: Mapping[str, Any]
+
+    def encoder(self) -> TextEncoder:
+        """A new encoder, which has counted nothing."""
+        return self.stored.encoder(self.tokenizer, self.end_token, self.run.model.context)
+
+    def plan(self) -> TextPlan:
+        """The shards of the training files."""
+        return TextPlan(self.stored.files, self.stored.field)
+
+
+def prepare_text(
+    config: Config, found: Mapping[str, TextFile], model: Any, tokenizer: Any
+) -> tuple[RunConfig, dict[str, bytes]]:
+    """The settings with the defaults that fit model and text, and the files of the text."""
+    log, parameters = get_logger("trainer"), sum(each.numel() for each in model.parameters())
+    rows = len(model.get_input_embeddings().weight)
+    text = choose_text(config, found, tokenizer, model.config, rows, parameters)
+    log.info("chose defaults for this model", parameters=parameters, **text.defaults)
+    if left_out := [f"{name} ({reason})" for name, reason in text.files.left_out.items()]:
+        log.warning("files are left out", files=len(left_out), first=left_out[:NAMES_LOGGED])
+    if held := [*text.files.validation]:
+        log.info("the validation split is held out", files=len(held), first=held[:NAMES_LOGGED])
+    if (chat := text.stored.chat) and not keeps_records_apart(model):
+        log.warning("this model cannot keep packed chats apart; each gets a sequence of its own")
+        unpacked = {"chat": chat.model_copy(update={"is_packed": False})}
+        text = replace(text, stored=text.stored.model_copy(update=unpacked))
+    files = text_files_to_store(text)
+    if chat and chat.template and config.run.training.chat_template:
+        log.warning(
+            "the export gets the template of training.chat_template; unless that ends an answer "
+            f"with {tokenizer.eos_token}, name its end of turn as a stop when you generate"
+        )
+        template = _templates(config.run, tokenizer)[0]  # with its calls for today's date
+        files[FOLDER + "chat_template.jinja"] = str(template).encode()
+    return text.run, files
+
+
+def choose_text(
+    config: Config,
+    found: Mapping[str, TextFile],
+    tokenizer: Any,
+    model_config: Any,
+    rows: int,
+    parameters: int,
+) -> ChosenText:
+    """Selects the files, and sees whether they have chats. `rows` are those of the embedding."""
+    training = config.run.training
+    if revision := hub_revision(training.data):
+        found = find_text(at_revision(training.data, revision))
+    files = select_files(training.data, found)
+    field = training.text_field if "text_field" in training.model_fields_set else ANY_FIELD
+    plan = plan_text(files.train, field, config.run.learners_min)
+    backend, end_token = training_tokenizer(tokenizer, rows), tokenizer.eos_token_id
+    blocks = islice(_shuffled_blocks(plan, files.train), COUNTED_BLOCKS)
+    first, chat, lengths = next(blocks, []), None, []
+    if example := next((each for each in first if each.is_chat), None):
+        chat = _chat_format(config.run, tokenizer, example)
+        encoder = ChatEncoder(backend, end_token, chat, 0)
+        documents = (each for block in (first, *blocks) for each in block)
+        lengths = [len(tokens) for each in documents for tokens in encoder.sequences(each)]
+    positions = getattr(model_config.get_text_config(), "max_position_embeddings", None)
+    text_bytes = sum(file.stored_bytes for file in files.train.values())
+    defaults = fitted_defaults(config, parameters, positions, text_bytes, lengths)
+    run = with_defaults(config.run, defaults)
+    stored = StoredPlan(
+        files=[*plan.files],
+        field=field,
+        held_out_share=0 if files.validation else run.training.held_out_share,
+        other_files=len(found) - len(files.train),
+        revision=revision,
+        chat=chat,
+    )
+    return ChosenText(run, files, stored, backend, end_token, defaults)
+
+
+def _chat_format(run: RunConfig, tokenizer: Any, example: Document) -> ChatFormat:
+    """A template that prints today's date gets that of the opening, so that tokens never change."""
+
+    def today(call: re.Match[str]) -> str:
+        return json.dumps(time.strftime(call[1] or call[2] or "%Y-%m-%d"))
+
+    usual, for_tools = (each and _TODAY.sub(today, each) for each in _templates(run, tokenizer))
+    if not usual and not json.loads(example.text)["is_pair"]:
+        source = run.training.chat_template or run.training.tokenizer or run.model.source
+        raise AskedWrongly(
+            f"training text {example.file!r} has chats, but {source!r} has no chat template; "
+            f"{TEMPLATE_ADVICE}; or name a field of plain text in training.text_field"
+        )
+    special = tokenizer.special_tokens_map
+    return ChatFormat(
+        template=usual,
+        tool_template=for_tools,
+        special_tokens={name: token for name, token in special.items() if isinstance(token, str)},
+    )
+
+
+def _templates(run: RunConfig, tokenizer: Any) -> tuple[str | None, str | None]:
+    """The run's chat template, and that for records with tools if it has a second one."""
+    setting, source = "run.training.chat_template", run.training.chat_template
+    if source == "none":
+        return None, None
+    if source and ((path := Path(source).expanduser()).is_file() or path.suffix == ".jinja"):
+        with refusing(f"{setting} {source!r} cannot be read", "name a Jinja file in UTF-8"):
+            return path.read_text(encoding="utf-8-sig"), None
+    if source:
+        tokenizer, _ = read_tokenizer(fetch_folder(setting, source, False), source)
+    named = tokenizer.chat_template
+    if source and not named:
+        raise AskedWrongly(f"{setting} {source!r} has no chat template; {TEMPLATE_ADVICE}")
+    return (
+        (named.get("default"), named.get("tool_use")) if isinstance(named, dict) else (named, None)
+    )
+
+
+def text_files_to_store(text: ChosenText) -> dict[str, bytes]:
     """The model files that describe the text. Raises AskedWrongly if there is too little."""
-    training, size = run.training, run.model.context + 1
-    plan = plan_text(found, training.text_field, run.learners_min)
-    held_out, trained = _sample(run, plan, found, TextEncoder(tokenizer, end_token))
-    if trained < training.batch_sequences * size and plan.shards <= 1:
-        raise AskedWrongly(
-            f"training.data {training.data!r} has {trained:,} tokens to train on, less than one "
-            f"batch ({training.batch_sequences} sequences of {size}); add more text, or set "
-            "model.context or training.batch_sequences lower"
-        )
-    if len(held_out) < size:
-        raise AskedWrongly(
-            f"training.data {training.data!r} leaves {len(held_out):,} tokens for evaluation, of "
-            f"{size} needed; add more text, or set training.held_out_share higher"
-        )
+    training, size, plan = text.run.training, text.run.model.context + 1, text.plan()
+    if text.stored.chat or plan.shards <= 1:
+        encoder, share = text.encoder(), text.stored.held_out_share
+        blocks = list(islice(_shuffled_blocks(plan, text.files.train), COUNTED_BLOCKS))
+        tokens = sum(len(encoder.encode_block(block, share, held_out=False)) for block in blocks)
+        part = "all text" if len(blocks) < COUNTED_BLOCKS else "a sample"
+        get_logger("trainer").info(f"counted {part}", **+encoder.counts)
+        warn_of_losses(encoder.counts, size - 1, part)
+        if tokens < training.batch_sequences * size and (plan.shards <= 1 or not tokens):
+            advice = "add more text, or set model.context or training.batch_sequences lower"
+            if encoder.counts["dropped"]:
+                advice = "set model.context higher, so that the answers fit"
+            elif encoder.counts["unanswered"]:
+                advice = "give the chats messages of the role assistant"
+            raise AskedWrongly(
+                f"training.data {training.data!r} has {encoder.counts['tokens']:,} tokens to train "
+                f"on, less than one batch ({training.batch_sequences} sequences of {size}); "
+                f"{advice}"
+            )
     return {
-        PLAN_FILE: TypeAdapter(list[PlannedFile]).dump_json(list(plan.files)),
-        TOKENIZER_FILE: tokenizer,
-        END_TOKEN_FILE: b"%d" % end_token,
-        HELD_OUT_FILE: held_out.astype("<u4").tobytes(),
+        PLAN_FILE: text.stored.model_dump_json().encode(),
+        TOKENIZER_FILE: text.tokenizer,
+        END_TOKEN_FILE: b"%d" % text.end_token,
+        HELD_OUT_FILE: _held_out(text).astype("<u4").tobytes(),
     }
 
 
+def warn_of_losses(counts: Counter[str], context: int, where: str) -> None:
+    """Logs how many chats are not trained on as they are."""
+    for key, what in LOSSES.items():
+        if counts[key]:
+            chats = f"{counts[key]:,} of {counts['records']:,} chats"
+            get_logger("trainer").warning(f"{chats} {what.format(context)}", counted=where)
+
+
+def _shuffled_blocks(plan: TextPlan, found: Mapping[str, TextFile]) -> Iterator[list[Document]]:
+    for shard in window_order(1, 0, plan.shards):
+        yield from plan.blocks(int(shard), found)
+
+
+def _held_out(text: ChosenText) -> TokenIds:
+    """Tokens of plain text to choose windows from; of chats, the windows to evaluate."""
+    training, context = text.run.training, text.run.model.context
+    if validation := text.files.validation:
+        tokens = _sample(text, plan_text(validation, text.stored.field, 1), validation, 1)
+    else:
+        tokens = _sample(text, text.plan(), text.files.train, text.stored.held_out_share)
+    if len(tokens) <= context:
+        other = (
+            "remove the validation split" if validation else "set training.held_out_share higher"
+        )
+        raise AskedWrongly(
+            f"training.data {training.data!r} leaves {len(tokens):,} tokens for evaluation, of "
+            f"{context + 1} needed; add more text, or {other}"
+        )
+    if not text.stored.chat:
+        return tokens
+    windows = tokens.reshape(-1, context + 1)
+    return windows[window_order(1, 0, len(windows))[: max(1, training.evaluate_tokens // context)]]
+
+
 def _sample(
-    run: RunConfig, plan: TextPlan, found: Mapping[str, TextFile], encoder: TextEncoder
-) -> tuple[TokenIds, int]:
-    """Held-out tokens of random shards; and for a text of one shard, its training tokens."""
-    share = run.training.held_out_share
-    wanted = max(run.training.evaluate_tokens, run.model.context) + 1
-    rows, total, trained = [encoder.encode([])], 0, 0
+    text: ChosenText, plan: TextPlan, found: Mapping[str, TextFile], share: float
+) -> TokenIds:
+    """Held-out tokens of random shards."""
+    encoder = text.encoder()
+    wanted = max(text.run.training.evaluate_tokens, text.run.model.context) + 1
+    rows, total = [encoder.encode([])], 0
     for number, shard in enumerate(window_order(1, 0, plan.shards), 1):
         for block in plan.blocks(int(shard), found):
-            rows.append(encoder.encode(select_texts(block, share, held_out=True)))
+            rows.append(encoder.encode_block(block, share, held_out=True))
             total += len(rows[-1])
-            if plan.shards == 1:
-                trained += len(encoder.encode(select_texts(block, share, held_out=False)))
             if len(rows) > SAMPLED_BLOCKS_MAX:
-                return np.concatenate(rows), trained
+                return np.concatenate(rows)
             if total >= wanted * min(1, number / min(SAMPLED_SHARDS_MIN, plan.shards)):
                 break
         if total >= wanted and number >= SAMPLED_SHARDS_MIN:
             break
-    return np.concatenate(rows), trained
+    return np.concatenate(rows)

@@ -80,8 +80,8 @@ REFUSED = {
     "cut.parquet": (parquet(text=["a"])[:-3], "cut short"),
     "other.parquet": (parquet(content=["a"]), "no column 'text' .there are: content"),
     "other.jsonl": (b'{"text": "a"}\n{"body": "b"}', "line 2 has no field 'text' .there are: body"),
-    "chat.jsonl": (b'{"text": ["a"]}', "record 1 is of type list"),
-    "array.json": (b'[\n{"text": "a"}]', "line 1 is not a JSON object"),
+    "chat.jsonl": (b'{"text": ["a"]}', "line 1: a message is not an object"),
+    "array.json": (b'[\n{"text": "a"}, 2]', "record 2 is not a JSON object"),
 }
 
 

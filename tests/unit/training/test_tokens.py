@@ -15,10 +15,11 @@ from decodiloco.store.run.model_files import ModelFiles, store_model_files
 from decodiloco.training.batches import TokenBatches
 from decodiloco.training.ranks import Ranks
 from decodiloco.training.text.blocks import TokenBlocks, fill_cache
+from decodiloco.training.text.data_set import DataSet
 from decodiloco.training.text.documents import Document, can_seek, read_span
 from decodiloco.training.text.encoding import select_texts
-from decodiloco.training.text.plan import find_text
-from decodiloco.training.text.sample import HELD_OUT_FILE, text_files_to_store
+from decodiloco.training.text.plan import StoredPlan, find_text, plan_text
+from decodiloco.training.text.sample import HELD_OUT_FILE, ChosenText, text_files_to_store
 from streams.errors import AskedWrongly
 from tests.support.tiny_hf import END, json_lines, number_tokenizer, numbered_texts
 
@@ -39,7 +40,10 @@ def opened_on(data, here, name):
     config = parse_config({"run": {**run, "training": training}, "here": here})
     store = open_store(config.here.store, config.here.store_endpoint)
     tokenizer = number_tokenizer().to_str().encode()
-    files = text_files_to_store(config.run, find_text(data), tokenizer, END)
+    found = find_text(data)
+    planned = [*plan_text(found, "text", 3).files]
+    stored = StoredPlan(files=planned, field="text", held_out_share=0.1)
+    files = text_files_to_store(ChosenText(config.run, DataSet(found), stored, tokenizer, END, {}))
     run = with_defaults(config.run, {"model.files": store_model_files(store, name, files)})
     return config.model_copy(update={"run": run}), store
 

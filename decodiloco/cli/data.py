@@ -1,0 +1,70 @@
+"""The command that shows what a run would train on. Imports are deferred to keep --help fast."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import asdict
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from decodiloco.cli.options import ConfigArgument, Settings, find_config
+from decodiloco.process.command_line import AsJson
+from streams.json_text import to_json
+from streams.sanitize import sanitize, sanitize_lines
+
+if TYPE_CHECKING:
+    from decodiloco.training.text.survey import Survey
+
+NAMES_SHOWN = 10
+
+
+def show_data(
+    run: ConfigArgument = None,
+    settings: Settings = None,
+    read_all: Annotated[
+        bool, typer.Option("--all", help="Check and count every record, also of large data.")
+    ] = False,
+    as_json: AsJson = False,
+) -> None:
+    """Show the files, records and tokens that a new run would train on, and one sample.
+
+    The sample is what the model sees, with the trained tokens marked. This needs no server and
+    loads no weights. Counts of more than a few megabytes are estimated.
+    """
+    from decodiloco.config.loading import read_tables
+    from decodiloco.local.local_config import local_config
+
+    path = find_config(run)
+    config, _ = local_config(read_tables(path), str(path), settings or (), None)
+    from decodiloco.training.text.survey import survey_data
+
+    survey = survey_data(config, read_all)
+    typer.echo(to_json(asdict(survey)) if as_json else "\n".join(_lines(survey)))
+
+
+def _lines(survey: Survey) -> Iterator[str]:
+    from decodiloco.training.text.sample import LOSSES
+
+    counts, about = survey.counts, "about " if survey.is_estimate else ""
+    rows = {
+        "trained on": survey.files,
+        "held out": survey.validation_files or [f"{100 * survey.held_out_share:g} % of that"],
+        "left out": [f"{name} ({reason})" for name, reason in survey.left_out_files.items()],
+    }
+    for label, names in rows.items():
+        more = [f"and {len(names) - NAMES_SHOWN:,} more"] if len(names) > NAMES_SHOWN else []
+        for number, name in enumerate(names[:NAMES_SHOWN] + more):
+            yield f"{'' if number else label:16}{sanitize(name)}"
+    yield f"{'read as':16}{survey.kind}, in sequences of {survey.context:,} tokens"
+    for key in ("records", "tokens", "trained_tokens"):
+        if key in counts:
+            yield f"{key.replace('_', ' '):16}{about}{counts[key]:,}"
+    for key, what in LOSSES.items():
+        if counts.get(key):
+            yield f"{'':16}{about}{counts[key]:,} chats {what.format(survey.context)}"
+    if survey.is_estimate:
+        yield f"{'':16}--all reads every record"
+    yield "\nA sample as the model sees it; ⟦these tokens⟧ are trained:\n"
+    parts = ((sanitize_lines(text), is_trained) for text, is_trained in survey.sample)
+    yield "".join(typer.style(f"⟦{text}⟧", "green") if marked else text for text, marked in parts)

@@ -1,0 +1,240 @@
+"""Parses JSON arrays and tables into records, and brings the forms of chats into one.
+
+Nothing here opens a file or knows about tokens.
+"""
+
+from __future__ import annotations
+
+import csv
+import json
+import re
+from collections.abc import Collection, Iterator, Mapping
+from itertools import chain, count, islice
+from typing import IO, Any
+
+from streams.sanitize import sanitize
+
+RECORD_CHARACTERS_MAX = 2**26
+READ_CHARACTERS = 2**16
+TITLE_LINES_MAX = 20
+ANY_FIELD = ""  # in place of a field's name: a chat if the record is one, else its "text"
+TURN_KEYS = ("messages", "conversations", "conversation")
+PAIR_KEYS = (("prompt", "completion"), ("instruction", "output"), ("instruction", "response"))
+OPTION_KEYS = ("system", "input", "context", "history", "tools", "chat_template_kwargs")
+CHAT_KEYS = frozenset(chain(TURN_KEYS, *PAIR_KEYS, OPTION_KEYS))
+ROLES = {
+    **{role: role for role in ("system", "developer", "user", "assistant", "tool", "ipython")},
+    **dict.fromkeys(("gpt", "chatgpt", "bot", "model", "function_call"), "assistant"),
+    **dict.fromkeys(("function", "function_response", "observation"), "tool"),
+    "human": "user",
+}
+_SPACE = re.compile(r"\s*")
+
+Record = dict[str, Any]
+
+
+class NotText(Exception):
+    """Why a file cannot be trained on, and what to do."""
+
+
+def array_items(text: IO[str]) -> Iterator[tuple[Any, str]]:
+    """Each value of a JSON array, and its source. Memory grows only with the largest value."""
+    decoder, buffer, at = json.JSONDecoder(strict=False), "", 0
+
+    def read_more() -> bool:
+        nonlocal buffer, at
+        more = text.read(max(READ_CHARACTERS, len(buffer) - at))
+        buffer, at = buffer[at:] + more, 0
+        return bool(more)
+
+    def next_character() -> str:
+        nonlocal at
+        while (at := _SPACE.match(buffer, at).end()) == len(buffer) and read_more():  # type: ignore[union-attr]
+            pass
+        return buffer[at : at + 1]
+
+    for number in count(1):
+        if (mark := next_character()) == "]":
+            break
+        if mark != ("," if number > 1 else "["):
+            raise NotText(f"the JSON array has no ',' or ']' after record {number - 1}; repair it")
+        at += 1
+        if next_character() == "]":
+            break
+        while True:
+            try:
+                value, end = decoder.raw_decode(buffer, at)
+                break
+            except (ValueError, RecursionError):
+                if len(buffer) - at > RECORD_CHARACTERS_MAX or not read_more():
+                    raise NotText(
+                        f"record {number} of the JSON array is not valid JSON, or has over "
+                        f"{RECORD_CHARACTERS_MAX:,} characters; repair it"
+                    ) from None
+        yield value, buffer[at:end]
+        at = end
+    at += 1
+    if next_character():
+        raise NotText("there is text after the JSON array; write one array, or one object a line")
+
+
+def table_rows(lines: Iterator[str], field: str) -> Iterator[tuple[int, Record]]:
+    """The rows of a CSV or TSV file below its header, each with the number of its first line."""
+    csv.field_size_limit(max(csv.field_size_limit(), RECORD_CHARACTERS_MAX))
+    head = list(islice(lines, TITLE_LINES_MAX))
+    if not "".join(head).strip():
+        return
+    above, delimiter, names = _find_header(head, field)
+    if twice := [name for name in sorted({*CHAT_KEYS, field or "text"}) if names.count(name) > 1]:
+        raise NotText(f"two columns are named {twice[0]!r}; rename one")
+    rows = csv.reader(chain(head[above:], lines), delimiter=delimiter, strict=True)
+    line, advice = above + 1, 'put cells in "quotes", and double the quotes within them'
+    try:
+        for cells in rows:
+            if "".join(cells).strip():
+                if len(cells) < len(names) or "".join(cells[len(names) :]).strip():
+                    raise NotText(
+                        f"line {line} has {len(cells)} cells, the header {len(names)}; {advice}"
+                    )
+                row = dict(zip(names, cells, strict=False))
+                yield line, row | {key: _decoded(row[key]) for key in TURN_KEYS if key in row}
+            line = above + rows.line_num + 1
+    except csv.Error as error:
+        raise NotText(f"line {line} is not valid CSV ({sanitize(str(error))}); {advice}") from None
+
+
+def _find_header(head: list[str], field: str) -> tuple[int, str, list[str]]:
+    """The first line that names the wanted columns: its number, delimiter and names."""
+    for number, line in enumerate(head, 1):
+        for delimiter in ",;\t|":
+            cells = next(csv.reader([line], delimiter=delimiter, skipinitialspace=True), [])
+            names = [cell.strip().lower() for cell in cells]
+            names = [field if name == field.lower() else name for name in names]
+            while names and not names[-1]:
+                names.pop()
+            if (field or "text") in names or (field in (ANY_FIELD, "text") and has_chat(names)):
+                return number, delimiter if len(cells) > 1 else "\0", names  # one column: no cuts
+    first = next(line for line in head if line.strip())
+    raise no_field("its header has no column", field, [first.strip()])
+
+
+def no_field(what: str, field: str, known: Collection[str]) -> NotText:
+    """The refusal of a record that has neither text nor a chat."""
+    return NotText(
+        f"{what} {field or 'text'!r} (there are: {sanitize(', '.join(known)[:200])}); set "
+        "training.text_field, or name the fields of chats `messages`, or `prompt` and `completion`"
+    )
+
+
+def has_chat(keys: Collection[str]) -> bool:
+    """Whether these are the fields of a chat in some form."""
+    return any(key in keys for key in TURN_KEYS) or any({*pair} <= {*keys} for pair in PAIR_KEYS)
+
+
+def chat_of(record: Mapping[str, Any], field: str) -> Record | None:
+    """A record as `messages`, `tools` and `options` for a chat template; None if it is no chat.
+
+    Messages of weight 0 are not trained. `is_pair` marks a prompt and a completion as strings.
+    """
+    lists = (_decoded(record.get(key)) for key in (field, *TURN_KEYS))
+    turns = next((each for each in lists if isinstance(each, list)), None)
+    pair = next((pair for pair in PAIR_KEYS if {*pair} <= {*record}), None)
+    is_pair = False
+    if turns is not None:
+        messages = [_message(turn) for turn in turns]
+    elif pair:
+        prompt, answer = record[pair[0]], record[pair[1]]
+        is_pair = pair[0] == "prompt" and not isinstance(prompt, list)
+        if pair[0] == "instruction":
+            parts = (prompt, record.get("input") or record.get("context"))
+            prompt = "\n\n".join(_content(part) for part in parts if part)
+        messages = [
+            _message({"role": role, "content": content})
+            for exchange in _typed(record, "history", list)
+            for role, content in zip(("user", "assistant"), _pair(exchange), strict=True)
+        ]
+        messages += [{**each, "weight": 0} for each in _messages(prompt, "user")]
+        messages += _messages(answer, "assistant") if answer not in (None, "") else []
+    elif "text" not in record and (key := next(filter(record.__contains__, TURN_KEYS), None)):
+        raise NotText(
+            f"`{key}` is not a JSON list of messages; repair it, or set training.text_field"
+        )
+    else:
+        return None
+    if record.get("system") and not any(each["role"] == "system" for each in messages):
+        messages.insert(0, {"role": "system", "content": _content(record["system"])})
+    return {
+        "messages": messages,
+        "tools": [_decoded(tool) for tool in _typed(record, "tools", list)],
+        "options": _typed(record, "chat_template_kwargs", dict),
+        "is_pair": is_pair and len(messages) <= 2,
+    }
+
+
+def _messages(value: Any, role: str) -> list[Record]:
+    turns = value if isinstance(value, list) else [{"role": role, "content": value}]
+    return [_message(turn) for turn in turns]
+
+
+def _message(turn: Any) -> Record:
+    if not isinstance(turn := _decoded(turn), dict):
+        raise NotText('a message is not an object; write it as {"role": ..., "content": ...}')
+    message = {key: value for key, value in turn.items() if value is not None}
+    role = str(message.pop("role", None) or message.pop("from", None)).lower()
+    if role not in ROLES:
+        raise NotText(f"a message has the role {role[:40]!r}; use system, user, assistant or tool")
+    if not {"content", "value", "tool_calls"} & {*turn}:
+        raise NotText("a message has no `content`; rename the field that has its text")
+    content = _content(message.pop("content", None) or message.pop("value", None))
+    if role == "function_call":  # ShareGPT has the call as JSON in place of the text
+        calls = _decoded(content)
+        content, message["tool_calls"] = "", calls if isinstance(calls, list) else [calls]
+    calls = [_tool_call(call) for call in _typed(message, "tool_calls", list)]
+    message.pop("tool_calls", None)  # templates test for the key
+    message |= {"tool_calls": calls} if calls else {}
+    return {**message, "role": ROLES[role], "content": content}
+
+
+def _tool_call(call: Any) -> Record:
+    """Templates expect the arguments as an object; OpenAI's format has them as a string."""
+    match call := _decoded(call):
+        case {"function": {"name": str()} as function}:
+            arguments = _decoded(function.get("arguments") or {})
+            return {"type": "function", **call, "function": {**function, "arguments": arguments}}
+        case {"name": str()}:
+            return _tool_call({"function": call})
+    raise NotText('a tool call has no name; write it as {"function": {"name": ..., ...}}')
+
+
+def _content(value: Any) -> str:
+    match value:
+        case None:
+            return ""
+        case str() | int() | float():
+            return str(value)
+        case {"text": str(text)}:
+            return text
+        case list() if not any(isinstance(part, list) for part in value):
+            return "".join(map(_content, value))
+    raise NotText("a message has content other than text, such as an image; remove it")
+
+
+def _pair(exchange: Any) -> list[Any]:
+    if not isinstance(exchange, list) or len(exchange) != 2:
+        raise NotText("`history` is not a list of [prompt, answer] pairs; write it so")
+    return exchange
+
+
+def _typed(record: Mapping[str, Any], key: str, kind: type) -> Any:
+    if not isinstance(value := _decoded(record.get(key)) or kind(), kind):
+        raise NotText(f"`{key}` is not a JSON {'list' if kind is list else 'object'}; repair it")
+    return value
+
+
+def _decoded(value: Any) -> Any:
+    """Tables and Parquet files often have nested values as JSON in a string."""
+    try:
+        is_nested = isinstance(value, str) and value.lstrip().startswith(("[", "{"))
+        return json.loads(value, strict=False) if is_nested else value
+    except (ValueError, RecursionError):
+        return value

@@ -1,0 +1,120 @@
+"""What a config would train on: files, counts and a sample. Needs no server and no weights."""
+
+from __future__ import annotations
+
+from collections import Counter
+from dataclasses import dataclass, field
+from itertools import groupby
+
+import numpy as np
+from rich.console import Console
+from rich.progress import track
+
+from decodiloco.config import Config
+from decodiloco.training.hf_model import CONFIG_FILE, parse_model_config
+from decodiloco.training.hf_opening import find_source
+from decodiloco.training.text.corpus import STDLIB, read_corpus
+from decodiloco.training.text.encoding import UNTRAINED
+from decodiloco.training.text.files import find_files
+from decodiloco.training.text.plan import find_text
+from decodiloco.training.text.sample import COUNTED_BLOCKS, LOSSES, ChosenText, choose_text
+from decodiloco.training.text.shards import window_order
+
+
+@dataclass(frozen=True, slots=True)
+class Survey:
+    """`counts` are of one pass without the held-out part. `sample` marks its trained parts."""
+
+    kind: str
+    context: int
+    files: list[str]
+    counts: dict[str, int]
+    sample: list[tuple[str, bool]]
+    held_out_share: float
+    is_estimate: bool = False
+    validation_files: list[str] = field(default_factory=list)
+    left_out_files: dict[str, str] = field(default_factory=dict)
+
+
+def trained_tokens_per_pass(config: Config) -> int:
+    """The `end.tokens` that read the data once; an estimate above a few megabytes."""
+    return survey_data(config).counts["trained_tokens"]
+
+
+def survey_data(config: Config, read_all: bool = False) -> Survey:
+    """Reads the data as an opening would. Raises AskedWrongly for what it cannot train on."""
+    if not config.run.model.source:
+        return _survey_bytes(config)
+    found = find_text(config.run.training.data)
+    source = find_source(config.run, with_weights=False)
+    model = parse_model_config(source.files[CONFIG_FILE])
+    rows = getattr(model.get_text_config(), "vocab_size", None) or len(source.tokenizer)
+    text = choose_text(config, found, source.tokenizer, model, rows, parameters=1)
+    counts, scale = _count(text, read_all)
+    keys = ("records", "tokens", "trained_tokens", *(LOSSES if text.stored.chat else ()))
+    return Survey(
+        kind="chats" if text.stored.chat else "text",
+        context=text.run.model.context,
+        files=[*text.files.train],
+        counts={key: round(counts[key] * (scale or 1)) for key in keys},
+        sample=_first_sample(text),
+        held_out_share=text.stored.held_out_share,
+        is_estimate=scale is not None,
+        validation_files=[*text.files.validation],
+        left_out_files=text.files.left_out,
+    )
+
+
+def _count(text: ChosenText, read_all: bool) -> tuple[Counter[str], float | None]:
+    """The counts of some blocks, and unless these are all, the factor that gives the total.
+
+    A shard is read to its end, since only that shows how much text its stored bytes are.
+    """
+    plan, encoder, console = text.plan(), text.encoder(), Console(stderr=True)
+    shards = window_order(1, 0, plan.shards).tolist()
+    characters: list[int] = []  # of each block that was read
+    stored_bytes, unread = 0.0, len(shards)
+    for shard in track(
+        shards, "counting", console=console, transient=True, disable=not console.is_terminal
+    ):
+        for block in plan.blocks(shard, text.files.train):
+            if read_all or len(characters) < COUNTED_BLOCKS:
+                encoder.encode_block(block, text.stored.held_out_share, held_out=False)
+            characters.append(sum(len(document.text) for document in block))
+        stored_bytes, unread = stored_bytes + plan.stored_bytes(shard), unread - 1
+        if not read_all and len(characters) >= COUNTED_BLOCKS:
+            break
+    if read_all or (not unread and len(characters) <= COUNTED_BLOCKS):
+        return encoder.counts, None
+    all_bytes = sum(file.stored_bytes for file in plan.files)
+    return encoder.counts, sum(characters) / sum(
+        characters[:COUNTED_BLOCKS]
+    ) * all_bytes / stored_bytes
+
+
+def _first_sample(text: ChosenText) -> list[tuple[str, bool]]:
+    """The first record with a trained token, decoded from its tokens."""
+    plan, encoder = text.plan(), text.encoder()
+    for document in next(plan.blocks(0, text.files.train), []) if plan.shards else []:
+        for whole in encoder.sequences(document):
+            tokens, parts, done = whole[: text.run.model.context + 1].astype(np.uint32), [], 0
+            for is_trained, run in groupby((tokens < UNTRAINED).tolist()):
+                before, done = encoder.decode(tokens[:done]), done + len([*run])
+                # Decoded alone, a part would lose the space before its first word.
+                parts.append((encoder.decode(tokens[:done])[len(before) :], is_trained))
+            return parts
+    return []
+
+
+def _survey_bytes(config: Config) -> Survey:
+    training, context = config.run.training, config.run.model.context
+    tokens = read_corpus(training, context).training
+    found = [] if training.data == STDLIB else find_files(training.data, training.reader != "bytes")
+    return Survey(
+        kind="bytes",
+        context=context,
+        files=[file.name for file in found] or [STDLIB],
+        counts={"tokens": len(tokens), "trained_tokens": len(tokens)},
+        sample=[(tokens[: context + 1].tobytes().decode(errors="replace"), True)],
+        held_out_share=training.held_out_share,
+    )

@@ -1,0 +1,166 @@
+"""`decodiloco data`, a data set on a mock of the hub, and the text of an earlier release's run."""
+
+import gzip
+import json
+import os
+import subprocess
+import sys
+import threading
+from contextlib import closing
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from urllib.parse import unquote, urlsplit
+
+import pytest
+
+from decodiloco.config import parse_config
+from decodiloco.config.resolving import with_defaults
+from decodiloco.store.backends.open_store import open_store
+from decodiloco.store.run.model_files import store_model_files
+from decodiloco.training.text.blocks import TokenBlocks
+from decodiloco.training.text.survey import survey_data, trained_tokens_per_pass
+from tests.support.tiny_chats import chat_run, numbered_chats, turns, write_records
+from tests.support.tiny_hf import (
+    END,
+    config_of,
+    json_lines,
+    number_tokenizer,
+    numbered_texts,
+    write_model,
+)
+
+PLAIN = "{% for m in messages %}{{ m.content }}{{ eos_token }}{% endfor %}"
+COMMIT = "c" * 40
+
+
+def run_data(folder, data, *options, **environment):
+    chat_run(folder, PLAIN)
+    (folder / "model" / "model.safetensors").unlink()
+    (folder / "run.toml").write_text(
+        f'[run]\nname = "r"\nmodel.from = "model"\nmodel.context = 8\ntraining.data = "{data}"'
+    )
+    command = [sys.executable, "-m", "decodiloco", "data", *options]
+    return subprocess.run(
+        command,
+        cwd=folder,
+        env=os.environ | environment,
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+
+
+@pytest.mark.long
+def test_it_shows_files_counts_and_a_marked_sample(tmp_path):
+    chats = [{"messages": turns("q\x1b", "a")}, {"messages": turns("q", "a" * 20)}]
+    for name in ("train", "dev", "test"):
+        write_records(tmp_path / "data" / f"{name}.jsonl", chats)
+
+    assert run_data(tmp_path, "data").stdout.splitlines() == [
+        "trained on      train.jsonl",
+        "held out        dev.jsonl",
+        "left out        test.jsonl (test split)",
+        "read as         chats, in sequences of 8 tokens",
+        "records         2",
+        "tokens          14",
+        "trained tokens  9",
+        "                1 chats lose their end, since they are longer than model.context = 8",
+        "",
+        "A sample as the model sees it; ⟦these tokens⟧ are trained:",
+        "",
+        r"q\x1b</s>⟦a</s>⟧",
+    ]
+
+
+class Hub(BaseHTTPRequestHandler):
+    """The data set o/n. It serves the content of files only at `COMMIT`."""
+
+    def do_GET(self):
+        path, files = unquote(urlsplit(self.path).path), self.server.files
+        entries = [{"type": "file", "path": n, "size": len(files[n]), "oid": "0"} for n in files]
+        if "/o/n" not in path:
+            return self.answer(404, b"{}", {"X-Error-Code": "RepoNotFound"})
+        if f"/resolve/{COMMIT}/" in path:
+            first, last = self.headers.get("Range", "bytes=0-")[6:].split("-")
+            payload = files[path.rpartition("/")[2]]
+            return self.answer(206, payload[int(first) : int(last or len(payload)) + 1])
+        body = entries if "/tree/" in path else {"id": "o/n", "sha": COMMIT}
+        return self.answer(200, json.dumps(body).encode())
+
+    def answer(self, status, body, headers=()):
+        self.send_response(status)
+        for name, value in {"Content-Length": len(body), **dict(headers)}.items():
+            self.send_header(name, value)
+        self.end_headers()
+        self.wfile.write(body)
+
+    def log_message(self, *_):
+        pass
+
+
+@pytest.mark.long
+def test_a_data_set_on_the_hub_is_read_at_one_commit(tmp_path):
+    lines = "".join(json.dumps(each) + "\n" for each in numbered_chats(3)).encode()
+    with ThreadingHTTPServer(("127.0.0.1", 0), Hub) as server:
+        server.files = dict.fromkeys((".gitattributes", "README.md", "train.jsonl"), lines)
+        threading.Thread(target=server.serve_forever, daemon=True).start()
+        hub = {"HF_ENDPOINT": f"http://127.0.0.1:{server.server_port}", "HF_HUB_OFFLINE": "0"}
+        hub |= {"HF_HOME": str(tmp_path / "home"), "HF_TOKEN": "", "NO_PROXY": "127.0.0.1"}
+        found = run_data(tmp_path, "hf://datasets/o/n@v1", "--json", **hub)
+        missing = run_data(tmp_path, "hf://datasets/o/other", **hub)
+        server.shutdown()
+
+    assert found.returncode == 0, found.stderr
+    report = json.loads(found.stdout)
+    assert report["files"] == ["train.jsonl"] and report["counts"]["records"] > 0
+    assert [*report["left_out_files"]] == [".gitattributes", "README.md"]
+    assert missing.returncode == 2 and "hf auth login" in missing.stderr
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("compress", [bytes, lambda payload: gzip.compress(payload, 0)])
+def test_large_data_is_estimated(tmp_path, compress):
+    write_model(tmp_path / "model")
+    config = config_of(tmp_path)
+    (tmp_path / "a.jsonl").write_bytes(compress(json_lines(numbered_texts(6000, padding=2000))))
+
+    whole = survey_data(config, read_all=True)
+
+    assert survey_data(config).is_estimate and not whole.is_estimate
+    assert trained_tokens_per_pass(config) == pytest.approx(whole.counts["trained_tokens"], 0.1)
+
+
+def test_the_byte_decoder_has_a_survey_too(tmp_path):
+    (tmp_path / "a.txt").write_text("ab" * 5000)
+    run = {"name": "r", "training": {"data": str(tmp_path / "a.txt")}}
+
+    survey = survey_data(parse_config({"run": run, "here": {"store": f"file://{tmp_path}/store"}}))
+
+    assert (survey.kind, survey.files, len(survey.sample[0][0])) == ("bytes", ["a.txt"], 129)
+
+
+def test_a_plan_of_an_earlier_release_gives_the_same_tokens(tmp_path):
+    """It reads tables as plain text, trains on a test split, and knows no chats."""
+    texts = {
+        "README.md": "1",
+        "a.csv": "text\n2 , 3",
+        "test.jsonl": '{"text": "4", "prompt": "5", "completion": "6"}',
+    }
+    (tmp_path / "data").mkdir()
+    for name, text in texts.items():
+        (tmp_path / "data" / name).write_text(text)
+    plan = [
+        {"name": n, "stored_bytes": len(t), "access": "whole", "parts": 1} for n, t in texts.items()
+    ]
+    files = {
+        "data/plan.json": json.dumps(plan).encode(),
+        "data/tokenizer.json": number_tokenizer().to_str().encode(),
+        "data/end-token": b"%d" % END,
+    }
+    config = config_of(tmp_path, data=str(tmp_path / "data"), held_out_share=1e-9)
+
+    with closing(open_store(config.here.store)) as store:
+        run = with_defaults(config.run, {"model.files": store_model_files(store, "r", files)})
+        tokens = TokenBlocks(config.model_copy(update={"run": run}), store).read(0, 0)
+
+    assert tokens.dtype == "<u2"
+    assert tokens.tolist() == [1, END, END + 1, 2, END + 1, 3, END, 4, END]
