@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Iterator
 from dataclasses import asdict
 from typing import TYPE_CHECKING, Annotated
@@ -40,7 +41,9 @@ def show_data(
     from decodiloco.training.text.survey import survey_data
 
     survey = survey_data(config, read_all)
-    typer.echo(to_json(asdict(survey)) if as_json else "\n".join(_lines(survey)))
+    report = to_json(asdict(survey)) if as_json else "\n".join(_lines(survey))
+    encoding = sys.stdout.encoding or "utf-8"  # a sample may have any character
+    typer.echo(report.encode(encoding, "backslashreplace").decode(encoding))
 
 
 def _lines(survey: Survey) -> Iterator[str]:

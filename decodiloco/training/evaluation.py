@@ -65,20 +65,29 @@ def predict(model: nn.Module, windows: torch.Tensor, packed: bool) -> tuple[Any,
     return output, targets.masked_fill(targets >= UNTRAINED, IGNORED).flatten()
 
 
-def keeps_records_apart(model: nn.Module) -> bool:
-    """Whether `predict` gives packed records the logits that they have alone."""
-    plain = torch.tensor([[3, 4, 5, 6, 7, 8, 9], [9, 8, 3, 6, 7, 8, 9]])
+def keeps_records_apart(model: Any) -> bool:
+    """Whether `predict` gives packed records the logits that they have alone.
+
+    The gradient from a record to the one before it must be exactly 0. Logits alone would miss a
+    path whose weights are still small, such as a fresh convolution.
+    """
+    plain = torch.tensor([[3, 4, 5, 6, 7, 8, 9]])
     flagged = plain + torch.tensor([1, 0, 0, 1, 0, 0, 0]) * RECORD_START
     with torch.no_grad():
-        together = predict(model.eval(), plain, False)[0].logits.float()
-        try:
-            apart = predict(model, flagged, True)[0].logits.float()
-        except Exception:  # a model that takes no positions can fail in any way
-            return False
-    leak, shift = apart[0, 3:] - apart[1, 3:], apart[:, :3] - together[:, :3]
-    influence = (together[0, 3:] - together[1, 3:]).norm()
-    # The shift shows positions that do not count from 0. It includes the rounding of bf16.
-    return bool(leak.norm() <= 1e-3 * influence and shift.norm() <= 0.05 * together[:, :3].norm())
+        together = predict(model.eval(), plain, False)[0].logits[0, :3].float()
+    probe = torch.zeros(plain.shape[1] - 1, 1, requires_grad=True)
+
+    def add_probe(_module: nn.Module, _inputs: Any, embedded: torch.Tensor) -> torch.Tensor:
+        return embedded + (probe * embedded).to(embedded.dtype)
+
+    try:
+        with model.get_input_embeddings().register_forward_hook(add_probe), torch.enable_grad():
+            apart = predict(model, flagged, True)[0].logits[0].float()
+            (gradient,) = torch.autograd.grad(apart[3:].logsumexp(1).sum(), probe)
+    except Exception:  # a model that takes no positions can fail in any way
+        return False
+    shift = (apart[:3] - together).norm()  # if positions do not count from 0; bf16 also rounds
+    return bool(not gradient[:3].any() and gradient.any() and shift <= 0.05 * together.norm())
 
 
 def logits_of(output: Any) -> torch.Tensor:

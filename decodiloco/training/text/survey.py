@@ -19,6 +19,7 @@ from decodiloco.training.text.files import find_files
 from decodiloco.training.text.plan import find_text
 from decodiloco.training.text.sample import COUNTED_BLOCKS, LOSSES, ChosenText, choose_text
 from decodiloco.training.text.shards import window_order
+from streams.errors import AskedWrongly
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,6 +52,10 @@ def survey_data(config: Config, read_all: bool = False) -> Survey:
     rows = getattr(model.get_text_config(), "vocab_size", None) or len(source.tokenizer)
     text = choose_text(config, found, source.tokenizer, model, rows, parameters=1)
     counts, scale = _count(text, read_all)
+    if not counts["records"]:
+        raise AskedWrongly(
+            f"training.data {config.run.training.data!r} has no record to train on; add more text"
+        )
     keys = ("records", "tokens", "trained_tokens", *(LOSSES if text.stored.chat else ()))
     return Survey(
         kind="chats" if text.stored.chat else "text",
@@ -95,7 +100,7 @@ def _count(text: ChosenText, read_all: bool) -> tuple[Counter[str], float | None
 def _first_sample(text: ChosenText) -> list[tuple[str, bool]]:
     """The first record with a trained token, decoded from its tokens."""
     plan, encoder = text.plan(), text.encoder()
-    for document in next(plan.blocks(0, text.files.train), []) if plan.shards else []:
+    for document in next(plan.blocks(0, text.files.train), []):
         for whole in encoder.sequences(document):
             tokens, parts, done = whole[: text.run.model.context + 1].astype(np.uint32), [], 0
             for is_trained, run in groupby((tokens < UNTRAINED).tolist()):

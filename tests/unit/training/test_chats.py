@@ -233,11 +233,19 @@ def test_ranks_weigh_and_report_their_trained_tokens():
 
 
 @pytest.mark.parametrize(
-    ("kind", "expected"), [("llama", True), ("mixtral", True), ("mamba", False), ("bloom", False)]
+    ("kind", "settings", "expected"),
+    [
+        ("llama", {}, True),
+        ("mixtral", {}, True),
+        ("mamba", {}, False),
+        ("bloom", {}, False),
+        ("lfm2", {"layer_types": ["conv", "full_attention"]}, False),
+        ("roberta", {"is_decoder": True}, False),  # its positions count from 2
+    ],
 )
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
-def test_isolation_is_found_by_behaviour(tmp_path, kind, expected, dtype):
-    assert keeps_records_apart(write_model(tmp_path, kind).to(dtype)) == expected
+def test_isolation_is_found_by_behaviour(tmp_path, kind, settings, expected, dtype):
+    assert keeps_records_apart(write_model(tmp_path, kind, **settings).to(dtype)) == expected
 
 
 def read_windows(config, slot, batches):

@@ -18,6 +18,7 @@ from decodiloco.store.backends.open_store import open_store
 from decodiloco.store.run.model_files import store_model_files
 from decodiloco.training.text.blocks import TokenBlocks
 from decodiloco.training.text.survey import survey_data, trained_tokens_per_pass
+from streams.errors import AskedWrongly
 from tests.support.tiny_chats import chat_run, numbered_chats, turns, write_records
 from tests.support.tiny_hf import (
     END,
@@ -127,6 +128,12 @@ def test_large_data_is_estimated(tmp_path, compress):
 
     assert survey_data(config).is_estimate and not whole.is_estimate
     assert trained_tokens_per_pass(config) == pytest.approx(whole.counts["trained_tokens"], 0.1)
+
+
+@pytest.mark.long
+def test_data_without_a_record_is_refused(tmp_path):
+    with pytest.raises(AskedWrongly, match="no record to train on"):
+        survey_data(chat_run(tmp_path, PLAIN, []))
 
 
 def test_the_byte_decoder_has_a_survey_too(tmp_path):
