@@ -86,7 +86,18 @@ def check_causal(model: nn.Module) -> None:
     with refusing("the model fails on a short text", _ADVICE), torch.no_grad():
         first, second = model.eval()(torch.tensor([[3, 4, 5, 6], [3, 7, 8, 9]])).logits
     if (first[0] - second[0]).norm() > 1e-3 * (first[1] - second[1]).norm():
-        raise AskedWrongly(f"{type(model).__name__} attends to later tokens; {_ADVICE}")
+        kind = type(getattr(model, "get_base_model", lambda: model)())  # below an adapter
+        raise AskedWrongly(f"{kind.__name__} attends to later tokens; {_ADVICE}")
+
+
+def check_gradients(model: nn.Module, advice: str) -> None:
+    """Tries a backward pass in training mode, and restores the buffers."""
+    buffers = {name: each.clone() for name, each in model.named_buffers()}
+    with refusing("the model fails in a training step", advice), torch.random.fork_rng(devices=()):
+        model.train()(torch.tensor([[3, 4, 5, 6]])).logits.sum().backward()
+    model.eval().zero_grad()
+    for name, each in buffers.items():
+        model.get_buffer(name).detach().copy_(each)
 
 
 def frozen_tensors(model: nn.Module) -> bytes:

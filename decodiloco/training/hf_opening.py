@@ -23,6 +23,7 @@ from decodiloco.training.base_folder import base_files, weight_files
 from decodiloco.training.hf_model import (
     CONFIG_FILE,
     check_causal,
+    check_gradients,
     fresh_model,
     frozen_tensors,
     parse_model_config,
@@ -30,10 +31,12 @@ from decodiloco.training.hf_model import (
 )
 from decodiloco.training.optimizer import hidden_matrices
 from decodiloco.training.text.hf_source import (
+    MODEL_FILES,
     config_for_tokenizer,
     fetch_folder,
     read_files,
     read_tokenizer,
+    refusing,
 )
 from decodiloco.training.text.plan import find_text
 from decodiloco.training.text.sample import prepare_text
@@ -52,7 +55,9 @@ def prepare_opening(config: Config) -> tuple[Config, nn.Module]:
     if config.run.training.optimizer == "muon":
         hidden_matrices(model)  # raises here what every learner would raise
     run, text_files = prepare_text(config, found, model, source.tokenizer)
-    files = {FOLDER + name: payload for name, payload in source.files.items()}
+    from decodiloco.training.export.proof import exportable_files  # it imports transformers
+
+    files = {FOLDER + name: each for name, each in exportable_files(source.files, model).items()}
     files |= {**weights, **text_files}
     with closing(open_store(config.here.store, config.here.store_endpoint)) as store:
         run = with_defaults(run, {"model.files": store_model_files(store, run.name, files)})
@@ -90,7 +95,7 @@ def find_source(run: RunConfig, with_weights: bool = True) -> ModelSource:
             tokenizer_folder = folder
     if run.model.lora:
         run = with_defaults(run, {"training.lr": lora.LORA_LR})
-    files = read_files(folder, (CONFIG_FILE, "generation_config.json"))
+    files = read_files(folder, MODEL_FILES)
     if CONFIG_FILE not in files:
         raise AskedWrongly(
             f"run.model.from {name!r} has no {CONFIG_FILE}; name what `save_pretrained` wrote"
@@ -134,7 +139,10 @@ def _adapted(config: Config, source: ModelSource) -> tuple[Any, dict[str, Any]]:
         files = base_files(folder, None if is_stored else f"{name}@{revision}")
     values = source.adapter[0] if source.adapter else lora.new_adapter(settings)
     values = {**values, "base_model_name_or_path": name, "revision": revision}
-    model = lora.with_adapter(base, values, "fp32", source.run.model.seed)
+    advice = "name other layers in run.model.lora.targets, or train the whole model"
+    with refusing(f"{type(base).__name__} fails with this adapter", advice):
+        model = lora.with_adapter(base, values, "fp32", source.run.model.seed)
+    check_gradients(model, advice)
     if source.adapter:
         lora.load_adapter(model, source.adapter[1])
     return model, {**files, lora.ADAPTER_FILE: str(adapter_config(model)).encode()}

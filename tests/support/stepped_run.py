@@ -116,7 +116,8 @@ class SteppedRun:
             key = global_key(run.name, fragment, 0, encoded.manifest)
             self.store.put(key, encoded.parts)
             manifests.append(encoded.manifest)
-        self.opening = Opening(run, layout, tuple(manifests), stored_without(run, unknown))
+        opening = Opening(run, layout, tuple(manifests), stored_without(run, unknown))
+        self.opening = self.complete_opening(opening, model)
         payload, manifest = encode_opening(self.opening)
         self.store.put(opening_key(run.name, manifest), [payload])
         self.state: RunState = initial_state(self.opening)
@@ -136,6 +137,10 @@ class SteppedRun:
         )
         self.write(opened)
         self.write(took_over(fence=1, rules=self.rules, self_test=self_test()))
+
+    def complete_opening(self, opening: Opening, model: nn.Module) -> Opening:
+        """Records nothing but the trained tensors."""
+        return opening
 
     def write(self, event: Event) -> None:
         """Appends an event as the leader would."""

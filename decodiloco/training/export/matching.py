@@ -27,12 +27,12 @@ class Trained:
     names: Sequence[Sequence[str]]
 
 
-def all_tensors(model: torch.nn.Module) -> Trained:
+def all_tensors(model: torch.nn.Module, only_trained: bool = False) -> Trained:
     """The state dict of a live model, without a copy."""
     state = model.state_dict(keep_vars=True)
     names: dict[int, list[str]] = {}
     for name, tensor in state.items():
-        if name not in (getattr(model, "_keys_to_ignore_on_save", None) or ()):
+        if tensor.requires_grad or not only_trained:
             names.setdefault(id(tensor), []).append(name)
     kept = [name for each in names.values() for name in each]
     return Trained(

@@ -7,6 +7,8 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import Any
 
+from transformers import MODEL_FOR_CAUSAL_LM_MAPPING
+
 from decodiloco.errors import NotExportable
 from decodiloco.training.export.architecture import Architecture, build_on_meta, parse_config
 from decodiloco.training.export.matching import TensorMatcher, Trained
@@ -57,7 +59,8 @@ def _as_class(
             f"{architecture.name} is the language model of {template.description}; its other "
             "parts, such as a vision encoder, are neither trained nor exported"
         )
-        config = json.loads(parsed.to_json_string())
+        if type(parsed) in MODEL_FOR_CAUSAL_LM_MAPPING:  # otherwise only the nested config loads
+            config = json.loads(parsed.to_json_string())
     config = with_declared_names(portable_config(config, note), parsed)
     config["architectures"] = [architecture.name]
     fixed_dtype = frozenset(

@@ -1,0 +1,1 @@
+"""Every causal architecture of transformers, built tiny: opened, trained, merged and exported."""
