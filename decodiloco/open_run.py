@@ -196,7 +196,8 @@ def store_opening(run: RunConfig, trained: TrainedTensors, store: BlobStore) -> 
     `run.adapt`, and fragments that fit.
     """
     adapter = adapter_config(trained.module)
-    run = with_chosen_outer(with_chosen_limits(with_fitted_fragments(run, trained.specs)))
+    run = with_chosen_limits(with_fitted_fragments(run, trained.specs))
+    run = with_chosen_outer(run, is_adapter=adapter is not None)
     layout = trained.layout(run)
     manifests: list[Manifest] = []
     read_split = lru_cache(maxsize=2)(trained.read)  # consecutive fragments have its pieces

@@ -11,7 +11,7 @@ from typing import Any
 
 from typer.core import TyperGroup
 
-from decodiloco.cli import data, invite, maintain, observe, roles, start
+from decodiloco.cli import data, init, invite, maintain, observe, roles, start
 from decodiloco.process.command_line import examples, new_program, run_program
 
 _SECTIONS: dict[str, list[str]] = {}
@@ -51,9 +51,10 @@ _add(
     "demo --model distilbert/distilgpt2 --set inner_steps=6 --dir runs/gpt2",
 )  # fmt: skip
 _add(
-    "Start", "init", start.init, "Write a run.toml to start from.",
+    "Start", "init", init.init, "Write a run.toml to start from.",
     "init",
     "init my-project",
+    "init --model HuggingFaceTB/SmolLM2-135M-Instruct --data chats.jsonl --lora",
 )  # fmt: skip
 _add(
     "Start", "config", start.show_config, "Print all settings, with defaults and origins.",

@@ -43,6 +43,8 @@ LR_AND_MOMENTUM = {
     ("short", "many"): (0.35, 0.5),
     ("long", "few"): (0.7, 0.9),  # the values of DiLoCo; such runs were not measured
     ("long", "many"): (0.35, 0.9),
+    ("fine-tuning", "few"): (1.0, 0.0),  # docs/explanation/fine-tuning.md
+    ("fine-tuning", "many"): (0.5, 0.0),  # halved like the others; not measured
 }
 MUON_LR, MUON_LR_MAX, MUON_MOMENTUM = 0.9, 0.5, 0.7
 HIGH_MOMENTUM_MIN = 0.8
@@ -103,27 +105,37 @@ def _learner_steps(run: RunConfig) -> float:
 # runs, because an opening stores numbers.
 
 
-def with_chosen_outer(run: RunConfig) -> RunConfig:
-    """The settings with numbers in place of "auto". `run.fragments` must fit the model already."""
-    if not run.outer.has_auto:
+def with_chosen_outer(run: RunConfig, is_adapter: bool = False) -> RunConfig:
+    """The settings with numbers in place of "auto". `run.fragments` must fit the model already.
+
+    In fine-tuning, a value that is left out is "auto": the default momentum makes it diverge.
+    """
+    is_fine_tuning, outer = is_adapter or run.model.is_pretrained, run.outer
+    if is_fine_tuning:
+        given = outer.model_dump(exclude_unset=True)
+        outer = OuterConfig.model_validate({"lr": "auto", "momentum": "auto", **given})
+    if not outer.has_auto:
         return run
-    lr, momentum = _best_lr_and_momentum(run)
-    if run.outer.momentum != "auto":
-        momentum = run.outer.momentum
-    if run.outer.lr != "auto":
-        lr = run.outer.lr
+    lr, momentum = _best_lr_and_momentum(run, is_fine_tuning)
+    if outer.momentum != "auto":
+        momentum = outer.momentum
+    if outer.lr != "auto":
+        lr = outer.lr
+    elif is_fine_tuning and outer.momentum != "auto":
+        lr = round(lr * (1 - momentum), 4)  # as long a step in the end as without momentum
     elif not is_long(run) and momentum >= HIGH_MOMENTUM_MIN:
         lr = min(lr, HIGH_MOMENTUM_LR_MAX)
     return run.model_copy(update={"outer": OuterConfig(lr=lr, momentum=momentum)})
 
 
-def _best_lr_and_momentum(run: RunConfig) -> tuple[float, float]:
+def _best_lr_and_momentum(run: RunConfig, is_fine_tuning: bool) -> tuple[float, float]:
     """Radial averaging lengthens the mean of M deltas by up to √M; Muon's rate undoes that."""
     is_radial = run.merge.rule == "radial"
     if is_radial and run.training.optimizer == "muon":
         return min(MUON_LR_MAX, round(MUON_LR / math.sqrt(_learners(run)), 2)), MUON_MOMENTUM
     is_many = is_radial and _learners(run) >= MANY_LEARNERS_MIN
-    return LR_AND_MOMENTUM["long" if is_long(run) else "short", "many" if is_many else "few"]
+    kind = "fine-tuning" if is_fine_tuning else "long" if is_long(run) else "short"
+    return LR_AND_MOMENTUM[kind, "many" if is_many else "few"]
 
 
 def is_long(run: RunConfig) -> bool:

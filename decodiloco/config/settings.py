@@ -103,7 +103,9 @@ class OuterConfig(ConfigTable):
     """The outer optimizer: SGD with Nesterov momentum (paper section 2)."""
 
     lr: Annotated[Positive, new_runs_at_most(FLOAT32_MAX)] | Literal["auto"] = Field(
-        0.7, description="Outer learning rate; `auto` chooses it at opening, like the momentum."
+        0.7,
+        description="Outer learning rate; `auto` chooses it at opening, like the momentum. Both "
+        "are `auto` if left out for pretrained weights of `model.from`, or for a PEFT adapter.",
     )
     momentum: Annotated[float, Field(ge=0, lt=1)] | Literal["auto"] = Field(
         0.9,

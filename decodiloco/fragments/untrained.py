@@ -106,7 +106,7 @@ def frozen_difference(run: Sequence[UntrainedTensor] | None, model: nn.Module) -
 def adapter_config(model: nn.Module) -> str | None:
     """The adapter_config.json of a model with exactly one PEFT adapter."""
     for module in model.modules():
-        configs = vars(module).get("peft_config") or vars(module).get("_peft_config")
+        configs = vars(module).get("peft_config")
         if isinstance(configs, dict):
             if len(configs) != 1:
                 return None

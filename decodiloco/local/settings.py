@@ -47,7 +47,7 @@ def demo_tables(
 
 def without_decoder_settings(tables: Mapping[str, Any]) -> dict[str, Any]:
     """A demo's tables for a model with `from`, whose size decides these settings at opening."""
-    dropped = ("model", "window", "times", "retention")
+    dropped = ("model", "outer", "window", "times", "retention")
     run = {key: value for key, value in tables["run"].items() if key not in dropped}
     kept = ("data", "evaluate_merges")
     run["training"] = {key: value for key, value in run["training"].items() if key in kept}
@@ -69,20 +69,21 @@ def _lines(table: Mapping[str, Any], path: tuple[str, ...]) -> Iterator[str]:
     if path and (plain or path[-1] == "lora"):  # that table counts even if it is empty
         yield f"\n[{'.'.join(path)}]"
     for key, value in plain.items():
-        yield f"{key} = {_literal(value)}"
+        yield f"{key} = {toml_literal(value)}"
     for key, value in table.items():
         if isinstance(value, Mapping):
             yield from _lines(value, (*path, key))
 
 
-def _literal(value: Any) -> str:
+def toml_literal(value: Any) -> str:
+    """A number, string, boolean or list as TOML."""
     if isinstance(value, bool):
         return "true" if value else "false"
     if isinstance(value, int | float):
         return repr(value)
     if isinstance(value, str):
         return '"' + "".join(_escape(char) for char in value) + '"'
-    return "[" + ", ".join(_literal(item) for item in value) + "]"
+    return "[" + ", ".join(toml_literal(item) for item in value) + "]"
 
 
 def _escape(char: str) -> str:

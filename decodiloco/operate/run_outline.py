@@ -58,7 +58,7 @@ def estimate_outline(run: RunConfig) -> RunOutline:
     parameters = (12 * model.layers * model.width + rows) * model.width
     if model.source:
         try:
-            parameters, source = _count_parameters(model.source), model.source
+            parameters, source = _count_parameters(run), model.source
         except Failure as failure:
             source = f"the built-in decoder, since {failure}"
     layout = even_layout(parameters, run.fragments)
@@ -142,14 +142,20 @@ async def _read_newest(tape: Tape) -> tuple[list[Envelope], bool]:
     return records, not stop
 
 
-def _count_parameters(source: str) -> int:
-    """From the model's config.json alone; no weights are downloaded or allocated."""
+def _count_parameters(run: RunConfig) -> int:
+    """The trained ones, from the model's config.json; no weights are downloaded or allocated."""
     import torch
 
+    from decodiloco.training import lora
     from decodiloco.training.hf_model import CONFIG_FILE, fresh_model
     from decodiloco.training.text.hf_source import fetch_folder, read_files
 
-    files = read_files(fetch_folder("run.model.from", source, with_weights=False), [CONFIG_FILE])
+    folder = fetch_folder("run.model.from", str(run.model.source), with_weights=False)
+    adapter = lora.new_adapter(run.model.lora) if run.model.lora else None
+    if (folder / lora.ADAPTER_CONFIG).exists():
+        adapter = lora.read_adapter(run, folder)[1]
+        folder = fetch_folder("the adapter's base", adapter["base_model_name_or_path"], False)
     with torch.device("meta"):
-        model = fresh_model(files.get(CONFIG_FILE, b""), 0)
-    return sum(parameter.numel() for parameter in model.parameters())
+        model = fresh_model(read_files(folder, [CONFIG_FILE]).get(CONFIG_FILE, b""), 0)
+        model = lora.wrapped(model, adapter) if adapter else model
+    return sum(each.numel() for each in model.parameters() if each.requires_grad)

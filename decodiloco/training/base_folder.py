@@ -18,7 +18,7 @@ from decodiloco.training.text.hf_source import fetch_folder
 from streams.errors import AskedWrongly, Trouble
 
 BASE_FILE = "base/source.json"
-PIECE_BYTES = 2**26
+PIECE_BYTES = 2**25
 _WEIGHTS = re.compile(r"config\.json|model[\w.-]*\.safetensors(\.index\.json)?")
 
 

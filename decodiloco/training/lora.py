@@ -122,8 +122,8 @@ def load_adapter(model: Any, folder: Path) -> None:
                 )
 
 
-def with_adapter(base: Any, adapter: dict[str, Any], precision: str, seed: int = 0) -> Any:
-    """Wraps a model that was loaded in bfloat16. What is trained, and activations, are float32."""
+def wrapped(base: Any, adapter: dict[str, Any], seed: int = 0) -> Any:
+    """The PeftModel. The global random state is unchanged."""
     peft = import_hf("peft")
     with (
         refusing(f"PEFT cannot adapt {type(base).__name__}", "set run.model.lora.targets"),
@@ -133,7 +133,12 @@ def with_adapter(base: Any, adapter: dict[str, Any], precision: str, seed: int =
         warnings.filterwarnings("ignore", "fan_in_fan_out|The base model name")
         torch.default_generator.manual_seed(seed)
         base.name_or_path = adapter.get("base_model_name_or_path")  # PEFT copies it from there
-        model = peft.get_peft_model(base, peft.LoraConfig.from_peft_type(**adapter))
+        return peft.get_peft_model(base, peft.LoraConfig.from_peft_type(**adapter))
+
+
+def with_adapter(base: Any, adapter: dict[str, Any], precision: str, seed: int = 0) -> Any:
+    """Wraps a model that was loaded in bfloat16. What is trained, and activations, are float32."""
+    model = wrapped(base, adapter, seed)
     _keep_matrices_narrow(model, keeps_all=precision == "bf16")
     try:
         with torch.no_grad(), torch.autocast("cpu", torch.bfloat16, enabled=precision == "bf16"):

@@ -36,16 +36,12 @@ class Ranks:
     count: int = 1
     waiting: dist.ProcessGroup | None = None  # gloo, for waits that may outlast NCCL's time-out
 
-    def share_of(self, batch: Tensor) -> tuple[Tensor, float]:
-        """This rank's rows of the learner's batch, and the weight of their mean loss.
-
-        Gradients are averaged over ranks; with the weight, unequal shares give the batch's mean.
-        """
+    def share_of(self, batch: Tensor) -> Tensor:
+        """This rank's rows of the learner's batch, on its device."""
         rows = batch[self.rank :: self.count]
         if is_gpu(self.device):  # a copy from pageable memory waits for the device
             rows = rows.contiguous().pin_memory()
-        rows = rows.to(self.device, non_blocking=is_gpu(self.device))
-        return rows, len(rows) * self.count / len(batch)
+        return rows.to(self.device, non_blocking=is_gpu(self.device))
 
     def distribute(
         self, model: nn.Module, parallel: Literal["ddp", "fsdp"], precision: str = "fp32"

@@ -269,7 +269,7 @@ def train_on_batch(
     is_trained, packed = batch[:, 1:] < UNTRAINED, is_packed(batch)
     if not training.compile:  # padding at the end costs time, but so would a new shape there
         batch = batch[:, : int(is_trained.any(0).nonzero().max()) + 2]
-    windows, _ = ranks.share_of(batch)
+    windows = ranks.share_of(batch)
     counts = is_trained.sum(1)[ranks.rank :: ranks.count]
     tokens = int(counts.sum())
     weight = tokens * ranks.count / int(is_trained.sum())  # gradients are averaged over ranks

@@ -2,17 +2,23 @@
 
 import json
 import shutil
+from pathlib import Path
 
 import pytest
 import torch
+from typer.testing import CliRunner
 
-from decodiloco.config import Config
+from decodiloco import cli
+from decodiloco.config import Config, RunConfig
+from decodiloco.config.loading import read_tables
 from decodiloco.config.resolving import first_difference
 from decodiloco.errors import ConfigInvalid
 from decodiloco.fragments.trained_tensors import trained_tensors
 from decodiloco.fragments.untrained import adapter_config, frozen_difference
+from decodiloco.local.local_config import local_config
 from decodiloco.local.settings import explicit_settings, to_toml
 from decodiloco.open_run import store_opening
+from decodiloco.operate.run_outline import estimate_outline
 from decodiloco.store.backends.memory import MemoryStore
 from decodiloco.training.hf_opening import prepare_opening
 from decodiloco.training.ranks import Ranks
@@ -139,3 +145,58 @@ def test_an_empty_table_counts(tmp_path):
     assert "[run.model.lora]" in to_toml(explicit_settings(lora))
     assert "run.model.lora" in first_difference(lora.run, full.run)
     assert first_difference(full.run, lora.run) is None
+
+
+@pytest.mark.parametrize("source", ["model", "adapter"])
+def test_doctor_counts_only_the_adapter(tmp_path, source):
+    save_adapter(tmp_path)
+    lora = {"lora": {"rank": 3, "targets": ["q_proj", "v_proj"]}} if source == "model" else {}
+
+    layout = estimate_outline(config_of(tmp_path, source, **lora).run).layout
+
+    assert sum(each.elements for each in layout.tensors) == 2 * 2 * 2 * 3 * 16
+
+
+@pytest.mark.parametrize(
+    ("outer", "chosen"),
+    [({}, (1.0, 0.0)), ({"momentum": 0.5}, (0.5, 0.5)), ({"lr": 0.3}, (0.3, 0.0))],
+)
+def test_an_adapter_of_an_own_loop_gets_the_outer_settings_of_fine_tuning(tmp_path, outer, chosen):
+    trained = trained_tensors(torch.nn.ModuleDict({"model": save_adapter(tmp_path)}))
+
+    opening = store_opening(RunConfig(name="own", outer=outer), trained, MemoryStore("m"))
+
+    assert opening.run.outer.lr_and_momentum == chosen
+    assert json.loads(opening.adapter)["target_modules"] == ["q_proj", "v_proj"]
+
+
+def test_init_writes_a_file_that_opens_as_it_stands(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    write_model(tmp_path / 'my "$model"')
+    (tmp_path / "a.jsonl").write_bytes(json_lines(numbered_texts(200)))
+    arguments = "init", "project", "--model", 'my "$model"', "--data", "a.jsonl", "--lora"
+
+    CliRunner().invoke(cli.app, arguments, catch_exceptions=False)
+
+    monkeypatch.chdir("project")
+    file = read_tables(Path("run.toml"))
+    config, _ = prepare_opening(local_config(file, "", [f"here.disk={tmp_path}"], None)[0])
+    assert config.run.model.lora.rank == 16
+    assert 3 * 9 * 160 < config.run.end.tokens <= 3 * 9 * 200
+
+
+@pytest.mark.parametrize(
+    ("arguments", "message"),
+    [
+        (["--lora"], "--lora needs --model"),
+        (["--model", "a/b"], "--model needs --data"),
+        (["--model", "a/b", "--data", "gone.jsonl"], "matches no file"),
+    ],
+)
+def test_init_writes_nothing_for_wrong_options(tmp_path, monkeypatch, arguments, message):
+    monkeypatch.chdir(tmp_path)
+
+    with pytest.raises(AskedWrongly, match=message):
+        CliRunner().invoke(cli.app, ["init", *arguments], catch_exceptions=False)
+
+    assert list(tmp_path.iterdir()) == []
