@@ -72,6 +72,16 @@ class Adapter:
         files.pop(GENERATION_CONFIG, None)  # PEFT takes that of the base
         return ExportedModel(self._kind.__name__, config, files, tensors, is_adapter=True)
 
+    def check_loads(self) -> None:
+        """PEFT renames tensors on loading, and for some layers loses its own."""
+        state = {
+            each.name: torch.empty(each.shape, device="meta") for each in self.exported().tensors
+        }
+        with _peft_errors("PEFT cannot load the adapter"):
+            report = peft.set_peft_model_state_dict(self._empty, state, self._name)
+        if lost := sorted(report.unexpected_keys):
+            raise NotExportable(f"PEFT does not load {lost[0]} of its own adapter")
+
     def merged(
         self, folder: Path, frozen: Sequence[UntrainedTensor] | None, note: Notify
     ) -> ExportedModel:
@@ -109,7 +119,7 @@ class Adapter:
             model = self._attach(
                 base, {"init_lora_weights": True} if "init_lora_weights" in self._config else {}
             )
-        state = model.state_dict(keep_vars=True)
+        self._empty, state = model, model.state_dict(keep_vars=True)
         names = {name.removeprefix(_PREFIX): name for name in state} | {
             name: name for name in state
         }

@@ -30,11 +30,14 @@ def exportable_files(files: Mapping[str, bytes], model: Any) -> dict[str, bytes]
     Raises NotExportable unless the run could be exported, and the export loaded.
     """
     template, note = Template(_SOURCE, files, dict), get_logger("trainer").warning
+    adapter = adapter_config(model)
     try:
-        if adapter := adapter_config(model):
+        if adapter:
             from decodiloco.training.export.adapter import Adapter
 
-            Adapter(json.loads(adapter), template, all_tensors(model, only_trained=True)).exported()
+            Adapter(
+                json.loads(adapter), template, all_tensors(model, only_trained=True)
+            ).check_loads()
             return dict(files)
         tensors = all_tensors(model)
         matcher = TensorMatcher(Architecture(build_on_meta(template, CAUSAL)), template, tensors)
@@ -47,9 +50,10 @@ def exportable_files(files: Mapping[str, bytes], model: Any) -> dict[str, bytes]
             _check_loads(exported, template, model)
     except NotExportable as error:
         reason = str(error).partition("; ")[0]  # its advice is for a run that exists
+        kind = type(model.get_base_model() if adapter else model).__name__
+        other = "other run.model.lora.targets" if adapter else f"another model in {_SOURCE}"
         raise NotExportable(
-            f"{type(model).__name__} could be trained, but not exported: {reason}; name another "
-            f"model in {_SOURCE}, or train this one in your own loop"
+            f"{kind} could be trained, but not exported: {reason}; name {other}"
         ) from None
     return dict(template.files)
 

@@ -44,9 +44,14 @@ def test_an_architecture_is_exported_with_the_logits_of_the_run(tmp_path, kind, 
 
 
 @pytest.mark.parametrize(
-    ("kind", "message"), [("phimoe", "fails with this adapter"), ("reformer", "in a training step")]
+    ("kind", "message"),
+    [
+        ("phimoe", "fails with this adapter"),
+        ("reformer", "in a training step"),
+        ("inkling2_text", "PEFT does not load"),
+    ],
 )
-def test_an_adapter_that_cannot_be_trained_is_refused(tmp_path, kind, message):
+def test_an_adapter_that_cannot_be_trained_or_loaded_is_refused(tmp_path, kind, message):
     assert message in refusal_of(tiny_model(kind), tmp_path, {})
 
 
