@@ -19,7 +19,7 @@ from decodiloco.fragments.untrained import adapter_config
 from decodiloco.store.backends.open_store import open_store
 from decodiloco.store.run.model_files import FOLDER, FROZEN, store_model_files
 from decodiloco.training import lora
-from decodiloco.training.base_folder import base_files, weight_files
+from decodiloco.training.frozen_weights import base_files, weight_files
 from decodiloco.training.hf_model import (
     CONFIG_FILE,
     check_causal,

@@ -20,7 +20,7 @@ from decodiloco.errors import ConfigInvalid
 from decodiloco.process.logs import get_logger
 from decodiloco.store.backends.open_store import open_store
 from decodiloco.store.run.model_files import FOLDER, ModelFiles
-from decodiloco.training.base_folder import base_folder
+from decodiloco.training.frozen_weights import base_folder
 from decodiloco.training.hf_model import CONFIG_FILE, pretrained_model
 from decodiloco.training.ranks import Ranks
 from decodiloco.training.text.hf_source import import_hf, refusing

@@ -21,8 +21,9 @@ from decodiloco.store.formats.codecs import LOSSLESS, decode, encode, tensor_cod
 from decodiloco.training.evaluation import even_windows, mean_loss
 from decodiloco.training.gpt import build_gpt
 from decodiloco.training.optimizer import build_optimizer, rate_share
+from decodiloco.training.ranks import Ranks
 from decodiloco.training.text.corpus import read_corpus
-from decodiloco.training.trainer import train_one_step
+from decodiloco.training.trainer import train_on_batch
 from tests.study.quality_cases import QualityCase
 from tests.study.settings import Study
 
@@ -79,7 +80,8 @@ class PlainLoop:
         self._task, self._run, self._observe = task, task.run, observe
         self.learners = [copy.deepcopy(task.model) for _ in range(task.run.learners_min)]
         self.optimizers = [build_optimizer(each, task.run.training) for each in self.learners]
-        self._version = {name: p.detach().numpy() for name, p in task.model.named_parameters()}
+        named = task.model.named_parameters()
+        self._version = {name: each.detach().numpy() for name, each in named if each.requires_grad}
         self._momentum = {name: np.zeros_like(array) for name, array in self._version.items()}
         self._patch_residual = copy.deepcopy(self._momentum)
         self._delta_residuals: dict[tuple[int, str], CodedResidual] = {}
@@ -100,7 +102,7 @@ class PlainLoop:
                     group["lr"] = training.lr * share
                 starts = draws.integers(len(text) - window, size=(training.batch_sequences, 1))
                 batch = torch.from_numpy(text[starts + np.arange(window)].astype(np.int64))
-                train_one_step(learner, optimizer, batch, training.clip)
+                train_on_batch(learner, optimizer, batch, training, Ranks(batch.device))
             if step % self._run.inner_steps == 0 or step == steps:
                 for name in self._version:
                     self._merge(name)

@@ -42,8 +42,10 @@ from decodiloco.store.formats.header import (
     render_header,
 )
 from decodiloco.store.formats.tensors import open_tensors
+from decodiloco.training.fitted_defaults import FITTED_CONTEXT_MAX
 from decodiloco.training.text import corpus, documents
 from decodiloco.training.text.files import FILES_MAX, find_files
+from decodiloco.training.text.records import TITLE_LINES_MAX
 from replay.errors import TapeCorrupt
 from replay.tape.file import HEADER_BYTES_MAX as TAPE_HEADER_BYTES_MAX
 from replay.tape.file import MAGIC, VERSION, TapeFileScan, encode_header
@@ -290,6 +292,8 @@ OTHER_LIMITS = f"""
 | what | at most | above it |
 |---|---|---|
 | files that `training.data` matches | {FILES_MAX:,} | refused |
+| lines above a table's header | {TITLE_LINES_MAX} | refused |
+| a context that is fitted to chats | {FITTED_CONTEXT_MAX:,} tokens | chats are cut and counted |
 | a data loader's state with `use_state`, compressed | {STATE_BYTES_MAX:,} bytes | refused |
 | a message between ranks, without tensors | {MESSAGE_BYTES_MAX:,} bytes | the learner fails |
 | nested lists and dicts in an optimizer's state | {NESTING_MAX} levels | it is not checkpointed |
