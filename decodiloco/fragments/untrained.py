@@ -38,14 +38,19 @@ def untrained_shards(model: nn.Module, unchecked: Sequence[str] = ()) -> list[Sh
     shards: list[Shard] = []
     known: dict[int, tuple[int | None, int | None]] = {}  # a tied tensor is read once
     for name, tensor, is_buffer in _untrained(model):
-        if not any(fnmatchcase(name, pattern) for pattern in unchecked):
+        if not (tensor.is_nested or is_unchecked(name, unchecked)):
             start = part_of(tensor).start
             if id(tensor) not in known:
-                known[id(tensor)] = _checksums(local_tensor(tensor), start)
+                known[id(tensor)] = checksums(local_tensor(tensor), start)
             dtype = str(tensor.dtype).removeprefix("torch.")
             form = name, tuple(tensor.shape), dtype, is_buffer
             shards.append((start, UntrainedTensor(*form, *known[id(tensor)])))
     return shards
+
+
+def is_unchecked(name: str, patterns: Sequence[str]) -> bool:
+    """Whether `run.unchecked_tensors` exempts a tensor."""
+    return any(fnmatchcase(name, pattern) for pattern in patterns)
 
 
 def add_shards(ranks: Sequence[Sequence[Shard]]) -> tuple[UntrainedTensor, ...]:
@@ -104,13 +109,15 @@ def frozen_difference(run: Sequence[UntrainedTensor] | None, model: nn.Module) -
 
 
 def adapter_config(model: nn.Module) -> str | None:
-    """The adapter_config.json of a model with exactly one PEFT adapter."""
+    """The adapter_config.json of a model with exactly one PEFT adapter in use."""
     for module in model.modules():
-        configs = vars(module).get("peft_config")
+        configs = getattr(module, "peft_config", None)
         if isinstance(configs, dict):
-            if len(configs) != 1:
+            active: Any = getattr(module, "active_adapters", ()) if len(configs) > 1 else configs
+            names = list(active() if callable(active) else active)
+            if len(names) != 1:
                 return None
-            values = next(iter(configs.values())).to_dict()
+            values = configs[names[0]].to_dict()
             return json.dumps(values, indent=2, sort_keys=True, default=_plain)
     return None
 
@@ -122,6 +129,8 @@ def _plain(value: object) -> object:
 def _untrained(model: nn.Module) -> Iterator[tuple[str, torch.Tensor, bool]]:
     """Buffers outside the state dict follow from the code, and statistics from a learner's data."""
     for prefix, module in unwrapped_modules(model):
+        if ".original_module." in prefix:  # PEFT uses its trained copy; this may be a random head
+            continue
         for name, parameter in module._parameters.items():
             if parameter is not None and not parameter.requires_grad and not is_lazy(parameter):
                 yield prefix + name, parameter, False
@@ -131,15 +140,22 @@ def _untrained(model: nn.Module) -> Iterator[tuple[str, torch.Tensor, bool]]:
                 yield prefix + name, buffer, True
 
 
-def _checksums(values: torch.Tensor, start: Sequence[int]) -> tuple[int | None, int | None]:
+def checksums(values: torch.Tensor, start: Sequence[int]) -> tuple[int | None, int | None]:
     """Of the values, and of them in bfloat16. None for values that this process does not have."""
     if values.is_meta:
         return None, None
+    if values.layout is not torch.strided:  # as a dense tensor it may not fit into memory
+        entries = values.to_sparse().coalesce()
+        places = checksums(entries.indices(), (0, 0))[0] or 0
+        exact_sum, rounded_sum = checksums(entries.values().flatten(), (0,))
+        return (exact_sum or 0) ^ places, (rounded_sum or 0) ^ places
+    if "_x2" in str(values.dtype):  # two floats in a byte
+        values = values.view(torch.uint8)
     if values.is_quantized or is_wrapper(values):
         values = values.dequantize()
     if values.is_complex():
-        values, start = torch.view_as_real(values), (*start, 0)
-    values, start = values.to_dense().reshape(values.shape or (1,)), start or (0,)
+        values, start = torch.view_as_real(values.resolve_conj()), (*start, 0)
+    values, start = values.reshape(values.shape or (1,)), start or (0,)
     factors = [_factors(axis, first, values.shape[axis]) for axis, first in enumerate(start)]
     rows = max(1, CHUNK_ELEMENTS // max(1, math.prod(values.shape[1:])))
     exact = rounded = 0

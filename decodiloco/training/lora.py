@@ -30,7 +30,7 @@ ADAPTER_CONFIG = "adapter_config.json"
 ADAPTER_WEIGHTS = "adapter_model.safetensors"
 ADAPTER_FILE = f"adapter/{ADAPTER_CONFIG}"
 LORA_LR = 2e-4
-_INITS_THAT_KEEP_THE_BASE = (True, False, "gaussian", "eva", "orthogonal")
+INITS_THAT_KEEP_THE_BASE = (True, False, "gaussian", "eva", "orthogonal")
 
 
 def adapted_model(config: Config, ranks: Ranks, precision: str) -> nn.Module:
@@ -64,14 +64,16 @@ def new_adapter(lora: LoraConfig) -> dict[str, Any]:
 
 def check_names(lora: LoraConfig, base: nn.Module) -> None:
     """PEFT ignores a name that matches nothing, as long as another one does."""
-    names = [f".{name}" for name, _ in base.named_modules()]
+    modules = {f".{name}": module for name, module in base.named_modules()}
+    layers = [name for name, module in modules.items() if list(module.parameters(recurse=False))]
     targets = () if isinstance(lora.targets, str) else lora.targets
-    for key, wanted in (("targets", targets), ("modules_to_save", lora.modules_to_save)):
+    checks = ("targets", targets, layers), ("modules_to_save", lora.modules_to_save, [*modules])
+    for key, wanted, names in checks:
         for each in wanted:
             if not any(name.endswith(f".{each}") for name in names):
-                known = {name.split(".")[-2] for name, _ in base.named_parameters() if "." in name}
+                known = {name.rpartition(".")[2] for name in layers}
                 raise ConfigInvalid(
-                    f"run.model.lora.{key}: {type(base).__name__} has no module {each!r}; it has "
+                    f"run.model.lora.{key}: {type(base).__name__} has no layer {each!r}; it has "
                     f"{', '.join(sorted(known))}"
                 )
 
@@ -83,7 +85,7 @@ def read_adapter(run: RunConfig, folder: Path) -> tuple[RunConfig, dict[str, Any
         adapter = {**json.loads((folder / ADAPTER_CONFIG).read_bytes())}
         if adapter.get("peft_type") != "LORA" or adapter.get("megatron_config"):
             raise AskedWrongly(f"{where} is not a plain LoRA adapter; {advice}")
-        if adapter.get("init_lora_weights", True) not in _INITS_THAT_KEEP_THE_BASE:
+        if adapter.get("init_lora_weights", True) not in INITS_THAT_KEEP_THE_BASE:
             raise AskedWrongly(f"{where} has an init_lora_weights that changes the base; {advice}")
         if not isinstance(adapter.get("base_model_name_or_path") or None, str):
             raise AskedWrongly(f"{where} names no base; set base_model_name_or_path in its config")

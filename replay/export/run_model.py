@@ -59,6 +59,11 @@ def _adapter(
         base = replace(base, files={**base.files, **(like.files if like else {})})
     adapter = Adapter(config, base, trained)
     if not merged:
+        name = config.get("base_model_name_or_path") or ""
+        if not is_stored:
+            adapter.check_base(state.opening.untrained or (), note)
+        elif name.startswith("/") and not Path(name).is_dir():
+            note(f"the adapter names its base {name}, which is gone; --merged uses the run's copy")
         return adapter.exported()
     if is_stored:
         folder = base_folder(state.model_files())

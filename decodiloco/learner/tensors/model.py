@@ -73,7 +73,9 @@ class LearnerTensors:
         if self._link.is_async:
             # Fills torch's cache for anchors and copies, so that steps find pinned memory there.
             _ = [self._link.allocate(formats) for formats in 2 * fragments]
-        self._guard = ParameterGuard(model.module, self.parameters)
+        self._guard = ParameterGuard(
+            model.module, self.parameters, model.optimizers, opening.run.unchecked_tensors
+        )
         self._watch = HiddenMasterWatch(model, self.parameters)
 
     # On the training thread, between two steps.

@@ -19,7 +19,7 @@ from decodiloco.fragments.trained_tensors import (
     trained_tensors,
     unwrapped_parameters,
 )
-from decodiloco.fragments.untrained import differences
+from decodiloco.fragments.untrained import differences, is_unchecked
 from decodiloco.store.run.opening import Opening
 from streams.errors import AskedWrongly
 
@@ -82,8 +82,8 @@ class UserModel:
         if found := differences(opening.untrained, ours):
             raise LayoutDiffers(
                 f"run {opening.run.name}: frozen parameter {found[0]} ({len(found)} in all); load "
-                "the same revision in the same dtype, and seed what is drawn at random. If it may "
-                f"differ, {way_out}"
+                "the same revision in the same dtype; what is drawn or computed at the start, save "
+                f"once and load everywhere. If it may differ, {way_out}"
             )
         if found := differences(opening.untrained, ours, of_buffers=True):
             warnings.warn(
@@ -106,8 +106,14 @@ def as_optimizers(given: Optimizer | Iterable[Optimizer]) -> tuple[Optimizer, ..
 class ParameterGuard:
     """Notices when the parameters of the join are no longer those that the model trains."""
 
-    def __init__(self, module: nn.Module, parameters: Mapping[str, nn.Parameter]) -> None:
-        self._module = module
+    def __init__(
+        self,
+        module: nn.Module,
+        parameters: Mapping[str, nn.Parameter],
+        optimizers: Sequence[Optimizer] = (),
+        unchecked: Sequence[str] = (),
+    ) -> None:
+        self._module, self._optimizers, self._unchecked = module, optimizers, unchecked
         self._joined = [(name, each, _form_of(each)) for name, each in parameters.items()]
         self._uses = self._count_uses()
         self._trained = {id(each) for each in module.parameters() if each.requires_grad}
@@ -122,12 +128,23 @@ class ParameterGuard:
         for name, parameter, form in self._joined:
             if _form_of(parameter) != form:
                 raise _changed(name, "became {} {} on {}".format(*_form_of(parameter)))
-        for name, parameter in self._others:
-            if parameter.requires_grad:
+        self._check_unfrozen()
+        self._warn_of_frozen()
+
+    def _check_unfrozen(self) -> None:
+        """A copy of the model, such as an EMA, has `requires_grad` and is not trained."""
+        if not (unfrozen := [(name, each) for name, each in self._others if each.requires_grad]):
+            return
+        groups = (group for each in self._optimizers for group in each.param_groups)
+        optimized = {id(each) for group in groups for each in group["params"]}
+        for name, parameter in unfrozen:
+            if parameter.grad is not None or id(parameter) in optimized:
                 raise ModelUnfit(
                     f"parameter {name} became trainable after the join, but the run does not merge "
-                    "it; open a run with all parameters trainable that will ever be"
+                    "it; keep it frozen, or open a run in which it is trainable from the start"
                 )
+
+    def _warn_of_frozen(self) -> None:
         frozen = [name for name, each, _ in self._joined if not each.requires_grad]
         self._frozen_steps = Counter({name: self._frozen_steps[name] + 1 for name in frozen})
         if late := [name for name in frozen if self._frozen_steps[name] == FROZEN_STEPS_MIN]:
@@ -159,7 +176,11 @@ class ParameterGuard:
         self._links = [(members, *item) for members in tables for item in members.items()]
         self._sizes = [(members, len(members)) for members in tables]
         named = unwrapped_parameters(self._module)
-        self._others = [(name, each) for name, each in named if id(each) not in self._trained]
+        self._others = [
+            (name, each)
+            for name, each in named
+            if id(each) not in self._trained and not is_unchecked(name, self._unchecked)
+        ]
 
 
 def _form_of(tensor: torch.Tensor) -> tuple[torch.dtype, tuple[int, ...], torch.device]:

@@ -17,12 +17,13 @@ from torch import nn
 
 from decodiloco.errors import NotExportable
 from decodiloco.fragments.layout import UntrainedTensor
-from decodiloco.fragments.untrained import frozen_difference
+from decodiloco.fragments.untrained import checksums, frozen_difference
 from decodiloco.training.export.architecture import CAUSAL, Architecture, build_on_meta
 from decodiloco.training.export.matching import Trained, all_tensors, wrapper_prefix
 from decodiloco.training.export.model import GENERATION_CONFIG, ExportedModel, Notify
 from decodiloco.training.export.template import Template, library_errors
 from decodiloco.training.export.transformers_model import serving_files, transformers_model
+from decodiloco.training.lora import INITS_THAT_KEEP_THE_BASE
 
 _PREFIX = "base_model.model."  # of a PeftModel; `add_adapter` of transformers has none
 _AUTO_CLASSES = {
@@ -45,6 +46,11 @@ class Adapter:
     """
 
     def __init__(self, config: Mapping[str, Any], base: Template, trained: Trained) -> None:
+        if config.get("num_virtual_tokens"):
+            raise NotExportable(
+                f"adapters of type {config.get('peft_type')} cannot be exported; load "
+                "`replay.state_at(RUN).parameters()` into the model and call `save_pretrained`"
+            )
         self._config, self._base, self._trained = config, base, trained
         self._name = _adapter_name(trained)
         self._auto_class = _AUTO_CLASSES.get(config.get("task_type") or "")
@@ -71,6 +77,28 @@ class Adapter:
         files = serving_files(self._base)
         files.pop(GENERATION_CONFIG, None)  # PEFT takes that of the base
         return ExportedModel(self._kind.__name__, config, files, tensors, is_adapter=True)
+
+    def check_base(self, frozen: Sequence[UntrainedTensor], note: Notify) -> None:
+        """Raises NotExportable if the loop had changed its base. Downloads no weights."""
+        state, base = self._empty.state_dict(), self._base
+        is_kept = self._config.get("init_lora_weights", True) in INITS_THAT_KEEP_THE_BASE
+        stored = base.tensors() if is_kept and Path(base.description).is_dir() else {}
+        if is_kept and not stored:
+            note(f"only --merged compares the values of {base.description} with the run's base")
+        for each in (each for each in frozen if each.name.startswith(self._prefix)):
+            name = self._names.get(each.name.removeprefix(self._prefix))
+            if name is None or each.is_buffer or "float" not in each.dtype:  # or it is quantized
+                continue
+            name_there = name.removeprefix(_PREFIX).replace(".base_layer", "")
+            is_same = each.shape == tuple(state[name].shape)
+            if is_same and (found := stored.get(name_there)) and found.shape == each.shape:
+                values = torch.from_numpy(found.read()).to(getattr(torch, each.dtype))
+                is_same = each.rounded in (None, checksums(values, (0,) * values.ndim)[1])
+            if not is_same:
+                raise NotExportable(
+                    f"{base.description} is not the base of this run: {name_there} differs; "
+                    f"{_ADVICE}"
+                )
 
     def check_loads(self) -> None:
         """PEFT renames tensors on loading, and for some layers loses its own."""
@@ -123,7 +151,10 @@ class Adapter:
         names = {name.removeprefix(_PREFIX): name for name in state} | {
             name: name for name in state
         }
-        self._prefix = wrapper_prefix([each.name for each in self._trained.tensors], names)
+        trained = [each.name for each in self._trained.tensors]
+        self._prefix = wrapper_prefix(
+            [x for x in trained if f".{self._name}" in x] or trained, names
+        )
         self._names, self._tensors = names, {}
         where = f"{self._kind.__name__} of {self._base.description}"
         for tensor in self._trained.tensors:
@@ -165,13 +196,7 @@ class Adapter:
         expected = []
         for each in frozen:
             name = each.name.removeprefix(self._prefix)
-            # PEFT replaces an `original_module`, which may be a random head, by its trained copy.
-            if (
-                each.name.startswith(self._prefix)
-                and name in self._names
-                and not each.is_buffer
-                and ".original_module." not in name
-            ):
+            if each.name.startswith(self._prefix) and name in self._names and not each.is_buffer:
                 expected.append(each._replace(name=self._names[name]))
                 parameter = model.get_parameter(self._names[name]).requires_grad_(False)
                 parameter.data = parameter.data.to(getattr(torch, each.dtype)).float()

@@ -10,7 +10,7 @@ from torch import nn
 
 from decodiloco.errors import LayoutDiffers, ModelUnfit
 from decodiloco.fragments.trained_tensors import trained_tensors
-from decodiloco.fragments.untrained import _checksums, add_shards, untrained_shards
+from decodiloco.fragments.untrained import add_shards, checksums, untrained_shards
 from decodiloco.learner.tensors.user_model import FROZEN_STEPS_MIN, ParameterGuard, UserModel
 from decodiloco.open_run import store_opening
 from decodiloco.store.backends.memory import MemoryStore
@@ -52,7 +52,7 @@ def test_the_opening_lists_frozen_parameters_and_the_buffers_that_are_no_statist
 def test_checksums_are_a_stored_format():
     values = torch.arange(6.0).reshape(2, 3) / 7
 
-    assert _checksums(values, (0, 0)) == (9224994938072119198, 12528939856457236480)
+    assert checksums(values, (0, 0)) == (9224994938072119198, 12528939856457236480)
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16, torch.int8, torch.complex64])
@@ -62,9 +62,9 @@ def test_the_checksums_of_shards_add_up(dtype, axis):
     first, second = values.tensor_split([7], axis)
     start = tuple(7 * (each == axis) for each in range(3))
 
-    parts = zip(_checksums(first, (0, 0, 0)), _checksums(second, start), strict=True)
+    parts = zip(checksums(first, (0, 0, 0)), checksums(second, start), strict=True)
 
-    assert tuple(sum(each) % 2**64 for each in parts) == _checksums(values, (0, 0, 0))
+    assert tuple(sum(each) % 2**64 for each in parts) == checksums(values, (0, 0, 0))
 
 
 @pytest.mark.parametrize(
@@ -135,9 +135,14 @@ def test_replicas_of_a_learner_must_agree():
 )
 def test_a_parameter_that_becomes_trainable_ends_the_session(change, name):
     model = adapted()
-    guard = ParameterGuard(model, trained_tensors(model).tensors)
+    tensors, optimizer = trained_tensors(model).tensors, torch.optim.SGD(model.adapter.parameters())
+    guard = ParameterGuard(model, tensors, [optimizer])
+    exempting = ParameterGuard(model, tensors, [optimizer], [name])
     change(model)
+    guard.check()  # as for an EMA: nothing trains it
+    optimizer.add_param_group({"params": [model.get_parameter(name)]})
 
+    exempting.check()
     with pytest.raises(ModelUnfit, match=f"{name} became trainable after the join"):
         guard.check()
 
@@ -156,3 +161,23 @@ def test_a_parameter_that_stays_frozen_is_named_once_and_turns_are_not():
     assert [str(each.message)[:47] for each in caught] == [
         "parameter adapter.weight (1 in all) was frozen "
     ]
+
+
+@pytest.mark.filterwarnings("ignore::UserWarning")
+@pytest.mark.parametrize(
+    "make",
+    [
+        lambda n: torch.sparse_coo_tensor([[n], [5]], [1.0], (3_000_000, 3_000_000)),
+        lambda n: (n * torch.eye(3)).to_sparse_csr(),
+        lambda n: torch.tensor([n, 3], dtype=torch.uint8).view(torch.float4_e2m1fn_x2),
+        lambda n: torch.tensor([n * 1j]).conj(),
+        lambda n: torch.tensor(n == 1),
+    ],
+)
+def test_unusual_buffers_are_compared(make):
+    one, other = adapted(), adapted()
+    one.table, other.table = make(1), make(2)
+
+    join(opening_of(one), one)
+    with pytest.raises(RuntimeWarning, match="buffer table has other values"):
+        join(opening_of(one), other)

@@ -169,3 +169,45 @@ def test_an_adapter_of_the_built_in_trainer_needs_only_the_store(export, tmp_pat
 
     assert loaded.peft_config["default"].r == 16 and (out / "tokenizer.json").exists()
     check_logits(load(export(tape, "--merged")), model)
+
+
+@pytest.mark.parametrize("change", ["merged", "resized"])
+def test_an_adapter_of_a_base_that_the_loop_changed_is_refused(export, tmp_path, base, change):
+    from peft import get_peft_model
+
+    model = adapted(base)
+    changed = model.merge_and_unload() if change == "merged" else model.unload()
+    if change == "resized":
+        changed.resize_token_embeddings(changed.config.vocab_size + 10)
+    changed.save_pretrained(tmp_path / "changed")
+    tape = opened_tape(tmp_path, get_peft_model(changed, lora()))
+
+    assert "is not the base of this run" in export(tape, exit_code=2)
+    export(tape, "--like", tmp_path / "changed")
+
+
+def test_the_adapter_in_use_is_exported_beside_a_frozen_one(export, tmp_path, base):
+    from peft import PeftModel
+
+    model = adapted(base)
+    model.add_adapter("reference", lora(r=4))
+    model.set_adapter("default")
+
+    check_logits(PeftModel.from_pretrained(load(base), export(opened_tape(tmp_path, model))), model)
+
+
+def test_prompt_tuning_is_refused_by_name(export, tmp_path, base):
+    from peft import PromptEncoderConfig, get_peft_model
+
+    saved_language_model(base, "llama")
+    model = get_peft_model(
+        load(base), PromptEncoderConfig(task_type="CAUSAL_LM", num_virtual_tokens=2)
+    )
+
+    assert "P_TUNING cannot be exported" in export(opened_tape(tmp_path, model), exit_code=2)
+
+
+def test_a_trained_tensor_beside_the_adapter_is_named(export, tmp_path, base):
+    wrapper = nn.ModuleDict({"model": adapted(base), "extra": nn.Linear(1, 1, bias=False)})
+
+    assert "tensor extra.weight" in export(opened_tape(tmp_path, wrapper), exit_code=2)

@@ -135,7 +135,7 @@ def test_an_unfit_adapter_is_refused(tmp_path, change, message):
 def test_a_target_that_matches_nothing_is_refused_with_the_names_that_exist(tmp_path):
     write_model(tmp_path / "model")
 
-    with pytest.raises(ConfigInvalid, match=r"no module 'query'; it has .*k_proj"):
+    with pytest.raises(ConfigInvalid, match=r"no layer 'query'; it has .*k_proj"):
         prepare_opening(config_of(tmp_path, lora={"targets": ["q_proj", "query"]}))
 
 
@@ -159,7 +159,7 @@ def test_doctor_counts_only_the_adapter(tmp_path, source):
 
 @pytest.mark.parametrize(
     ("outer", "chosen"),
-    [({}, (1.0, 0.0)), ({"momentum": 0.5}, (0.5, 0.5)), ({"lr": 0.3}, (0.3, 0.0))],
+    [({}, (0.85, 0.25)), ({"momentum": 0.5}, (0.57, 0.5)), ({"lr": 0.3}, (0.3, 0.25))],
 )
 def test_an_adapter_of_an_own_loop_gets_the_outer_settings_of_fine_tuning(tmp_path, outer, chosen):
     trained = trained_tensors(torch.nn.ModuleDict({"model": save_adapter(tmp_path)}))
