@@ -46,9 +46,17 @@ def show_data(
     typer.echo(report.encode(encoding, "backslashreplace").decode(encoding))
 
 
-def _lines(survey: Survey) -> Iterator[str]:
+def loss_lines(survey: Survey) -> Iterator[str]:
+    """How many chats are not trained on as they are, a line for each cause."""
     from decodiloco.training.text.sample import LOSSES
 
+    about = "about " if survey.is_estimate else ""
+    for key, what in LOSSES.items():
+        if survey.counts.get(key):
+            yield f"{about}{survey.counts[key]:,} chats {what.format(survey.context)}"
+
+
+def _lines(survey: Survey) -> Iterator[str]:
     counts, about = survey.counts, "about " if survey.is_estimate else ""
     rows = {
         "trained on": survey.files,
@@ -63,9 +71,7 @@ def _lines(survey: Survey) -> Iterator[str]:
     for key in ("records", "tokens", "trained_tokens"):
         if key in counts:
             yield f"{key.replace('_', ' '):16}{about}{counts[key]:,}"
-    for key, what in LOSSES.items():
-        if counts.get(key):
-            yield f"{'':16}{about}{counts[key]:,} chats {what.format(survey.context)}"
+    yield from (f"{'':16}{line}" for line in loss_lines(survey))
     if survey.is_estimate:
         yield f"{'':16}--all reads every record"
     yield "\nA sample as the model sees it; ⟦these tokens⟧ are trained:\n"

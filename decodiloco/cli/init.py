@@ -10,10 +10,14 @@ from typing import Annotated
 
 import typer
 
+from decodiloco.cli.data import NAMES_SHOWN, loss_lines
 from streams.errors import AskedWrongly, Trouble
 from streams.json_text import to_json
+from streams.sanitize import sanitize
 
 PASSES, ONE_PASS_TOKENS_MIN = 3, 10**7
+# H and P by the least steps of the whole run. The closing pass adds about H for each learner.
+SCHEDULES = {96: (12, 4), 48: (6, 2), 0: (2, 2)}
 _LORA_TABLE = """
 [run.model.lora]  # without this table, the whole model is trained
 # rank = 16
@@ -85,14 +89,25 @@ def _first_run(data: str | None) -> str:
 def _fine_tuning(model: str, data: str, lora: bool) -> str:
     from decodiloco.config import parse_config
     from decodiloco.local.settings import toml_literal
-    from decodiloco.training.text.survey import trained_tokens_per_pass
+    from decodiloco.training.text.survey import survey_data
 
     run = {"name": "first", "model": {"from": model}, "training": {"data": data}}
     here = {"store": "unused", "device": "auto"}
-    tokens = trained_tokens_per_pass(parse_config({"run": run, "here": here}, "decodiloco init"))
+    survey = survey_data(parse_config({"run": run, "here": here}, "decodiloco init"))
+    if left_out := [f"{name} ({reason})" for name, reason in survey.left_out_files.items()]:
+        names = sanitize(", ".join(left_out[:NAMES_SHOWN]))
+        typer.echo(f"WARNING: {len(left_out):,} files are left out: {names}", err=True)
+    for line in loss_lines(survey):
+        typer.echo(f"WARNING: {line}", err=True)
+    tokens = survey.counts["trained_tokens"]
     passes = PASSES if tokens < ONE_PASS_TOKENS_MIN else 1
+    steps = passes * (survey.steps or 0)
+    inner_steps, fragments = SCHEDULES[max(least for least in SCHEDULES if least <= steps)]
     template = files("decodiloco.cli").joinpath("fine_tuning.toml").read_text("utf-8")
     return Template(template).substitute(
+        inner_steps=inner_steps,
+        fragments=fragments,
+        inner_steps_max=8 * inner_steps,
         model=toml_literal(model),
         data=toml_literal(data),
         lora=_LORA_TABLE if lora else "",

@@ -6,6 +6,7 @@ Starts and stops the processes in order, and follows the tape to show progress.
 from __future__ import annotations
 
 import asyncio
+import json
 import math
 import shutil
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Sequence
@@ -67,6 +68,7 @@ from streams.errors import AskedWrongly, StreamMissing, Trouble
 from streams.events import RoundOpened, RunClosing, RunOpened
 from streams.inbox import Inbox
 from streams.nats.server import NatsServer
+from streams.sanitize import sanitize
 
 LOG_BYTES_MAX = 8 * 2**20
 OLDER_LOGS = 2
@@ -218,7 +220,12 @@ class LocalCluster:
             if not await _is_open(backends):
                 if source := self._config.run.model.source:
                     self._display.note(f"loading {source}; see {self._folder}/logs/open.log")
-                await self._supervisor.run_once(opener_process(str(self._folder)))
+                opener = opener_process(str(self._folder))
+                log = self._supervisor.log_path(opener)
+                earlier_bytes = log.stat().st_size if log.exists() else 0
+                await self._supervisor.run_once(opener)
+                for warning in logged_warnings(log.read_bytes()[earlier_bytes:]):
+                    self._display.note(warning)
         except Trouble:
             if self._is_new_folder:
                 delete_config(self._folder)
@@ -422,6 +429,16 @@ async def _start_server(folder: Path, port: int | None) -> NatsServer:
         server = await starting
         await asyncio.to_thread(server.stop)
         raise
+
+
+def logged_warnings(log: bytes) -> Iterator[str]:
+    """The warnings among the JSON lines of a log, with the names that they list as `first`."""
+    for line in log.splitlines():
+        with suppress(ValueError, TypeError, KeyError):  # libraries print other lines
+            if (entry := json.loads(line))["level"] == "warning":
+                names = ", ".join(entry.get("first", ()))
+                more = " and more" * (entry.get("files", 0) > len(entry.get("first", ())))
+                yield sanitize(f"WARNING: {entry['event']}" + f": {names}{more}" * bool(names))
 
 
 async def _is_open(backends: Backends) -> bool:

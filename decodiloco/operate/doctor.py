@@ -37,7 +37,7 @@ from streams.json_text import to_json
 class Outlook:
     """The forecast for a learner on this machine, with what it rests on.
 
-    `steps` are the learner's steps in the whole run; None if the run has no end.
+    `steps` are the learner's steps in the whole run; None if they are not known.
     """
 
     outline: RunOutline
@@ -158,6 +158,8 @@ def outlook_of(
     latency = message_seconds + line.request_seconds / 2
     speeds = LearnerSpeeds(step, line.up, line.down, latency, outline.merge_seconds or 0.0)
     tokens = outline.step_tokens or run.training.batch_sequences * run.model.context
+    if run.model.source and not outline.step_tokens:  # of chats, only the answers count
+        run = run.model_copy(update={"end": run.end.model_copy(update={"tokens": None})})
     learners = max(run.learners_min, run.quorum, outline.learners)
     return Outlook(outline, speeds, source, steps or learner_steps(run, tokens, learners))
 

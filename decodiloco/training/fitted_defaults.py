@@ -32,10 +32,12 @@ def fitted_defaults(
     """
     run, is_cpu = config.run, device_name(config.here.device) == "cpu"
     context = usual = min(128 if is_cpu else 1024, positions or 1024)
+    sequences = HF_CPU_SEQUENCES if is_cpu else 8
     if lengths := sorted(chat_lengths):
         longest = max(each for each in lengths if each <= 2 * lengths[len(lengths) * 99 // 100])
         fitting = math.ceil(longest / CONTEXT_STEP) * CONTEXT_STEP
-        context = min(max(usual, fitting), FITTED_CONTEXT_MAX, positions or FITTED_CONTEXT_MAX)
+        least = usual if sum(lengths) >= sequences * usual else 0  # few chats must fill a batch
+        context = min(max(least, fitting), FITTED_CONTEXT_MAX, positions or FITTED_CONTEXT_MAX)
     if "context" in run.model.model_fields_set:
         context = run.model.context
     if positions and context > positions:
@@ -48,14 +50,13 @@ def fitted_defaults(
     evaluated = min(32768, EVALUATION_PARAMETER_TOKENS * (1 if is_cpu else 4) // parameters)
     values: dict[str, Any] = {
         "model.context": context,
-        "training.batch_sequences": HF_CPU_SEQUENCES if is_cpu else 8,
+        "training.batch_sequences": min(sequences, math.ceil(sum(lengths) / context) or sequences),
         "training.lr": small_rate if parameters < 10**9 else large_rate,
         "training.held_out_share": round(min(0.1, max(0.01, HELD_OUT_BYTES / (text_bytes + 1))), 2),
         "training.evaluate_tokens": max(1, evaluated // context) * context,
     }
     if lengths and context > usual:  # long chats must not multiply the memory of a step
-        at_once = values["training.batch_sequences"] * usual // context
-        values["training.micro_batch_sequences"] = max(1, at_once)
+        values["training.micro_batch_sequences"] = max(1, sequences * usual // context)
     if parameters >= LARGE_PARAMETERS:
         values["retention.keep_merges"] = 4 * run.fragments
     return {path: value for path, value in values.items() if not _is_given(run, path)}

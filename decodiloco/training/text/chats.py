@@ -24,7 +24,7 @@ from decodiloco.training.text.encoding import (
     phase_of,
 )
 from decodiloco.training.text.hf_source import import_hf, refusing
-from decodiloco.training.text.records import Record
+from decodiloco.training.text.records import Record, is_empty_answer
 from streams.errors import AskedWrongly
 from streams.sanitize import sanitize
 
@@ -33,6 +33,8 @@ TEMPLATE_ADVICE = (
     "template to use, such as this model's instruct version"
 )
 _PROBE = "\ue000"  # a character for private use, which no template has
+_MARK = "zq{}qz"  # no template trims or escapes it
+_USUAL_ROLES = {"developer": "system", "ipython": "tool"}
 _GENERATION_MARK = re.compile(r"\{%[-+]?\s*generation\s*[-+]?%\}")
 
 Rendered = tuple[str, list[tuple[int, int]]]
@@ -72,6 +74,7 @@ class ChatEncoder(TextEncoder):
             fitting = [each[: self._size] for each in sequences]
             fitting = [each for each in fitting if (each < UNTRAINED).any()]
             is_cut = bool(fitting) and any(len(each) > self._size for each in sequences)
+            chat = self._parse(document)
             self.counts.update(
                 records=1,
                 tokens=sum(map(len, fitting)),
@@ -80,9 +83,13 @@ class ChatEncoder(TextEncoder):
                 dropped=int(bool(sequences) and not fitting),
                 unanswered=int(not sequences),
                 split=int(len(sequences) > 1),
+                empty=int(bool(fitting) and any(map(is_empty_answer, chat["messages"]))),
+                omitted=int(bool(fitting) and self._omits(chat)),
             )
             kept += fitting
-        return self._pack(kept)
+        packed = self._pack(kept)
+        self.counts.update(windows=len(packed) // self._size)
+        return packed
 
     def sequences(self, document: Document) -> list[TokenIds]:
         """The uncut tokens of a record: one sequence as a rule, none without an answer."""
@@ -92,7 +99,7 @@ class ChatEncoder(TextEncoder):
                 f"{where} has plain text, but the run trains on chats; leave one of the two out "
                 "of training.data"
             )
-        chat = json.loads(document.text)
+        chat = self._parse(document)
         first = next((each["content"] for each in chat["messages"] if each["role"] == "user"), "")
         what = f"{where}: the chat that begins with {sanitize(first[:60])!r} cannot be rendered"
         with refusing(what, f"change the record, or {TEMPLATE_ADVICE}"):
@@ -111,8 +118,36 @@ class ChatEncoder(TextEncoder):
                 sequences.append(tokens.astype(self.dtype))
         return sequences
 
+    def _parse(self, document: Document) -> Record:
+        """The chat with its `template`, and with roles that this knows."""
+        chat: Record = json.loads(document.text)
+        template = (chat["tools"] and self._chat.tool_template) or self._chat.template
+        for message in chat["messages"]:
+            role = message["role"]
+            if role in _USUAL_ROLES and not re.search(f"['\"]{role}['\"]", template or ""):
+                message["role"] = _USUAL_ROLES[role]
+        return chat | {"template": template}
+
+    def _omits(self, chat: Record) -> bool:
+        """Whether the tools or a message before an answer are not rendered, as marks show."""
+        if chat["template"] is None:
+            return bool(chat["tools"])
+        messages = [*chat["messages"]]
+        while messages[-1]["role"] != "assistant" or messages[-1].get("weight") == 0:
+            messages.pop()
+        named = '"name": "' + _MARK.format("")
+        tools = json.dumps(chat["tools"]).replace('"name": "', named)
+        marks = [_MARK.format("")] if named in tools else []
+        for at, each in enumerate(messages):
+            if each["role"] != "assistant" and each["content"].strip():
+                marks.append(_MARK.format(at))
+                messages[at] = {**each, "content": each["content"] + marks[-1]}
+        with refusing("a chat cannot be rendered", TEMPLATE_ADVICE):
+            text, _ = self._apply(chat["template"], chat | {"tools": json.loads(tools)}, messages)
+        return not all(mark in text for mark in marks)
+
     def _render(self, chat: Record) -> Iterator[Rendered]:
-        messages, template = chat["messages"], self._chat.template
+        messages, template = chat["messages"], chat["template"]
         turns = [at for at, each in enumerate(messages) if each["role"] == "assistant"]
         answers = [at for at in turns if at and messages[at].get("weight") != 0]
         if not answers:
@@ -124,7 +159,6 @@ class ChatEncoder(TextEncoder):
             text = prompt + answer.removesuffix(self._eos) + self._eos
             yield text, [(len(prompt), len(text))]
             return
-        template = self._chat.tool_template or template if chat["tools"] else template
         if answers == turns and _GENERATION_MARK.search(template):
             rendered = [self._apply(template, chat, messages, return_assistant_tokens_mask=True)]
         else:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
 from decodiloco.training.text.corpus import STDLIB
@@ -18,6 +18,12 @@ SPLITS = {
     "train": "train|training",
 }
 _RECORDS = re.compile(rf"\.(jsonl?|ndjson|csv|tsv|parquet){COMPRESSED}$")
+_PLAIN = r"([-._ \d]|data|set|split|part)*"
+_SURE_NAME = (  # train_data-01.jsonl, a shard on the hub, or chats_test.jsonl
+    rf"{_PLAIN}({{0}}){_PLAIN}{_RECORDS.pattern}|(.*[-._])?({{0}})([-._].*)?-\d+-of-\d+.*"
+    rf"|.*[-._ ](?!train|dev|testing)({{0}})[-_\d]*{_RECORDS.pattern}"
+)
+_LIKELY_NAME = r"(.*[-._ \d])?({})[-._ \d].*"
 _ABOUT = re.compile(
     r"(^|/)(\.|(readme|licen[cs]e|copying|notice|citation|changelog)(\.\w+)?$"
     r"|(dataset_infos?|dataset_dict|dataset-metadata|state|croissant)\.json$)"
@@ -47,7 +53,7 @@ def select_files(data: str, found: Mapping[str, TextFile]) -> DataSet:
     for name in files:
         if _ABOUT.search(name.lower()) or (has_records and _BESIDE_RECORDS.search(name.lower())):
             chosen.left_out[name] = "not data"
-    splits = {name: _split_of(name.lower()) for name in files if name not in chosen.left_out}
+    splits = _splits([name for name in files if name not in chosen.left_out])
     trained = "train" if "train" in splits.values() else None
     for name, split in splits.items():
         if split == trained:
@@ -69,11 +75,31 @@ def with_tables(found: Mapping[str, TextFile]) -> dict[str, TextFile]:
     return {name: replace(found[name], is_table=bool(TABLE_NAME.search(name))) for name in found}
 
 
-def _split_of(name: str) -> str | None:
+def _splits(names: Sequence[str]) -> dict[str, str | None]:
+    """A split's word among others, as in dog_training.jsonl, counts only if other files agree.
+
+    They do if there is a train split, or a name of the same other words that is not in that split.
+    """
+    sure = {name: _split_of(name.lower(), _SURE_NAME) for name in names}
+    likely = {name: sure[name] or _split_of(name.lower(), _LIKELY_NAME) for name in names}
+    known = {*"|".join(SPLITS.values()).split("|")}
+    words = {name: re.findall("[a-z]+", _RECORDS.sub("", name.lower())) for name in names}
+    alike: dict[frozenset[str], set[str | None]] = {}
+    for name in names:
+        alike.setdefault(frozenset(words[name]) - known, set()).add(likely[name])
+    is_divided = bool({*likely.values()} - {"train", None})
+    if "train" in sure.values() or (is_divided and any("train" in each for each in words.values())):
+        return likely
+    return {
+        name: likely[name] if len(alike[frozenset(words[name]) - known]) > 1 else sure[name]
+        for name in names
+    }
+
+
+def _split_of(name: str, of_file: str) -> str | None:
     """The split that a file's name gives, or else its nearest folder."""
     *folders, base = name.split("/")
-    # Records: sft_train-01.jsonl. Plain text: wiki.train.txt, but not night_train.txt.
-    of_file = r"(.*[-._ \d])?({})[-._ \d].*"
+    # Plain text: wiki.train.txt, but not night_train.txt.
     if not _RECORDS.search(base):
         of_file = rf"(.*\.)?({{}})([-_]?\d[-\w]*)?\.(txt|raw|tokens){COMPRESSED}"
     for part, pattern in [(base, of_file), *((each, "({})") for each in reversed(folders))]:

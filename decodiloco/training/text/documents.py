@@ -48,6 +48,7 @@ OTHER_FORMATS = {
     rb"(?s).{257}ustar( {2})?\x00": "a tar archive; unpack it",
     rb"%PDF-": "a PDF; extract its text",
     rb"PAR1\x15": "a compressed Parquet file; decompress it",
+    rb"\xff{4}|ARROW1\x00": "an Arrow file, as of `save_to_disk`; write it with `to_parquet`",
     rb"version https://git-lfs": "a Git LFS pointer; fetch the file with `git lfs pull`",
 }
 COMPRESSED = r"(\.(gz|bz2|xz|zstd?))?"

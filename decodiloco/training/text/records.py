@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import csv
 import json
+import math
 import re
 from collections.abc import Collection, Iterator, Mapping
 from itertools import chain, count, islice
@@ -20,11 +21,14 @@ TITLE_LINES_MAX = 20
 ANY_FIELD = ""  # in place of a field's name: a chat if the record is one, else its "text"
 TURN_KEYS = ("messages", "conversations", "conversation")
 PAIR_KEYS = (("prompt", "completion"), ("instruction", "output"), ("instruction", "response"))
-OPTION_KEYS = ("system", "input", "context", "history", "tools", "chat_template_kwargs")
-CHAT_KEYS = frozenset(chain(TURN_KEYS, *PAIR_KEYS, OPTION_KEYS))
+UNLESS_TEXT_KEYS = (("prompt", "response"), ("question", "answer"))  # `text` goes before these
+OPTION_KEYS = ("system", "input", "context", "history", "label", "chat_template_kwargs")
+CHAT_KEYS = frozenset(
+    chain(TURN_KEYS, *PAIR_KEYS, *UNLESS_TEXT_KEYS, OPTION_KEYS, ("tools", "functions"))
+)
 ROLES = {
     **{role: role for role in ("system", "developer", "user", "assistant", "tool", "ipython")},
-    **dict.fromkeys(("gpt", "chatgpt", "bot", "model", "function_call"), "assistant"),
+    **dict.fromkeys(("ai", "gpt", "chatgpt", "bot", "model", "function_call"), "assistant"),
     **dict.fromkeys(("function", "function_response", "observation"), "tool"),
     "human": "user",
 }
@@ -128,7 +132,12 @@ def no_field(what: str, field: str, known: Collection[str]) -> NotText:
 
 def has_chat(keys: Collection[str]) -> bool:
     """Whether these are the fields of a chat in some form."""
-    return any(key in keys for key in TURN_KEYS) or any({*pair} <= {*keys} for pair in PAIR_KEYS)
+    return any(key in keys for key in TURN_KEYS) or bool(_pairs_in(keys))
+
+
+def _pairs_in(keys: Collection[str]) -> list[tuple[str, str]]:
+    pairs = PAIR_KEYS + (() if "text" in keys else UNLESS_TEXT_KEYS)
+    return [pair for pair in pairs if {*pair} <= {*keys}]
 
 
 def chat_of(record: Mapping[str, Any], field: str) -> Record | None:
@@ -136,39 +145,64 @@ def chat_of(record: Mapping[str, Any], field: str) -> Record | None:
 
     Messages of weight 0 are not trained. `is_pair` marks a prompt and a completion as strings.
     """
-    lists = (_decoded(record.get(key)) for key in (field, *TURN_KEYS))
-    turns = next((each for each in lists if isinstance(each, list)), None)
-    pair = next((pair for pair in PAIR_KEYS if {*pair} <= {*record}), None)
+    given = {key: value for key, value in record.items() if not _is_null(value) and value != ""}
+    lists = (_decoded(given.get(key)) for key in (field, *TURN_KEYS))
+    turns = max((each for each in lists if isinstance(each, list)), key=bool, default=None)
+    # A table of several forms has the columns of all of them.
+    pair = max(_pairs_in(record), key=lambda pair: len(given.keys() & pair), default=None)
     is_pair = False
-    if turns is not None:
+    if turns or (turns is not None and not pair):
         messages = [_message(turn) for turn in turns]
-    elif pair:
-        prompt, answer = record[pair[0]], record[pair[1]]
-        is_pair = pair[0] == "prompt" and not isinstance(prompt, list)
-        if pair[0] == "instruction":
-            parts = (prompt, record.get("input") or record.get("context"))
-            prompt = "\n\n".join(_content(part) for part in parts if part)
+    elif pair and (given.keys() & pair or "text" not in given):
+        prompt, answer = (_as_turns(given.get(key, "")) for key in pair)
+        is_pair = pair[0] != "instruction" and not isinstance(prompt, list)
+        asked = _messages(prompt, "user")
+        for last in asked[-1:]:
+            parts = (last["content"], given.get("input"), given.get("context"))
+            last["content"] = "\n\n".join(filter(None, map(_content, parts)))
         messages = [
             _message({"role": role, "content": content})
-            for exchange in _typed(record, "history", list)
+            for exchange in _typed(given, "history", list)
             for role, content in zip(("user", "assistant"), _pair(exchange), strict=True)
         ]
-        messages += [{**each, "weight": 0} for each in _messages(prompt, "user")]
-        messages += _messages(answer, "assistant") if answer not in (None, "") else []
+        messages += [{**each, "weight": 0} for each in asked] + _messages(answer, "assistant")
     elif "text" not in record and (key := next(filter(record.__contains__, TURN_KEYS), None)):
         raise NotText(
             f"`{key}` is not a JSON list of messages; repair it, or set training.text_field"
         )
     else:
         return None
-    if record.get("system") and not any(each["role"] == "system" for each in messages):
-        messages.insert(0, {"role": "system", "content": _content(record["system"])})
+    if _is_false(given.get("label")):  # KTO marks a bad answer so
+        messages = [{**each, "weight": 0} for each in messages]
+    if given.get("system") and not any(each["role"] == "system" for each in messages):
+        messages.insert(0, {"role": "system", "content": _content(given["system"])})
+    older = [{"type": "function", "function": each} for each in _typed(given, "functions", list)]
     return {
         "messages": messages,
-        "tools": [_decoded(tool) for tool in _typed(record, "tools", list)],
-        "options": _typed(record, "chat_template_kwargs", dict),
+        "tools": [_decoded(tool) for tool in _typed(given, "tools", list)] or older,
+        "options": _typed(given, "chat_template_kwargs", dict),
         "is_pair": is_pair and len(messages) <= 2,
     }
+
+
+def _is_null(value: Any) -> bool:
+    return value is None or (isinstance(value, float) and math.isnan(value))  # as pandas writes
+
+
+def _is_false(value: Any) -> bool:
+    return isinstance(value, bool | str) and str(value).lower() == "false"
+
+
+def _as_turns(value: Any) -> Any:
+    """The messages in a cell. Other JSON stays text, since a model may be taught to write it."""
+    match turns := _decoded(value):
+        case [{"role": str(role), "content": _} | {"from": str(role), "value": _}, *_]:
+            return turns if role.lower() in ROLES else value
+        case [{"role": "assistant", "tool_calls": _}, *_]:
+            return turns
+        case str() if re.match(r"\[\{'(role|content|from)': .*'(user|human|assistant|gpt)'", turns):
+            raise NotText("a list of messages is in Python's notation; write it with json.dumps")
+    return value
 
 
 def _messages(value: Any, role: str) -> list[Record]:
@@ -179,20 +213,30 @@ def _messages(value: Any, role: str) -> list[Record]:
 def _message(turn: Any) -> Record:
     if not isinstance(turn := _decoded(turn), dict):
         raise NotText('a message is not an object; write it as {"role": ..., "content": ...}')
-    message = {key: value for key, value in turn.items() if value is not None}
+    message = {key: value for key, value in turn.items() if not _is_null(value)}
     role = str(message.pop("role", None) or message.pop("from", None)).lower()
     if role not in ROLES:
         raise NotText(f"a message has the role {role[:40]!r}; use system, user, assistant or tool")
-    if not {"content", "value", "tool_calls"} & {*turn}:
+    if not {"content", "value", "tool_calls", "function_call"} & {*turn}:
         raise NotText("a message has no `content`; rename the field that has its text")
-    content = _content(message.pop("content", None) or message.pop("value", None))
+    content = _content(message.pop("content", None)) or _content(message.pop("value", None))
     if role == "function_call":  # ShareGPT has the call as JSON in place of the text
         calls = _decoded(content)
         content, message["tool_calls"] = "", calls if isinstance(calls, list) else [calls]
+    if older := message.pop("function_call", None):
+        message["tool_calls"] = message.get("tool_calls") or [older]
     calls = [_tool_call(call) for call in _typed(message, "tool_calls", list)]
     message.pop("tool_calls", None)  # templates test for the key
     message |= {"tool_calls": calls} if calls else {}
-    return {**message, "role": ROLES[role], "content": content}
+    message |= {"role": ROLES[role], "content": content}
+    is_untrained = is_empty_answer(message) or _is_false(message.get("train"))
+    return message | ({"weight": 0} if is_untrained else {})
+
+
+def is_empty_answer(message: Record) -> bool:
+    """Whether training on this message would teach the model to say nothing."""
+    is_empty = not message["content"].strip() and "tool_calls" not in message
+    return is_empty and message["role"] == "assistant"
 
 
 def _tool_call(call: Any) -> Record:
@@ -208,15 +252,22 @@ def _tool_call(call: Any) -> Record:
 
 def _content(value: Any) -> str:
     match value:
-        case None:
+        case _ if _is_null(value):
             return ""
-        case str() | int() | float():
-            return str(value)
-        case {"text": str(text)}:
+        case str():
+            return value
+        case int() | float():
+            return json.dumps(value)
+        case {"text": str(text), **other} if str(other.get("type")).endswith("text") or all(
+            each is None for each in other.values()
+        ):
             return text
         case list() if not any(isinstance(part, list) for part in value):
             return "".join(map(_content, value))
-    raise NotText("a message has content other than text, such as an image; remove it")
+    raise NotText(
+        "a message has content other than text, such as an image or an object; remove it, or "
+        "write it as a string"
+    )
 
 
 def _pair(exchange: Any) -> list[Any]:

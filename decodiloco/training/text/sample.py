@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import math
 import re
 import time
 from collections import Counter
@@ -23,7 +24,14 @@ from decodiloco.training.fitted_defaults import fitted_defaults
 from decodiloco.training.text.chats import TEMPLATE_ADVICE, ChatEncoder, ChatFormat
 from decodiloco.training.text.data_set import DataSet, at_revision, hub_revision, select_files
 from decodiloco.training.text.documents import Document
-from decodiloco.training.text.encoding import END_TOKEN_FILE, TOKENIZER_FILE, TextEncoder, TokenIds
+from decodiloco.training.text.encoding import (
+    END_TOKEN_FILE,
+    TOKENIZER_FILE,
+    UNTRAINED,
+    TextEncoder,
+    TokenIds,
+    phase_of,
+)
 from decodiloco.training.text.files import TextFile
 from decodiloco.training.text.hf_source import (
     fetch_folder,
@@ -44,7 +52,9 @@ NAMES_LOGGED = 8
 LOSSES = {
     "cut": "lose their end, since they are longer than model.context = {}",
     "dropped": "are left out, since no answer begins within model.context = {}",
-    "unanswered": "are left out, since they have no answer to train on",
+    "unanswered": "are left out, since their answers are missing, empty or marked as untrained",
+    "empty": "have an empty answer, which is not trained",
+    "omitted": "lose their tools, system message or another message, which the template omits",
     "split": "become several sequences, since the template rewrites earlier turns",
 }
 _TODAY = re.compile(r"""strftime_now\s*\(\s*(?:"([^"]*)"|'([^']*)'|[^()]*)\s*\)""")
@@ -60,6 +70,7 @@ class ChosenText:
     tokenizer: bytes
     end_token: int
     defaults: Mapping[str, Any]
+    positions: int | None = None  # of the model
 
     def encoder(self) -> TextEncoder:
         """A new encoder, which has counted nothing."""
@@ -114,25 +125,35 @@ def choose_text(
     plan = plan_text(files.train, field, config.run.learners_min)
     backend, end_token = training_tokenizer(tokenizer, rows), tokenizer.eos_token_id
     blocks = islice(_shuffled_blocks(plan, files.train), COUNTED_BLOCKS)
-    first, chat, lengths = next(blocks, []), None, []
+    first, chat = next(blocks, []), None
+    sampled: list[tuple[float, int, int]] = []  # phase, length, and where the first answer begins
     if example := next((each for each in first if each.is_chat), None):
         chat = _chat_format(config.run, tokenizer, example)
         encoder = ChatEncoder(backend, end_token, chat, 0)
         documents = (each for block in (first, *blocks) for each in block)
-        lengths = [len(tokens) for each in documents for tokens in encoder.sequences(each)]
+        sampled = [
+            (phase_of(each.text), len(tokens), int((tokens < UNTRAINED).argmax()))
+            for each in documents
+            for tokens in encoder.sequences(each)
+        ]
+    lengths = [length for _, length, _ in sampled]
     positions = getattr(model_config.get_text_config(), "max_position_embeddings", None)
     text_bytes = sum(file.stored_bytes for file in files.train.values())
     defaults = fitted_defaults(config, parameters, positions, text_bytes, lengths)
     run = with_defaults(config.run, defaults)
+    share = run.training.held_out_share
+    phases = {phase for phase, _, answer in sampled if answer <= run.model.context}
+    if len(phases) > 1 and "held_out_share" not in training.model_fields_set:
+        share = max(share, math.floor((1 - max(phases)) * 10**4 + 1) / 10**4)  # one chat at least
     stored = StoredPlan(
         files=[*plan.files],
         field=field,
-        held_out_share=0 if files.validation else run.training.held_out_share,
+        held_out_share=0 if files.validation else share,
         other_files=len(found) - len(files.train),
         revision=revision,
         chat=chat,
     )
-    return ChosenText(run, files, stored, backend, end_token, defaults)
+    return ChosenText(run, files, stored, backend, end_token, defaults, positions)
 
 
 def _chat_format(run: RunConfig, tokenizer: Any, example: Document) -> ChatFormat:
@@ -176,31 +197,46 @@ def _templates(run: RunConfig, tokenizer: Any) -> tuple[str | None, str | None]:
 
 def text_files_to_store(text: ChosenText) -> dict[str, bytes]:
     """The model files that describe the text. Raises AskedWrongly if there is too little."""
-    training, size, plan = text.run.training, text.run.model.context + 1, text.plan()
+    plan = text.plan()
     if text.stored.chat or plan.shards <= 1:
         encoder, share = text.encoder(), text.stored.held_out_share
         blocks = list(islice(_shuffled_blocks(plan, text.files.train), COUNTED_BLOCKS))
-        tokens = sum(len(encoder.encode_block(block, share, held_out=False)) for block in blocks)
+        for block in blocks:
+            encoder.encode_block(block, share, held_out=False)
         part = "all text" if len(blocks) < COUNTED_BLOCKS else "a sample"
         get_logger("trainer").info(f"counted {part}", **+encoder.counts)
-        warn_of_losses(encoder.counts, size - 1, part)
-        if tokens < training.batch_sequences * size and (plan.shards <= 1 or not tokens):
-            advice = "add more text, or set model.context or training.batch_sequences lower"
-            if encoder.counts["dropped"]:
-                advice = "set model.context higher, so that the answers fit"
-            elif encoder.counts["unanswered"]:
-                advice = "give the chats messages of the role assistant"
-            raise AskedWrongly(
-                f"training.data {training.data!r} has {encoder.counts['tokens']:,} tokens to train "
-                f"on, less than one batch ({training.batch_sequences} sequences of {size}); "
-                f"{advice}"
-            )
+        warn_of_losses(encoder.counts, text.run.model.context, part)
+        check_amount(text, encoder.counts)
     return {
         PLAN_FILE: text.stored.model_dump_json().encode(),
         TOKENIZER_FILE: text.tokenizer,
         END_TOKEN_FILE: b"%d" % text.end_token,
-        HELD_OUT_FILE: _held_out(text).astype("<u4").tobytes(),
+        HELD_OUT_FILE: held_out_tokens(text).astype("<u4").tobytes(),
     }
+
+
+def check_amount(text: ChosenText, counts: Counter[str]) -> None:
+    """Raises AskedWrongly if the counted blocks are too little. A batch may repeat a chat."""
+    training, context = text.run.training, text.run.model.context
+    if counts["tokens"] >= (1 if text.stored.chat else training.batch_sequences * (context + 1)):
+        return
+    advice = "add more text, or set model.context or training.batch_sequences lower"
+    if counts["dropped"]:
+        advice = f"no answer begins within {context:,} tokens: shorten the chats, or " + (
+            "take a model with more positions"
+            if context == text.positions
+            else "set model.context higher" + f", up to {text.positions}" * bool(text.positions)
+        )
+    elif counts["unanswered"]:
+        advice = "give the chats messages of the role assistant that are not empty or untrained"
+    elif text.stored.chat:
+        advice = "all chats are held out; add different ones"
+    elif text.plan().shards > 1:
+        return
+    raise AskedWrongly(
+        f"training.data {training.data!r} has {counts['tokens']:,} tokens to train on, less than "
+        f"one batch ({training.batch_sequences} sequences of {context + 1}); {advice}"
+    )
 
 
 def warn_of_losses(counts: Counter[str], context: int, where: str) -> None:
@@ -216,7 +252,7 @@ def _shuffled_blocks(plan: TextPlan, found: Mapping[str, TextFile]) -> Iterator[
         yield from plan.blocks(int(shard), found)
 
 
-def _held_out(text: ChosenText) -> TokenIds:
+def held_out_tokens(text: ChosenText) -> TokenIds:
     """Tokens of plain text to choose windows from; of chats, the windows to evaluate."""
     training, context = text.run.training, text.run.model.context
     if validation := text.files.validation:

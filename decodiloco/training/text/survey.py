@@ -17,7 +17,14 @@ from decodiloco.training.text.corpus import STDLIB, read_corpus
 from decodiloco.training.text.encoding import UNTRAINED
 from decodiloco.training.text.files import find_files
 from decodiloco.training.text.plan import find_text
-from decodiloco.training.text.sample import COUNTED_BLOCKS, LOSSES, ChosenText, choose_text
+from decodiloco.training.text.sample import (
+    COUNTED_BLOCKS,
+    LOSSES,
+    ChosenText,
+    check_amount,
+    choose_text,
+    held_out_tokens,
+)
 from decodiloco.training.text.shards import window_order
 from streams.errors import AskedWrongly
 
@@ -33,13 +40,9 @@ class Survey:
     sample: list[tuple[str, bool]]
     held_out_share: float
     is_estimate: bool = False
+    steps: float | None = None  # of one pass; not known for bytes
     validation_files: list[str] = field(default_factory=list)
     left_out_files: dict[str, str] = field(default_factory=dict)
-
-
-def trained_tokens_per_pass(config: Config) -> int:
-    """The `end.tokens` that read the data once; an estimate above a few megabytes."""
-    return survey_data(config).counts["trained_tokens"]
 
 
 def survey_data(config: Config, read_all: bool = False) -> Survey:
@@ -56,6 +59,9 @@ def survey_data(config: Config, read_all: bool = False) -> Survey:
         raise AskedWrongly(
             f"training.data {config.run.training.data!r} has no record to train on; add more text"
         )
+    check_amount(text, counts)
+    held_out_tokens(text)  # raises if there are too few
+    windows = counts["windows"] or counts["tokens"] / (text.run.model.context + 1)
     keys = ("records", "tokens", "trained_tokens", *(LOSSES if text.stored.chat else ()))
     return Survey(
         kind="chats" if text.stored.chat else "text",
@@ -65,6 +71,7 @@ def survey_data(config: Config, read_all: bool = False) -> Survey:
         sample=_first_sample(text),
         held_out_share=text.stored.held_out_share,
         is_estimate=scale is not None,
+        steps=windows * (scale or 1) / text.run.training.batch_sequences,
         validation_files=[*text.files.validation],
         left_out_files=text.files.left_out,
     )

@@ -28,6 +28,7 @@ from decodiloco.training.text.documents import Document
 from decodiloco.training.text.encoding import ID_BITS, RECORD_START, UNTRAINED
 from decodiloco.training.text.plan import PLAN_FILE, parse_plan
 from decodiloco.training.text.records import chat_of
+from decodiloco.training.text.sample import LOSSES
 from decodiloco.training.text.survey import survey_data
 from decodiloco.training.trainer import apply_options, train_on_batch
 from streams.errors import AskedWrongly
@@ -176,6 +177,58 @@ def test_a_chat_that_cannot_be_rendered_is_named(text, record, cause):
         encoder_of(text).sequences(document(record))
 
 
+@pytest.mark.parametrize(
+    ("text", "role", "rendered"),
+    [
+        ("qwen2_5", "developer", "system\nSAID"),
+        ("phi3", "developer", "<|system|>\nSAID"),
+        ("qwen2_5", "ipython", "<tool_response>\nSAID"),
+        (None, "developer", "developer!SAID"),
+    ],
+)
+def test_a_role_is_renamed_unless_the_template_names_it(text, role, rendered):
+    own = PLAIN.replace("{{ m.c", "{{ m.role + '!' if m.role == 'developer' }}{{ m.c")
+    encoder = encoder_of(template(text) if text else own)
+    messages = turns("q", "a")
+    messages.insert(role == "ipython", {"role": role, "content": "SAID"})
+
+    assert rendered in encoder.decode(encoder.sequences(document({"messages": messages}))[0])
+
+
+QUOTED = [*turns(' "q"\n語 '), {"role": "tool", "content": '"\n'}, *turns(*"_a")[1:]]
+
+
+@pytest.mark.parametrize(
+    ("name", "record", "expected"),
+    [
+        ("phi3", {"messages": QUOTED}, {"omitted"}),
+        ("phi3", {**CHATS[0], "tools": WITH_TOOLS["tools"]}, {"omitted"}),
+        ("phi3", {"messages": [*turns("q", "a"), QUOTED[1]]}, set()),
+        ("llama3_1_v2", {"messages": QUOTED, "tools": WITH_TOOLS["tools"]}, set()),
+        ("qwen2_5", WITH_TOOLS, set()),
+        ("gemma3", CHATS[1], set()),
+        ("smollm2", {"messages": turns("q", "", "q", "a")}, {"empty"}),
+        ("smollm2", {"messages": turns("q", None)}, {"unanswered"}),
+    ],
+)
+def test_omitted_and_empty_messages_are_counted(name, record, expected):
+    encoder = encoder_of(template(name), 2048)
+
+    encoder.encode_block([document(record)], 0, False)
+
+    assert {*+encoder.counts} & {*LOSSES} == expected
+
+
+@pytest.mark.parametrize("count", [2, 10, 20, 30])
+def test_a_few_chats_open_and_one_at_least_is_held_out(tmp_path, count):
+    config, _ = prepare_opening(chat_run(tmp_path, PLAIN, numbered_chats(count)))
+
+    held, trained = evaluation_task(config).windows, read_windows(config, 0, 10)
+
+    assert sorted([*answers_in(held), *{*answers_in(trained)}]) == [*range(count)]
+    assert answers_in(held) and answers_in(trained)
+
+
 def test_what_does_not_fit_is_counted():
     encoder = encoder_of(PLAIN, context=9)
     chats = [turns("q", "a"), turns("q", "a" * 20), turns("q" * 20, "a"), turns("q")]
@@ -184,7 +237,8 @@ def test_what_does_not_fit_is_counted():
 
     assert encoder.decode(tokens) == "q</s>aaaaaaaa" + "q</s>a" + 7 * "</s>"
     assert +encoder.counts == {
-        "records": 4, "tokens": 14, "trained_tokens": 10, "cut": 1, "dropped": 1, "unanswered": 1
+        "records": 4, "tokens": 14, "trained_tokens": 10, "cut": 1, "dropped": 1, "unanswered": 1,
+        "windows": 2,
     }  # fmt: skip
 
 
@@ -290,7 +344,8 @@ def test_a_model_that_would_mix_chats_gets_one_in_each_window(tmp_path):
 @pytest.mark.parametrize(
     ("lengths", "positions", "expected"),
     [
-        ([20], 8192, (128, None)),
+        ([20] * 99, 8192, (128, None)),
+        ([20], 8192, (64, None)),
         ([100, 700], 8192, (704, 1)),
         ([200] * 500 + [3000], 8192, (256, 2)),
         ([9000], 8192, (4096, 1)),
@@ -325,16 +380,17 @@ def test_the_advice_for_a_base_model_works_and_the_date_is_fixed(tmp_path, sourc
     [
         ([*numbered_chats(99), {"text": "a"}], {}, "has plain text, but the run trains on chats"),
         ([{"messages": turns("q")}] * 99, {}, "messages of the role assistant"),
-        ([{"messages": turns("q" * 600, "a")}] * 99, {}, "set model.context higher"),
-        (numbered_chats(2), {}, "less than one batch"),
+        ([{"messages": turns("q" * 600, "a")}] * 99, {}, "shorten the chats, or take a model"),
+        ([{"messages": turns("q" * 99, "a")}] * 9, {"model": {"context": 64}}, "higher, up to 512"),
         (numbered_chats(99), {"held_out_share": 1e-9}, "held_out_share higher"),
         (numbered_chats(99), {"chat_template": "missing.jinja"}, "cannot be read"),
         (numbered_chats(99), {"chat_template": "none"}, "has no chat template"),
     ],
 )
-def test_the_opening_refuses_with_a_way_out(tmp_path, records, settings, cause):
+@pytest.mark.parametrize("check", [prepare_opening, survey_data])
+def test_opening_and_survey_refuse_with_a_way_out(tmp_path, check, records, settings, cause):
     with pytest.raises(AskedWrongly, match=cause):
-        prepare_opening(chat_run(tmp_path, PLAIN, records, **settings))
+        check(chat_run(tmp_path, PLAIN, records, **settings))
 
 
 def test_a_validation_split_is_the_held_out_text(tmp_path):

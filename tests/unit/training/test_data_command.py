@@ -6,18 +6,26 @@ import os
 import subprocess
 import sys
 import threading
+import tomllib
 from contextlib import closing
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from urllib.parse import unquote, urlsplit
 
 import pytest
 
+from decodiloco.cli.init import init
 from decodiloco.config import parse_config
 from decodiloco.config.resolving import with_defaults
+from decodiloco.local.cluster import logged_warnings
+from decodiloco.operate.checks import MeasuredLine
+from decodiloco.operate.doctor import outlook_of
+from decodiloco.operate.forecast import even_layout
+from decodiloco.operate.run_outline import RunOutline
+from decodiloco.protocol.lines import LineSettings
 from decodiloco.store.backends.open_store import open_store
 from decodiloco.store.run.model_files import store_model_files
 from decodiloco.training.text.blocks import TokenBlocks
-from decodiloco.training.text.survey import survey_data, trained_tokens_per_pass
+from decodiloco.training.text.survey import survey_data
 from streams.errors import AskedWrongly
 from tests.support.tiny_chats import chat_run, numbered_chats, turns, write_records
 from tests.support.tiny_hf import (
@@ -126,14 +134,55 @@ def test_large_data_is_estimated(tmp_path, compress):
 
     whole = survey_data(config, read_all=True)
 
-    assert survey_data(config).is_estimate and not whole.is_estimate
-    assert trained_tokens_per_pass(config) == pytest.approx(whole.counts["trained_tokens"], 0.1)
+    sampled = survey_data(config)
+    assert sampled.is_estimate and not whole.is_estimate
+    assert sampled.counts == pytest.approx(whole.counts, 0.1)
 
 
 @pytest.mark.long
 def test_data_without_a_record_is_refused(tmp_path):
     with pytest.raises(AskedWrongly, match="no record to train on"):
         survey_data(chat_run(tmp_path, PLAIN, []))
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(("count", "schedule"), [(10, (2, 2)), (400, (6, 2)), (1000, (12, 4))])
+def test_init_fits_a_short_run_and_says_what_is_lost(tmp_path, capsys, count, schedule):
+    chat_run(tmp_path, PLAIN, [*numbered_chats(count), {"messages": turns("question")}])
+    write_records(tmp_path / "data" / "test.jsonl", [])
+
+    init(tmp_path, str(tmp_path / "model"), str(tmp_path / "data"))
+
+    run = tomllib.loads((tmp_path / "run.toml").read_text())["run"]
+    assert (run["inner_steps"], run["fragments"]) == schedule
+    assert capsys.readouterr().err.splitlines()[-2:] == [
+        "WARNING: 1 files are left out: test.jsonl (test split)",
+        "WARNING: 1 chats are left out, since their answers are missing, empty or marked as "
+        "untrained",
+    ]
+
+
+def test_up_shows_the_warnings_of_the_opening():
+    entries = [
+        {"level": "info", "event": "counted"},
+        {"level": "warning", "event": "files are left out", "files": 3, "first": ["a", "b\x1b"]},
+        {"level": "warning", "event": "1 of 2 chats"},
+    ]
+    log = b"Loading \xff\r100\n" + "\n".join(map(json.dumps, entries)).encode()
+
+    assert [*logged_warnings(log)] == [
+        r"WARNING: files are left out: a, b\x1b and more",
+        "WARNING: 1 of 2 chats",
+    ]
+
+
+@pytest.mark.parametrize(("step_tokens", "steps"), [(None, None), (10, 78)])
+def test_doctor_counts_steps_only_from_trained_tokens(tmp_path, step_tokens, steps):
+    run = with_defaults(config_of(tmp_path).run, {"end.tokens": 780})
+    run = run.model_copy(update={"learners_min": 1, "quorum": 1})
+    outline = RunOutline(run, even_layout(99, 4), LineSettings.of(run), "", None, step_tokens)
+
+    assert outlook_of(outline, MeasuredLine(1.0, 1.0, 0.0, 0), 0.0, None, None).steps == steps
 
 
 def test_the_byte_decoder_has_a_survey_too(tmp_path):

@@ -69,6 +69,13 @@ FORMS = [
     {"system": "s", "instruction": "q", "context": "i", "response": "a"},
     {"system": "s", "prompt": "q\n\ni", "completion": "a"},
     {"prompt": [SYSTEM, *turns("q\n\ni")], "completion": turns("", "a")[1:]},
+    {"prompt": json.dumps([SYSTEM, *turns("q\n\ni")]), "completion": json.dumps(turns(*"_a")[1:])},
+    {"system": "s", "prompt": "q", "context": "i", "completion": "a"},
+    {"system": "s", "prompt": "q", "input": "i", "context": float("nan"), "response": "a"},
+    {"system": "s", "question": "q", "context": "i", "answer": "a"},
+    {"system": "s", "instruction": "q\n\ni", "output": "a"}
+    | {"messages": None, "prompt": None, "completion": ""},
+    {"messages": [SYSTEM, {"role": "Human", "content": "q\n\ni"}, {"role": "AI", "content": "a"}]},
 ]
 
 
@@ -88,6 +95,30 @@ def test_all_forms_give_the_same_messages(tmp_path, record, name):
     assert found == [SYSTEM, *turns("q\n\ni", "a")]
 
 
+@pytest.mark.parametrize(
+    ("record", "trained"),
+    [
+        ({"prompt": "q", "completion": 0}, ["0"]),
+        ({"instruction": "q", "output": False}, ["false"]),
+        ({"messages": turns("q", 0, "q", None, "q", " ")}, ["0"]),
+        ({"prompt": "q", "completion": '[{"role": "CEO"}]'}, ['[{"role": "CEO"}]']),
+        ({"prompt": "q", "completion": float("nan")}, []),
+        ({"prompt": "q", "completion": "a", "label": False}, []),
+        ({"prompt": "q", "completion": "a", "label": "FALSE"}, []),
+        ({"prompt": "q", "completion": "a", "label": 0}, ["a"]),
+        ({"conversations": [{"from": "gpt", "value": "a", "train": False}]}, []),
+    ],
+)
+def test_only_wanted_answers_have_weight(record, trained):
+    answers = [each for each in records.chat_of(record, "")["messages"] if each["role"] != "user"]
+
+    assert [each["content"] for each in answers if each.get("weight") != 0] == trained
+
+
+def test_text_goes_before_a_question_and_its_answer():
+    assert records.chat_of({"text": "t", "question": "q", "answer": "a"}, "") is None
+
+
 def test_a_named_field_decides(tmp_path):
     record = {"text": "t", "dialog": turns("q", "a"), "prompt": "p", "completion": "c"}
     in_table = table([("id", "messages"), (1, json.dumps(turns("q", "a")))])
@@ -105,6 +136,7 @@ def test_a_named_field_decides(tmp_path):
             "content": None,
             "tool_calls": [{"function": {"name": "f", "arguments": '{"a": 1}'}}],
         },
+        {"role": "assistant", "function_call": {"name": "f", "arguments": '{"a": 1}'}},
         {"from": "function_call", "value": '{"name": "f", "arguments": {"a": 1}}'},
     ],
 )
@@ -135,6 +167,9 @@ def test_tool_calls_get_the_form_that_templates_expect(turn):
         ("a.jsonl", '{"messages": [{"role": "assistant", "tool_calls": [1]}]}', "has no name"),
         ("a.jsonl", '{"messages": [], "tools": "f"}', "`tools` is not a JSON list"),
         ("a.jsonl", '{"prompt": "a", "completion": "b", "history": [1]}', "`history` is not"),
+        ("a.jsonl", '{"prompt": "q", "completion": {"text": "a", "label": 1}}', "an object"),
+        ("a.csv", "prompt,completion\n[{'role': 'user'}],a", "Python's notation"),
+        ("a.arrow", b"\xff\xff\xff\xff\x10\0\0\0", "to_parquet"),
         ("a.jsonl", '{"question": "a"}', "name the fields of chats"),
     ],
 )
@@ -178,7 +213,12 @@ def test_damaged_files_give_records_or_a_refusal(tmp_path):
             "LICENSE README.md data/test-00000-of-00001.parquet dataset_infos.json load.py",
         ),
         ("", "sft_train.jsonl.gz", "dev.jsonl", "other.jsonl test_sft.jsonl"),
-        ("", "train/0.csv", "", "test/0.csv"),
+        ("", "dog_training.jsonl sales.jsonl support.jsonl", "", ""),
+        ("", "chats.jsonl dev_tools_chats.jsonl unit-test-questions.jsonl", "", ""),
+        ("", "chats.jsonl", "dev_chats.jsonl", "other_test.jsonl test_data.jsonl"),
+        ("", "a_training.csv", "", "a_testing.csv"),
+        ("", "train_sft-00000-of-00001-ab12.parquet", "", "other.parquet"),
+        ("", "train/0.csv train/unit-test-questions.csv", "", "test/0.csv"),
         ("", "wiki.train.raw", "wiki.valid.raw", "wiki.test.raw"),
         ("", "a.md contest.txt night_train.txt test_flight.txt", "", "README.md"),
         ("/*.jsonl", "latest.jsonl", "", "test.jsonl"),
