@@ -43,8 +43,8 @@ LR_AND_MOMENTUM = {
     ("short", "many"): (0.35, 0.5),
     ("long", "few"): (0.7, 0.9),  # the values of DiLoCo; such runs were not measured
     ("long", "many"): (0.35, 0.9),
-    ("fine-tuning", "few"): (1.0, 0.0),  # docs/explanation/fine-tuning.md
-    ("fine-tuning", "many"): (0.5, 0.0),  # halved like the others; not measured
+    ("fine-tuning", "few"): (0.85, 0.25),  # docs/explanation/fine-tuning.md
+    ("fine-tuning", "many"): (0.425, 0.25),  # halved like the others; not measured
 }
 MUON_LR, MUON_LR_MAX, MUON_MOMENTUM = 0.9, 0.5, 0.7
 HIGH_MOMENTUM_MIN = 0.8
@@ -117,12 +117,13 @@ def with_chosen_outer(run: RunConfig, is_adapter: bool = False) -> RunConfig:
     if not outer.has_auto:
         return run
     lr, momentum = _best_lr_and_momentum(run, is_fine_tuning)
+    stride = lr / (1 - momentum)  # of a steady outer gradient
     if outer.momentum != "auto":
         momentum = outer.momentum
     if outer.lr != "auto":
         lr = outer.lr
     elif is_fine_tuning and outer.momentum != "auto":
-        lr = round(lr * (1 - momentum), 4)  # as long a step in the end as without momentum
+        lr = min(1.0, float(f"{stride * (1 - momentum):.2g}"))
     elif not is_long(run) and momentum >= HIGH_MOMENTUM_MIN:
         lr = min(lr, HIGH_MOMENTUM_LR_MAX)
     return run.model_copy(update={"outer": OuterConfig(lr=lr, momentum=momentum)})

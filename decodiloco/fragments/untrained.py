@@ -149,7 +149,7 @@ def checksums(values: torch.Tensor, start: Sequence[int]) -> tuple[int | None, i
         places = checksums(entries.indices(), (0, 0))[0] or 0
         exact_sum, rounded_sum = checksums(entries.values().flatten(), (0,))
         return (exact_sum or 0) ^ places, (rounded_sum or 0) ^ places
-    if "_x2" in str(values.dtype):  # two floats in a byte
+    if "float4" in str(values.dtype):  # two floats in a byte
         values = values.view(torch.uint8)
     if values.is_quantized or is_wrapper(values):
         values = values.dequantize()

@@ -1,11 +1,12 @@
-"""Outer settings for fine-tuning, in the plain loop: `python -m tests.study.fine_tuning FILE`.
+"""Outer settings for fine-tuning, in the plain loop: `python -m tests.study.fine_tuning [FILE]`.
 
-Appends one JSON line for each case that FILE lacks, then prints the table of
-docs/explanation/fine-tuning.md.
+Prints the table of docs/explanation/fine-tuning.md. With FILE, it first measures every case that
+FILE lacks, which takes about two core-hours, and appends it there.
 """
 
 from __future__ import annotations
 
+import copy
 import json
 import sys
 import time
@@ -21,8 +22,9 @@ from decodiloco.config.resolving import with_values
 from tests.study.plain_loop import PlainLoop, Task, pretrained_task
 
 STEPS, INNER_STEPS, SEQUENCES, VOCABULARY = 144, 12, 1, 4096
-RATES = {"lora": (2e-4, 2e-3), "full": (5e-5, 2e-4)}  # the default, and near the control's best
-OUTER = ((0.7, 0.5), (0.7, 0.0), (0.28, 0.0), (1.0, 0.0), (0.7, 0.9), (0.35, 0.5))
+RATES = {"lora": (2e-4, 2e-3), "full": (5e-5, 2e-4)}  # the default, and the control's best
+OUTER = ((0.28, 0.0), (0.7, 0.0), (1.0, 0.0), (0.85, 0.25), (0.7, 0.5), (0.7, 0.9))
+RESULTS = Path(__file__).parents[2] / "docs/explanation/study/fine-tuning.jsonl"
 
 
 class Case(NamedTuple):
@@ -59,8 +61,6 @@ def _small_task() -> Task:
 
 
 def held_out_loss(case: Case) -> float:
-    import copy
-
     import peft
 
     task = _small_task()
@@ -111,6 +111,21 @@ def measure(path: Path, wanted: list[Case]) -> None:
                 print(json.dumps(line), file=file)
 
 
+def table(results: dict[Case, dict]) -> str:
+    """Each loss relative to its control; a dash where it was not measured."""
+    head = " | ".join(f"{lr}, {momentum:g}" for lr, momentum in OUTER)
+    lines = [f"| trained | M | inner rate | control | {head} |", "|---" * (4 + len(OUTER)) + "|"]
+    for control in sorted(each for each in cases() if each.outer is None and each in results):
+        loss = results[control]["loss"]
+        found = (results.get(control._replace(outer=outer)) for outer in OUTER)
+        cells = [f"{100 * (each['loss'] / loss - 1):+.1f}" if each else "-" for each in found]
+        row = control.method, control.learners, f"{control.rate:.0e}", f"{loss:.3f}", *cells
+        lines.append(f"| {' | '.join(map(str, row))} |")
+    return "\n".join(lines)
+
+
 if __name__ == "__main__":
     torch.set_num_threads(1)
-    measure(Path(sys.argv[1]), cases())
+    if sys.argv[1:]:
+        measure(Path(sys.argv[1]), cases())
+    print(table(read_results(Path(sys.argv[1]) if sys.argv[1:] else RESULTS)))
