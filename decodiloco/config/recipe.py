@@ -39,12 +39,10 @@ LONG_INNER_STEPS_MIN = 100  # a high momentum lost at every H that the study mea
 MANY_LEARNERS_MIN = 16  # radial averaging does not shorten the step as learners are added
 
 LR_AND_MOMENTUM = {
-    ("short", "few"): (0.7, 0.5),
+    ("short", "few"): (0.7, 0.5),  # also in fine-tuning: docs/explanation/fine-tuning.md
     ("short", "many"): (0.35, 0.5),
     ("long", "few"): (0.7, 0.9),  # the values of DiLoCo; such runs were not measured
     ("long", "many"): (0.35, 0.9),
-    ("fine-tuning", "few"): (0.85, 0.25),  # docs/explanation/fine-tuning.md
-    ("fine-tuning", "many"): (0.425, 0.25),  # halved like the others; not measured
 }
 MUON_LR, MUON_LR_MAX, MUON_MOMENTUM = 0.9, 0.5, 0.7
 HIGH_MOMENTUM_MIN = 0.8
@@ -117,14 +115,11 @@ def with_chosen_outer(run: RunConfig, is_adapter: bool = False) -> RunConfig:
     if not outer.has_auto:
         return run
     lr, momentum = _best_lr_and_momentum(run, is_fine_tuning)
-    stride = lr / (1 - momentum)  # of a steady outer gradient
     if outer.momentum != "auto":
         momentum = outer.momentum
     if outer.lr != "auto":
         lr = outer.lr
-    elif is_fine_tuning and outer.momentum != "auto":
-        lr = min(1.0, float(f"{stride * (1 - momentum):.2g}"))
-    elif not is_long(run) and momentum >= HIGH_MOMENTUM_MIN:
+    elif (is_fine_tuning or not is_long(run)) and momentum >= HIGH_MOMENTUM_MIN:
         lr = min(lr, HIGH_MOMENTUM_LR_MAX)
     return run.model_copy(update={"outer": OuterConfig(lr=lr, momentum=momentum)})
 
@@ -135,7 +130,7 @@ def _best_lr_and_momentum(run: RunConfig, is_fine_tuning: bool) -> tuple[float, 
     if is_radial and run.training.optimizer == "muon":
         return min(MUON_LR_MAX, round(MUON_LR / math.sqrt(_learners(run)), 2)), MUON_MOMENTUM
     is_many = is_radial and _learners(run) >= MANY_LEARNERS_MIN
-    kind = "fine-tuning" if is_fine_tuning else "long" if is_long(run) else "short"
+    kind = "long" if is_long(run) and not is_fine_tuning else "short"
     return LR_AND_MOMENTUM[kind, "many" if is_many else "few"]
 
 

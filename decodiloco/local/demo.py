@@ -363,7 +363,7 @@ def next_commands(
         f"{replay} state {folder} --merge {middle} -o m.safetensors": "write the model as of then",
     }
     if with_export:
-        commands[f"{replay} export {folder} -o model"] = "write a Hugging Face folder"
+        commands[f"{replay} export {folder} -o model"] = "write a Hugging Face model or adapter"
     width = max(map(len, commands))
     return [f"{command:<{width}}   {does}" for command, does in commands.items()]
 

@@ -19,6 +19,7 @@ from streams.errors import AskedWrongly, Trouble
 
 BASE_FILE = "base/source.json"
 PIECE_BYTES = 2**25
+PIECES_PER_LOG_LINE = 8
 _WEIGHTS = re.compile(r"config\.json|model[\w.-]*\.safetensors(\.index\.json)?")
 
 
@@ -74,8 +75,9 @@ def _complete(path: Path, digests: list[str], files: ModelFiles) -> None:
         fcntl.flock(file, fcntl.LOCK_EX)
         for number, digest in enumerate(digests):
             if blake3(file.read(PIECE_BYTES)).hexdigest() != digest:
-                done = f"{100 * number // len(digests)} %"
-                get_logger("trainer").info("loading the base model", file=path.name, done=done)
+                if number % PIECES_PER_LOG_LINE == 1:  # a small file needs no line
+                    done = f"{100 * number // len(digests)} %"
+                    get_logger("trainer").info("loading the base model", file=path.name, done=done)
                 file.seek(number * PIECE_BYTES)
                 file.write(files.read(f"base/{path.name}.{number}"))
         file.truncate()

@@ -79,6 +79,19 @@ def test_a_hugging_face_model_trains_on_two_ranks_and_is_exported(tmp_path):
     run(tmp_path, "replay", "export", "run", "-o", "exported")
 
 
+def test_an_adapter_trains_on_chats_and_is_exported(tmp_path):
+    write_model(tmp_path / "model")
+    template = "{% for turn in messages %}{{ turn.content }} <end> {% endfor %}"
+    (tmp_path / "model/chat_template.jinja").write_text(template)
+    records = (f'{{"prompt": "{number} 1 2", "completion": "7 8"}}\n' for number in range(300))
+    (tmp_path / "a.jsonl").write_text("".join(records))
+    run(tmp_path, "decodiloco", "init", "--model=model", "--data=a.jsonl", "--lora")
+
+    up_and_verify(tmp_path, "--learners=1", "--no-page", "--set=training.lr=0.01")
+    run(tmp_path, "replay", "export", "run", "-o", "adapter")
+    run(tmp_path, "replay", "export", "run", "-o", "whole", "--merged")
+
+
 def test_fsdp_on_cpus_is_refused():
     with pytest.raises(ConfigInvalid, match="needs a newer torch"):
         Ranks(torch.device("cpu"), 0, 2).distribute(torch.nn.Linear(2, 2), "fsdp")

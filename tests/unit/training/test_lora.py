@@ -159,12 +159,14 @@ def test_doctor_counts_only_the_adapter(tmp_path, source):
 
 @pytest.mark.parametrize(
     ("outer", "chosen"),
-    [({}, (0.85, 0.25)), ({"momentum": 0.5}, (0.57, 0.5)), ({"lr": 0.3}, (0.3, 0.25))],
+    [({}, (0.7, 0.5)), ({"momentum": 0.9}, (0.4, 0.9)), ({"lr": 0.3}, (0.3, 0.5))],
 )
 def test_an_adapter_of_an_own_loop_gets_the_outer_settings_of_fine_tuning(tmp_path, outer, chosen):
     trained = trained_tensors(torch.nn.ModuleDict({"model": save_adapter(tmp_path)}))
 
-    opening = store_opening(RunConfig(name="own", outer=outer), trained, MemoryStore("m"))
+    long = RunConfig(name="own", outer=outer, inner_steps=100, end={"merges": 10_000})
+
+    opening = store_opening(long, trained, MemoryStore("m"))
 
     assert opening.run.outer.lr_and_momentum == chosen
     assert json.loads(opening.adapter)["target_modules"] == ["q_proj", "v_proj"]
