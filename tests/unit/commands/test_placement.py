@@ -2,7 +2,7 @@
 
 import pytest
 
-from decodiloco.cli.start import init
+from decodiloco.cli.init import init
 from decodiloco.config import load_config, parse_config
 from decodiloco.config.loading import read_tables
 from decodiloco.gateway.access import AccessFolder
