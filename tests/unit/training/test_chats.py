@@ -204,7 +204,7 @@ QUOTED = [*turns(' "q"\n語 '), {"role": "tool", "content": '"\n'}, *turns(*"_a"
         ("phi3", {"messages": QUOTED}, {"omitted"}),
         ("phi3", {**CHATS[0], "tools": WITH_TOOLS["tools"]}, {"omitted"}),
         ("phi3", {"messages": [*turns("q", "a"), QUOTED[1]]}, set()),
-        ("llama3_1_v2", {"messages": QUOTED, "tools": WITH_TOOLS["tools"]}, set()),
+        ("llama3_2", {"messages": QUOTED, "tools": WITH_TOOLS["tools"]}, set()),
         ("qwen2_5", WITH_TOOLS, set()),
         ("gemma3", CHATS[1], set()),
         ("smollm2", {"messages": turns("q", "", "q", "a")}, {"empty"}),
