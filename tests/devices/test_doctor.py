@@ -37,7 +37,8 @@ def test_a_device_that_gives_other_bits_fails_by_name():
 
     failed = {name: check["told"] for name, check in checks.items() if not check["ok"]}
     assert code == 3 and failed.keys() == {"sim:0 float32", "sim:1 float32"}
-    assert all("state after a restart is not the one before" in told for told in failed.values())
+    for told in failed.values():
+        assert "state after a restart is not the one before" in told
 
 
 def test_it_takes_no_run():
