@@ -32,7 +32,7 @@ ROLES = {
     **dict.fromkeys(("function", "function_response", "observation"), "tool"),
     "human": "user",
 }
-_SPACE = re.compile(r"\s*")
+_NO_SPACE = re.compile(r"\S")
 
 Record = dict[str, Any]
 
@@ -53,8 +53,11 @@ def array_items(text: IO[str]) -> Iterator[tuple[Any, str]]:
 
     def next_character() -> str:
         nonlocal at
-        while (at := _SPACE.match(buffer, at).end()) == len(buffer) and read_more():  # type: ignore[union-attr]
-            pass
+        while not (found := _NO_SPACE.search(buffer, at)):
+            at = len(buffer)
+            if not read_more():
+                return ""
+        at = found.start()
         return buffer[at : at + 1]
 
     for number in count(1):
