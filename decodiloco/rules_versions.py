@@ -63,6 +63,9 @@ class RuleSet:
     """All work that the final model overwrites counts as dropped. Otherwise it counts as lost in
     fragments whose last version the learner had adopted before."""
 
+    can_be_steered: bool
+    """An operator may change settings, and retention keeps older states to go back to."""
+
 
 RULE_SETS: Mapping[int, RuleSet] = MappingProxyType(
     {
@@ -79,6 +82,7 @@ RULE_SETS: Mapping[int, RuleSet] = MappingProxyType(
             fits_the_lines=False,
             discounts_stale_deltas=False,
             drops_the_last_steps=False,
+            can_be_steered=False,
         ),
         2: RuleSet(
             refuses_non_finite_loss=False,
@@ -93,6 +97,7 @@ RULE_SETS: Mapping[int, RuleSet] = MappingProxyType(
             fits_the_lines=False,
             discounts_stale_deltas=False,
             drops_the_last_steps=False,
+            can_be_steered=False,
         ),
         3: RuleSet(
             refuses_non_finite_loss=False,
@@ -107,6 +112,7 @@ RULE_SETS: Mapping[int, RuleSet] = MappingProxyType(
             fits_the_lines=True,
             discounts_stale_deltas=True,
             drops_the_last_steps=True,
+            can_be_steered=True,
         ),
     }
 )

@@ -167,6 +167,19 @@ class RetentionConfig(ConfigTable):
         "as long as the merges of its time, and stores checkpoints even while nothing is merged. "
         "Default: 2; all if `keep_merges` is 0.",
     )
+    states_mb: int | None = Field(
+        None,
+        ge=0,
+        le=10**12,
+        description="Room for older states to fork from or export: the best by held-out loss, and "
+        "a series that thins out with age. Default: what 8 states take.",
+    )
+    pins: tuple[Annotated[int, Field(ge=0, le=2**53)], ...] = Field(
+        (),
+        max_length=16,
+        description="Merges whose states are never deleted, besides those of `states_mb`; see "
+        "`decodiloco retain --pin`.",
+    )
 
     @property
     def checkpoints_kept(self) -> int:

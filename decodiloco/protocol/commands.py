@@ -156,10 +156,11 @@ class RaiseHorizon:
     position: int
     since: int = 0
     after_seconds: float = 0.0
+    pins: tuple[int, ...] = ()  # in the key, so that a new pin cancels a list made without it
 
     @property
     def key(self) -> str:
-        return f"raise horizon to {self.position}"
+        return f"raise horizon to {self.position}" + "".join(f", pin {pin}" for pin in self.pins)
 
 
 @dataclass(frozen=True, slots=True)
@@ -258,7 +259,7 @@ def _retention_commands(state: RunState) -> Iterator[Command]:
     if found.horizon is not None and not found.horizon.swept:
         yield SweepStore(found.horizon.position)
     elif found.next is not None and horizon.can_raise_horizon(state) and state.closing is None:
-        yield RaiseHorizon(found.next.position)
+        yield RaiseHorizon(found.next.position, pins=state.config.retention.pins)
 
 
 def _learner_commands(state: RunState) -> Iterator[Command]:

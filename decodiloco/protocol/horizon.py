@@ -7,7 +7,14 @@ HorizonRaised.
 from __future__ import annotations
 
 from decodiloco.protocol.state import Horizon, RunState, SnapshotReference
-from streams.events import HorizonRaised, RetentionAsked, SnapshotStored, StoreSwept
+from decodiloco.rules_versions import rules_of
+from streams.events import (
+    EvaluationReported,
+    HorizonRaised,
+    RetentionAsked,
+    SnapshotStored,
+    StoreSwept,
+)
 from streams.fast_dataclass import replace
 
 
@@ -56,6 +63,14 @@ def on_retention_asked(state: RunState, event: RetentionAsked) -> RunState:
     found = replace(state.retention, asked=event.keep_merges)
     # 0 means "keep everything", so the candidate for the next horizon is dropped.
     return replace(state, retention=found if event.keep_merges else replace(found, next=None))
+
+
+def on_evaluation_reported(state: RunState, event: EvaluationReported) -> RunState:
+    """Notes the merge with the lowest held-out loss, whose state is kept."""
+    best = state.retention.best
+    if not rules_of(state.rules).can_be_steered or (best is not None and best[1] <= event.loss):
+        return state
+    return replace(state, retention=replace(state.retention, best=(event.step, event.loss)))
 
 
 def horizon_position(state: RunState) -> int:

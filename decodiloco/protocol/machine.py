@@ -229,6 +229,10 @@ def _on_retention_asked(state: RunState, event: RetentionAsked) -> RunState:
     return horizon.on_retention_asked(_on_non_learner_message(state, event), event)
 
 
+def _on_evaluation_reported(state: RunState, event: EvaluationReported) -> RunState:
+    return horizon.on_evaluation_reported(_on_non_learner_message(state, event), event)
+
+
 def _on_non_learner_message(state: RunState, event: NonLearnerMessage) -> RunState:
     last_message = (event.life, event.said)
     return replace(state, speakers={**state.speakers, event.speaker: last_message})
@@ -273,7 +277,7 @@ TRANSITIONS: dict[type[EventBase], Callable[[RunState, Any], RunState]] = {
     MergeAbandoned: rounds.on_merge_abandoned,
     CheckpointStored: _on_checkpoint,
     CheckpointWritten: _on_checkpoint,
-    EvaluationReported: _on_non_learner_message,
+    EvaluationReported: _on_evaluation_reported,
     HardshipInjected: _on_non_learner_message,
     SnapshotStored: horizon.on_snapshot_stored,
     HorizonRaised: horizon.on_horizon_raised,

@@ -38,6 +38,7 @@ _OPTIONAL_FIELDS = {
     "changes": (),
     "reviews": (),
     "reversals": 0,
+    "best": None,
 }
 _NO_DEFAULT = object()
 _MAPPING_FIELDS = ("rounds", "offers", "learners", "speakers", "inboxes")

@@ -141,12 +141,14 @@ class Horizon:
 class RetentionState:
     """Retention of blobs. `asked` is the operator's number of merges to keep; None: as configured.
 
-    `next` is the snapshot that becomes the horizon when enough merges follow it.
+    `next` is the snapshot that becomes the horizon when enough merges follow it. `best` is merge
+    and loss of the lowest held-out loss so far.
     """
 
     asked: int | None = None
     next: SnapshotReference | None = None
     horizon: Horizon | None = None
+    best: tuple[int, float] | None = None
 
 
 @dataclass(frozen=True)
