@@ -1,0 +1,76 @@
+"""Which states of a run are still in the store, according to its tape.
+
+The state at merge N is each fragment's version right after that merge: parameters, momentum and
+residual. It is whole until a horizon releases one of them. The opening's state is never released.
+"""
+
+from __future__ import annotations
+
+import re
+from array import array
+from bisect import bisect_right
+
+from streams.envelope import Envelope
+from streams.events import FragmentMerged, HorizonRaised
+
+RANGES_SHOWN_MAX = 40
+
+
+class KeptStates:
+    """Follows a tape from its first record; needs 17 bytes per merge.
+
+    `first_step` is the merge number of the opening's state: 0, unless the run is a fork.
+    """
+
+    def __init__(self, first_step: int = 0) -> None:
+        self._first_step = first_step
+        # All three are indexed by merges since the opening.
+        self._positions = array("Q", [1])
+        self._replaced_by = array("Q", [0])  # the next merge of the same fragment; 0 if none
+        self._is_whole = bytearray([1])
+        self._newest: dict[int, int] = {}  # by fragment
+        self._kept: list[int] = []  # the merges that the newest horizon keeps
+        self._above = 1  # the first merge above the newest horizon
+
+    def add(self, envelope: Envelope) -> None:
+        """Takes the next record of the tape."""
+        event = envelope.event
+        if type(event) is FragmentMerged:  # called per event; pydantic's isinstance is slow
+            index = len(self._positions)
+            if event.fragment in self._newest:
+                self._replaced_by[self._newest[event.fragment]] = index
+            self._newest[event.fragment] = index
+            self._positions.append(envelope.position)
+            self._replaced_by.append(0)
+            self._is_whole.append(1)
+        elif type(event) is HorizonRaised:
+            above, kept = bisect_right(self._positions, event.position), frozenset(event.kept)
+            below, self._kept, self._above = (*self._kept, *range(self._above, above)), [], above
+            for index in below:
+                if self._positions[index] in kept:
+                    self._kept.append(index)
+                else:
+                    end = self._replaced_by[index] or len(self._is_whole)
+                    self._is_whole[index:end] = bytes(end - index)
+
+    def has(self, step: int) -> bool:
+        """Whether this merge has happened and its state is whole."""
+        index = step - self._first_step
+        return 0 <= index < len(self._is_whole) and bool(self._is_whole[index])
+
+    def ranges(self) -> list[tuple[int, int]]:
+        """The first and the last merge of each stretch of whole states, oldest first."""
+        return [
+            (self._first_step + found.start(), self._first_step + found.end() - 1)
+            for found in re.finditer(b"\x01+", self._is_whole)
+        ]
+
+    def describe(self) -> str:
+        """The whole states as text, such as `0, 96, 240 and all from 480 to 1012`."""
+        parts = [
+            str(first) if first == last else f"all from {first} to {last}"
+            for first, last in self.ranges()
+        ]
+        if len(parts) > RANGES_SHOWN_MAX:
+            parts[RANGES_SHOWN_MAX // 2 : -RANGES_SHOWN_MAX // 2] = ["..."]
+        return " and ".join(filter(None, (", ".join(parts[:-1]), parts[-1])))
