@@ -8,10 +8,11 @@ import tempfile
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Protocol
+from typing import TYPE_CHECKING, Protocol
 
 from decodiloco.config import Config
 from decodiloco.errors import ConfigInvalid
+from decodiloco.health.waits import retry_unreachable
 from decodiloco.process.host import REAL_HOST, Host
 from decodiloco.store.backends.open_store import open_store
 from decodiloco.store.blobs import BlobStore
@@ -20,6 +21,9 @@ from streams.errors import PermissionDenied
 from streams.heartbeats import Heartbeats
 from streams.inbox import Inbox
 from streams.tape import Tape
+
+if TYPE_CHECKING:
+    from streams.nats.connection import Connection
 
 
 class Closable(Protocol):
@@ -100,15 +104,27 @@ def check_key(config: Config, role: str, id_: str) -> None:
     )
 
 
+async def connect_role(url: str, name: str, seconds_max: float) -> Connection:
+    """Waits for a server that goes away in the handshake, but not at an address without one."""
+    from streams.nats.connection import connect  # the NATS client loads only where it is used
+    from streams.nats.link import HandshakeCut
+
+    try:
+        return await connect(url, name)
+    except HandshakeCut:
+        if seconds_max <= 0:
+            raise
+    return await retry_unreachable(lambda: connect(url, name), REAL_HOST.logger(name), seconds_max)
+
+
 async def open_backends(config: Config, name: str) -> Backends:
     """Connects to the run's server and store under a name that shows in their logs.
 
     Raises ServerUnreachable or StoreUnreachable, naming the address and what to do.
     """
-    from streams.nats.connection import connect  # the NATS client loads only where it is used
-
+    seconds_max = config.run.times.orphan_seconds_max
     store = await asyncio.to_thread(open_store, config.here.store, config.here.store_endpoint)
-    connection = await connect(config.here.nats_endpoint, name)
+    connection = await connect_role(config.here.nats_endpoint, name, seconds_max)
     run = config.run.name
     return Backends(
         tape=connection.tape(run),

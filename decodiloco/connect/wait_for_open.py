@@ -6,20 +6,21 @@ import asyncio
 import math
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from functools import partial
 
 from decodiloco.config import Config
 from decodiloco.config.times import OPEN_LOG_SECONDS, OPEN_POLL_SECONDS
-from decodiloco.connect.backends import Backends
+from decodiloco.connect.backends import Backends, connect_role
 from decodiloco.connect.run_connection import RunAddress
 from decodiloco.connect.tape_check import check_tape, last_position
 from decodiloco.errors import StoreDenied, StoreUnreachable
-from decodiloco.health.waits import retry_denied
+from decodiloco.health.waits import retry_denied, retry_unreachable
 from decodiloco.process.logs import get_logger
 from decodiloco.process.signals import run_until_stopped
 from decodiloco.store.backends.open_store import open_store
 from decodiloco.store.keys import prefixes_of
 from streams.errors import AskedWrongly, ServerUnreachable, StreamMissing
-from streams.nats.connection import Connection, connect
+from streams.nats.connection import Connection
 from streams.nats.link import NoResponders
 from streams.tape import read_existing
 
@@ -31,7 +32,7 @@ def wait_for_open(run: Config | RunAddress, role: str, seconds_max: float) -> No
     """Returns when the run is open. A stop signal ends the process with exit code 0.
 
     Raises StreamMissing after `seconds_max`. A tape that is lost (TapeLost) or damaged (Corrupt) is
-    not waited for, nor is a server that cannot be reached at the start or has no JetStream.
+    not waited for, nor is an address at which nothing listens, or a server without JetStream.
     """
     if isinstance(run, Config):
         here = run.here
@@ -45,8 +46,8 @@ async def wait_until_open(address: RunAddress, role: str, seconds_max: float) ->
     if math.isnan(seconds_max):
         raise AskedWrongly("--wait-for-open must be a number of seconds, got nan")
     log, clock = get_logger(role), asyncio.get_running_loop().time
-    connection = await connect(address.nats, role)
     began, logged_at = clock(), -math.inf
+    connection = await connect_role(address.nats, role, seconds_max)
     try:
         while True:
             is_due = clock() - logged_at >= OPEN_LOG_SECONDS
@@ -68,7 +69,8 @@ async def wait_until_open(address: RunAddress, role: str, seconds_max: float) ->
             await asyncio.sleep(OPEN_POLL_SECONDS)
         if role in CHECKED_ROLES and address.store is not None:
             async with _backends_of(connection, address) as backends:
-                await retry_denied(lambda: check_tape(backends), log)
+                check = partial(retry_denied, partial(check_tape, backends), log)
+                await retry_unreachable(check, log, seconds_max)
     finally:
         await connection.close()
     if logged_at >= began:

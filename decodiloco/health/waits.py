@@ -6,11 +6,16 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from typing import Any, TypeVar
 
-from decodiloco.config.times import START_DENIED_RETRY_SECONDS, START_DENIED_SECONDS_MAX
+from decodiloco.config.times import (
+    OPEN_POLL_SECONDS,
+    START_DENIED_RETRY_SECONDS,
+    START_DENIED_SECONDS_MAX,
+)
 from decodiloco.errors import StoreDenied
 from decodiloco.health.problems import kind_of_wait
 from decodiloco.health.relay import wait_values
 from decodiloco.process.host import REAL_HOST, Host
+from streams.errors import ServerUnreachable
 from streams.heartbeats import HeartbeatValue
 
 T = TypeVar("T")
@@ -81,7 +86,7 @@ class DenialLimit:
         self._since_seconds = None
 
 
-# Lets a process start while the store denies access for some seconds.
+# Lets a process start while the store denies access for some seconds, or its server restarts.
 
 
 async def retry_denied(call: Callable[[], Awaitable[T]], log: Any) -> T:
@@ -97,3 +102,19 @@ async def retry_denied(call: Callable[[], Awaitable[T]], log: Any) -> T:
                 log.warning("waits for the store", reason=str(error))
             is_logged = True
         await asyncio.sleep(START_DENIED_RETRY_SECONDS)
+
+
+async def retry_unreachable(call: Callable[[], Awaitable[T]], log: Any, seconds_max: float) -> T:
+    """Repeats a call while a NATS server that has answered before is away."""
+    clock = asyncio.get_running_loop().time
+    since_seconds: float | None = None
+    while True:
+        try:
+            return await call()
+        except ServerUnreachable as error:
+            if since_seconds is None:
+                since_seconds = clock()
+                log.warning("waits for the tape", reason=str(error))
+            if clock() - since_seconds >= seconds_max:
+                raise
+        await asyncio.sleep(OPEN_POLL_SECONDS)

@@ -17,10 +17,11 @@ from decodiloco.config.resolving import resolve_config
 from decodiloco.connect.backends import Backends, open_backends
 from decodiloco.connect.tape_check import TapeWatch, check_tape
 from decodiloco.health.liveness import Liveness, TakeoverBackoff, send_heartbeats
-from decodiloco.health.waits import Waits, retry_denied
+from decodiloco.health.waits import Waits, retry_denied, retry_unreachable
 from decodiloco.merge import kernel_loading
 from decodiloco.merge.self_test import self_test
 from decodiloco.protocol.batches import EventDraft, TapeWriter, compose_batch
+from decodiloco.protocol.state import RunState
 from decodiloco.syncer.diagnosis import LeaderDiagnosis
 from decodiloco.syncer.follower import TapeFollower, catch_up
 from decodiloco.syncer.leader_term import LeaderTerm, append_and_report
@@ -50,6 +51,7 @@ class Syncer:
         self._backoff = TakeoverBackoff(times, clock)
         self._takeover_waits = Waits("syncer", backends.host)
         self._term: LeaderTerm | None = None
+        self._transfer_heard_at = float("-inf")
         self._self_test = self_test()
 
     async def run(self) -> None:
@@ -124,11 +126,26 @@ class Syncer:
         state, times = self._follower.state, self._config.run.times
         if state.closed is None:
             return False
-        if state.live_learners and self._follower.idle_seconds() < times.orphan_seconds_max:
+        if state.live_learners and self._awaits_learners():
             return False
         if self._liveness.listened_seconds() < times.takeover_seconds:
             return False  # too early to know whether an evaluator is waiting
         return not self._liveness.has_heard("evaluator", times.takeover_seconds)
+
+    def _awaits_learners(self) -> bool:
+        """Waits `orphan_seconds_max` after the last record, and after the last slow transfer.
+
+        The final model may take longer than that on a slow line. A heartbeat alone does not count:
+        a learner whose training loop hangs sends them for ever.
+        """
+        state, times = self._follower.state, self._config.run.times
+        now_seconds = asyncio.get_running_loop().time()
+        heard = self._liveness.recent_heartbeats(times.lost_seconds)
+        heartbeats = (heard.get(f"learner/{each.id}") for each in state.live_learners)
+        if any(each and each.text("slow") for each in heartbeats):
+            self._transfer_heard_at = now_seconds
+        idle_seconds = min(self._follower.idle_seconds(), now_seconds - self._transfer_heard_at)
+        return idle_seconds < times.orphan_seconds_max
 
     def _may_take_over(self) -> bool:
         """Whether the leader has sent no heartbeat and written no event for long enough."""
@@ -203,17 +220,24 @@ def fingerprint() -> str:
     return f"{platform.machine()} {platform.python_version()} numpy {np.__version__}"
 
 
+async def _checked_state(backends: Backends) -> RunState:
+    """The state at the end of a tape that is not behind its store."""
+    log = backends.host.logger("syncer")
+    check = partial(check_tape, backends, may_read_archive=True)
+    checked = await retry_denied(check, log)
+    state = await retry_denied(lambda: catch_up(backends), log)
+    if state.position < checked:  # the server may have come up on an old copy in between
+        await retry_denied(check, log)
+    return state
+
+
 async def run_syncer(config: Config, name: str, backends: Backends | None = None) -> None:
     """Runs a syncer until the run is over. Raises Failure; cancel it to stop it."""
     owns_backends = backends is None
     backends = backends or await open_backends(config, f"syncer-{name}")
     try:
-        log = backends.host.logger("syncer")
-        check = partial(check_tape, backends, may_read_archive=True)
-        checked = await retry_denied(check, log)
-        state = await retry_denied(lambda: catch_up(backends), log)
-        if state.position < checked:  # the server may have come up on an old copy in between
-            await retry_denied(check, log)
+        log, seconds_max = backends.host.logger("syncer"), config.run.times.orphan_seconds_max
+        state = await retry_unreachable(partial(_checked_state, backends), log, seconds_max)
         config = resolve_config(config, state.config)
         await Syncer(config, name, backends, TapeFollower(backends, state)).run()
     except ExceptionGroup as group:  # a task group wraps the error of its failed task

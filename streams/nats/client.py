@@ -10,6 +10,7 @@ import asyncio
 import re
 
 from nats.aio.client import Client
+from nats.errors import UnexpectedEOF
 from nats.protocol import parser
 
 # nats-py splits a control line at any white space, the server only at blanks and tabs, so a
@@ -33,6 +34,14 @@ class TolerantClient(Client):
     def server_version(self) -> str:
         """The version that the server announces."""
         return str(self._server_info.get("version") or "")
+
+    async def _process_connect_init(self) -> None:
+        try:
+            await super()._process_connect_init()
+        except ValueError:
+            if self._server_info:
+                raise
+            raise UnexpectedEOF from None  # the greeting ends after its first word
 
     def _connect_command(self) -> bytes:
         """nats-py does not tell asyncio's protocol of the upgrade to TLS, so it warns at EOF."""

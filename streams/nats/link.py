@@ -73,6 +73,10 @@ def check_version(address: str, version: str, needed: tuple[int, int], feature: 
 # One NATS client on one socket. It closes once, with a reason, and is never reopened.
 
 
+class HandshakeCut(ServerUnreachable):
+    """A server accepted the socket and closed it in the handshake: it is being restarted."""
+
+
 class NoAnswer(ServerUnreachable):
     """No reply came: the request may have been carried out or not."""
 
@@ -186,6 +190,8 @@ class Link:
         try:
             async with asyncio.timeout(seconds):
                 await self.client.connect(servers=list(servers), name=self._name, **options)
+                if not self.client.is_connected:  # nats-py takes the end of the stream for a PONG
+                    raise nats.errors.UnexpectedEOF
                 self._inbox = self.client.new_inbox()
                 await self.client.subscribe(f"{self._inbox}.*", cb=self._on_reply)
         except (OSError, nats.errors.Error, TimeoutError) as error:
@@ -200,9 +206,8 @@ class Link:
             advice = f"start one there, or correct the address{_tls_hint(error, reason)}"
             if self.endpoint.key is not None and self.endpoint.key.invitation is not None:
                 advice = "the run has ended, `up --listen` is stopped there, or its port is closed"
-            raise ServerUnreachable(
-                f"no NATS server answers at {shown} ({reason}): {advice}"
-            ) from None
+            kind = HandshakeCut if _is_cut(error) else ServerUnreachable
+            raise kind(f"no NATS server answers at {shown} ({reason}): {advice}") from None
         try:
             self.require_version("a tape", VERSION_MIN)
         except Trouble:
@@ -226,6 +231,8 @@ class Link:
                 "message: raise `max_payload` in its configuration"
             ) from None
         except (OSError, nats.errors.Error) as error:
+            if self.client.is_closed:  # it reports that only when its socket is closed too
+                self.end(self.reason or str(error))
             raise NoAnswer(self.reason or str(error)) from None
         if task and task.cancelling() > cancels:  # the client swallows cancellation in a flush
             raise asyncio.CancelledError
@@ -404,6 +411,12 @@ def parse_api_reply(subject: str, reply: Msg) -> dict[str, Any]:
             raise NoAnswer(f"a server of the cluster is down for {subject}: {description}")
         raise ApiError(subject, code, description)
     return cast(dict[str, Any], answer)
+
+
+def _is_cut(error: Exception) -> bool:
+    """nats-py has no type for a greeting that is missing or incomplete."""
+    is_reset = isinstance(error, ConnectionResetError | BrokenPipeError | nats.errors.UnexpectedEOF)
+    return is_reset or "info message" in str(error).lower()
 
 
 def _describe_connect_error(error: Exception, seconds: float) -> str:

@@ -11,7 +11,7 @@ from typing import Any
 
 from streams.errors import InvitationRevoked, ServerUnreachable, Trouble
 from streams.nats.endpoint import Endpoint
-from streams.nats.link import Link
+from streams.nats.link import HandshakeCut, Link, NoAnswer
 from streams.times import (
     API_SECONDS,
     FIRST_CONNECT_SECONDS,
@@ -41,17 +41,20 @@ class ReconnectingLink:
         """Connects for the first time. Raises ServerUnreachable after a few seconds at most.
 
         Each server is tried once, because one of several may hang. A single server is tried twice,
-        because one stalled attempt uses up the time for retries.
+        because one stalled attempt uses up the time for retries. The error is a HandshakeCut if any
+        attempt ended in one.
         """
         deadline = time.monotonic() + FIRST_CONNECT_SECONDS
         attempts_min = max(2, len(self.endpoint.address.servers))
+        cut: HandshakeCut | None = None
         for attempts in itertools.count(1):
             try:
                 self._use_link(await self._open_link())
                 break
-            except ServerUnreachable:
+            except ServerUnreachable as error:
+                cut = error if isinstance(error, HandshakeCut) else cut
                 if attempts >= attempts_min and time.monotonic() > deadline:
-                    raise
+                    raise cut or error from None
             await asyncio.sleep(0.1)
         self._reconnect_task = asyncio.create_task(
             self._keep_connected(), name=f"nats link of {self.name}"
@@ -116,8 +119,16 @@ class ReconnectingLink:
     async def idempotent_request(
         self, call: str, body: Mapping[str, Any] | None = None, region: str = ""
     ) -> dict[str, Any]:
-        """See `Link.idempotent_request`."""
-        return await (await self.live_link()).idempotent_request(call, body, region)
+        """See `Link.idempotent_request`. If the link ends first, the next one repeats it."""
+        deadline, seconds = time.monotonic() + API_SECONDS, float(API_SECONDS)
+        while True:
+            link = await self.live_link(seconds)
+            try:
+                return await link.idempotent_request(call, body, region)
+            except NoAnswer:
+                seconds = deadline - time.monotonic()
+                if not link.ended.is_set() or self._closed or seconds <= 0:
+                    raise
 
     async def _open_link(self) -> Link:
         servers = self.endpoint.address.servers

@@ -82,6 +82,15 @@ async def test_a_takeover_survives_an_unreachable_server():
 
 
 @async_test
+async def test_a_start_survives_an_unreachable_server():
+    tape = ShakyTape("late")
+    tape.calls = 3
+    backends = replace(memory_backends("late"), tape=tape)
+    run = await served(config_of("late"), backends, "s")
+    assert (await run.state()).fence == 1
+
+
+@async_test
 async def test_messages_keep_a_learner_without_heartbeats_live():
     times = {"heartbeat_seconds": 0.03, "takeover_seconds": 0.1, "lost_seconds": 0.25}
     config = config_of("mute", times={**times, "orphan_seconds_max": 600.0}, end={"steps": 60})
