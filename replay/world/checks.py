@@ -25,7 +25,14 @@ from replay.world.store import blob_kind
 from replay.world.traffic import TrafficChecks
 from streams.envelope import Envelope
 from streams.errors import AskedWrongly, ChainBroken, Failure, ServerUnreachable
-from streams.events import FragmentMerged, LearnerLost, MergeAbandoned, SyncerTookOver
+from streams.events import (
+    DeltaOffered,
+    FragmentMerged,
+    LearnerLost,
+    MergeAbandoned,
+    RoundOpened,
+    SyncerTookOver,
+)
 
 EXPECTED_EXITS = (ServerUnreachable, errors.StoreUnreachable, errors.Orphaned, errors.LifeEnded)
 LOST_LOG_EXITS = (ChainBroken, errors.TapeBehind, errors.TapeLost)
@@ -106,7 +113,38 @@ class WorldChecks:
         ledger = self.tape.ledger
         opposed = (each for each in event.left_out if each.reason.startswith("direction"))
         offers = (ledger.offers[each.position] for each in opposed)
-        return any(offer.base_version < ledger.versions[offer.fragment] for offer in offers)
+        return any(self._is_stale(offer) for offer in offers)
+
+    def _is_stale(self, offer: DeltaOffered) -> bool:
+        """Also if its base is the newest, but most of its steps were carried over to that base."""
+        if offer.base_version < self.tape.ledger.versions[offer.fragment]:
+            return True
+        return any(
+            2 * (offer.learner_step - each.learner_step) < offer.inner_steps
+            for record in self.records
+            if isinstance(record.event, DeltaOffered)
+            and record.event.incarnation == offer.incarnation
+            for each in record.event.adopted
+            if (each.fragment, each.version) == (offer.fragment, offer.base_version)
+        )
+
+    def on_warning(self, name: str, text: str) -> None:
+        """A syncer or a merger has warned. Only what slow lines make true needs no fault."""
+        state = self.tape.state
+        if text.startswith("waiting for learners"):  # the others still load the model
+            is_true = len(state.learners) < max(state.config.quorum, state.config.learners_min)
+        else:
+            _, is_stalled, awaited = text.partition("and waits for a usable delta of ")
+            is_true = bool(is_stalled) and set(awaited.split(", ")) <= self._slower_than_rounds()
+        if not is_true:
+            self.require_fault(f"{name} warns: {text}")
+
+    def _slower_than_rounds(self) -> set[str]:
+        """The learners whose uploads take longer than the pace, so that they must skip rounds."""
+        events = [each.event for each in self.records]
+        paces = [each.pace_seconds for each in events if isinstance(each, RoundOpened)]
+        newest = {each.learner: each for each in events if isinstance(each, DeltaOffered)}
+        return {name for name, offer in newest.items() if offer.upload_seconds > paces[-1]}
 
     def require_fault(self, what: str) -> None:
         """Something happened that only a fault can excuse."""

@@ -171,7 +171,10 @@ class TrafficChecks:
         """A learner has begun a download."""
         name, kind, seen = process.machine.name, blob_kind(key), self._incarnations[process]
         if kind in DOWNLOADS:
-            self._learners[name].moved[DOWNLOADS[kind]] += self._blobs.size(key) or 0
+            # Retention may delete a patch while its bytes are on the line.
+            patch = self._merges[_version_of(key)].patch if kind == "patch" else None
+            size_bytes = patch.bytes if patch else self._blobs.size(key) or 0
+            self._learners[name].moved[DOWNLOADS[kind]] += size_bytes
         if kind == "checkpoint":
             seen.checkpoint_read = "store", key
         if kind != "global":
@@ -225,6 +228,6 @@ class TrafficChecks:
 
 
 def _version_of(key: str) -> tuple[int, int]:
-    """Fragment and version in the key of a whole version."""
+    """Fragment and version in the key of a whole version, or of a patch."""
     fragment, name = key.split("/")[-2:]
     return int(fragment.removeprefix("f")), int(name.partition("-")[0])
