@@ -15,6 +15,7 @@ from torch import nn
 from decodiloco.config import Config, RunConfig
 from decodiloco.config.changes import with_chosen_limits
 from decodiloco.config.recipe import with_chosen_outer
+from decodiloco.config.resolving import resolve_config
 from decodiloco.config.times import OPEN_WAIT_SECONDS, RANK_LOAD_SECONDS_MAX, RANK_POLL_SECONDS
 from decodiloco.connect.backends import Backends
 from decodiloco.connect.run_connection import RunAddress
@@ -36,6 +37,7 @@ from decodiloco.store.formats.codecs import LOSSLESS
 from decodiloco.store.formats.tensors import encode_tensors
 from decodiloco.store.keys import global_key, opening_key
 from decodiloco.store.run.opening import Opening, encode_opening, run_opened_event
+from decodiloco.store.run.stored_opening import find_opening
 from streams.codec import make_envelope
 from streams.envelope import genesis_digest
 from streams.errors import Corrupt, StreamExists
@@ -55,6 +57,7 @@ def open_run(
     """Open the run that the config describes, with this model's parameters as version 0.
 
     Frozen parameters and buffers are not stored. Their checksums are, and `join` compares them.
+    If `decodiloco fork` has stored a run of this name, that is opened and the model is not used.
 
     Raises StreamExists when the run is open already, unless `exist_ok`; ConfigDiffers when it is
     open under another config; TapeLost or TapeBehind when the store proves that its tape is lost or
@@ -112,15 +115,18 @@ def _one_rank_first(run: str, group: dist.ProcessGroup | None) -> Iterator[None]
     yield
 
 
-def check_not_open(config: Config) -> None:
-    """Raises what `open_run` raises for a run that exists or has existed; needs no model."""
-    run_blocking(_open(config, None, None))
+def open_fork(config: Config) -> bool:
+    """Opens the run if `decodiloco fork` has stored it; False for any other run that is not open.
+
+    Raises what `open_run` raises for a run that exists or has existed; needs no model.
+    """
+    return run_blocking(_open(config, None, None))
 
 
-async def _open(config: Config, trained: TrainedTensors | None, places: Backends | None) -> None:
+async def _open(config: Config, trained: TrainedTensors | None, places: Backends | None) -> bool:
     if places is not None and trained is not None:
         await append_opening(config, trained, places.tape, places.store, places.host)
-        return
+        return True
     from decodiloco.connect.wait_for_open import wait_until_open
     from streams.nats.connection import connect  # the NATS client loads only where it is used
     from streams.nats.provision import provision
@@ -141,11 +147,14 @@ async def _open(config: Config, trained: TrainedTensors | None, places: Backends
             # Recreates an inbox or a mirror that was deleted.
             await provision(connection, run.name, opened.regions, opened.tape_replicas)
             raise _exists_error(config)
-        if trained is None:
-            return
-        opening = await asyncio.to_thread(store_opening, run, trained, store)
-        await provision(connection, run.name, run.regions, run.tape_replicas)
+        opening = await asyncio.to_thread(_stored_fork, config, store)
+        if opening is None:
+            if trained is None:
+                return False
+            opening = await asyncio.to_thread(store_opening, run, trained, store)
+        await provision(connection, run.name, run.regions, opening.run.tape_replicas)
         await _append_first_event(config, opening, tape, store, REAL_HOST)
+        return True
     finally:
         await connection.close()
         await asyncio.to_thread(store.close)
@@ -158,8 +167,19 @@ async def append_opening(
     await compare_with_store(tape, store, may_read_archive=True)
     if await _opened_config(config, tape, store):
         raise _exists_error(config)
-    opening = await asyncio.to_thread(store_opening, config.run, trained, store)
+    opening = await asyncio.to_thread(_stored_fork, config, store)
+    if opening is None:
+        opening = await asyncio.to_thread(store_opening, config.run, trained, store)
     await _append_first_event(config, opening, tape, store, host)
+
+
+def _stored_fork(config: Config, store: BlobStore) -> Opening | None:
+    """Raises ConfigDiffers if the store has a fork of this name with other settings."""
+    opening = find_opening(store, config.run.name)
+    if opening is None or opening.parent is None:
+        return None
+    resolve_config(config, opening.run)
+    return opening
 
 
 async def _append_first_event(

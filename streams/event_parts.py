@@ -78,10 +78,10 @@ class LineRates(EventPart):
 
 
 class ChangedSetting(EventPart):
-    """A key of `[run]`, such as `codecs.delta`, and its new value as text."""
+    """A key of `[run]`, such as `codecs.delta`, and its new value as text, or `none`."""
 
     key: Annotated[str, StringConstraints(pattern=r"^[a-z_.]{1,64}$")]
-    value: Annotated[str, StringConstraints(min_length=1, max_length=64)]
+    value: Annotated[str, StringConstraints(min_length=1, max_length=300)]
 
 
 class Moments(EventPart):

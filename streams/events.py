@@ -294,7 +294,8 @@ class QuorumChanged(EventBase):
 class SettingsChanged(EventBase):
     """From this round on, the run has these values. Never written under rules 1 and 2.
 
-    `speaker` is who decided it. The round is not open yet, so no merge under way is affected.
+    `speaker` is who decided it: the syncer, or with `life` and `said` an operator, whose message
+    gets its `round` at admission. The round is not open yet, so no merge under way is affected.
     """
 
     kind = "settings_changed"
@@ -302,6 +303,8 @@ class SettingsChanged(EventBase):
     round: Count
     values: Annotated[tuple[ChangedSetting, ...], Field(max_length=32)]
     reason: Reason
+    life: Count = 0
+    said: Count = 0
 
 
 class EvaluationReported(EventBase):
@@ -449,6 +452,7 @@ LearnerMessage = (
     | EvaluationReported
     | HardshipInjected
     | RetentionAsked
+    | SettingsChanged
     | RunClosing
 )
 
@@ -480,7 +484,13 @@ def learner_of(event: Event) -> str | None:
 def sender_of(message: LearnerMessage) -> str:
     """The sender of a message. It must equal the id in the subject that the message came in on."""
     match message:
-        case EvaluationReported() | HardshipInjected() | RetentionAsked() | RunClosing():
+        case (
+            EvaluationReported()
+            | HardshipInjected()
+            | RetentionAsked()
+            | SettingsChanged()
+            | RunClosing()
+        ):
             return message.speaker
         case (
             LearnerJoined()

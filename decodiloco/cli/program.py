@@ -11,7 +11,7 @@ from typing import Any
 
 from typer.core import TyperGroup
 
-from decodiloco.cli import data, init, invite, maintain, observe, roles, start
+from decodiloco.cli import data, init, invite, maintain, observe, roles, start, steer
 from decodiloco.process.command_line import examples, new_program, run_program
 
 _SECTIONS: dict[str, list[str]] = {}
@@ -150,6 +150,17 @@ _add(
     "Observe", "track", observe.track, "Send metrics to TensorBoard, W&B, MLflow or Trackio.",
     "track runs/demo --to tensorboard",
     "track nats://127.0.0.1:4222/demo --to wandb --project pretraining",
+)  # fmt: skip
+
+_add(
+    "Steer", "set", steer.set_, "Change settings of a live run.",
+    "set runs/demo training.lr=1e-3 --reason 'the loss is noisy'",
+    "set run.toml end.merges=4000 outer.momentum=0.7",
+)  # fmt: skip
+_add(
+    "Steer", "fork", observe.run_replay, "Extend or roll back a run; the same as `replay fork`.",
+    "fork runs/demo --name longer --set end.merges=300",
+    "fork runs/demo --name back --at-merge 96 --skip-data-until 120",
 )  # fmt: skip
 
 _add(

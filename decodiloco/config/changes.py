@@ -2,15 +2,24 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from functools import lru_cache
+from typing import Any
 
-from decodiloco.config.resolving import with_values
+from pydantic import ValidationError
+
+from decodiloco.config.overrides import apply_override
+from decodiloco.config.resolving import flatten, with_values
 from decodiloco.config.settings import INNER_STEPS_MAX, AdaptConfig, RunConfig
+from decodiloco.config.table import STORED_KEYS
+from decodiloco.config.validation_messages import validation_messages
+from decodiloco.errors import ConfigInvalid
 from streams.events import SettingsChanged
 
 INNER_STEPS_GROWTH_MAX = 4
 STALENESS_VERSIONS_MAX = 16
+OPTIONAL_KEYS = ("end.steps", "end.tokens", "retention.states_mb", "training.checkpoint_steps")
 
 Values = tuple[tuple[str, str], ...]
 
@@ -37,15 +46,66 @@ def with_change(changes: Changes, event: SettingsChanged, oldest_round: int) -> 
 
 def settings_at(opened: RunConfig, changes: Changes, round_number: int) -> RunConfig:
     """The settings of a round. Raises pydantic's ValidationError for an invalid value."""
+    values = values_at(changes, round_number)
+    return changed_settings(opened, values) if values else opened
+
+
+def values_at(changes: Changes, round_number: int) -> Values:
+    """The values that replace those of the opening in a round."""
     for change in reversed(changes):
         if change.round <= round_number:
-            return _changed(opened, change.values)
-    return opened
+            return change.values
+    return ()
 
 
 @lru_cache(16)
-def _changed(opened: RunConfig, values: Values) -> RunConfig:
-    return with_values(opened, dict(values))
+def changed_settings(opened: RunConfig, values: Values) -> RunConfig:
+    """`with_texts`, cached."""
+    return with_texts(opened, dict(values))
+
+
+def with_texts(run: RunConfig, texts: Mapping[str, object], is_new: bool = False) -> RunConfig:
+    """`with_values`, also for values as `SettingsChanged` has them."""
+    return with_values(run, {key: _value(key, text) for key, text in texts.items()}, is_new)
+
+
+def with_checked_values(run: RunConfig, values: Mapping[str, object]) -> RunConfig:
+    """`with_texts` for a user's values, checked like a config. Raises ConfigInvalid."""
+    try:
+        return with_texts(run, values, is_new=True)
+    except ValidationError as error:
+        raise ConfigInvalid("; ".join(validation_messages(error, "run", RunConfig))) from None
+    except TypeError:  # one key is both a value and a table
+        raise ConfigInvalid(f"these keys exclude each other: {', '.join(values)}") from None
+
+
+def parse_assignments(assignments: Sequence[str]) -> dict[str, Any]:
+    """The values of `key=value` texts, by stored key of `[run]`. Raises ConfigInvalid."""
+    tables: dict[str, Any] = {}
+    for each in assignments:
+        apply_override(tables, each)
+    if "here" in tables:
+        raise ConfigInvalid("[here] is no part of a run; each machine sets it in its own config")
+    if not isinstance(tables.setdefault("run", {}), dict):
+        raise ConfigInvalid("run is a table; name one of its settings, such as outer.lr=0.4")
+    flat = flatten(tables)
+    return {STORED_KEYS.get(key, key).removeprefix("run."): flat[key] for key in flat}
+
+
+def as_text(value: object) -> str:
+    """A value as `SettingsChanged` has it."""
+    if isinstance(value, list | tuple):
+        return f"[{','.join(map(as_text, value))}]"
+    return str(value).lower() if value is None or isinstance(value, bool) else str(value)
+
+
+def _value(key: str, text: object) -> object:
+    """Pydantic reads numbers and booleans from text."""
+    if text == "none" and key in OPTIONAL_KEYS:
+        return None
+    if key == "retention.pins" and isinstance(text, str):
+        return text.strip("[]").replace(",", " ").split()
+    return text
 
 
 def with_chosen_limits(run: RunConfig) -> RunConfig:

@@ -46,6 +46,8 @@ def first_difference(ours: RunConfig, opened: RunConfig) -> str | None:
             advice = "every config of a run must list its regions"
         elif key == "retention.keep_merges":
             advice = "leave it out, and change it with `decodiloco retain`"
+        else:
+            advice += "; `decodiloco set` and `fork` change a run"
         return f"{setting_name(f'run.{key}')} is {here!r} here and {there!r} in the run; {advice}"
     return None
 
@@ -90,10 +92,13 @@ def with_defaults(run: RunConfig, values: Mapping[str, Any]) -> RunConfig:
     return RunConfig.model_validate(_overlay(_nested(values), given))
 
 
-def with_values(run: RunConfig, values: Mapping[str, Any]) -> RunConfig:
-    """The settings of an open run with these values, by dotted key. Raises ValidationError."""
+def with_values(run: RunConfig, values: Mapping[str, Any], is_new: bool = False) -> RunConfig:
+    """The settings of an open run with these values, by dotted key. Raises ValidationError.
+
+    With `is_new`, they must also keep the limits that earlier releases did not have.
+    """
     tables = _overlay(run.model_dump(mode="json"), _nested(values))
-    return RunConfig.model_validate(tables, context=STORED)
+    return RunConfig.model_validate(tables, context=None if is_new else STORED)
 
 
 def _named_choices(run: RunConfig) -> set[str]:
@@ -112,8 +117,8 @@ def _differences(ours: RunConfig, theirs: RunConfig) -> list[tuple[str, Any, Any
     there = flatten(theirs.model_dump(mode="json"))
     if ours.model.lora and not theirs.model.lora:
         return [("model.lora", "given", None)]
-    there.setdefault("model.lora", None)
-    return [(key, here[key], there[key]) for key in sorted(here) if here[key] != there[key]]
+    differing = (key for key in sorted(here) if here[key] != there.get(key))
+    return [(key, here[key], there.get(key)) for key in differing]
 
 
 def _given(run: RunConfig) -> dict[str, Any]:

@@ -96,6 +96,14 @@ class ModelConfig(ConfigTable):
         return self
 
 
+class RampConfig(ConfigTable):
+    """Where the learning rate was when its schedule changed; it moves on from there."""
+
+    merges: int = Field(ge=0, le=2**53, description="Merges of the run at that point.")
+    tokens: int = Field(ge=0, le=2**53, description="Tokens of the run at that point.")
+    share: Share = Field(description="The rate at that point, as a fraction of the peak.")
+
+
 class TrainingConfig(ConfigTable):
     """The built-in trainer: data, optimizer, and a learning rate that follows the run's clock."""
 
@@ -164,10 +172,15 @@ class TrainingConfig(ConfigTable):
     betas: tuple[_Beta, _Beta] = Field(
         (0.9, 0.95), description="Decay rates of AdamW's moments; the first is Muon's momentum too."
     )
-    schedule: Literal["cosine", "linear"] = Field(
+    schedule: Literal["cosine", "linear", "wsd"] = Field(
         "cosine",
         description="Decay of the learning rate after the warm-up: `cosine` to 10 % of the peak, "
-        "or `linear` to 1 %.",
+        "or `linear` to 1 %. `wsd` (warmup-stable-decay) keeps the peak until a linear decay at "
+        "the end, which suits a run that may be extended.",
+    )
+    decay_share: Share = Field(0.2, description="Fraction of the run with decay, under `wsd`.")
+    ramp: RampConfig | None = Field(
+        None, description="Set by `decodiloco set` and `fork` when the end or the schedule changes."
     )
     lr: Annotated[Positive, new_runs_at_most(FLOAT32_MAX)] = Field(
         2e-3, description="Peak learning rate." + _FITTED

@@ -6,6 +6,7 @@ import asyncio
 import secrets
 from collections.abc import Callable
 from contextlib import aclosing
+from typing import TypeVar
 
 from decodiloco.config.times import close_seconds
 from decodiloco.connect.run_connection import RunAddress, RunConnection, connect_run, read_events
@@ -13,6 +14,8 @@ from streams.errors import Trouble
 from streams.events import LearnerMessage, RunClosed, RunClosing
 
 SENDER = "operator"
+
+_Found = TypeVar("_Found")
 
 
 async def close_run(address: RunAddress) -> str:
@@ -29,9 +32,8 @@ async def close_run(address: RunAddress) -> str:
         if status is not None:
             return f"run {address.run}: {status} already"
         message = RunClosing(speaker=SENDER, life=random_incarnation(), said=1, reason="asked")
-        return (
-            f"run {address.run}: {await send_and_wait(connection, message, _closing_status, last)}"
-        )
+        status = await send_and_wait(connection, message, _closing_status, last)
+        return f"run {address.run}: {status}"
 
 
 def random_incarnation() -> int:
@@ -42,10 +44,10 @@ def random_incarnation() -> int:
 async def send_and_wait(
     connection: RunConnection,
     message: LearnerMessage,
-    describe: Callable[[object, int], str | None],
+    describe: Callable[[object, int], _Found | None],
     after: int,
-) -> str:
-    """Send a message; return the first text that `describe` gives for an event after `after`.
+) -> _Found:
+    """Send a message; return the first value that `describe` gives for an event after `after`.
 
     Raises Trouble when no syncer records the message in time.
     """

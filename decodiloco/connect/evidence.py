@@ -62,8 +62,10 @@ class Evidence:
 def key_after_opening(store: BlobStore, run: str) -> str | None:
     """A key that proves that the run was opened. An interrupted `open` leaves none."""
     for kind in KINDS_AFTER_OPENING:
-        for key in store.keys_after(prefixes_of(run)[kind], "", 1):
-            return key
+        limit = PAGE_KEYS if kind == "checkpoint" else 1
+        for key in store.keys_after(prefixes_of(run)[kind], "", limit):
+            if limit == 1 or not key.rpartition("/")[2].startswith("0-"):  # a fork's are older
+                return key
     return None
 
 

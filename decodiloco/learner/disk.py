@@ -6,8 +6,11 @@ stops a learner. What cannot be written is held by the process, and what cannot 
 
 from __future__ import annotations
 
+import shutil
 from collections.abc import Callable, Collection, Sequence
+from contextlib import suppress
 from functools import partial
+from pathlib import Path
 from typing import Any
 
 from decodiloco.config import Config
@@ -16,7 +19,8 @@ from decodiloco.errors import BlobCorrupt, BlobMissing
 from decodiloco.process.host import REAL_HOST
 from decodiloco.store.backends.disk import DiskStore
 from decodiloco.store.blobs import BlobStore, JoinedParts, LazyParts, Part
-from decodiloco.store.keys import prefixes_of
+from decodiloco.store.keys import checkpoint_key, prefixes_of
+from decodiloco.store.run.opening import Opening
 from decodiloco.store.run.sweep import StagingStore
 from streams.errors import Failure, Trouble
 
@@ -124,10 +128,15 @@ class Disk:
             self.report_unwritable(error)
 
     def remove(self, run: str) -> None:
-        """Deletes everything for good, when the run is over."""
+        """Deletes all but the last checkpoint, which a fork needs, when the run is over."""
         self._is_removed = True
-        self.keep_only(prefixes_of(run)["run"], ())
-        if isinstance(self._store, DiskStore):
+        kept: list[str] = []
+        with suppress(Failure):
+            kept = self._store.keys(prefixes_of(run)["checkpoint"])
+        self.keep_only(prefixes_of(run)["run"], kept)
+        if kept:
+            self._log.info("kept a checkpoint, which only a fork needs", disk=self._store.url)
+        elif isinstance(self._store, DiskStore):
             self._store.remove()
 
     def report_unwritable(self, error: Failure) -> None:
@@ -153,14 +162,32 @@ def disk_name(run: str, opened_digest: bytes, learner: str) -> str:
     return f"{run}-{opened_digest.hex()[:16]}/{learner}"
 
 
-def open_disk(config: Config, backends: Backends | None, name: str) -> Disk:
-    """The disk that `backends` give, else the folder `name` below `here.disk`. Does no I/O."""
+def open_disk(config: Config, backends: Backends | None, name: str, opening: Opening) -> Disk:
+    """The disk that `backends` give, else the folder `name` below `here.disk`."""
     run, host = config.run.name, REAL_HOST if backends is None else backends.host
-    store = None if backends is None else backends.disk
+    store, learner = None if backends is None else backends.disk, name.rpartition("/")[2]
     if store is None:
         store = DiskStore(disk_folder(config) / name, prefixes_of(run)["checkpoint"])
-    log = host.logger("learner").bind(run=run, learner=name.rpartition("/")[2])
-    return Disk(store, log, name)
+        _link_inherited(disk_folder(config), name, learner, opening)
+    return Disk(store, host.logger("learner").bind(run=run, learner=learner), name)
+
+
+def _link_inherited(disks: Path, name: str, learner: str, opening: Opening) -> None:
+    """Gives a fork's disk the checkpoint on the parent's. The join reports one that is missing."""
+    parent, own = opening.parent, opening.inherited.get(learner)
+    if parent is None or own is None or own.on_disk is None:
+        return
+    old = disks / disk_name(parent.run, parent.opened_digest, learner)
+    for each in own.on_disk.manifests:
+        source = old / checkpoint_key(parent.run, learner, own.on_disk.learner_step, each)
+        target = disks / name / checkpoint_key(opening.run.name, learner, 0, each)
+        with suppress(OSError):
+            if source.exists() and not target.exists():
+                target.parent.mkdir(parents=True, exist_ok=True)
+                try:
+                    target.hardlink_to(source)
+                except OSError:
+                    shutil.copyfile(source, target)
 
 
 def _guarded(parts: Sequence[Part]) -> Sequence[Part]:

@@ -67,6 +67,7 @@ class RootMember:
         self._wire = wire
         self._clock = runtime.host.monotonic
         self._membership = Membership(runtime, open_tensors)
+        self.opened = self._membership.opened
         self._steps = _StepCounter(model.optimizers[0])
         with self._collective("join", RANK_LOAD_SECONDS_MAX):
             self.view = self._membership.view
@@ -141,7 +142,9 @@ class PeerMember:
             self._tensors = PeerTensors(
                 model, wire, self._store, partial(open_disk, config, places)
             )
-            if (opening := self._tensors.local.opening).untrained is not None:
+            opening = self._tensors.local.opening
+            self.opened = opening.run
+            if opening.untrained is not None:
                 send_untrained(wire, model.module, opening.run.unchecked_tensors)
             self._follow()
         except BaseException:

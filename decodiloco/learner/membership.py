@@ -7,6 +7,8 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import NamedTuple, Protocol
 
+from decodiloco.config import RunConfig
+from decodiloco.config.changes import Values
 from decodiloco.config.times import LEAVE_RECORDED_SECONDS_MAX, LEAVE_SECONDS_MAX
 from decodiloco.errors import (
     DeviceFailed,
@@ -47,6 +49,7 @@ class SessionView(NamedTuple):
     is_finished: bool
     has_ended: bool
     has_left: bool
+    changed: Values = ()
 
 
 class Member(Protocol):
@@ -54,6 +57,10 @@ class Member(Protocol):
 
     @property
     def view(self) -> SessionView: ...
+
+    @property
+    def opened(self) -> RunConfig:
+        """The settings of the run's opening."""
 
     def step(self, report: StepReport) -> None: ...
 
@@ -75,6 +82,7 @@ class Membership:
         try:
             runtime.start(open_tensors)
             self._core = runtime.core
+            self.opened = self._core.run
             if not self._core.state.incarnation:
                 self._check_digest(self._core.digest())
                 self._end(finished=True)
@@ -95,6 +103,7 @@ class Membership:
             is_finished=self._finished,
             has_ended=self._ended,
             has_left=self._has_left,
+            changed=state.clock_values,
         )
 
     def step(self, report: StepReport) -> None:

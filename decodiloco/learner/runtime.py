@@ -79,7 +79,8 @@ class LearnerRuntime:
         finally:
             executor.shutdown()
         self._config = resolve_config(self._config, opening.run)
-        disk = open_disk(self._config, backends, disk_name(opening.run.name, digest, self._learner))
+        name = disk_name(opening.run.name, digest, self._learner)
+        disk = open_disk(self._config, backends, name, opening)
         self._join(open_tensors(opening), backends, disk)
 
     def notify(self) -> None:

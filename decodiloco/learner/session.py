@@ -22,7 +22,9 @@ from typing import Any, get_args
 import torch
 from torch import nn
 
-from decodiloco.config import Config
+from decodiloco.config import Config, RunConfig
+from decodiloco.config.changes import changed_settings
+from decodiloco.config.rate_schedule import learning_rate
 from decodiloco.config.times import LEAVE_SECONDS_MAX
 from decodiloco.connect.backends import Backends
 from decodiloco.fragments.part import local_tensor
@@ -161,6 +163,20 @@ class Session:
         be recomputed from the tape. `closing` changes at the latest in the next `step`.
         """
         return SessionClock(*self._member.view.clock)
+
+    @property
+    def settings(self) -> RunConfig:
+        """The run's `[run]` with all changes, such as `settings.training.lr` or `settings.end`.
+
+        Like `clock`, it is as of the newest merge in this model, and the same on every rank.
+        """
+        opened, changed = self._member.opened, self._member.view.changed
+        return changed_settings(opened, changed) if changed else opened
+
+    @property
+    def lr(self) -> float:
+        """The learning rate that `[run.training]` and `[run.end]` give for the next step."""
+        return learning_rate(self.settings, self.clock.step, self.clock.tokens)
 
     def step(
         self,

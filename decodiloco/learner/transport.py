@@ -46,7 +46,7 @@ from decodiloco.learner.line_meter import LineMeter, MeteredStore
 from decodiloco.learner.wait_log import WaitLog
 from decodiloco.process.changes import ChangeNotifier
 from decodiloco.store.blobs import progress_of
-from decodiloco.store.keys import global_key
+from decodiloco.store.keys import initial_blobs
 from decodiloco.store.run.sweep import UploadCleaner
 from streams.errors import Corrupt, Failure, PermissionDenied, ServerUnreachable, Trouble
 from streams.event_parts import Moments
@@ -477,7 +477,7 @@ class Transfers:
         """Whether the store denies a checkpoint but not the model, so that waiting is useless."""
         if not (isinstance(job, FetchCheckpointJob) and isinstance(error, StoreDenied)):
             return False
-        key = global_key(self._core.run.name, 0, 0, self._core.state.opening.fragments[0])
+        key, _ = next(initial_blobs(self._core.state.opening))
         try:
             await asyncio.wrap_future(self._executor.submit(self._store.size, key))
         except Trouble:

@@ -43,6 +43,7 @@ from decodiloco.local.placement import place_learners, with_batch
 from decodiloco.local.plan import Kill, check_ranks, learner_ids, merger_ids, plan_kills, syncer_ids
 from decodiloco.local.progress import RunProgress
 from decodiloco.local.run_folder import (
+    TEXT_ID_FILE,
     check_same_run,
     existing_config,
     existing_summary,
@@ -63,7 +64,6 @@ from streams.json_text import to_json
 
 EXIT_INTERRUPTED = 130
 
-TEXT_ID_FILE = "text.digest"
 TENSORS_PER_LAYER = 6  # of the built-in decoder
 
 LOSS_RISE_MIN = 0.02  # a smaller rise over the best evaluation is not worth a warning

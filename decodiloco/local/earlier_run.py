@@ -6,8 +6,6 @@ from contextlib import closing, suppress
 from itertools import count
 from pathlib import Path
 
-from blake3 import blake3
-
 from decodiloco.config import Config, RunConfig
 from decodiloco.config.times import CONFIG_STORE_SECONDS_MAX
 from decodiloco.local.run_folder import check_same_run, existing_config, holds_tape
@@ -15,20 +13,15 @@ from decodiloco.local.supervisor import stop_leftover_processes
 from decodiloco.store.backends.open_store import open_store
 from decodiloco.store.blobs import BlobStore
 from decodiloco.store.keys import BLOB_KINDS, prefixes_of
-from decodiloco.store.run.opening import OPENING_BYTES_MAX, decode_opening
+from decodiloco.store.run.stored_opening import find_opening
 from streams.errors import AskedWrongly, Failure, Trouble
-from streams.manifest import Manifest
 
 
 def stored_settings(config: Config, limit_seconds: float | None = None) -> RunConfig | None:
     """The settings that the run was opened with; None unless the store has exactly one opening."""
     with _open(config, limit_seconds) as store:
-        keys = store.keys(prefixes_of(config.run.name)["opening"])
-        if len(keys) != 1:
-            return None
-        payload = bytes(store.read(keys[0], 0, min(store.size(keys[0]) or 0, OPENING_BYTES_MAX)))
-    manifest = Manifest(bytes=len(payload), digest=blake3(payload).digest(), codec="msgpack")
-    return decode_opening(payload, manifest).run
+        opening = find_opening(store, config.run.name)
+    return opening.run if opening else None
 
 
 def check_finished_run(folder: Path, requested: Config) -> None:

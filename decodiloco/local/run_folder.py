@@ -26,6 +26,7 @@ from streams.json_text import to_json
 from streams.nats.server import NatsServer, stop_orphan
 
 LOOPBACK_HOSTS = ("127.0.0.1", "localhost", "::1")
+TEXT_ID_FILE = "text.digest"
 
 
 @contextmanager

@@ -96,8 +96,8 @@ def _check_order(order: MergeOrder) -> None:
     assert names and names == sorted(set(names)), "tensors must be sorted by name, each once"
     assert order.quorum >= 1 and order.version >= 1
     assert (order.momentum is None) == (order.version == 1), "momentum begins with version 1"
-    has_residual = order.version > 1 and order.settings.fragment_codec != LOSSLESS
-    assert (order.residual is not None) == has_residual, "each patch leaves a residual"
+    has_patches = order.version > 1 and order.settings.fragment_codec != LOSSLESS
+    assert has_patches or order.residual is None, "only a patch leaves a residual"
     assert (order.report is None) == (order.report_round is None)
 
 

@@ -10,11 +10,11 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import assert_never
 
-from decodiloco.protocol import offer_gates
+from decodiloco.protocol import offer_gates, steering
 from decodiloco.protocol.state import Learner, RunState
 from decodiloco.rules_versions import rules_of
 from streams.codec import decode_message
-from streams.errors import Unreadable
+from streams.errors import AskedWrongly, Unreadable
 from streams.events import (
     CheckpointStored,
     CheckpointWritten,
@@ -28,6 +28,7 @@ from streams.events import (
     LearnerMessage,
     RetentionAsked,
     RunClosing,
+    SettingsChanged,
     sender_of,
 )
 from streams.inbox import InboxMessage
@@ -93,7 +94,13 @@ def _admit_decoded(
     match message:
         case LearnerJoined():
             return _admit_join(state, message, received, subject)
-        case EvaluationReported() | HardshipInjected() | RetentionAsked() | RunClosing():
+        case (
+            EvaluationReported()
+            | HardshipInjected()
+            | RetentionAsked()
+            | SettingsChanged()
+            | RunClosing()
+        ):
             return _admit_non_learner_message(state, message, subject)
         case LearnerLeft() | DeltaOffered() | CheckpointStored() | CheckpointWritten():
             learner = state.learners.get(message.learner)
@@ -131,6 +138,8 @@ def _admit_join(
     advancing them, so a joiner that had to match them could never replace it. Only a joiner that
     has seen the newest incarnation may replace it, so that a late duplicate of an old
     LearnerJoined cannot end a healthy incarnation.
+
+    A fork begins with the parent's slots and cursors.
     """
     known = state.learners.get(message.learner)
     if known is not None and known.nonce == message.nonce:
@@ -147,30 +156,38 @@ def _admit_join(
         claimed > newest for claimed, newest in zip(message.versions, state.versions, strict=True)
     ):
         return InvalidMessage(subject, "joins at versions that do not exist")
-    if known is None and len(state.learners) >= LEARNERS_MAX:
+    inherited = state.opening.inherited
+    origin = known or inherited.get(message.learner)
+    ids = len(state.learners.keys() | inherited.keys())
+    if origin is None and ids >= LEARNERS_MAX:
         return InvalidMessage(subject, f"this run has {LEARNERS_MAX} learners; take the id of one")
     from_state: dict[str, object] = {
-        "slot": known.slot if known else len(state.learners),
+        "slot": origin.slot if origin else ids,
         "learner_step": known.learner_step if known else 0,
         "tokens_trained": known.tokens_trained if known else 0,
-        "cursor": known.cursor if known else b"",
+        "cursor": origin.cursor if origin else b"",
     }
     return Admitted(message.model_copy(update=from_state))
 
 
 def _admit_non_learner_message(
     state: RunState,
-    message: EvaluationReported | HardshipInjected | RetentionAsked | RunClosing,
+    message: EvaluationReported | HardshipInjected | RetentionAsked | SettingsChanged | RunClosing,
     subject: str,
 ) -> AdmissionResult:
     incarnation, last_number = state.speakers.get(message.speaker, (0, 0))
-    # The number 0 marks the leader's own RunClosing, which no sender may imitate.
+    # The number 0 marks the leader's own events, which no sender may imitate.
     if message.said < 1 or message.life < 1:
         return InvalidMessage(subject, "life and said begin at 1")
     if incarnation == message.life and message.said <= last_number:
         return Ignored("already on the tape")
     if message.speaker not in state.speakers and len(state.speakers) >= SENDERS_MAX:
         return InvalidMessage(subject, f"this run has heard {SENDERS_MAX} speakers")
+    if isinstance(message, SettingsChanged):
+        try:
+            return Admitted(steering.admitted_change(state, message))
+        except AskedWrongly as error:
+            return InvalidMessage(subject, sanitize(str(error))[:200])
     if isinstance(message, RunClosing) and state.closing is not None:
         return Ignored("the run is already closing")
     if isinstance(message, RetentionAsked) and state.closing is not None:
@@ -188,7 +205,7 @@ def _could_have_existed(state: RunState, message: EvaluationReported) -> bool:
             claimed <= newest
             for claimed, newest in zip(message.versions, state.versions, strict=True)
         )
-        and sum(message.versions) == message.step <= state.step
+        and state.opening.step <= sum(message.versions) == message.step <= state.step
         and message.tokens <= state.tokens
     )
 

@@ -12,19 +12,15 @@ import math
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from pydantic import ValidationError
-
 from decodiloco.config import RunConfig
-from decodiloco.config.changes import allowed_codecs, settings_at, with_change
+from decodiloco.config.changes import allowed_codecs
 from decodiloco.fragments.layout import Layout
 from decodiloco.protocol.pace import model_bytes, pacing_step_seconds
 from decodiloco.protocol.state import Learner, LineReview, RunState
 from decodiloco.rules_versions import rules_of
-from streams.errors import ChainBroken
 from streams.event_parts import ChangedSetting
 from streams.events import SettingsChanged
 from streams.fast_dataclass import replace
-from streams.sanitize import describe_first_error
 
 REVIEW_ROUNDS_MIN = 6  # a run of fewer fragments is reviewed once in several cycles
 SLOW_REVIEWS, FAST_REVIEWS = 2, 3  # that must agree on fewer bytes, and on more
@@ -139,18 +135,13 @@ def wanted_change(state: RunState) -> WantedChange | None:
     return change
 
 
-def on_settings_changed(state: RunState, event: SettingsChanged) -> RunState:
+def restart_reviews(before: RunState, after: RunState, event: SettingsChanged) -> RunState:
     """Reviews begin anew, so that the next change rests on what followed this one."""
-    if event.round < state.next_round or not rules_of(state.rules).fits_the_lines:
-        raise ChainBroken(state.position, f"the settings of round {event.round} cannot change")
-    changes = with_change(state.changes, event, min(state.rounds, default=state.next_round))
-    try:
-        changed = LineSettings.of(settings_at(state.config, changes, event.round))
-    except (ValidationError, TypeError) as error:
-        raise ChainBroken(state.position, f"settings: {describe_first_error(error)}") from None
-    has_more_bytes = changed.cost < LineSettings.of(state.settings).cost
-    is_reversal = has_more_bytes != state.reversals % 2
-    return replace(state, changes=changes, reviews=(), reversals=state.reversals + is_reversal)
+    old, new = LineSettings.of(before.settings), LineSettings.of(after.settings_of(event.round))
+    if event.said:
+        return after if old == new else replace(after, reviews=())
+    is_reversal = (new.cost < old.cost) != after.reversals % 2
+    return replace(after, reviews=(), reversals=after.reversals + is_reversal)
 
 
 def _fast_reviews(state: RunState) -> int:

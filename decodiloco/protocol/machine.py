@@ -11,7 +11,7 @@ from collections.abc import Callable, Mapping
 from typing import Any, Literal
 
 from decodiloco.fragments.schedule import fragment_of_round
-from decodiloco.protocol import horizon, lines, offers, quorum, rounds
+from decodiloco.protocol import horizon, offers, quorum, rounds, steering
 from decodiloco.protocol.state import FragmentVersion, Learner, RunState
 from decodiloco.protocol.token_accounts import FragmentAccount
 from decodiloco.rules_versions import rules_of
@@ -54,11 +54,17 @@ NonLearnerMessage = EvaluationReported | HardshipInjected | RetentionAsked | Run
 
 
 def initial_state(opening: Opening) -> RunState:
-    """The state before the first event: version 0 of every fragment, no learners."""
+    """The state before the first event: the opening's fragments, no learners."""
+    fragments = (
+        FragmentVersion(outer.version, parameters, outer.momentum, residual=outer.residual)
+        for parameters, outer in zip(opening.fragments, opening.outer_states, strict=True)
+    )
     return RunState(
         opening=opening,
         run=opening.run.name,
-        fragments=tuple(FragmentVersion(0, manifest) for manifest in opening.fragments),
+        step=opening.step,
+        snapshot_step=opening.step,
+        fragments=tuple(fragments),
     )
 
 
@@ -268,7 +274,7 @@ TRANSITIONS: dict[type[EventBase], Callable[[RunState, Any], RunState]] = {
     LearnerLeft: _on_learner_left,
     LearnerLost: _on_learner_lost,
     QuorumChanged: quorum.on_quorum_changed,
-    SettingsChanged: lines.on_settings_changed,
+    SettingsChanged: steering.on_settings_changed,
     RoundOpened: rounds.on_round_opened,
     DeltaOffered: offers.on_delta_offered,
     DeltaRefused: offers.on_delta_refused,

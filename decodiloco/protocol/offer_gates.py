@@ -223,7 +223,9 @@ def _check_staleness(state: RunState, learner: Learner, message: DeltaOffered) -
 def _check_manifest(state: RunState, learner: Learner, message: DeltaOffered) -> str | None:
     """A delta that was under way when the codec changed has the former one."""
     codec = message.manifest.codec
-    if codec not in allowed_codecs(state.config, state.config.codecs.delta):
+    allowed = allowed_codecs(state.opening.run, state.opening.run.codecs.delta)
+    is_steered = any(key in ("codecs.delta", "adapt.codecs") for key, _ in state.steered)
+    if codec not in allowed and not (is_steered and {codec, *allowed} == {"q4", "q2"}):
         return f"codec {codec}; this run uses {state.settings.codecs.delta}"
     least = payload_bytes(state.layout, message.fragment, codec)
     if not least < message.manifest.bytes <= least + HEADER_BYTES_MAX:

@@ -54,7 +54,7 @@ def on_window_closed(state: RunState, event: WindowClosed) -> RunState:
                 offers=event.offers,
                 distrusted=distrusted,
                 closed_at=state.position,
-                lowered_quorum=state.lowered_quorum,
+                lowered_quorum=0 if state.quorum == state.opening.run.quorum else state.quorum,
             ),
         },
         superseded=tuple(pair for pair in state.superseded if pair[0] not in reported),

@@ -36,6 +36,7 @@ _OPTIONAL_FIELDS = {
     "line": None,
     "is_absent": False,
     "changes": (),
+    "steered": (),
     "reviews": (),
     "reversals": 0,
     "best": None,

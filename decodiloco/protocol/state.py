@@ -16,7 +16,7 @@ from operator import attrgetter
 from typing import Literal, cast
 
 from decodiloco.config import RunConfig
-from decodiloco.config.changes import SettingsChange, settings_at
+from decodiloco.config.changes import SettingsChange, Values, changed_settings, settings_at
 from decodiloco.fragments.layout import Layout
 from decodiloco.protocol.pending_offers import PendingOffer, PendingOffers
 from decodiloco.protocol.token_accounts import FragmentAccount
@@ -91,7 +91,7 @@ class Round:
     offers: tuple[int, ...] = ()
     distrusted: tuple[int, ...] = ()  # offers whose learner had too many penalty points
     closed_at: int = 0  # tells two windows of the same round apart; 0 while open
-    lowered_quorum: int = 0
+    lowered_quorum: int = 0  # the quorum, if quarantines or an operator have changed it
 
     @property
     def is_open(self) -> bool:
@@ -101,7 +101,7 @@ class Round:
 
 @dataclass(frozen=True)
 class FragmentVersion:
-    """The newest version of a fragment. Version 0 has no momentum and no merge report."""
+    """The newest version of a fragment. Version 0 has no momentum, an opening's no merge report."""
 
     version: int
     parameters: Manifest
@@ -213,13 +213,15 @@ class RunState:
     closed: RunClosed | None = None
     lowered_quorum: int = 0  # 0 while the configured quorum applies, and then not in snapshots
     changes: tuple[SettingsChange, ...] = ()  # those that unmerged and later rounds need
+    steered: Values = ()  # the newest values that operators have set
     reviews: tuple[LineReview, ...] = ()  # the last few since the last change, oldest first
     reversals: int = 0  # between changes to fewer bytes and to more; odd after one to more
 
     @property
     def config(self) -> RunConfig:
-        """The settings that the run was opened with."""
-        return self.opening.run
+        """The settings of the opening and of operators, without those fitted to the lines."""
+        opened = self.opening.run
+        return changed_settings(opened, self.steered) if self.steered else opened
 
     @property
     def settings(self) -> RunConfig:
@@ -238,7 +240,7 @@ class RunState:
     def merge_quorum(self, round_number: int) -> int:
         """The quorum that a round's merge needs: the one in effect when its window closed."""
         round_ = self.rounds.get(round_number)
-        return (round_.lowered_quorum if round_ else 0) or self.config.quorum
+        return (round_.lowered_quorum if round_ else 0) or self.opening.run.quorum
 
     @property
     def keep_merges(self) -> int:
@@ -268,8 +270,9 @@ class RunState:
 
     @property
     def tokens(self) -> int:
-        """Tokens trained by all learners, as of their last messages."""
-        return min(TOKENS_MAX, sum(each.tokens_trained for each in self.learners.values()))
+        """Tokens trained by all learners, as of their last messages, and before a fork."""
+        trained = sum(each.tokens_trained for each in self.learners.values())
+        return min(TOKENS_MAX, self.opening.tokens + trained)
 
     @property
     def live_learners(self) -> tuple[Learner, ...]:

@@ -6,8 +6,8 @@ grouped by kind and learner, so access can be granted by prefix.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-from typing import NamedTuple
+from collections.abc import Iterable, Iterator
+from typing import TYPE_CHECKING, NamedTuple
 
 from streams.events import (
     CheckpointStored,
@@ -19,6 +19,9 @@ from streams.events import (
 )
 from streams.manifest import Manifest
 from streams.subjects import check_name
+
+if TYPE_CHECKING:
+    from decodiloco.store.run.opening import Opening
 
 
 def _digest_prefix(manifest: Manifest) -> str:
@@ -148,19 +151,31 @@ def version_blobs(
     )
 
 
-def blobs_named_by(
-    run: str, event: Event, first: Iterable[Manifest] = ()
-) -> tuple[tuple[str, Manifest], ...]:
-    """Key and manifest of every blob that an event refers to.
+def initial_blobs(opening: Opening) -> Iterator[tuple[str, Manifest]]:
+    """Key and manifest of the tensors that a run begins with: first those of each fragment."""
+    run = opening.run.name
+    for index, (parameters, outer) in enumerate(
+        zip(opening.fragments, opening.outer_states, strict=True)
+    ):
+        named = (
+            (global_key, parameters),
+            (outer_key, outer.momentum),
+            (residual_key, outer.residual),
+        )
+        yield from ((key(run, index, outer.version, each), each) for key, each in named if each)
+    for name, learner in opening.inherited.items():
+        for each in learner.stored.manifests if learner.stored else ():
+            yield checkpoint_key(run, name, 0, each), each
 
-    `first` are the manifests of version 0, which `RunOpened` refers to through its opening.
-    """
+
+def blobs_named_by(
+    run: str, event: Event, opening: Opening | None = None
+) -> tuple[tuple[str, Manifest], ...]:
+    """Key and manifest of every blob that an event refers to, for `RunOpened` through `opening`."""
     match event:
         case RunOpened():
-            fragments = (
-                (global_key(run, index, 0, initial), initial) for index, initial in enumerate(first)
-            )
-            return (opening_key(run, event.opening), event.opening), *fragments
+            initial = initial_blobs(opening) if opening else ()
+            return (opening_key(run, event.opening), event.opening), *initial
         case DeltaOffered():
             return ((key_of_offer(run, event), event.manifest),)
         case FragmentMerged():

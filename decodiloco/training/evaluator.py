@@ -93,7 +93,7 @@ class Evaluator:
         opening = await asyncio.to_thread(read_opening, self._backends.store, run, opened)
         self._position = envelope.position
         self._layout = opening.layout
-        model = MergedModel(0, (0,) * run.fragments, 0, opening.fragments)
+        model = MergedModel(opening.step, opening.versions, opening.tokens, opening.fragments)
         return EvaluationSchedule(run.evaluate_every_merges, self._task.digest, model, model)
 
     async def _follow(
@@ -288,7 +288,7 @@ class EvaluationSchedule:
         """
         if not is_caught_up:
             return None
-        if 0 not in self.reported:
+        if self.opening.step not in self.reported:
             return self.opening
         if self.newest.step in self.reported:
             return None

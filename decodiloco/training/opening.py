@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from decodiloco.config import Config
 from decodiloco.config.recipe import with_recipe
-from decodiloco.open_run import check_not_open, open_run
+from decodiloco.open_run import open_fork, open_run
 from decodiloco.training.gpt import build_gpt
 from streams.errors import StreamExists
 
@@ -12,8 +12,8 @@ from streams.errors import StreamExists
 def open_built_in_run(config: Config, exist_ok: bool) -> None:
     """Like `open_run`. An open run is compared with the config before any value is chosen."""
     try:
-        if config.run.model.source or config.run.training.recipe == "auto":
-            check_not_open(config)
+        if (config.run.model.source or config.run.training.recipe == "auto") and open_fork(config):
+            return
         if config.run.model.source:
             from decodiloco.training.hf_opening import prepare_opening
 

@@ -43,7 +43,7 @@ from decodiloco.training.batches import TokenBatches
 from decodiloco.training.devices import check_compiler, choose_precision
 from decodiloco.training.evaluation import is_packed, logits_of, predict
 from decodiloco.training.opened_config import opened_config
-from decodiloco.training.optimizer import build_optimizer, learning_rate
+from decodiloco.training.optimizer import build_optimizer
 from decodiloco.training.ranks import Ranks, blocks_of, process_group
 from decodiloco.training.run_model import build_model
 from decodiloco.training.step_watch import StepWatch
@@ -120,8 +120,7 @@ def _train(
     while not session.finished:
         if session.leave_reason is not None:
             _leave(session, session.leave_reason, stop, run)
-        clock = session.clock  # read once per step, so that the tape reproduces the rate
-        rate = learning_rate(run, clock.step, clock.tokens)
+        clock, rate = session.clock, session.lr
         for group in optimizer.param_groups:
             group["lr"] = rate
         batch = torch.from_numpy(batches.next_batch())
@@ -130,7 +129,7 @@ def _train(
         session.step(tokens=tokens, loss=loss, cursor=batches.cursor, leave=stop.reason)
         if ranks.rank == 0 and time.monotonic() >= log_at_seconds:
             logged.append((time.monotonic(), clock.step, clock.tokens))
-            left = time_left_field(run, logged[0], logged[-1])
+            left = time_left_field(session.settings, logged[0], logged[-1])
             with watch.step():  # reading the loss waits for the device
                 logger.info("training", run_step=clock.step, loss=round(float(loss), 4), **left)
             log_at_seconds = time.monotonic() + TRAINER_LOG_SECONDS

@@ -117,7 +117,6 @@ def _compare_bytes(
     if comparison.same_run and one.store.url == other.store.url:
         print_note(f"both tapes name one store, {one.store.url}; name a copy of it with --store-b")
     elif comparison.same_run:
-        first = () if one.opening is None else one.opening.fragments
 
         def named() -> Iterator[tuple[str, Manifest]]:
             for envelope in islice(read_available(one.source, []), comparison.agreed.position):
@@ -126,7 +125,7 @@ def _compare_bytes(
                     continue
                 if _is_deleted_checkpoint(envelope.event, tapes):
                     continue
-                yield from blobs_named_by(one.source.run, envelope.event, first)
+                yield from blobs_named_by(one.source.run, envelope.event, one.opening)
 
         compare_copies(compared, named(), one.store, other.store)
     shown = [

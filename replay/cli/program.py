@@ -12,6 +12,7 @@ from decodiloco.process.command_line import (
 )
 from replay.cli.diff import diff
 from replay.cli.export import export
+from replay.cli.fork import fork
 from replay.cli.goodput import goodput
 from replay.cli.page import report, watch
 from replay.cli.read import record, show, state
@@ -56,6 +57,13 @@ app.command(
         "replay verify nats://host:4222/demo?key=viewer.nk --follow --alarm alarm.json",
     ),
 )(verify)
+app.command(
+    short_help="Begin a new run from a state, to extend or roll back.",
+    epilog=examples(
+        "replay fork runs/demo --name longer --set end.merges=300",
+        "replay fork runs/demo --name back --at-merge 96 --skip-data-until 120",
+    ),
+)(fork)
 app.command(
     short_help="Show a run in a browser, live and back in time.",
     epilog=examples(

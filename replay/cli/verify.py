@@ -71,6 +71,10 @@ def verify(
     store: StoreOption = None,
     store_endpoint: StoreEndpoint = None,
     as_json: AsJson = False,
+    parent: Annotated[
+        str | None,
+        typer.Option(metavar="RUN", help="For a fork: its parent, if that is not found by itself."),
+    ] = None,
 ) -> None:
     """Verify a run: check its hash chain and every digest, and recompute every merge.
 
@@ -80,16 +84,18 @@ def verify(
     reads: a viewer's key is enough.
     """
     if following:
-        refuse_options("not with --follow", {"--fragments": fragments, "--invariants": invariants})
+        once = {"--fragments": fragments, "--invariants": invariants, "--parent": parent}
+        refuse_options("not with --follow", once)
         follow(place, True, first or "1", threads or 1, alarm, store, store_endpoint, as_json)
     else:
         refuse_options("only with --follow", {"--from": first, "--alarm": alarm})
-        _verify_once(place, (store, store_endpoint), threads, fragments, invariants, as_json)
+        places = place, store, store_endpoint
+        _verify_once(places, parent, threads, fragments, invariants, as_json)
 
 
 def _verify_once(
-    place: str,
-    store: tuple[str | None, str | None],
+    places: tuple[str, str | None, str | None],
+    parent: str | None,
     threads: int | None,
     fragments: bool,
     invariants: bool,
@@ -97,14 +103,15 @@ def _verify_once(
 ) -> None:
     from replay.tape.source import find_source
     from replay.verify.check_pool import difference_from
+    from replay.verify.parent_link import check_parent
     from replay.verify.report import report_lines, result_as_json
     from replay.verify.verification import VerificationResult, verify_run
 
     try:
-        source = find_source(place, *store)
+        source = find_source(*places)
     except Corrupt as error:  # the tape file's header is corrupt
         if as_json:
-            result = VerificationResult("", place, first_difference=difference_from(error))
+            result = VerificationResult("", places[0], first_difference=difference_from(error))
             print_json(result_as_json(result))
         raise
     if source.url is not None:
@@ -117,7 +124,11 @@ def _verify_once(
     for line in report_lines(result, by_fragment=fragments):
         print(line)
     fields = dict(result_as_json(result))
-    if invariants and result.ok:
+    if result.ok:
+        fields["parent_agrees"], line = check_parent(source, parent)
+        fields["ok"] = fields["parent_agrees"] is not False
+        print(line, end="\n" if line else "")
+    if invariants and fields["ok"]:
         fields["ok"], fields["invariants"] = _check_invariants(source, not result.synthetic)
     if as_json:
         print_json(fields)

@@ -65,7 +65,7 @@ class BlobsBeforeEvents(Invariant):
         if not self._horizon.has_blobs_at(envelope.position):
             return
         opening = ledger.opening
-        for key, manifest in blobs_named_by(opening.run.name, envelope.event, opening.fragments):
+        for key, manifest in blobs_named_by(opening.run.name, envelope.event, opening):
             if self._is_excused(key):
                 continue
             size = self._store.size(key)
@@ -132,7 +132,7 @@ class MergeMatchesDeltas(Invariant):
             gradient = self._outer_gradient(
                 ledger, tensor, shares, [delta[name] for delta in deltas], early_clips, floors[name]
             )
-            lr, mu = ledger.opening.run.outer.lr_and_momentum
+            lr, mu = ledger.rounds[event.round].config.outer.lr_and_momentum
             velocity = mu * before[1][name].astype(np.float64) + gradient
             step = gradient + mu * velocity
             expected = [before[0][name].astype(np.float64) - lr * step, velocity]
@@ -182,7 +182,7 @@ class MergeMatchesDeltas(Invariant):
         self, ledger: Ledger, event: FragmentMerged, deltas: Deltas, before: Tensors, position: int
     ) -> list[float]:
         """Requires that no delta is an outlier. Returns the factors that clip whole deltas."""
-        run = ledger.opening.run
+        run = ledger.rounds[event.round].config
         steps = [ledger.offers[each].inner_steps for each in event.contributions]
         history = None
         if ledger.rules >= 2:

@@ -9,6 +9,8 @@ import math
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 
+from decodiloco.config import RunConfig
+from decodiloco.config.changes import with_texts
 from decodiloco.store.run.opening import Opening
 from streams.envelope import Envelope
 from streams.event_parts import Adoption, LeftOut
@@ -89,6 +91,7 @@ class UnmergedRound:
     version: int
     opened_at: int
     grace_seconds: float
+    config: RunConfig
     window: tuple[int, ...] | None = None
     quorum: int = 0
     patch_codec: str = ""
@@ -120,20 +123,22 @@ class Ledger:
     changed: dict[str, str] = field(default_factory=dict)  # settings, by key
     uploads_seconds: dict[str, float] = field(default_factory=dict)  # the longest of each learner
     upload_seconds_min: float = math.inf
+    config: RunConfig = field(init=False)  # with the changes of operators
     closing_at: int = 0
     closed: RunClosed | None = None
 
     def __post_init__(self) -> None:
-        count = self.opening.run.fragments
-        self.quorum = self.opening.run.quorum
-        self.versions = [0] * count
-        self.parameters = list(self.opening.fragments)
-        self.momentum = [None] * count
+        opening = self.opening
+        self.config, self.quorum, self.step = opening.run, opening.run.quorum, opening.step
+        self.versions = list(opening.versions)
+        self.parameters = list(opening.fragments)
+        self.momentum = [each.momentum for each in opening.outer_states]
+        self.residuals = {index: each.residual for index, each in enumerate(opening.outer_states)}
 
     @property
     def tokens(self) -> int:
         """Tokens trained by all learners, as reported."""
-        return sum(learner.tokens for learner in self.learners.values())
+        return self.opening.tokens + sum(learner.tokens for learner in self.learners.values())
 
     @property
     def uses_disks(self) -> bool:
@@ -183,7 +188,11 @@ class Ledger:
             case QuorumChanged():
                 self.quorum = event.quorum
             case SettingsChanged():
-                self.changed |= {each.key: each.value for each in event.values}
+                values = {each.key: each.value for each in event.values}
+                self.changed |= values
+                if event.said:
+                    self.config = with_texts(self.config, values)
+                    self.quorum = self.config.quorum if "quorum" in values else self.quorum
             case SyncerTookOver():
                 self.fence, self.writer = event.fence, envelope.writer
             case LearnerJoined():
@@ -240,7 +249,7 @@ class Ledger:
         if self.rules >= 2 and points > 0:
             last, end = learner.penalized_step, offer.learner_step
             overlaps = last is not None and end - offer.inner_steps < last
-            if last is None or end >= last + (8 if overlaps else 1) * self.opening.run.inner_steps:
+            if last is None or end >= last + (8 if overlaps else 1) * self.config.inner_steps:
                 learner.penalized_step, learner.points_before_stretch = end, learner.penalty_points
             total = min(total, learner.points_before_stretch + STRIKE_POINTS)
         learner.penalty_points = total
@@ -298,6 +307,7 @@ class Ledger:
                     event.version,
                     self.position,
                     event.grace_seconds_max,
+                    self.config,
                     patch_codec=self.changed.get(
                         "codecs.fragment", self.opening.run.codecs.fragment
                     ),

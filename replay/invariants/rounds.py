@@ -31,7 +31,7 @@ class RoundsInOrder(Invariant):
         event, position = envelope.event, envelope.position
         if not isinstance(event, RoundOpened):
             return
-        run, number = ledger.opening.run, event.round
+        run, number = ledger.config, event.round
         expected = ledger.rounds_opened + 1
         self.require(number == expected, f"round {number} opens; expected {expected}", position)
         fragment = fragment_of_round(number, run.fragments)
@@ -40,6 +40,7 @@ class RoundsInOrder(Invariant):
         is_free = ledger.unmerged_round(fragment) is None
         self.require(is_free, f"fragment {fragment} has an unmerged round already", position)
         needed, joined = max(run.quorum, run.learners_min), len(ledger.learners)
+        needed = min(needed, joined) if ledger.closing_at and "quorum" in ledger.changed else needed
         self.require(joined >= needed, f"{joined} of {needed} learners have joined", position)
         self.require(ledger.closed is None, "a round opens in a closed run", position)
         fault = f"round {number} has {event.tokens} tokens; learners trained {ledger.tokens}"
@@ -125,7 +126,7 @@ def _may_be_passed_over(ledger: Ledger, name: str) -> bool:
 
 
 class SettingsWithinLimits(Invariant):
-    """Only H and the codecs change, within `[run.adapt]`, and only for rounds that are not open."""
+    """Changes are for the next round. The syncer's own are of H and codecs, within `adapt`."""
 
     name = "settings within limits"
 
@@ -133,16 +134,17 @@ class SettingsWithinLimits(Invariant):
         event, position = envelope.event, envelope.position
         if not isinstance(event, SettingsChanged):
             return
-        run, expected = ledger.opening.run, ledger.rounds_opened + 1
+        run, expected = ledger.config, ledger.rounds_opened + 1
         fault = f"settings change from round {event.round} on; expected {expected}"
         self.require(event.round == expected and ledger.rules >= 3, fault, position)
-        for each in event.values:
+        self.require(not ledger.closing_at, "settings change in a closing run", position)
+        for each in () if event.said else event.values:
             if each.key == "inner_steps" and each.value.isdecimal():
                 is_allowed = run.inner_steps <= int(each.value) <= (run.adapt.inner_steps_max or 0)
             else:
                 first = {"codecs.delta": run.codecs.delta, "codecs.fragment": run.codecs.fragment}
                 is_free = bool(run.adapt.codecs) and first.get(each.key) == "q4"
-                is_allowed = is_free and each.value in ("q4", "q2")
+                is_allowed = each.value == first.get(each.key) or (is_free and each.value == "q2")
             self.require(is_allowed, f"{each.key} may not become {each.value}", position)
 
 
@@ -253,7 +255,7 @@ class QuarantinedForStrikes(Invariant):
         event, position = envelope.event, envelope.position
         match event:
             case LearnerLost(reason="quarantined"):
-                learner, strikes = ledger.learners[event.learner], ledger.opening.run.gates.strikes
+                learner, strikes = ledger.learners[event.learner], ledger.config.gates.strikes
                 points = learner.penalty_points
                 fault = f"{event.learner} is quarantined with {points} penalty points"
                 self.require(0 < strikes * STRIKE_POINTS <= points, fault, position)
@@ -279,7 +281,7 @@ class QuarantinedForStrikes(Invariant):
 
 
 def _may_change_quorum(ledger: Ledger, quorum: int) -> bool:
-    configured, learners = ledger.opening.run.quorum, ledger.learners.values()
+    configured, learners = ledger.config.quorum, ledger.learners.values()
     if ledger.rules == 1 or not 1 <= quorum <= configured or quorum == ledger.quorum:
         return False
     if quorum > ledger.quorum:

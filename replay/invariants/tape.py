@@ -210,12 +210,23 @@ class CheckpointIsOnTape(Invariant):
         if isinstance(event, LearnerJoined):
             moments = event.moments
             owner, found = self._checkpoints.get(moments.position, (None, None))
+            if moments.position == 1 and ledger.opening.parent is not None:
+                owner, found = _inherited_from(ledger, event)
             source = {None: "zero", event.learner: "own"}.get(owner, "borrowed")
             is_named = moments.place == found and (
                 moments.source == source or not ledger.uses_disks
             )
             fault = f"{event.learner} begins from {moments!r}; there: {owner}, {found}"
             self.require(is_named and (source, found) != ("borrowed", "disk"), fault, position)
+
+
+def _inherited_from(ledger: Ledger, event: LearnerJoined) -> tuple[str | None, str | None]:
+    """Owner and place of a checkpoint of the parent that fits what a join says."""
+    for name, each in ledger.opening.inherited.items():
+        is_there = each.on_disk if event.moments.place == "disk" else each.stored
+        if is_there and (name == event.learner) == (event.moments.source == "own"):
+            return name, event.moments.place
+    return None, None
 
 
 class OldRulesGetNothingNew(Invariant):

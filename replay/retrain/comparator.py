@@ -46,8 +46,8 @@ class TapeComparator:
         self._store = store
         self._result = result
         self._recorded: dict[int, tuple[Manifest | None, ...]] = {
-            fragment: (manifest, None, None, None)
-            for fragment, manifest in enumerate(opening.fragments)
+            fragment: (opening.fragments[fragment], outer.momentum, None, outer.residual)
+            for fragment, outer in enumerate(opening.outer_states)
         }
 
     def choose_delta(self, row: IncarnationResult, recomputed: RecomputedDelta) -> Manifest:

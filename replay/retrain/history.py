@@ -11,6 +11,7 @@ from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
 from decodiloco.config import RunConfig
+from decodiloco.config.changes import Changes, with_change
 from decodiloco.learner.machine.outbox import ADOPTIONS_MAX
 from decodiloco.learner.machine.rounds import NOT_FINITE, needs_healing
 from decodiloco.learner.machine.state import RUN_START, RunClock
@@ -18,6 +19,7 @@ from decodiloco.store.run.opening import Opening
 from replay.errors import Differs
 from replay.tape.synthetic_marker import SyntheticMarker
 from streams.envelope import Envelope
+from streams.errors import AskedWrongly
 from streams.event_parts import Adoption
 from streams.events import (
     CheckpointStored,
@@ -30,6 +32,7 @@ from streams.events import (
     MergeAbandoned,
     RoundOpened,
     RunOpened,
+    SettingsChanged,
 )
 
 Version = tuple[int, int]  # a fragment and its version
@@ -167,10 +170,12 @@ class TrainingHistory:
     residual_uses: Counter[int] = field(default_factory=Counter)
     is_synthetic: bool = False
     rules: int = 1
+    changes: Changes = ()
+    first_clock: RunClock = RUN_START
 
     def clock(self, fragment: int, version: int) -> RunClock:
-        """The run's clock at a version; zero for the initial version."""
-        return self.clocks.get((fragment, version), RUN_START)
+        """The run's clock at a version."""
+        return self.clocks.get((fragment, version), self.first_clock)
 
 
 def read_history(
@@ -184,6 +189,22 @@ def read_history(
     for envelope in envelopes:
         reader.read(envelope)
     return reader.finish(frozenset(learners))
+
+
+def inherited_checkpoints(opening: Opening) -> dict[int, CheckpointStored]:
+    """Those that a fork begins with, as if they had been recorded at positions below 0."""
+    stored = [(name, each.stored) for name, each in opening.inherited.items() if each.stored]
+    return {
+        -number: CheckpointStored(
+            learner=name,
+            incarnation=0,
+            said=0,
+            learner_step=0,
+            step=opening.step,
+            manifest=found.manifests[0],
+        )
+        for number, (name, found) in enumerate(stored, 1)
+    }
 
 
 def as_stored(event: CheckpointStored | CheckpointWritten) -> CheckpointStored:
@@ -208,16 +229,17 @@ class _HistoryReader:
     def __init__(self, opening: Opening) -> None:
         self._run: RunConfig = opening.run
         self._fragments = opening.layout.fragments
-        self._history = TrainingHistory()
+        self._history = TrainingHistory(first_clock=RunClock(opening.step, opening.tokens))
         self._events: dict[int, _IncarnationEvents] = {}
         self._tokens: dict[int, int] = {}
         self._versions: dict[int, int] = {}  # offer position -> the version it was merged into
         self._offers: dict[int, DeltaOffered] = {}
-        self._checkpoints: list[tuple[int, CheckpointStored]] = []
+        self._inherited = inherited_checkpoints(opening)
+        self._checkpoints: list[tuple[int, CheckpointStored]] = list(self._inherited.items())
         # By the position of each event that names a checkpoint: that of the first, and its learner.
         self._named: dict[int, tuple[int, str]] = {}
         self._marker = SyntheticMarker()
-        self._steps: list[tuple[int, int]] = [(0, 0)]  # position and step of each merge
+        self._steps: list[tuple[int, int]] = [(0, opening.step)]  # position and step of each merge
 
     def read(self, envelope: Envelope) -> None:
         position, event = envelope.position, envelope.event
@@ -241,6 +263,8 @@ class _HistoryReader:
                 self._left(position, event)
             case RoundOpened():
                 self._tokens[event.round] = event.tokens
+            case SettingsChanged():
+                self._history.changes = with_change(self._history.changes, event, oldest_round=0)
             case FragmentMerged():
                 self._merged(position, event)
             case MergeAbandoned():
@@ -335,7 +359,7 @@ class _HistoryReader:
 
     def _merged(self, position: int, event: FragmentMerged) -> None:
         history = self._history
-        clock = RunClock(event.step, self._tokens.get(event.round, 0))
+        clock = RunClock(event.step, self._tokens.get(event.round, 0), event.round)
         history.clocks[event.fragment, event.version] = clock
         for offer in event.contributions:
             history.merged_at[offer] = position
@@ -393,6 +417,8 @@ class _HistoryReader:
         """
         if event.moments.source == "zero":
             return 0
+        if event.moments.position == 1:
+            return self._inherited_checkpoint_of(event)
         if event.moments.position:
             first, owner = self._named.get(event.moments.position, (0, ""))
             if not first or (owner == event.learner) != (event.moments.source == "own"):
@@ -416,6 +442,16 @@ class _HistoryReader:
             f"{event.moments.age_steps} steps old, but no checkpoint on the tape matches",
             event.seen,
         )
+
+    def _inherited_checkpoint_of(self, event: LearnerJoined) -> int:
+        newest = {stored.learner: (at, stored) for at, stored in self._inherited.items()}
+        found = self._candidates(event, newest, 0)
+        if event.moments.place == "disk" or not found:
+            raise AskedWrongly(
+                f"learner {event.learner} took its optimizer state from the parent's checkpoint on "
+                "its own disk, which retraining cannot read; `replay verify` checks the merges"
+            )
+        return found[0][0]
 
     def _candidates(
         self, event: LearnerJoined, newest: dict[str, tuple[int, CheckpointStored]], step: int

@@ -11,7 +11,7 @@ from collections.abc import Iterator, Mapping, Sequence
 import numpy as np
 import numpy.typing as npt
 
-from decodiloco.config.changes import Changes, settings_at
+from decodiloco.config.changes import settings_at
 from decodiloco.exact import Floats
 from decodiloco.learner.tensors.anchors import Arrays
 from decodiloco.merge.fragment import (
@@ -27,28 +27,27 @@ from decodiloco.store.formats.tensors import PreparedBlob, read_tensors
 from decodiloco.store.keys import VersionManifests, delta_key, global_key, version_blobs
 from decodiloco.store.run.opening import Opening
 from replay.errors import Differs
-from replay.retrain.history import Version
+from replay.retrain.history import TrainingHistory, Version
 from streams.events import DeltaOffered, FragmentMerged
 from streams.manifest import Manifest
 
 
 class RetrainedModel:
-    """The fragments merged so far. `uses` counts the expected `take_version` calls per version."""
+    """The fragments merged so far."""
 
     def __init__(
         self,
         opening: Opening,
         store: OverlayStore,
-        uses: Mapping[Version, int],
-        rules: int,
+        history: TrainingHistory,
     ) -> None:
-        self._rules = rules
+        self._rules = history.rules
         self._opening = opening
         self._store = store
-        self._remaining_uses = dict(uses)
-        self._versions = [0] * opening.layout.fragments
+        self._remaining_uses = dict(history.version_uses)
+        self._versions = list(opening.versions)
         self._merged: dict[int, tuple[int, VersionManifests]] = {}  # newest round and its blobs
-        self.changes: Changes = ()
+        self._changes = history.changes
         self._arrays: dict[Version, Arrays] = {}
         for fragment in range(opening.layout.fragments):
             self._read(fragment)
@@ -81,6 +80,7 @@ class RetrainedModel:
             key=lambda entry: entry[1].learner,
         )
         last_round, last = self._merged.get(fragment, (None, None))
+        initial = self._opening.outer_states[fragment]
         return MergeOrder(
             run=self._opening.run.name,
             round=event.round,
@@ -90,11 +90,11 @@ class RetrainedModel:
             quorum=1,
             contributions=tuple(self._contribution(event, *entry) for entry in chosen),
             parameters=self._parameters(fragment),
-            momentum=last.momentum if last else None,
-            residual=last.residual if last else None,
+            momentum=(last or initial).momentum,
+            residual=(last or initial).residual,
             report=last.report if last else None,
             report_round=last_round,
-            settings=merge_settings(settings_at(self._opening.run, self.changes, event.round)),
+            settings=merge_settings(settings_at(self._opening.run, self._changes, event.round)),
             settled=True,
             rules=self._rules,
         )

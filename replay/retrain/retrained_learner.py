@@ -10,19 +10,22 @@ from dataclasses import dataclass, field
 
 import torch
 
+from decodiloco.config.changes import settings_at
+from decodiloco.config.rate_schedule import learning_rate
 from decodiloco.fragments.part import local_piece
 from decodiloco.fragments.trained_tensors import layout_difference, trained_tensors
 from decodiloco.learner.checkpoint.format import RawArrays
 from decodiloco.learner.checkpoint.inner_state import InnerState
 from decodiloco.learner.device_link import DeviceLink, HostTensors, formats_of
 from decodiloco.learner.machine.error_feedback import CodedResidual, residuals_to_arrays
+from decodiloco.learner.machine.state import RunClock
 from decodiloco.learner.tensors.anchors import Anchors, Arrays, HostCopy
 from decodiloco.learner.tensors.delta import encode_delta
 from decodiloco.store.backends.memory import MemoryStore
 from decodiloco.store.formats.tensors import PreparedBlob, encode_raw, read_raw
 from decodiloco.store.run.opening import Opening
 from decodiloco.training.gpt import build_gpt
-from decodiloco.training.optimizer import build_optimizer, learning_rate
+from decodiloco.training.optimizer import build_optimizer
 from decodiloco.training.text.corpus import Corpus
 from decodiloco.training.text.shards import Batches, Cursor
 from decodiloco.training.trainer import (
@@ -129,7 +132,7 @@ class RetrainedLearner:
         self._batch_sizes = BatchSizes(
             incarnation.tokens_by_step, run.model.context, run.training.batch_sequences
         )
-        self._clock = context.history.clock(0, 0)
+        self._clock = RunClock()
         for fragment, version in enumerate(joined.versions):
             self._anchors.load(self._live(fragment), fragment, self._version(fragment, version))
             self._clock = self._clock.later(context.history.clock(fragment, version))
@@ -221,7 +224,8 @@ class RetrainedLearner:
         return self._anchors.stage(arrays, formats_of(self._live(fragment)))
 
     def _train(self) -> None:
-        run = self._context.opening.run
+        context = self._context
+        run = settings_at(context.opening.run, context.history.changes, self._clock.round)
         rate = learning_rate(run, self._clock.step, self._clock.tokens)
         for group in self._optimizer.param_groups:
             group["lr"] = rate

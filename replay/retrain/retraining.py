@@ -13,7 +13,6 @@ from dataclasses import dataclass
 import torch
 
 from decodiloco.config import RunConfig
-from decodiloco.config.changes import with_change
 from decodiloco.errors import BlobCorrupt
 from decodiloco.learner.checkpoint.format import RawArrays
 from decodiloco.learner.joining import fingerprint
@@ -29,7 +28,13 @@ from decodiloco.training.text.shards import Cursor
 from replay.errors import Differs
 from replay.progress import ReportProgress, ignore_progress
 from replay.retrain.comparator import TapeComparator
-from replay.retrain.history import IncarnationHistory, TrainingHistory, as_stored, read_history
+from replay.retrain.history import (
+    IncarnationHistory,
+    TrainingHistory,
+    as_stored,
+    inherited_checkpoints,
+    read_history,
+)
 from replay.retrain.merged_model import OverlayStore, RetrainedModel
 from replay.retrain.result import (
     HeldOutLoss,
@@ -60,7 +65,6 @@ from streams.events import (
     LearnerJoined,
     RoundOpened,
     RunClosed,
-    SettingsChanged,
 )
 from streams.manifest import Manifest
 
@@ -180,16 +184,16 @@ class _Retraining:
         self._opening = opening
         self._store = overlay
         self._corpus = corpus
-        self._model = RetrainedModel(opening, overlay, history.version_uses, history.rules)
+        self._model = RetrainedModel(opening, overlay, history)
         self._context = make_context(opening, corpus, history, self._model.take_version)
         self._comparator = TapeComparator(opening, overlay.base, self.result)
         self._gpt = build_gpt(opening.run.model)
         self._learners: dict[int, RetrainedLearner] = {}
         self._deltas: dict[int, tuple[DeltaOffered, Manifest]] = {}
         self._moments: dict[int, RawArrays] = {}
-        self._checkpoints: dict[int, CheckpointStored] = {}
+        self._checkpoints = inherited_checkpoints(opening)
         self._cursors: dict[str, Cursor] = {}
-        self._tokens = 0
+        self._tokens = opening.tokens
 
     def run(
         self, records: Sequence[Envelope], scope: RetrainScope, report_progress: ReportProgress
@@ -225,8 +229,6 @@ class _Retraining:
                     self._drop_if_finished(position, event.incarnation)
             case RoundOpened():
                 self._tokens = event.tokens
-            case SettingsChanged():
-                self._model.changes = with_change(self._model.changes, event, oldest_round=0)
             case FragmentMerged():
                 self._merge(position, event)
             case RunClosed():
@@ -339,7 +341,7 @@ class _Retraining:
 
     def _evaluate(self, every_merges: int = 1) -> None:
         """Records the merged model's loss if it is due, at most once per merge."""
-        step, losses = self.result.merges_made, self.result.losses
+        step, losses = self._opening.step + self.result.merges_made, self.result.losses
         if step % every_merges or (losses and losses[-1].step == step):
             return
         load_parameters(self._gpt, self._opening.layout.join(self._model.tensors()))

@@ -56,7 +56,7 @@ def check_decision(before: RunState, envelope: Envelope) -> None:
             | WindowClosed()
             | LearnerLost()
             | QuorumChanged()
-            | SettingsChanged()
+            | SettingsChanged(said=0)
             | RunClosing(said=0)
         ):
             _check_pending(before, event, envelope)
@@ -69,6 +69,7 @@ def check_decision(before: RunState, envelope: Envelope) -> None:
             | EvaluationReported()
             | HardshipInjected()
             | RetentionAsked()
+            | SettingsChanged()
             | RunClosing()
         ):
             _check_admitted(before, event, envelope)

@@ -21,6 +21,7 @@ from decodiloco.store.keys import (
     VERSION_BLOBS,
     blobs_named_by,
     global_key,
+    initial_blobs,
     key_of_offer,
     snapshot_key,
 )
@@ -117,9 +118,10 @@ def blob_checks(
             yield BlobCheck(position, lambda: event.opening.bytes)  # already read and checked
             if (settings := context.opening.run).model.files:
                 yield BlobCheck(position, lambda: ModelFiles(store, settings).verify())
-            for fragment, manifest in enumerate(context.opening.fragments):
-                key = global_key(before.run, fragment, 0, manifest)
-                tensors = before.layout.tensors_of(fragment)
+            fragments = {each: index for index, each in enumerate(context.opening.fragments)}
+            for key, manifest in initial_blobs(context.opening):
+                index = fragments.get(manifest) if "/global/" in key else None
+                tensors = None if index is None else before.layout.tensors_of(index)
                 run = partial(check_tensors, store, key, manifest, position, tensors)
                 yield BlobCheck(position, run)
         case DeltaOffered():

@@ -64,7 +64,7 @@ class EventChecker:
         `state` is the one after the last checked event. An evaluation of a forgotten step is no
         longer checked.
         """
-        if state.step - self._first_step < 2 * steps_max:
+        if state.step - max(self._first_step, state.opening.step) < 2 * steps_max:
             return
         self._first_step = state.step - steps_max
         versions = list(state.versions)
@@ -142,7 +142,7 @@ class EventChecker:
             return ""
         versions = tuple(
             first + bisect_right(self._merge_steps.get(fragment, []), event.step)
-            for fragment, first in enumerate(self._versions or (0,) * len(before.fragments))
+            for fragment, first in enumerate(self._versions or before.opening.versions)
         )
         if event.versions == versions:
             return ""

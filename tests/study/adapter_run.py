@@ -22,7 +22,7 @@ import torch
 
 import replay
 from decodiloco.config import load_config
-from decodiloco.training.optimizer import rate_share
+from decodiloco.config.rate_schedule import rate_share
 from streams.errors import Failure
 from streams.events import DeltaOffered, FragmentMerged, LearnerLeft
 

@@ -13,6 +13,7 @@ from numpy.typing import NDArray
 from torch import nn
 
 from decodiloco.config import RunConfig
+from decodiloco.config.rate_schedule import rate_share
 from decodiloco.exact import Floats
 from decodiloco.learner.machine.error_feedback import CodedResidual
 from decodiloco.learner.tensors.delta import encode_differences
@@ -20,7 +21,7 @@ from decodiloco.merge import merge_tensor, outer_step
 from decodiloco.store.formats.codecs import LOSSLESS, decode, encode, tensor_codec
 from decodiloco.training.evaluation import even_windows, mean_loss
 from decodiloco.training.gpt import build_gpt
-from decodiloco.training.optimizer import build_optimizer, rate_share
+from decodiloco.training.optimizer import build_optimizer
 from decodiloco.training.ranks import Ranks
 from decodiloco.training.text.corpus import read_corpus
 from decodiloco.training.trainer import train_on_batch

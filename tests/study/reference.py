@@ -14,9 +14,10 @@ from torch import Tensor, nn
 from torch.nn.utils import parameters_to_vector, vector_to_parameters
 
 from decodiloco.config import RunConfig
+from decodiloco.config.rate_schedule import learning_rate
 from decodiloco.training.evaluation import held_out_loss
 from decodiloco.training.gpt import build_gpt
-from decodiloco.training.optimizer import build_optimizer, learning_rate
+from decodiloco.training.optimizer import build_optimizer
 from decodiloco.training.text.corpus import Corpus
 from decodiloco.training.trainer import open_batches, train_one_step
 

@@ -8,11 +8,12 @@ import numpy as np
 import torch
 
 from decodiloco.config import RunConfig
+from decodiloco.config.rate_schedule import learning_rate
 from decodiloco.learner import joining
 from decodiloco.learner.core import LearnerCore
 from decodiloco.store.backends.memory import MemoryStore
 from decodiloco.training.gpt import Gpt, build_gpt
-from decodiloco.training.optimizer import build_optimizer, learning_rate
+from decodiloco.training.optimizer import build_optimizer
 from decodiloco.training.text.corpus import Corpus
 from decodiloco.training.text.shards import Batches
 from decodiloco.training.trainer import (

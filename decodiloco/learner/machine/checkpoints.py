@@ -20,6 +20,7 @@ from decodiloco.learner.machine.state import (
     UploadCheckpoint,
 )
 from decodiloco.rules_versions import rules_of
+from decodiloco.store.run.parent import ParentCheckpoint
 from streams.events import CheckpointStored, CheckpointWritten
 from streams.fast_dataclass import replace
 
@@ -31,6 +32,20 @@ def uses_disk(state: LearnerState) -> bool:
     """Whether checkpoints go to the learner's own disk first."""
     is_unset = state.opening.run.training.checkpoint_steps is None
     return is_unset and rules_of(state.rules).spares_the_line
+
+
+def inherit(state: LearnerState) -> LearnerState:
+    """A fork's first checkpoints: those of the parent, as of each learner's step 0."""
+
+    def record(name: str, found: ParentCheckpoint) -> CheckpointRecord:
+        first, *parts = found.manifests
+        return CheckpointRecord(name, 0, state.step, first, (), tuple(parts), position=1)
+
+    inherited = state.opening.inherited
+    stored = {name: record(name, each.stored) for name, each in inherited.items() if each.stored}
+    own = inherited.get(state.learner)
+    recorded = record(own.id, own.on_disk) if own and own.on_disk else None
+    return replace(state, checkpoints=stored, disk=replace(state.disk, recorded=recorded))
 
 
 def is_due(state: LearnerState) -> bool:

@@ -18,6 +18,7 @@ from decodiloco.learner.machine.state import (
     DraftMessage,
     FragmentState,
     LearnerState,
+    RunClock,
     moving_average,
 )
 from decodiloco.store.run.opening import Opening
@@ -31,8 +32,11 @@ PAUSE_STEPS_MIN = 3  # a step that takes longer than so many average steps conta
 
 def begin(opening: Opening, learner: str) -> LearnerState:
     """The state before any input."""
-    fragments = tuple(FragmentState(0, manifest) for manifest in opening.fragments)
-    return LearnerState(opening=opening, learner=learner, fragments=fragments)
+    clock = RunClock(opening.step, opening.tokens)
+    initial = zip(opening.versions, opening.fragments, strict=True)
+    fragments = tuple(FragmentState(version, manifest, clock) for version, manifest in initial)
+    state = LearnerState(opening=opening, learner=learner, fragments=fragments, step=opening.step)
+    return checkpoints.inherit(state)
 
 
 def fold(state: LearnerState, event: Envelope | local.LocalEvent) -> LearnerState:
@@ -123,7 +127,7 @@ def _fold_record(state: LearnerState, event: events.Event) -> LearnerState:
         case events.RunOpened():
             return replace(state, rules=event.rules)
         case events.SettingsChanged():
-            return replace(state, changes=with_change(state.changes, event, state.round))
+            return replace(state, changes=with_change(state.changes, event, state.clock.round))
         case events.RoundOpened():
             return rounds.on_round_opened(state, event)
         case events.WindowClosed():

@@ -117,7 +117,7 @@ def on_delta_refused(state: LearnerState, event: DeltaRefused) -> LearnerState:
         if fragment.answered == event.round:
             fragment = replace(fragment, answered=0, refusals=fragment.refusals + 1)
             if fragment.refusals >= REFUSALS_PER_ROUND_MAX:
-                fragment = replace(fragment, copy=None, wait_steps=state.opening.run.inner_steps)
+                fragment = replace(fragment, copy=None, wait_steps=state.settings.inner_steps)
             state = state.with_fragment(event.fragment, fragment)
     return _heal_if_needed(state, event.reason, event.learner_step)
 
@@ -168,7 +168,7 @@ def on_fragment_merged(state: LearnerState, event: FragmentMerged) -> LearnerSta
         fragment,
         newest=event.version,
         manifest=event.parameters,
-        clock=RunClock(event.step, fragment.round.tokens),
+        clock=RunClock(event.step, fragment.round.tokens, event.round),
         round=None,
         patches=_patches_after(fragment, event),
     )

@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from typing import Literal
 
 from decodiloco.config import RunConfig
-from decodiloco.config.changes import SettingsChange, settings_at
+from decodiloco.config.changes import SettingsChange, Values, settings_at, values_at
 from decodiloco.store.run.opening import Opening
 from streams.event_parts import Adoption, Traffic
 from streams.events import LearnerJoined, LearnerMessage, RunClosed
@@ -25,14 +25,17 @@ Refresh = Literal["", "heal", "close"]
 
 @dataclass(frozen=True, slots=True, order=True)
 class RunClock:
-    """The run's progress when a version was merged: merges so far, and the tokens of its round."""
+    """The run's progress when a version was merged: merges so far, its round and their tokens."""
 
     step: int = 0
     tokens: int = 0
+    round: int = 0
 
     def later(self, other: RunClock) -> RunClock:
         """The maximum of both clocks, field by field."""
-        return RunClock(max(self.step, other.step), max(self.tokens, other.tokens))
+        return RunClock(
+            max(self.step, other.step), max(self.tokens, other.tokens), max(self.round, other.round)
+        )
 
 
 RUN_START = RunClock()
@@ -300,6 +303,11 @@ class LearnerState:
     def settings(self) -> RunConfig:
         """The settings of the newest round."""
         return settings_at(self.opening.run, self.changes, self.round)
+
+    @property
+    def clock_values(self) -> Values:
+        """The changed settings as of the newest merge in the model, which a training loop reads."""
+        return values_at(self.changes, self.clock.round)
 
     @property
     def is_active(self) -> bool:

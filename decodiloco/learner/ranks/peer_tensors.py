@@ -18,7 +18,7 @@ from decodiloco.learner.tensors.model import Handle, LearnerTensors
 from decodiloco.learner.tensors.user_model import UserModel
 from decodiloco.store.blobs import BlobStore
 from decodiloco.store.byte_buffer import allocate_floats
-from decodiloco.store.run.opening import decode_opening
+from decodiloco.store.run.opening import Opening, decode_opening
 from streams.errors import Failure
 from streams.manifest import Manifest
 
@@ -30,7 +30,11 @@ class PeerTensors:
     """
 
     def __init__(
-        self, model: UserModel, wire: Wire, store: BlobStore, open_disk: Callable[[str], Disk]
+        self,
+        model: UserModel,
+        wire: Wire,
+        store: BlobStore,
+        open_disk: Callable[[str, Opening], Disk],
     ) -> None:
         [(payload, manifest)] = wire.receive(Channel.STEP, [0])
         opening = decode_opening(payload, Manifest.model_validate(manifest))
@@ -146,7 +150,7 @@ class PeerTensors:
         return bytes(self._disk(name).read(key, start, stop))
 
     def _disk(self, name: str) -> Disk:
-        self.disk = self.disk or self._open_disk(name)
+        self.disk = self.disk or self._open_disk(name, self.local.opening)
         return self.disk
 
     def _reply(self, channel: Channel, function: Callable[..., Any], *arguments: Any) -> None:

@@ -35,6 +35,7 @@ class ModelFiles:
     def __init__(self, store: BlobStore, run: RunConfig) -> None:
         self._store = store
         self._run = run.name
+        self._index_digest = run.model.files
         index = self._read("index", run.model.files) if run.model.files else b"{}"
         try:
             self._digests = _INDEX.validate_json(index)
@@ -60,6 +61,12 @@ class ModelFiles:
     def verify(self) -> int:
         """Checks all files and returns their size in bytes."""
         return sum(len(self.read(name)) for name in self._digests)
+
+    def copy_to(self, store: BlobStore, run: str) -> None:
+        """Stores all files for another run, one at a time."""
+        index = {"index": self._index_digest} if self._index_digest else {}
+        for name, digest in (self._digests | index).items():
+            store.put(_key(run, digest), [self._read(name, digest)])
 
     def _read(self, name: str, digest: str) -> bytes:
         key = _key(self._run, digest)

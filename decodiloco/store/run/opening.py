@@ -1,4 +1,4 @@
-"""The opening of a run, stored as one blob: settings, layout, and manifests of version 0."""
+"""The opening of a run, stored as one blob: settings, layout, and its first versions."""
 
 from __future__ import annotations
 
@@ -13,6 +13,7 @@ from decodiloco.config.resolving import stored_run_config
 from decodiloco.config.validation_messages import validation_messages
 from decodiloco.errors import BlobCorrupt
 from decodiloco.fragments.layout import Layout, UntrainedTensor
+from decodiloco.store.run.parent import Parent, ParentFragment, ParentLearner
 from streams.codec import pack, unpack
 from streams.errors import Unreadable
 from streams.events import RunOpened
@@ -20,8 +21,9 @@ from streams.manifest import Manifest
 from streams.sanitize import describe_first_error, sanitize
 
 OPENING_BYTES_MAX = 64 * 1024 * 1024
+OPENING_DEPTH_MAX = 9
 SCHEMA = 2  # schema 1 ends after the manifests
-_REST = TypeAdapter(tuple[tuple[UntrainedTensor, ...], str | None])
+_REST = TypeAdapter(tuple[tuple[UntrainedTensor, ...] | None, str | None, Parent | None])
 
 
 @dataclass(frozen=True, slots=True)
@@ -31,7 +33,7 @@ class Opening:
     `fragments` has one manifest per fragment: its initial parameters. `stored` are the settings as
     stored in the blob, in canonical msgpack; empty until the blob is written. `untrained` is the
     rest of the model, or None if an older release opened the run. `adapter` is the
-    adapter_config.json of a PEFT model.
+    adapter_config.json of a PEFT model. Only a fork has a `parent`.
     """
 
     run: RunConfig
@@ -40,6 +42,33 @@ class Opening:
     stored: bytes = field(default=b"", compare=False, repr=False)
     untrained: tuple[UntrainedTensor, ...] | None = field(default=None, repr=False)
     adapter: str | None = field(default=None, repr=False)
+    parent: Parent | None = field(default=None, repr=False)
+
+    @property
+    def step(self) -> int:
+        """The merges that the run begins with."""
+        return self.parent.step if self.parent else 0
+
+    @property
+    def tokens(self) -> int:
+        """The trained tokens that the run begins with."""
+        return self.parent.tokens if self.parent else 0
+
+    @property
+    def versions(self) -> tuple[int, ...]:
+        """The versions of `fragments`."""
+        return self.parent.versions if self.parent else (0,) * len(self.fragments)
+
+    @property
+    def outer_states(self) -> tuple[ParentFragment, ...]:
+        """Version, momentum and residual that each fragment begins with."""
+        fresh = (ParentFragment(version=0),) * len(self.fragments)
+        return self.parent.fragments if self.parent else fresh
+
+    @property
+    def inherited(self) -> dict[str, ParentLearner]:
+        """The learners of the parent, by id."""
+        return {each.id: each for each in self.parent.learners} if self.parent else {}
 
     @property
     def config_digest(self) -> bytes:
@@ -52,7 +81,10 @@ class Opening:
 
 def encode_opening(opening: Opening) -> tuple[bytes, Manifest]:
     """The blob and its manifest, whose digest is the blake3 of the whole blob."""
-    rest = [] if opening.untrained is None else [[*map(list, opening.untrained)], opening.adapter]
+    untrained = None if opening.untrained is None else [*map(list, opening.untrained)]
+    rest = [untrained, opening.adapter, opening.parent]
+    if untrained is None and opening.parent is None:
+        rest = []
     payload = pack(
         [
             SCHEMA if rest else 1,
@@ -85,8 +117,10 @@ def decode_opening(payload: bytes, manifest: Manifest) -> Opening:
     if len(payload) != manifest.bytes or blake3(payload).digest() != manifest.digest:
         raise BlobCorrupt("the opening's bytes do not match the digest in RunOpened")
     try:
-        schema, run, layout, fragments, *rest = unpack(payload, OPENING_BYTES_MAX)
-        if (schema, len(rest)) not in ((1, 0), (SCHEMA, 2)):
+        schema, run, layout, fragments, *rest = unpack(
+            payload, OPENING_BYTES_MAX, OPENING_DEPTH_MAX
+        )
+        if (schema, len(rest)) not in ((1, 0), (SCHEMA, 3)):
             raise BlobCorrupt(
                 f"opening of schema {sanitize(str(schema)[:20])}; this build reads {SCHEMA}"
             )
@@ -95,14 +129,14 @@ def decode_opening(payload: bytes, manifest: Manifest) -> Opening:
             Layout.model_validate(layout),
             tuple(Manifest.model_validate(fragment) for fragment in fragments),
             pack(run),
-            *(_REST.validate_python(rest) if rest else (None, None)),
+            *(_REST.validate_python(rest) if rest else (None, None, None)),
         )
     except (Unreadable, ValidationError, ValueError, TypeError) as error:
         raise BlobCorrupt(f"the opening cannot be read: {describe_first_error(error)}") from None
     if opening.run.outer.has_auto:
         raise BlobCorrupt("the opening cannot be read: run.outer has `auto` in place of a number")
     counts = opening.run.fragments, opening.layout.fragments, len(opening.fragments)
-    if len(set(counts)) > 1:
+    if len({*counts, len(opening.versions)}) > 1:
         raise BlobCorrupt(
             "the opening's settings, layout and manifests have {}, {} and {} fragments".format(
                 *counts

@@ -2,10 +2,18 @@
 
 from __future__ import annotations
 
+from blake3 import blake3
+
 from decodiloco.store.blobs import BlobStore, read_small
-from decodiloco.store.keys import opening_key
-from decodiloco.store.run.opening import Opening, decode_named_opening
+from decodiloco.store.keys import opening_key, prefixes_of
+from decodiloco.store.run.opening import (
+    OPENING_BYTES_MAX,
+    Opening,
+    decode_named_opening,
+    decode_opening,
+)
 from streams.events import RunOpened
+from streams.manifest import Manifest
 
 
 def read_opening(store: BlobStore, opened: RunOpened) -> Opening:
@@ -15,3 +23,13 @@ def read_opening(store: BlobStore, opened: RunOpened) -> Opening:
     """
     key = opening_key(opened.run, opened.opening)
     return decode_named_opening(opened, read_small(store, key, opened.opening))
+
+
+def find_opening(store: BlobStore, run: str) -> Opening | None:
+    """The opening of a run without its tape; None unless the store has exactly one."""
+    keys = store.keys(prefixes_of(run)["opening"])
+    if len(keys) != 1:
+        return None
+    payload = bytes(store.read(keys[0], 0, min(store.size(keys[0]) or 0, OPENING_BYTES_MAX)))
+    manifest = Manifest(bytes=len(payload), digest=blake3(payload).digest(), codec="msgpack")
+    return decode_opening(payload, manifest)

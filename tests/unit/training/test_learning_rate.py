@@ -5,7 +5,7 @@ import itertools
 import pytest
 
 from decodiloco.config import EndConfig, RunConfig, TrainingConfig
-from decodiloco.training.optimizer import learning_rate, progress, rate_share
+from decodiloco.config.rate_schedule import learning_rate, progress, rate_share
 
 PEAK = 1e-3
 

@@ -1,0 +1,88 @@
+"""The inner learning rate as a pure function of the run's settings and clock.
+
+The clock is the run's, not the learner's: a learner that joins late, or is slow, trains at the
+rate that the run was at when the newest merge in its model was made.
+"""
+
+from __future__ import annotations
+
+import math
+
+from decodiloco.config.settings import EndConfig, RunConfig
+
+RATE_FLOOR = 0.1  # share of the peak at both ends: the clock stays at 0 until the first merge
+LINEAR_FLOOR = 0.01  # not zero: the gates compare the norms of the last deltas
+ENDLESS_WARMUP_VERSIONS = 4
+RAMP_VERSIONS_MIN, RAMP_SHARE = 4, 0.05  # a ramp's length: that share of the merges before it
+
+SCHEDULE_KEYS = ("end.steps", "end.tokens", "training.schedule", "training.decay_share")
+"""The settings whose change would make the rate jump."""
+
+
+def progress(end: EndConfig, step: int, tokens: int) -> float | None:
+    """How much of the run is done, 0 to 1; None for a run without an end.
+
+    With two ends, the nearer one counts, as it does for the run's end.
+    """
+    shares = []
+    if end.steps is not None:
+        shares.append(step / end.steps)
+    if end.tokens is not None:
+        shares.append(tokens / end.tokens)
+    return min(1.0, max(shares)) if shares else None
+
+
+def rate_share(
+    done: float, warmup_share: float, schedule: str = "cosine", decay_share: float = 0.2
+) -> float:
+    """Share of the peak rate when `done` (0 to 1) of the run is done.
+
+    Linear from 0.1 to 1 over `warmup_share`, then a half cosine down to 0.1 or a line to 0.01.
+    Under `wsd` that line covers only the last `decay_share`.
+    """
+    assert 0 <= done <= 1
+    if done < warmup_share:
+        return RATE_FLOOR + (1 - RATE_FLOOR) * done / warmup_share
+    start = max(warmup_share, 1 - decay_share) if schedule == "wsd" else warmup_share
+    if start == 1 or done < start:
+        return 1.0
+    past = (done - start) / (1 - start)
+    if schedule == "cosine":
+        return RATE_FLOOR + (1 - RATE_FLOOR) * 0.5 * (1 + math.cos(math.pi * past))
+    return 1 - (1 - LINEAR_FLOOR) * past
+
+
+def learning_rate(run: RunConfig, step: int, tokens: int) -> float:
+    """The learning rate at this step (merges) and these tokens of the run.
+
+    A run without an end warms up over the first 4 versions of its fragments and then keeps its
+    peak.
+    """
+    return run.training.lr * _share(run, step, tokens)
+
+
+def ramp_values(run: RunConfig, step: int, tokens: int) -> dict[str, str]:
+    """The settings that lead a changed schedule on from the rate that `run` has at this clock."""
+    if not step:
+        return {}
+    share = f"{_share(run, step, tokens):.4g}"  # the last bits of a cosine depend on the machine
+    values = {"merges": str(step), "share": share, "tokens": str(tokens)}
+    return {f"training.ramp.{key}": value for key, value in values.items()}
+
+
+def _share(run: RunConfig, step: int, tokens: int) -> float:
+    """A ramp replaces the warm-up. It ends at the latest half way to the end of the run."""
+    training, done = run.training, progress(run.end, step, tokens)
+    shape = training.warmup_share, training.schedule, training.decay_share
+    if (ramp := training.ramp) is None:
+        if done is not None:
+            return rate_share(done, *shape)
+        warmed = min(1.0, step / (ENDLESS_WARMUP_VERSIONS * run.fragments))
+        return RATE_FLOOR + (1 - RATE_FLOOR) * warmed
+    length = max(RAMP_VERSIONS_MIN * run.fragments, RAMP_SHARE * ramp.merges)
+    past, target = (step - ramp.merges) / length, 1.0
+    if done is not None:
+        target = rate_share(max(done, training.warmup_share), *shape)
+        begun = progress(run.end, ramp.merges, ramp.tokens) or 0.0
+        past = max(past, 2 * (done - begun) / (1 - begun) if begun < 1 else 0.0)
+    return ramp.share + (target - ramp.share) * min(1.0, max(0.0, past))

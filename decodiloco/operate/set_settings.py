@@ -1,0 +1,155 @@
+"""`decodiloco set`: sends a change of settings to a live run and waits until it is recorded."""
+
+from __future__ import annotations
+
+import getpass
+import re
+from collections.abc import Iterator, Sequence
+from dataclasses import asdict, dataclass
+from functools import partial
+from typing import Any
+
+from pydantic import ValidationError
+
+from decodiloco.config import RunConfig
+from decodiloco.config.changes import as_text, parse_assignments, with_checked_values
+from decodiloco.config.resolving import flatten
+from decodiloco.config.table import setting_name
+from decodiloco.connect.close import SENDER, random_incarnation, send_and_wait
+from decodiloco.connect.run_connection import RunAddress, connect_run, read_events
+from decodiloco.protocol.machine import fold, initial_state
+from decodiloco.protocol.state import RunState
+from decodiloco.protocol.steering import (
+    RAMP_PREFIX,
+    USE_A_FORK,
+    admitted_change,
+    check_changeable,
+)
+from streams.errors import AskedWrongly
+from streams.event_parts import ChangedSetting
+from streams.events import MessageRefused, RunClosing, SettingsChanged
+from streams.sanitize import describe_first_error
+from streams.subjects import check_name
+
+REASON_LENGTH_MAX = 200
+
+
+@dataclass(frozen=True, slots=True)
+class SettingsReport:
+    """A recorded change. The fields are `--json` keys; `values` has the old and the new value."""
+
+    run: str
+    position: int
+    round: int
+    step: int
+    by: str
+    reason: str
+    values: dict[str, tuple[Any, Any]]
+    warnings: tuple[str, ...]
+
+    def as_plain(self) -> dict[str, Any]:
+        """The fields that --json prints."""
+        return asdict(self)
+
+    def lines(self) -> Iterator[str]:
+        """The change as text."""
+        yield (
+            f"run {self.run} at merge {self.step}: changed from round {self.round} on, "
+            f"recorded at position {self.position}"
+        )
+        for key, (old, new) in self.values.items():
+            yield f"  {key}: {as_text(old)} -> {as_text(new)}"
+        yield from (f"WARNING: {warning}" for warning in self.warnings)
+
+
+async def change_settings(
+    address: RunAddress, assignments: Sequence[str], reason: str = "", by: str | None = None
+) -> SettingsReport:
+    """Applies `key=value` texts. Raises AskedWrongly if refused, Trouble if no syncer answers."""
+    values = parse_assignments(assignments)
+    speaker = _login_name() if by is None else check_name(by, "--by")
+    if len(reason) > REASON_LENGTH_MAX:
+        raise AskedWrongly(f"--reason has {len(reason)} characters; at most {REASON_LENGTH_MAX}")
+    if address.recorded_folder and (address.recorded_folder / "summary.json").exists():
+        raise AskedWrongly(f"run {address.run} is finished; {USE_A_FORK}")
+    async with connect_run(address, SENDER) as connection:
+        key = connection.connection.identity
+        if key is not None and key.role != "operator":
+            raise AskedWrongly(f"the key of {key} cannot change settings; use the operator's")
+        state = initial_state(connection.opening)
+        async for envelope in read_events(connection.tape, await connection.tape.last()):
+            state = fold(state, envelope)
+        message = _checked_message(state, values, speaker, reason or "no reason given")
+        position, recorded = await send_and_wait(
+            connection, message, partial(_own_record, message), state.position
+        )
+        before = state
+        async for envelope in read_events(connection.tape, position, state.position):
+            before, state = state, fold(state, envelope)
+        return _report(before, state, recorded)
+
+
+def _checked_message(
+    state: RunState, values: dict[str, Any], speaker: str, reason: str
+) -> SettingsChanged:
+    """Admission checks the same, but the tape has room only for the beginning of its answer."""
+    try:
+        known = flatten(state.config.model_dump())
+        unknown = {key: value for key, value in values.items() if key not in known}
+        with_checked_values(state.config, unknown)  # names the nearest setting
+        check_changeable(values)
+        with_checked_values(state.config, values)
+        texts = tuple(ChangedSetting(key=key, value=as_text(values[key])) for key in sorted(values))
+        message = SettingsChanged(
+            speaker=speaker, round=0, values=texts, reason=reason, life=random_incarnation(), said=1
+        )
+        admitted_change(state, message)
+    except ValidationError as error:
+        raise AskedWrongly(f"run {state.run}: {describe_first_error(error)}") from None
+    except AskedWrongly as error:
+        raise AskedWrongly(f"run {state.run}: {error}") from None
+    return message
+
+
+def _own_record(
+    message: SettingsChanged, event: object, position: int
+) -> tuple[int, SettingsChanged] | None:
+    match event:
+        case SettingsChanged(life=message.life):
+            return position, event
+        case MessageRefused(source=source, reason=why) if source.endswith(f".{message.speaker}"):
+            raise AskedWrongly(f"the syncer refused the change: {why}")
+        case RunClosing():
+            raise AskedWrongly(f"the run began to close before the change arrived; {USE_A_FORK}")
+        case _:
+            return None
+
+
+def _report(before: RunState, after: RunState, event: SettingsChanged) -> SettingsReport:
+    def values_of(state: RunState, settings: RunConfig) -> dict[str, Any]:
+        return flatten(settings.model_dump()) | {"retention.keep_merges": state.keep_merges}
+
+    old, new = values_of(before, before.settings), values_of(after, after.settings)
+    keys = [each.key for each in event.values if not each.key.startswith(RAMP_PREFIX)]
+    values = {setting_name(f"run.{key}")[4:]: (old[key], new[key]) for key in keys}
+    live, warnings = len(after.live_learners), []
+    if "quorum" in keys and after.quorum > live:
+        warnings.append(f"{live} learners are live; nothing is merged until {after.quorum} are")
+    return SettingsReport(
+        after.run,
+        after.position,
+        event.round,
+        after.step,
+        event.speaker,
+        event.reason,
+        values,
+        tuple(warnings),
+    )
+
+
+def _login_name() -> str:
+    try:
+        name = getpass.getuser()
+    except (OSError, KeyError):  # a container's user may have no name
+        name = ""
+    return re.sub(r"[^a-z0-9]+", "-", name.lower()).strip("-")[:48] or SENDER

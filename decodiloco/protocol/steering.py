@@ -1,0 +1,135 @@
+"""Which settings an operator may change in a live run, and what a change does to the state.
+
+Settings of merges and of learners apply from the change's round on. The end, the quorum, strikes
+and retention concern only the syncer and apply at once: a run that waits for its quorum opens no
+further round.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from typing import Any
+
+from pydantic import ValidationError
+
+from decodiloco.config import RunConfig
+from decodiloco.config.changes import with_change, with_checked_values
+from decodiloco.config.rate_schedule import SCHEDULE_KEYS, ramp_values
+from decodiloco.config.table import setting_name
+from decodiloco.protocol import lines
+from decodiloco.protocol.state import RunState
+from decodiloco.rules_versions import rules_of
+from streams.errors import AskedWrongly, ChainBroken
+from streams.event_parts import ChangedSetting
+from streams.events import SettingsChanged
+from streams.fast_dataclass import replace
+from streams.sanitize import describe_first_error
+
+KEEP_MERGES = "retention.keep_merges"
+CODEC_KEYS = ("codecs.delta", "codecs.fragment")
+CHANGEABLE_KEYS = (
+    *SCHEDULE_KEYS,
+    *("training.lr", "outer.lr", "outer.momentum", "inner_steps", "quorum", *CODEC_KEYS),
+    *("adapt.codecs", "adapt.inner_steps_max", "merge.norm_clip"),
+    *("gates.direction", "gates.norm_extreme", "gates.strikes"),
+    *(KEEP_MERGES, "retention.states_mb", "retention.pins"),
+)
+MODEL_KEYS = ("fragments", "partition", "unchecked_tensors", "model.")
+RAMP_PREFIX = "training.ramp."
+USE_AN_EXPORT = "open a new run with the weights of `replay export`"
+USE_A_FORK = "continue in a fork: `decodiloco fork RUN --name NEW --set KEY=VALUE`"
+
+
+def admitted_change(state: RunState, message: SettingsChanged) -> SettingsChanged:
+    """An operator's change with its round and the values that follow from it.
+
+    Raises AskedWrongly if the run cannot take it.
+    """
+    if not rules_of(state.rules).can_be_steered:
+        raise AskedWrongly(f"a run of an earlier release keeps its settings; {USE_A_FORK}")
+    if state.closing is not None:
+        raise AskedWrongly(f"the run is {'closed' if state.closed else 'closing'}; {USE_A_FORK}")
+    asked = {each.key: each.value for each in message.values if RAMP_PREFIX not in each.key}
+    check_changeable(asked)
+    clock = state.step + len(state.rounds), state.tokens  # of the merge of the next round
+    values = with_implied_values(state.config, asked, *clock)
+    for before in (state.config, state.settings):
+        _check_values(state, before, values)
+    changed = tuple(ChangedSetting(key=key, value=values[key]) for key in sorted(values))
+    return message.model_copy(update={"round": state.next_round, "values": changed})
+
+
+def check_changeable(keys: Collection[str]) -> None:
+    """Raises AskedWrongly with the way out."""
+    if not keys:
+        raise AskedWrongly("the change names no setting")
+    for key in keys:
+        if key.startswith(MODEL_KEYS):
+            raise AskedWrongly(f"{key} cannot change, not even in a fork; {USE_AN_EXPORT}")
+        if key not in CHANGEABLE_KEYS:
+            raise AskedWrongly(f"{key} cannot change in a live run; {USE_A_FORK}")
+
+
+def with_implied_values(
+    run: RunConfig, asked: Mapping[str, Any], step: int, tokens: int
+) -> dict[str, Any]:
+    """As in a config, a stated H or codec no longer adapts. A new schedule begins with a ramp."""
+    implied: dict[str, Any] = {}
+    if "inner_steps" in asked:
+        implied["adapt.inner_steps_max"] = asked["inner_steps"]
+    if any(key in asked for key in CODEC_KEYS):
+        implied["adapt.codecs"] = "false"
+    if any(key in asked for key in SCHEDULE_KEYS):
+        implied |= ramp_values(run, step, tokens)
+    return implied | dict(asked)
+
+
+def check_end(run: RunConfig, step: int, tokens: int, advice: str) -> None:
+    """Raises AskedWrongly if a run at this clock has reached its end."""
+    for key, end, reached in (("steps", run.end.steps, step), ("tokens", run.end.tokens, tokens)):
+        if end is not None and end <= reached:
+            name = setting_name(f"run.end.{key}").removeprefix("run.")
+            raise AskedWrongly(f"{name} = {end}, but the run is at {reached}; {advice}")
+
+
+def on_settings_changed(state: RunState, event: SettingsChanged) -> RunState:
+    """Applies a change of the syncer or of an operator."""
+    if event.round < state.next_round or not rules_of(state.rules).fits_the_lines:
+        raise ChainBroken(state.position, f"the settings of round {event.round} cannot change")
+    changes = with_change(state.changes, event, min(state.rounds, default=state.next_round))
+    after = replace(state, changes=changes)
+    try:
+        if event.said:
+            after = _with_operator_values(after, event)
+        _ = after.config, after.settings_of(event.round)
+    except (ValidationError, TypeError) as error:
+        raise ChainBroken(state.position, f"settings: {describe_first_error(error)}") from None
+    return lines.restart_reviews(state, after, event)
+
+
+def _with_operator_values(state: RunState, event: SettingsChanged) -> RunState:
+    values = {each.key: each.value for each in event.values}
+    # Stored as `retain --apply` stores it, so that the default of keep_checkpoints stays.
+    if values.pop(KEEP_MERGES, None) is not None:
+        keep = state.settings_of(event.round).retention.keep_merges
+        following = state.retention.next if keep else None
+        state = replace(state, retention=replace(state.retention, asked=keep, next=following))
+    return replace(
+        state,
+        steered=tuple(sorted((dict(state.steered) | values).items())),
+        lowered_quorum=0 if "quorum" in values else state.lowered_quorum,
+        speakers={**state.speakers, event.speaker: (event.life, event.said)},
+    )
+
+
+def _check_values(state: RunState, before: RunConfig, values: Mapping[str, str]) -> None:
+    after = with_checked_values(before, values)
+    if after.outer.has_auto:
+        raise AskedWrongly("`auto` is chosen when a run opens; give a number")
+    for way in ("delta", "fragment"):
+        old, new = getattr(before.codecs, way), getattr(after.codecs, way)
+        # Other codecs differ in what learners and the syncer carry from one version to the next.
+        if old != new and {old, new} != {"q4", "q2"}:
+            raise AskedWrongly(f"codecs.{way} can only change between q4 and q2; {USE_A_FORK}")
+    if after.end != before.end:
+        check_end(after, state.step, state.tokens, "to end it now, use `decodiloco close`")
