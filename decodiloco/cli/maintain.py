@@ -115,20 +115,37 @@ def retain(
     run: RunArgument = DEFAULT_RUN,
     *,
     keep_merges: Annotated[
-        int, typer.Option(min=0, help="Keep the blobs of at least this many merges; 0 keeps all.")
-    ],
-    apply: Annotated[bool, typer.Option("--apply", help="Send the setting to the syncer.")] = False,
+        int | None,
+        typer.Option(min=0, help="Keep the blobs of at least this many merges; 0 keeps all."),
+    ] = None,
+    apply: Annotated[
+        bool, typer.Option("--apply", help="Send --keep-merges to the syncer.")
+    ] = False,
+    pin: Annotated[
+        list[int] | None,
+        typer.Option(min=0, metavar="MERGE", help="Never delete this merge's state; repeatable."),
+    ] = None,
+    unpin: Annotated[
+        list[int] | None, typer.Option(min=0, metavar="MERGE", help="Remove a pin; repeatable.")
+    ] = None,
     as_json: AsJson = False,
     store_endpoint: StoreEndpoint = None,
 ) -> None:
-    """Show which blobs a retention setting would delete; with --apply, set it."""
+    """Show which states a run keeps, pin one, or change how many merges are kept.
+
+    Pins take effect at once. --keep-merges shows what would be deleted; --apply sets it.
+    """
     import asyncio
 
     from decodiloco.connect.run_connection import resolve_run
     from decodiloco.operate.retain import retain as retain_run
 
-    plan = asyncio.run(retain_run(resolve_run(run, store_endpoint), keep_merges, apply))
-    typer.echo(to_json(plan.as_plain()) if as_json else "\n".join(plan.lines()))
+    if apply and keep_merges is None and not (pin or unpin):
+        raise AskedWrongly("--apply needs --keep-merges")
+    address = resolve_run(run, store_endpoint)
+    plan = asyncio.run(retain_run(address, keep_merges, apply, pin or (), unpin or ()))
+    lines = plan.summary() if keep_merges is None else plan.lines()
+    typer.echo(to_json(plan.as_plain()) if as_json else "\n".join(lines))
 
 
 def _key_option(role: str) -> Any:

@@ -38,6 +38,8 @@ class GrowthMeter:
     _position: int = 0
     _merges: int = 0
     _swept_bytes: int = 0
+    _version_bytes: int = 0  # of all merges together
+    _kept_events: int = 0  # below the horizon; nearly all are the versions of older states
     _checkpoints: dict[str, list[int]] = field(default_factory=dict)
     _samples: deque[tuple[float, int, int]] = field(default_factory=deque)
 
@@ -73,11 +75,12 @@ class GrowthMeter:
         return (self.blob_bytes + self._swept_bytes) * (self.end_merges / self._merges - 1)
 
     def _bytes_to_plateau(self) -> float:
-        """With retention the store holds up to about twice `keep_merges` merges."""
+        """With retention the store holds about twice `keep_merges` merges, and older states."""
         if not (self.keep_merges and self._merges):
             return float("inf")
         merge_bytes = (self.blob_bytes + self._swept_bytes) / self._merges
-        plateau_bytes = 2 * self.keep_merges * merge_bytes
+        older_bytes = self._kept_events * self._version_bytes / self._merges
+        plateau_bytes = 2 * self.keep_merges * merge_bytes + older_bytes
         is_failing = self.blob_bytes > 2 * plateau_bytes  # blobs are not being deleted
         return float("inf") if is_failing else plateau_bytes - self.blob_bytes
 
@@ -88,8 +91,13 @@ class GrowthMeter:
                 return event.manifest.bytes
             case events.FragmentMerged():
                 self._merges += 1
-                whole = event.parameters, event.momentum, event.report
-                return sum(each.bytes for each in (*whole, event.patch, event.residual) if each)
+                blobs = event.parameters, event.momentum, event.report, event.patch, event.residual
+                size_bytes = sum(each.bytes for each in blobs if each)
+                self._version_bytes += size_bytes
+                return size_bytes
+            case events.HorizonRaised():
+                self._kept_events = len(event.kept)
+                return 0
             case events.CheckpointStored():
                 size_bytes = sum(each.bytes for each in (event.manifest, *event.parts))
                 if not self.checkpoints_kept:

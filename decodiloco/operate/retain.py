@@ -1,4 +1,4 @@
-"""`decodiloco retain`: shows which blobs a retention setting would delete, and applies it.
+"""`decodiloco retain`: shows what a run keeps, pins states, and changes how many merges are kept.
 
 This command deletes nothing itself. It sends a message to an inbox; the leading syncer then raises
 the horizon and deletes the blobs.
@@ -6,14 +6,19 @@ the horizon and deletes the blobs.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from dataclasses import asdict, dataclass, replace
-from typing import Any
+from typing import Any, TypedDict
 
 from decodiloco.connect.close import SENDER, random_incarnation, send_and_wait
 from decodiloco.connect.run_connection import RunAddress, RunConnection, connect_run, read_events
+from decodiloco.operate.set_settings import change_settings
+from decodiloco.protocol.horizon import horizon_position
 from decodiloco.protocol.machine import fold, initial_state
 from decodiloco.protocol.state import RunState
+from decodiloco.rules_versions import rules_of
+from decodiloco.store.run.kept_states import KeptStates, describe_ranges
+from decodiloco.store.run.older_states import OlderStates
 from decodiloco.store.run.retention import (
     PositionedBlobEvent,
     RetainedVersions,
@@ -23,8 +28,18 @@ from decodiloco.store.run.retention import (
     superseded_positions,
 )
 from decodiloco.syncer.checkpoint_pruner import checkpoints_to_keep
+from decodiloco.syncer.command_runner import with_older_states
 from streams.errors import AskedWrongly
+from streams.event_parts import KEPT_MAX
 from streams.events import RetentionAsked
+
+
+class BestMerge(TypedDict):
+    """The merge with the lowest held-out loss, and whether its state is whole."""
+
+    step: int
+    loss: float
+    kept: bool
 
 
 @dataclass(frozen=True, slots=True)
@@ -32,7 +47,8 @@ class RetentionPlan:
     """What would be deleted if the last event became the horizon. The fields are `--json` keys.
 
     `blobs` and `bytes` count what is still retained, `going_blobs` and `going_bytes` the part that
-    would be deleted. `asked` is the confirmation of `--apply`, else empty.
+    would be deleted. `states` are the stretches of whole states, as first and last merge. `asked`
+    and `pinned` confirm `--apply` and a change of pins.
     """
 
     run: str
@@ -45,20 +61,44 @@ class RetentionPlan:
     bytes: int
     going_blobs: int
     going_bytes: int
+    states: list[tuple[int, int]]
+    pins: list[int]
+    best: BestMerge | None
+    state_bytes: int
+    states_bytes_max: int
+    finished: bool
     asked: str = ""
+    pinned: str = ""
 
     def as_plain(self) -> dict[str, Any]:
         """The fields that --json prints."""
         return asdict(self)
 
-    def lines(self) -> Iterator[str]:
-        """The plan as text."""
+    def summary(self) -> Iterator[str]:
+        """What the run keeps, as text."""
         before = _format_merges(self.keep_merges_before)
         yield (
             f"run {self.run} at merge {self.step}, position {self.position}: keeps {before}, "
             f"replayable from position {self.horizon or 1}; {self.blobs:,} blobs, "
             f"{_format_size(self.bytes)}"
         )
+        yield f"states to fork or export, by merge: {describe_ranges(self.states)}"
+        yield f"pins: {_format_pins(self.pins)}"
+        if best := self.best:
+            fate = "kept" if best["kept"] else "deleted"
+            yield f"best: merge {best['step']}, held-out loss {best['loss']:.4f}, {fate}"
+        yield (
+            f"a state takes {_format_size(self.state_bytes)}; older ones without a pin take at "
+            f"most {_format_size(self.states_bytes_max)} (run.retention.states_mb)"
+        )
+        if self.finished:
+            yield "the run is finished: it deletes nothing more, so these states need no pin"
+        elif self.pinned:
+            yield self.pinned
+
+    def lines(self) -> Iterator[str]:
+        """The summary and the effect of `keep_merges`, as text."""
+        yield from self.summary()
         if self.keep_merges:
             yield (
                 f"to keep {_format_merges(self.keep_merges)}: a snapshot becomes the horizon once "
@@ -70,22 +110,40 @@ class RetentionPlan:
             )
             yield (
                 "kept: all events, counts and digests; merges, models and momentum from the "
-                "horizon on. Older ones cannot be recomputed"
+                "horizon on. Older merges cannot be recomputed"
             )
         else:
             yield "to keep everything: the horizon stops moving; deleted blobs are not restored"
         yield self.asked or "dry run: add --apply to apply this setting"
 
 
-async def retain(address: RunAddress, keep_merges: int, apply: bool) -> RetentionPlan:
-    """Compute what would be deleted; if `apply`, send the setting to the syncer.
+@dataclass(frozen=True, slots=True)
+class StoredRun:
+    """The current state of a run, the events whose blobs are retained, and its whole states."""
 
-    Applying raises AskedWrongly if the run is closing or closed, Trouble if no syncer records it.
+    state: RunState
+    events: list[PositionedBlobEvent]
+    kept: KeptStates
+
+
+async def retain(
+    address: RunAddress,
+    keep_merges: int | None,
+    apply: bool,
+    pin: Collection[int] = (),
+    unpin: Collection[int] = (),
+) -> RetentionPlan:
+    """Change the pins and compute what would be deleted; if `apply`, set `keep_merges`.
+
+    Raises AskedWrongly for a refused pin and for applying to a run that is closing or closed, and
+    Trouble if no syncer records a change.
     """
     async with connect_run(address, SENDER) as connection:
-        state, events = await _read_run(connection)
-        plan = plan_retention(state, events, keep_merges)
-        if not apply:
+        run, pinned = await _read_run(connection), ""
+        if pin or unpin:
+            run, pinned = await _change_pins(address, connection, run, pin, unpin)
+        state, plan = run.state, replace(plan_retention(run, keep_merges), pinned=pinned)
+        if keep_merges is None or not apply:
             return plan
         if state.closing is not None:
             raise AskedWrongly(
@@ -101,36 +159,101 @@ async def retain(address: RunAddress, keep_merges: int, apply: bool) -> Retentio
         return replace(plan, asked=asked)
 
 
-def plan_retention(
-    state: RunState, events: list[PositionedBlobEvent], keep_merges: int
-) -> RetentionPlan:
-    """Count the retained and the deletable blobs of `events`, which must not be deleted yet."""
+def plan_retention(run: StoredRun, keep_merges: int | None) -> RetentionPlan:
+    """Count what is retained, and what `keep_merges` would delete; None proposes no change."""
+    state, events, at = run.state, run.events, run.state.position
     needs = RetainedVersions(frozenset(state.offers), state.versions, state.versions)
-    deletable = deletable_blobs(
-        state.run, events, state.position, positions_kept(events, state.position, needs)
-    )
-    retained = deletable_blobs(state.run, events, state.position, ())
-    horizon = state.retention.horizon
+    needed = positions_kept(events, at, needs)
+    kept = with_older_states(needed, state, events, at, state.step + (keep_merges or 0))
+    deletable = deletable_blobs(state.run, events, at, kept) if keep_merges else ()
+    retained = deletable_blobs(state.run, events, at, ())
+    older, best = OlderStates(events, at, state.opening.versions), state.retention.best
+    keeps_states = rules_of(state.rules).can_be_steered
     return RetentionPlan(
         run=state.run,
         keep_merges_before=state.keep_merges,
-        keep_merges=keep_merges,
-        horizon=horizon.position if horizon else 0,
-        position=state.position,
+        keep_merges=state.keep_merges if keep_merges is None else keep_merges,
+        horizon=horizon_position(state),
+        position=at,
         step=state.step,
         blobs=len(retained),
         bytes=sum(manifest.bytes for _, manifest in retained),
-        going_blobs=len(deletable) if keep_merges else 0,
-        going_bytes=sum(manifest.bytes for _, manifest in deletable) if keep_merges else 0,
+        going_blobs=len(deletable),
+        going_bytes=sum(manifest.bytes for _, manifest in deletable),
+        states=run.kept.ranges(),
+        pins=sorted(state.config.retention.pins),
+        best=BestMerge(step=best[0], loss=best[1], kept=run.kept.has(best[0])) if best else None,
+        state_bytes=older.state_bytes,
+        states_bytes_max=older.room_bytes(state.config.retention) if keeps_states else 0,
+        finished=state.closing is not None,
     )
 
 
-async def _read_run(connection: RunConnection) -> tuple[RunState, list[PositionedBlobEvent]]:
-    """The current state of the run, and the events whose blobs are still retained."""
+def pins_after(run: StoredRun, pin: Collection[int], unpin: Collection[int]) -> list[int]:
+    """The run's pins after a request. Raises AskedWrongly if it cannot be met."""
+    state, before = run.state, set(run.state.config.retention.pins)
+    if both := set(pin) & set(unpin):
+        raise AskedWrongly(f"merge {min(both)} is given for both --pin and --unpin")
+    if unknown := set(unpin) - before:
+        raise AskedWrongly(f"merge {min(unknown)} is not pinned; pins: {_format_pins(before)}")
+    for step in pin:
+        if not run.kept.has(step) and (step <= state.step or state.closed is not None):
+            raise _not_kept(run, step)
+    after = sorted(before.union(pin).difference(unpin))
+    if state.closing is not None or not pin:
+        return after
+    if not rules_of(state.rules).can_be_steered:
+        raise AskedWrongly(
+            f"run {state.run} was opened by an older release and has no pins. Export the merge, "
+            "fork the run, or stop deleting with --keep-merges 0 --apply"
+        )
+    # The horizon itself needs up to two versions of each fragment.
+    pins_max = max(0, KEPT_MAX // len(state.fragments) - 2)
+    if len(after) > pins_max:
+        raise AskedWrongly(
+            f"a run of {len(state.fragments)} fragments can have {pins_max} pins. Export the merge "
+            "or fork the run instead"
+        )
+    return after
+
+
+async def _change_pins(
+    address: RunAddress,
+    connection: RunConnection,
+    run: StoredRun,
+    pin: Collection[int],
+    unpin: Collection[int],
+) -> tuple[StoredRun, str]:
+    """The run after the change, and a confirmation."""
+    pins = pins_after(run, pin, unpin)
+    if run.state.closing is not None:
+        return run, "the pins were not changed"
+    if set(pins) == set(run.state.config.retention.pins):
+        return run, "already pinned"
+    report = await change_settings(address, [f"retention.pins={pins}"], "decodiloco retain")
+    run = await _read_run(connection)
+    # A horizon may have been recorded between the check and the pin.
+    if gone := [step for step in pin if step <= run.state.step and not run.kept.has(step)]:
+        pins = [step for step in run.state.config.retention.pins if step not in gone]
+        await change_settings(address, [f"retention.pins={pins}"], "the pinned state is deleted")
+        raise _not_kept(run, gone[0])
+    return run, f"pins recorded on the tape at position {report.position}"
+
+
+def _not_kept(run: StoredRun, step: int) -> AskedWrongly:
+    return AskedWrongly(
+        f"run {run.state.run} does not have the state at merge {step}, so it cannot be pinned. "
+        f"Kept states: {run.kept.describe()}"
+    )
+
+
+async def _read_run(connection: RunConnection) -> StoredRun:
     state, events = initial_state(connection.opening), []
+    states = KeptStates(connection.opening.step)
     last = await connection.tape.last()
     async for envelope in read_events(connection.tape, last):
         state = fold(state, envelope)
+        states.add(envelope)
         if has_deletable_blobs(envelope.event):
             events.append(PositionedBlobEvent(envelope.position, envelope.event))
     horizon = state.retention.horizon
@@ -138,7 +261,7 @@ async def _read_run(connection: RunConnection) -> tuple[RunState, list[Positione
         kept = frozenset(horizon.kept)
         events = [each for each in events if each[0] > horizon.position or each[0] in kept]
     superseded = superseded_positions(events, checkpoints_to_keep(state))
-    return state, [each for each in events if each.position not in superseded]
+    return StoredRun(state, [each for each in events if each.position not in superseded], states)
 
 
 def _recorded_message(message: RetentionAsked, event: object, position: int) -> str | None:
@@ -147,6 +270,10 @@ def _recorded_message(message: RetentionAsked, event: object, position: int) -> 
 
 def _format_merges(keep_merges: int) -> str:
     return f"at least the newest {keep_merges} merges" if keep_merges else "everything"
+
+
+def _format_pins(pins: Collection[int]) -> str:
+    return ", ".join(map(str, sorted(pins))) or "none"
 
 
 def _format_size(size_bytes: int) -> str:

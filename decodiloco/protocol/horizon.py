@@ -82,4 +82,4 @@ def horizon_position(state: RunState) -> int:
 def can_raise_horizon(state: RunState) -> bool:
     """Whether enough merges follow the next horizon's snapshot."""
     following = state.retention.next
-    return following is not None and state.step - following.step >= state.keep_merges
+    return following is not None and 0 < state.keep_merges <= state.step - following.step

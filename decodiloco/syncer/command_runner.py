@@ -33,6 +33,7 @@ from decodiloco.protocol.commands import (
 )
 from decodiloco.protocol.snapshot import encode_state
 from decodiloco.protocol.state import RunState
+from decodiloco.rules_versions import rules_of
 from decodiloco.store.blobs import BlobStore, put_small
 from decodiloco.store.formats.tensors import open_tensors
 from decodiloco.store.keys import (
@@ -43,6 +44,7 @@ from decodiloco.store.keys import (
     residual_key,
     snapshot_key,
 )
+from decodiloco.store.run.older_states import OlderStates
 from decodiloco.store.run.retention import (
     PositionedBlobEvent,
     RetainedVersions,
@@ -121,12 +123,29 @@ def raise_horizon(
             raise BlobMissing(f"blob {key}, which the new horizon needs, is missing or incomplete")
     retained = RetainedVersions(frozenset(at_horizon.offers), at_horizon.versions, state.versions)
     kept = positions_kept(events, command.position, retained)
+    kept = with_older_states(kept, state, events, command.position, state.step)
     if len(kept) > KEPT_MAX:
+        advice = "; free some with `decodiloco retain --unpin`" if command.pins else ""
         raise BlobCorrupt(
             f"{len(kept)} events below position {command.position} still need their blobs; "
-            f"a horizon can keep at most {KEPT_MAX}"
+            f"a horizon can keep at most {KEPT_MAX}{advice}"
         )
     return draft_events.from_horizon(command, snapshot.manifest, kept)
+
+
+def with_older_states(
+    needed: tuple[int, ...],
+    state: RunState,
+    events: Collection[PositionedBlobEvent],
+    horizon: int,
+    step: int,
+) -> tuple[int, ...]:
+    """All positions that a horizon keeps if it is raised at merge `step`."""
+    if not rules_of(state.rules).can_be_steered:
+        return needed
+    best = state.retention.best
+    older = OlderStates(events, horizon, state.opening.versions)
+    return older.added_to(needed, state.config.retention, best[0] if best else None, step)
 
 
 def _merge_input_blobs(state: RunState) -> Iterator[tuple[str, Manifest]]:
@@ -134,8 +153,9 @@ def _merge_input_blobs(state: RunState) -> Iterator[tuple[str, Manifest]]:
     for fragment, merged in enumerate(state.fragments):
         version = merged.version
         yield global_key(state.run, fragment, version, merged.parameters), merged.parameters
-        if merged.momentum is not None and merged.report is not None:
+        if merged.momentum is not None:
             yield outer_key(state.run, fragment, version, merged.momentum), merged.momentum
+        if merged.report is not None:  # the first versions of a fork have momentum, but no report
             yield report_key(state.run, merged.round, merged.report), merged.report
         if merged.residual is not None:
             yield residual_key(state.run, fragment, version, merged.residual), merged.residual

@@ -49,6 +49,9 @@ def export(
     position: Annotated[
         int | None, typer.Option("--at", min=1, metavar="POSITION", help="After this position.")
     ] = None,
+    best: Annotated[
+        bool, typer.Option("--best", help="The merge with the lowest held-out loss.")
+    ] = False,
     like: LikeOption = None,
     merged: Annotated[
         bool, typer.Option("--merged", help="For an adapter: write its base with it merged in.")
@@ -68,16 +71,21 @@ def export(
     The folder has the weights, config and tokenizer. The built-in decoder is written as a GPT-2.
     A run of a PEFT adapter is written as that adapter.
     """
+    from replay.export.best import best_evaluation
     from replay.export.choice import exported_model
     from replay.export.folder import staged_folder, write_model
-    from replay.state.moment import parse_moment
+    from replay.state.moment import Moment, parse_moment
     from replay.state.rebuild import rebuild_state
     from replay.tape.source import find_source
 
     shard_bytes_max = _parse_size(max_shard_size)
     moment = parse_moment(position, either_spelling({"--merge": merge, "--step": step}), None, None)
+    if best and not moment.is_end:
+        raise AskedWrongly("--best chooses the merge; leave out --merge and --at")
     source = find_source(place, store, store_endpoint)
     print_note(source.note)
+    lowest = best_evaluation(source, print_note) if best else None
+    moment = Moment(step=lowest.step) if lowest else moment
     with progress("folding") as report_progress:
         state = rebuild_state(source, moment, report_progress, print_note)
     with closing(state), staged_folder(output) as staging:
@@ -90,9 +98,12 @@ def export(
     if as_json:
         fields = {"dir": str(output), "architecture": model.architecture, "dtype": dtype.value}
         contents = {"adapter": model.is_adapter, "bytes": size_bytes, "files": files}
-        print_json({**state.origin, **fields, **contents})
+        print_json(
+            {**state.origin, **fields, **contents, **({"loss": lowest.loss} if lowest else {})}
+        )
         return
-    print(f"run {state.run} at merge {state.step}, {state.tokens:,} tokens trained")
+    loss = f", lowest held-out loss {lowest.loss:.4f}" if lowest else ""
+    print(f"run {state.run} at merge {state.step}, {state.tokens:,} tokens trained{loss}")
     what = f"adapter for {model.architecture}" if model.is_adapter else model.architecture
     print(f"{what} written to {output}: {size_bytes / 1e6:,.1f} MB in {dtype.value}")
 

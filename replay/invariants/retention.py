@@ -5,9 +5,12 @@ They read events alone, not the syncer's state or snapshots.
 
 from __future__ import annotations
 
+import json
 from collections.abc import Callable, Iterator, Sequence
+from typing import Any
 
 from decodiloco.store.keys import blobs_named_by
+from decodiloco.store.run.kept_states import KeptStates
 from decodiloco.store.run.opening import Opening
 from replay.invariants.invariant import Invariant
 from replay.invariants.ledger import Ledger
@@ -18,6 +21,7 @@ from streams.events import (
     FragmentMerged,
     HorizonRaised,
     RetentionAsked,
+    SettingsChanged,
     SnapshotStored,
     StoreSwept,
 )
@@ -26,14 +30,25 @@ from streams.manifest import Manifest
 VERSIONS_KEPT = 2  # the newest ones of each fragment
 
 
+def _retention_values(event: SettingsChanged) -> dict[str, Any]:
+    """The new `keep_merges` and `pins`, where the event has them."""
+    return {
+        each.key.removeprefix("retention."): json.loads(each.value)
+        for each in event.values
+        if each.key in ("retention.keep_merges", "retention.pins")
+    }
+
+
 class HorizonKeepsNeededBlobs(Invariant):
-    """A horizon is a stored snapshot; it keeps offers, versions and checkpoints still in use."""
+    """A horizon is a stored snapshot; it keeps pinned states and all that is still in use."""
 
     name = "horizon keeps what is needed"
 
     def __init__(self) -> None:
         super().__init__()
         self._keep_merges: int | None = None
+        self._pins: Sequence[int] = ()
+        self._states = KeptStates()
         self._snapshots: dict[int, tuple[Manifest, int]] = {}  # position: manifest, merges by then
         self._merges: dict[int, list[int]] = {}  # fragment: positions of its last merges
         self._checkpoints: dict[str, list[int]] = {}  # learner: positions
@@ -45,9 +60,17 @@ class HorizonKeepsNeededBlobs(Invariant):
     def check(self, ledger: Ledger, envelope: Envelope) -> None:
         if self._keep_merges is None:
             self._keep_merges = ledger.opening.run.retention.keep_merges or 0
+            self._pins = ledger.opening.run.retention.pins
+            self._states = KeptStates(ledger.opening.step)
         self._record_ended_offers(ledger)
         position, event = envelope.position, envelope.event
+        pinned = [pin for pin in self._pins if self._states.has(pin)]
+        self._states.add(envelope)
         match event:
+            case SettingsChanged():
+                values = _retention_values(event)
+                self._keep_merges = values.get("keep_merges", self._keep_merges)
+                self._pins = values.get("pins", self._pins)
             case RetentionAsked():
                 self._keep_merges = event.keep_merges
             case FragmentMerged():
@@ -58,6 +81,9 @@ class HorizonKeepsNeededBlobs(Invariant):
                 self._snapshots.setdefault(event.position, (event.manifest, ledger.step))
             case HorizonRaised():
                 self._check_raised(ledger, event, position)
+                for pin in pinned:
+                    fault = f"the horizon {event.position} does not keep the pinned merge {pin}"
+                    self.require(self._states.has(pin), fault, position)
                 self._horizon = self._horizon.after(envelope)
             case StoreSwept():
                 fault = f"swept below {event.position}; the horizon is {self._horizon.position}"
@@ -183,7 +209,7 @@ class DeletesOnlyBelowHorizon(Invariant):
             is_kept = horizon.has_blobs_at(position) and position not in self._superseded
             if not has_deleted or not is_kept:
                 continue
-            blobs = blobs_named_by(opening.run.name, envelope.event, opening.fragments)
+            blobs = blobs_named_by(opening.run.name, envelope.event, opening)
             for key, manifest in blobs:
                 if not is_excused(key):
                     is_there = size(key) == manifest.bytes

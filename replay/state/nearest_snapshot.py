@@ -18,10 +18,11 @@ from decodiloco.syncer.stored_snapshot import SNAPSHOTS_TRIED_MAX, UNUSABLE, rea
 from replay.errors import Differs
 from replay.progress import Notify
 from replay.state.checked_fold import next_state
+from replay.tape.horizon import BlobHorizon, horizon_of
 from replay.tape.reader import TapeReader
 from streams.envelope import Envelope
 from streams.errors import ChainBroken
-from streams.events import FragmentMerged, SnapshotStored
+from streams.events import FragmentMerged, HorizonRaised, SnapshotStored
 
 
 @dataclass(frozen=True, slots=True)
@@ -81,7 +82,8 @@ def find_nearest_snapshot(
 ) -> NearestSnapshot | None:
     """The newest snapshot that the tape names up to a position, or None.
 
-    An unusable snapshot is reported through `note`, and the previous one is tried.
+    An unusable snapshot is reported through `note`, unless retention deleted it, and the previous
+    one is tried.
     """
     for envelope in islice(reader.read_backwards(SnapshotStored.kind, upto), SNAPSHOTS_TRIED_MAX):
         event = envelope.event
@@ -89,8 +91,14 @@ def find_nearest_snapshot(
         try:
             state = read_event_snapshot(store, opening, envelope)
         except (BlobMissing, BlobCorrupt) as error:
-            note(f"{UNUSABLE}: {error}")
+            if newest_horizon(reader).has_blobs_at(envelope.position):
+                note(f"{UNUSABLE}: {error}")
             continue
         key = snapshot_key(opening.run.name, event.position, event.manifest)
         return NearestSnapshot(state, envelope.position, key)
     return None
+
+
+def newest_horizon(reader: TapeReader) -> BlobHorizon:
+    """The horizon at the end of a tape."""
+    return horizon_of(islice(reader.read_backwards(HorizonRaised.kind, reader.last), 1))

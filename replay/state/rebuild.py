@@ -20,6 +20,7 @@ from decodiloco.protocol.state import RunState
 from decodiloco.store.blobs import BlobStore
 from decodiloco.store.formats.tensors import TensorBlob, open_tensors
 from decodiloco.store.keys import global_key, opening_key, outer_key
+from decodiloco.store.run.kept_states import KeptStates
 from decodiloco.store.run.model_files import ModelFiles
 from decodiloco.store.run.opening import Opening, decode_named_opening
 from decodiloco.training.export.model import LazyTensor
@@ -30,10 +31,10 @@ from replay.state.checked_fold import next_state
 from replay.state.moment import Moment, parse_moment
 from replay.state.nearest_snapshot import SnapshotFold, find_nearest_snapshot
 from replay.state.weights_file import save_weights
-from replay.tape.horizon import NO_HORIZON, BlobHorizon
+from replay.tape.horizon import NO_HORIZON
 from replay.tape.source import TapeSource, find_source
 from streams.envelope import Envelope
-from streams.events import HorizonRaised, RunOpened
+from streams.events import RunOpened
 from streams.manifest import Manifest
 
 Array = npt.NDArray[np.float32]
@@ -74,20 +75,20 @@ FROM_FIRST_EVENT = FoldStart()
 class StateAt:
     """A run after one position: the syncer's state, and access to the blobs that it names.
 
-    `begun` is where the fold started. `horizon` is called only when a blob is missing.
+    `begun` is where the fold started. `source` is read again only when a blob is missing.
     """
 
     def __init__(
         self,
         state: RunState,
         store: BlobStore,
-        horizon: Callable[[], BlobHorizon] = lambda: NO_HORIZON,
+        source: TapeSource,
         begun: FoldStart = FROM_FIRST_EVENT,
     ) -> None:
         self.begun = begun
         self._state = state
         self._store = store
-        self._horizon = horizon
+        self._source = source
 
     @property
     def run(self) -> str:
@@ -211,12 +212,14 @@ class StateAt:
         try:
             yield
         except BlobMissing:
-            horizon = self._horizon()
-            if horizon.is_complete_at(self.position) or self.position == horizon.position:
+            horizon, kept = NO_HORIZON, KeptStates(self.opening.step)
+            for envelope in self._source.envelopes():
+                horizon = horizon.after(envelope)
+                kept.add(envelope)
+            if kept.has(self.step):
                 raise
-            raise horizon.beyond_horizon(
-                self.run, f"the model at position {self.position}"
-            ) from None
+            what = f"the model at position {self.position} (merge {self.step})"
+            raise horizon.beyond_horizon(self.run, what, kept.describe()) from None
 
 
 def state_at(
@@ -292,7 +295,7 @@ def _fold_from_snapshot(
         _check_reached(source, moment, found)
         on_failure.pop_all()
         begun = FoldStart(start.state.position, start.named_at, fold.agreed_at)
-        return StateAt(found, store, partial(_newest_horizon, source), begun)
+        return StateAt(found, store, source, begun)
 
 
 def _fold_from_start(
@@ -306,16 +309,14 @@ def _fold_from_start(
     try:
         last = initial_state(read_opening(store, opened))
         found: RunState | None = None
-        horizon = NO_HORIZON
         assert first is not None
         for envelope in chain([first], envelopes):
             last = next_state(last, envelope)
-            horizon = horizon.after(envelope)
             report_progress(envelope.position, 0)
             if found is None and moment.matches(last):
                 found = last
         _check_reached(source, moment, found or last)
-        return StateAt(found or last, store, lambda: horizon)
+        return StateAt(found or last, store, source)
     except BaseException:
         store.close()
         raise
@@ -329,12 +330,6 @@ def _check_reached(source: TapeSource, moment: Moment, found: RunState) -> None:
             f"{found.position}, merge {found.step}, with {len(found.versions)} fragments at "
             f"versions {min(found.versions)} to {max(found.versions)}"
         )
-
-
-def _newest_horizon(source: TapeSource) -> BlobHorizon:
-    with closing(source.open_reader()) as reader:
-        raised = next(reader.read_backwards(HorizonRaised.kind, reader.last), None)
-        return NO_HORIZON if raised is None else NO_HORIZON.after(raised)
 
 
 def opening_event(first: Envelope | None, source: TapeSource) -> RunOpened:

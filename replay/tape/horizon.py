@@ -39,12 +39,13 @@ class BlobHorizon:
         """Whether the blobs that an event names are stored."""
         return self.is_complete_at(position) or position in self.kept
 
-    def beyond_horizon(self, run: str, what: str) -> BeyondHorizon:
-        """The error for a request that needs deleted blobs."""
+    def beyond_horizon(self, run: str, what: str, states: str = "") -> BeyondHorizon:
+        """The error for a request that needs deleted blobs; `states` are the merges still kept."""
+        kept = f"for a kept state with --merge ({states}), " if states else ""
         return BeyondHorizon(
             f"run {run}: {what} is beyond the horizon: blobs up to position {self.position} were "
             f"deleted at position {self.raised_at}. Ask for position {self.position} or later, "
-            "or name a store that still has them with --store"
+            f"{kept}or name a store that still has them with --store"
         )
 
 

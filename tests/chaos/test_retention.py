@@ -40,7 +40,7 @@ pytestmark = [pytest.mark.long, pytest.mark.xdist_group("retention")]
 SETTINGS: dict[str, Any] = {
     "name": "swept",
     "snapshot_merges": 4,
-    "retention": {"keep_merges": 12},
+    "retention": {"keep_merges": 12, "states_mb": 0},
 }
 
 
@@ -59,6 +59,9 @@ async def run_to_the_end(cluster):
 
     async with watch(cluster.config) as follower:
         cluster.start_all(["one", "two"])
+        assert json_output(decodiloco("retain", cluster.folder, "--pin", 5, "--json"))["pins"] == [
+            5
+        ]
         await wait_for(StoreSwept, 2)
         cluster.start("learner", "c")
         cluster.start("evaluator", "evaluator")
@@ -71,6 +74,8 @@ async def run_to_the_end(cluster):
         assert json_output(done)["keep_merges_before"] == 12
         await wait_for(RetentionAsked, 1)
         await wait_for(StoreSwept, len(follower.events_of(StoreSwept)) + 2)
+        refused = decodiloco("retain", cluster.folder, "--pin", 1)
+        assert refused.returncode == 2 and "Kept states: 0" in refused.stderr
         await wait_for(EvaluationReported, 1)
         await wait_for(FragmentMerged, 48)
         status = cluster.status()
@@ -95,7 +100,7 @@ def test_only_blobs_below_the_horizon_and_old_checkpoints_are_deleted(swept, tap
     gone = 0
     for each in tape:
         is_kept = horizon.has_blobs_at(each.position) and each.position not in superseded
-        for key, manifest in blobs_named_by("swept", each.event, opening.fragments):
+        for key, manifest in blobs_named_by("swept", each.event, opening):
             there = store.size(key)
             assert there in (manifest.bytes, None)
             assert (there is None) <= (not is_kept), (each.position, key)
@@ -214,3 +219,13 @@ def test_a_step_is_exported_unless_its_blobs_were_deleted(swept, tape, tmp_path)
     assert (
         json_output(replay("export", swept, "--at", at, "-o", folder, "--json"))["position"] == at
     )
+
+
+def test_the_pinned_and_the_best_state_are_exported(swept, tape, tmp_path):
+    losses = [each.event.loss for each in tape if isinstance(each.event, EvaluationReported)]
+
+    pinned = replay("export", swept, "--merge", 5, "-o", tmp_path / "pinned", "--json")
+    best = replay("export", swept, "--best", "-o", tmp_path / "best", "--json")
+
+    assert (json_output(pinned)["step"], json_output(best)["loss"]) == (5, min(losses))
+    assert "deletes nothing more" in decodiloco("retain", swept, "--pin", 5).stdout

@@ -67,10 +67,14 @@ class KeptStates:
 
     def describe(self) -> str:
         """The whole states as text, such as `0, 96, 240 and all from 480 to 1012`."""
-        parts = [
-            str(first) if first == last else f"all from {first} to {last}"
-            for first, last in self.ranges()
-        ]
-        if len(parts) > RANGES_SHOWN_MAX:
-            parts[RANGES_SHOWN_MAX // 2 : -RANGES_SHOWN_MAX // 2] = ["..."]
-        return " and ".join(filter(None, (", ".join(parts[:-1]), parts[-1])))
+        return describe_ranges(self.ranges())
+
+
+def describe_ranges(ranges: list[tuple[int, int]]) -> str:
+    """Stretches of merges as text; of very many, the oldest and the newest."""
+    parts = [
+        str(first) if first == last else f"all from {first} to {last}" for first, last in ranges
+    ]
+    if len(parts) > RANGES_SHOWN_MAX:
+        parts[RANGES_SHOWN_MAX // 2 : -RANGES_SHOWN_MAX // 2] = ["..."]
+    return " and ".join(filter(None, (", ".join(parts[:-1]), parts[-1])))

@@ -1,14 +1,18 @@
 """The plan that `decodiloco retain` prints."""
 
-from decodiloco.operate.retain import RetentionPlan, plan_retention
+import pytest
+
+from decodiloco.operate.retain import RetentionPlan, StoredRun, pins_after, plan_retention
+from decodiloco.store.run.kept_states import KeptStates
 from decodiloco.store.run.retention import PositionedBlobEvent, has_deletable_blobs
+from streams.errors import AskedWrongly
 from tests.support.builders import checkpointed, horizon_raised, snapshot_stored
 from tests.support.syncer_driver import SyncerDriver
 
 
-def run_after(merges: int) -> SyncerDriver:
+def run_after(merges: int, states_mb: int | None = 0) -> SyncerDriver:
     """A run of one fragment and one learner after `merges` merges, with one pending offer."""
-    driver = SyncerDriver(fragments=1, retention={"keep_merges": 1})
+    driver = SyncerDriver(fragments=1, retention={"keep_merges": 1, "states_mb": states_mb})
     for _ in range(merges):
         driver.join("a")
         number = driver.state.next_round
@@ -24,13 +28,20 @@ def run_after(merges: int) -> SyncerDriver:
     return driver
 
 
-def plan_of(driver: SyncerDriver, keep_merges: int) -> RetentionPlan:
+def stored(driver: SyncerDriver) -> StoredRun:
+    kept = KeptStates()
+    for each in driver.tape:
+        kept.add(each)
     named = [
         PositionedBlobEvent(each.position, each.event)
         for each in driver.tape
         if has_deletable_blobs(each.event)
     ]
-    return plan_retention(driver.state, named, keep_merges)
+    return StoredRun(driver.state, named, kept)
+
+
+def plan_of(driver: SyncerDriver, keep_merges: int | None) -> RetentionPlan:
+    return plan_retention(stored(driver), keep_merges)
 
 
 def test_only_unused_blobs_would_be_deleted():
@@ -41,8 +52,8 @@ def test_only_unused_blobs_would_be_deleted():
     assert (plan.blobs, plan.going_blobs) == (every, 2 * 3 + 4)
     assert 0 < plan.going_bytes < plan.bytes
     lines = list(plan.lines())
-    assert f"{plan.going_blobs} of the current blobs would be deleted" in lines[2]
-    assert "kept: all events" in lines[3]
+    assert f"{plan.going_blobs} of the current blobs would be deleted" in lines[-3]
+    assert "kept: all events" in lines[-2]
     assert lines[-1] == "dry run: add --apply to apply this setting"
 
 
@@ -62,3 +73,28 @@ def test_the_current_horizon_is_reported():
     plan = plan_of(driver, 1)
     assert plan.horizon == at and f"from position {at};" in next(plan.lines())
     assert plan.as_plain()["run"] == "trial"
+
+
+def test_older_states_are_shown_and_not_counted_as_deleted():
+    plan = plan_of(run_after(4, states_mb=None), 3)
+
+    assert (plan.going_blobs, plan.states_bytes_max) == (4, 8 * plan.state_bytes)
+    assert "states to fork or export, by merge: all from 0 to 4" in plan.summary()
+
+
+@pytest.mark.parametrize(
+    ("pin", "unpin", "message"),
+    [([1], [], "Kept states: 0 and all from 2 to 3"), ([], [2], "not pinned"), ([2], [2], "both")],
+)
+def test_a_pin_is_refused_with_its_reason(pin, unpin, message):
+    driver = run_after(2)
+    at = driver.state.position
+    driver.write(snapshot_stored(at))
+    number = next(iter(driver.state.rounds))
+    driver.close_window(number), driver.merge(number)
+    second = [each.position for each in driver.tape if each.event.kind == "fragment_merged"][1]
+    driver.write(horizon_raised(at, second))
+
+    assert pins_after(stored(driver), [99, 2], []) == [2, 99]
+    with pytest.raises(AskedWrongly, match=message):
+        pins_after(stored(driver), pin, unpin)

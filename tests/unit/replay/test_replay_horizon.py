@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 
+from decodiloco.config.resolving import with_values
 from decodiloco.protocol.commands import pending_commands
 from decodiloco.store.run.retention import PositionedBlobEvent, has_deletable_blobs
 from decodiloco.syncer.command_runner import RetentionCommand, execute_retention
@@ -32,6 +35,12 @@ class SweptRun(SampleRun):
     """A run that deletes the blobs of all but its last merges."""
 
     keep_merges = 4
+    states_mb = 0
+
+    def _opening(self, steps, fragments):
+        opening = super()._opening(steps, fragments)
+        values = {"retention.states_mb": self.states_mb}
+        return replace(opening, run=with_values(opening.run, values))
 
     @property
     def horizon(self):

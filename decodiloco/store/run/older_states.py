@@ -1,0 +1,96 @@
+"""Decides which older states a horizon keeps: the pinned ones, the best, and a thinning series.
+
+Sees only the merges whose blobs are still stored, so it never chooses a state that is gone.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from collections.abc import Collection, Iterable, Sequence
+
+from decodiloco.config.settings import RetentionConfig
+from decodiloco.store.keys import manifests_of
+from decodiloco.store.run.retention import PositionedBlobEvent
+from streams.event_parts import KEPT_MAX
+from streams.events import FragmentMerged
+
+STATES_BY_DEFAULT = 8
+
+
+class OlderStates:
+    """The whole states among the stored merges up to a horizon, given in tape order.
+
+    `first_versions` are the opening's. `steps` are the merges whose states are whole, without the
+    opening's and the horizon's, which stay anyway. `state_bytes` bounds the size of one state.
+    """
+
+    def __init__(
+        self, events: Iterable[PositionedBlobEvent], horizon: int, first_versions: Sequence[int]
+    ) -> None:
+        versions, sizes = list(first_versions), [0] * len(first_versions)
+        self._merges: list[list[tuple[int, int]]] = [[] for _ in versions]  # step and position
+        self._first_step = self._horizon_step = sum(versions)
+        self.steps: list[int] = []
+        for position, event in events:
+            if position <= horizon and isinstance(event, FragmentMerged):
+                self._merges[event.fragment].append((event.step, position))
+                versions[event.fragment], self._horizon_step = event.version, event.step
+                size_bytes = sum(each.bytes for each in manifests_of(event) if each)
+                sizes[event.fragment] = max(sizes[event.fragment], size_bytes)
+                if sum(versions) == event.step:  # it is less if a version is deleted
+                    self.steps.append(event.step)
+        del self.steps[bisect_right(self.steps, self._horizon_step - 1) :]
+        self.state_bytes = sum(sizes)
+
+    def room_bytes(self, retention: RetentionConfig) -> int:
+        """The most that the best state and the series take together."""
+        if retention.states_mb is None:
+            return STATES_BY_DEFAULT * self.state_bytes
+        return retention.states_mb * 10**6
+
+    def positions_of(self, steps: Iterable[int]) -> set[int]:
+        """The positions of the merges that make up these whole states."""
+        return {
+            merges[count - 1][1]
+            for step in steps
+            for merges in self._merges
+            if (count := bisect_right(merges, step, key=lambda merge: merge[0]))
+        }
+
+    def added_to(
+        self, needed: Collection[int], retention: RetentionConfig, best: int | None, step: int
+    ) -> tuple[int, ...]:
+        """The `needed` positions and those of the states to keep when the run is at merge `step`.
+
+        Only `needed` and the pins can make the result longer than KEPT_MAX.
+        """
+        fragments = len(self._merges)
+        pinned = [each for each in self.steps if each in retention.pins]
+        kept = {*needed, *self.positions_of(pinned)}
+        count = self.room_bytes(retention) // max(1, self.state_bytes)
+        count = max(0, min(count, (KEPT_MAX - len(kept)) // fragments))
+        others = [each for each in self.steps if each not in pinned]
+        chosen = [each for each in others if each == best][:count]
+        cycles = [each for each in others if each % fragments == 0 and each != best]
+        chosen += thinned(
+            [self._first_step, *cycles, self._horizon_step], count - len(chosen), step
+        )
+        return tuple(sorted(kept | self.positions_of(chosen)))
+
+
+def thinned(steps: Sequence[int], count: int, now: int) -> list[int]:
+    """At most `count` of the ascending `steps` between the first and the last.
+
+    Drops the step whose neighbours have the smallest ratio of ages, so the ages of the rest are
+    roughly geometric. That ratio only falls as the run goes on: no gap needs a dropped step later.
+    """
+
+    def ratio_around(index: int) -> float:
+        return (now + 1 - series[index - 1]) / (now + 1 - series[index + 1])
+
+    series = [steps[0], steps[-1]]
+    for step in steps[1:-1]:
+        series.insert(-1, step)
+        if len(series) - 2 > count:
+            del series[min(range(1, len(series) - 1), key=ratio_around)]
+    return series[1:-1]
