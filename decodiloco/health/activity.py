@@ -103,7 +103,7 @@ class RunActivity:
                 sender = "".join(event.source.split(".")[3:4]) or event.source
                 self._refuse(sender, event.reason, event.count)
             case events.RunOpened():
-                self.step = 0
+                self.step = self.step or 0  # a fork's is known only from its opening
             case events.RunClosing():
                 self.phase = "closing"
             case events.RunClosed():

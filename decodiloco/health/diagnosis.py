@@ -16,6 +16,7 @@ from streams.heartbeats import Heartbeat
 
 REPLACEMENTS_MIN = 3  # fewer are ordinary restarts after a kill
 _START_SOMETHING = ("no_leader", "too_few_joined", "no_quorum", "quarantined", "quorum_lowered")
+_STALL_NO_ROUND = ("loss_spike", "quorum_lowered", "low_merged_share", "disk_filling")
 _REASON_WORDS = re.compile(r"[a-zA-Z]+(?: [a-zA-Z]+){0,4}")
 
 
@@ -57,7 +58,7 @@ def diagnose(
         found.append(_no_leader(activity, heartbeats, now_seconds))
     if quorum is not None:
         found += _quorum(activity, quorum, heartbeats, now_seconds)
-    if all(each.kind in ("quorum_lowered", "low_merged_share", "disk_filling") for each in found):
+    if all(each.kind in _STALL_NO_ROUND for each in found):
         found += _stalled_round(activity, now_seconds)
     found += _duplicate_ids(activity, now_seconds)
     found += _quarantines(activity)

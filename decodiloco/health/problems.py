@@ -69,6 +69,11 @@ KINDS = {
     "round_stalled": ProblemKind(
         "error", "a round is not merged", "see the logs of the processes that it waits for"
     ),
+    "loss_spike": ProblemKind(
+        "warning",
+        "the held-out loss has spiked",
+        "`decodiloco status` prints the command that rolls the run back",
+    ),
     "quarantined": ProblemKind(
         "warning",
         "a learner is quarantined",

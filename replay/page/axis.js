@@ -6,9 +6,11 @@ const POSITION = 0,
 const TICK_SECONDS = [1, 2, 5, 10, 15, 30, 60, 120, 300, 600, 900, 1800, 3600, 7200, 21600, 43200];
 
 export class Axis {
-  constructor(knots) {
-    this.knots = knots;
-    this.length = knots.at(-1)[PLACE] || 1;
+  /** The first `lead` of the axis stays free: a fork's parent is drawn there. */
+  constructor(knots, lead = 0) {
+    this.lead = lead;
+    this.length = (knots.at(-1)[PLACE] || 1) / (1 - lead);
+    this.knots = knots.map((knot) => knot.with(PLACE, knot[PLACE] + lead * this.length));
   }
 
   share(position) {
@@ -25,8 +27,8 @@ export class Axis {
   ticks(count) {
     const least = this.length / Math.max(1, count);
     const step = TICK_SECONDS.find((each) => each >= least) ?? 86400 * Math.ceil(least / 86400);
-    const ticks = [[0, 0]];
-    for (let place = 0.9 * step; place < this.length; place += 0.9 * step) {
+    const ticks = [[this.lead, 0]];
+    for (let place = this.knots[0][PLACE] + 0.9 * step; place < this.length; place += 0.9 * step) {
       const time = step * Math.ceil(this.convert(place, PLACE, ELAPSED) / step);
       place = Math.max(place, this.convert(time, ELAPSED, PLACE));
       if (place < 0.98 * this.length) ticks.push([place / this.length, time]);

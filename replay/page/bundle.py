@@ -49,7 +49,7 @@ async def make_bundle(
     while True:
         positions = sorted({*fixed, *_spread(merges, count), *_spread(marks, count)})
         kept = [moments[each] for each in positions]
-        steps = {each["step"]: rounds[each["step"]] for each in kept if each["step"]}
+        steps = {each["step"]: rounds[each["step"]] for each in kept if each["step"] in rounds}
         text = _pack({**data, "moments": kept, "rounds": steps, "at": next(iter(wanted), None)})
         if len(text) <= BUNDLE_BYTES or count == STOPS_MIN:
             return Bundle(text, len(kept), note)
@@ -65,7 +65,8 @@ async def _read_stops(
     failures: list[str] = []
     for done, position in enumerate(positions, 1):
         moments[position] = await run.moment(position)
-        if (step := moments[position]["step"]) and step not in rounds:
+        step = moments[position]["step"]
+        if step > run.history.view.state.opening.step and step not in rounds:
             rounds[step] = await run.round(step, with_norms=len(failures) < STORE_FAILURES_MAX)
             if rounds[step]["note"] not in ("", NO_REPORT):
                 failures.append(rounds[step]["note"])

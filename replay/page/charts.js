@@ -1,7 +1,7 @@
 // The drawings. `draw` paints a Plot and returns its legend. `series` lists [name, value of each
 // column, format] for table and tooltip; `tables` has what is not in columns.
 import { markColour, shape, table } from "./dom.js";
-import { bytes, compact, percent, real, seconds, whole } from "./format.js";
+import { bytes, compact, percent, real, seconds, sentence, whole } from "./format.js";
 import { box, polyline } from "./plot.js";
 
 export const PHASES = [
@@ -75,10 +75,14 @@ function laneTables({ lanes, marks }, position) {
 
 function drawLoss(plot, timeline) {
   const lanes = learnerLanes(timeline),
-    { evaluations, columns } = timeline;
+    { evaluations, columns, changes, parent_losses: inherited } = timeline;
   const y = plot.scale(
     160,
-    [...lanes.flatMap((lane) => lane.losses), ...evaluations.map((each) => each[2])],
+    [
+      ...lanes.flatMap((lane) => lane.losses),
+      ...evaluations.map((each) => each[2]),
+      ...inherited.map((each) => each[1]),
+    ],
     real,
     true,
   );
@@ -114,18 +118,47 @@ function drawLoss(plot, timeline) {
       "ink",
       plot.marks.map((each) => shape("notice", each.x, each.y)),
     );
+  if (inherited.length) drawParent(plot, timeline, y);
+  for (const [position, text] of changes) {
+    const x = plot.x(position);
+    plot.add("line thin dashed ink", [`M${x} 0V${plot.height}`]);
+    plot.add("mark change amber", [shape("change", x, 4)]);
+    plot.marks.push({ position, x, y: 4, text: sentence(text) });
+  }
   const names = hasColours(timeline) ? lanes.map(shortName) : ["learners"];
   return [
     ["merged model, held out", "ink", "notice"],
+    ...(inherited.length ? [[`parent ${timeline.parent}`, "line quiet", "line"]] : []),
+    ...(changes.length ? [["settings changed", "amber", "change"]] : []),
     ...names.map((name, at) => [name, `line ${LEARNER_COLOURS[at]}`, "line"]),
   ];
 }
 
-function lossTables({ evaluations }, position) {
+/** The parent's times are unknown, so its losses lie by merge, and lead to the fork's first. */
+function drawParent(plot, { parent_losses: losses, first_step: last }, y) {
+  const marks = losses.map(([step, loss]) => ({
+    position: 1,
+    x: (plot.x(1) * step) / (last || 1),
+    y: y(loss),
+    text: `Held-out loss ${real(loss)} at merge ${step}, before the fork`,
+  }));
+  const points = [...marks, ...plot.marks.slice(0, 1)].map((each) => [each.x, each.y]);
+  plot.add("line parent quiet", [polyline(points)]);
+  plot.add("grid", [`M${plot.x(1)} 0V${plot.height}`]);
+  plot.text(`fork at merge ${whole(last)}`, plot.x(1) - 6, 8);
+  plot.marks.push(...marks);
+}
+
+function lossTables({ evaluations, changes, parent_losses: inherited }, position) {
   const rows = evaluations
     .filter(([at]) => at <= position)
     .map(([, step, loss]) => [whole(step), real(loss)]);
-  return [table("Held-out loss", ["merge", "merged model"], rows)];
+  const before = inherited.map(([step, loss]) => [`${whole(step)} (parent)`, real(loss)]);
+  const made = changes.filter(([at]) => at <= position).map(([at, text]) => [text, whole(at)]);
+  return [
+    table("Held-out loss", ["merge", "merged model"], [...before, ...rows]),
+    ...(made.length ? [table("Changes", ["change", "position"], made)] : []),
+  ];
 }
 
 function drawRounds(plot, { columns }) {
@@ -180,7 +213,7 @@ function drawFragments(plot, timeline) {
         box(left, right - (isExact ? 1.5 : 0), middle - height / 2, height),
       );
       if (timeline.merges_each === 1 && pitch > 6 && right - left > 15)
-        labels.push([index + 1, (left + right - 1.5) / 2, middle]);
+        labels.push([timeline.first_versions[row] + index + 1, (left + right - 1.5) / 2, middle]);
     });
   });
   plot.add("blue soft", full);

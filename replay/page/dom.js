@@ -60,6 +60,7 @@ const SHAPES = {
   left: "m-3 -3h6v6h-6z",
   lost: "m0 -2l3 -3l2 2l-3 3l3 3l-2 2l-3 -3l-3 3l-2 -2l3 -3l-3 -3l2 -2z",
   refused: "m0 -5l5 5l-5 5l-5 -5z",
+  change: "m-5 -4h10l-5 8z",
   fault: "m2 -7l-7 8h4l-1 6l7 -8h-4z",
 };
 

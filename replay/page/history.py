@@ -8,6 +8,7 @@ from decodiloco.config.origins import redacted_text
 from decodiloco.monitor.status.describe import describe
 from decodiloco.monitor.status.run_view import RunView, empty_view
 from decodiloco.protocol.state import RunState
+from decodiloco.store.run.kept_states import KeptStates
 from decodiloco.store.run.opening import Opening
 from replay.page.columns import EvaluationCurve, MergeColumns, fragments_per_row
 from replay.page.keyframes import Keyframes, decode_view, encode_view
@@ -28,6 +29,7 @@ Knot = tuple[int, float, float]  # position, place on the axis in seconds, Unix 
 LEARNER_LANES_MAX = 64
 SPANS_MAX = 64  # in a lane
 MARKS_MAX = 1000
+CHANGES_MAX = 100  # the newest are drawn on the loss
 SYNCERS = ""  # no learner has this id; learners without a lane have their marks here
 
 _MARK_KINDS: dict[type, str] = {
@@ -187,7 +189,10 @@ class Lanes:
 
 @dataclass(slots=True)
 class HistoryIndex:
-    """`rounds` has, for each step, the positions of its round's first event and of its merge."""
+    """`rounds` has, for each step, the positions of its round's first event and of its merge.
+
+    `changes` has position and text of the newest changes of settings.
+    """
 
     axis: TimeAxis = field(default_factory=TimeAxis)
     lanes: Lanes = field(default_factory=Lanes)
@@ -195,6 +200,8 @@ class HistoryIndex:
     evaluations: EvaluationCurve = field(default_factory=EvaluationCurve)
     keyframes: Keyframes = field(default_factory=Keyframes)
     rounds: list[tuple[int, int]] = field(default_factory=list)
+    changes: list[tuple[int, str]] = field(default_factory=list)
+    kept: KeptStates = field(default_factory=KeptStates, compare=False)
 
 
 @dataclass(frozen=True, slots=True)
@@ -211,7 +218,7 @@ class RunHistory:
 
     def __init__(self, opening: Opening, saved: SavedHistory | None = None) -> None:
         self.view: RunView = decode_view(opening, saved.view) if saved else empty_view(opening)
-        self.index = saved.index if saved else HistoryIndex()
+        self.index = saved.index if saved else HistoryIndex(kept=KeptStates(opening.step))
         self.cursor = saved.cursor if saved else 0
         self._rounds = RoundFold()
 
@@ -232,11 +239,15 @@ class RunHistory:
         pace_seconds = view.activity.pace_seconds if before.next_round > 1 else None
         index.axis.add(position, envelope.time_seconds, pace_seconds)
         index.lanes.apply(event, before, view.state)
+        index.kept.add(envelope)
         if record := self._rounds.apply(envelope):
             index.rounds.append((record.first_position, position))
             index.columns.add(record, view, index.lanes.spans)
         elif type(event) is EvaluationReported:
             index.evaluations.add(position, event)
+        elif type(event) is events.SettingsChanged:
+            change = position, sanitize(describe(event).text)
+            index.changes = [*index.changes[1 - CHANGES_MAX :], change]
         if position >= index.keyframes.due_position:
             view.compact()
             index.keyframes.add(view)
@@ -252,12 +263,18 @@ class RunHistory:
         index, state = self.index, self.view.state
         columns, knots = index.columns.complete, index.axis.knots
         began_seconds, data = knots[0][2], redacted_text(state.config.training.data)
-        per_row = fragments_per_row(len(state.fragments))
+        per_row, parent = fragments_per_row(len(state.fragments)), state.opening.parent
         return {
             "run": state.run,
             "data": "" if data == "stdlib" else sanitize(data),  # own loops ignore this default
             "position": state.position,
             "step": state.step,
+            "first_step": state.opening.step,
+            "first_versions": state.opening.versions[::per_row],
+            "parent": parent and parent.run,
+            "parent_losses": [(at, rounded(y)) for at, _, y in (parent.losses if parent else ())],
+            "changes": index.changes,
+            "kept": index.kept.ranges(),
             "began": began_seconds,
             "knots": [(at, round(x, 3), round(time - began_seconds, 3)) for at, x, time in knots],
             "marks": [asdict(each) for each in index.lanes.marks.values()],

@@ -5,12 +5,15 @@ It is a cache. One that cannot be read or written costs time, and is never an er
 
 from __future__ import annotations
 
+from array import array
 from importlib.metadata import version
 from pathlib import Path
+from typing import Any
 
 import msgspec
 from blake3 import blake3
 
+from decodiloco.store.run.kept_states import KeptStates
 from decodiloco.store.run.opening import Opening
 from replay.page.history import RunHistory, SavedHistory
 from replay.page.keyframes import KEYFRAMES_BYTES_MAX
@@ -19,7 +22,7 @@ from replay.tape.output_file import output_file
 from replay.tape.source import TAPE_NAME, TapeSource
 from streams.errors import Failure, Unreadable
 
-MAGIC = f"decodiloco index 1 {version('decodiloco')}\n".encode()
+MAGIC = f"decodiloco index 2 {version('decodiloco')}\n".encode()
 INDEX_BYTES_MAX = 4 * KEYFRAMES_BYTES_MAX
 UNSAVED_EVENTS_MAX = 10_000  # fewer are folded in under a second
 
@@ -59,10 +62,14 @@ class IndexFile:
         self._position = history.position
         try:
             with output_file(self.path, "index") as temporary:
-                temporary.write_bytes(with_checksum(msgspec.msgpack.encode(history.saved())))
+                temporary.write_bytes(with_checksum(encode_saved(history.saved())))
         except Failure as error:
             why = str(error).partition("; name another")[0]
             self._note(f"cannot write the {why}; the next start reads these events again")
+
+
+def encode_saved(saved: SavedHistory) -> bytes:
+    return msgspec.msgpack.encode(saved, enc_hook=_to_plain)
 
 
 def with_checksum(body: bytes) -> bytes:
@@ -77,6 +84,20 @@ def decode_index(opening: Opening, payload: bytes) -> RunHistory:
     if not payload.startswith(blake3(body).digest(), len(MAGIC)):
         raise Unreadable("it is damaged")
     try:
-        return RunHistory(opening, msgspec.msgpack.decode(body, type=SavedHistory))
-    except (msgspec.DecodeError, ValueError, RecursionError):
+        saved = msgspec.msgpack.decode(body, type=SavedHistory, dec_hook=_kept_states)
+        return RunHistory(opening, saved)
+    except (msgspec.DecodeError, ValueError, LookupError, OverflowError, RecursionError):
         raise Unreadable("it has another format") from None
+
+
+def _to_plain(value: Any) -> Any:
+    return vars(value) if isinstance(value, KeptStates) else value.tolist()
+
+
+def _kept_states(_: type, plain: Any) -> KeptStates:
+    kept = KeptStates()
+    for name, empty in vars(kept).items():
+        is_array = isinstance(empty, array)
+        value = array(empty.typecode, plain[name]) if is_array else type(empty)(plain[name])
+        setattr(kept, name, value)
+    return kept

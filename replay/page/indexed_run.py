@@ -72,8 +72,11 @@ class IndexedRun:
 
     def round_positions(self, step: int) -> tuple[int, int]:
         """The first event and the merge of the round that made this step. Raises NotReached."""
-        _check_reached("merge", step, len(self.history.index.rounds))
-        return self.history.index.rounds[step - 1]
+        rounds, before = self.history.index.rounds, self.history.view.state.opening.step
+        if before and step <= before:
+            raise NotReached(f"merge {step} is not on this tape, which forks at merge {before}")
+        _check_reached("merge", step, before + len(rounds))
+        return rounds[step - before - 1]
 
     async def round(self, step: int, with_norms: bool = True) -> Plain:
         """The round that made this step. If the store fails, it has a note instead of norms."""

@@ -6,6 +6,7 @@ import { date, elapsed, sentence, whole } from "./format.js";
 import {
   showEvents,
   showFigures,
+  showFork,
   showHealth,
   showLearners,
   showNoRound,
@@ -16,7 +17,8 @@ import { Bundle, Server } from "./sources.js";
 
 const PLAY_FRAMES = 200,
   PLAY_FRAME_MS = 100,
-  SETTLE_MS = 250;
+  SETTLE_MS = 250,
+  PARENT_SHARE = 0.25; // of the time axis
 
 const server = new Server();
 const plots = CHARTS.map((chart) => new Plot(chart, goTo));
@@ -63,7 +65,8 @@ async function load() {
     const next = await source.timeline();
     if (next.began !== timeline?.began || next.position < timeline.position)
       past = roundStep = null; // another tape
-    [timeline, axis, drawnKey, failure] = [next, new Axis(next.knots), key, ""];
+    axis = new Axis(next.knots, next.parent_losses.length ? PARENT_SHARE : 0);
+    [timeline, drawnKey, failure] = [next, key, ""];
     drawTimeline();
   }
   if (!wanted) return;
@@ -83,7 +86,7 @@ const refreshRound = coalesced(async () => {
   const { step } = shown();
   if (step === roundStep) return;
   try {
-    if (step) showRound(await source.round(step));
+    if (step > timeline.first_step) showRound(await source.round(step));
     else showNoRound("Nothing is merged yet.");
     roundStep = step;
   } catch (error) {
@@ -134,7 +137,9 @@ function showMoment(moment) {
     slider = byId("slider"),
     lanes = timeline.lanes.length - 1;
   showFigures(moment, timeline);
-  showHealth(moment, !past && !["live", "recorded", "report"].includes(latest.mode));
+  const isStale = !past && !["live", "recorded", "report"].includes(latest.mode);
+  showHealth(moment, isStale, timeline, latest.arguments);
+  showFork(moment, timeline, latest.arguments);
   showLearners(moment);
   showEvents(moment, timeline, axis);
   for (const plot of plots) plot.show(past ? position : timeline.position);
@@ -149,6 +154,7 @@ function showMoment(moment) {
     "about",
     [
       source.about,
+      timeline.parent && `Forked from ${timeline.parent} at merge ${whole(timeline.first_step)}.`,
       timeline.merges_each > 1 &&
         `A column has ${timeline.merges_each} merges and shows their slowest round and highest loss.`,
       timeline.learners > lanes && `The first ${lanes} of ${timeline.learners} learners are drawn.`,
@@ -191,11 +197,11 @@ function goTo(position, direction) {
 function stepBy(direction) {
   const step = shown().step + direction;
   play(false);
-  go(step < 1 ? { position: 1 } : { step }, direction);
+  go(step <= timeline.first_step ? { position: 1 } : { step }, direction);
 }
 
 function play(isOn) {
-  let share = past ? axis.share(past.position) : 0;
+  let share = axis.share(past?.position ?? 1);
   clearInterval(player);
   player =
     isOn &&
@@ -245,10 +251,11 @@ byId("play").onclick = () => play(!player);
 byId("latest").onclick = () => goTo(Infinity);
 byId("events").onclick = ({ target }) =>
   target.closest("button") && goTo(+target.closest("button").value);
-byId("copy").onclick = () => {
-  getSelection().selectAllChildren(byId("command"));
-  document.execCommand("copy"); // navigator.clipboard does not exist on plain HTTP
-};
+for (const [button, text] of Object.entries({ copy: "command", "copy-fork": "fork" }))
+  byId(button).onclick = () => {
+    getSelection().selectAllChildren(byId(text));
+    document.execCommand("copy"); // navigator.clipboard does not exist on plain HTTP
+  };
 addEventListener("keydown", onKey);
 addEventListener("hashchange", followAddress);
 new ResizeObserver(() => {

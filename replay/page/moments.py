@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 from decodiloco.health.merged_share import SHARE_KEYS
 from decodiloco.monitor.status.report import StatusReport, status_report
 from decodiloco.monitor.status.run_view import RunView
+from decodiloco.monitor.status.steering import spike_text
 from decodiloco.protocol.snapshot import state_digest
 from replay.tables.rounds import RoundRecord
 from streams.heartbeats import Heartbeat
@@ -23,6 +24,7 @@ _STATUS_KEYS = (
     *("tokens_per_second", "goodput", "share_merged", "loss_first", "loss_last", "disk"),
 )
 _SETTINGS_KEYS = ("inner_steps", "delta_codec", "fragment_codec")
+_SPIKE_KEYS = ("good_step", "recovered_step", "skip_data_until")
 _LEARNER_KEYS = ("learner", "state", "incarnation", "step", "tokens", "loss", "lag_versions")
 
 
@@ -43,6 +45,10 @@ def plain_moment(view: RunView, status: StatusReport) -> Plain:
     return {
         **{key: rounded(status[key]) for key in _STATUS_KEYS},
         "settings": [status["settings"][key] for key in _SETTINGS_KEYS],
+        "spikes": [
+            {key: each[key] for key in _SPIKE_KEYS} | {"text": spike_text(each)}
+            for each in status["spikes"]
+        ],
         "time": round(view.time_seconds, 1),
         "digest": state_digest(view.state).hex(),
         "problems": [

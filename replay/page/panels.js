@@ -70,8 +70,25 @@ function verdictOf(phase, problems, missing, isStale) {
   return ["", { open: "Healthy", closing: "Closing", closed: "Finished" }[phase]];
 }
 
+/** The nearest merge at or before `step` whose state retention has kept, and how to fork it. */
+function forkAt(step, { run, kept }, source) {
+  const [first, last] = kept.findLast((range) => range[0] <= step) ?? kept[0],
+    at = Math.max(first, Math.min(step, last));
+  return [at, `decodiloco fork ${source} --name ${run.slice(0, 16)}-from-${at} --at-merge ${at}`];
+}
+
+export function showFork({ step }, timeline, source) {
+  const [at, command] = forkAt(step, timeline, source);
+  const gone = `Retention has deleted merge ${whole(step)}; the nearest kept before it is ${whole(at)}.`;
+  setText("fork", command);
+  setText("fork-note", at === step ? "A new run continues from this merge." : gone);
+}
+
 /** `isStale`: this is the newest moment known, but the run may have gone on without our seeing it. */
-export function showHealth({ problems, learners, leader, phase, quorum, settings }, isStale) {
+export function showHealth(moment, isStale, timeline, source) {
+  const { problems, learners, leader, phase, quorum, settings, spikes } = moment;
+  const undo = (spike) =>
+    `${forkAt(spike.good_step, timeline, source)[1]} --skip-data-until ${spike.skip_data_until}`;
   const [innerSteps, delta, fragment] = settings;
   const missing = phase === "closed" ? [] : learners.filter(isMissing);
   const live = learners.filter((each) => AT_WORK.includes(each.state)).length;
@@ -95,11 +112,21 @@ export function showHealth({ problems, learners, leader, phase, quorum, settings
     ...problems.map((each) =>
       paragraph(
         html("b", {}, `${sentence(each.text).replace(`${verdict}: `, "")}.`),
-        `${sentence(each.advice)}.`
-          .split("`")
-          .map((part, at) => (at % 2 ? html("code", {}, part) : part)),
+        each.kind === "loss_spike"
+          ? ["Roll back with ", html("code", {}, undo(spikes.at(-1)))]
+          : `${sentence(each.advice)}.`
+              .split("`")
+              .map((part, at) => (at % 2 ? html("code", {}, part) : part)),
       ),
     ),
+    ...spikes
+      .filter((each) => each.recovered_step)
+      .map((each) =>
+        paragraph(
+          `Loss spike: ${each.text}; recovered at merge ${each.recovered_step}. Undo with `,
+          html("code", {}, undo(each)),
+        ),
+      ),
   ]);
 }
 

@@ -173,6 +173,8 @@ class TableBuilder:
             self._fragments.pop(event.round - OFFERS_MAX, None)
         elif isinstance(event, FragmentMerged):
             self.step = event.step
+        elif isinstance(event, LearnerJoined):  # the first sign of the merge that a fork begins at
+            self.step = max(self.step, sum(event.versions))
 
     def _fragment_of(self, event: Event) -> int | None:
         if isinstance(event, MergeAbandoned):

@@ -8,11 +8,9 @@ from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
 
-import msgspec
-
 from replay.errors import TapeCorrupt
 from replay.page.history import RunHistory
-from replay.page.index_file import decode_index, with_checksum
+from replay.page.index_file import decode_index, encode_saved, with_checksum
 from replay.tape.growing_reader import GrowingFileReader
 from streams.errors import ChainBroken, Unreadable
 from tests.fuzz.mutation import Mutator
@@ -45,9 +43,9 @@ class IndexTarget:
                 assert not reader.is_sealed or self._path.read_bytes() == self._tape
             return "tape"
         if roll < 0.6:
-            body = mutator.bytes(msgspec.msgpack.encode(saved))
+            body = mutator.bytes(encode_saved(saved))
         else:
             view = zlib.compress(mutator.bytes(zlib.decompress(saved.view)))
-            body = msgspec.msgpack.encode(replace(saved, view=view))
+            body = encode_saved(replace(saved, view=view))
         decode_index(self._opening, with_checksum(body))
         return "index"

@@ -1,6 +1,6 @@
 """The description of each event that the demo, `status` and `replay show` print.
 
-Pure, and cheap to import: knows the events and nothing else.
+Pure, and cheap to import: knows the events and the names of settings.
 """
 
 from __future__ import annotations
@@ -9,6 +9,7 @@ import math
 from collections.abc import Callable, Mapping
 from typing import Literal, NamedTuple, assert_never
 
+from decodiloco.config.table import setting_name
 from streams.events import (
     HARMLESS_REFUSALS,
     CheckpointStored,
@@ -38,6 +39,7 @@ from streams.events import (
     SyncerTookOver,
     WindowClosed,
 )
+from streams.sanitize import sanitize
 
 Level = Literal["detail", "notice", "alarm"]
 Offers = Mapping[int, DeltaOffered]
@@ -86,8 +88,9 @@ def describe(event: Event) -> Description:
         case QuorumChanged():
             return _describe_quorum(event)
         case SettingsChanged():
-            values = ", ".join(f"{each.key} = {each.value}" for each in event.values)
-            return Description(f"from r{event.round} on, {values}: {event.reason}", "notice")
+            by = event.speaker if event.said else ""
+            text = change_text(shown_values(event), by, event.reason)
+            return Description(f"from r{event.round} on, {text}", "notice")
         case MessageRefused():
             text = f"messages refused from {event.source} ({event.count}): {event.reason}"
             return Description(text, "alarm")
@@ -141,6 +144,21 @@ def describe_offers(event: Event, offers: Offers) -> dict[str, str]:
             return found
         case _:
             return {}
+
+
+def shown_values(change: SettingsChanged) -> dict[str, str]:
+    """The values by the names that users know, without those that the syncer derives."""
+    return {
+        sanitize(setting_name(f"run.{each.key}").removeprefix("run.")): sanitize(str(each.value))
+        for each in change.values
+        if not each.key.startswith("training.ramp.")
+    }
+
+
+def change_text(values: Mapping[str, str], by: str, why: str) -> str:
+    """What was changed, by whom and why; the last two may be empty."""
+    text = ", ".join(f"{key} = {value}" for key, value in values.items())
+    return text + (f", set by {by}" if by else "") + (f": {why}" if why else "")
 
 
 def format_count(count: int) -> str:

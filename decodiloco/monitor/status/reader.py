@@ -7,6 +7,7 @@ from the end of the tape and the heartbeats.
 from __future__ import annotations
 
 import asyncio
+import shlex
 import time
 from collections.abc import AsyncIterator, Callable
 from contextlib import AsyncExitStack, aclosing, asynccontextmanager, closing, suppress
@@ -42,10 +43,13 @@ from decodiloco.monitor.status.disks import DiskProbe
 from decodiloco.monitor.status.monitor import HeartbeatMonitor
 from decodiloco.monitor.status.report import StatusReport, partial_report, status_report
 from decodiloco.monitor.status.run_view import RunView, empty_view
+from decodiloco.monitor.status.steering import ForkSource
 from decodiloco.monitor.status.usage import ProbeResults
 from decodiloco.process.threads import DaemonExecutor, wait_until_done
 from decodiloco.store.backends.open_store import open_store
 from decodiloco.store.blobs import BlobStore, hide_credentials, progress_of
+from decodiloco.store.run.kept_states import KeptStates
+from streams.address import strip_credentials
 from streams.envelope import Envelope
 from streams.errors import Failure, StreamMissing, Trouble
 from streams.events import RunOpened
@@ -80,6 +84,7 @@ class StatusReader:
         self._store = store
         self._wait_seconds = store.wait_seconds
         self._view: RunView | None = None
+        self._kept = KeptStates()
         self._checked_seconds = float("-inf")
 
     async def read(self, preview: Callable[[StatusReport], None] | None = None) -> StatusReport:
@@ -93,10 +98,32 @@ class StatusReader:
             return await self._read_tail(probes)
         if preview and await self._tape.last() - view.state.position > LONG_TAPE_EVENTS:
             preview(await self._read_tail(probes))
-        await self._read_to_end(view.state.position, view.apply)
+        if not view.state.position:
+            self._kept = KeptStates(view.state.step)
+
+        def apply(envelope: Envelope) -> None:
+            view.apply(envelope)
+            self._kept.add(envelope)
+
+        await self._read_to_end(view.state.position, apply)
         await self._listen(view.activity)
-        await self._read_to_end(view.state.position, view.apply)
-        return status_report(view, self.monitor.recent(), time.time(), probes)
+        await self._read_to_end(view.state.position, apply)
+        source = ForkSource(self._arguments(), self._kept.ranges())
+        return status_report(view, self.monitor.recent(), time.time(), probes, source)
+
+    def _arguments(self) -> str:
+        """The words that name the run in another command, without credentials."""
+        address = self._address
+        if folder := address.recorded_folder or (
+            address.nats_folder and address.nats_folder.parent
+        ):
+            return shlex.quote(str(folder))
+        server, mark, files = strip_credentials(address.nats).partition("?")
+        words = [f"{server.rstrip('/')}/{address.run}{mark}{files}"]
+        words += ["--store", self._store.url] if address.store else []
+        if address.store_endpoint:
+            words += ["--store-endpoint", strip_credentials(address.store_endpoint)]
+        return shlex.join(words)
 
     async def probe(self) -> ProbeResults:
         """Checks the store, and measures streams and disks. Sets `failure`."""

@@ -21,6 +21,7 @@ from decodiloco.health.merged_share import SHARE_KEYS, low_share_problems, merge
 from decodiloco.health.relay import TEXT_BYTES_MAX
 from decodiloco.health.time_left import seconds_left
 from decodiloco.monitor.status.run_view import RECENT_ROUNDS, RunView
+from decodiloco.monitor.status.steering import ForkSource, spike_problems, steering_report
 from decodiloco.monitor.status.traffic import traffic_report
 from decodiloco.monitor.status.usage import ProbeResults, disk_problems, disk_report
 from decodiloco.protocol.quorum import decide_window
@@ -31,11 +32,12 @@ from streams.sanitize import sanitize
 
 StatusReport = dict[str, Any]
 
-NO_PROBES = ProbeResults()
+NO_PROBES, ANY_SOURCE = ProbeResults(), ForkSource()
 NEEDS_STATE = (
     *("end_steps", "tokens", "versions", "keep_merges", "horizon", "round_seconds", "quorum"),
     *("quorum_configured", "learners_needed", "share_merged", "goodput"),
     *("loss_first", "loss_last", "loss_step", "dataset_digest", "seconds_left", "settings"),
+    *("parent", "changes", "spikes"),
 )
 
 
@@ -44,6 +46,7 @@ def status_report(
     heartbeats: Mapping[str, Heartbeat],
     now_seconds: float,
     probes: ProbeResults = NO_PROBES,
+    source: ForkSource = ANY_SOURCE,
 ) -> StatusReport:
     """The status as plain values, with the keys that `--json` prints.
 
@@ -55,7 +58,9 @@ def status_report(
         | each.as_plain()
         for id_, each in shares.items()
     ]
-    probes = replace(probes, problems=[*probes.problems, *low_share_problems(shares)])
+    steering = steering_report(view, source)
+    found = [*low_share_problems(shares), *spike_problems(steering["spikes"])]
+    probes = replace(probes, problems=[*probes.problems, *found])
     losses = view.comparable_evaluations()
     counted = sum(each.counted for each in shares.values())
     quorum = quorum_sizes(state)
@@ -88,6 +93,7 @@ def status_report(
         "loss_last": losses[-1].loss if losses else None,
         "loss_step": losses[-1].step if losses else None,
         "dataset_digest": losses[-1].dataset_digest.hex() if losses else None,
+        **steering,
     }
 
 
@@ -150,7 +156,7 @@ def _activity_report(
 
 
 def _settings_report(view: RunView) -> StatusReport:
-    """The settings that can change, as they are in force, and the newest change."""
+    """The settings that can change, as they are in force, and the syncer's newest change."""
     settings, change = view.state.settings, view.last_change
     return {
         "inner_steps": settings.inner_steps,

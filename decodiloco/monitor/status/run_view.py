@@ -9,6 +9,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 
 from decodiloco.health.activity import RunActivity
+from decodiloco.health.loss_spikes import SpikeDetector
 from decodiloco.monitor.status.traffic import TrafficMeter, add_report
 from decodiloco.protocol.machine import fold, initial_state
 from decodiloco.protocol.state import RunState
@@ -25,6 +26,8 @@ from streams.events import (
 )
 
 RECENT_ROUNDS = 8
+CHANGES_KEPT_MAX = 8
+RATE_KEYS = ("training.lr", "training.ramp.", "outer.", "end.")
 
 
 @dataclass(slots=True)
@@ -43,7 +46,7 @@ class RunView:
 
     `opened_seconds` has the unmerged rounds and the most recent ones, `last_answers` each learner's
     last round and fragment, `departures` how each learner left last, `traffic` the reports of each
-    learner's newest incarnation that give its rate.
+    learner's newest incarnation that give its rate. `last_change` is the syncer's newest.
     """
 
     state: RunState
@@ -56,6 +59,8 @@ class RunView:
     evaluations: list[EvaluationReported] = field(default_factory=list)
     traffic: dict[str, TrafficMeter] = field(default_factory=dict)
     last_change: SettingsChanged | None = None
+    operator_changes: list[SettingsChanged] = field(default_factory=list)
+    loss_spikes: SpikeDetector = field(default_factory=SpikeDetector)
 
     def apply(
         self, envelope: Envelope, next_state: Callable[[RunState, Envelope], RunState] = fold
@@ -74,10 +79,16 @@ class RunView:
                 if offer.traffic:
                     meter = self.traffic.get(learner)
                     self.traffic[learner] = add_report(meter, offer.traffic, self.time_seconds)
-            case SettingsChanged() as change:
+            case SettingsChanged(said=0) as change:
                 self.last_change = change
+            case SettingsChanged() as change:
+                self.operator_changes = [*self.operator_changes[1 - CHANGES_KEPT_MAX :], change]
+                if any(each.key.startswith(RATE_KEYS) for each in change.values):
+                    self.loss_spikes.expect_rise()
+                _size_growth(self)
             case EvaluationReported() as evaluation:
                 self.evaluations.append(evaluation)
+                self.loss_spikes.add(evaluation.step, evaluation.loss, evaluation.dataset_digest)
             case LearnerJoined(learner=learner, learner_step=step):
                 self._end_active_period(learner)
                 self.traffic.pop(learner, None)  # neither its absence nor its join is in the rate
@@ -134,9 +145,16 @@ class RunView:
 
 def empty_view(opening: Opening) -> RunView:
     """The view of a run before its first event."""
-    view = RunView(initial_state(opening), activity=RunActivity(step=0))
+    activity, spikes = RunActivity(step=opening.step), SpikeDetector.of(opening)
+    view = RunView(initial_state(opening), activity=activity, loss_spikes=spikes)
     view.activity.growth.blob_bytes = sum(manifest.bytes for manifest in opening.fragments)
-    view.activity.growth.checkpoints_kept = opening.run.retention.checkpoints_kept
-    if steps := opening.run.end.steps:  # closing adds a round of each fragment
-        view.activity.growth.end_merges = steps + len(opening.fragments)
+    _size_growth(view)
     return view
+
+
+def _size_growth(view: RunView) -> None:
+    """Closing adds a round of each fragment. The meter counts merges from the opening on."""
+    config, growth = view.state.config, view.activity.growth
+    growth.checkpoints_kept = config.retention.checkpoints_kept
+    last_step = config.end.steps and config.end.steps + config.fragments
+    growth.end_merges = max(0, (last_step or 0) - view.state.opening.step)

@@ -14,9 +14,10 @@ from decodiloco.config.times import (
 from decodiloco.connect.run_connection import RunAddress
 from decodiloco.health.merged_share import share_lines
 from decodiloco.health.problems import format_size, format_time_left
-from decodiloco.monitor.status.describe import format_bytes
+from decodiloco.monitor.status.describe import change_text, format_bytes
 from decodiloco.monitor.status.reader import open_reader
 from decodiloco.monitor.status.report import StatusReport
+from decodiloco.monitor.status.steering import spike_text
 from decodiloco.monitor.status.traffic import KINDS
 from streams.json_text import to_json
 
@@ -110,8 +111,10 @@ def format_report(report: StatusReport) -> list[str]:
         f"merged {_format_percent(report['share_merged'])}; "
         f"goodput {_format_percent(report['goodput'])}",
         f"loss       {_loss_text(report)}",
+        *_recovered_spike_lines(report["spikes"]),
         f"versions   {_versions_text(report['versions'])}",
         *_settings_lines(report["settings"]),
+        *_steering_lines(report),
         *_retention_lines(report),
         *_disk_lines(report["disk"]),
         *(_slow_pace_lines(report) if is_open else []),
@@ -186,6 +189,25 @@ def _settings_lines(settings: StatusReport) -> list[str]:
     if settings["changed_round"] is not None:
         lines.append("from round {changed_round} on: {changed_for}")
     return _labelled("settings", [line.format(**settings) for line in lines])
+
+
+def _recovered_spike_lines(spikes: list[StatusReport]) -> list[str]:
+    lines = [
+        line
+        for each in spikes
+        if (step := each["recovered_step"]) is not None
+        for line in (f"{spike_text(each)}; recovered at merge {step}", f"undo: {each['command']}")
+    ]
+    return _labelled("spike", lines)
+
+
+def _steering_lines(report: StatusReport) -> list[str]:
+    changes = [
+        f"from round {each['round']} on, {change_text(each['values'], each['by'], each['why'])}"
+        for each in report["changes"]
+    ]
+    parent = ["{run} at merge {step}".format(**report["parent"])] if report["parent"] else []
+    return [*_labelled("changed", changes), *_labelled("fork of", parent)]
 
 
 def _work_lines(learners: list[StatusReport]) -> list[str]:

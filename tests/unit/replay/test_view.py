@@ -6,7 +6,6 @@ import shutil
 import zipfile
 from itertools import islice, pairwise
 
-import msgspec
 import pytest
 
 from decodiloco.monitor.status.report import status_report
@@ -15,7 +14,7 @@ from decodiloco.monitor.track.tracker import flat_settings
 from decodiloco.store.run.opening import run_opened_event
 from replay.page.columns import COLUMNS_MAX, EvaluationCurve
 from replay.page.history import CELLS_MAX, LEARNER_LANES_MAX, SPANS_MAX, RunHistory, TimeAxis
-from replay.page.index_file import IndexFile, decode_index, with_checksum
+from replay.page.index_file import IndexFile, decode_index, encode_saved, with_checksum
 from replay.page.indexed_run import open_indexed_run
 from replay.page.keyframes import decode_view, encode_view
 from replay.page.moments import plain_moment, recorded_status
@@ -69,10 +68,11 @@ def test_a_history_that_is_saved_after_every_event_ends_the_same(run):
     for position in range(1, len(run.tape) + 1):
         for envelope in run.tape[history.cursor : position]:
             history.apply(envelope)
-        history = decode_index(run.opening, with_checksum(msgspec.msgpack.encode(history.saved())))
+        history = decode_index(run.opening, with_checksum(encode_saved(history.saved())))
 
     whole = history_of(run.opening, run.tape)
     assert (history.index, history.view.state) == (whole.index, run.state)
+    assert vars(history.index.kept) == vars(whole.index.kept)
 
 
 def test_a_compacted_view_gives_the_same_status():

@@ -1,0 +1,112 @@
+"""Finds spikes in the held-out loss, one evaluation at a time. Pure, and of bounded size.
+
+A spike is a rise that is sudden, large, and unlike the rises before it. docs/how-to/status.md
+states the rule.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from itertools import pairwise
+
+from decodiloco.store.run.opening import Opening
+
+RISE_SHARE = 0.1
+UNSETTLED_RISE_SHARE = 0.25
+RISE_MIN = 0.05  # nats; near zero a share says nothing
+NOISE_FACTOR = 3
+RECOVERED_SHARE = 0.02
+SUDDEN_VERSIONS = 4  # bad deltas reach the model one fragment at a time
+FIRST_EVALUATIONS = 3
+NOISE_EVALUATIONS = 8
+RECENT_MAX = 64
+SPIKES_KEPT_MAX = 4
+
+
+@dataclass(slots=True)
+class LossSpike:
+    """`good_step` is the last evaluated merge before the rise.
+
+    `turned_step` is the first at which the loss was halfway back from its peak.
+    """
+
+    good_step: int
+    good_loss: float
+    peak_step: int
+    peak_loss: float
+    turned_step: int | None = None
+    recovered_step: int | None = None
+
+    def follow(self, step: int, loss: float) -> None:
+        """Takes the next evaluation."""
+        if loss > self.peak_loss:
+            self.peak_step, self.peak_loss, self.turned_step = step, loss, None
+        elif loss <= self.good_loss + RECOVERED_SHARE * abs(self.good_loss):
+            self.recovered_step = step
+        elif loss > self.good_loss / 2 + self.peak_loss / 2:
+            self.turned_step = None
+        elif self.turned_step is None:
+            self.turned_step = step
+
+
+@dataclass(slots=True)
+class SpikeDetector:
+    """`recent` are merge and loss of the newest evaluations outside spikes, all on one text.
+
+    `unsettled` counts the evaluations for which a larger rise is still normal.
+    """
+
+    sudden_merges: int = 0
+    first_step: int = 0
+    spikes: list[LossSpike] = field(default_factory=list)
+    recent: list[tuple[int, float]] = field(default_factory=list)
+    unsettled: int = FIRST_EVALUATIONS
+    newest_step: int = -1
+    dataset: bytes = b""
+
+    @classmethod
+    def of(cls, opening: Opening) -> SpikeDetector:
+        """A fork knows its parent's losses, but not its spikes. Its rate may be warmed up again."""
+        detector = cls(SUDDEN_VERSIONS * len(opening.fragments), opening.step)
+        if opening.parent:
+            detector.recent = [(step, loss) for step, _, loss in opening.parent.losses]
+            detector.expect_rise()
+        return detector
+
+    def expect_rise(self) -> None:
+        """A learning rate may have gone up."""
+        self.unsettled = NOISE_EVALUATIONS
+
+    def add(self, step: int, loss: float, dataset: bytes = b"") -> None:
+        """Takes an evaluation. One that is late or repeated is ignored."""
+        if self.dataset not in (b"", dataset):  # losses on two texts cannot be compared
+            self.recent, self.spikes = [], [each for each in self.spikes if each.recovered_step]
+            self.unsettled = FIRST_EVALUATIONS
+        elif step <= self.newest_step:
+            return
+        self.dataset, self.newest_step = dataset, step
+        if self.spikes and self.spikes[-1].recovered_step is None:
+            self.spikes[-1].follow(step, loss)
+            if self.spikes[-1].recovered_step is None:
+                return
+        elif step > self.first_step and (good := self._start_of_spike(step, loss)):
+            self.spikes = [*self.spikes[1 - SPIKES_KEPT_MAX :], LossSpike(*good, step, loss)]
+            return
+        self.recent = [*self.recent[1 - RECENT_MAX :], (step, loss)]
+        self.unsettled = max(0, self.unsettled - 1)
+
+    def _start_of_spike(self, step: int, loss: float) -> tuple[int, float] | None:
+        recent, start = self.recent, len(self.recent) - 1
+        if not recent or loss <= recent[start][1]:
+            return None
+        while (
+            start
+            and recent[start - 1][1] < recent[start][1]
+            and step - recent[start - 1][0] <= self.sudden_merges
+        ):
+            start -= 1
+        good_loss, before = recent[start][1], recent[max(0, start - NOISE_EVALUATIONS) : start + 1]
+        noise = max((new - old for (_, old), (_, new) in pairwise(before)), default=0.0)
+        share = UNSETTLED_RISE_SHARE if self.unsettled else RISE_SHARE
+        rise_max = max(RISE_MIN, share * abs(good_loss), NOISE_FACTOR * noise)
+        return recent[start] if loss - good_loss > rise_max else None
