@@ -48,13 +48,24 @@ def status(
 
     from decodiloco.config.times import STATUS_SLOW_STORE_SECONDS
     from decodiloco.connect.run_connection import resolve_run
-    from decodiloco.monitor.status.watch import print_status, watch_status
+    from decodiloco.monitor.status.watch import (
+        format_report,
+        print_status,
+        problem_lines,
+        watch_status,
+    )
     from decodiloco.process.signals import run_until_stopped
 
     if wait_seconds is not None and isnan(wait_seconds):
         raise typer.BadParameter("nan is not a number of seconds", param_hint="--wait")
     atexit.register(gc.freeze)  # the collections at exit would take 0.2 s
     address = resolve_run(run, store_endpoint)
+    if address.recorded_folder and address.is_stopped():
+        finished = import_module("replay.page.finished_status")  # only replay reads tape files
+        if report := finished.finished_status(run, store_endpoint):
+            lines = [*problem_lines(report["problems"]), *format_report(report)]
+            typer.echo(to_json(report) if as_json else "\n".join(lines))
+            return
     if watch:
         run_until_stopped(watch_status(address, as_json, wait_seconds or STATUS_SLOW_STORE_SECONDS))
     else:

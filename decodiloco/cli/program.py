@@ -174,10 +174,10 @@ _add(
     "close nats://127.0.0.1:4222/demo",
 )  # fmt: skip
 _add(
-    "Maintain", "retain", maintain.retain, "Preview or set the deletion of old blobs.",
-    "retain runs/demo --keep-merges 500",
+    "Maintain", "retain", maintain.retain, "Show what is kept, pin a state, or keep less.",
+    "retain runs/demo",
+    "retain runs/demo --pin 120",
     "retain nats://127.0.0.1:4222/demo --keep-merges 500 --apply",
-    "retain runs/demo --keep-merges 0 --apply",
 )  # fmt: skip
 _add(
     "Maintain", "archive", maintain.archive, "Copy the tape to the object store.",

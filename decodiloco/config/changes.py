@@ -74,7 +74,8 @@ def with_checked_values(run: RunConfig, values: Mapping[str, object]) -> RunConf
     try:
         return with_texts(run, values, is_new=True)
     except ValidationError as error:
-        raise ConfigInvalid("; ".join(validation_messages(error, "run", RunConfig))) from None
+        messages = validation_messages(error, "run", RunConfig)
+        raise ConfigInvalid("; ".join(each.removeprefix("run: ") for each in messages)) from None
     except TypeError:  # one key is both a value and a table
         raise ConfigInvalid(f"these keys exclude each other: {', '.join(values)}") from None
 

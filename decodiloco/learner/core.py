@@ -318,6 +318,8 @@ class LearnerCore:
     def fail_job(self, job: Job) -> None:
         """Reports that a job was given up."""
         if isinstance(job, FetchJob):
+            # Patches count although retention has deleted the next one, and the whole version.
+            self.fold(local.Downloaded(sum(each.patch_bytes for each in job.attempts)))
             self.fold(local.FetchFailed(job.command.fragment, job.command.version))
         elif isinstance(job, OfferJob):
             self.fold(local.OfferFailed(job.command.round, job.command.copy))

@@ -6,7 +6,7 @@ A job does not touch the state machine. `LearnerCore` creates jobs and takes the
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
 
@@ -90,6 +90,7 @@ class FetchJob:
     tensors: LearnerTensors
     command: FetchVersion
     disk: Disk
+    attempts: list[VersionFetch] = field(default_factory=list, compare=False)
 
     @property
     def description(self) -> str:
@@ -100,6 +101,7 @@ class FetchJob:
         """The version's tensors, checked against their digests."""
         run = self.tensors.opening.run
         fetch = VersionFetch(run.name, self.command, store)
+        self.attempts.append(fetch)
         read = partial(self.tensors.fetch, key=fetch.key, manifest=self.command.manifest)
         has_patches = run.codecs.fragment != LOSSLESS
         arrays = fetch.through_disk(self.disk, read) if has_patches else fetch.from_store(read)

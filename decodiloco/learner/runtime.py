@@ -23,7 +23,7 @@ from decodiloco.connect.backends import Backends, check_key, open_backends
 from decodiloco.connect.tape_check import check_tape
 from decodiloco.errors import ConfigInvalid, Orphaned, StoreUnreachable
 from decodiloco.health.problems import format_size
-from decodiloco.health.waits import retry_denied
+from decodiloco.health.waits import retry_denied, retry_unreachable
 from decodiloco.learner import joining
 from decodiloco.learner.checkpoint.inner_state import LoadedState
 from decodiloco.learner.core import LearnerCore
@@ -67,9 +67,13 @@ class LearnerRuntime:
             check_key(self._config, "learner", self._learner)
             connecting = open_backends(self._config, f"learner-{self._learner}")
             backends = self._own_backends = self._await_startup("backends", self._start(connecting))
-        checking = retry_denied(lambda: check_tape(backends), self.host.logger("learner"))
+        log, seconds_max = self.host.logger("learner"), self._config.run.times.orphan_seconds_max
+        checking = retry_unreachable(
+            lambda: retry_denied(lambda: check_tape(backends), log), log, seconds_max
+        )
         self._await_startup("store", self._start(checking))
-        opened, digest = self._await_startup("tape", self._start(joining.read_run_opened(backends)))
+        first = retry_unreachable(lambda: joining.read_run_opened(backends), log, seconds_max)
+        opened, digest = self._await_startup("tape", self._start(first))
         executor = self.host.daemon_executor(1, "decodiloco-opening")
         try:
             reading = executor.submit(

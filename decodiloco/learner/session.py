@@ -24,7 +24,7 @@ from torch import nn
 
 from decodiloco.config import Config, RunConfig
 from decodiloco.config.changes import changed_settings
-from decodiloco.config.rate_schedule import learning_rate
+from decodiloco.config.rate_schedule import SCHEDULE_KEYS, learning_rate
 from decodiloco.config.times import LEAVE_SECONDS_MAX
 from decodiloco.connect.backends import Backends
 from decodiloco.fragments.part import local_tensor
@@ -41,6 +41,7 @@ from decodiloco.learner.step_hook import MicroBatches, StepHook
 from decodiloco.learner.tensors.model import LearnerTensors
 from decodiloco.learner.tensors.user_model import Masters, OnAdopt, UserModel, as_optimizers
 from decodiloco.process.host import REAL_HOST
+from decodiloco.process.logs import get_logger
 from decodiloco.store.run.opening import Opening
 from streams.codec import pack, unpack
 from streams.errors import AskedWrongly
@@ -125,6 +126,7 @@ class Session:
         self._member = member
         self._losses = LossReader()
         self._hook: StepHook | None = None
+        self._knows_settings = False  # the loop reads them, or was told to
 
     @property
     def finished(self) -> bool:
@@ -170,6 +172,7 @@ class Session:
 
         Like `clock`, it is as of the newest merge in this model, and the same on every rank.
         """
+        self._knows_settings = True
         opened, changed = self._member.opened, self._member.view.changed
         return changed_settings(opened, changed) if changed else opened
 
@@ -206,6 +209,7 @@ class Session:
             raise AskedWrongly("session.step: the attached optimizer calls it; use session.record")
         packed = _pack_cursor("step", cursor)
         self._member.step(StepReport(int(tokens), self._losses.read(loss), packed, leave))
+        self._warn_of_unread_rate()
 
     def attach(self, optimizer: torch.optim.Optimizer | Iterable[torch.optim.Optimizer]) -> None:
         """Makes `optimizer.step()` do the work of `step`, and raise its errors. See `record`.
@@ -282,9 +286,19 @@ class Session:
         loss = self._losses.read(done.loss)
         try:
             self._member.step(StepReport(done.tokens, loss, done.cursor, done.leave))
+            self._warn_of_unread_rate()
         finally:
             if self._member.view.has_ended:
                 self._detach()
+
+    def _warn_of_unread_rate(self) -> None:
+        changed = () if self._knows_settings else self._member.view.changed
+        if any(key in ("training.lr", *SCHEDULE_KEYS) for key, _ in changed):
+            self._knows_settings = True
+            get_logger("learner").warning(
+                "the run's learning rate or end was changed, but this loop keeps its own schedule; "
+                "to follow the run, read session.lr or session.settings in every step"
+            )
 
     def _detach(self) -> None:
         if self._hook is not None:

@@ -8,6 +8,7 @@ from collections import defaultdict
 from collections.abc import Awaitable, Callable
 from concurrent.futures import Future
 from contextlib import aclosing
+from functools import partial
 
 from decodiloco.config.times import (
     JOIN_FETCH_SECONDS_MAX,
@@ -28,7 +29,7 @@ from decodiloco.errors import (
     StoreUnreachable,
 )
 from decodiloco.health.relay import disk_values
-from decodiloco.health.waits import DenialLimit
+from decodiloco.health.waits import DenialLimit, retry_unreachable
 from decodiloco.learner.core import LearnerCore
 from decodiloco.learner.jobs import (
     CheckpointJob,
@@ -98,13 +99,14 @@ class Transport:
 
         Raises Orphaned if reading makes no progress for `orphan_seconds_max`.
         """
-        position = await last_position_for(self._backends.tape, self.core.state.learner)
+        seconds_max = self.core.run.times.orphan_seconds_max
+        last = partial(last_position_for, self._backends.tape, self.core.state.learner)
+        position = await retry_unreachable(last, self._backends.host.logger("learner"), seconds_max)
 
         def caught_up() -> bool:
             return self.core.state.position >= position
 
         if not await self.changes.wait(caught_up, SYNCER_WAIT_LOG_SECONDS):
-            seconds_max = self.core.run.times.orphan_seconds_max
             self.wait_log.begin("tape", f"reading up to position {position}")
             reached = self.core.state.position
             while not await self.changes.wait(caught_up, seconds_max):

@@ -30,7 +30,6 @@ from decodiloco.store.run.retention import (
 from decodiloco.syncer.checkpoint_pruner import checkpoints_to_keep
 from decodiloco.syncer.command_runner import with_older_states
 from streams.errors import AskedWrongly
-from streams.event_parts import KEPT_MAX
 from streams.events import RetentionAsked
 
 
@@ -206,13 +205,6 @@ def pins_after(run: StoredRun, pin: Collection[int], unpin: Collection[int]) -> 
         raise AskedWrongly(
             f"run {state.run} was opened by an older release and has no pins. Export the merge, "
             "fork the run, or stop deleting with --keep-merges 0 --apply"
-        )
-    # The horizon itself needs up to two versions of each fragment.
-    pins_max = max(0, KEPT_MAX // len(state.fragments) - 2)
-    if len(after) > pins_max:
-        raise AskedWrongly(
-            f"a run of {len(state.fragments)} fragments can have {pins_max} pins. Export the merge "
-            "or fork the run instead"
         )
     return after
 

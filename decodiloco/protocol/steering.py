@@ -20,7 +20,7 @@ from decodiloco.protocol import lines
 from decodiloco.protocol.state import RunState
 from decodiloco.rules_versions import rules_of
 from streams.errors import AskedWrongly, ChainBroken
-from streams.event_parts import ChangedSetting
+from streams.event_parts import KEPT_MAX, ChangedSetting
 from streams.events import SettingsChanged
 from streams.fast_dataclass import replace
 from streams.sanitize import describe_first_error
@@ -131,5 +131,12 @@ def _check_values(state: RunState, before: RunConfig, values: Mapping[str, str])
         # Other codecs differ in what learners and the syncer carry from one version to the next.
         if old != new and {old, new} != {"q4", "q2"}:
             raise AskedWrongly(f"codecs.{way} can only change between q4 and q2; {USE_A_FORK}")
+    # The horizon itself needs up to two versions of each fragment.
+    pins_max = max(0, KEPT_MAX // after.fragments - 2)
+    if len(after.retention.pins) > max(pins_max, len(before.retention.pins)):
+        raise AskedWrongly(
+            f"a run of {after.fragments} fragments can have {pins_max} pins. Export the merge or "
+            "fork the run instead"
+        )
     if after.end != before.end:
         check_end(after, state.step, state.tokens, "to end it now, use `decodiloco close`")

@@ -24,7 +24,7 @@ from decodiloco.config.times import (
 )
 from decodiloco.connect.backends import Backends, open_backends
 from decodiloco.errors import BlobMissing, StoreDenied, StoreUnreachable
-from decodiloco.health.waits import Waits
+from decodiloco.health.waits import Waits, retry_unreachable
 from decodiloco.learner.joining import read_opening
 from decodiloco.process.logs import get_logger
 from decodiloco.process.signals import first_error, run_until_stopped
@@ -73,7 +73,8 @@ class Evaluator:
             raise first_error(group) from None
 
     async def _run(self) -> None:
-        self._caught_up_at = await self._backends.tape.last()
+        seconds = self._config.run.times.orphan_seconds_max
+        self._caught_up_at = await retry_unreachable(self._backends.tape.last, self._log, seconds)
         records = self._backends.tape.follow(0)
         async with contextlib.aclosing(records), asyncio.TaskGroup() as group:
             heartbeats = group.create_task(self._send_heartbeats())

@@ -172,6 +172,7 @@ class IncarnationsInOrder(Invariant):
         found = (event.learner_step, event.tokens_trained)
         fault = f"{name} joins at (step, tokens) {found}; expected {expected}"
         self.require(found == expected, fault, position)
+        self._slots = self._slots or {at.id: at.slot for at in ledger.opening.inherited.values()}
         slot = self._slots.setdefault(name, len(self._slots))
         self.require(event.slot == slot, f"{name} gets slot {event.slot}, not {slot}", position)
         nonces = self._nonces.setdefault(name, [])
@@ -260,7 +261,9 @@ class DataCursorContinues(Invariant):
         if not isinstance(event, LearnerJoined):
             return
         before = ledger.learners.get(event.learner)
-        cursor, step = (before.cursor, before.cursor_step) if before else (b"", 0)
+        inherited = ledger.opening.inherited.get(event.learner)
+        first = inherited.cursor if inherited else b""
+        cursor, step = (before.cursor, before.cursor_step) if before else (first, 0)
         fault = (
             f"{event.learner} continues its data at {event.cursor!r:.60}; expected {cursor!r:.60} "
             f"of merge {step}"

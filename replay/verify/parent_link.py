@@ -32,7 +32,7 @@ def check_parent(source: TapeSource, place: str | None) -> tuple[bool | None, st
         found = _nearby(source, opening) if place is None else find_source(place)
         if found is None:
             return None, f"{link}: NOT CHECKED, as its tape was not found; name it with --parent"
-        _compare(opening, found)
+        compare_with_parent(opening, found)
     except Differs as error:
         return False, f"DIFFERS: {link}: {error}"
     except Trouble as error:
@@ -68,7 +68,7 @@ def _opening_of(source: TapeSource) -> Opening:
         return read_opening(store, opened)
 
 
-def _compare(fork: Opening, source: TapeSource) -> None:
+def compare_with_parent(fork: Opening, source: TapeSource) -> None:
     """Raises Differs. A fork may leave out residuals, and with another text the cursors."""
     assert fork.parent is not None
     named, state, envelopes = fork.parent, initial_state(_opening_of(source)), source.envelopes()

@@ -29,6 +29,7 @@ LOGGED_BRANCHES = {
 """Branches by the line that a process logs when it takes them, or by its role and that line."""
 
 OBSERVED_BRANCHES = (
+    "a change comes in the closing pass",
     "a checkpoint is stored within the budget",
     "a delta holds residuals",
     "a learner applies a patch",
@@ -59,6 +60,7 @@ OBSERVED_BRANCHES = (
     "an append is refused",
     "an append without an answer was stored",
     "an offer has no loss",
+    "an operator changes the settings",
     "the answer to a call is lost: append",
     "the answer to a call is lost: call",
     "the answer to a call is lost: put",
@@ -158,6 +160,8 @@ def branches_of(event: events.Event, run: RunConfig) -> Iterator[str]:
             yield "a merge is abandoned"
         case events.QuorumChanged():
             yield f"the quorum changes: {event.reason}"
+        case events.SettingsChanged() if event.said:
+            yield "an operator changes the settings"
         case events.SettingsChanged():
             yield f"the settings change: {'more' if 'room' in event.reason else 'fewer'} bytes"
         case events.WindowClosed(reason="all awaited answered"):

@@ -86,7 +86,9 @@ def draw_config(seed: int, store: BlobStore, merges: int) -> WorldConfig:
     random = Random(f"case {seed}")
     keep = Random(f"retention {seed}").choice
     retention = RetentionConfig(
-        keep_merges=keep((0, 0, 1, 4, 12)), keep_checkpoints=keep((None, 0, 1, 2))
+        keep_merges=keep((0, 0, 1, 4, 12)),
+        keep_checkpoints=keep((None, 0, 1, 2)),
+        states_mb=keep((None, 0)),
     )
     run, learners = _draw_run_and_learners(random, merges, retention)
     strikes = Random(f"gates {seed}").choice((0, 1, 2, 3))

@@ -10,6 +10,7 @@ from collections import Counter
 from greenlet import getcurrent, greenlet
 
 from decodiloco import errors
+from decodiloco.config import RunConfig
 from decodiloco.merge.report import Report, decode_report
 from decodiloco.store.backends.memory import MemoryStore
 from decodiloco.store.run.opening import Opening
@@ -21,6 +22,7 @@ from replay.world import invariants
 from replay.world.branches import branches_of
 from replay.world.case import RUN
 from replay.world.process import Process
+from replay.world.steering import SettingsFollowTheRound
 from replay.world.store import blob_kind
 from replay.world.traffic import TrafficChecks
 from streams.envelope import Envelope
@@ -64,6 +66,7 @@ class WorldChecks:
         self._exits = invariants.ExitsAreExpected()
         self._losses = invariants.LossIsNoVerdict()
         self._offers = invariants.OffersAreWellFormed()
+        self._settings = SettingsFollowTheRound()
         self._started_early: set[Process] = set()
         self._branches = branches
         self._uploads: dict[tuple[greenlet, str], str] = {}
@@ -78,7 +81,7 @@ class WorldChecks:
 
     def counts(self) -> Counter[str]:
         own = self.messages, self.model, self._residuals, self._quiet, self._exits, self._losses
-        checked = *own, self._offers, *self.traffic.invariants
+        checked = *own, self._offers, self._settings, *self.traffic.invariants
         counts = {each.name: each.checked for each in checked}
         return Counter({**self.tape.counts(), **counts})
 
@@ -96,6 +99,7 @@ class WorldChecks:
             self.had_fault = True
         self.tape.check(envelope)
         self.traffic.on_record(envelope)
+        self._settings.on_record(envelope)
         for branch in branches_of(event, self.tape.state.config):
             self._branches[branch] += 1
         if isinstance(event, SyncerTookOver) and event.fence > 1:
@@ -104,6 +108,9 @@ class WorldChecks:
             self.require_fault(f"learner {event.learner} is declared lost")
         if self._different_merge:
             self.tape.same_bytes.require(False, self._different_merge, self.position)
+
+    def on_settings_read(self, step: int, settings: RunConfig) -> None:
+        self._settings.on_step(self.tape.state.opening.run, step, settings, self.position)
 
     def _opposes_stale(self, event: FragmentMerged | MergeAbandoned) -> bool:
         """Once the outer momentum overshoots, a sound delta of an older version opposes the others.

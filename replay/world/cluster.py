@@ -131,7 +131,7 @@ class WorldCluster:
         if level != "info" and role == "learner":
             self.checks.traffic.on_warning(process, event)
         if level != "info" and role != "learner" and not event.startswith(ABOUT_SLOW_LEARNERS):
-            self.scheduler.call_later(0.0, self.checks.require_fault, f"{name} warns: {event}")
+            self.scheduler.call_later(0.0, self.checks.on_warning, name, event)
 
     def on_exit(self, process: Process, error: Exception | None) -> None:
         machine = process.machine
@@ -191,6 +191,7 @@ class WorldCluster:
             batch = session.cursor or 0
             first = next(model.parameters())
             while not session.finished and not process.is_asked_to_stop:
+                self.checks.on_settings_read(session.clock.step, session.settings)
                 process.compute(learner.step_seconds)
                 optimizer.state[first]["step"] = batch = batch + 1
                 loss = model.train_step() * process.machine.loss_factor

@@ -91,11 +91,21 @@ FAULT_KINDS = {
     "disk-wiped": FaultKind("a learner's disk is wiped, while it runs or as it is killed", 4, 1, 8),
     "disk-damaged": FaultKind("files on a learner's disk are truncated or changed", 4, 1, 8),
     "disk-full": FaultKind("a learner's disk is full", 3, 3, 40),
+    "set": FaultKind("an operator changes settings", 8),
+    "set-at-takeover": FaultKind("settings change as the leader is killed", 2, 2, 10),
+    "set-at-closing": FaultKind("settings change around the start of the closing pass", 1),
 }
 
 NEED_MERGERS = ("kill-merger", "pause-merger", "slow-merger", "call-unknown")
 
-NEED_RULES_3 = ("disk-wiped", "disk-damaged", "disk-full")
+NEED_RULES_3 = (
+    "disk-wiped",
+    "disk-damaged",
+    "disk-full",
+    "set",
+    "set-at-takeover",
+    "set-at-closing",
+)
 
 AT_THE_START = ("early-blow-up", "late-open")
 

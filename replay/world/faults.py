@@ -25,7 +25,9 @@ from replay.world.fault_plan import Fault
 from replay.world.network import DIRECTIONS, SERVICES, Service
 from replay.world.ports import APPEND, CALL, SEND
 from replay.world.process import Machine, Process, Role
+from replay.world.steering import draw_change
 from replay.world.store import GET, PUT
+from streams.codec import encode_event
 from streams.envelope import Envelope
 from streams.errors import Failure
 from streams.events import FragmentMerged, RoundOpened
@@ -140,6 +142,9 @@ class ActiveFault:
             "disk-wiped": lambda: self._harm_disk(WorldDisk.wipe),
             "disk-damaged": lambda: self._harm_disk(lambda disk: disk.damage(self._random)),
             "disk-full": lambda: self._set(choice(disks), "is_full", True, False),
+            "set": self._change_settings,
+            "set-at-takeover": self._change_at_takeover,
+            "set-at-closing": self._change_at_closing,
         }
 
     def _set(self, target: object, name: str, faulty: object, healthy: object) -> None:
@@ -155,6 +160,33 @@ class ActiveFault:
 
     def _machine(self, role: Role) -> Machine:
         return self._random.choice([each for each in self._cluster.machines if each.role == role])
+
+    # The operator.
+
+    def _change_settings(self) -> None:
+        cluster = self._cluster
+        message = draw_change(self._random, cluster.checks.tape.state)
+        region = self._random.choice(cluster.config.opening.run.regions)
+        cluster.server.put(region, message.speaker, message.kind, encode_event(message))
+
+    def _change_at_takeover(self) -> None:
+        """One change races with the kill, and one waits in the inbox for the next leader."""
+        leader = self._cluster.checks.tape.state.leader
+        dying = [each for each in self._cluster.running("syncer") if each.machine.name == leader]
+        self._change_settings()
+        self._call_later(self._random.uniform(0.0, 0.05), self._kill, dying)
+        self._call_later(self._random.uniform(0.1, self._seconds), self._change_settings)
+
+    def _change_at_closing(self) -> None:
+        """Outlasts the other faults: changes come while the end is near, and in the last pass."""
+        state = self._cluster.checks.tape.state
+        is_near = state.step >= self._cluster.config.merges and self._random.random() < 0.1
+        if state.closing is not None:
+            self._cluster.branches["a change comes in the closing pass"] += 1
+        if state.closing is not None or is_near:
+            self._change_settings()
+        if state.closing is None:
+            self._call_later(0.3, self._change_at_closing)
 
     # Processes.
 

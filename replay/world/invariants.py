@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from replay.invariants.invariant import Invariant
 from replay.invariants.ledger import Ledger
+from replay.world.steering import SettingsFollowTheRound
 from streams.envelope import Envelope
 from streams.events import DeltaOffered, DeltaRefused, FragmentMerged
 
@@ -122,4 +123,5 @@ WORLD_INVARIANTS = (
     CheckpointsWithinBudget,
     TrafficIsCounted,
     RestoresWhatItNames,
+    SettingsFollowTheRound,
 )

@@ -57,6 +57,10 @@ def test_without_faults_most_trained_tokens_are_merged():
     [
         pytest.param(13, id="a fragment is skipped before the closing pass"),
         pytest.param(130, id="stale deltas outvote a fresh one"),
+        pytest.param(14, id="the final model takes longer than orphan_seconds_max"),
+        pytest.param(65, id="a learner loads the model for longer than lost_seconds"),
+        pytest.param(331, id="retention deletes a patch while those before it are fetched"),
+        pytest.param(344, id="most steps of a delta were trained before its base"),
     ],
 )
 def test_slow_lines_alone_raise_no_alarm(seed):

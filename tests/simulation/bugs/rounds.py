@@ -2,6 +2,8 @@
 
 from dataclasses import replace
 
+from decodiloco.config.changes import values_at
+from decodiloco.learner.machine.state import LearnerState
 from decodiloco.merge.order import StoredMerge
 from decodiloco.protocol import commands, draft_events, lines, offer_gates, offers, quorum, rounds
 from decodiloco.protocol.batches import EventDraft
@@ -176,3 +178,9 @@ def rate_changed():
     """The rule for slow lines also changes the outer rate."""
     rate = ChangedSetting(key="outer.lr", value="0.1")
     yield after(lines, "_values", lambda values: (*values, rate))
+
+
+@bug("same settings for all", faults=("set",), rules_min=3)
+def rate_at_once():
+    """A learner takes a changed rate when it reads the event, not with the merge of its round."""
+    yield LearnerState, "clock_values", property(lambda state: values_at(state.changes, 2**53))

@@ -5,7 +5,8 @@ import itertools
 import pytest
 
 from decodiloco.config import EndConfig, RunConfig, TrainingConfig
-from decodiloco.config.rate_schedule import learning_rate, progress, rate_share
+from decodiloco.config.rate_schedule import learning_rate, progress, ramp_values, rate_share
+from decodiloco.config.resolving import with_values
 
 PEAK = 1e-3
 
@@ -65,3 +66,21 @@ def test_a_run_without_an_end_keeps_its_peak_after_four_versions():
 def test_the_linear_schedule_falls_to_a_hundredth():
     shares = [rate_share(done, 0.2, "linear") for done in (0.0, 0.2, 0.6, 1.0)]
     assert shares == pytest.approx([0.1, 1.0, 0.505, 0.01])
+
+
+def test_wsd_keeps_the_peak_until_its_decay():
+    shares = [rate_share(done, 0.1, "wsd", 0.2) for done in (0, 0.1, 0.5, 0.8, 0.9, 1)]
+    assert shares == pytest.approx([0.1, 1, 1, 1, 0.505, 0.01])
+
+
+@pytest.mark.parametrize("end", [{}, {"merges": 520}, {"merges": 50_000}, {"tokens": 10**6}])
+def test_a_changed_end_leads_the_rate_on_to_the_new_schedule(end):
+    def run_of(end):
+        return RunConfig(name="a", fragments=4, end=end, training={"schedule": "linear"})
+
+    old, plain = run_of({"merges": 1000}), run_of(end)
+
+    new = with_values(plain, ramp_values(old, 500, 500_000))
+
+    assert learning_rate(new, 500, 500_000) == pytest.approx(learning_rate(old, 500, 500_000), 1e-3)
+    assert learning_rate(new, 10**4, 10**6) == pytest.approx(learning_rate(plain, 10**4, 10**6))

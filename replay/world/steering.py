@@ -1,0 +1,79 @@
+"""An operator who changes the settings of a simulated run, and a check of what learners read."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from random import Random
+
+from decodiloco.config import RunConfig
+from decodiloco.config.changes import as_text
+from decodiloco.protocol.state import RunState
+from replay.invariants.invariant import Invariant
+from streams.envelope import Envelope
+from streams.event_parts import ChangedSetting
+from streams.events import FragmentMerged, SettingsChanged
+
+SPEAKER = "steerer"
+
+
+def draw_change(random: Random, state: RunState) -> SettingsChanged:
+    """One to three values, none of which slows the run down much. Some must be refused."""
+    opened, step = state.opening.run, state.step
+    choices: dict[str, Sequence[object]] = {
+        "training.lr": (1e-4, 3e-3, 0.01),
+        "training.schedule": ("wsd", "linear", "cubic"),
+        "end.steps": (None, step + 1, step + 20, step),
+        "outer.lr": (0.3, 0.7, "auto"),
+        "outer.momentum": (0.0, 0.5, 1.0),
+        "inner_steps": range(opened.inner_steps, (opened.adapt.inner_steps_max or 1) + 1),
+        "quorum": range(opened.quorum + 1),
+        "codecs.delta": ("q4", "q2", "int8"),
+        "codecs.fragment": ("q4", "q2"),
+        "gates.strikes": (0, 1, 3),
+        "gates.direction": (0.3, 0.5, "none"),
+        "merge.norm_clip": (1.5, 2.0),
+        "retention.keep_merges": (0, 1, 4),
+        "retention.pins": ((), (step,), (max(0, step - 2), step + 3)),
+        "fragments": (2,),
+    }
+    keys = sorted(random.sample(sorted(choices), random.randint(1, 3)))
+    values = (ChangedSetting(key=key, value=as_text(random.choice(choices[key]))) for key in keys)
+    return SettingsChanged(
+        speaker=SPEAKER,
+        round=0,
+        values=tuple(values),
+        reason="drawn",
+        life=1 + random.getrandbits(40),
+        said=1,
+    )
+
+
+class SettingsFollowTheRound(Invariant):
+    """A learner trains with the rate of the newest round among the merges up to its clock."""
+
+    name = "same settings for all"
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._rates: list[tuple[int, float]] = []  # first round and value
+        self._rounds: dict[int, tuple[int, int]] = {}  # by merge: its round, the highest so far
+        self._highest = 0
+
+    def on_record(self, envelope: Envelope) -> None:
+        match event := envelope.event:
+            case SettingsChanged():
+                rates = (each.value for each in event.values if each.key == "training.lr")
+                self._rates += [(event.round, float(rate)) for rate in rates]
+            case FragmentMerged():
+                self._highest = max(self._highest, event.round)
+                self._rounds[event.step] = event.round, self._highest
+            case _:
+                pass
+
+    def on_step(self, opened: RunConfig, step: int, settings: RunConfig, position: int) -> None:
+        """Rounds may be merged out of order, and a learner need not have the earlier merges yet."""
+        first, last = self._rounds.get(step, (0, 0))
+        before = [opened.training.lr, *(rate for since, rate in self._rates if since <= first)]
+        allowed = [before[-1], *(rate for since, rate in self._rates if first < since <= last)]
+        fault = f"at merge {step} a learner reads the rate {settings.training.lr}, not {allowed}"
+        self.require(settings.training.lr in allowed, fault, position)

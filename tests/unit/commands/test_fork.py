@@ -1,0 +1,150 @@
+"""`decodiloco fork` on the golden tapes of all rules."""
+
+from __future__ import annotations
+
+import shutil
+import zipfile
+from dataclasses import replace
+
+import pytest
+
+from decodiloco.config import load_config
+from decodiloco.config.resolving import first_difference
+from decodiloco.connect.evidence import key_after_opening
+from decodiloco.errors import BlobCorrupt
+from decodiloco.protocol.machine import initial_state
+from decodiloco.store.backends.open_store import open_store
+from decodiloco.store.keys import initial_blobs
+from decodiloco.store.run.stored_opening import find_opening
+from replay import open_tape, state_at
+from replay.cli import app
+from replay.errors import Differs
+from replay.state.blob_checks import check_tensors
+from replay.tape.source import find_source
+from replay.verify.parent_link import compare_with_parent
+from streams.errors import AskedWrongly
+from streams.events import DeltaOffered, FragmentMerged, LearnerLeft
+from tests.golden.make_tapes import FOLDER
+from tests.support.invoke import invoke, invoke_json
+
+NO_END = ("--set", "end.merges=none", "--set", "end.tokens=none")
+
+
+def unpacked(folder, name):
+    with zipfile.ZipFile(FOLDER / f"{name}.zip") as archive:
+        archive.extractall(folder / "parent")
+    return shutil.copy(FOLDER / f"{name}.tape", folder / "parent/run.tape")
+
+
+@pytest.fixture
+def parent(tmp_path):
+    return unpacked(tmp_path, "live-3")
+
+
+def fork(tape, *options):
+    """The report, the opening and the store of a new fork."""
+    report = invoke_json(app, "fork", tape, "--name", "next", *NO_END, *options)
+    store = open_store(load_config(f"{report['dir']}/run.toml").here.store)
+    return report, find_opening(store, "next"), store
+
+
+def cursors_at(tape, step):
+    cursors = {}
+    for record in open_tape(tape):
+        if isinstance(record.event, DeltaOffered | LearnerLeft):
+            cursors[record.event.learner] = record.event.cursor
+        if isinstance(record.event, FragmentMerged) and record.event.step == step:
+            break
+    return cursors
+
+
+@pytest.mark.parametrize("name", ["live", "live-2", "live-3"])
+def test_a_fork_has_the_state_of_its_merge_and_needs_no_parent(tmp_path, name):
+    tape = unpacked(tmp_path, name)
+    merges = [each.event for each in open_tape(tape) if isinstance(each.event, FragmentMerged)]
+    newest = {each.fragment: each for each in merges[:5]}
+
+    report, opening, store = fork(tape, "--at-merge", 5, "--set", "outer.lr=0.1")
+
+    compare_with_parent(opening, find_source(tape))
+    assert opening.tokens == state_at(tape, step=5).tokens
+    cursors = cursors_at(tape, 5)
+    shutil.rmtree(tmp_path / "parent")
+    state = initial_state(opening)
+    assert (report["step"], state.step, state.config.outer.lr) == (5, 5, 0.1)
+    for index, merge in newest.items():
+        found = state.fragments[index]
+        assert (found.version, found.parameters) == (merge.version, merge.parameters)
+        assert (found.momentum, found.residual) == (merge.momentum, merge.residual)
+    assert {name: opening.inherited[name].cursor for name in cursors} == cursors
+    assert sum(check_tensors(store, *blob, 1) for blob in initial_blobs(opening)) == report["bytes"]
+    assert key_after_opening(store, "next") is None
+    assert first_difference(load_config(tmp_path / "next/run.toml").run, opening.run) is None
+
+
+def test_skipped_data_moves_only_the_cursors(parent):
+    _, opening, _ = fork(parent, "--at-merge", 2, "--skip-data-until", "end")
+
+    assert opening.step == 2
+    assert {each.id: each.cursor for each in opening.parent.learners} == cursors_at(parent, -1)
+    compare_with_parent(opening, find_source(parent))
+
+
+def test_another_text_drops_cursors_and_losses_and_exact_versions_the_residuals(parent):
+    changes = ("--set", "training.data=other.txt", "--set", "codecs.fragment=fp32")
+
+    report, opening, _ = fork(parent, *changes)
+
+    assert {each.cursor for each in opening.parent.learners} == {b""}
+    assert (report["data_step"], opening.parent.losses) == (None, ())
+    assert {each.residual for each in opening.outer_states} == {None}
+    compare_with_parent(opening, find_source(parent))
+
+
+@pytest.mark.parametrize(
+    "field", ["position", "record_digest", "state_digest", "tokens", "fragments", "learners"]
+)
+def test_a_link_to_another_state_differs(parent, tmp_path, field):
+    _, opening, _ = fork(parent, "--at-merge", 3)
+    _, other, _ = fork(parent, "--at-merge", 7, "--dir", tmp_path / "other")
+    forged = opening.parent.model_copy(update={field: getattr(other.parent, field)})
+
+    with pytest.raises(Differs, match="the opening does not have the"):
+        compare_with_parent(replace(opening, parent=forged), find_source(parent))
+
+
+@pytest.mark.parametrize(
+    ("options", "expected"),
+    [
+        (("--at-merge", 9999), "merge 9999 does not exist; kept are all from 0 to"),
+        (("--at-merge", 4, "--skip-data-until", 2), "until a merge from 4 to"),
+        (("--skip-data-until", "soon"), "a merge number or `end`"),
+        (("--set", "end.merges=1"), "give a later end"),
+        (("--set", "model.width=64"), "replay export"),
+        (("--set", "name=x"), "with --name"),
+        (("--set", "outer.lrr=1"), "outer.lr"),
+    ],
+)
+def test_a_wrong_request_is_refused_before_anything_is_written(parent, tmp_path, options, expected):
+    with pytest.raises(AskedWrongly, match=expected):
+        fork(parent, *options)
+    assert not (tmp_path / "next").exists()
+
+
+def test_a_fork_replaces_no_run(parent, tmp_path):
+    assert "decodiloco up" in invoke(app, "fork", parent, "--name", "next", *NO_END)
+
+    with pytest.raises(AskedWrongly, match="holds a run"):
+        fork(parent)
+    (tmp_path / "next/run.toml").unlink()
+    with pytest.raises(AskedWrongly, match="has a run next already"):
+        fork(parent)
+
+
+def test_a_damaged_state_leaves_no_run(parent, tmp_path):
+    for path in (tmp_path / "parent/store").glob("*/outer/f0/*"):
+        path.write_bytes(path.read_bytes()[:-1] + b"?")
+
+    with pytest.raises(BlobCorrupt):
+        fork(parent)
+    assert not list(tmp_path.glob("next/store/next/opening/*"))
