@@ -16,6 +16,7 @@ from pydantic import ValidationError
 
 from decodiloco.config.overrides import apply_override
 from decodiloco.config.settings import Config
+from decodiloco.config.times import GATEWAY_NAME_SECONDS
 from decodiloco.config.validation_messages import validation_messages
 from decodiloco.errors import ConfigInvalid
 from streams.access.invitation import Invitation, read_invitation
@@ -39,6 +40,9 @@ def load_config(path: Path | str, settings: Sequence[str] = ()) -> Config:
 def read_tables(path: Path | str) -> dict[str, Any]:
     """The tables of a TOML file, not validated. Raises ConfigInvalid if it cannot be read."""
     if invitation := read_invitation(path):
+        from streams.access.current_run import follow_fork  # keys load only where they are used
+
+        invitation = follow_fork(invitation, str(path), GATEWAY_NAME_SECONDS)
         return _tables_of(invitation, str(Path(path).absolute()))
     try:
         with Path(path).open("rb") as file:

@@ -77,6 +77,11 @@ def folder_differences(existing: Config, requested: Config) -> list[str]:
     return [f"{key}: {there!r} in the folder, {here!r} requested" for key, here, there in found]
 
 
+def differing_values(ours: RunConfig, opened: RunConfig) -> dict[str, Any]:
+    """Our value of each setting that we give and the run has otherwise, by dotted key."""
+    return {key: here for key, here, _ in _differences(ours, opened)}
+
+
 def continued_config(existing: Config, requested: Config) -> Config:
     """The requested config, completed with the `[run]` keys of a run folder's run.toml."""
     given = flatten(existing.run.model_dump(mode="json", exclude_unset=True))

@@ -249,6 +249,7 @@ SIGKILL_SECONDS = Timeout(5.0, "a process to exit after SIGKILL", "it is abandon
 RELOAD_POLL_SECONDS = Timeout(0.1, "a NATS server to reload its accounts", "the key is tried")
 RELOAD_SECONDS_MAX = Timeout(15.0, "a NATS server to accept or refuse a key", "the command fails")
 GATEWAY_IDLE_SECONDS = Timeout(60.0, "the next request on a gateway's connection", "it is closed")
+GATEWAY_NAME_SECONDS = Timeout(5.0, "a gateway to name its run", "the invitation's run is used")
 GATEWAY_STOP_SECONDS = Timeout(1.0, "the requests of a gateway that stops", "they are cancelled")
 GATEWAY_UPLOAD_IDLE_SECONDS = Timeout(
     6 * 3600.0, "the next part of an upload to a gateway", "the next upload deletes it"

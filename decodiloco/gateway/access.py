@@ -11,6 +11,7 @@ import re
 import ssl
 from collections.abc import Iterator
 from contextlib import contextmanager
+from dataclasses import replace
 from datetime import UTC, datetime
 from pathlib import Path
 
@@ -49,6 +50,18 @@ class AccessFolder:
             write_secret(self._address, address)
             if not self.exists():
                 make_key(self.path, Identity(run, "operator", OPERATOR, regions))
+
+    def inherit(self, parent: AccessFolder, run: str, regions: tuple[str, ...]) -> None:
+        """Gives a fork its parent's certificate and guests. The operator's key is a new one."""
+        with parent.changing():
+            guests, revoked, tls = parent.guests(), parent.revoked(), parent.tls_file.read_text()
+        self.create(run, regions, parent.address)
+        with self.changing():
+            write_secret(self.tls_file, tls)
+            for key in revoked:  # first: a guest that was invited again has the same file name
+                self.revoke(make_key(self.path, replace(key.identity, run=run), key.seed))
+            for key in guests:
+                make_key(self.path, replace(key.identity, run=run), key.seed)
 
     @contextmanager
     def changing(self) -> Iterator[None]:

@@ -22,6 +22,7 @@ from decodiloco.config.times import GATEWAY_IDLE_SECONDS, GATEWAY_STOP_SECONDS
 from decodiloco.gateway.access import AccessFolder
 from decodiloco.gateway.s3 import BODY_BYTES_MAX, S3Service, s3_error
 from decodiloco.process.logs import get_logger
+from streams.access.current_run import RUN_PATH
 from streams.access.key_file import Key, gateway_secret
 from streams.errors import Failure
 
@@ -79,6 +80,8 @@ class Gateway:
             return refusal
         if not is_valid:
             return s3_error(403, "InvitationRevoked", "the invitation was revoked")
+        if request.path == RUN_PATH:
+            return web.Response(text=key.identity.run)
         try:
             if request.headers.get("Upgrade", "").lower() == "websocket":
                 return await self._relay_nats(request, key)

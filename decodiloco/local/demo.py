@@ -66,6 +66,8 @@ EXIT_INTERRUPTED = 130
 
 TENSORS_PER_LAYER = 6  # of the built-in decoder
 
+SHOWN_PROBLEMS = ("low_merged_share", "loss_spike")
+
 LOSS_RISE_MIN = 0.02  # a smaller rise over the best evaluation is not worth a warning
 
 
@@ -219,6 +221,7 @@ def print_summary(summary: dict[str, Any], as_json: bool, *, with_export: bool =
         print(f"\nThe run is in {summary['dir']}. To inspect it:")
         commands = next_commands(summary, _replay_command(), with_export=with_export)
         print("\n".join(f"  {command}" for command in commands))
+        print(f"To train on: decodiloco fork {summary['dir']} --name NEW --set end.merges=N")
     if summary["digests_equal"] is False:
         raise Disagreement(f"run {summary['run']}: the learners ended with different models")
     return 0
@@ -308,9 +311,10 @@ def summarize(progress: RunProgress, folder: str) -> dict[str, Any]:
         "tape": f"{folder}/run.tape",
         "run": state.run,
         "learners": len(learners),
-        "tokens": report["tokens"],
+        "tokens": report["tokens"] - state.opening.tokens,
         "steps": sum(learner["step"] for learner in learners),
         "merges": state.step,
+        **({"parent": report["parent"]} if report["parent"] else {}),
         "refused": progress.refused,
         "kills": len(progress.injected_faults),
         "loss_first": report["loss_first"],
@@ -320,7 +324,7 @@ def summarize(progress: RunProgress, folder: str) -> dict[str, Any]:
         "longest_merge_gap_seconds": round(progress.merge_gap_seconds, 3),
         "learner_steps": {learner["learner"]: learner["step"] for learner in learners},
         "learner_shares": {each["learner"]: {k: each[k] for k in SHARE_KEYS} for each in learners},
-        "problems": [each for each in report["problems"] if each["kind"] == "low_merged_share"],
+        "problems": [each for each in report["problems"] if each["kind"] in SHOWN_PROBLEMS],
         "lives": {id_: len(each) for id_, each in sorted(progress.view.active_periods.items())},
         "struck": [{"target": kill.target, "step": kill.seed} for kill in progress.injected_faults],
         "takeover_seconds": max((round(o.seconds or 0.0, 3) for o in outages), default=None),
@@ -345,6 +349,9 @@ def summary_lines(summary: Mapping[str, Any]) -> list[str]:
         *_kill_lines(summary),
         *_rejoin_lines(summary),
     ]
+    if parent := summary.get("parent"):
+        lines.insert(0, f"a fork of {parent['run']} from merge {parent['step']}; since then:")
+        lines[2] = f"{summary['merges'] - parent['step']} merges, in all {lines[2]}"
     lines.append(f"longest time between merges: {summary['longest_merge_gap_seconds']:.1f} s")
     lines.extend(_end_lines(summary))
     return lines
@@ -356,6 +363,8 @@ def next_commands(
     """Commands that inspect the run; `replay` is the command's name or path on this machine."""
     folder = summary["dir"]
     middle = max(1, summary["merges"] // 2)
+    if "parent" in summary:  # earlier merges are the parent's; the last one is always kept
+        middle = summary["merges"]
     commands = {
         f"{replay} watch {folder}": "see the run in a browser",
         f"{replay} verify {folder}": "recompute every merge from the stored deltas",

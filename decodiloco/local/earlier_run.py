@@ -41,6 +41,9 @@ def is_replaceable(folder: Path, config: Config) -> bool:
     """
     with _open(config) as store:
         keys = store.keys(prefixes_of(config.run.name)["global"])
+        opening = find_opening(store, config.run.name)
+    if opening and opening.parent:  # a fork holds its parent's work
+        return False
     if holds_tape(folder):
         return bool(keys) and all(key.rpartition("/")[2].startswith("0-") for key in keys)
     return not keys and not (folder / "run.tape").exists()

@@ -153,7 +153,8 @@ class RunProgress:
                 learner["state"] = "silent"
         report["problems"] = [each.as_plain() for each in self._problems(now_seconds)]
         report["leader"] = self.leader
-        report["tokens"] = sum(learner["tokens"] for learner in report["learners"])
+        trained = sum(learner["tokens"] for learner in report["learners"])
+        report["tokens"] = self.state.opening.tokens + trained
         report["tokens_per_second"] = sum(each["tokens_per_second"] for each in report["learners"])
         return report
 

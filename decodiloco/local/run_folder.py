@@ -8,17 +8,21 @@ import os
 import socket
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
+from itertools import count
 from pathlib import Path
+from shlex import quote
 from typing import Any
 from urllib.parse import urlsplit
 
 from decodiloco.config import Config, RunConfig, load_config
 from decodiloco.config.recipe import with_recipe
-from decodiloco.config.resolving import folder_differences
+from decodiloco.config.resolving import differing_values, folder_differences
+from decodiloco.config.table import setting_name
 from decodiloco.config.times import PORT_CHECK_SECONDS
 from decodiloco.errors import ConfigDiffers
 from decodiloco.gateway.access import AccessFolder
-from decodiloco.local.settings import to_toml
+from decodiloco.local.settings import to_toml, toml_literal
+from decodiloco.protocol.steering import CHANGEABLE_KEYS, MODEL_KEYS
 from streams.access.key_file import read_key
 from streams.address import redacted_address
 from streams.errors import AskedWrongly, Trouble
@@ -104,7 +108,29 @@ def check_same_run(folder: Path, requested: Config, opened: RunConfig | None = N
             f"folder {folder} holds run {existing.run.name} with other settings:\n"
             + "\n".join(f"  {line}" for line in differences)
             + "\nuse the same settings to continue it, or choose another folder with --dir"
+            + (_way_on(folder, existing.run, requested.run) if opened else "")
         )
+
+
+def _way_on(folder: Path, opened: RunConfig, requested: RunConfig) -> str:
+    """The commands that train on with the requested settings; none for another model or name."""
+    values = differing_values(requested, opened)
+    if not values or any(key.startswith((*MODEL_KEYS, "name")) for key in values):
+        return ""
+    place, words = quote(str(folder)), []
+    for key, value in values.items():
+        text = "none" if value is None else toml_literal(value)
+        words.append(quote(f"{setting_name(f'run.{key}').removeprefix('run.')}={text}"))
+    if existing_summary(folder) is None and values.keys() <= {*CHANGEABLE_KEYS}:
+        return f"\nto change it while it runs:\n  decodiloco set {place} {' '.join(words)}"
+    beside = (folder.resolve() if folder.name in ("", "..") else folder).parent
+    new = next(path for n in count(2) if not (path := beside / f"{opened.name[:24]}-{n}").exists())
+    address = AccessFolder(folder).address
+    return (
+        "\nto train on with the requested settings (give `up` your --learners):\n"
+        f"  decodiloco fork {place} --name {new.name} --set {' --set '.join(words)}\n"
+        f"  decodiloco up {quote(str(new))}" + (f" --listen {quote(address)}" if address else "")
+    )
 
 
 def write_config(folder: Path, tables: Mapping[str, Any]) -> Config:

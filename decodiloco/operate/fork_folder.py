@@ -15,6 +15,7 @@ from decodiloco.config import Config, RunConfig, parse_config
 from decodiloco.config.changes import parse_assignments
 from decodiloco.config.overrides import apply_override
 from decodiloco.connect.backends import disk_folder
+from decodiloco.gateway.access import AccessFolder
 from decodiloco.health.problems import format_size
 from decodiloco.local.local_config import EMBEDDED_NATS_URL, folder_store
 from decodiloco.local.run_folder import TEXT_ID_FILE, holds_tape, lock_folder, write_config
@@ -114,6 +115,8 @@ def fork_run(
         opening = store_fork(point, run, parent.place, stores, report_progress)
         if is_same_text and parent.folder and (parent.folder / TEXT_ID_FILE).exists():
             shutil.copy(parent.folder / TEXT_ID_FILE, folder)
+        if parent.folder and (access := AccessFolder(parent.folder)).exists():
+            AccessFolder(folder).inherit(access, name, run.regions)
         write_config(folder, tables)
     commands = _open(config, folder, opening)
     return ForkReport(
@@ -172,7 +175,13 @@ def _open(config: Config, folder: Path, opening: Opening) -> tuple[str, ...]:
     """Opens the run on a server that runs already and needs no new keys. The next commands."""
     here, place = config.here, quote(str(folder))
     if here.nats == EMBEDDED_NATS_URL:
-        learners = len(opening.inherited)
+        access = AccessFolder(folder)
+        guests = {key.identity.id for key in (*access.guests(), *access.revoked())}
+        learners = len(opening.inherited.keys() - guests)
+        if access.address:
+            return (
+                f"decodiloco up {place} --learners {learners} --listen {quote(access.address)}",
+            )
         return (f"decodiloco up {place}" + (f" --learners {learners}" if learners else ""),)
     start = f"start syncers and learners, under their old ids, with {place}/run.toml"
     if here.nats_key is not None:

@@ -27,6 +27,9 @@ CHECKSUM_BYTES = 8
 _IGNORED = b"\0\t\n\r >\xc2\xa0"  # UTF-16 has zeros, and a web page no-break spaces
 _TEXT = re.compile(MARK + rb"([0-9]{1,3}):([A-Za-z0-9_=-]+)\.")
 
+CURRENT_RUNS: dict[str, str] = {}
+"""By seed, the run that the gateway has named to this process; a fork keeps its parent's seeds."""
+
 
 class Invitation(BaseModel):
     """One machine's addresses and keys. Only `seed` and `store_secret` are secret."""
@@ -83,7 +86,10 @@ def read_invitation(path: Path | str) -> Invitation | None:
     except (OSError, ValueError):
         return None
     is_marked = re.search(MARK + rb"[0-9]+:", payload.translate(None, _IGNORED))
-    return parse_invitation(payload, str(path)) if is_marked or str(path).endswith(SUFFIX) else None
+    if not is_marked and not str(path).endswith(SUFFIX):
+        return None
+    found = parse_invitation(payload, str(path))
+    return found.model_copy(update={"run": CURRENT_RUNS.get(found.seed, found.run)})
 
 
 def parse_invitation(payload: bytes, name: str) -> Invitation:

@@ -53,10 +53,10 @@ def key_path(folder: Path, identity: Identity) -> Path:
     return folder / (f"{role}.nk" if role == id_ else f"{role}-{id_}.nk")
 
 
-def make_key(folder: Path, identity: Identity) -> Key:
-    """Writes a new key file. Raises AskedWrongly if the file exists."""
+def make_key(folder: Path, identity: Identity, seed: str = "") -> Key:
+    """Writes a key file, by default with a new seed. Raises AskedWrongly if the file exists."""
     path = key_path(folder, identity)
-    seed = nkeys.encode_seed(secrets.token_bytes(32), nkeys.PREFIX_BYTE_USER).decode()
+    seed = seed or nkeys.encode_seed(secrets.token_bytes(32), nkeys.PREFIX_BYTE_USER).decode()
     text = (
         f"# Key of {identity}. Anyone who has it can act as {identity.id}: keep it secret.\n"
         f"# run: {identity.run}\n"
