@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from functools import lru_cache
 from typing import Any
 
 from pydantic import ValidationError
@@ -19,6 +18,7 @@ from streams.events import SettingsChanged
 
 INNER_STEPS_GROWTH_MAX = 4
 STALENESS_VERSIONS_MAX = 16
+CACHED_SETTINGS_MAX = 64
 OPTIONAL_KEYS = ("end.steps", "end.tokens", "retention.states_mb", "training.checkpoint_steps")
 
 Values = tuple[tuple[str, str], ...]
@@ -58,10 +58,16 @@ def values_at(changes: Changes, round_number: int) -> Values:
     return ()
 
 
-@lru_cache(16)
 def changed_settings(opened: RunConfig, values: Values) -> RunConfig:
-    """`with_texts`, cached."""
-    return with_texts(opened, dict(values))
+    """`with_texts`, cached by identity: hashing a config would cost more than folding an event."""
+    if (found := _changed.get((id(opened), values))) is None:
+        if len(_changed) >= CACHED_SETTINGS_MAX:
+            _changed.clear()
+        found = _changed[id(opened), values] = opened, with_texts(opened, dict(values))
+    return found[1]
+
+
+_changed: dict[tuple[int, Values], tuple[RunConfig, RunConfig]] = {}  # keeps each id in use
 
 
 def with_texts(run: RunConfig, texts: Mapping[str, object], is_new: bool = False) -> RunConfig:

@@ -98,7 +98,7 @@ def _share_of(state: RunState, learner: Learner, pace: Pace) -> MergedShare:
     speed = min(max(1.0, speed), SPEED_MAX)
     cycles = OVERDUE_CYCLES * min(max(1.0, load.up, load.down), EXCUSED_LOAD_MAX)
     waiting_tokens = cycles * speed * settings.inner_steps * step_tokens
-    has_begun = state.step >= JUDGED_VERSIONS * len(state.fragments)
+    has_begun = state.step - state.opening.step >= JUDGED_VERSIONS * len(state.fragments)
 
     fates = [learner.token_fates(fragment) for fragment in range(len(state.fragments))]
     counts, tail = [], 0.0

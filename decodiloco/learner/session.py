@@ -40,8 +40,7 @@ from decodiloco.learner.runtime import LearnerRuntime
 from decodiloco.learner.step_hook import MicroBatches, StepHook
 from decodiloco.learner.tensors.model import LearnerTensors
 from decodiloco.learner.tensors.user_model import Masters, OnAdopt, UserModel, as_optimizers
-from decodiloco.process.host import REAL_HOST
-from decodiloco.process.logs import get_logger
+from decodiloco.process.host import REAL_HOST, Host
 from decodiloco.store.run.opening import Opening
 from streams.codec import pack, unpack
 from streams.errors import AskedWrongly
@@ -106,14 +105,14 @@ def join(
     host = REAL_HOST if places is None else places.host
     ranks = find_group("join", f"learner {learner} of run {config.run.name}", model, group, host)
     if ranks is not None:
-        return Session(join_as_rank(config, learner, trained, Wire(ranks, host), places))
+        return Session(join_as_rank(config, learner, trained, Wire(ranks, host), places), host)
 
     def open_tensors(opening: Opening) -> LearnerTensors:
         tensors = LearnerTensors(opening, trained)
         trained.check_untrained(opening, lambda *given: add_shards([untrained_shards(*given)]))
         return tensors
 
-    return Session(Membership(LearnerRuntime(config, learner, places), open_tensors))
+    return Session(Membership(LearnerRuntime(config, learner, places), open_tensors), host)
 
 
 class Session:
@@ -122,7 +121,8 @@ class Session:
     Call all methods on the training thread, between two optimizer steps, and on every rank.
     """
 
-    def __init__(self, member: Member) -> None:
+    def __init__(self, member: Member, host: Host = REAL_HOST) -> None:
+        self._host = host
         self._member = member
         self._losses = LossReader()
         self._hook: StepHook | None = None
@@ -295,7 +295,7 @@ class Session:
         changed = () if self._knows_settings else self._member.view.changed
         if any(key in ("training.lr", *SCHEDULE_KEYS) for key, _ in changed):
             self._knows_settings = True
-            get_logger("learner").warning(
+            self._host.logger("learner").warning(
                 "the run's learning rate or end was changed, but this loop keeps its own schedule; "
                 "to follow the run, read session.lr or session.settings in every step"
             )

@@ -104,10 +104,11 @@ def check_same_run(folder: Path, requested: Config, opened: RunConfig | None = N
     existing = existing.model_copy(update={"run": opened or with_recipe(existing.run)})
     differences = folder_differences(existing, requested)
     if differences:
+        use = "see its summary" if existing_summary(folder) else "continue it"
         raise ConfigDiffers(
             f"folder {folder} holds run {existing.run.name} with other settings:\n"
             + "\n".join(f"  {line}" for line in differences)
-            + "\nuse the same settings to continue it, or choose another folder with --dir"
+            + f"\nuse the same settings to {use}, or choose another folder with --dir"
             + (_way_on(folder, existing.run, requested.run) if opened else "")
         )
 

@@ -2,10 +2,13 @@
 
 import pytest
 
+from replay import open_tape
+from streams.events import LearnerJoined, LearnerLeft
 from tests.chaos.test_invited_run import Processes
-from tests.support.forked import decodiloco
+from tests.support.forked import decodiloco, json_output
 from tests.support.hosted_run import free_port
 from tests.support.progress import Progress
+from tests.support.tape_queries import select_events
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(300)]
 
@@ -28,6 +31,14 @@ def test_a_guest_joins_the_fork_of_its_run(tmp_path, monkeypatch):
             progress.pause()
         if not home.exists():
             assert decodiloco("invite", "home", run, "-o", home).returncode == 0
+            for other, options in (("viewer", ("--viewer",)), ("former", ())):
+                path = tmp_path / f"{other}.invite"
+                assert decodiloco("invite", other, run, "-o", path, *options).returncode == 0
+            assert decodiloco("revoke", "former", run).returncode == 0
+        else:
+            seen = json_output(decodiloco("status", tmp_path / "viewer.invite", "--json"))
+            assert (seen["run"], seen["parent"]["run"]) == ("first-2", "first")
+            assert "revoked" in decodiloco("join", tmp_path / "former.invite").stderr
         guest = processes.start(f"{name}-guest", "decodiloco", "join", home)
         assert (guest.wait(150), host.wait(150)) == (0, 0), processes.log(f"{name}-guest")
 
@@ -42,3 +53,8 @@ def test_a_guest_joins_the_fork_of_its_run(tmp_path, monkeypatch):
     assert " ".join(map(str, hosting)) in forked.stdout
     assert "continues as its fork first-2" in processes.log("fork-guest")
     assert "a fork of first from merge" in processes.log("fork")
+    [left] = select_events(open_tape(run), LearnerLeft)
+    [joined] = select_events(open_tape(fork), LearnerJoined)
+    assert joined.cursor == left.cursor != b""
+    assert (joined.moments.source, joined.moments.place) == ("own", "disk")
+    assert {path.stat().st_mode & 0o077 for path in (fork / "access").rglob("*.nk")} == {0}

@@ -34,6 +34,7 @@ from tests.support.builders import (
     joined,
     left,
     one_of_each,
+    settings_changed,
 )
 from tests.support.syncer_driver import SyncerDriver
 
@@ -218,6 +219,8 @@ def _messages_for(driver: SyncerDriver) -> Iterator[LearnerMessage]:
     yield evaluated(said=2, **at)
     yield from (message for message in one_of_each() if isinstance(message, LEARNER_MESSAGES))
     yield closing(said=4)
+    values = {"end__steps": "900", "outer__lr": "0.5", "retention__pins": "[1,2]", "quorum": "2"}
+    yield settings_changed(0, **values).model_copy(update={"life": 1, "said": 1})
     for name in sorted(state.learners):
         learner = state.learners[name]
         step = max(driver.steps[name], learner.learner_step)

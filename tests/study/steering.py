@@ -1,7 +1,8 @@
 """What it costs to extend a run and to roll it back. Prints one line of JSON for each run.
 
     python -m tests.study.steering extend --repeats 3
-    python -m tests.study.steering spike --repeats 2
+    python -m tests.study.steering rewarm
+    python -m tests.study.steering spike
     python -m tests.study.steering size
 
 Two learners train the byte decoder on Python's standard library, as real processes. They use the
@@ -36,6 +37,7 @@ from streams.events import EvaluationReported, RunClosed
 from tests.support import forked
 from tests.support.process_cluster import ProcessCluster
 
+EXTENSION = ("--set", "end.merges=400")
 BAD_BATCHES = range(380, 430)  # of about 800 for each learner
 SETTINGS = {
     "fragments": 6,
@@ -114,14 +116,23 @@ def show(what: str, **values) -> None:
 def extend(folder: Path) -> None:
     with opened(folder / "whole", 400) as cluster:
         show("400 merges", **train(cluster, cluster.folder))
-    with opened(folder / "half", 200) as cluster:
-        show("200 merges", **train(cluster, cluster.folder))
-        fork = folder / "fork"
-        command("fork", cluster.folder, "--name", "more", "--dir", fork, *EXTENSION, *on(cluster))
+    same = TRAINING | {"warmup_share": 0.04, "decay_share": 0.0}  # the first half of that schedule
+    _extend_half(folder / "same", "200 + 200, same schedule", same)
+
+
+def rewarm(folder: Path) -> None:
+    _extend_half(folder / "decayed", "200 + 200, decayed and warmed up again", TRAINING)
+
+
+def _extend_half(folder: Path, what: str, training: dict) -> None:
+    with opened(folder, 200, training=training) as cluster:
+        train(cluster, folder)
+        fork, decay = folder / "fork", ("--set", "training.decay_share=0.2")
+        command("fork", folder, "--name", "more", "--dir", fork, *EXTENSION, *decay, *on(cluster))
         result = train(cluster, fork)
-    files = [each / f"{name}.json" for each in (cluster.folder, fork) for name in "ab"]
+    files = [each / f"{name}.json" for each in (folder, fork) for name in "ab"]
     places = [place for file in files for place in json.loads(file.read_text())]
-    show("forked for 200 more", **result, samples=len(places), twice=len(places) - len({*places}))
+    show(what, **result, samples=len(places), twice=len(places) - len({*places}))
 
 
 def spike(folder: Path) -> None:
@@ -129,7 +140,7 @@ def spike(folder: Path) -> None:
         show("with bad data", **train(cluster, cluster.folder, is_spoiled=True))
         [found] = command("status", cluster.folder)["spikes"]
         show("status", **found)
-        _, *advice = shlex.split(found["command"].replace("NEW", "back"))
+        _, *advice = shlex.split(found["command"])
         command(*advice, "--dir", folder / "back", *on(cluster))
         show("rolled back", **train(cluster, folder / "back", is_spoiled=True))
 
@@ -152,14 +163,12 @@ def on(cluster: ProcessCluster) -> tuple[str, str]:
     return "--set", f"here.nats={cluster.server.url}"
 
 
-EXTENSION = ("--set", "end.merges=400")
-
 if __name__ == "__main__":
     if sys.argv[1] == "learn":
         learn(Path(sys.argv[2]), sys.argv[3], sys.argv[4] == "1")
     else:
         parser = argparse.ArgumentParser(description=__doc__)
-        parser.add_argument("case", choices=("extend", "spike", "size"))
+        parser.add_argument("case", choices=("extend", "rewarm", "spike", "size"))
         parser.add_argument("--repeats", type=int, default=1)
         options = parser.parse_args()
         for _ in range(options.repeats):
