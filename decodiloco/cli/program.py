@@ -154,7 +154,7 @@ _add(
 
 _add(
     "Steer", "set", steer.set_, "Change settings of a live run.",
-    "set runs/demo training.lr=1e-3 --reason 'the loss is noisy'",
+    "set runs/demo training.lr=1e-3 --reason noisy",
     "set run.toml end.merges=4000 outer.momentum=0.7",
 )  # fmt: skip
 _add(

@@ -2,23 +2,22 @@
 
 from __future__ import annotations
 
+import re
 from typing import Annotated
 
 import typer
 
-from decodiloco.process.command_line import AsJson, StoreEndpoint
+from decodiloco.cli.options import RunArgument
+from decodiloco.process.command_line import DEFAULT_RUN, AsJson, StoreEndpoint, default_run
+from streams.errors import AskedWrongly
 from streams.json_text import to_json
-
-_Run = Annotated[
-    str, typer.Argument(metavar="RUN", help="A run folder, a run.toml or nats://host:port/run.")
-]
 
 
 def set_(
-    run: _Run,
+    run: RunArgument = DEFAULT_RUN,
     assignments: Annotated[
-        list[str], typer.Argument(metavar="KEY=VALUE...", help="Such as training.lr=1e-3.")
-    ],
+        list[str] | None, typer.Argument(metavar="KEY=VALUE...", help="Such as training.lr=1e-3.")
+    ] = None,
     reason: Annotated[str, typer.Option(help="Why; it is recorded with the change.")] = "",
     by: Annotated[
         str | None, typer.Option(metavar="NAME", help="Who; default your login name.")
@@ -36,6 +35,10 @@ def set_(
     from decodiloco.connect.run_connection import resolve_run
     from decodiloco.operate.set_settings import change_settings
 
+    if re.match(r"[\w.]+=", run):  # RUN was left out
+        run, assignments = default_run(), [run, *(assignments or ())]
+    if not assignments:
+        raise AskedWrongly("name at least one change as KEY=VALUE, such as training.lr=1e-3")
     address = resolve_run(run, store_endpoint)
     report = asyncio.run(change_settings(address, assignments, reason, by))
     typer.echo(to_json(report.as_plain()) if as_json else "\n".join(report.lines()))

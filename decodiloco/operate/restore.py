@@ -343,7 +343,7 @@ async def give_up_lost_events(config: Config, backends: Backends) -> tuple[RunSt
     except TapeBehind:
         is_behind = True
     state = await catch_up(backends)
-    resolve_config(config, state.config)
+    resolve_config(config, state.opening.run)
     position = state.position
     if is_behind:
         await asyncio.to_thread(_check_newest_parameters, backends.store, state)

@@ -238,7 +238,7 @@ async def run_syncer(config: Config, name: str, backends: Backends | None = None
     try:
         log, seconds_max = backends.host.logger("syncer"), config.run.times.orphan_seconds_max
         state = await retry_unreachable(partial(_checked_state, backends), log, seconds_max)
-        config = resolve_config(config, state.config)
+        config = resolve_config(config, state.opening.run)
         await Syncer(config, name, backends, TapeFollower(backends, state)).run()
     except ExceptionGroup as group:  # a task group wraps the error of its failed task
         raise group.exceptions[0] from None

@@ -9,18 +9,15 @@ from typing import Annotated, Any
 
 import typer
 
-from decodiloco.cli.options import Settings
-from decodiloco.process.command_line import AsJson, StoreEndpoint
+from decodiloco.process.command_line import DEFAULT_RUN, AsJson, StoreEndpoint
+from replay.cli.options import TapeArgument
 from streams.errors import AskedWrongly
 from streams.json_text import to_json
 
-_Run = Annotated[
-    str, typer.Argument(metavar="RUN", help="A run folder, a run.toml or nats://host:port/run.")
-]
-
 
 def fork(
-    run: _Run,
+    run: TapeArgument = DEFAULT_RUN,
+    *,
     name: Annotated[str, typer.Option(help="Name of the new run.")],
     at_merge: Annotated[
         int | None,
@@ -32,7 +29,9 @@ def fork(
             metavar="MERGE", help="Skip the data that learners read until this merge, or `end`."
         ),
     ] = None,
-    settings: Settings = None,
+    settings: Annotated[
+        list[str] | None, typer.Option("--set", help="Change a setting, such as end.merges=400.")
+    ] = None,
     folder: Annotated[
         Path | None, typer.Option("--dir", help="Its folder; default NAME beside the parent's.")
     ] = None,
@@ -45,7 +44,7 @@ def fork(
     """Begin a new run from a kept state of a live or finished one: to extend it or roll it back.
 
     It takes over parameters, outer momentum, the run's clock, and each learner's place in the data
-    and optimizer state. The parent does not change. RUN may also be a tape file or an archive.
+    and optimizer state. The parent does not change.
     """
     from decodiloco.config import load_config
     from decodiloco.operate.fork_folder import ForkRequest, ParentRun, fork_run

@@ -125,9 +125,10 @@ def _verify_once(
         print(line)
     fields = dict(result_as_json(result))
     if result.ok:
-        fields["parent_agrees"], line = check_parent(source, parent)
-        fields["ok"] = fields["parent_agrees"] is not False
-        print(line, end="\n" if line else "")
+        agrees, line = check_parent(source, parent)
+        if line:
+            fields |= {"ok": agrees is not False, "parent_agrees": agrees}
+            print(line)
     if invariants and fields["ok"]:
         fields["ok"], fields["invariants"] = _check_invariants(source, not result.synthetic)
     if as_json:

@@ -234,6 +234,7 @@ class _HistoryReader:
         self._tokens: dict[int, int] = {}
         self._versions: dict[int, int] = {}  # offer position -> the version it was merged into
         self._offers: dict[int, DeltaOffered] = {}
+        self._is_fork = opening.parent is not None
         self._inherited = inherited_checkpoints(opening)
         self._checkpoints: list[tuple[int, CheckpointStored]] = list(self._inherited.items())
         # By the position of each event that names a checkpoint: that of the first, and its learner.
@@ -417,7 +418,7 @@ class _HistoryReader:
         """
         if event.moments.source == "zero":
             return 0
-        if event.moments.position == 1:
+        if event.moments.position == 1 and self._is_fork:
             return self._inherited_checkpoint_of(event)
         if event.moments.position:
             first, owner = self._named.get(event.moments.position, (0, ""))

@@ -21,14 +21,12 @@ def follow_fork(invitation: Invitation, path: str, seconds_max: float) -> Invita
 
     Without an answer it stays as it is; the connection that follows reports why.
     """
-    key = read_key(path)
-    headers = {"Authorization": f"Bearer {key.public}:{gateway_secret(key)}"}
-    request = Request(f"https://{invitation.address}{RUN_PATH}", headers=headers)
-    with (
-        suppress(OSError, HTTPException, ValueError, AskedWrongly),
-        urlopen(request, timeout=seconds_max, context=invitation.tls_context()) as answer,
-    ):
-        run = check_name(answer.read(ANSWER_BYTES_MAX).decode(), "run")
+    with suppress(OSError, HTTPException, ValueError, AskedWrongly):
+        key = read_key(path)
+        headers = {"Authorization": f"Bearer {key.public}:{gateway_secret(key)}"}
+        request = Request(f"https://{invitation.address}{RUN_PATH}", headers=headers)
+        with urlopen(request, timeout=seconds_max, context=invitation.tls_context()) as answer:
+            run = check_name(answer.read(ANSWER_BYTES_MAX).decode(), "run")
         if run != invitation.run:
             sys.stderr.write(f"run {invitation.run} continues as its fork {run}; joining that\n")
             CURRENT_RUNS[invitation.seed] = run

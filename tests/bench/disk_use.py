@@ -111,7 +111,7 @@ def report(folder: Path, samples: list[Sample]) -> Iterator[str]:
     named = {
         folder / "store" / key
         for record in records
-        for key, _ in blobs_named_by(RUN, record.event, opening.fragments)
+        for key, _ in blobs_named_by(RUN, record.event, opening)
     }
     retention, first, last = opening.run.retention, samples[0], samples[-1]
     seconds, merges = last.seconds - first.seconds, last.merges - first.merges

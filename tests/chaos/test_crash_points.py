@@ -196,7 +196,7 @@ async def check_the_store(run: ScriptedRun) -> None:
     done = horizon_of(records[: raised.raised_at - (raised.position > swept[-1].position)])
     opening, store = (await run.state()).opening, run.backends.store
     for envelope in records:
-        for key, manifest in blobs_named_by(run.config.run.name, envelope.event, opening.fragments):
+        for key, manifest in blobs_named_by(run.config.run.name, envelope.event, opening):
             if raised.has_blobs_at(envelope.position):
                 assert store.size(key) == manifest.bytes, (envelope.position, key)
             elif not done.has_blobs_at(envelope.position):

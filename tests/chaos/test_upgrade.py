@@ -46,7 +46,7 @@ async def switch_to_old_run(cluster):
     try:
         await provision(connection, run.name, run.regions, run.tape_replicas)
         for envelope in tape:
-            for key, manifest in blobs_named_by(run.name, envelope.event, opening.fragments):
+            for key, manifest in blobs_named_by(run.name, envelope.event, opening):
                 store.put(key, [old.read(key, 0, manifest.bytes)])
             await append_confirmed(connection.tape(run.name), [envelope])
     finally:

@@ -256,7 +256,7 @@ async def hear_all(viewer: Connection, senders: Sequence[Connection]) -> None:
         ("replay watch -o page.html", 0, "page.html: run real"),
         ("replay show --follow", 3, "own is stopped"),
         ("replay record -o copy.tape", 3, "own is stopped"),
-        ("decodiloco status", 3, "`replay show runs/real` prints the recorded events"),
+        ("decodiloco status", 0, "real: closed at merge"),
         ("decodiloco retain --keep-merges 2", 3, "own is stopped"),
         ("decodiloco exporter", 3, "own is stopped"),
         ("decodiloco track --to tensorboard --once", 3, "own is stopped"),

@@ -112,6 +112,7 @@ def test_a_snapshot_has_every_field_and_the_digest_the_documented_ones(name):
         "closing_rounds": (1, 2, 3, 4),
         "closed": closed(),
         "changes": (SettingsChange(2, (("inner_steps", "8"),)),),
+        "steered": (("outer.lr", "0.5"),),
         "reviews": (LineReview("a", 9.0, "b", 7.0),),
     }
     changed = replace(state, **{name: others.get(name, _another(getattr(state, name)))})

@@ -151,6 +151,7 @@ class ReferenceFold:
         self.run = opening.run.name
         self.carries = opening.run.adoption.carry
         self.inner_steps, self.rules, self.lowered = opening.run.inner_steps, 0, 0
+        self.quorum = self.opened_quorum = opening.run.quorum
         count = opening.run.fragments
         self.position = self.fence = self.step = 0
         self.versions = [0] * count
@@ -243,7 +244,8 @@ class ReferenceFold:
                 self.rounds[number].closed_at = self.position
                 self.rounds[number].window = list(offers)
                 self.rounds[number].excused = self._excused(offers)
-                self.rounds[number].lowered = self.lowered
+                quorum = self.lowered or self.quorum
+                self.rounds[number].lowered = 0 if quorum == self.opened_quorum else quorum
             case FragmentMerged() as event:
                 self._merged(event)
             case MergeAbandoned(round=number, left_out=left_out):
@@ -310,6 +312,10 @@ class ReferenceFold:
 
     def _change(self, event: SettingsChanged) -> None:
         self.settings |= {each.key: each.value for each in event.values}
+        asked = {each.key: each.value for each in event.values if event.said}
+        self.inner_steps = int(asked.get("inner_steps", self.inner_steps))
+        if "quorum" in asked:
+            self.quorum, self.lowered = int(asked["quorum"]), 0
         self.changes.append([event.round, sorted(self.settings.items())])
         while self.changes[1:] and self.changes[1][0] <= min(self.rounds, default=event.round):
             del self.changes[0]

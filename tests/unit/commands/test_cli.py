@@ -58,7 +58,7 @@ def test_help_ends_with_examples(command):
     result = CliRunner().invoke(cli.app, [command, "--help"])
     examples = result.stdout.partition("Examples:")[2].strip().splitlines()
     assert result.exit_code == 0 and len(examples) >= 2
-    program = "replay" if command in ("watch", "verify", "export") else "decodiloco"
+    program = "replay" if command in ("watch", "verify", "export", "fork") else "decodiloco"
     assert all(line.strip().startswith(f"{program} {command}") for line in examples)
 
 

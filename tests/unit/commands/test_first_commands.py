@@ -84,7 +84,8 @@ def test_only_a_config_without_a_store_gets_the_folders_server(tmp_path):
 
 
 def test_config_lists_every_setting_with_its_origin_and_writes_nothing():
-    settings = listed("--set=quorum=2", "--set=model.from=a/b@c", "--set=model.lora={}")
+    ramp = "--set=training.ramp={merges=1,tokens=1,share=1}"
+    settings = listed("--set=quorum=2", "--set=model.from=a/b@c", "--set=model.lora={}", ramp)
     paths = [path for path, _ in key_paths(Config)]
     assert set(map(setting_name, settings)) == set(
         map(".".join, set(paths) - {path[:-1] for path in paths})

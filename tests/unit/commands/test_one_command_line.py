@@ -47,7 +47,7 @@ def test_the_run_is_the_first_argument_and_optional(app):
 def test_help_is_grouped_and_hides_released_spellings(run):
     headings = re.findall(r"^(\w+):$", run("decodiloco --help")[1], re.MULTILINE)
 
-    assert headings == ["Options", "Start", "Roles", "Observe", "Maintain"]
+    assert headings == ["Options", "Start", "Roles", "Observe", "Steer", "Maintain"]
     assert not re.search(r"^  (follow|report|trace) ", run("replay --help")[1], re.MULTILINE)
     assert "--config" not in run("decodiloco syncer --help")[1]
 

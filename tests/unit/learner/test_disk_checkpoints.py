@@ -238,13 +238,16 @@ def test_a_learner_whose_disk_cannot_be_written_trains_on_and_says_so_once(on_di
     assert on_disk.events_of(CheckpointStored)[-1].learner_step == loop.steps
 
 
-def test_the_folder_is_removed_when_the_run_is_finished(on_disk, tmp_path):
+def test_only_the_last_checkpoint_stays_when_the_run_is_finished(on_disk, tmp_path):
     loop = on_disk.join()
     loop.train_until(lambda: on_disk.events_of(CheckpointWritten))
     assert list(tmp_path.glob("disk/trial-*/a/trial/checkpoint/a/*"))
     on_disk.append(builders.closing())
     loop.train_to_end()
-    assert (list(tmp_path.glob("disk/*")), disk_warnings(on_disk)) == ([], [])
+    files = [each for each in (tmp_path / "disk").rglob("*") if each.is_file()]
+    assert ({each.parts[-3] for each in files}, disk_warnings(on_disk)) == ({"checkpoint"}, [])
+    last = on_disk.events_of(CheckpointWritten)[-1]
+    assert f"{last.learner_step}-{last.manifest.digest.hex()[:16]}" in [at.name for at in files]
 
 
 class SlowLine(HookedStore):

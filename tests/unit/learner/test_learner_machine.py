@@ -288,9 +288,9 @@ def test_the_clock_is_that_of_the_newest_adopted_merge(learner):
     learner.step(0)
     assert (learner.state.step, learner.state.clock, learner.state.closing) == (1, RUN_START, False)
     (fetch,) = background_commands(learner.state)
-    assert isinstance(fetch, FetchVersion) and fetch.clock == RunClock(1, 77)
+    assert isinstance(fetch, FetchVersion) and fetch.clock == RunClock(1, 77, 1)
     learner.fetch()
     learner.apply(local.VersionsAdopted(((0, 1),), clock=fetch.clock))
-    assert learner.state.clock == RunClock(1, 77)
+    assert learner.state.clock == RunClock(1, 77, 1)
     learner.close()
     assert learner.state.closing

@@ -41,6 +41,7 @@ from tests.support.builders import (
     manifest,
     offered,
     retention,
+    settings_changed,
     written,
 )
 from tests.support.states import STATES, driver_at, leave_message
@@ -74,6 +75,9 @@ def messages_for(driver: SyncerDriver) -> dict[str, LearnerMessage]:
         ),
         "hardship_injected": fault_injected(),
         "retention_asked": retention(3),
+        "settings_changed": settings_changed(0, outer__lr="0.5").model_copy(
+            update={"life": 1, "said": 1}
+        ),
         "run_closing": closing(life=8),
     }
     if known is None:
@@ -105,12 +109,13 @@ KINDS = (
     "evaluation_reported",
     "hardship_injected",
     "retention_asked",
+    "settings_changed",
     "run_closing",
 )
 EVENT, IGNORED, UNREADABLE = "event", "ignored", "unreadable"
 REFUSED = "refused"
-OTHERS = (EVENT, EVENT, EVENT)  # evaluation, injected fault, retention request
-CLOSING = (EVENT, EVENT, UNREADABLE)  # retention cannot change while closing
+OTHERS = (EVENT,) * 4  # evaluation, injected fault, retention request, change of settings
+CLOSING = (EVENT, EVENT, UNREADABLE, UNREADABLE)  # nothing can change while closing
 LEARNER = (EVENT, EVENT, EVENT, EVENT)  # a live learner may rejoin, leave and checkpoint
 GONE = (EVENT, IGNORED, IGNORED, IGNORED)
 ACCEPTS_OFFERS = (*LEARNER, EVENT, *OTHERS, EVENT)
