@@ -40,7 +40,7 @@ from decodiloco.store.run.opening import Opening, encode_opening, run_opened_eve
 from decodiloco.store.run.stored_opening import find_opening
 from streams.codec import make_envelope
 from streams.envelope import genesis_digest
-from streams.errors import Corrupt, StreamExists
+from streams.errors import AskedWrongly, Corrupt, StreamExists
 from streams.events import RunOpened
 from streams.manifest import Manifest
 from streams.tape import AppendRefused, Tape, append_confirmed, read_existing
@@ -177,7 +177,12 @@ def _stored_fork(config: Config, store: BlobStore) -> Opening | None:
     """Raises ConfigDiffers if the store has a fork of this name with other settings."""
     opening = find_opening(store, config.run.name)
     if opening is None or opening.parent is None:
-        return None
+        if config.here.fork_of is None:
+            return None
+        raise AskedWrongly(
+            f"run {config.run.name} is a fork of {config.here.fork_of}, but {store.url} does not "
+            "hold it; set here.store to the store that `decodiloco fork` wrote, or fork again"
+        )
     resolve_config(config, opening.run)
     return opening
 

@@ -18,7 +18,7 @@ def set_(
     assignments: Annotated[
         list[str] | None, typer.Argument(metavar="KEY=VALUE...", help="Such as training.lr=1e-3.")
     ] = None,
-    reason: Annotated[str, typer.Option(help="Why; it is recorded with the change.")] = "",
+    reason: Annotated[str | None, typer.Option(help="Why; it is recorded too.")] = None,
     by: Annotated[
         str | None, typer.Option(metavar="NAME", help="Who; default your login name.")
     ] = None,
@@ -40,5 +40,5 @@ def set_(
     if not assignments:
         raise AskedWrongly("name at least one change as KEY=VALUE, such as training.lr=1e-3")
     address = resolve_run(run, store_endpoint)
-    report = asyncio.run(change_settings(address, assignments, reason, by))
+    report = asyncio.run(change_settings(address, assignments, reason or "", by))
     typer.echo(to_json(report.as_plain()) if as_json else "\n".join(report.lines()))

@@ -81,7 +81,8 @@ def with_checked_values(run: RunConfig, values: Mapping[str, object]) -> RunConf
         return with_texts(run, values, is_new=True)
     except ValidationError as error:
         messages = validation_messages(error, "run", RunConfig)
-        raise ConfigInvalid("; ".join(each.removeprefix("run: ") for each in messages)) from None
+        text = "; ".join(each.removeprefix("run: ").removeprefix(": ") for each in messages)
+        raise ConfigInvalid(text.replace("end.steps", "end.merges")) from None
     except TypeError:  # one key is both a value and a table
         raise ConfigInvalid(f"these keys exclude each other: {', '.join(values)}") from None
 

@@ -58,7 +58,7 @@ def list_settings(
             value, origin = "auto", "auto"
         shown, there = _redacted(key, value), _redacted(key, stored.get(key))
         conflict = stored.get(key, value) != value
-        settings.append(Setting(key, shown, defaults[key], origin, there, conflict))
+        settings.append(Setting(key, shown, defaults.get(key), origin, there, conflict))
     return settings
 
 

@@ -430,6 +430,11 @@ class HereConfig(ConfigTable):
         description="Where the built-in trainer finds its text: in the files of training.data, or "
         "only in the run's store, which `decodiloco tokenize` fills. An invitation sets `run`.",
     )
+    fork_of: Name | None = Field(
+        None,
+        description="Set by `decodiloco fork`: if the store lacks the fork, no new run is opened "
+        "in its place.",
+    )
     accept_changed_text: bool = Field(
         False,
         description="Continue although the training text has changed since this learner last ran.",

@@ -133,6 +133,8 @@ def check_reader(address: RunAddress, needs_all: bool = False) -> None:
     if address.nats_folder and address.is_stopped():  # its port may be another server's by now
         up = f"decodiloco up {address.nats_folder.parent}"
         raise ServerUnreachable(f"no NATS server answers: the folder's own is stopped; run `{up}`")
+    if address.nats.partition("?")[0].endswith(":0"):  # as in a fork's config before its start
+        raise ServerUnreachable("no NATS server answers: the run has not started; `up` starts it")
     check_reader_key(address.nats, needs_all)
 
 

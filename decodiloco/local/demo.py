@@ -47,6 +47,7 @@ from decodiloco.local.run_folder import (
     check_same_run,
     existing_config,
     existing_summary,
+    follow_moved_fork,
     is_reachable,
     lock_folder,
     write_atomically,
@@ -117,6 +118,8 @@ def up(
     as_json: bool,
 ) -> int:
     """Run a cluster for a user's config to its end. Returns an exit code."""
+    if config_path.name == "run.toml" and (config_path.parent / "store").is_dir():
+        follow_moved_fork(config_path.parent)
     config, folder = local_config(read_tables(config_path), str(config_path), overrides, folder)
     if size.listen or AccessFolder(folder).exists():
         config = hosted_config(config, folder)

@@ -21,7 +21,7 @@ from decodiloco.config.table import setting_name
 from decodiloco.config.times import PORT_CHECK_SECONDS
 from decodiloco.errors import ConfigDiffers
 from decodiloco.gateway.access import AccessFolder
-from decodiloco.local.settings import to_toml, toml_literal
+from decodiloco.local.settings import explicit_settings, to_toml, toml_literal
 from decodiloco.protocol.steering import CHANGEABLE_KEYS, MODEL_KEYS
 from streams.access.key_file import read_key
 from streams.address import redacted_address
@@ -91,6 +91,19 @@ def existing_config(folder: Path) -> Config | None:
     """The config in the folder's run.toml, if there is one."""
     path = folder / "run.toml"
     return load_config(path) if path.exists() else None
+
+
+def follow_moved_fork(folder: Path) -> None:
+    """Points the config of a fork that was moved before its start to the store in its folder."""
+    config, own = existing_config(folder), folder.resolve()
+    if config is None or config.here.fork_of is None or holds_tape(folder):
+        return
+    if (own / "store" / config.run.name / "opening").is_dir():
+        tables = explicit_settings(config)
+        tables["here"]["store"] = (own / "store").as_uri()
+        if Path(config.here.disk or "").parent.name == Path(config.here.store).parent.name:
+            tables["here"].pop("disk", None)
+        write_config(folder, tables)
 
 
 def check_same_run(folder: Path, requested: Config, opened: RunConfig | None = None) -> None:

@@ -26,6 +26,7 @@ from decodiloco.store.blobs import BlobStore
 from decodiloco.store.keys import initial_blobs
 from decodiloco.store.run.opening import Opening
 from decodiloco.store.run.parent import ParentLearner
+from decodiloco.training.text.corpus import check_data_exists
 from streams.envelope import Envelope
 from streams.errors import AskedWrongly
 
@@ -110,6 +111,8 @@ def fork_run(
     config = parse_config(tables, "fork")
     disks = disk_folder(parse_config({"run": {"name": name}, "here": parent.here}, parent.place))
     here, is_same_text = config.here, not has_other_text(point.state.config, run)
+    if not is_same_text:
+        check_data_exists(run.training.data)
     with lock_folder(folder), closing(open_store(here.store, here.store_endpoint)) as store:
         stores = ForkStores(parent.store, store, disks)
         opening = store_fork(point, run, parent.place, stores, report_progress)
@@ -144,7 +147,7 @@ def _default_folder(parent: ParentRun, name: str) -> Path:
 
 def _fork_here(parent: ParentRun, folder: Path) -> dict[str, Any]:
     """What the parent has in its folder, the fork gets in its own. Keys belong to one run."""
-    here, old = dict(parent.here), parent.folder
+    here, old = {**parent.here, "fork_of": parent.opening.run.name}, parent.folder
     is_own_store = old is not None and parent.store.url == folder_store(old)
     here["store"] = folder_store(folder) if is_own_store else here["store"]
     if "nats" not in here or (old and (holds_tape(old) or (old / "summary.json").exists())):
@@ -198,6 +201,6 @@ def _open(config: Config, folder: Path, opening: Opening) -> tuple[str, ...]:
 def _describe(learner: ParentLearner) -> str:
     stored = learner.stored and f"optimizer state of merge {learner.stored.step}"
     if learner.on_disk is None:
-        return stored or "no checkpoint is left; it takes another learner's, or a fresh state"
+        return stored or "no checkpoint that fits; it takes another learner's, or a fresh state"
     on_disk = f"optimizer state of merge {learner.on_disk.step}, if its own disk still has it"
     return f"{on_disk}; else {stored}" if stored else on_disk

@@ -24,6 +24,7 @@ from decodiloco.protocol.steering import (
     USE_A_FORK,
     admitted_change,
     check_changeable,
+    with_implied_values,
 )
 from streams.errors import AskedWrongly
 from streams.event_parts import ChangedSetting
@@ -98,7 +99,7 @@ def _checked_message(
         unknown = {key: value for key, value in values.items() if key not in known}
         with_checked_values(state.config, unknown)  # names the nearest setting
         check_changeable(values)
-        with_checked_values(state.config, values)
+        with_checked_values(state.config, with_implied_values(state.config, values, 0, 0))
         texts = tuple(ChangedSetting(key=key, value=as_text(values[key])) for key in sorted(values))
         message = SettingsChanged(
             speaker=speaker, round=0, values=texts, reason=reason, life=random_incarnation(), said=1

@@ -66,6 +66,8 @@ def check_changeable(keys: Collection[str]) -> None:
     for key in keys:
         if key.startswith(MODEL_KEYS):
             raise AskedWrongly(f"{key} cannot change, not even in a fork; {USE_AN_EXPORT}")
+        if key == "name":
+            raise AskedWrongly("a run keeps its name; `decodiloco fork --name` gives a new one")
         if key not in CHANGEABLE_KEYS:
             raise AskedWrongly(f"{key} cannot change in a live run; {USE_A_FORK}")
 

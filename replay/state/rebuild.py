@@ -329,6 +329,7 @@ def _check_reached(source: TapeSource, moment: Moment, found: RunState) -> None:
             f"run {source.run}: {moment.description} is not on this tape, which ends at position "
             f"{found.position}, merge {found.step}, with {len(found.versions)} fragments at "
             f"versions {min(found.versions)} to {max(found.versions)}"
+            + (f"; this fork begins at merge {found.opening.step}" if found.opening.parent else "")
         )
 
 

@@ -63,8 +63,11 @@ async def test_a_rate_that_changes_while_the_syncer_is_dead_applies_to_all_from_
         start(cluster, "learner", "c")  # with the config that it had
         await merged(cluster, report["step"] + 10)
         step = len(events_of(tmp_path, events.FragmentMerged))
-        json_output(decodiloco("set", tmp_path, f"end.merges={step + 40}", "--json"))
+        change = (f"end.merges={step + 40}", "inner_steps=20")
+        json_output(decodiloco("set", tmp_path, *change, "--json"))
+        start(cluster, "syncer", "s3")  # its config has the first end
         assert [await cluster.ended(name, 150) for name in "abc"] == [0, 0, 0]
+        assert await cluster.ended("s3", 150) == 0
         refused = decodiloco("set", tmp_path, "outer.lr=0.1")
 
         assert report["values"] == {"outer.lr": [0.7, 0.4], "training.lr": [0.002, 0.0005]}
@@ -91,10 +94,12 @@ def peak_rates(folder):
 
 
 def test_a_finished_demo_goes_on_in_a_fork_that_needs_no_parent(finished_demo, tmp_path):
-    fork, longer = tmp_path / "longer", ("--set", "end.merges=48")
+    made, fork, longer = tmp_path / "longer", tmp_path / "moved", ("--set", "end.merges=48")
     report = json_output(
-        decodiloco("fork", finished_demo, "--name", "longer", "--dir", fork, *longer, "--json")
+        decodiloco("fork", finished_demo, "--name", "longer", "--dir", made, *longer, "--json")
     )
+    made.rename(fork)
+    assert "training.ramp.share" in decodiloco("config", fork).stdout
     done = decodiloco("up", fork, "--learners", 2, "--syncers", 1, "--no-page")
 
     assert done.returncode == 0, done.stderr

@@ -9,7 +9,6 @@ import math
 from collections.abc import Callable, Mapping
 from typing import Literal, NamedTuple, assert_never
 
-from decodiloco.config.table import setting_name
 from streams.events import (
     HARMLESS_REFUSALS,
     CheckpointStored,
@@ -149,7 +148,7 @@ def describe_offers(event: Event, offers: Offers) -> dict[str, str]:
 def shown_values(change: SettingsChanged) -> dict[str, str]:
     """The values by the names that users know, without those that the syncer derives."""
     return {
-        sanitize(setting_name(f"run.{each.key}").removeprefix("run.")): sanitize(str(each.value))
+        sanitize(each.key.replace("end.steps", "end.merges")): sanitize(str(each.value))
         for each in change.values
         if not each.key.startswith("training.ramp.")
     }

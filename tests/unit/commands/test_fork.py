@@ -7,12 +7,15 @@ import zipfile
 from dataclasses import replace
 
 import pytest
+from torch import nn
 
+from decodiloco import open_run
 from decodiloco.config import load_config
 from decodiloco.config.resolving import first_difference
 from decodiloco.connect.evidence import key_after_opening
 from decodiloco.errors import BlobCorrupt
 from decodiloco.protocol.machine import initial_state
+from decodiloco.store.backends.memory import MemoryStore
 from decodiloco.store.backends.open_store import open_store
 from decodiloco.store.keys import initial_blobs
 from decodiloco.store.run.stored_opening import find_opening
@@ -24,8 +27,10 @@ from replay.tape.source import find_source
 from replay.verify.parent_link import compare_with_parent
 from streams.errors import AskedWrongly
 from streams.events import DeltaOffered, FragmentMerged, LearnerLeft
+from streams.memory import MemoryTape
 from tests.golden.make_tapes import FOLDER
 from tests.support.invoke import invoke, invoke_json
+from tests.support.learner_cluster import MemoryCluster
 
 NO_END = ("--set", "end.merges=none", "--set", "end.tokens=none")
 
@@ -91,7 +96,7 @@ def test_skipped_data_moves_only_the_cursors(parent):
 
 
 def test_another_text_drops_cursors_and_losses_and_exact_versions_the_residuals(parent):
-    changes = ("--set", "training.data=other.txt", "--set", "codecs.fragment=fp32")
+    changes = ("--set", f"training.data={__file__}", "--set", "codecs.fragment=fp32")
 
     report, opening, _ = fork(parent, *changes)
 
@@ -121,6 +126,7 @@ def test_a_link_to_another_state_differs(parent, tmp_path, field):
         (("--skip-data-until", "soon"), "a merge number or `end`"),
         (("--set", "end.merges=1"), "give a later end"),
         (("--set", "model.width=64"), "replay export"),
+        (("--set", "training.data=nope.txt"), "nope.txt"),
         (("--set", "name=x"), "with --name"),
         (("--set", "outer.lrr=1"), "outer.lr"),
     ],
@@ -148,3 +154,12 @@ def test_a_damaged_state_leaves_no_run(parent, tmp_path):
     with pytest.raises(BlobCorrupt):
         fork(parent)
     assert not list(tmp_path.glob("next/store/next/opening/*"))
+
+
+def test_no_new_run_is_opened_in_place_of_a_fork_that_the_store_lacks(parent, tmp_path):
+    fork(parent)
+    cluster, config = MemoryCluster(), load_config(tmp_path / "next/run.toml")
+    backends = replace(cluster.backends, tape=MemoryTape("next"), store=MemoryStore("other"))
+
+    with pytest.raises(AskedWrongly, match="is a fork of golden, but"):
+        open_run(config, nn.Linear(2, 2), backends)
