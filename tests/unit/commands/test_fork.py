@@ -162,4 +162,4 @@ def test_no_new_run_is_opened_in_place_of_a_fork_that_the_store_lacks(parent, tm
     backends = replace(cluster.backends, tape=MemoryTape("next"), store=MemoryStore("other"))
 
     with pytest.raises(AskedWrongly, match="is a fork of golden, but"):
-        open_run(config, nn.Linear(2, 2), backends)
+        open_run(config, nn.Sequential(nn.Linear(2, 2), nn.Linear(2, 2)), backends)
