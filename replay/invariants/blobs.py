@@ -13,6 +13,7 @@ from fractions import Fraction
 import numpy as np
 import numpy.typing as npt
 
+from decodiloco.config import RunConfig
 from decodiloco.fragments.layout import LayoutTensor
 from decodiloco.merge.report import Report, decode_report
 from decodiloco.store.blobs import BlobStore, read_small
@@ -124,15 +125,16 @@ class MergeMatchesDeltas(Invariant):
         self.require(found == exact, fault, position)
         floors = self._piece_floors(ledger, event, deltas)
         early_clips = self._check_gates(ledger, event, deltas, before[0], position)
+        config = ledger.rounds[event.round].config
         for tensor in ledger.opening.layout.tensors_of(event.fragment):
             name = tensor.name
             merged = [stepped[name], momentum[name]]
             is_finite = all(bool(np.isfinite(array).all()) for array in merged)
             self.require(is_finite, f"{name} is not finite", position)
             gradient = self._outer_gradient(
-                ledger, tensor, shares, [delta[name] for delta in deltas], early_clips, floors[name]
+                config, tensor, shares, [delta[name] for delta in deltas], early_clips, floors[name]
             )
-            lr, mu = ledger.rounds[event.round].config.outer.lr_and_momentum
+            lr, mu = config.outer.lr_and_momentum
             velocity = mu * before[1][name].astype(np.float64) + gradient
             step = gradient + mu * velocity
             expected = [before[0][name].astype(np.float64) - lr * step, velocity]
@@ -222,7 +224,7 @@ class MergeMatchesDeltas(Invariant):
 
     def _outer_gradient(
         self,
-        ledger: Ledger,
+        run: RunConfig,
         tensor: LayoutTensor,
         shares: list[float],
         deltas: list[npt.NDArray[np.float32]],
@@ -233,7 +235,7 @@ class MergeMatchesDeltas(Invariant):
         wide = [delta.astype(np.float64) for delta in deltas]
         lengths = [math.sqrt(float(np.square(delta).sum())) for delta in wide]
         norms = [length if length >= NORM_MIN else 0.0 for length in lengths]
-        clips = self._clip_factors(ledger, tensor.name, norms, early_clips, floor)
+        clips = self._clip_factors(run, tensor.name, norms, early_clips, floor)
         if tensor.rule in ROBUST_RULES and len(wide) > 1:
             clipped = [clip * delta for clip, delta in zip(clips, wide, strict=True)]
             return ROBUST_RULES[tensor.rule](clipped, shares)
@@ -253,7 +255,7 @@ class MergeMatchesDeltas(Invariant):
         return direction * (radial / length)
 
     def _clip_factors(
-        self, ledger: Ledger, name: str, norms: list[float], early_clips: list[float], floor: float
+        self, run: RunConfig, name: str, norms: list[float], early_clips: list[float], floor: float
     ) -> list[float]:
         """Factors that limit norms to `norm_clip` medians of this round and the last versions."""
         history = self._medians.setdefault(name, [])
@@ -261,7 +263,7 @@ class MergeMatchesDeltas(Invariant):
         middle = positive_median(full)
         if len(norms) >= 3:
             middle = max(positive_median(norms), positive_median([*norms, *full]))
-        bound = ledger.opening.run.merge.norm_clip
+        bound = run.merge.norm_clip
         limit = math.inf if bound == "none" or middle == 0.0 else bound * max(middle, floor)
         clips = [
             early if norm <= limit else limit / norm
