@@ -104,7 +104,8 @@ def test_all_end_with_the_digest_of_the_run(run, tmp_path, dtype, full_size):
     borrowed = "borrowed", "store"
     assert moments == [borrowed, ("own", "disk"), borrowed, borrowed]
     assert all(traffic[name].patches_down and not traffic[name].checkpoints_up for name in "abc")
-    assert [path.name for path in tmp_path.glob("disk/*/*")] == ["d"]
+    files = [path.relative_to(tmp_path) for path in tmp_path.glob("disk/**/*") if path.is_file()]
+    assert {path.parts[2] for path in files if path.parts[4] != "checkpoint"} == {"d"}
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="the benchmark reads /proc")
