@@ -244,8 +244,7 @@ class ReferenceFold:
                 self.rounds[number].closed_at = self.position
                 self.rounds[number].window = list(offers)
                 self.rounds[number].excused = self._excused(offers)
-                quorum = self.lowered or self.quorum
-                self.rounds[number].lowered = 0 if quorum == self.opened_quorum else quorum
+                self.rounds[number].lowered = self._changed_quorum()
             case FragmentMerged() as event:
                 self._merged(event)
             case MergeAbandoned(round=number, left_out=left_out):
@@ -309,6 +308,10 @@ class ReferenceFold:
             if at_end or not self.carries:
                 learner.tokens[each.fragment].leave(each.tokens_trained, OVERWRITTEN)
             learner.trained = max(learner.trained, each.tokens_trained)
+
+    def _changed_quorum(self) -> int:
+        quorum = self.lowered or self.quorum
+        return 0 if quorum == self.opened_quorum else quorum
 
     def _change(self, event: SettingsChanged) -> None:
         self.settings |= {each.key: each.value for each in event.values}
