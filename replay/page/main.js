@@ -201,7 +201,7 @@ function stepBy(direction) {
 }
 
 function play(isOn) {
-  let share = axis.share(past?.position ?? 1);
+  let share = isOn && axis.share(past?.position ?? 1); // a stop can come before the axis
   clearInterval(player);
   player =
     isOn &&
