@@ -109,6 +109,9 @@ class WorldChecks:
         if self._different_merge:
             self.tape.same_bytes.require(False, self._different_merge, self.position)
 
+    def on_leaving(self, incarnation: int) -> None:
+        self._offers.leaving.add(incarnation)
+
     def on_settings_read(self, step: int, settings: RunConfig) -> None:
         self._settings.on_step(self.tape.state.opening.run, step, settings, self.position)
 

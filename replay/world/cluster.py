@@ -200,6 +200,7 @@ class WorldCluster:
                     self.branches["a learner refreshes all to heal"] += 1
                 self.checks.traffic.on_stepped(process)
                 process.reach("stepped")
+            self.checks.on_leaving(session.incarnation)
             session.leave("preempted")
 
     def _on_send(self, process: Process, message: LearnerMessage) -> LearnerMessage:

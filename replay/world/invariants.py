@@ -46,16 +46,30 @@ class LossIsNoVerdict(Invariant):
 
 
 class OffersAreWellFormed(Invariant):
-    """No offer of a shipped learner is refused for its round, base, counters or adoptions."""
+    """No offer of a shipped learner is refused for its round, base, counters or adoptions.
+
+    A leaving learner does not wait for verdicts, so a refused offer can take with it the adoption
+    that the next one builds on.
+    """
 
     name = "offers well formed"
     _REASONS = ("unknown", "fragment", "counters", "adopted", "held", "residuals")
 
+    def __init__(self) -> None:
+        super().__init__()
+        self.leaving: set[int] = set()  # incarnations
+        self._refused_while_leaving: set[int] = set()
+
     def check(self, ledger: Ledger, envelope: Envelope) -> None:
         event = envelope.event
-        if isinstance(event, DeltaRefused):
+        if not isinstance(event, DeltaRefused):
+            return
+        may_lack_base = event.incarnation in self._refused_while_leaving
+        if not (may_lack_base and event.reason.startswith("unknown base")):
             fault = f"an offer of {event.learner} is refused: {event.reason}"
             self.require(not event.reason.startswith(self._REASONS), fault, envelope.position)
+        if event.incarnation in self.leaving:
+            self._refused_while_leaving.add(event.incarnation)
 
 
 class ResidualsMergedOnce(Invariant):

@@ -67,6 +67,13 @@ def test_slow_lines_alone_raise_no_alarm(seed):
     assert World(seed, (), 24, ReferenceFold).play().broken is None
 
 
+def test_a_leaving_learner_may_offer_on_an_adoption_that_was_refused():
+    world = World(3000167, ("lying-words.1", "nats-down.0", "churn.0"), 40)
+    assert world.play().broken is None
+    reasons = [getattr(each.event, "reason", "") for each in world.checks.records]
+    assert any(reason.startswith("unknown base") for reason in reasons)
+
+
 @pytest.mark.long
 def test_a_leader_replaces_mergers_that_fail():
     outcome = World(118, NEED_MERGERS, MERGES, ReferenceFold).play()
