@@ -17,7 +17,7 @@ def apply_override(tables: dict[str, Any], setting: str) -> None:
     path, equals, text = setting.partition("=")
     if not equals or not path:
         redacted = strip_credentials(setting)  # it may be a bare address with a password
-        raise ConfigInvalid(f"--set {redacted!r}: write it as key=value, such as outer.lr=0.4")
+        raise ConfigInvalid(f"cannot set {redacted!r}: write it as key=value, such as outer.lr=0.4")
     keys = path.split(".")
     if keys[0] not in ("run", "here"):
         keys.insert(0, "run")
@@ -29,7 +29,7 @@ def apply_override(tables: dict[str, Any], setting: str) -> None:
         table = table.setdefault(key, {})
         if not isinstance(table, dict):
             raise ConfigInvalid(
-                f"--set {strip_credentials(setting)!r}: {key} is a value, not a table"
+                f"cannot set {strip_credentials(setting)!r}: {key} is a value, not a table"
             )
     for spellings in STORED_KEYS.items():  # either spelling overrides the other
         if ".".join(keys) in spellings:

@@ -1,15 +1,18 @@
 """Sessions through the public API, with real threads and a real syncer."""
 
+import asyncio
 from itertools import cycle
 
 import pytest
 import torch
+from structlog.testing import capture_logs
 from torch import nn
 
 import decodiloco
 from decodiloco.errors import ConfigDiffers, Disagreement, LayoutDiffers, LifeEnded, Quarantined
 from streams.errors import AskedWrongly, StreamExists
-from streams.events import CheckpointWritten, LearnerJoined, LearnerLeft, RunClosed
+from streams.event_parts import ChangedSetting
+from streams.events import CheckpointWritten, LearnerJoined, LearnerLeft, RunClosed, SettingsChanged
 from streams.memory import MemoryTape
 from tests.support.builders import closed, closing, digest, lost
 from tests.support.learner_cluster import MemoryCluster
@@ -51,6 +54,22 @@ def test_two_learners_end_on_the_same_model():
             if a.session.finished and b.session.finished:
                 break
     assert all(map(torch.equal, a.model.parameters(), b.model.parameters()))
+
+
+@pytest.mark.parametrize("reads_rate", [False, True])
+def test_a_loop_that_ignores_a_changed_rate_is_warned_once(reads_rate):
+    cluster, values = MemoryCluster(), (ChangedSetting(key="training.lr", value="0.5"),)
+    change = SettingsChanged(speaker="operator", round=0, values=values, reason="", life=1, said=1)
+    with cluster.syncer(), capture_logs() as lines:
+        loop = cluster.join()
+        with loop.session as session:
+            assert not reads_rate or session.lr < 0.5
+            asyncio.run(cluster.inbox.send(change))
+            loop.train_until(lambda: cluster.events_of(SettingsChanged))
+            [recorded] = cluster.events_of(SettingsChanged)
+            loop.train_until(lambda: session.clock.step > recorded.round + 2)
+            assert session.settings.training.lr == 0.5
+    assert sum("keeps its own schedule" in line["event"] for line in lines) == 1 - reads_rate
 
 
 def test_a_final_model_with_another_digest_raises_disagreement():
