@@ -66,6 +66,10 @@ class RuleSet:
     can_be_steered: bool
     """An operator may change settings, and retention keeps older states to go back to."""
 
+    remembers_earlier_senders: bool
+    """A repeated message of an evaluator or operator is ignored even after another incarnation of
+    that name has sent one. Otherwise it is recorded again."""
+
 
 RULE_SETS: Mapping[int, RuleSet] = MappingProxyType(
     {
@@ -83,6 +87,7 @@ RULE_SETS: Mapping[int, RuleSet] = MappingProxyType(
             discounts_stale_deltas=False,
             drops_the_last_steps=False,
             can_be_steered=False,
+            remembers_earlier_senders=False,
         ),
         2: RuleSet(
             refuses_non_finite_loss=False,
@@ -98,6 +103,7 @@ RULE_SETS: Mapping[int, RuleSet] = MappingProxyType(
             discounts_stale_deltas=False,
             drops_the_last_steps=False,
             can_be_steered=False,
+            remembers_earlier_senders=False,
         ),
         3: RuleSet(
             refuses_non_finite_loss=False,
@@ -113,6 +119,7 @@ RULE_SETS: Mapping[int, RuleSet] = MappingProxyType(
             discounts_stale_deltas=True,
             drops_the_last_steps=True,
             can_be_steered=True,
+            remembers_earlier_senders=True,
         ),
     }
 )

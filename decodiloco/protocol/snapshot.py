@@ -40,6 +40,7 @@ _OPTIONAL_FIELDS = {
     "reviews": (),
     "reversals": 0,
     "best": None,
+    "earlier_incarnations": (),
 }
 _NO_DEFAULT = object()
 _MAPPING_FIELDS = ("rounds", "offers", "learners", "speakers", "inboxes")

@@ -198,6 +198,7 @@ class RunState:
     # Incarnation and number of the last message of each sender that is not a learner, to ignore
     # resent messages.
     speakers: Mapping[str, tuple[int, int]] = field(default_factory=dict)
+    earlier_incarnations: tuple[tuple[str, int, int], ...] = ()  # the same with the sender's name
     # Id and last recorded sequence of each inbox. They move with the event that a message became,
     # so a new leader neither skips a valid message nor admits one twice.
     inboxes: Mapping[str, tuple[str, int]] = field(default_factory=dict)

@@ -16,7 +16,7 @@ from decodiloco.config import RunConfig
 from decodiloco.config.changes import with_change, with_checked_values
 from decodiloco.config.rate_schedule import SCHEDULE_KEYS, ramp_values
 from decodiloco.config.table import setting_name
-from decodiloco.protocol import lines
+from decodiloco.protocol import lines, senders
 from decodiloco.protocol.state import RunState
 from decodiloco.rules_versions import rules_of
 from streams.errors import AskedWrongly, ChainBroken
@@ -117,10 +117,9 @@ def _with_operator_values(state: RunState, event: SettingsChanged) -> RunState:
         following = state.retention.next if keep else None
         state = replace(state, retention=replace(state.retention, asked=keep, next=following))
     return replace(
-        state,
+        senders.on_message(state, event),
         steered=tuple(sorted((dict(state.steered) | values).items())),
         lowered_quorum=0 if "quorum" in values else state.lowered_quorum,
-        speakers={**state.speakers, event.speaker: (event.life, event.said)},
     )
 
 

@@ -106,6 +106,7 @@ def test_a_snapshot_has_every_field_and_the_digest_the_documented_ones(name):
         "learners": {**state.learners, "a": replace(a, incarnation=99)},
         "superseded": ((1, 0),),
         "speakers": {"operator": (1, 1)},
+        "earlier_incarnations": (("operator", 2, 1),),
         "timings": replace(state.timings, merge_seconds=9.0),
         "retention": replace(state.retention, asked=7),
         "closing": "asked",

@@ -12,7 +12,7 @@ from decodiloco.protocol.commands import BeginClosing, CloseWindow, merge_order
 from decodiloco.protocol.snapshot import decode_state, encode_state
 from streams.event_parts import ChangedSetting
 from streams.events import SettingsChanged
-from tests.support.builders import closing
+from tests.support.builders import closing, fault_injected
 from tests.support.syncer_driver import with_learners, with_open_round
 
 
@@ -95,6 +95,24 @@ def test_retention_is_set_as_by_retain_and_survives_a_snapshot():
 def test_a_resent_change_is_recorded_once():
     driver, message = with_learners("ab"), change("quorum=2")
     assert [type(driver.send(message)) for _ in range(2)] == [Admitted, Ignored]
+
+
+def test_a_late_copy_of_an_old_change_does_not_undo_a_newer_one():
+    driver, old = with_learners("ab"), change("outer.lr=0.1")
+    driver.send(old)
+    driver.send(change("outer.lr=0.2", life=8))
+    driver.state = decode_state(driver.state.opening, encode_state(driver.state))
+    assert isinstance(driver.send(old), Ignored)
+    assert driver.state.config.outer.lr == 0.2
+
+
+def test_two_incarnations_of_one_sender_may_take_turns():
+    driver = with_learners("ab")
+    turns = [(1, 1), (2, 1), (1, 2), (1, 1), (2, 1), (2, 2), (1, 2)]
+    sent = [fault_injected(life=life, said=said) for life, said in turns]
+    admitted = [isinstance(driver.send(each), Admitted) for each in sent]
+    assert admitted == [True, True, True, False, False, True, False]
+    assert driver.state.earlier_incarnations == (("injector", 1, 2),)
 
 
 @pytest.mark.parametrize(

@@ -1,0 +1,44 @@
+"""The message numbers of senders that are not learners, so that no message is recorded twice.
+
+Each start of an evaluator and each command of an operator is an incarnation with a random number.
+Unlike those of a learner, they have no order, and several may send at the same time.
+"""
+
+from __future__ import annotations
+
+from decodiloco.protocol.state import RunState
+from decodiloco.rules_versions import rules_of
+from streams.events import (
+    EvaluationReported,
+    HardshipInjected,
+    RetentionAsked,
+    RunClosing,
+    SettingsChanged,
+)
+from streams.fast_dataclass import replace
+
+NonLearnerMessage = (
+    EvaluationReported | HardshipInjected | RetentionAsked | SettingsChanged | RunClosing
+)
+
+EARLIER_INCARNATIONS_MAX = 1024  # of all senders together; the oldest is forgotten
+
+
+def is_recorded(state: RunState, message: NonLearnerMessage) -> bool:
+    """Whether the tape has this message, or a later one of its incarnation."""
+    newest = (message.speaker, *state.speakers.get(message.speaker, (0, 0)))
+    return any(
+        (sender, incarnation) == (message.speaker, message.life) and message.said <= number
+        for sender, incarnation, number in (newest, *state.earlier_incarnations)
+    )
+
+
+def on_message(state: RunState, event: NonLearnerMessage) -> RunState:
+    """Remembers the number of a recorded message."""
+    earlier = state.earlier_incarnations
+    incarnation, number = state.speakers.get(event.speaker, (event.life, 0))
+    if incarnation != event.life and rules_of(state.rules).remembers_earlier_senders:
+        others = (each for each in earlier if each[:2] != (event.speaker, event.life))
+        earlier = (*others, (event.speaker, incarnation, number))[-EARLIER_INCARNATIONS_MAX:]
+    speakers = {**state.speakers, event.speaker: (event.life, event.said)}
+    return replace(state, speakers=speakers, earlier_incarnations=earlier)
