@@ -18,6 +18,7 @@ from streams.event_parts import LeftOut
 
 TOLERANCE = 1e-3  # absolute for cosines, relative for norms: closer to a limit is rounding
 COHORT_MIN = 3
+DIRECTED_NORM_MIN = 2.0**-100  # a shorter delta has no direction
 
 Float64s = npt.NDArray[np.float64]
 
@@ -117,7 +118,8 @@ def find_outlier(
     removed = sum(each.reason.startswith(("direction", "extreme norm")) for each in left_out)
     if gates.direction == "none" or removed + 1 > (len(deltas) + removed - 1) // 2:
         return ""
-    units = [vector / norm for vector, norm in zip(vectors, norms, strict=True) if norm > 0.0]
+    pairs = zip(vectors, norms, strict=True)
+    units = [vector / norm for vector, norm in pairs if norm >= DIRECTED_NORM_MIN]
     if len(units) < COHORT_MIN:
         return ""
     cosines = np.array([[unit @ other for other in units] for unit in units])

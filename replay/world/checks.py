@@ -189,6 +189,10 @@ class WorldChecks:
     def on_delete(self, key: str) -> None:
         self.tape.deletions.check_delete(self.records, RUN, key)
 
+    def on_request(self, process: Process, key: str) -> None:
+        if process.machine.role == "learner":
+            self.traffic.on_request(process, key)
+
     def on_read(self, process: Process, key: str) -> None:
         if process.machine.role == "learner":
             self.traffic.on_read(process, key)

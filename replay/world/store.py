@@ -27,6 +27,9 @@ class StoreObserver(Protocol):
     def on_put(self, process: Process, key: str, blob: bytes) -> None:
         """A thread of the process is about to upload a blob."""
 
+    def on_request(self, process: Process, key: str) -> None:
+        """The process asks for a blob. It may have given the call up before the answer comes."""
+
     def on_read(self, process: Process, key: str) -> None:
         """The process has got the first bytes of a blob."""
 
@@ -91,6 +94,7 @@ class WorldStoreClient:
         self._process.check_alive()
         if start:  # a later range of a small blob takes no time, but may fail
             return self._store.answer(read)
+        self._observer.on_request(self._process, key)
         self._transfer()
         part = self._request(GET, read)
         self._observer.on_read(self._process, key)

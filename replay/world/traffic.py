@@ -177,7 +177,11 @@ class TrafficChecks:
             self._learners[name].moved[DOWNLOADS[kind]] += size_bytes
         if kind == "checkpoint":
             seen.checkpoint_read = "store", key
-        if kind != "global":
+
+    def on_request(self, process: Process, key: str) -> None:
+        """A learner asks for a blob."""
+        name, seen = process.machine.name, self._incarnations[process]
+        if blob_kind(key) != "global":
             return
         fragment, _ = _version_of(key)
         if fragment in seen.versions:

@@ -67,6 +67,25 @@ def test_slow_lines_alone_raise_no_alarm(seed):
     assert World(seed, (), 24, ReferenceFold).play().broken is None
 
 
+@pytest.mark.parametrize(
+    ("seed", "faults"),
+    [
+        pytest.param(4000948, "store-slow.0", id="a download that was given up ends late"),
+        pytest.param(
+            4001891, "set-at-takeover.0,site-loss.0,old-log.0", id="an old tape names a pruned file"
+        ),
+        pytest.param(
+            4000632,
+            "early-blow-up.0,slow-learner.1,churn.1,say-unknown.1,slow-learner.2,poison-delta.3,"
+            "slow-learner.0,pause-learner.0",
+            id="a delta is too short to have a direction",
+        ),
+    ],
+)
+def test_a_harmless_rarity_breaks_no_invariant(seed, faults):
+    assert World(seed, faults.split(","), 10).play().broken is None
+
+
 def test_a_leaving_learner_may_offer_on_an_adoption_that_was_refused():
     world = World(3000167, ("lying-words.1", "nats-down.0", "churn.0"), 40)
     assert world.play().broken is None
