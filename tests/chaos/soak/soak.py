@@ -46,6 +46,8 @@ QUARANTINE_SECONDS_MAX = 120.0  # after a blow-up; any other quarantine of a lea
 SHARE_MIN = 0.977
 LOSS_SHARE_MAX = 0.02
 LONG_MINUTES = 10.0
+SETTLE_MERGES = 40
+"""Without faults at the end of a long soak, so that its loss shows lasting harm only."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -102,7 +104,10 @@ async def _inject_and_heal(options: SoakOptions, cluster: SoakCluster, report: S
     report.faults = Counter(injected.fault.kind for injected in nemesis.injected)
     report.skipped = nemesis.skipped
     await cluster.heal()
-    report.figures += [await _all_step_again(cluster), *await _drain(cluster)]
+    report.figures.append(await _all_step_again(cluster))
+    settled = watcher.step + (SETTLE_MERGES if is_long else 0)
+    await watcher.until(lambda: watcher.step >= settled, RECOVERY_SECONDS_MAX)
+    report.figures += await _drain(cluster)
     report.figures.append(_unexpected_exits(cluster))
     report.notes["starts refused on an old or empty log"] = cluster.refused_starts
     report.notes["offers merged whose loss was not a number"] = watcher.merged_without_loss
