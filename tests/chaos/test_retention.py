@@ -74,7 +74,7 @@ async def run_to_the_end(cluster):
         assert json_output(done)["keep_merges_before"] == 12
         await wait_for(RetentionAsked, 1)
         await wait_for(StoreSwept, len(follower.events_of(StoreSwept)) + 2)
-        refused = decodiloco("retain", cluster.folder, "--pin", 1)
+        refused = decodiloco("retain", cluster.folder, "--pin", 6)
         assert refused.returncode == 2 and "Kept states: 0" in refused.stderr
         await wait_for(EvaluationReported, 1)
         await wait_for(FragmentMerged, 48)

@@ -42,7 +42,7 @@ def test_a_demo_on_s3_survives_kills_and_is_verified_there(s3, tmp_path, monkeyp
 
     proof = json_output(replay("verify", folder, "--json"))
     assert (proof["ok"], proof["merges_checked"]) == (True, summary["merges"])
-    assert_error(decodiloco("status", folder), 3, f"replay show {folder}")
+    assert json_output(decodiloco("status", folder, "--json"))["step"] == summary["merges"]
 
     # Wrong credentials are an external failure (3), not a corrupt run (1).
     monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", "wrong")

@@ -59,7 +59,7 @@ def test_two_learners_end_on_the_same_model():
 @pytest.mark.parametrize("reads_rate", [False, True])
 def test_a_loop_that_ignores_a_changed_rate_is_warned_once(reads_rate):
     cluster, values = MemoryCluster(), (ChangedSetting(key="training.lr", value="0.5"),)
-    change = SettingsChanged(speaker="operator", round=0, values=values, reason="", life=1, said=1)
+    change = SettingsChanged(speaker="ada", round=0, values=values, reason="lower", life=1, said=1)
     with cluster.syncer(), capture_logs() as lines:
         loop = cluster.join()
         with loop.session as session:
