@@ -56,22 +56,22 @@ SUITES: dict[str, Suite] = {
 
 def main() -> None:
     options = _parse_options()
-    begun = time.monotonic()
+    begun, host = time.monotonic(), machine()
     results: list[Figure] = []
     for suite in options.suite or SUITES:
         for figure in SUITES[suite](options.quick):
             print(figure, flush=True)
             results.append(figure)
-    seconds = time.monotonic() - begun
+        seconds = time.monotonic() - begun
+        report = {  # after each suite, since a later one may fail
+            "command": ["python", "-m", "tests.bench", *sys.argv[1:]],
+            "machine": host,
+            "seconds": round(seconds, 1),
+            "figures": [figure.as_json() for figure in results],
+        }
+        options.json.write_text(json.dumps(report, indent=1) + "\n")
     missed = [figure.name for figure in results if figure.met is False]
     print(f"{len(results)} figures in {seconds:.0f} s; {len(missed)} targets missed")
-    report = {
-        "command": ["python", "-m", "tests.bench", *sys.argv[1:]],
-        "machine": machine(),
-        "seconds": round(seconds, 1),
-        "figures": [figure.as_json() for figure in results],
-    }
-    options.json.write_text(json.dumps(report, indent=1) + "\n")
 
 
 def machine() -> dict[str, Any]:
