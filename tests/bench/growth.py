@@ -108,9 +108,9 @@ def _added(millions: int, learners: int) -> GrowthCase:
 
 
 def _stored(folder: Path, megabytes: int, learners: int) -> GrowthCase:
-    """A whole merge from files: read, check, merge, step, digest, store; deltas in float32."""
+    """A whole merge from files: read, check, merge, step, digest, code the patch, store."""
     store = open_store((folder / f"{megabytes}-{learners}").as_uri())
-    order = order_of(put_all(store, learners, megabytes))
+    order = order_of(put_all(store, learners, megabytes, "q4"))
 
     def merge() -> None:
         made = merge_fragment(order, store)

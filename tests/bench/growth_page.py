@@ -19,10 +19,11 @@ LINK_GBIT = 5.0  # between regions: the most of what the paper's experiment over
 CARD_GBIT = 100.0  # of one host
 CORES = 32
 BF16, FP32, Q4 = 2.0, 4.0, 0.508  # bytes a parameter; q4 with its scales
+STATE = 2 * FP32 + BF16  # parameters, momentum and residual
 
 LAWS: Mapping[str, tuple[str, str, tuple[str, ...], float, str]] = {
     "merge in memory, bf16": ("added", "seconds", ("n", "K n"), 1e9, "ns"),
-    "merge from files, fp32": ("stored", "seconds", ("n", "K n"), 1e9, "ns"),
+    "merge from files, q4": ("stored", "seconds", ("n", "K n"), 1e9, "ns"),
     "decode an event": ("record", "decode_seconds", ("1", "M", "P"), 1e6, "µs"),
     "fold an event": ("record", "fold_seconds", ("1", "M", "P", "M P"), 1e6, "µs"),
     "admit an offer": ("record", "admit_seconds", ("1", "M", "P", "M P"), 1e6, "µs"),
@@ -96,7 +97,7 @@ def row(*cells: object) -> str:
 
 def _merges(results: Mapping[str, Any]) -> Iterator[str]:
     yield from table("", "parameters", "K", "ms", "ns per parameter and delta")
-    for suite, label in (("added", "in memory, bf16"), ("stored", "from files, fp32")):
+    for suite, label in (("added", "in memory, bf16"), ("stored", "from files, q4")):
         for p in results[suite]:
             each = 1e9 * p["seconds"] / p["parameters"] / p["learners"]
             yield row(
@@ -160,8 +161,8 @@ def _laws(laws: Mapping[str, Law]) -> Iterator[str]:
 
 def _at_size(laws: Mapping[str, Law]) -> Iterator[str]:
     elements = AT["parameters"]
-    cores = laws["merge from files, fp32"](AT) / STEP_SECONDS
-    read = (LEARNERS * BF16 + 2 * FP32) * elements
+    cores = laws["merge from files, q4"](AT) / STEP_SECONDS
+    read, written = (LEARNERS * Q4 + STATE) * elements, (STATE + Q4) * elements
     events = (LEARNERS + 3) / STEP_SECONDS
     syncer = (
         LEARNERS * laws["admit an offer"](AT) + laws["state digest, per merge"](AT)
@@ -175,12 +176,10 @@ def _at_size(laws: Mapping[str, Law]) -> Iterator[str]:
     yield row(
         "merge, reads", _bytes(read), f"{_gbit(read):,.0f} Gbit/s; a host has {CARD_GBIT:.0f}"
     )
-    yield row(
-        "merge, writes", _bytes(2 * FP32 * elements), f"{_gbit(2 * FP32 * elements):,.0f} Gbit/s"
-    )
-    yield row("merge, holds", _bytes(2 * FP32 * elements), "of disk, until it is uploaded")
-    yield row("a learner sends", _bytes(BF16 * elements), f"{_gbit(BF16 * elements):.1f} Gbit/s")
-    yield row("a learner fetches", _bytes(FP32 * elements), f"{_gbit(FP32 * elements):.1f} Gbit/s")
+    yield row("merge, writes", _bytes(written), f"{_gbit(written):,.0f} Gbit/s")
+    yield row("merge, holds", _bytes(written), "of disk, until it is uploaded")
+    for what in ("a learner sends", "a learner fetches"):
+        yield row(what, _bytes(Q4 * elements), f"{_gbit(Q4 * elements):.1f} Gbit/s")
     yield row(
         "events",
         f"{LEARNERS + 3}",
@@ -208,14 +207,13 @@ class Topology:
 
 def _topologies() -> tuple[Topology, ...]:
     own = LEARNERS / REGIONS
-    before = 2 * FP32 + BF16  # parameters, momentum and residual
-    all_read, coded_read = LEARNERS * BF16 + 2 * FP32, LEARNERS * Q4 + before
+    all_read, coded_read = LEARNERS * BF16 + 2 * FP32, LEARNERS * Q4 + STATE
     return (
         Topology("bf16 up, float32 down, one merger", own * BF16, own * FP32, all_read),
         Topology("+ q4 in both directions (the default)", own * Q4, own * Q4, coded_read),
         Topology("+ a cache in each region", own * Q4, Q4, coded_read),
-        Topology("+ a merge tree: one sum per region", FP32, Q4, own * Q4, REGIONS * FP32 + before),
-        Topology("+ sums in bf16", BF16, Q4, own * Q4, REGIONS * BF16 + before),
+        Topology("+ a merge tree: one sum per region", FP32, Q4, own * Q4, REGIONS * FP32 + STATE),
+        Topology("+ sums in bf16", BF16, Q4, own * Q4, REGIONS * BF16 + STATE),
     )
 
 

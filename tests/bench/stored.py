@@ -7,6 +7,7 @@ from dataclasses import replace
 
 from decodiloco.fragments.layout import LayoutTensor
 from decodiloco.merge.fragment import Contribution, MergeOrder
+from decodiloco.rules_versions import RULE_SETS
 from decodiloco.store.backends.local import LocalStore
 from decodiloco.store.blobs import BlobStore
 from decodiloco.store.formats.tensors import PreparedBlob, encode_tensors
@@ -18,10 +19,10 @@ MEGABYTE = 1_000_000
 TENSORS = 4
 
 
-def put_all(store: BlobStore, learners: int, megabytes: int) -> str:
-    """Stores the same fp32 delta for every learner; returns the JSON for `order_of`."""
+def put_all(store: BlobStore, learners: int, megabytes: int, codec: str = "fp32") -> str:
+    """Stores one delta of so many MB in float32 for every learner; returns JSON for `order_of`."""
     tensors = _tensors(megabytes * MEGABYTE // 4 // TENSORS)
-    delta = encode_tensors(filled(1, 1e-3, tensors), "fp32", squares=True)
+    delta = encode_tensors(filled(1, 1e-3, tensors), codec, squares=True)
     first = _key(0, delta.manifest)
     store.put(first, delta.parts)
     for index in range(1, learners):
@@ -30,7 +31,7 @@ def put_all(store: BlobStore, learners: int, megabytes: int) -> str:
     store.put(global_key(RUN, 0, 0, before.manifest), before.parts)
     manifests = [each.manifest.model_dump(mode="python") for each in (delta, before)]
     named = [each | {"digest": each["digest"].hex()} for each in manifests]
-    return json.dumps([learners, tensors[0].elements, *named])
+    return json.dumps([learners, codec, tensors[0].elements, *named])
 
 
 def _put_again(store: BlobStore, first: str, key: str, delta: PreparedBlob) -> None:
@@ -44,12 +45,17 @@ def _put_again(store: BlobStore, first: str, key: str, delta: PreparedBlob) -> N
 
 
 def order_of(description: str) -> MergeOrder:
-    """A first merge of what `put_all` stored. Cohort gates are off: they have their own figure."""
-    learners, elements, *named = json.loads(description)
+    """A first merge of what `put_all` stored.
+
+    For fp32, cohort gates are off: they have their own figure. Otherwise all is as by default.
+    """
+    learners, codec, elements, *named = json.loads(description)
     delta, before = (
         Manifest(**(each | {"digest": bytes.fromhex(each["digest"])})) for each in named
     )
-    settings = replace(SETTINGS, delta_codec="fp32", direction=None, norm_extreme=None)
+    settings, rules = replace(SETTINGS, delta_codec=codec, fragment_codec=codec), max(RULE_SETS)
+    if codec == "fp32":
+        settings, rules = replace(settings, direction=None, norm_extreme=None), 1
     return MergeOrder(
         run=RUN, round=0, fragment=0, version=1, tensors=_tensors(elements), quorum=1,
         contributions=tuple(
@@ -57,6 +63,7 @@ def order_of(description: str) -> MergeOrder:
             for index in range(learners)
         ),
         parameters=before, momentum=None, report=None, report_round=None, settings=settings,
+        rules=rules,
     )  # fmt: skip
 
 
