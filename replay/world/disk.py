@@ -20,7 +20,8 @@ class WorldDisk:
     """Outlasts the processes of its machine.
 
     `mishaps` has all that has ever happened to it: "full", "lost" blobs, or "shared" by two
-    processes, each of which deletes what the other has written.
+    processes, each of which deletes what the other has written. It has "old tape" while NATS
+    has one.
     """
 
     def __init__(self, learner: str) -> None:

@@ -62,7 +62,7 @@ def evaluator_not_awaited():
     yield constant(Liveness, "has_heard", False)
 
 
-@bug(QUIET)
+@bug(QUIET, faults=())
 def leader_not_announced():
     """Leadership: the leader's heartbeats do not show that it leads."""
     yield after(
