@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 import shutil
 from collections.abc import Iterator
 from pathlib import Path
@@ -75,7 +76,7 @@ async def run_to_the_end(cluster):
         await wait_for(RetentionAsked, 1)
         await wait_for(StoreSwept, len(follower.events_of(StoreSwept)) + 2)
         refused = decodiloco("retain", cluster.folder, "--pin", 6)
-        assert refused.returncode == 2 and "Kept states: " in refused.stderr
+        assert refused.returncode == 2 and re.search("Kept states: (all from )?0", refused.stderr)
         await wait_for(EvaluationReported, 1)
         await wait_for(FragmentMerged, 48)
         status = cluster.status()
