@@ -79,7 +79,6 @@ def _defaults() -> dict[str, Any]:
 
 def _fitted_keys(run: RunConfig) -> tuple[str, ...]:
     always = ("fragments", *(f"adapt.{key}" for key in type(run.adapt).model_fields))
-    always += OUTER_KEYS if run.model.is_pretrained else ()
     return (*always, *FITTED_KEYS) if run.model.source else always
 
 

@@ -1,6 +1,7 @@
-"""`training.recipe = "auto"`: the byte decoder's best settings in docs/explanation/study.md.
+"""Settings that are chosen at opening: `training.recipe = "auto"`, and "auto" in `run.outer`.
 
-Changing them affects only new runs, because an opening stores every value.
+They are the best ones for the small models of docs/explanation/study.md. Changing them affects only
+new runs, because an opening stores every value.
 """
 
 from __future__ import annotations
@@ -39,7 +40,7 @@ LONG_INNER_STEPS_MIN = 100  # a high momentum lost at every H that the study mea
 MANY_LEARNERS_MIN = 16  # radial averaging does not shorten the step as learners are added
 
 LR_AND_MOMENTUM = {
-    ("short", "few"): (0.7, 0.5),  # also in fine-tuning: docs/explanation/fine-tuning.md
+    ("short", "few"): (0.7, 0.5),  # also in fine-tuning
     ("short", "many"): (0.35, 0.5),
     ("long", "few"): (0.7, 0.9),  # the values of DiLoCo; such runs were not measured
     ("long", "many"): (0.35, 0.9),
@@ -71,8 +72,6 @@ def _with_tuned_settings(run: RunConfig) -> RunConfig:
     values = {
         # At most one round per step.
         "inner_steps": min(max(INNER_STEPS, run.fragments), run.adapt.inner_steps_max or math.inf),
-        "outer.lr": "auto",
-        "outer.momentum": "auto",
         # Stated, so that `end.tokens` tells the length of the run.
         "training.batch_sequences": run.training.batch_sequences,
         "model.context": run.model.context,
@@ -93,25 +92,13 @@ def _muon_settings(run: RunConfig) -> dict[str, Any]:
 
 
 def _learner_steps(run: RunConfig) -> float:
-    versions = expected_versions(run)
+    versions = _expected_versions(run)
     return ENDLESS_STEPS if versions is None else versions * run.inner_steps
 
 
-# Chooses `outer.lr` and `outer.momentum` where a config says "auto".
-#
-# The table rests on runs of small models (docs/explanation/study.md). Changing it affects only new
-# runs, because an opening stores numbers.
-
-
 def with_chosen_outer(run: RunConfig, is_adapter: bool = False) -> RunConfig:
-    """The settings with numbers in place of "auto". `run.fragments` must fit the model already.
-
-    In fine-tuning, a value that is left out is "auto": the default momentum makes it diverge.
-    """
+    """The settings with numbers in place of "auto". `run.fragments` must fit the model."""
     is_fine_tuning, outer = is_adapter or run.model.is_pretrained, run.outer
-    if is_fine_tuning:
-        given = outer.model_dump(exclude_unset=True)
-        outer = OuterConfig.model_validate({"lr": "auto", "momentum": "auto", **given})
     if not outer.has_auto:
         return run
     lr, momentum = _best_lr_and_momentum(run, is_fine_tuning)
@@ -119,7 +106,7 @@ def with_chosen_outer(run: RunConfig, is_adapter: bool = False) -> RunConfig:
         momentum = outer.momentum
     if outer.lr != "auto":
         lr = outer.lr
-    elif (is_fine_tuning or not is_long(run)) and momentum >= HIGH_MOMENTUM_MIN:
+    elif (is_fine_tuning or not _is_long(run)) and momentum >= HIGH_MOMENTUM_MIN:
         lr = min(lr, HIGH_MOMENTUM_LR_MAX)
     return run.model_copy(update={"outer": OuterConfig(lr=lr, momentum=momentum)})
 
@@ -130,19 +117,19 @@ def _best_lr_and_momentum(run: RunConfig, is_fine_tuning: bool) -> tuple[float, 
     if is_radial and run.training.optimizer == "muon":
         return min(MUON_LR_MAX, round(MUON_LR / math.sqrt(_learners(run)), 2)), MUON_MOMENTUM
     is_many = is_radial and _learners(run) >= MANY_LEARNERS_MIN
-    kind = "long" if is_long(run) and not is_fine_tuning else "short"
+    kind = "long" if _is_long(run) and not is_fine_tuning else "short"
     return LR_AND_MOMENTUM[kind, "many" if is_many else "few"]
 
 
-def is_long(run: RunConfig) -> bool:
+def _is_long(run: RunConfig) -> bool:
     """Whether the run is known to suit a high momentum."""
     if run.training.optimizer == "muon":
         return False
-    versions = expected_versions(run) or 0
+    versions = _expected_versions(run) or 0
     return versions >= LONG_VERSIONS_MIN and run.inner_steps >= LONG_INNER_STEPS_MIN
 
 
-def expected_versions(run: RunConfig) -> float | None:
+def _expected_versions(run: RunConfig) -> float | None:
     """Versions that a fragment gets until the nearer end; None if the config does not tell.
 
     The default batch says nothing about a user's own loop, so `end.tokens` needs a given one.

@@ -103,12 +103,11 @@ class OuterConfig(ConfigTable):
     """The outer optimizer: SGD with Nesterov momentum (paper section 2)."""
 
     lr: Annotated[Positive, new_runs_at_most(FLOAT32_MAX)] | Literal["auto"] = Field(
-        0.7,
-        description="Outer learning rate; `auto` chooses it at opening, like the momentum. Both "
-        "are `auto` if left out for pretrained weights of `model.from`, or for a PEFT adapter.",
+        "auto",
+        description="Outer learning rate; `auto` chooses it at opening, like the momentum.",
     )
     momentum: Annotated[float, Field(ge=0, lt=1)] | Literal["auto"] = Field(
-        0.9,
+        "auto",
         description="Outer momentum; 0.9 harms short runs. `auto` chooses it at opening, from the "
         "run's end, P, H, `learners_min` and `training.optimizer`.",
     )

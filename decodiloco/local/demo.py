@@ -17,7 +17,6 @@ from blake3 import blake3
 from decodiloco.config import Config, parse_config
 from decodiloco.config.loading import read_tables
 from decodiloco.config.overrides import apply_override
-from decodiloco.config.recipe import expected_versions, is_long, with_recipe
 from decodiloco.config.resolving import continued_config, flatten, resolve_config
 from decodiloco.connect.backends import check_backends
 from decodiloco.errors import Disagreement
@@ -177,11 +176,8 @@ def run_cluster(
     devices = place_learners(config.here.device, started, size.ranks, display.note)
     size = replace(size, devices=devices)
     config = prepare_folder(folder, config, size, display.note)
-    if existing_config(folder) is None:
+    if existing_config(folder) is None and stored_settings(config) is None:
         config = with_learners(config, max(1, size.learners))
-        is_short = expected_versions(config.run) is not None and not is_long(config.run)
-        if is_short and "momentum" not in with_recipe(config.run).outer.model_fields_set:
-            display.note('the default run.outer.momentum, 0.9, suits a large H; consider "auto"')
     for key, needed in (("learners_min", config.run.learners_min), ("quorum", config.run.quorum)):
         if needed > started and size.listen:
             display.note(f"run.{key} is {needed}: merging begins when invited machines have joined")

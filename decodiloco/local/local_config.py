@@ -10,7 +10,6 @@ from urllib.parse import urlsplit
 
 from decodiloco.config import Config, parse_config
 from decodiloco.config.overrides import apply_override
-from decodiloco.config.recipe import with_recipe
 from decodiloco.local.run_folder import LOOPBACK_HOSTS
 from streams.errors import AskedWrongly
 
@@ -61,6 +60,6 @@ def folder_store(folder: Path) -> str:
 def with_learners(config: Config, learners: int) -> Config:
     """For a new run: "auto" reads the number of learners from `learners_min`, so set that."""
     run = config.run
-    if not with_recipe(run).outer.has_auto or "learners_min" in run.model_fields_set:
+    if not run.outer.has_auto or "learners_min" in run.model_fields_set:
         return config
     return config.model_copy(update={"run": run.model_copy(update={"learners_min": learners})})

@@ -16,10 +16,7 @@ TOML_HEADER = "# Written by `decodiloco demo` or `up`. The address of an embedde
 def demo_tables(
     name: str, learners: int, steps: int, data: str | None, here: Mapping[str, str]
 ) -> dict[str, Any]:
-    """The tables of a demo's run.toml: a small decoder in six fragments, with H = 12.
-
-    Outer momentum is 0.5, because a fragment gets too few versions here for 0.9 to pay off.
-    """
+    """The tables of a demo's run.toml: a small decoder in six fragments, with H = 12."""
     training: dict[str, Any] = {
         "batch_sequences": 4,
         "evaluate_merges": 12,
@@ -34,7 +31,6 @@ def demo_tables(
             "inner_steps": 12,
             "learners_min": learners,
             "window": {"gamma": 0.8, "step_seconds": 0.2, "upload_seconds": 0.05},
-            "outer": {"momentum": 0.5},
             "times": {"lost_seconds": 5.0},
             "retention": {"keep_merges": 0},  # so that `replay verify` can check every merge
             "end": {"merges": steps},
@@ -47,7 +43,7 @@ def demo_tables(
 
 def without_decoder_settings(tables: Mapping[str, Any]) -> dict[str, Any]:
     """A demo's tables for a model with `from`, whose size decides these settings at opening."""
-    dropped = ("model", "outer", "window", "times", "retention")
+    dropped = ("model", "window", "times", "retention")
     run = {key: value for key, value in tables["run"].items() if key not in dropped}
     kept = ("data", "evaluate_merges")
     run["training"] = {key: value for key, value in run["training"].items() if key in kept}

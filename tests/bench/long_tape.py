@@ -36,6 +36,7 @@ from tests.support.builders import (
     round_opened,
     took_over,
     window_closed,
+    with_paper_outer,
 )
 
 RUN = "long"
@@ -188,7 +189,7 @@ def _opening(store: BlobStore) -> Opening:
         Manifest(bytes=4096, digest=digest(f"f{fragment}"), codec="fp32")
         for fragment in range(FRAGMENTS)
     )
-    opening = Opening(run, Layout(fragments=FRAGMENTS, tensors=tensors), first)
+    opening = Opening(with_paper_outer(run), Layout(fragments=FRAGMENTS, tensors=tensors), first)
     payload, named = encode_opening(opening)
     store.put(opening_key(RUN, named), [payload])
     return opening

@@ -7,6 +7,7 @@ from typing import Any
 
 from blake3 import blake3
 
+from decodiloco.config import OuterConfig, RunConfig
 from decodiloco.protocol.state import RULES_VERSION
 from streams import event_parts, events
 from streams.codec import make_envelope
@@ -394,3 +395,9 @@ def tape_of(
 def sealed(event: Event, position: int = 1, source: Source | None = None) -> Envelope:
     """A single record at any position, chained to a made-up digest."""
     return make_envelope(position, digest("parent"), 1, "syncer-1", source, float(position), event)
+
+
+def with_paper_outer(run: RunConfig) -> RunConfig:
+    """For an opening that is built by hand, which needs numbers in place of "auto"."""
+    outer = {"lr": 0.7, "momentum": 0.9} | run.outer.model_dump(exclude_unset=True)
+    return run.model_copy(update={"outer": OuterConfig(**outer)})

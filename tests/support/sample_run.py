@@ -56,6 +56,7 @@ from streams.events import (
 )
 from streams.inbox import InboxMessage
 from streams.manifest import Manifest
+from tests.support.builders import with_paper_outer
 
 TOKENS_PER_STEP = 100
 ROWS = 40
@@ -242,7 +243,7 @@ class SampleRun:
         )
         layout = Layout(fragments=fragments, tensors=tensors)
         first = tuple(self._put_fragment(layout, fragment) for fragment in range(fragments))
-        return Opening(run, layout, first)
+        return Opening(with_paper_outer(run), layout, first)
 
     def _put_fragment(self, layout: Layout, fragment: int) -> Manifest:
         rng = np.random.default_rng(fragment)

@@ -27,7 +27,7 @@ from streams.envelope import genesis_digest
 from streams.events import DeltaOffered, LearnerJoined, RoundOpened, RunClosed, RunOpened
 from streams.heartbeats import Heartbeat
 from streams.memory import MemoryHeartbeats, MemoryInbox, MemoryTape
-from tests.support.builders import adopted, digest, joined, left, offered
+from tests.support.builders import adopted, digest, joined, left, offered, with_paper_outer
 
 FRAGMENTS, ELEMENTS, STEPS, TOKENS = 3, 1000, 4, 100
 
@@ -182,12 +182,12 @@ async def open_scripted_run(config: Config, backends: Backends) -> ScriptedRun:
         store.put(global_key(name, number, 0, blob.manifest), blob.parts)
         manifests.append(blob.manifest)
     layout = Layout(fragments=FRAGMENTS, tensors=tensors)
-    opening = Opening(config.run, layout, tuple(manifests))
+    opening = Opening(with_paper_outer(config.run), layout, tuple(manifests))
     payload, manifest = encode_opening(opening)
     store.put(opening_key(name, manifest), [payload])
     first = RunOpened(
         run=name,
-        config_digest=config.run.digest,
+        config_digest=opening.config_digest,
         layout_digest=layout.digest,
         store=store.url,
         opening=manifest,

@@ -55,7 +55,7 @@ from streams.events import (
     sender_of,
 )
 from streams.inbox import InboxMessage
-from tests.support.builders import took_over
+from tests.support.builders import took_over, with_paper_outer
 
 NOW = draft_events.MeasuredWaits()
 
@@ -106,7 +106,7 @@ class SteppedRun:
         self, run: RunConfig, model: nn.Module, store: BlobStore | None = None, unknown: str = ""
     ) -> None:
         self.store = store or MemoryStore("stepped")
-        ours = trained_tensors(model)
+        run, ours = with_paper_outer(run), trained_tensors(model)
         layout = ours.layout(run)
         manifests = []
         for fragment in range(layout.fragments):

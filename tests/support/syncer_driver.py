@@ -35,6 +35,7 @@ from tests.support.builders import (
     offered,
     opened,
     took_over,
+    with_paper_outer,
 )
 
 ELEMENTS = 64
@@ -60,7 +61,7 @@ def opening_of(fragments: int = 4, **settings: object) -> Opening:
         for number in range(fragments)
     )
     first = tuple(manifest(f"f{number} version 0") for number in range(fragments))
-    return Opening(run, Layout(fragments=fragments, tensors=tensors), first)
+    return Opening(with_paper_outer(run), Layout(fragments=fragments, tensors=tensors), first)
 
 
 def delta_manifest(name: str) -> Manifest:

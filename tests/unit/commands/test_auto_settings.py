@@ -45,21 +45,21 @@ def opening_of(layers=1, **run):
         ({**MUON, "learners_min": 8}, (0.32, 0.7)),
         ({**MUON, "learners_min": 1024}, (0.03, 0.7)),
         ({**MUON, "merge": {"rule": "mean"}}, (0.7, 0.5)),
-        ({**MUON, "outer": {"lr": "auto"}}, (0.4, 0.9)),
+        ({**MUON, "outer": {"momentum": 0.9}}, (0.4, 0.9)),
         ({"learners_min": 16}, (0.35, 0.5)),
         ({**LONG, "quorum": 16}, (0.35, 0.9)),
         ({"learners_min": 16, "merge": {"rule": "mean"}}, (0.7, 0.5)),
         ({"end": {"tokens": 10**12}}, (0.7, 0.5)),
         ({**BATCH, "end": {"tokens": 100_000}}, (0.7, 0.9)),
         ({**BATCH, "end": {"tokens": 100_000, "steps": 9999}, "learners_min": 2}, (0.7, 0.5)),
-        ({"outer": {"lr": "auto"}}, (0.4, 0.9)),
+        ({"outer": {"momentum": 0.9}}, (0.4, 0.9)),
         ({"outer": {"lr": 1, "momentum": "auto"}}, (1.0, 0.5)),
-        ({"outer": {}, "end": {"steps": 10}}, (0.7, 0.9)),
+        ({"outer": AUTO, "end": {"steps": 10}}, (0.7, 0.5)),
         ({"outer": {"lr": 1, "momentum": 0}}, (1.0, 0.0)),
     ],
 )
 def test_auto_follows_the_table_and_numbers_stay(run, expected):
-    chosen = with_chosen_outer(config_of(**{"outer": AUTO, **run}).run).outer.lr_and_momentum
+    chosen = with_chosen_outer(config_of(**run).run).outer.lr_and_momentum
     assert chosen == expected and {type(value) for value in chosen} == {float}
 
 
@@ -75,6 +75,15 @@ def test_an_opening_with_auto_is_corrupt():
     opening = replace(opening_of(), run=config_of(outer=AUTO, fragments=9).run, stored=b"")
     with pytest.raises(BlobCorrupt, match="in place of a number"):
         decode_opening(*encode_opening(opening))
+
+
+def test_a_run_that_is_opened_with_nothing_set_gets_the_low_momentum():
+    assert opening_of(fragments=2, end={"merges": 20}).run.outer.lr_and_momentum == (0.7, 0.5)
+
+
+def test_a_file_without_outer_settings_joins_a_run_with_the_released_defaults():
+    opened = opening_of(outer={"lr": 0.7, "momentum": 0.9}).run
+    assert resolve_config(config_of(), opened).run.outer.lr_and_momentum == (0.7, 0.9)
 
 
 def test_auto_joins_a_run_with_any_numbers():
@@ -95,7 +104,7 @@ def test_fragments_that_are_left_out_are_as_many_as_fit_up_to_24(partition):
 
 
 def test_up_gives_auto_its_number_of_learners():
-    configs = config_of(outer=AUTO), config_of(outer=AUTO, learners_min=2), config_of()
+    configs = config_of(), config_of(learners_min=2), config_of(outer={"lr": 1, "momentum": 0})
     assert [with_learners(config, 16).run.learners_min for config in configs] == [16, 2, 1]
 
 

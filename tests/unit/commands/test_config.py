@@ -28,7 +28,7 @@ def test_defaults_are_stable():
     run = config().run
     assert (run.fragments, run.inner_steps, run.quorum, run.learners_min) == (24, 24, 1, 1)
     assert (run.window.gamma, run.window.overlap, run.window.pace_quantile) == (0.8, "auto", 0.5)
-    assert (run.outer.lr, run.outer.momentum, run.merge.norm_clip) == (0.7, 0.9, 2.0)
+    assert (run.outer.lr, run.outer.momentum, run.merge.norm_clip) == ("auto", "auto", 2.0)
     assert (run.adoption.alpha, run.merge.staleness_versions_max) == (0.0, 1)
     assert run.adoption.carry is True
     assert (run.codecs.delta, run.codecs.fragment) == ("q4", "q4")
@@ -50,7 +50,7 @@ def test_intervals_default_to_h_and_p():
 def test_the_digest_covers_the_run_table_only():
     loaded = config().run
     assert config(here={"store": "file:///elsewhere", "threads": 2}).run.digest == loaded.digest
-    assert config({"outer": {"lr": 0.7}}).run.digest == loaded.digest
+    assert config({"outer": {"lr": "auto"}}).run.digest == loaded.digest
     assert config({"outer": {"lr": 0.6}}).run.digest != loaded.digest
     assert config({"merge": {"norm_clip": "none"}}).run.digest != loaded.digest
 

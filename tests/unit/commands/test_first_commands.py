@@ -94,7 +94,7 @@ def test_config_lists_every_setting_with_its_origin_and_writes_nothing():
     assert settings["run.quorum"] == (2, 1, "--set")
     assert settings["run.model.from"] == ("a/b@c", None, "--set")
     assert settings["run.inner_steps"] == (24, 24, "default")
-    assert settings["run.outer.momentum"] == ("auto", 0.9, "auto")
+    assert settings["run.outer.momentum"] == ("auto", "auto", "auto")
     assert settings["run.training.lr"] == ("auto", 0.002, "auto")
     assert not Path("runs").exists()
 
@@ -105,7 +105,7 @@ def test_config_shows_the_values_of_the_opening_and_conflicts_with_it():
     store_opening(config.run, trained, open_store(config.here.store))
     settings = listed()
     assert settings["run.fragments"] == (9, 24, "opening")
-    assert settings["run.outer.momentum"] == (0.5, 0.9, "auto")
+    assert settings["run.outer.momentum"] == (0.5, "auto", "auto")
     assert re.findall("CONFLICT.*", output_of("config", "--set=quorum=2")) == [
         "CONFLICT: the run has 1"
     ]

@@ -40,6 +40,7 @@ from tests.support.builders import (
     round_opened,
     tape_of,
     took_over,
+    with_paper_outer,
 )
 
 TENSORS = tuple(
@@ -51,7 +52,11 @@ TENSORS = tuple(
 def history_of(*events: Event, carry=False, learners=()) -> TrainingHistory:
     """The history of a tape with `events` from position 3 on."""
     run = RunConfig.model_validate({"name": "trial", "fragments": 2, "adoption": {"carry": carry}})
-    opening = Opening(run, Layout(fragments=2, tensors=TENSORS), (manifest("f0"), manifest("f1")))
+    opening = Opening(
+        with_paper_outer(run),
+        Layout(fragments=2, tensors=TENSORS),
+        (manifest("f0"), manifest("f1")),
+    )
     return read_history(tape_of([opened(), took_over(), *events]), opening, learners)
 
 

@@ -8,7 +8,7 @@ from decodiloco.errors import BlobCorrupt
 from decodiloco.fragments.layout import Layout, LayoutTensor
 from decodiloco.store.run.opening import Opening, decode_opening, encode_opening
 from streams.codec import pack, unpack
-from tests.support.builders import manifest
+from tests.support.builders import manifest, with_paper_outer
 from tests.support.merge_orders import manifest_of
 
 
@@ -17,7 +17,9 @@ def one_tensor(name, fragment):
 
 
 OPENING = Opening(
-    RunConfig(name="trial", fragments=2, regions=("home", "far"), adoption={"carry": False}),
+    with_paper_outer(
+        RunConfig(name="trial", fragments=2, regions=("home", "far"), adoption={"carry": False})
+    ),
     Layout(fragments=2, tensors=(one_tensor("a", 0), one_tensor("b", 1))),
     (manifest("f0"), manifest("f1")),
 )

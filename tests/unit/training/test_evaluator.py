@@ -29,7 +29,15 @@ from streams.envelope import Envelope
 from streams.events import EvaluationReported, Event, FragmentMerged
 from streams.manifest import Manifest
 from streams.memory import MemoryHeartbeats, MemoryInbox, MemoryTape
-from tests.support.builders import RUN, closed, evaluated, merged, opened, round_opened
+from tests.support.builders import (
+    RUN,
+    closed,
+    evaluated,
+    merged,
+    opened,
+    round_opened,
+    with_paper_outer,
+)
 
 LIMIT_SECONDS = 60
 Arrays = dict[str, np.ndarray]
@@ -77,7 +85,7 @@ class EvaluatedRun:
         return held_out_loss(gpt, self.corpus, self.config.run.training.evaluate_tokens)
 
     async def open(self) -> None:
-        run = self.config.run
+        run = with_paper_outer(self.config.run)
         first = tuple(self.put(fragment, 0, 0.0) for fragment in range(2))
         payload, _ = encode_opening(Opening(run, self.layout, first))
         manifest = put_small(self.store, lambda stored: opening_key(RUN, stored), payload)
