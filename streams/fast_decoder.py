@@ -107,9 +107,6 @@ def _decoder_for(kind: str) -> tuple[Callable[[msgspec.Raw], Any], Converter] | 
         return None
 
 
-# Translation of pydantic's schema of a model to a msgspec struct.
-
-
 @cache
 def _struct_for(model: type[BaseModel]) -> type[msgspec.Struct]:
     """A struct with the same fields, order and limits."""
@@ -212,12 +209,12 @@ def _anchored_pattern(pattern: str | None) -> str | None:
     return pattern[:-1] + r"\Z"
 
 
-# Conversion of structs to events, without the cost of pydantic's validation.
-
-
 @cache
 def _converter_for(model: type[BaseModel]) -> Converter:
-    """A function that converts a struct, and the structs in its fields, to models."""
+    """A function that converts a struct, and the structs in its fields, to models.
+
+    Conversion of structs to events, without the cost of pydantic's validation.
+    """
     single: list[tuple[str, Converter]] = []
     many: list[tuple[str, Converter]] = []
     defaults: list[tuple[str, Any]] = []

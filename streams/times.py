@@ -34,8 +34,7 @@ def timeouts_in(names: Mapping[str, object]) -> dict[str, Timeout]:
     return {name: value for name, value in names.items() if isinstance(value, Timeout)}
 
 
-# Links.
-
+# Links:
 CONNECT_SECONDS = Timeout(2.0, "a NATS server to accept a link", "the next attempt, or an error")
 WEBSOCKET_CONNECT_SECONDS = Timeout(
     8.0, "a link over a WebSocket, which takes seven round trips", "the next attempt, or an error"
@@ -49,8 +48,7 @@ RECONNECT_PAUSE_SECONDS_MAX = Timeout(
     1.0, "a server that does not accept a link; doubled from 0.02 s", "the next attempt"
 )
 
-# Requests.
-
+# Requests:
 API_SECONDS = Timeout(5.0, "a reply of JetStream, or a live link", "server unreachable")
 API_RETRY_SECONDS = Timeout(0.5, "the reply to an idempotent request", "the request is repeated")
 APPEND_SECONDS = Timeout(
@@ -69,8 +67,7 @@ ELECTION_SECONDS = Timeout(30.0, "a cluster that started to elect a leader", "se
 PEERS_SECONDS = Timeout(10.0, "enough servers for a new stream", "trouble: too few servers")
 CALL_SECONDS = Timeout(2.0, "the reply of another process to a call", "the call returns no reply")
 
-# Inboxes.
-
+# Inboxes:
 SEND_SECONDS = Timeout(10.0, "an inbox to store a message", "trouble; it may be sent again")
 SEND_ATTEMPT_SECONDS = Timeout(
     3.0, "the reply to one attempt to send a message", "the next attempt"
@@ -83,8 +80,7 @@ TAPE_DUPLICATE_WINDOW_SECONDS = Timeout(
     120.0, "nothing, as the tape uses no message ids", "nothing; this is the server's default"
 )
 
-# Followers.
-
+# Followers:
 PULL_EXPIRES_SECONDS = Timeout(30.0, "the records of one pull request", "the request is repeated")
 HEARTBEAT_SECONDS = Timeout(1.0, "a record", "the server reports that the consumer exists")
 CONSUMER_SILENCE_SECONDS_MAX = Timeout(
@@ -102,8 +98,7 @@ SHARED_CONSUMER_PAUSE_SECONDS_MAX = Timeout(
 )
 POLL_SECONDS = Timeout(0.2, "a record on a polled tape", "the next poll")
 
-# Local nats-server.
-
+# Local nats-server:
 START_SECONDS_MAX = Timeout(
     15.0, "a local nats-server to start", "trouble, with the end of its log"
 )

@@ -1,4 +1,4 @@
-"""Turns pydantic's validation errors into messages for the author of a config."""
+"""Turns pydantic's validation errors into messages, with the nearest settings that exist."""
 
 from __future__ import annotations
 
@@ -105,9 +105,6 @@ def _table_at(keys: Sequence[Any], root: type[BaseModel]) -> type[BaseModel]:
     for key in keys:
         table = type_of(table.model_fields[str(key)])
     return table
-
-
-# The full paths of all settings and tables, and the nearest ones to a path that does not exist.
 
 
 def key_of(name: str, field: FieldInfo) -> str:

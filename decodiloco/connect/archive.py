@@ -123,9 +123,6 @@ def _fork_error(name: SegmentName, position: int) -> SegmentCorrupt:
     )
 
 
-# Reads a run's archive, segment by segment.
-
-
 class ArchiveReader:
     """A `TapeReader` of an archive. Raises SegmentCorrupt for a changed segment and for a gap.
 

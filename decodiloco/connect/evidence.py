@@ -1,4 +1,4 @@
-"""What the keys in a store prove about a run's tape. Blocks; reads no tape.
+"""What a store's keys and recovery notes prove about a run's tape. Blocks; reads no tape.
 
 Only blobs that are written *after* an event was acknowledged are evidence. An archive segment or a
 snapshot proves its position, and the report that is stored with each fragment version proves that
@@ -105,16 +105,13 @@ def _archive_end(store: BlobStore, run: str, position: int, may_read: bool) -> i
     return last if last > position else 0
 
 
-# The note that a recovery leaves in the store: which blobs belong to events that were given up.
-#
-# Those blobs stay, so that a recording of the lost events can be verified. Without the note they
-# would prove at every start that the tape is an old copy.
-
-
 class RecoveryNote(NamedTuple):
     """The run's `number`th recovery resumed at `position`; it replaces all earlier notes.
 
     `snapshot` and `round` are the highest snapshot position and merged round that it gave up.
+
+    The blobs of those events stay, so that a recording of them can be verified. Without this note
+    they would prove at every start that the tape is an old copy.
     """
 
     number: int = 0
@@ -163,13 +160,6 @@ def write_note(store: BlobStore, run: str, position: int, round_: int) -> None:
         store.put(recovery_key(run, numbers, manifest), [payload])
 
 
-# Finds the highest of the keys `<prefix><number>-<digest>` without listing them all.
-#
-# Stores sort keys as text, and the numbers are not padded. A number above n either has as many
-# digits and sorts right after n, or has more and sorts after the next power of ten: two pages show
-# it.
-
-
 class NumberedKey(NamedTuple):
     """A key and its number; the defaults stand for no key."""
 
@@ -191,6 +181,10 @@ def highest_key(
     Lists at most two pages if there is none. Otherwise it doubles and bisects, and returns the
     highest key seen after SEARCH_STEPS_MAX steps of at most four pages. Without `searches` it
     returns the highest key of the first two pages.
+
+    Stores sort keys as text, and the numbers are not padded. A number above n either has as many
+    digits and sorts right after n, or has more and sorts after the next power of ten: two pages
+    show it.
     """
 
     def above(number: int) -> NumberedKey:

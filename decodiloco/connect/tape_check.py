@@ -126,13 +126,14 @@ def _lost_error(store: BlobStore, run: str, key: str, may_read: bool) -> TapeLos
     )
 
 
-# Compares the tape with the store again whenever a syncer was paused or cut off.
-#
-# It may have missed all events after a backup, and then finds its own last record in the old copy.
-
-
 class TapeWatch:
-    """Create it after a check. `listened_seconds` is the time since the last gap in heartbeats."""
+    """Compares the tape with the store again whenever a syncer was paused or cut off.
+
+    It may have missed all events after a backup, and then finds its own last record in the old
+    copy.
+
+    Create it after a check. `listened_seconds` is the time since the last gap in heartbeats.
+    """
 
     def __init__(
         self, backends: Backends, times: TimesConfig, listened_seconds: Callable[[], float]

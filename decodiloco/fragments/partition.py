@@ -1,4 +1,4 @@
-"""Assigns tensors to fragments by name and shape (paper section C). Needs no torch."""
+"""Fits the number of fragments and assigns tensors to them (paper section C). Needs no torch."""
 
 from __future__ import annotations
 
@@ -194,9 +194,6 @@ _STRATEGIES: dict[str, Callable[[Sequence[TensorSpec], int], dict[str, int]]] = 
     "layer": _by_layer,
     "tensor": _by_tensor,
 }
-
-
-# The number of fragments for a config that leaves it out.
 
 
 def with_fitted_fragments(run: RunConfig, specs: Sequence[TensorSpec]) -> RunConfig:

@@ -1,4 +1,4 @@
-"""Finds the trained tensors of a torch module and checks that a run can train them."""
+"""Finds a module's trained tensors through its wrappers; checks that a run can train them."""
 
 from __future__ import annotations
 
@@ -196,9 +196,6 @@ def layout_difference(ours: Layout, theirs: Layout) -> str | None:
             if here != there:
                 return f"{name}: {field} is {here} here and {there} in the run"
     return None
-
-
-# The wrappers that users put around a model: which are transparent, and which are refused.
 
 
 def unwrapped_parameters(model: nn.Module) -> Iterator[tuple[str, nn.Parameter]]:

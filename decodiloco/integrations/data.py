@@ -1,4 +1,4 @@
-"""An endless stream of batches from any data loader, with a cursor that fits on the tape."""
+"""An endless, reproducibly shuffled stream from any data loader, resumed by a small cursor."""
 
 from __future__ import annotations
 
@@ -175,9 +175,6 @@ def _decode_state(encoded: bytes) -> Any:
 
 def warn(message: str) -> None:
     warnings.warn(f"decodiloco: {message}", RuntimeWarning, stacklevel=3)
-
-
-# How each kind of data loader is shuffled reproducibly and started in the middle of a pass.
 
 
 class LoaderPasses:

@@ -8,12 +8,10 @@ from __future__ import annotations
 import asyncio
 import json
 import math
-import shutil
-from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Sequence
+from collections.abc import AsyncIterator, Iterator, Sequence
 from contextlib import AsyncExitStack, aclosing, asynccontextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
 from urllib.parse import urlsplit
 
 from decodiloco.config import Config
@@ -33,6 +31,7 @@ from decodiloco.gateway.address import ListenAddress
 from decodiloco.local.display import Display
 from decodiloco.local.invitations import provision_guests
 from decodiloco.local.kills import KillInjector
+from decodiloco.local.log_rotation import rotate_logs
 from decodiloco.local.page import running_page
 from decodiloco.local.plan import (
     Kill,
@@ -60,6 +59,7 @@ from decodiloco.local.run_folder import (
     write_config,
 )
 from decodiloco.local.settings import explicit_settings
+from decodiloco.local.spot_learners import run_spot_learners
 from decodiloco.local.supervisor import Supervisor, stop_leftover_processes
 from decodiloco.store.run.stored_opening import read_opening
 from streams.address import redacted_address
@@ -69,11 +69,6 @@ from streams.events import RoundOpened, RunClosing, RunOpened
 from streams.inbox import Inbox
 from streams.nats.server import NatsServer
 from streams.sanitize import sanitize
-
-LOG_BYTES_MAX = 8 * 2**20
-OLDER_LOGS = 2
-
-ProcessAction = Callable[[ProcessSpec], Coroutine[Any, Any, None]]
 
 
 @dataclass(frozen=True, slots=True)
@@ -446,75 +441,3 @@ async def _is_open(backends: Backends) -> bool:
         return await backends.tape.last() > 0
     except StreamMissing:
         return False
-
-
-# Rotates the logs of a run folder by copying and truncating them.
-#
-# The processes append to their logs directly, so that they survive their supervisor. As with
-# logrotate's `copytruncate`, a line that is written between copy and truncation is lost.
-
-
-def rotate_logs(folder: Path, bytes_max: int = LOG_BYTES_MAX) -> None:
-    """Move the content of each NAME.log above `bytes_max` to NAME.log.1. Raises OSError."""
-    for path in (*folder.glob("logs/*.log"), *folder.glob("nats/*.log")):
-        if path.stat().st_size > bytes_max:
-            _rotate(path)
-
-
-def _rotate(path: Path) -> None:
-    older = [Path(f"{path}.{number}") for number in range(1, OLDER_LOGS + 1)]
-    draft = Path(f"{path}.new")  # on a full disk, the older logs stay
-    try:
-        with path.open("r+b") as log, draft.open("wb") as copy:
-            shutil.copyfileobj(log, copy)
-            copy.flush()
-            log.truncate(0)
-        for source, target in reversed(list(zip([draft, *older], older, strict=False))):
-            if source.exists():
-                source.replace(target)
-    finally:
-        draft.unlink(missing_ok=True)
-
-
-# Starts and stops spot learners as a trace prescribes, through callbacks.
-
-
-async def run_spot_learners(
-    availability: Availability,
-    processes: Sequence[ProcessSpec],
-    start: ProcessAction,
-    stop: ProcessAction,
-    begun_seconds: float,
-) -> None:
-    """Start and stop one process per slot. Returns only if the trace never stops a learner.
-
-    `start` runs as long as the process does; `stop` returns when the process has exited.
-    `begun_seconds` is second 0 of the trace on the event loop's clock.
-    """
-    assert len(processes) == availability.learners_max
-    async with asyncio.TaskGroup() as group:
-        for slot, process in enumerate(processes):
-            group.create_task(
-                _run_slot(process, availability.presence(slot), start, stop, begun_seconds)
-            )
-
-
-async def _run_slot(
-    process: ProcessSpec,
-    periods: Iterator[tuple[float, float]],
-    start: ProcessAction,
-    stop: ProcessAction,
-    begun_seconds: float,
-) -> None:
-    """Run one slot. Skips a period that ends before the previous process has exited."""
-    clock = asyncio.get_running_loop().time
-    for begin, end in periods:
-        await asyncio.sleep(begun_seconds + begin - clock())
-        left_seconds = begun_seconds + end - clock()
-        if left_seconds <= 0:
-            continue
-        async with asyncio.TaskGroup() as group:
-            group.create_task(start(process))
-            if not math.isinf(end):
-                await asyncio.sleep(left_seconds)
-                await stop(process)

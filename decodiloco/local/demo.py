@@ -1,12 +1,11 @@
-"""`decodiloco demo` and `up`: start or continue a run in a folder, and print its summary."""
+"""`decodiloco demo` and `up`: check a run's folder, then start or continue the run in it."""
 
 from __future__ import annotations
 
-import math
 import shutil
 import sys
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -21,7 +20,6 @@ from decodiloco.config.resolving import continued_config, flatten, resolve_confi
 from decodiloco.connect.backends import check_backends
 from decodiloco.errors import Disagreement
 from decodiloco.gateway.access import AccessFolder
-from decodiloco.health.merged_share import SHARE_KEYS, share_lines
 from decodiloco.local import settings
 from decodiloco.local.cluster import ClusterSize, LocalCluster
 from decodiloco.local.display import Display
@@ -40,7 +38,6 @@ from decodiloco.local.local_config import (
 )
 from decodiloco.local.placement import place_learners, with_batch
 from decodiloco.local.plan import Kill, check_ranks, learner_ids, merger_ids, plan_kills, syncer_ids
-from decodiloco.local.progress import RunProgress
 from decodiloco.local.run_folder import (
     TEXT_ID_FILE,
     check_same_run,
@@ -52,6 +49,7 @@ from decodiloco.local.run_folder import (
     write_atomically,
     write_summary,
 )
+from decodiloco.local.summary import next_commands, summarize, summary_lines
 from decodiloco.process.signals import run_until_stopped
 from decodiloco.training.text.corpus import read_corpus
 from decodiloco.training.text.hf_source import check_installed
@@ -65,10 +63,6 @@ from streams.json_text import to_json
 EXIT_INTERRUPTED = 130
 
 TENSORS_PER_LAYER = 6  # of the built-in decoder
-
-SHOWN_PROBLEMS = ("low_merged_share", "loss_spike")
-
-LOSS_RISE_MIN = 0.02  # a smaller rise over the best evaluation is not worth a warning
 
 
 @dataclass(frozen=True, slots=True)
@@ -226,9 +220,6 @@ def print_summary(summary: dict[str, Any], as_json: bool, *, with_export: bool =
     return 0
 
 
-# What `demo` and `up` check before they start a server: model, batch, text and the folder.
-
-
 def prepare_folder(
     folder: Path, requested: Config, size: ClusterSize, note: Callable[[str], None]
 ) -> Config:
@@ -293,148 +284,3 @@ def _check_training(config: Config, ranks: int) -> str:
 
         trained_tensors(build_gpt(run.model)).layout(run)
     return text_id
-
-
-# The summary of a finished run: as plain values for `--json`, and as text.
-
-
-def summarize(progress: RunProgress, folder: str) -> dict[str, Any]:
-    """The summary as plain values; `steps` are the inner steps of all learners together."""
-    state, report = progress.state, progress.report(0.0)
-    learners = report["learners"]
-    outages = [outage for outage in progress.outages if outage.seconds is not None]
-    matches = progress.view.finished_digests().values()
-    best = min(progress.view.comparable_evaluations(), key=lambda each: each.loss, default=None)
-    return {
-        "dir": folder,
-        "tape": f"{folder}/run.tape",
-        "run": state.run,
-        "learners": len(learners),
-        "tokens": report["tokens"] - state.opening.tokens,
-        "steps": sum(learner["step"] for learner in learners),
-        "merges": state.step,
-        **({"parent": report["parent"]} if report["parent"] else {}),
-        "refused": progress.refused,
-        "kills": len(progress.injected_faults),
-        "loss_first": report["loss_first"],
-        "loss_last": report["loss_last"],
-        "loss_best": best.loss if best else None,
-        "loss_best_step": best.step if best else None,
-        "longest_merge_gap_seconds": round(progress.merge_gap_seconds, 3),
-        "learner_steps": {learner["learner"]: learner["step"] for learner in learners},
-        "learner_shares": {each["learner"]: {k: each[k] for k in SHARE_KEYS} for each in learners},
-        "problems": [each for each in report["problems"] if each["kind"] in SHOWN_PROBLEMS],
-        "lives": {id_: len(each) for id_, each in sorted(progress.view.active_periods.items())},
-        "struck": [{"target": kill.target, "step": kill.seed} for kill in progress.injected_faults],
-        "takeover_seconds": max((round(o.seconds or 0.0, 3) for o in outages), default=None),
-        "outages": [
-            {"syncer": outage.syncer, "learners_stepped": outage.steps_made()} for outage in outages
-        ],
-        "left_early": [each["learner"] for each in learners if each["state"] != "finished"],
-        "digests_equal": all(matches) if matches else None,
-        "digest": state.closed.digest.hex() if state.closed else None,
-    }
-
-
-def summary_lines(summary: Mapping[str, Any]) -> list[str]:
-    """The summary as text."""
-    steps = ", ".join(f"{id_} {count}" for id_, count in summary["learner_steps"].items())
-    lines = [
-        f"{summary['learners']} learners trained {summary['tokens']:,} tokens in "
-        f"{summary['steps']:,} inner steps ({steps})",
-        f"{summary['merges']} merges; {_count(summary['refused'], 'message')} refused",
-        *_share_lines(summary),
-        *_loss_lines(summary),
-        *_kill_lines(summary),
-        *_rejoin_lines(summary),
-    ]
-    if parent := summary.get("parent"):
-        lines.insert(0, f"a fork of {parent['run']} from merge {parent['step']}; since then:")
-        lines[2] = f"{summary['merges'] - parent['step']} merges, in all {lines[2]}"
-    lines.append(f"longest time between merges: {summary['longest_merge_gap_seconds']:.1f} s")
-    lines.extend(_end_lines(summary))
-    return lines
-
-
-def next_commands(
-    summary: Mapping[str, Any], replay: str = "replay", *, with_export: bool = False
-) -> list[str]:
-    """Commands that inspect the run; `replay` is the command's name or path on this machine."""
-    folder = summary["dir"]
-    middle = max(1, summary["merges"] // 2)
-    if "parent" in summary:  # earlier merges are the parent's; the last one is always kept
-        middle = summary["merges"]
-    commands = {
-        f"{replay} watch {folder}": "see the run in a browser",
-        f"{replay} verify {folder}": "recompute every merge from the stored deltas",
-        f"{replay} show {folder}": "print the recorded events",
-        f"{replay} state {folder} --merge {middle} -o m.safetensors": "write the model as of then",
-    }
-    if with_export:
-        commands[f"{replay} export {folder} -o model"] = "write a Hugging Face model or adapter"
-    width = max(map(len, commands))
-    return [f"{command:<{width}}   {does}" for command, does in commands.items()]
-
-
-def _share_lines(summary: Mapping[str, Any]) -> list[str]:
-    lines = share_lines(summary.get("learner_shares", {}))  # not in older summaries
-    warnings = [f"WARNING: {each['text']}" for each in summary.get("problems", ())]
-    return lines and ["share of the work merged:", *(f"  {line}" for line in lines), *warnings]
-
-
-def _loss_lines(summary: Mapping[str, Any]) -> list[str]:
-    first, last = summary["loss_first"], summary["loss_last"]
-    if first is None:
-        return ["the merged model was not evaluated"]
-    if last is None or not math.isfinite(last):
-        last, result = math.inf, "not finite"
-    else:
-        change = 100.0 * abs(1.0 - last / first) if first else 0.0
-        result = f"{last:.3f} ({change:.0f} % {'higher' if last > first else 'lower'})"
-    line = f"held-out loss of the merged model: {first:.3f} -> {result}"
-    best, step = summary.get("loss_best"), summary.get("loss_best_step")  # not in older summaries
-    if best is None or last <= best * (1.0 + LOSS_RISE_MIN):
-        return [line]
-    return [
-        f"held-out loss of the merged model ROSE: {first:.3f} at the start, best {best:.3f} at "
-        f"merge {step}, {last:.3f} at the end",
-        "  it overfits or diverges: use more text, fewer merges or a lower training.lr",
-        f"  the best model: replay state {summary['dir']} --merge {step} -o best.safetensors",
-    ]
-
-
-def _end_lines(summary: Mapping[str, Any]) -> list[str]:
-    early = ", ".join(summary["left_early"])
-    lines = [f"left before the end: {early}"] if early else []
-    if summary["digests_equal"]:
-        who = "the other learners" if early else "all learners"
-        return [*lines, f"{who} ended with the same model: {summary['digest'][:16]}"]
-    if summary["digests_equal"] is None:
-        return lines
-    return [*lines, "ALARM: the learners ended with different models"]
-
-
-def _kill_lines(summary: Mapping[str, Any]) -> list[str]:
-    if not summary["kills"]:
-        return []  # kills from outside are not on the tape
-    kills = ", ".join(f"{kill['target']} at merge {kill['step']}" for kill in summary["struck"])
-    lines = [f"killed with kill -9: {kills}"]
-    if summary["takeover_seconds"] is not None:
-        lines.append(f"a standby syncer took over within {summary['takeover_seconds']:.1f} s")
-    for outage in summary["outages"]:
-        steps = ", ".join(f"{id_} +{n}" for id_, n in outage["learners_stepped"].items())
-        stalled = [id_ for id_, n in outage["learners_stepped"].items() if n == 0]
-        verdict = f"; STALLED: {', '.join(stalled)}" if stalled else "; none stalled"
-        made = f"{steps}{verdict}" if steps else "no heartbeats"
-        lines.append(f"learner steps while {outage['syncer']} was down: {made}")
-    return lines
-
-
-def _rejoin_lines(summary: Mapping[str, Any]) -> list[str]:
-    joins = summary.get("lives", {})
-    rejoined = [f"{id_} ({_count(n - 1, 'time')})" for id_, n in joins.items() if n > 1]
-    return [f"learners that rejoined: {', '.join(rejoined)}"] if rejoined else []
-
-
-def _count(number: int, noun: str) -> str:
-    return f"{number} {noun}" if number == 1 else f"{number} {noun}s"

@@ -1,7 +1,7 @@
-"""Merges stored deltas into the next version of a fragment.
+"""Merges stored deltas into the next version of a fragment, and stores that.
 
 The result depends only on the order and the blobs that it names: it has the same bytes on any
-machine and with any number of threads. Nothing is stored here.
+machine and with any number of threads. Only `merge_and_store` writes to the store.
 """
 
 from __future__ import annotations
@@ -160,14 +160,11 @@ def _left_out(reasons: Mapping[int, str]) -> tuple[LeftOut, ...]:
     )
 
 
-# Retries reads of blobs that are not in the store yet, or while it does not answer.
-
-
 class RetryingStore:
-    """Reads ranges for one merge and waits for at most `seconds_max` in total.
+    """Retries reads of blobs that are not in the store yet, or while it does not answer.
 
-    The limit is shared, so many missing blobs delay a merge no longer than one. Once it is used up,
-    each read still gets one attempt.
+    All reads of one merge share `seconds_max`, so many missing blobs delay it no longer than one.
+    Once that is used up, each read still gets one attempt.
     """
 
     def __init__(
@@ -198,9 +195,6 @@ class RetryingStore:
             return False
         self._sleep(granted_seconds)
         return True
-
-
-# A merge from its order to its stored blobs, as syncers and mergers run it.
 
 
 def merge_and_store(

@@ -48,9 +48,6 @@ def output_array(item: Any, dimensions: int = 1) -> Any:
 FLOAT32_INPUT = input_array(types.float32)
 
 
-# Compiled kernels: sums over the blocks of several deltas, and the outer step.
-
-
 class _VectorBuilder:
     """Emits LLVM code on vectors of `lanes` float32 or float64 values."""
 

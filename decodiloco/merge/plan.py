@@ -136,27 +136,26 @@ def _checked_norm(squares: float) -> float:
     return norm if norm >= NORM_MIN else 0.0
 
 
-# Weighted averaging, the rule for embeddings (paper section D.2).
-
-
 def mean_scales(weights: Sequence[float], clips: Sequence[float]) -> tuple[float, ...]:
     """The scales s_m = f32(w_m c_m) of the merge Σ s_m Δ_m.
 
     `weights` are w_m, normalized to Σ w = 1; `clips` are c_m = min(1, limit / ‖Δ_m‖).
+
+    Weighted averaging, the rule for embeddings (paper section D.2).
     """
     return tuple(to_float32(weight * clip) for weight, clip in zip(weights, clips, strict=True))
 
 
-# Radial-directional averaging (paper section D.2).
-#
-#     Merge = ( Σ w_m ‖Δ_m‖ / Σ w_m ) · φ( Σ w_m φ(Δ_m) ),  φ(x) = x / ‖x‖
-#
-# The norm of the result is the mean of the norms, whatever the angles between the deltas; that of a
-# plain mean shrinks with the angles. (The paper prints the first norm without its bars.)
-
-
 def directional_scales(weights: Sequence[float], norms: Sequence[float]) -> tuple[float, ...]:
-    """The scales s_m = f32(w_m / ‖Δ_m‖) of the direction D = Σ s_m Δ_m; zero for norm zero."""
+    """The scales s_m = f32(w_m / ‖Δ_m‖) of the direction D = Σ s_m Δ_m; zero for norm zero.
+
+    Radial-directional averaging (paper section D.2).
+
+        Merge = ( Σ w_m ‖Δ_m‖ / Σ w_m ) · φ( Σ w_m φ(Δ_m) ),  φ(x) = x / ‖x‖
+
+    The norm of the result is the mean of the norms, whatever the angles between the deltas; that of
+    a plain mean shrinks with the angles. (The paper prints the first norm without its bars.)
+    """
     return tuple(
         to_float32(weight / norm) if norm else 0.0
         for weight, norm in zip(weights, norms, strict=True)

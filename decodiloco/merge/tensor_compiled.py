@@ -134,11 +134,8 @@ def _step_tile(
     momentum.finalize(span[0], gradient)
 
 
-# Runs the work on a tensor's tiles: in the calling thread or in a thread pool.
-
-
 class TileExecutor:
-    """Without a pool, `submit` runs the work at once. With one, at most so many tiles wait."""
+    """Runs the work on tiles: at once without a pool; with one, at most so many tiles wait."""
 
     def __init__(self, pool: ThreadPoolExecutor | None = None, threads: int = 0) -> None:
         self._pool = pool

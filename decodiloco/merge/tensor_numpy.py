@@ -82,14 +82,6 @@ def apply_outer_step(
         new_momentum.finalize(start, gradient)
 
 
-# Coordinate-wise trimmed mean with weights (Yin et al. 2018, "Byzantine-Robust Distributed
-# Learning").
-#
-# Of n deltas, the t = (n + 1) // 4 smallest and the t largest values of each coordinate are left
-# out, whatever their weight, and the rest is averaged by weight. So with up to t arbitrary deltas,
-# each result lies between the smallest and the largest value of the others.
-
-
 def trimmed_count(deltas: int) -> int:
     """How many values are left out at each end: 0 for one or two deltas, 1 for three to six."""
     return (deltas + 1) // 4
@@ -101,6 +93,13 @@ class TrimmedSum:
     For each coordinate v_m = f32(c_m x_m) are sorted, ties in the order of the contributions; the
     result is f32(Σ w_m v_m / Σ w_m) over the middle ones in that order, with exact products in
     float64. w_m and c_m are float32 values.
+
+    Coordinate-wise trimmed mean with weights (Yin et al. 2018, "Byzantine-Robust Distributed
+    Learning").
+
+    Of n deltas, the t = (n + 1) // 4 smallest and the t largest values of each coordinate are left
+    out, whatever their weight, and the rest is averaged by weight. So with up to t arbitrary
+    deltas, each result lies between the smallest and the largest value of the others.
     """
 
     __slots__ = ("_clips", "_columns", "_scratch", "_weights")

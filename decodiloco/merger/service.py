@@ -150,11 +150,11 @@ async def run_merger(config: Config, name: str, backends: Backends | None = None
             await backends.close()
 
 
-# A merger's thread pool. A merge that waits for a blob frees its compute slot.
-
-
 class ThreadedMergeExecutor:
-    """Computes `jobs` merges at a time with `threads` each; calls `report` in the job's thread."""
+    """A merger's thread pool. A merge that waits for a blob frees its compute slot.
+
+    Computes `jobs` merges at a time with `threads` each; calls `report` in the job's thread.
+    """
 
     def __init__(
         self,
@@ -196,11 +196,6 @@ class ThreadedMergeExecutor:
         return result
 
 
-# Answers merge requests idempotently: one job per order, however often it is polled.
-#
-# The texts of MergeFailed are sent to the syncer.
-
-
 class MergeExecutor(Protocol):
     """Runs merges in the background."""
 
@@ -210,8 +205,9 @@ class MergeExecutor(Protocol):
 
 
 class MergeJobs:
-    """Running and finished merges, keyed by the digest of their order.
+    """Answers merge requests idempotently: one job per order, however often it is polled.
 
+    Jobs are keyed by the digest of their order. The texts of MergeFailed are sent to the syncer.
     A failed job is dropped once its failure is reported, so the next request retries it.
     """
 

@@ -1,4 +1,4 @@
-"""The checks of `doctor` that do I/O: installation, NATS server and store."""
+"""The checks of `doctor` that do I/O: installation, NATS server, regions and store."""
 
 from __future__ import annotations
 
@@ -231,9 +231,6 @@ def _probe_event(position: int, previous: bytes) -> Envelope:
     return make_envelope(position, previous, 0, "doctor", None, time.time(), event)
 
 
-# Measures round trips between a hub and its regions, with requests to their JetStream domains.
-
-
 async def describe_mirror(connection: Connection, run: str) -> tuple[Mirror | None, str]:
     """This server's mirror of the tape, if it has one, and a description to append."""
     mirror = await find_mirror(connection, run)
@@ -252,6 +249,7 @@ async def measure_round_trips(
 
     Empty if the server has no domain, or for roles without the permission: learner, evaluator,
     viewer and merger. Raises ServerUnreachable for a region that does not answer.
+    A round trip is a request to the other JetStream domain.
     """
     identity = connection.identity
     here = (await connection.link.live_link()).client.domain

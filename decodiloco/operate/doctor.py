@@ -1,4 +1,4 @@
-"""`decodiloco doctor`: runs the checks and prints one line for each, ok or FAILED with a remedy.
+"""`decodiloco doctor`: a forecast, and a line for each check, ok or FAILED with a remedy.
 
 It writes to no existing tape. It creates and deletes a temporary run, and blobs to measure.
 """
@@ -169,9 +169,6 @@ def _describe_load(load: LineLoad, settings: LineSettings) -> str:
         f"{load.up:.2f} up in {settings.delta}, {load.down:.2f} down in {settings.fragment}, "
         f"with H = {settings.inner_steps}"
     )
-
-
-# `decodiloco doctor`: runs the checks and prints one line for each, ok or FAILED with a remedy.
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,4 +1,4 @@
-"""`decodiloco restore`: recreates a run's streams on empty servers from its archive.
+"""`decodiloco restore`: recreates a run's streams from its archive, or gives up lost events.
 
 The whole archive is verified before any server is modified. Every record is restored byte for byte
 at its original position, so the tape has the same digest and followers can continue.
@@ -297,14 +297,12 @@ def _check_opening(config: Config, store: BlobStore, first: Envelope) -> RunConf
     return resolve_config(config, opening.run).run
 
 
-# `decodiloco restore --give-up-lost-events`: continues a run from an old copy of its tape.
-#
-# The loss is recorded on the tape before any evidence is set aside. No blob is destroyed, and an
-# interrupted command can be repeated.
-
-
 async def give_up_run(config: Config, endpoint: str, learners: Sequence[Identity]) -> list[str]:
-    """Gives up the lost events, resets what refers to them, and returns the lines of a report."""
+    """Gives up the lost events, resets what refers to them, and returns the lines of a report.
+
+    The loss is recorded on the tape before any evidence is set aside. No blob is destroyed, and an
+    interrupted command can be repeated.
+    """
     from streams.nats.connection import connect  # the NATS client loads only where it is used
     from streams.nats.provision import provision, provision_consumers
     from streams.nats.restore import delete_mirrors, delete_old_inboxes

@@ -231,9 +231,6 @@ async def _run(config: Config, name: str, wait_seconds: float) -> None:
         await backends.close()
 
 
-# Decides from the tape which step of the merged model to evaluate next.
-
-
 @dataclass(frozen=True, slots=True)
 class MergedModel:
     """One state of the merged model: every fragment at its newest version after `step` merges."""
@@ -255,8 +252,9 @@ class MergedModel:
 
 @dataclass(slots=True)
 class EvaluationSchedule:
-    """The newest merged model, and the steps that were evaluated on this dataset.
+    """Decides from the tape which step of the merged model to evaluate next.
 
+    Only this dataset counts.
     `admitted` has the steps on the tape; `reported` also has those that this evaluator has sent.
     """
 

@@ -233,9 +233,6 @@ def train_one_step(
     return float(train_on_batch(model, optimizer, windows, training, ranks)[0])
 
 
-# One optimizer step of the built-in trainer, and the options that trade speed for memory.
-
-
 def apply_options(model: nn.Module, training: TrainingConfig) -> nn.Module:
     """Checkpoints and compiles each block in place, so parameters keep their names."""
     blocks = blocks_of(model)

@@ -58,11 +58,11 @@ def run_with_barrier(
     return BarrierOutcome(useful / total, waited / total, rounds)
 
 
-# Converts between simulated time and a learner's cumulative stepping time.
-
-
 class Timeline:
-    """Answers queries in any order, with one binary search each."""
+    """Converts between simulated time and a learner's cumulative stepping time.
+
+    Answers queries in any order, with one binary search each.
+    """
 
     def __init__(self, intervals: SteppingIntervals) -> None:
         self._begins, self._ends = intervals.begins, intervals.ends

@@ -203,17 +203,17 @@ class _LearnerSimulation:
         return -math.log1p(-next(self.uniforms)) / self.rate
 
 
-# The recovery time of a failed slice: the inverse CDF of an exponentiated Weibull distribution.
-#
-#     F(x) = (1 - exp(-(x / scale)^c))^a
-#
-# The scale is derived from the mean. Section E.1 of the paper names the distribution but gives no
-# parameters.
-
-
 @dataclass(frozen=True, slots=True)
 class ReturnDelay:
-    """The distribution of the recovery time. A scale of 0 means immediate recovery."""
+    """The distribution of the recovery time. A scale of 0 means immediate recovery.
+
+    It is drawn by the inverse CDF of an exponentiated Weibull distribution.
+
+        F(x) = (1 - exp(-(x / scale)^c))^a
+
+    The scale is derived from the mean. Section E.1 of the paper names the distribution but gives no
+    parameters.
+    """
 
     scale_seconds: float
     a: float

@@ -280,12 +280,6 @@ def _draw_outages(
     return outages
 
 
-# A learner in the round simulation: its steps and its token accounting.
-#
-# One token is one full step on all slices. It is counted once per fragment, because each fragment
-# is merged, overwritten or left out independently.
-
-
 @dataclass(slots=True)
 class _Delta:
     """The work up to a copy. `at_*` are the learner's totals then."""
@@ -314,7 +308,13 @@ class _FragmentTokens:
 
 
 class RoundsLearner:
-    """Driven by `rounds`, whose calls must be in time order."""
+    """A learner in the round simulation: its steps and its token accounting.
+
+    One token is one full step on all slices. It is counted once per fragment, because each fragment
+    is merged, overwritten or left out independently.
+
+    Driven by `rounds`, whose calls must be in time order.
+    """
 
     def __init__(
         self, intervals: SteppingIntervals, scenario: Scenario, number: int, draws: Iterator[float]

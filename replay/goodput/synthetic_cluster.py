@@ -1,4 +1,4 @@
-"""The cluster of a synthetic run: learners, speeds, network, failures and extra capacity.
+"""The cluster of a synthetic run: learners, speeds, network, failures and placeholder blobs.
 
 Failures come from the goodput model, in seconds of the big cluster. `big_steps` scales time: it is
 the number of big-cluster steps that one inner step of the small model represents.
@@ -192,11 +192,8 @@ def check_same_rounds(run: RunConfig, scenario: Scenario) -> None:
             )
 
 
-# Manifests for blobs that do not exist. Each digest is the hash of a label.
-
-
 class PlaceholderManifests:
-    """The manifests of one synthetic run. Digests depend on the run name and the seed."""
+    """Manifests for blobs that do not exist. A digest hashes run name, seed and a label."""
 
     def __init__(self, opening: Opening, seed: int) -> None:
         self._opening = opening

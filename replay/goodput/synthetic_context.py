@@ -1,4 +1,4 @@
-"""The inputs of the syncer and the learners of a synthetic run."""
+"""The inputs and the clock of the syncer and the learners of a synthetic run."""
 
 from __future__ import annotations
 
@@ -50,11 +50,11 @@ class LineQueue:
         return self._free_at - now, line_seconds
 
 
-# A discrete-event scheduler. Callbacks for the same time run in the order they were added.
-
-
 class Scheduler:
-    """`now` is the simulated time in seconds since the start."""
+    """A discrete-event scheduler. Callbacks for the same time run in the order they were added.
+
+    `now` is the simulated time in seconds since the start.
+    """
 
     def __init__(self) -> None:
         self.now = 0.0

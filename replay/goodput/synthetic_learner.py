@@ -1,4 +1,4 @@
-"""One incarnation of a synthetic learner: the production state machine, driven by a schedule."""
+"""A synthetic learner's incarnations: the production state machine, driven by a schedule."""
 
 from __future__ import annotations
 
@@ -275,11 +275,11 @@ def optimizer_moments(state: LearnerState) -> tuple[CheckpointRecord | None, Mom
     return candidates[0] if candidates else (None, Moments(source="zero", age_steps=0))
 
 
-# One learner id in a synthetic run, across all its incarnations.
-
-
 class LearnerSlot:
-    """Starts and stops incarnations on schedule, and connects the current one to the syncer."""
+    """One learner id in a synthetic run, across all its incarnations.
+
+    Starts and stops incarnations on schedule, and connects the current one to the syncer.
+    """
 
     def __init__(
         self, context: SyntheticContext, plan: LearnerPlan, syncer: SyntheticSyncer

@@ -1,4 +1,4 @@
-"""`replay goodput --tape`: writes a synthetic tape for a goodput scenario."""
+"""`replay goodput --tape`: plays a synthetic run of a goodput scenario and writes its tape."""
 
 from __future__ import annotations
 
@@ -112,9 +112,6 @@ def _scaled_cluster(
     return cluster_of(scenario, failing=False, availability=Availability(spans))
 
 
-# Writes a synthetic run: `run.tape`, and a `store/` with the opening and initial fragments.
-
-
 @dataclass(frozen=True, slots=True)
 class WrittenRun:
     """Summary of a synthetic tape. The field names are keys of `replay goodput --tape --json`.
@@ -136,7 +133,7 @@ class WrittenRun:
 def write_synthetic(
     folder: Path, run: RunConfig, cluster: SyntheticCluster, seed: int
 ) -> WrittenRun:
-    """Writes the tape and the blobs that `replay retrain` needs.
+    """Writes `run.tape`, and a `store/` with the opening and initial fragments for `retrain`.
 
     The initial parameters come from the seed of `run.model`. Raises ConfigInvalid if the run does
     not fit the cluster or the tape exists, and Unwritable if the folder cannot be written.
@@ -182,9 +179,6 @@ def _summarize(
         goodput=envelope.event.tokens / ideal_tokens,
         digest=records[-1].digest.hex(),
     )
-
-
-# Computes the records of a synthetic run from its opening, cluster and seed. Does no I/O.
 
 
 def synthetic_records(opening: Opening, cluster: SyntheticCluster, seed: int) -> list[Envelope]:
@@ -240,14 +234,14 @@ def _schedule(
     return with_failures(simulate_learner(cluster.failures, number, until_seconds, stream))
 
 
-# Connects the syncer and the learners of a synthetic run.
-#
-# Transfers, merges and messages take time but never fail. All timing comes from the learners'
-# schedules and random streams, so a cluster and a seed give the same tape in any process.
-
-
 class SyntheticRun:
-    """Add the learners, call `play`, then read `syncer.tape`."""
+    """Connects the syncer and the learners of a synthetic run.
+
+    Transfers, merges and messages take time but never fail. All timing comes from the learners'
+    schedules and random streams, so a cluster and a seed give the same tape in any process.
+
+    Add the learners, call `play`, then read `syncer.tape`.
+    """
 
     def __init__(
         self, opening: Opening, opened: RunOpened, cluster: SyntheticCluster, seed: int

@@ -1,4 +1,4 @@
-"""The reducer of the page: the view that `status` uses, and an index of its past."""
+"""The reducer of the page: the view that `status` uses, a time axis, lanes and an index."""
 
 from __future__ import annotations
 
@@ -50,12 +50,11 @@ _MARK_KINDS: dict[type, str] = {
 }
 
 
-# The time axis that all drawings share: where each position of the tape lies on it.
-
-
 @dataclass(slots=True)
 class TimeAxis:
-    """Time that always advances, even if a clock jumps back, and that skips long pauses.
+    """The time axis that all drawings share: where each position of the tape lies on it.
+
+    It always advances, even if a clock jumps back, and skips long pauses.
 
     The axis is cut into equal cells. The first and last event of each are kept as knots, between
     which the page interpolates.
@@ -87,11 +86,6 @@ class TimeAxis:
         knots.append(knot)
 
 
-# A lane for each learner and one for the syncers: who was there, and what happened.
-#
-# Every list is bounded: when it is full, neighbours are combined.
-
-
 @dataclass(slots=True)
 class LaneSpan:
     """The positions in which an incarnation was live or a syncer led; `last` is 0 until it ends."""
@@ -116,7 +110,12 @@ class LaneMark:
 
 @dataclass(slots=True)
 class Lanes:
-    """Marks of one lane and kind are combined within stretches of `mark_events` positions."""
+    """A lane for each learner and one for the syncers: who was there, and what happened.
+
+    Every list is bounded: when it is full, neighbours are combined.
+
+    Marks of one lane and kind are combined within stretches of `mark_events` positions.
+    """
 
     spans: dict[str, list[LaneSpan]] = field(default_factory=lambda: {SYNCERS: []})
     marks: dict[str, LaneMark] = field(default_factory=dict)
@@ -182,9 +181,6 @@ class Lanes:
         first = self.marks.setdefault(key, mark)
         if first is not mark:
             first.last, first.more = mark.last, first.more + mark.more + 1
-
-
-# The reducer of the page: the view that `status` uses, and an index of its past.
 
 
 @dataclass(slots=True)

@@ -1,4 +1,4 @@
-"""The HTTP server of the page. It only reads, and bounds what browsers can make it do.
+"""The page's HTTP server, socket and token. It only reads, and bounds what browsers can ask.
 
 /                       the page
 /updates                server-sent events: the run now
@@ -175,9 +175,6 @@ def _number(request: web.Request, name: str) -> int:
         return int(request.query.get(name, ""))
     except ValueError:
         raise web.HTTPBadRequest(text=f"{name} must be a whole number") from None
-
-
-# The socket of the page, its token and its address.
 
 
 @dataclass(frozen=True, slots=True)

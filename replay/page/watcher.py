@@ -1,4 +1,4 @@
-"""Follows a run wherever its tape is: on its server, in its file when that stops, and back."""
+"""Follows a run for the browsers: on its server, in its file when that stops, and back."""
 
 from __future__ import annotations
 
@@ -126,14 +126,14 @@ class RunWatcher:
                 self.updates.publish({"mode": "stopped", "bundle": bundle.text}, is_last=True)
 
 
-# The newest update for all browsers, as a server-sent event.
-#
-# An update is complete, not a difference. So nothing is queued: a slow browser skips updates, and
-# one that reconnects needs only the newest.
-
-
 class Broadcast:
-    """`readers` counts the connected browsers."""
+    """The newest update for all browsers, as a server-sent event.
+
+    An update is complete, not a difference. So nothing is queued: a slow browser skips updates, and
+    one that reconnects needs only the newest.
+
+    `readers` counts the connected browsers.
+    """
 
     def __init__(self) -> None:
         self.readers = 0

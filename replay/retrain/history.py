@@ -38,9 +38,6 @@ from streams.events import (
 Version = tuple[int, int]  # a fragment and its version
 
 
-# What one incarnation did at each step. `retrained_learner` runs it.
-
-
 @dataclass(frozen=True, slots=True)
 class AdoptedVersion:
     """A version loaded into the live parameters.
@@ -147,9 +144,6 @@ class BatchSizes:
                 f"step {step} took {sequences} sequences; the batch size is {self._batch_sequences}"
             )
         return sequences
-
-
-# Reconstructs from a tape what each learner did at each step. Pure; reads no blobs.
 
 
 @dataclass(slots=True)

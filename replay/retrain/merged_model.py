@@ -160,11 +160,8 @@ def _no_sleep(seconds: float) -> None:
     """Skips the retry backoff: a missing blob will not appear later."""
 
 
-# Keeps recomputed blobs in memory, layered over the run's store.
-
-
 class OverlayStore:
-    """Writes stay in memory. Reads fall through to `base`, which is never modified."""
+    """Keeps recomputed blobs in memory. Reads fall through to `base`, which is never modified."""
 
     def __init__(self, base: BlobStore) -> None:
         self.url = base.url

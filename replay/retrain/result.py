@@ -1,4 +1,4 @@
-"""The result of retraining a tape."""
+"""The result of retraining a tape, with the differences between deltas and between machines."""
 
 from __future__ import annotations
 
@@ -15,9 +15,6 @@ from replay.tape.horizon import NO_HORIZON, BlobHorizon
 Arrays = Mapping[str, npt.NDArray[np.float32]]
 
 UNLABELLED_FIELDS = ("machine", "system")
-
-
-# Compares machine fingerprints and measures the distance between deltas.
 
 
 @dataclass(frozen=True, slots=True)
@@ -82,9 +79,6 @@ def fingerprint_threads(fingerprint: str) -> int | None:
     """The thread count in a fingerprint; None if it is missing or invalid."""
     threads = fingerprint_fields(fingerprint).get("threads", "")
     return int(threads) if threads.isdecimal() and 1 <= int(threads) <= 1024 else None
-
-
-# The result of retraining a tape.
 
 
 @dataclass(slots=True)

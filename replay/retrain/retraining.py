@@ -357,11 +357,11 @@ def _set_threads(recorded: str) -> None:
         torch.set_num_threads(threads)
 
 
-# The settings of the built-in trainer that `replay retrain` does not reproduce.
-
-
 def check_reproducible(run: RunConfig) -> None:
-    """Raises AskedWrongly with their names. Activation checkpointing changes no bit."""
+    """Raises AskedWrongly with the settings that `replay retrain` does not reproduce.
+
+    Activation checkpointing changes no bit.
+    """
     used = {
         "model.from": run.model.source,
         "training.micro_batch_sequences": run.training.micro_batch_sequences,

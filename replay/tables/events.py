@@ -33,12 +33,6 @@ OFFERS_MAX = 20_000  # offers and rounds to remember: events refer only to recen
 LEAD_WIDTH = 8 + 1 + 8 + 1 + 5 + GAP_WIDTH
 
 
-# Derives vector clocks from a tape: what the sender of each event had seen.
-#
-# A learner's message carries `seen`, the last position that it had folded, and its `learner_step`.
-# The syncer has seen all earlier events.
-
-
 @dataclass(frozen=True, slots=True)
 class VectorClock:
     """The last tape position, and the step of each learner, that an event's sender had seen."""
@@ -59,7 +53,11 @@ class VectorClock:
 
 @dataclass(slots=True)
 class VectorClocks:
-    """Computes the clocks of a tape's records, given in order from the first."""
+    """Derives vector clocks from a tape: what the sender of each event had seen.
+
+    A learner's message carries `seen`, the last position that it had folded, and its
+    `learner_step`. The syncer has seen all earlier events. Give records in order from the first.
+    """
 
     _steps_at: list[Steps] = field(default_factory=lambda: [{}])
     _steps_by_learner: dict[str, Steps] = field(default_factory=dict)
@@ -88,9 +86,6 @@ class VectorClocks:
 def _take_maximum(steps: dict[str, int], others: Steps) -> None:
     for name, step in others.items():
         steps[name] = max(step, steps.get(name, 0))
-
-
-# Lays a tape out as a table: one row per event, one column per learner.
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,4 +1,8 @@
-"""Turns a tape into trace entries: rounds by fragment, incarnations by learner, leaders."""
+"""Turns a tape into trace entries: rounds by fragment, incarnations by learner, leaders.
+
+They are in the Trace Event Format, the JSON that Perfetto and `torch.profiler` use.
+The format knows only processes and threads: a group of tracks is a process, a track is a thread.
+"""
 
 from __future__ import annotations
 
@@ -27,11 +31,6 @@ Group = Literal["syncer", "learners"]
 PIDS: dict[Group, int] = {"syncer": 1, "learners": 2}
 MICROS = 1_000_000
 MARK_MICROS = 1
-
-
-# Entries of the Trace Event Format, the JSON that Perfetto and `torch.profiler` use.
-#
-# The format knows only processes and threads: a group of tracks is a process, a track is a thread.
 
 
 @dataclass(frozen=True, slots=True)
@@ -88,9 +87,6 @@ class TraceTracks:
         for (_, name), track in self._tracks.items():
             place = {"pid": track.pid, "tid": track.tid}
             yield {"ph": "M", "name": "thread_name", **place, "args": {"name": name}}
-
-
-# Turns a tape into trace entries: rounds by fragment, incarnations by learner, leaders.
 
 
 GAP_MICROS = 2 * MARK_MICROS

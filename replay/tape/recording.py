@@ -1,4 +1,4 @@
-"""Copies a live tape into a file. A recorder may be killed; the next one continues the file."""
+"""`replay record`: copies a live tape into a file, which the next recorder can continue."""
 
 from __future__ import annotations
 
@@ -230,9 +230,6 @@ async def _seal(writer: TapeFileWriter, start: int) -> Recording:
     return Recording(
         writer.header.run, writer.path, chain.position, chain.position - start, chain.tip
     )
-
-
-# The `replay record` process: connection and signal handling around one recording.
 
 
 def record_run(run: str, path: Path, follow: bool, output: RecordOutput) -> Recording:

@@ -1,4 +1,4 @@
-"""Resolves a `place` (run folder, run.toml, address, archive, tape file) to a tape source.
+"""Finds and reads the tape of a `place`: a run folder, run.toml, address, archive or file.
 
 `resolve_run` reads addresses and configs. A run with a config is read from its server, else from
 its tape file, else from its archive; a note reports a fallback, an error all that was tried.
@@ -328,12 +328,12 @@ def _path_kind(path: Path) -> Literal["folder", "file", "other", "nothing"]:
     return "file" if S_ISREG(mode) else "other"
 
 
-# One pass over a tape, for commands that are also useful on an unfinished recording.
-
-
 @dataclass(slots=True)
 class SinglePass:
-    """Iterates checked records. A file without a seal ends with a note; other damage raises."""
+    """One pass over a tape, for commands that are also useful on an unfinished recording.
+
+    Iterates checked records. A file without a seal ends with a note; other damage raises.
+    """
 
     source: TapeSource
     report_progress: ReportProgress

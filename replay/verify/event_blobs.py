@@ -1,4 +1,4 @@
-"""Which blobs an event names, and the checks that they must pass."""
+"""Which blobs an event names, and their checks, which include recomputing each merge."""
 
 from __future__ import annotations
 
@@ -221,9 +221,6 @@ def _check_model(store: BlobStore, state: RunState, event: RunClosed, position: 
             position,
         )
     return 0
-
-
-# Recomputes a merge from its stored deltas and compares the result with the tape and the store.
 
 
 @dataclass(frozen=True, slots=True)

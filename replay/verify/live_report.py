@@ -172,12 +172,12 @@ def _one_line(text: str) -> str:
     return " ".join(text.split())
 
 
-# Measures how far a follower is behind the end of the tape, in events and seconds.
-
-
 @dataclass(slots=True)
 class Lag:
-    """Samples of the tape's last position, with the follower's own time of each."""
+    """Measures how far a follower is behind the end of the tape, in events and seconds.
+
+    Samples of the tape's last position, with the follower's own time of each.
+    """
 
     end: int = 0
     _samples: deque[tuple[int, float]] = field(default_factory=deque)

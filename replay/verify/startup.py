@@ -1,4 +1,4 @@
-"""Starts a follower at the opening, or at the newest snapshot before a position."""
+"""Starts a follower at the opening or at a snapshot, and stops it on a signal."""
 
 from __future__ import annotations
 
@@ -50,9 +50,6 @@ async def start_shadow(
             f"blobs are checked from position {first} on"
         )
     return await asyncio.to_thread(ShadowSyncer, store, opening, state, first)
-
-
-# Graceful shutdown of `--follow` on a signal.
 
 
 def stop_on_signal(stop: asyncio.Event) -> None:

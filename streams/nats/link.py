@@ -52,9 +52,6 @@ _AUTH_ERROR = re.compile(r"authorization|nkeys? not supported|nonce")
 _PERMISSION_ERROR = re.compile(r"permissions violation for (publish|subscription) to \"([^\"]*)\"")
 
 
-# The versions of nats-server that the log needs.
-
-
 def is_older(version: str, than: tuple[int, int]) -> bool:
     """Compares a version such as 2.14.0-RC.1. One that is unreadable does not count as older."""
     match = _VERSION.match(version)
@@ -68,9 +65,6 @@ def check_version(address: str, version: str, needed: tuple[int, int], feature: 
             f"nats-server {version} at {address} is too old for {feature}: "
             f"upgrade it to {VERSION_NEEDED[0]}.{VERSION_NEEDED[1]} or newer"
         )
-
-
-# One NATS client on one socket. It closes once, with a reason, and is never reopened.
 
 
 class HandshakeCut(ServerUnreachable):

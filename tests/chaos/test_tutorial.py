@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from decodiloco.local.demo import next_commands, summary_lines
+from decodiloco.local.summary import next_commands, summary_lines
 from tests.support.documented_commands import commands_in
 from tests.tidy.repository import ROOT, text_of
 
@@ -22,7 +22,7 @@ PAGE = ROOT / "docs" / "tutorial" / "read-a-tape.md"
 BLOCK = re.compile(r"^```console\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 STATUS = "echo $?"
 FIRST_RUN = "docs/tutorial/first-run.md"
-GUIDES = ("status", "watch", "tables-and-trackers", "export", "configure")
+GUIDES = ("status", "watch", "verify", "tables-and-trackers", "export", "configure")
 # The guides speak of longer runs than the test's demo, and of files that a reader would have.
 ON_THE_DEMO = {
     r"\bRUN\b|runs/monday|runs/tuesday": "runs/demo",
@@ -30,7 +30,8 @@ ON_THE_DEMO = {
     r"--merge \d+": "--merge 12",
     r"--from \d+ --to \d+": "--from 20 --to 40",
 }
-NEEDS_A_LIVE_RUN = re.compile(r"decodiloco (status|track|up)|--follow|replay watch \S+$")
+# These need a live run, or take as long as the demo.
+SKIPPED = re.compile(r"decodiloco (status|track|up)|--follow|replay watch \S+$|replay retrain")
 
 
 @dataclass(frozen=True)
@@ -88,7 +89,7 @@ def test_the_commands_of_a_guide_succeed_on_a_finished_demo(page, finished_demo,
     lines = [typed.line for typed in commands_in(page) if typed.is_complete]
     for placeholder, value in ON_THE_DEMO.items():
         lines = [re.sub(placeholder, value, line) for line in lines]
-    lines = [line for line in dict.fromkeys(lines) if not NEEDS_A_LIVE_RUN.search(line)]
+    lines = [line for line in dict.fromkeys(lines) if not SKIPPED.search(line)]
     assert lines
 
     for line in lines:

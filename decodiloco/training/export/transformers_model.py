@@ -1,4 +1,7 @@
-"""Combines a run's weights with the config, tokenizer and untrained tensors of a template."""
+"""Combines a run's weights with the config, tokenizer and untrained tensors of a template.
+
+Rewrites what transformers 5 saves so that transformers 4 reads it with the same meaning.
+"""
 
 from __future__ import annotations
 
@@ -105,9 +108,6 @@ def _note_copied(names: Sequence[str], template: Template, note: Notify) -> None
             "them. Unless a learner saved that model near this merge, recompute them with "
             "torch.optim.swa_utils.update_bn"
         )
-
-
-# Rewrites what transformers 5 saves so that transformers 4 reads it with the same meaning.
 
 
 def portable_config(config: Mapping[str, Any], note: Notify) -> dict[str, Any]:

@@ -131,11 +131,11 @@ class TokenBlocks:
             )
 
 
-# `decodiloco tokenize`: fills a run's token cache ahead of its learners.
-
-
 def fill_cache(config: Config) -> dict[str, int]:
-    """Tokenizes the missing blocks of an open run, checks the others, and counts them."""
+    """`decodiloco tokenize`: fills a run's token cache ahead of its learners.
+
+    Tokenizes the missing blocks of an open run, checks the others, and counts them.
+    """
     if not config.run.model.source:
         return store_corpus(config)
     console, tokens, count = Console(stderr=True), 0, 0

@@ -1,4 +1,4 @@
-"""Reads text as byte tokens and splits it into a training and a held-out part.
+"""Reads text as byte tokens and splits off a held-out part, the same way on every machine.
 
 The default text needs no download: it is the source of this machine's Python standard library.
 """
@@ -177,9 +177,6 @@ def _read_local(path: Path) -> bytes:
         return path.read_bytes()
     except OSError as error:
         raise Trouble(f"training text {path}: {error.strerror or error}") from None
-
-
-# Splits text into a training and a held-out part, the same way on every machine.
 
 
 def split_by_passage(documents: Iterable[Document], share: float, context: int) -> Split:

@@ -1,6 +1,7 @@
 """Fetches a model's folder and reads its config and tokenizer. Only the opener does this.
 
-Transformers is only ever given local folders, and runs no code from them.
+Transformers is only ever given local folders, and runs no code from them. The packages of the
+extra `hf` are imported through this module, which translates their errors.
 """
 
 from __future__ import annotations
@@ -111,9 +112,6 @@ def config_for_tokenizer(config: bytes, tokenizer: Any) -> bytes:
     for key in ("bos_token_id", "eos_token_id", "pad_token_id"):
         text[key] = getattr(tokenizer, key)
     return json.dumps(values, indent=2).encode()
-
-
-# Imports the packages of the extra `hf`, and translates their errors.
 
 
 def check_installed() -> None:

@@ -7,9 +7,9 @@ from contextlib import suppress
 import pytest
 from rich.console import Console
 
-from decodiloco.local.demo import next_commands, summarize, summary_lines
 from decodiloco.local.display import Display, progress_line, render_screen
 from decodiloco.local.progress import RunProgress
+from decodiloco.local.summary import next_commands, summarize, summary_lines
 from streams.heartbeats import Heartbeat
 from tests.support.builders import (
     closed,

@@ -12,7 +12,7 @@ import psutil
 import pytest
 
 from decodiloco.local import supervisor as supervisor_module
-from decodiloco.local.cluster import rotate_logs
+from decodiloco.local.log_rotation import rotate_logs
 from decodiloco.local.plan import ProcessSpec
 from decodiloco.local.supervisor import ProcessFailed, Supervisor, stop_leftover_processes
 

@@ -12,7 +12,7 @@ from decodiloco.monitor.status.describe import describe
 from decodiloco.protocol.commands import ChangeQuorum, merge_order
 from decodiloco.protocol.draft_events import MeasuredWaits, from_timed_command
 from decodiloco.protocol.snapshot import decode_state, encode_state
-from replay.diff.comparison import field_changes
+from replay.diff.fields import field_changes
 from replay.errors import Differs, InvariantBroken
 from replay.invariants.ledger import Ledger
 from replay.invariants.rounds import QuarantinedForStrikes

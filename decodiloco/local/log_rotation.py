@@ -1,0 +1,35 @@
+"""Rotates the logs of a run folder by copying and truncating them.
+
+The processes append to their logs directly, so that they survive their supervisor. As with
+logrotate's `copytruncate`, a line that is written between copy and truncation is lost.
+"""
+
+from __future__ import annotations
+
+import shutil
+from pathlib import Path
+
+LOG_BYTES_MAX = 8 * 2**20
+OLDER_LOGS = 2
+
+
+def rotate_logs(folder: Path, bytes_max: int = LOG_BYTES_MAX) -> None:
+    """Move the content of each NAME.log above `bytes_max` to NAME.log.1. Raises OSError."""
+    for path in (*folder.glob("logs/*.log"), *folder.glob("nats/*.log")):
+        if path.stat().st_size > bytes_max:
+            _rotate(path)
+
+
+def _rotate(path: Path) -> None:
+    older = [Path(f"{path}.{number}") for number in range(1, OLDER_LOGS + 1)]
+    draft = Path(f"{path}.new")  # on a full disk, the older logs stay
+    try:
+        with path.open("r+b") as log, draft.open("wb") as copy:
+            shutil.copyfileobj(log, copy)
+            copy.flush()
+            log.truncate(0)
+        for source, target in reversed(list(zip([draft, *older], older, strict=False))):
+            if source.exists():
+                source.replace(target)
+    finally:
+        draft.unlink(missing_ok=True)
