@@ -102,7 +102,7 @@ def metrics_page() -> str:
         GENERATED,
         "Metrics of `decodiloco exporter`. Each one also has the label `run`. Counters cover the",
         "whole run and do not restart with the exporter. See also how to respond to",
-        "[alerts](../how-to/alerts.md).\n",
+        "[alerts](../how-to/status.md#alerts).\n",
         "| metric | kind | labels | |",
         "|---|---|---|---|",
     ]
@@ -132,7 +132,7 @@ def goodput_page() -> str:
     lines = [
         "# Settings of replay goodput\n",
         GENERATED,
-        "Set them with `--set costs.up_seconds=25`. [Goodput](../explanation/goodput.md) explains",
+        "Set them with `--set costs.up_seconds=25`. [Goodput](../how-to/goodput.md) explains",
         "the model.\n",
     ]
     for name, field in Scenario.model_fields.items():

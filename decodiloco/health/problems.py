@@ -85,7 +85,7 @@ KINDS = {
     "refusals": ProblemKind(
         "warning",
         "work is refused",
-        "`replay show` prints each refusal; docs/how-to/alerts.md explains the reasons",
+        "`replay show` prints each refusal; docs/how-to/status.md explains the reasons",
     ),
     "low_merged_share": ProblemKind(
         "warning",

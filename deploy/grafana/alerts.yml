@@ -1,4 +1,4 @@
-# Alerts on the metrics of `decodiloco exporter`. What to do for each: docs/how-to/alerts.md.
+# Alerts on the metrics of `decodiloco exporter`. What to do for each: docs/how-to/status.md.
 groups:
   - name: decodiloco
     rules:
@@ -10,14 +10,14 @@ groups:
         labels: {severity: page}
         annotations:
           summary: "Run {{ $labels.run }}: no syncer leads"
-          runbook: docs/how-to/alerts.md#syncergone
+          runbook: docs/how-to/status.md#syncergone
       - alert: TwoLeaders
         expr: sum by (run) (decodiloco_syncer_is_leader) > 1
         for: 1m
         labels: {severity: page}
         annotations:
           summary: "Run {{ $labels.run }}: {{ $value }} syncers claim to lead"
-          runbook: docs/how-to/alerts.md#twoleaders
+          runbook: docs/how-to/status.md#twoleaders
       - alert: QuorumNotMet
         expr: >-
           decodiloco_rounds_below_quorum > 0
@@ -25,7 +25,7 @@ groups:
         labels: {severity: page}
         annotations:
           summary: "Run {{ $labels.run }}: {{ $value }} rounds wait for a quorum"
-          runbook: docs/how-to/alerts.md#quorumnotmet
+          runbook: docs/how-to/status.md#quorumnotmet
       - alert: TapeStalled
         expr: >-
           time() - decodiloco_tape_last_fact_timestamp_seconds > 120
@@ -33,7 +33,7 @@ groups:
         labels: {severity: page}
         annotations:
           summary: "Run {{ $labels.run }}: no event for {{ $value | humanizeDuration }}"
-          runbook: docs/how-to/alerts.md#tapestalled
+          runbook: docs/how-to/status.md#tapestalled
       - alert: NoMerge
         expr: >-
           time() - decodiloco_last_merge_timestamp_seconds > 600
@@ -41,20 +41,20 @@ groups:
         labels: {severity: page}
         annotations:
           summary: "Run {{ $labels.run }}: no merge for {{ $value | humanizeDuration }}"
-          runbook: docs/how-to/alerts.md#nomerge
+          runbook: docs/how-to/status.md#nomerge
       - alert: DigestsDiffer
         expr: decodiloco_digests_differ == 1
         labels: {severity: page}
         annotations:
           summary: "Run {{ $labels.run }}: learner {{ $labels.learner }} ended with another model"
-          runbook: docs/how-to/alerts.md#digestsdiffer
+          runbook: docs/how-to/status.md#digestsdiffer
       - alert: StreamNearlyFull
         expr: decodiloco_stream_bytes / decodiloco_stream_bytes_max > 0.85
         for: 1m
         labels: {severity: page}
         annotations:
           summary: "Run {{ $labels.run }}: {{ $labels.stream }} is {{ $value | humanizePercentage }} full"
-          runbook: docs/how-to/alerts.md#streamnearlyfull
+          runbook: docs/how-to/status.md#streamnearlyfull
       - alert: DiskNearlyFull
         expr: >-
           decodiloco_disk_used_bytes
@@ -63,7 +63,7 @@ groups:
         labels: {severity: page}
         annotations:
           summary: "Run {{ $labels.run }}: {{ $labels.disk }} is {{ $value | humanizePercentage }} full"
-          runbook: docs/how-to/alerts.md#disknearlyfull
+          runbook: docs/how-to/status.md#disknearlyfull
       - alert: NatsDiskUnwatched
         expr: >-
           count by (run) (decodiloco_stream_bytes unless decodiloco_stream_bytes_max)
@@ -72,7 +72,7 @@ groups:
         labels: {severity: ticket}
         annotations:
           summary: "Run {{ $labels.run }}: no alert will fire before the NATS disk is full"
-          runbook: docs/how-to/alerts.md#natsdiskunwatched
+          runbook: docs/how-to/status.md#natsdiskunwatched
       - alert: StoreFailing
         expr: >-
           decodiloco_problem{kind=~"store_.*"} == 1
@@ -80,7 +80,7 @@ groups:
         labels: {severity: page}
         annotations:
           summary: "Run {{ $labels.run }}: {{ $labels.kind }}"
-          runbook: docs/how-to/alerts.md#storefailing
+          runbook: docs/how-to/status.md#storefailing
       - alert: DuplicateLearnerId
         expr: >-
           decodiloco_problem{kind="duplicate_id"} == 1
@@ -88,7 +88,7 @@ groups:
         labels: {severity: ticket}
         annotations:
           summary: "Run {{ $labels.run }}: two processes use one learner id"
-          runbook: docs/how-to/alerts.md#duplicatelearnerid
+          runbook: docs/how-to/status.md#duplicatelearnerid
       - alert: OffersRefused
         expr: >-
           sum by (run) (rate(decodiloco_offers_refused_total[5m]))
@@ -97,7 +97,7 @@ groups:
         labels: {severity: ticket}
         annotations:
           summary: "Run {{ $labels.run }}: over 5 % of the offers are refused"
-          runbook: docs/how-to/alerts.md#offersrefused
+          runbook: docs/how-to/status.md#offersrefused
       - alert: OffersLeftOut
         expr: >-
           sum by (run) (rate(decodiloco_offers_left_out_total[10m]))
@@ -106,7 +106,7 @@ groups:
         labels: {severity: ticket}
         annotations:
           summary: "Run {{ $labels.run }}: over 5 % of the offers are left out of their merge"
-          runbook: docs/how-to/alerts.md#offersleftout
+          runbook: docs/how-to/status.md#offersleftout
       - alert: LearnerQuarantined
         expr: >-
           (sum by (run) (decodiloco_learners{state="quarantined"}) > 0)
@@ -114,20 +114,20 @@ groups:
         labels: {severity: ticket}
         annotations:
           summary: "Run {{ $labels.run }}: learners are quarantined"
-          runbook: docs/how-to/alerts.md#learnerquarantined
+          runbook: docs/how-to/status.md#learnerquarantined
       - alert: MessagesRefused
         expr: sum by (run, reason) (increase(decodiloco_messages_refused_total[10m])) > 0
         labels: {severity: ticket}
         annotations:
           summary: "Run {{ $labels.run }}: messages refused: {{ $labels.reason }}"
-          runbook: docs/how-to/alerts.md#messagesrefused
+          runbook: docs/how-to/status.md#messagesrefused
       - alert: LowParticipation
         expr: avg_over_time(decodiloco_participation_ratio[15m]) < 0.5
         for: 5m
         labels: {severity: ticket}
         annotations:
           summary: "Run {{ $labels.run }}: {{ $value | humanizePercentage }} of the learners are merged"
-          runbook: docs/how-to/alerts.md#lowparticipation
+          runbook: docs/how-to/status.md#lowparticipation
       - alert: LowMergedShare
         expr: >-
           decodiloco_problem{kind="low_merged_share"} == 1
@@ -136,7 +136,7 @@ groups:
         labels: {severity: ticket}
         annotations:
           summary: "Run {{ $labels.run }}: under 80 % of a learner's work is merged"
-          runbook: docs/how-to/alerts.md#lowmergedshare
+          runbook: docs/how-to/status.md#lowmergedshare
       - alert: FragmentBehind
         expr: >-
           max by (run) (decodiloco_fragment_version)
@@ -145,14 +145,14 @@ groups:
         labels: {severity: ticket}
         annotations:
           summary: "Run {{ $labels.run }}: a fragment is {{ $value }} versions behind the others"
-          runbook: docs/how-to/alerts.md#fragmentbehind
+          runbook: docs/how-to/status.md#fragmentbehind
       - alert: FollowerBehind
         expr: decodiloco_tape_lag_facts > 1000
         for: 5m
         labels: {severity: ticket}
         annotations:
           summary: "Run {{ $labels.run }}: {{ $labels.component }} is {{ $value }} events behind"
-          runbook: docs/how-to/alerts.md#followerbehind
+          runbook: docs/how-to/status.md#followerbehind
       - alert: MergerGone
         expr: >-
           decodiloco_mergers < max_over_time(decodiloco_mergers[1h])
@@ -161,45 +161,45 @@ groups:
         labels: {severity: ticket}
         annotations:
           summary: "Run {{ $labels.run }}: the number of mergers fell to {{ $value }}"
-          runbook: docs/how-to/alerts.md#mergergone
+          runbook: docs/how-to/status.md#mergergone
       - alert: InboxBehind
         expr: decodiloco_inbox_pending_messages > 1000
         for: 5m
         labels: {severity: ticket}
         annotations:
           summary: "Run {{ $labels.run }}: {{ $value }} messages wait in inbox {{ $labels.region }}"
-          runbook: docs/how-to/alerts.md#inboxbehind
+          runbook: docs/how-to/status.md#inboxbehind
       - alert: ReplicaBehind
         expr: decodiloco_stream_replicas_behind > 0
         for: 2m
         labels: {severity: ticket}
         annotations:
           summary: "Run {{ $labels.run }}: {{ $value }} replicas of {{ $labels.stream }} are behind"
-          runbook: docs/how-to/alerts.md#replicabehind
+          runbook: docs/how-to/status.md#replicabehind
       - alert: LossNotANumber
         expr: decodiloco_loss != decodiloco_loss
         labels: {severity: ticket}
         annotations:
           summary: "Run {{ $labels.run }}: the loss of learner {{ $labels.learner }} is NaN"
-          runbook: docs/how-to/alerts.md#lossnotanumber
+          runbook: docs/how-to/status.md#lossnotanumber
       - alert: EvaluationWorse
         expr: decodiloco_evaluation_loss > 1.1 * decodiloco_evaluation_loss_best
         for: 30m
         labels: {severity: ticket}
         annotations:
           summary: "Run {{ $labels.run }}: the held-out loss is 10 % above its best"
-          runbook: docs/how-to/alerts.md#evaluationworse
+          runbook: docs/how-to/status.md#evaluationworse
       - alert: ExporterBlind
         expr: decodiloco_connected == 0
         for: 1m
         labels: {severity: page}
         annotations:
           summary: "Run {{ $labels.run }}: no NATS server answers the exporter"
-          runbook: docs/how-to/alerts.md#exporterblind
+          runbook: docs/how-to/status.md#exporterblind
       - alert: ExporterGone
         expr: up{job="decodiloco"} == 0
         for: 2m
         labels: {severity: page}
         annotations:
           summary: "The exporter at {{ $labels.instance }} is down: no other alert can fire"
-          runbook: docs/how-to/alerts.md#exportergone
+          runbook: docs/how-to/status.md#exportergone

@@ -1,6 +1,6 @@
 """The settings of a simulated cluster.
 
-The defaults reproduce the paper's table 1. `docs/explanation/goodput.md` gives their sources.
+The defaults reproduce the paper's table 1. `docs/how-to/goodput.md` gives their sources.
 """
 
 from __future__ import annotations

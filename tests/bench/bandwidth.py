@@ -15,8 +15,6 @@ from tests.bench.figures import format_number
 
 REGIONS = 2
 UTILISATIONS = (0.5, 0.8, 0.9, 0.95, 0.99)
-MODELS = ((1e9, 1.0), (10e9, 1.0), (10e9, 5.0), (70e9, 1.0), (70e9, 5.0))
-"""Parameters, and seconds a step: the paper's two."""
 
 
 def gradients_reduced(parameters: float) -> Payload:
@@ -46,17 +44,4 @@ def by_utilisation(methods: Sequence[Payload], step_seconds: float) -> Iterator[
     yield "|---" * (1 + len(UTILISATIONS)) + "|"
     for each in methods:
         figures = (format_number(value) for value in needed(each, step_seconds))
-        yield f"| {each.name} | " + " | ".join(figures) + " |"
-
-
-def by_model(methods: Sequence[Payload], utilisation: float) -> Iterator[str]:
-    """A table with a row per method and a column per model, scaled from 1 B parameters."""
-    heads = (f"{parameters / 1e9:.0f} B, {seconds:.0f} s" for parameters, seconds in MODELS)
-    yield f"| Gbit/s at {utilisation:.0%} | " + " | ".join(heads) + " |"
-    yield "|---" * (1 + len(MODELS)) + "|"
-    for each in methods:
-        gigabits = gigabits_needed(each, utilisation, 1.0, REGIONS)
-        figures = (
-            format_number(gigabits * parameters / 1e9 / seconds) for parameters, seconds in MODELS
-        )
         yield f"| {each.name} | " + " | ".join(figures) + " |"

@@ -14,7 +14,7 @@ from dataclasses import astuple, dataclass
 from decodiloco.learner.machine.checkpoints import DELTA_BYTES_PER_CHECKPOINT_BYTE
 from replay.goodput.bandwidth import Payload
 from streams.events import DeltaOffered
-from tests.bench.bandwidth import by_model, by_utilisation, gradients_reduced, ours, streamed
+from tests.bench.bandwidth import by_utilisation, gradients_reduced, ours, streamed
 from tests.bench.figures import Figure, at_least
 from tests.support.trained_run import TrainedRun, small_run
 
@@ -102,7 +102,7 @@ def figures(quick: bool) -> Iterator[Figure]:
 def main() -> None:
     counts = {codec: counted(codec) for codec in CODECS}
     billion = methods(counts, 1e9)
-    for line in (*table(counts), "", *by_utilisation(billion, 1.0), "", *by_model(billion, 0.95)):
+    for line in (*table(counts), "", *by_utilisation(billion, 1.0)):
         print(line)
 
 

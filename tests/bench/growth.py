@@ -40,13 +40,13 @@ from tests.bench.__main__ import machine
 from tests.bench.bench_merge import MILLION, MergeInputs
 from tests.bench.figures import seconds_of
 from tests.bench.growth_laws import Point
-from tests.bench.growth_page import pictures_of, tables_of
+from tests.bench.growth_page import tables_of
 from tests.bench.page import write_page
 from tests.bench.stored import order_of, put_all
 from tests.support.syncer_driver import opening_of
 from tests.tidy.repository import ROOT
 
-PAGE = ROOT / "docs" / "explanation" / "growth.md"
+PAGE = ROOT / "docs" / "explanation" / "sizing.md"
 RESULTS = PAGE.with_suffix("") / "growth.json"
 
 ADDED = ((1, 4), (2, 4), (4, 2), (4, 4), (4, 8), (4, 16), (16, 4))  # M of elements, deltas
@@ -210,7 +210,7 @@ def main() -> None:
         results = {"machine": machine(), **measured()}
         RESULTS.parent.mkdir(exist_ok=True)
         RESULTS.write_text(json.dumps(results, indent=1) + "\n", encoding="utf-8")
-    write_page(PAGE, RESULTS, tables_of, pictures_of)
+    write_page(PAGE, RESULTS, tables_of)
 
 
 if __name__ == "__main__":

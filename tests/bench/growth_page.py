@@ -1,4 +1,4 @@
-"""Tables of docs/explanation/growth.md: measurements, fitted laws and their extrapolation.
+"""Tables of docs/explanation/sizing.md: fitted laws and their extrapolation.
 
 The assumptions of the extrapolation are the constants here; the page lists them.
 """
@@ -10,7 +10,6 @@ from dataclasses import dataclass
 from typing import Any
 
 from tests.bench.growth_laws import Law, exponent_of, law_of
-from tests.study.chart import Chart, Point, Series, svg_of
 
 PARAMETERS, LEARNERS, REGIONS = 70e9, 64, 4
 FRAGMENTS = INNER_STEPS = 24  # the paper's: a fragment each step
@@ -49,33 +48,10 @@ def tables_of(results: Mapping[str, Any]) -> dict[str, str]:
     }
     return {
         "machine": describe_machine(results["machine"]),
-        "merge": "\n".join(_merges(results)),
-        "moved": "\n".join(_moved(results)),
-        "record": "\n".join(_records(results)),
-        "events": "\n".join(_events(results)),
-        "laws": "\n".join(_laws(laws)),
+        "laws": "\n".join([*_laws(laws), "", _by_length(results)]),
         "size": "\n".join(_at_size(laws)),
         "changes": "\n".join(_changes()),
     }
-
-
-def pictures_of(results: Mapping[str, Any]) -> dict[str, str]:
-    """One plot: the state digest, whose time grows with M times P."""
-    points = results["record"]
-    ticks = tuple((float(m), f"{m:g}") for m in sorted({p["learners"] for p in points}))
-    lines = tuple(
-        Series(
-            f"P = {fragments:g}",
-            tuple(
-                Point(p["learners"], 1e3 * p["digest_seconds"])
-                for p in points
-                if p["fragments"] == fragments
-            ),
-        )
-        for fragments in sorted({p["fragments"] for p in points})
-    )
-    title, unit = "State digest, once per merge", "CPU ms"
-    return {"digest": svg_of(Chart(title, "learners", unit, ticks, lines))}
 
 
 def describe_machine(machine: Mapping[str, Any]) -> str:
@@ -95,57 +71,13 @@ def row(*cells: object) -> str:
     return "| " + " | ".join(str(cell) for cell in cells) + " |"
 
 
-def _merges(results: Mapping[str, Any]) -> Iterator[str]:
-    yield from table("", "parameters", "K", "ms", "ns per parameter and delta")
-    for suite, label in (("added", "in memory, bf16"), ("stored", "from files, q4")):
-        for p in results[suite]:
-            each = 1e9 * p["seconds"] / p["parameters"] / p["learners"]
-            yield row(
-                label,
-                f"{p['parameters'] / 1e6:.0f} M",
-                p["learners"],
-                f"{1e3 * p['seconds']:.0f}",
-                f"{each:.2f}",
-            )
-
-
-def _moved(results: Mapping[str, Any]) -> Iterator[str]:
-    yield from table("M", "sent: deltas", "fetched: patches", "checkpoints, at most")
-    for p in results["moved"]:
-        each = (f"{p[f'{name}_bytes']:.4f}" for name in ("sent", "fetched", "checkpoint"))
-        yield row(p["learners"], *each)
-
-
-def _records(results: Mapping[str, Any]) -> Iterator[str]:
-    times, sizes = ("decode", "fold", "admit", "digest"), ("snapshot", "tape", "heard")
-    heads = "snapshot, kB", "tape per merge, kB", "read by a learner, kB"
-    yield from table("M", "P", *(f"{name}, µs" for name in times), *heads)
-    for p in results["record"]:
-        yield row(
-            p["learners"],
-            p["fragments"],
-            *(f"{1e6 * p[f'{name}_seconds']:.0f}" for name in times),
-            *(f"{p[f'{name}_bytes'] / 1e3:.1f}" for name in sizes),
-        )
-
-
-def _events(results: Mapping[str, Any]) -> Iterator[str]:
+def _by_length(results: Mapping[str, Any]) -> str:
     points = results["events"]
-    yield from table("events", "decode and fold, s", "µs per event", "snapshot, kB")
-    for p in points:
-        each = p["decode_seconds"] + p["fold_seconds"]
-        yield row(
-            f"{p['events']:,}",
-            f"{each * p['events']:.2f}",
-            f"{1e6 * each:.0f}",
-            f"{p['snapshot_bytes'] / 1e3:.1f}",
-        )
     power = exponent_of(
         points, "events", lambda p: (p["decode_seconds"] + p["fold_seconds"]) * p["events"]
     )
     size = exponent_of(points, "events", lambda p: p["snapshot_bytes"])
-    yield ""
-    yield f"Time grows as events^{power:.2f}, a snapshot as events^{size:.2f}."
+    return f"The time to fold a tape grows as events^{power:.2f}, a snapshot as events^{size:.2f}."
 
 
 def _laws(laws: Mapping[str, Law]) -> Iterator[str]:

@@ -1,4 +1,4 @@
-"""Fills the tables of docs/explanation/performance.md from one run of all benchmarks.
+"""Fills the table of docs/explanation/performance.md from one run of all benchmarks.
 
 python -m tests.bench.page [bench.json]
 """
@@ -12,22 +12,21 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from tests.bench.bench_merge import MergeCase
 from tests.bench.figures import format_number
 from tests.bench.growth_page import describe_machine, row, table
-from tests.study.chart import Chart, Point, Series, even_ticks, svg_of
 from tests.study.page import fill_tables
 from tests.tidy.repository import ROOT
 
 PAGE = ROOT / "docs" / "explanation" / "performance.md"
 RESULTS = PAGE.with_suffix("") / "bench.json"
 
-ASPECTS = {"of torch": "torch", "of reading": "reading"}
-SHOWN_IN = {"memory": "stream"}  # shown in the table of another suite
-COLUMNS = tuple((codec, threads) for codec in ("bf16", "fp32") for threads in (1, 2))
-DRAWN_MILLIONS = 8
-_CASE = re.compile(r"merge: (\w+) (\w+) (\d+) x (\d+) M, (\d) threads?")
-_LOAD = re.compile(r"load: (\d+) learners, 1 offer/s each: capacity of a core")
+MAIN_FIGURES = re.compile(
+    r"stream: 4 deltas of 128|memory:|bytes:|burden: 1 rank: (median|longest)|pauses:"
+    r"|load: (256|512) learners.*admitted|replay: state|watch: (indexing|step rate, 50 readers fol)"
+    r"|record: decode and fold a tape of 8|torchft:|hivemind:|goodput:"
+    r"|start: (decodiloco --help|learner|demo to its first merge$)"
+)
+SHOWN_IN = {"memory": "stream"}  # measured by another suite
 
 Json = Mapping[str, Any]
 
@@ -45,14 +44,12 @@ def main() -> None:
     if runs:
         RESULTS.parent.mkdir(exist_ok=True)
         RESULTS.write_text(json.dumps(combine(runs), indent=1) + "\n", encoding="utf-8")
-    write_page(PAGE, RESULTS, tables_of, pictures_of)
+    write_page(PAGE, RESULTS, tables_of)
 
 
-def write_page(page: Path, source: Path, tables: Callable, pictures: Callable) -> None:
-    """Fills a page's tables, and writes its plots, from the measurements in `source`."""
+def write_page(page: Path, source: Path, tables: Callable) -> None:
+    """Fills a page's tables from the measurements in `source`."""
     results = json.loads(source.read_text("utf-8"))
-    for name, picture in pictures(results).items():
-        (source.parent / f"{name}.svg").write_text(picture, "utf-8")
     page.write_text(fill_tables(page.read_text("utf-8"), tables(results), source.stem), "utf-8")
     print(f"{page.relative_to(ROOT)} is filled from {source.relative_to(ROOT)}")
 
@@ -73,76 +70,40 @@ def suite_of(figure: Json) -> str:
 
 
 def tables_of(results: Json) -> dict[str, str]:
-    """The page's tables by name: one per suite, and two grids for the merge."""
-    suites: dict[str, list[Json]] = {}
-    for figure in results["figures"]:
-        suites.setdefault(suite_of(figure), []).append(figure)
-    cases = cases_of(suites.pop("merge"))
-    again = ", ".join(results.get("again", ()))
-    missed = sum(figure["met"] is False for figure in results["figures"])
-    return {
-        "machine": f"{describe_machine(results['machine'])} {len(results['figures'])} figures in "
-        f"{results['seconds'] / 60:.0f} minutes; {missed} miss their targets."
-        + (f" Measured separately: {again}." if again else ""),
-        **{suite: "\n".join(_plain(figures)) for suite, figures in suites.items()},
-        **{name: "\n".join(_grid(cases, unit)) for unit, name in ASPECTS.items()},
-    }
-
-
-def pictures_of(results: Json) -> dict[str, str]:
-    """Two of the merge, by the number of deltas; one of the syncer, by the number of learners."""
+    """The main figures and all that miss their targets, with the machine."""
     figures = results["figures"]
-    cases = cases_of([figure for figure in figures if figure["name"].startswith("merge:")])
-    return {
-        **{name: svg_of(_merge_chart(cases, unit)) for unit, name in ASPECTS.items()},
-        "load": svg_of(_load_chart(figures)),
-    }
-
-
-def cases_of(figures: Sequence[Json]) -> dict[tuple[MergeCase, str], Json]:
-    """The merge's figures by case and unit."""
-    found = {}
+    lines = [*table("figure", "value", "target", "details"), *_merge_ranges(figures)]
     for figure in figures:
-        match = _CASE.fullmatch(figure["name"])
-        assert match is not None, figure["name"]
-        rule, codec, *numbers = match.groups()
-        found[MergeCase(rule, codec, *map(int, numbers)), figure["unit"]] = figure
-    return found
-
-
-def _plain(figures: Sequence[Json]) -> Iterator[str]:
-    yield from table("figure", "value", "target", "details")
-    for figure in figures:
-        name = figure["name"].partition(": ")[2]
-        yield row(name, _value(figure), _target(figure), figure["detail"])
-
-
-def _grid(cases: Mapping[tuple[MergeCase, str], Json], unit: str) -> Iterator[str]:
-    """A row for each rule and size, a column for each codec and number of threads."""
-    yield from table(
-        "", *(f"{codec}, {threads} thread{'s' * (threads > 1)}" for codec, threads in COLUMNS)
+        is_shown = figure["met"] is False or MAIN_FIGURES.match(figure["name"])
+        if is_shown and suite_of(figure) != "merge":
+            value = f"{format_number(figure['value'])} {figure['unit']}"
+            lines.append(row(figure["name"], value, _target(figure), figure["detail"]))
+    again = ", ".join(results.get("again", ()))
+    missed = sum(figure["met"] is False for figure in figures)
+    machine = (
+        f"{describe_machine(results['machine'])} {len(figures)} figures in "
+        f"{results['seconds'] / 60:.0f} minutes; {missed} miss their targets."
+        + (f" Measured separately: {again}." if again else "")
     )
-    sizes = {(case.rule, case.learners, case.millions): None for case, _ in cases}
-    for rule, learners, millions in sorted(
-        sizes, key=lambda size: (size[0] != "radial", size[2], size[1])
-    ):
-        cells = [
-            cases.get((MergeCase(rule, codec, learners, millions, threads), unit))
-            for codec, threads in COLUMNS
-        ]
+    return {"figures": "\n".join([*lines, "", machine])}
+
+
+def _merge_ranges(figures: Sequence[Json]) -> Iterator[str]:
+    """A row for each unit, for deltas that fit into the cache and for larger ones."""
+    groups: dict[tuple[str, str], list[Json]] = {}
+    for figure in figures:
+        if suite_of(figure) == "merge":
+            size = "1 M elements" if " x 1 M," in figure["name"] else "8 M elements and more"
+            groups.setdefault((size, figure["unit"]), []).append(figure)
+    for (size, unit), group in groups.items():
+        values = [figure["value"] for figure in group]
+        missed = [figure for figure in group if not figure["met"]]
         yield row(
-            f"{rule}, {learners} x {millions} M",
-            *("" if figure is None else _marked(figure) for figure in cells),
+            f"merge: {size}",
+            f"{format_number(min(values))} to {format_number(max(values))} {unit}",
+            _target((missed or group)[0]),
+            f"met in {len(group) - len(missed)} of {len(group)} cases",
         )
-
-
-def _marked(figure: Json) -> str:
-    value = format_number(figure["value"])
-    return value if figure["met"] else f"**{value}**"
-
-
-def _value(figure: Json) -> str:
-    return f"{format_number(figure['value'])} {figure['unit']}"
 
 
 def _target(figure: Json) -> str:
@@ -150,47 +111,6 @@ def _target(figure: Json) -> str:
         return ""
     wanted = f"{figure['target']['side']} {format_number(figure['target']['value'])}"
     return f"{wanted}: {'met' if figure['met'] else '**missed**'}"
-
-
-def _merge_chart(cases: Mapping[tuple[MergeCase, str], Json], unit: str) -> Chart:
-    drawn = [case for case, _ in cases if case.millions == DRAWN_MILLIONS and case.threads == 1]
-    counts = sorted({case.learners for case in drawn})
-    series = [
-        Series(
-            f"{rule}, {codec}",
-            tuple(
-                Point(index, cases[MergeCase(rule, codec, count, DRAWN_MILLIONS, 1), unit]["value"])
-                for index, count in enumerate(counts)
-            ),
-        )
-        for rule in ("radial", "mean")
-        for codec in ("bf16", "fp32")
-    ]
-    wanted = next(figure for (_, its), figure in cases.items() if its == unit)["target"]
-    limit = (Point(0, wanted["value"]), Point(len(counts) - 1, wanted["value"]))
-    return Chart(
-        f"Merge of deltas with {DRAWN_MILLIONS} M elements, one thread",
-        "deltas",
-        f"time {unit}" if wanted["side"] == "at most" else f"rate {unit}",
-        even_ticks([str(count) for count in counts]),
-        (*series, Series(f"{wanted['side']} {wanted['value']:g}", limit, dashed=True)),
-    )
-
-
-def _load_chart(figures: Sequence[Json]) -> Chart:
-    found = {
-        int(match[1]): figure["value"]
-        for figure in figures
-        if (match := _LOAD.fullmatch(figure["name"]))
-    }
-    points = tuple(Point(index, value) for index, value in enumerate(found.values()))
-    return Chart(
-        "Capacity of one syncer core",
-        "learners in the run, 1 offer/s each",
-        "learners per core",
-        even_ticks([str(count) for count in found]),
-        (Series("syncer", points),),
-    )
 
 
 if __name__ == "__main__":

@@ -1,6 +1,6 @@
 """The rule of rounds keeps H at its set value and merges most of everybody's work.
 
-The figures are those of the simulation that chose the rule (docs/decisions/0002): rounds a step
+The figures are those of the simulation in docs/explanation/decisions.md: rounds a step
 and effective H within 5 %, the share of work merged within 5 points. The first fifth of a run is
 left out.
 """

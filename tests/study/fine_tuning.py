@@ -1,6 +1,6 @@
 """Outer settings for fine-tuning, in the plain loop: `python -m tests.study.fine_tuning [FILE]`.
 
-Prints the table of docs/explanation/fine-tuning.md. With FILE, it first measures every case that
+Prints the table of docs/explanation/study.md. With FILE, it first measures every case that
 FILE lacks, which takes about two core-hours, and appends it there.
 """
 

@@ -27,10 +27,10 @@ def write_page(page: Path, results: Path) -> list[Path]:
         page.write_text(text, encoding="utf-8")
         written = [page]
         folder = page.with_name("study")
-        folder.mkdir(exist_ok=True)
         for name, svg in figures_of(read_results(results)).items():
             if f"(study/{name}.svg)" not in text:
                 continue
+            folder.mkdir(exist_ok=True)
             path = folder / f"{name}.svg"
             path.write_text(svg, encoding="utf-8")
             written.append(path)

@@ -1,4 +1,4 @@
-"""The rows of the tables in study.md and codecs.md."""
+"""The rows of the tables in study.md, codecs.md and the README."""
 
 from __future__ import annotations
 
@@ -98,6 +98,22 @@ UNCODED_ROWS = {
 RETESTED = [replace(UNCODED_ROWS["Muon, the recipe"], codec=codec) for codec in ("fp32", "q4")]
 """The stretch of q4 was chosen on their first three seeds, so they get three more."""
 
+MUON_Q4, ADAMW_Q4 = (replace(case, codec="q4") for case in UNCODED_ROWS.values())
+SHORT_Q4 = QualityCase(codec="q4")
+OWN_LOOP = replace(
+    ADAMW_Q4, overrides=f"{ADAMW_Q4.overrides} inner_steps=24 merge.embedding_rule=mean"
+)
+HEADLINE_ROWS = [
+    MUON_Q4,
+    replace(MUON_Q4, codec="q2"),
+    ADAMW_Q4,
+    OWN_LOOP,
+    SHORT_Q4,
+    RECIPE,
+    QualityCase(learners=8),
+    RECIPE.at(8000),
+]
+
 
 def auto_case(row: QualityCase, column: QualityCase) -> QualityCase:
     return replace(
@@ -106,6 +122,8 @@ def auto_case(row: QualityCase, column: QualityCase) -> QualityCase:
 
 
 OPTIONAL = [
+    SHORT_Q4,
+    OWN_LOOP,
     *(QualityCase(learners=m, steps=8000) for m in (2, 8)),
     FAILING.at(8000),
     *(QualityCase(steps=3000, lr_factor=factor) for factor in (0.5, 2)),
@@ -113,9 +131,10 @@ OPTIONAL = [
     *(replace(FULL_SIZE, lr_factor=factor) for factor in (0.5, 2)),
     replace(FULL_SIZE, overrides=SELDOM),
 ]
-"""Long runs that only `--seeds` trains."""
+"""Runs that only `--seeds` trains."""
 
 QUALITY_PARTS = {
+    "headline": HEADLINE_ROWS,
     "length": [case.at(steps) for steps in LENGTHS for case in LENGTH_ROWS.values()],
     "reference": [case for row in REFERENCE_ROWS for case in row],
     "candidates": [*CANDIDATE_ROWS.values(), SYNCHRONOUS],

@@ -1,4 +1,4 @@
-"""Renders the tables of study.md and codecs.md. Pure."""
+"""Renders the tables of study.md, codecs.md and the README. Pure."""
 
 from __future__ import annotations
 
@@ -8,12 +8,16 @@ from dataclasses import replace
 from tests.study import quality_parts as parts
 from tests.study.cells import EMPTY_CELL, format_gap, format_header, format_loss, format_row
 from tests.study.quality_cases import QualityCase
+from tests.study.settings import Study
 from tests.study.summary import Summary
+
+CODEC_BITS = {"fp32": 32, "bf16": 16, "q4": 4 + 16 / 256, "q2": 2 + 16 / 256}
 
 
 def render_quality(summary: Summary) -> dict[str, str]:
     """The tables, keyed by their marker name in the page."""
     tables = {
+        "headline": _headline(summary),
         "length": _length(summary),
         "reference": _reference(summary),
         "candidates": _candidates(summary),
@@ -22,6 +26,26 @@ def render_quality(summary: Summary) -> dict[str, str]:
         "patches": _patches(summary),
     }
     return {name: "\n".join(lines) for name, lines in tables.items()}
+
+
+def _headline(summary: Summary) -> Iterator[str]:
+    """Each run's loss beside its traffic. A ring of M sends and receives 2 (M - 1) / M models."""
+    settings = "learners", "steps", "optimizer, rate", "H", "codec up / down"
+    yield from format_header(*settings, "loss, % above the control", "traffic (computed)")
+    for case in filter(summary.has, parts.HEADLINE_ROWS):
+        run, m = case.run_config(0, Study()), case.learners
+        is_muon, up, down = run.training.optimizer == "muon", run.codecs.delta, run.codecs.fragment
+        control = (parts.PARALLEL if is_muon else parts.PARALLEL_ADAMW).at(case.steps)
+        reduced_bits = run.inner_steps * 4 * (m - 1) / m * CODEC_BITS["bf16"]
+        yield format_row(
+            str(m),
+            f"{case.steps:,}",
+            f"{'Muon' if is_muon else 'AdamW'}, {run.training.lr:g}",
+            str(run.inner_steps),
+            f"{up} / {down}",
+            format_gap(summary, case, control),
+            f"1/{reduced_bits / (CODEC_BITS[up] + CODEC_BITS[down]):.0f}",
+        )
 
 
 def _length(summary: Summary) -> Iterator[str]:

@@ -1,4 +1,4 @@
-"""Renders the tables of ablations.md, including the paper's figures. Pure."""
+"""Renders the tables of the ablations, including the paper's figures. Pure."""
 
 from __future__ import annotations
 

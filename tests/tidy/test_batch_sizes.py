@@ -12,9 +12,8 @@ SEQUENCES_PER_GPU = 8
 OVERLAY = "deploy/kubernetes/overlays/torchrun"
 RANKS = {
     "deploy/slurm/learners.sbatch": r"--nodes=(\d+) --gpus-per-node=(\d+)",
-    "docs/how-to/slurm.md": r"--nodes=(\d+) --gpus-per-node=(\d+)",
     "deploy/skypilot/learner.yaml": r"--gpus \w+:(\d+) --num-nodes (\d+)",
-    "docs/how-to/skypilot.md": r"--gpus \w+:(\d+) --num-nodes (\d+)",
+    "docs/how-to/by-hand.md": r"--(?:nodes=|gpus \w+:)(\d+) --(?:gpus-per-node=|num-nodes )(\d+)",
     "docs/how-to/several-gpus.md": r"--nproc-per-node (\d+)()",
 }
 

@@ -2,7 +2,6 @@
 
 import re
 import runpy
-from pathlib import Path
 
 import pytest
 
@@ -17,8 +16,8 @@ GENERATED_PAGES = runpy.run_path(str(ROOT / "docs" / "generate.py"))["PAGES"]
 
 
 def anchors_of(text: str) -> set[str]:
-    """The anchors of a page's headings, as GitHub generates them."""
-    return {
+    """A page's explicit anchors, and those that GitHub generates for its headings."""
+    return set(re.findall(r'<a id="(\w+)">', text)) | {
         re.sub(r"[^\w\- ]", "", heading.lower()).strip().replace(" ", "-")
         for heading in HEADING.findall(text)
     }
@@ -41,14 +40,20 @@ def test_a_reference_page_is_up_to_date(name):
     assert text_of(f"docs/reference/{name}.md") == GENERATED_PAGES[name](), "run: make docs"
 
 
-def test_decisions_are_numbered_and_have_the_required_sections():
-    decisions = sorted(Path(path).name for path in PAGES if path.startswith("docs/decisions/0"))
-    assert [name[:4] for name in decisions] == [
-        f"{number:04}" for number in range(1, len(decisions) + 1)
-    ]
-    for name in decisions:
-        headings = HEADING.findall(text_of(f"docs/decisions/{name}"))
-        assert {"Decision", "Why", "What it costs"} <= set(headings), name
+def test_every_decision_has_its_reason_and_its_cost():
+    _, *decisions = text_of("docs/explanation/decisions.md").split("\n## ")
+    assert decisions
+    for text in decisions:
+        assert "**Why.**" in text and "**Cost.**" in text, text
+
+
+def test_every_page_that_a_message_comment_or_config_names_exists():
+    named = {
+        (path, page)
+        for path in tracked()
+        for page in re.findall(r"\bdocs/[\w/-]+\.md", text_of(path))
+    }
+    assert {(path, page) for path, page in named if page not in PAGES} == set()
 
 
 def test_the_index_links_to_every_page():

@@ -11,7 +11,7 @@ from tests.tidy.repository import text_of
 
 ALERTS = "deploy/grafana/alerts.yml"
 DASHBOARD = "deploy/grafana/dashboard.json"
-RUNBOOK = "docs/how-to/alerts.md"
+RUNBOOK = "docs/how-to/status.md"
 NAME = re.compile(rf"{PREFIX}[a-z_]+")
 LABELS = re.compile(rf"({PREFIX}[a-z_]+)\{{([^}}]*)\}}")
 
@@ -57,9 +57,9 @@ def test_a_selector_uses_labels_that_its_metric_has():
         assert used <= {"run", *SERIES[name].labels}, (name, used)
 
 
-def test_every_alert_has_its_page():
-    headings = re.findall(r"^## (\w+)$", text_of(RUNBOOK), re.MULTILINE)
-    assert headings == [rule["alert"] for rule in alerts()]
+def test_every_alert_has_its_row_in_the_runbook():
+    rows = re.findall(r'<a id="(\w+)"></a>(\w+)', text_of(RUNBOOK))
+    assert sorted(rows) == sorted((rule["alert"].lower(), rule["alert"]) for rule in alerts())
     for rule in alerts():
         assert rule["annotations"]["runbook"] == f"{RUNBOOK}#{rule['alert'].lower()}"
 

@@ -1,4 +1,4 @@
-"""docs/reference/private-apis.md lists exactly the private names that we use, and they exist."""
+"""The page on dependencies lists exactly the private names that we use, and they exist."""
 
 import ast
 import inspect
@@ -10,10 +10,11 @@ import pytest
 
 from tests.tidy.repository import PACKAGES, nodes_of, python_files, text_of
 
-PAGE = "docs/reference/private-apis.md"
+PAGE = "docs/explanation/dependencies.md"
+TABLE = text_of(PAGE).partition("## Private APIs")[2]
 ROWS = [
     (owner, re.findall(r"`(\w+)`", names))
-    for owner, names in re.findall(r"^\| `([\w.:]+)` \| (.+?) \|", text_of(PAGE), re.MULTILINE)
+    for owner, names in re.findall(r"^\| `([\w.:]+)` \| (.+?) \|", TABLE, re.MULTILINE)
 ]
 LISTED = {name for _, names in ROWS for name in names}
 NO_APIS = {"_asdict", "_exit", "_fields", "_replace", "_file"}  # documented ones, and a suffix

@@ -1,4 +1,4 @@
-"""The growth page matches its recorded measurements, and the fitted laws match their points."""
+"""The sizing page matches its recorded measurements, and the fitted laws match their points."""
 
 from __future__ import annotations
 
@@ -7,11 +7,11 @@ import json
 import pytest
 
 from tests.bench.growth_laws import Point, exponent_of, law_of
-from tests.bench.growth_page import pictures_of, tables_of
+from tests.bench.growth_page import tables_of
 from tests.study.page import fill_tables
 from tests.tidy.repository import ROOT
 
-PAGE = ROOT / "docs" / "explanation" / "growth.md"
+PAGE = ROOT / "docs" / "explanation" / "sizing.md"
 FOLDER = PAGE.with_suffix("")
 
 
@@ -28,14 +28,12 @@ def points(figure: str, of: dict[str, float]) -> list[Point]:
     ]
 
 
-def test_the_page_and_its_picture_are_made_of_what_was_measured() -> None:
+def test_the_page_is_made_of_what_was_measured() -> None:
     results, text = json.loads((FOLDER / "growth.json").read_text()), PAGE.read_text()
 
     assert fill_tables(text, tables_of(results), "growth") == text, (
         "run: python -m tests.bench.growth"
     )
-    for name, picture in pictures_of(results).items():
-        assert (FOLDER / f"{name}.svg").read_text() == picture
 
 
 def test_a_law_that_points_follow_is_found() -> None:
