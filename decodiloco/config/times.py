@@ -67,7 +67,14 @@ TRANSFER_WAIT_LOG_SECONDS = Timeout(
 RETRY_SECONDS_MIN = Timeout(0.25, "a store or inbox that failed, first pause", "another attempt")
 RETRY_SECONDS_MAX = Timeout(8.0, "a store or inbox that failed, longest pause", "another attempt")
 JOIN_FETCH_SECONDS_MAX = Timeout(
-    60.0, "each blob that a joining learner needs", "the learner fails to join"
+    60.0,
+    "any download of a joining learner to make progress, once one has failed",
+    "the learner fails to join",
+)
+DISK_SILENCE_SECONDS_MAX = Timeout(
+    30.0,
+    "a read or write of a learner's disk to make progress",
+    "the disk counts as unwritable until it answers",
 )
 LEAVE_SECONDS_MAX = Timeout(
     12.0,
@@ -126,7 +133,7 @@ RANK_LOAD_SECONDS_MAX = Timeout(21600.0, "rank 0 to open or join the run", "the 
 
 S3_TOTAL_SECONDS_MAX = Timeout(
     20.0,
-    "an S3 server that fails or throttles, over all attempts",
+    "an S3 server that fails or throttles, over all attempts, from the last progress of the first",
     "the store counts as unreachable",
 )
 S3_CONNECT_SECONDS_MAX = Timeout(5.0, "an S3 server to accept a connection", "the next attempt")

@@ -2,35 +2,41 @@
 
 Nothing on it is trusted: readers check all bytes against digests from the tape. No failure of it
 stops a learner. What cannot be written is held by the process, and what cannot be read is corrupt.
+A disk that hangs can be neither written nor read.
 """
 
 from __future__ import annotations
 
-import shutil
 from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 
 from decodiloco.config import Config
 from decodiloco.connect.backends import Backends, disk_folder
 from decodiloco.errors import BlobCorrupt, BlobMissing
-from decodiloco.process.host import REAL_HOST
+from decodiloco.learner.disk_watch import DiskCall, DiskWatch
+from decodiloco.process.host import REAL_HOST, Host
 from decodiloco.store.backends.disk import DiskStore
-from decodiloco.store.blobs import BlobStore, JoinedParts, LazyParts, Part
+from decodiloco.store.blobs import BlobStore, JoinedParts, LazyParts, Part, sizes_of
+from decodiloco.store.formats.header import CHUNK_BYTES
 from decodiloco.store.keys import checkpoint_key, prefixes_of
 from decodiloco.store.run.opening import Opening
 from decodiloco.store.run.sweep import StagingStore
 from streams.errors import Failure, Trouble
 
+T = TypeVar("T")
+
 MEMORY_BYTES_MAX = 1024**3
 """Of versions that the disk did not take. Fragments beyond it are downloaded whole each time."""
 
-_UNWRITABLE = (
-    "the disk cannot be written; versions stay in memory or come whole from the store, and "
-    "only the rare checkpoints in the store are kept; make room, or set here.disk"
+_WITHOUT_DISK = (
+    "versions stay in memory or come whole from the store, and only the rare checkpoints in the "
+    "store are kept"
 )
+_UNWRITABLE = f"the disk cannot be written; {_WITHOUT_DISK}; make room, or set here.disk"
+_SILENT = f"the disk hangs; until it answers, {_WITHOUT_DISK}; repair it, or set here.disk"
 _LOST = (
     "the disk lacks what the tape names; it is new, wiped or damaged, or the run was restored; "
     "the store is used instead"
@@ -45,8 +51,10 @@ class _SourceFailed(Exception):
 class Disk:
     """Blobs under their keys in the run's store. `name` is the same on all ranks of a learner."""
 
-    def __init__(self, store: BlobStore, log: Any, name: str = "") -> None:
+    def __init__(self, store: BlobStore, log: Any, name: str = "", host: Host = REAL_HOST) -> None:
         self.name = name
+        self.url = store.url
+        self.watch = DiskWatch(store.url, host)
         self._store = store
         self._log = log
         self._held: dict[str, JoinedParts] = {}
@@ -59,7 +67,7 @@ class Disk:
     @property
     def write_error(self) -> str:
         """Why a fragment's newest version or the newest checkpoint was not written, if so."""
-        return min(tuple(self._write_errors.values()), default="")
+        return self.watch.silence or min(tuple(self._write_errors.values()), default="")
 
     def put(self, key: str, parts: Sequence[Part]) -> bool:
         """Whether the disk took the blob. Raises what loading a lazy part raises."""
@@ -67,7 +75,7 @@ class Disk:
             return False
         folder = key.rpartition("/")[0]
         try:
-            self._store.put(key, _guarded(parts))
+            self.run(lambda call: self._store.put(key, _guarded(parts, call)))
         except _SourceFailed as failed:
             raise failed.args[0] from None
         except Failure as error:
@@ -98,18 +106,18 @@ class Disk:
         try:
             if (held := self._held.get(key)) is not None:
                 return held.copy_range(start, stop)
-            return self._store.read(key, start, stop)
+            return self.run(lambda _: self._store.read(key, start, stop))
         except Trouble as error:
             raise BlobCorrupt(str(error)) from None
 
     def has(self, key: str) -> bool:
         """Whether there is a blob of this key, sound or not."""
         try:
-            is_there = key in self._held or self._store.size(key) is not None
+            is_there = key in self._held or self.run(lambda _: self._store.size(key)) is not None
         except Failure:
             is_there = False
         if not is_there and self._written.pop(key, None) is not None:
-            self.report_loss(BlobMissing(f"blob {key} is no longer in {self._store.url}"))
+            self.report_loss(BlobMissing(f"blob {key} is no longer in {self.url}"))
         return is_there
 
     def keep_only(self, prefix: str, keys: Collection[str]) -> None:
@@ -118,34 +126,55 @@ class Disk:
             for key in tuple(known):
                 if key.startswith(prefix) and key not in keys:
                     known.pop(key, None)
-        try:
+
+        def delete_others(call: DiskCall) -> None:
             for key in self._store.keys(prefix):
                 if key not in keys:
+                    call.advance()
                     self._store.delete(key)
             if isinstance(self._store, StagingStore):
+                call.advance()
                 self._store.abort_uploads(prefix, 0.0)
+
+        try:
+            self.run(delete_others)
         except Failure as error:
             self.report_unwritable(error)
 
     def remove(self, run: str) -> None:
         """Deletes all but the last checkpoint, which a fork needs, when the run is over."""
         self._is_removed = True
+        store, prefixes = self._store, prefixes_of(run)
         kept: list[str] = []
-        with suppress(Failure):
-            kept = self._store.keys(prefixes_of(run)["checkpoint"])
-        self.keep_only(prefixes_of(run)["run"], kept)
-        if kept:
-            self._log.info("kept a checkpoint, which only a fork needs", disk=self._store.url)
-        elif isinstance(self._store, DiskStore):
-            self._store.remove()
+        with suppress(Failure):  # what cannot be listed may hold a checkpoint, and stays
+            kept = self.run(lambda _: store.keys(prefixes["checkpoint"]))
+            self.keep_only(prefixes["run"], kept)
+            if not kept and isinstance(store, DiskStore):
+                self.run(lambda _: store.remove())
+        self._held.clear()
+        if silence := self.watch.silence:
+            self._log.warning("the run's files on the disk were not deleted", reason=silence)
+        elif kept:
+            self._log.info("kept a checkpoint, which only a fork needs", disk=self.url)
+
+    def run(self, work: Callable[[DiskCall], T]) -> T:
+        """The one way to touch the disk; see `DiskWatch.run`. Warns of a disk that hangs."""
+        try:
+            return self.watch.run(work)
+        except Trouble as error:
+            if self.watch.silence:
+                self._warn(_SILENT, error)
+            raise
 
     def report_unwritable(self, error: Failure) -> None:
         """Warns, once, that a file could not be written."""
-        self._warn(_UNWRITABLE, error)
+        if not self.watch.silence:
+            self._warn(_UNWRITABLE, error)
 
     def report_loss(self, error: Failure) -> None:
         """Warns, once, that something which should be on the disk is not usable."""
-        self._warn(_LOST, error)
+        if not self.watch.silence:
+            self._warn(_LOST, error)
 
     def report_bad_patch(self, error: Failure) -> None:
         """Warns, once, that a version on the disk could not be patched for the patch's fault."""
@@ -166,13 +195,17 @@ def open_disk(config: Config, backends: Backends | None, name: str, opening: Ope
     """The disk that `backends` give, else the folder `name` below `here.disk`."""
     run, host = config.run.name, REAL_HOST if backends is None else backends.host
     store, learner = None if backends is None else backends.disk, name.rpartition("/")[2]
-    if store is None:
-        store = DiskStore(disk_folder(config) / name, prefixes_of(run)["checkpoint"])
-        _link_inherited(disk_folder(config), name, learner, opening)
-    return Disk(store, host.logger("learner").bind(run=run, learner=learner), name)
+    log = host.logger("learner").bind(run=run, learner=learner)
+    if store is not None:
+        return Disk(store, log, name, host)
+    disks = disk_folder(config)
+    disk = Disk(DiskStore(disks / name, prefixes_of(run)["checkpoint"]), log, name, host)
+    with suppress(Trouble):
+        disk.run(partial(_link_inherited, disks, name, learner, opening))
+    return disk
 
 
-def _link_inherited(disks: Path, name: str, learner: str, opening: Opening) -> None:
+def _link_inherited(disks: Path, name: str, learner: str, opening: Opening, call: DiskCall) -> None:
     """Gives a fork's disk the checkpoint on the parent's. The join reports one that is missing."""
     parent, own = opening.parent, opening.inherited.get(learner)
     if parent is None or own is None or own.on_disk is None:
@@ -181,23 +214,30 @@ def _link_inherited(disks: Path, name: str, learner: str, opening: Opening) -> N
     for each in own.on_disk.manifests:
         source = old / checkpoint_key(parent.run, learner, own.on_disk.learner_step, each)
         target = disks / name / checkpoint_key(opening.run.name, learner, 0, each)
+        call.advance()
         with suppress(OSError):
             if source.exists() and not target.exists():
                 target.parent.mkdir(parents=True, exist_ok=True)
                 try:
                     target.hardlink_to(source)
                 except OSError:
-                    shutil.copyfile(source, target)
+                    _copy_file(source, target, call)
 
 
-def _guarded(parts: Sequence[Part]) -> Sequence[Part]:
-    def load(get: Callable[[int], Part], index: int) -> Part:
-        try:
-            return get(index)
-        except Failure as error:
-            raise _SourceFailed(error) from None
+def _copy_file(source: Path, target: Path, call: DiskCall) -> None:
+    with source.open("rb") as old, target.open("xb") as new:
+        while new.write(old.read(CHUNK_BYTES)):
+            call.advance()
 
-    if not isinstance(parts, LazyParts):
-        return parts
-    sizes = enumerate(parts.sizes)
-    return LazyParts([(size, partial(load, parts.__getitem__, index)) for index, size in sizes])
+
+def _guarded(parts: Sequence[Part], call: DiskCall) -> LazyParts:
+    """The disk makes progress whenever it asks for a part."""
+
+    def load(index: int) -> Part:
+        with call.elsewhere():
+            try:
+                return parts[index]
+            except Failure as error:
+                raise _SourceFailed(error) from None
+
+    return LazyParts([(size, partial(load, index)) for index, size in enumerate(sizes_of(parts))])

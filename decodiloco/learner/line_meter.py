@@ -38,10 +38,11 @@ class LineMeter:
 class MeteredStore:
     """The store as one attempt of a job sees it; `seconds` is that attempt's time on the line."""
 
-    def __init__(self, store: BlobStore, meter: LineMeter) -> None:
+    def __init__(self, store: BlobStore, meter: LineMeter, on_read: Callable[[], None]) -> None:
         self.seconds = 0.0
         self._store = store
         self._meter = meter
+        self._on_read = on_read
 
     def put(self, key: str, parts: Sequence[Part]) -> None:
         with self._on_the_line():
@@ -49,7 +50,9 @@ class MeteredStore:
 
     def read(self, key: str, start: int, stop: int, bypass_cache: bool = False) -> Part:
         with self._on_the_line():
-            return self._store.read(key, start, stop, bypass_cache)
+            part = self._store.read(key, start, stop, bypass_cache)
+        self._on_read()
+        return part
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._store, name)

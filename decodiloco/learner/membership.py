@@ -264,6 +264,8 @@ def leave_run(
             lambda: not checkpoints.is_under_way(core.state), CHECKPOINT_SHARE * seconds
         )
         if not is_stored:
+            if core.disk.watch.is_awaited:
+                runtime.log_warning(f"leaves without waiting longer for disk {core.disk.url}")
             core.give_up_checkpoint()
             runtime.notify()
         remaining_seconds = deadline_seconds - runtime.host.monotonic()

@@ -191,7 +191,8 @@ class LearnerRuntime:
         for _ in range(LOAD_TRIES_MAX):
             newest = self.core.newest_fetch_jobs()
             jobs = [job for job in newest if job.command.fragment not in loaded]
-            for job, fetched in zip(jobs, self._run(self._transport.fetch(jobs)), strict=True):
+            loading = self._transport.transfers.load_versions(jobs)
+            for job, fetched in zip(jobs, self._run(loading), strict=True):
                 if fetched is not None:
                     loaded[job.command.fragment] = job, cast(FetchedVersion, fetched)
             if len(loaded) == len(newest):
@@ -207,7 +208,8 @@ class LearnerRuntime:
 
     def _restore_moments(self) -> Moments:
         def run_job(job: FetchCheckpointJob) -> Handle[LoadedState]:
-            return cast(Handle[LoadedState], self._run(self._transport.fetch([job]))[0])
+            loading = self._transport.transfers.load_checkpoint(job)
+            return cast(Handle[LoadedState], self._run(loading))
 
         moments = joining.load_moments(self.core, run_job)
         for skipped in moments.passed_over:

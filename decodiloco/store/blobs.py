@@ -92,6 +92,7 @@ class CallProgress:
     """When each call of a store that is under way last moved bytes. Thread-safe."""
 
     def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
+        self.moves = 0  # rises whenever a call reports progress
         self._clock = clock
         self._calls: dict[object, list[float]] = {}
 
@@ -102,6 +103,7 @@ class CallProgress:
 
         def on_progress() -> None:
             moved_seconds[0] = self._clock()
+            self.moves += 1
 
         self._calls[key] = moved_seconds
         try:
@@ -183,16 +185,19 @@ class BackgroundParts(LazyParts):
     """
 
 
+def sizes_of(parts: Sequence[Part]) -> list[int]:
+    """The size of each part in bytes. No lazy part is loaded."""
+    if isinstance(parts, LazyParts):
+        return parts.sizes
+    return [memoryview(part).nbytes for part in parts]
+
+
 class JoinedParts:
     """A view of parts as one byte sequence. Lazy parts are loaded one at a time."""
 
     def __init__(self, parts: Sequence[Part]) -> None:
-        if isinstance(parts, LazyParts):
-            sizes = parts.sizes
-        else:
-            sizes = [memoryview(part).nbytes for part in parts]
         self._parts = parts
-        self._starts = [0, *accumulate(sizes)]
+        self._starts = [0, *accumulate(sizes_of(parts))]
         self.nbytes = self._starts[-1]
 
     def __iter__(self) -> Iterator[memoryview]:

@@ -13,9 +13,13 @@ import shutil
 from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
+from typing import BinaryIO
 
 from decodiloco.store.backends.local import TEMPORARY_PREFIX, LocalStore, sync_folder
 from decodiloco.store.blobs import JoinedParts, Part
+
+UNSYNCED_BYTES_MAX = 16 * 1024 * 1024
+"""One sync of gigabytes shows no progress for minutes, and would look like a disk that hangs."""
 
 
 class DiskStore(LocalStore):
@@ -38,10 +42,10 @@ class DiskStore(LocalStore):
                 raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
             try:
                 with temporary.open("xb") as file:
-                    file.writelines(body)
                     if is_durable:
-                        file.flush()
-                        os.fsync(file.fileno())
+                        _write_synced(file, body)
+                    else:
+                        file.writelines(body)
                 temporary.replace(path)
             finally:
                 temporary.unlink(missing_ok=True)
@@ -53,3 +57,13 @@ class DiskStore(LocalStore):
         shutil.rmtree(self.folder, ignore_errors=True)
         with suppress(OSError):
             self.folder.parent.rmdir()
+
+
+def _write_synced(file: BinaryIO, body: JoinedParts) -> None:
+    written_bytes = synced_bytes = 0
+    for part in body:
+        written_bytes += file.write(part)
+        if written_bytes >= min(synced_bytes + UNSYNCED_BYTES_MAX, body.nbytes):
+            file.flush()
+            os.fsync(file.fileno())
+            synced_bytes = written_bytes

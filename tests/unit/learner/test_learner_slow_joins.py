@@ -7,8 +7,7 @@ from threading import Event
 import pytest
 
 from decodiloco.errors import Orphaned
-from decodiloco.learner import transport
-from decodiloco.learner import transport as transfers
+from decodiloco.learner import transfers, transport
 from streams.events import SyncerTookOver
 from streams.memory import MemoryTape
 from tests.support.builders import message_refused
@@ -32,8 +31,7 @@ class DelayedTape(MemoryTape):
 @pytest.fixture
 def cluster(monkeypatch):
     """A run of five fragments whose tape has 15 records for every learner."""
-    for name in ("TRANSFER_WAIT_LOG_SECONDS", "JOIN_FETCH_SECONDS_MAX"):
-        monkeypatch.setattr(transfers, name, 0.02)
+    monkeypatch.setattr(transfers, "TRANSFER_WAIT_LOG_SECONDS", 0.02)
     monkeypatch.setattr(transport, "SYNCER_WAIT_LOG_SECONDS", 0.02)
     monkeypatch.setattr(transfers, "TRANSFERS_AT_ONCE", 1)
     cluster = MemoryCluster(fragments=5, times=ORPHAN_SOON)

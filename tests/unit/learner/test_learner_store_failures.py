@@ -9,12 +9,18 @@ from structlog.testing import capture_logs
 
 from decodiloco.errors import LifeEnded, StoreDenied, StoreUnreachable
 from decodiloco.health import waits as denied_start
-from decodiloco.learner import transport as transfers
+from decodiloco.learner import disk_watch, retries, transfers
 from decodiloco.store.backends.memory import MemoryStore
 from decodiloco.store.blobs import CallProgress
 from streams.errors import PermissionDenied, ServerUnreachable
-from streams.events import DeltaOffered, FragmentMerged, LearnerJoined, LearnerLeft
-from tests.support.learner_cluster import ORPHAN_SOON, MemoryCluster
+from streams.events import (
+    CheckpointStored,
+    DeltaOffered,
+    FragmentMerged,
+    LearnerJoined,
+    LearnerLeft,
+)
+from tests.support.learner_cluster import ORPHAN_SOON, HookedStore, MemoryCluster
 
 
 @contextmanager
@@ -37,7 +43,7 @@ def broken_store(cluster, error=None):
 
 @pytest.mark.parametrize("error", [StoreUnreachable("the store is down"), StoreDenied("403")])
 def test_a_failing_store_is_retried_while_training_continues(cluster, monkeypatch, error):
-    monkeypatch.setattr(transfers, "RETRY_SECONDS_MIN", 0.005)
+    monkeypatch.setattr(retries, "RETRY_SECONDS_MIN", 0.005)
     loop = cluster.join()
     with broken_store(cluster, error) as failed:
         loop.train_until(lambda: failed and failed.count(failed[0]) >= 5)
@@ -134,7 +140,7 @@ def test_a_replaced_incarnation_starts_no_more_uploads(cluster):
 def test_a_denied_checkpoint_is_skipped_only_if_the_model_is_readable(
     cluster, monkeypatch, denies_all, source
 ):
-    monkeypatch.setattr(transfers, "RETRY_SECONDS_MIN", 0.001)
+    monkeypatch.setattr(retries, "RETRY_SECONDS_MIN", 0.001)
     loop, store, denied = cluster.join(), cluster.learner_store, []
     loop.train(3)
     assert loop.session.leave()
@@ -165,3 +171,33 @@ def test_a_denial_at_the_start_is_waited_for_within_a_limit(cluster, monkeypatch
     denials += [StoreDenied("403")] * 3
     with pytest.raises(StoreDenied, match="gave up"):
         cluster.join()
+
+
+@contextmanager
+def hanging_disk():
+    disk, repaired = HookedStore(MemoryStore("stuck")), Event()
+    disk.hook = lambda key: repaired.wait()
+    try:
+        yield disk
+    finally:
+        repaired.set()
+
+
+def test_a_learner_whose_disk_hangs_finishes_the_run_and_names_the_disk(monkeypatch):
+    monkeypatch.setattr(disk_watch, "DISK_SILENCE_SECONDS_MAX", 0.03)
+    cluster = MemoryCluster(end={"steps": 4})
+    with cluster.syncer(), hanging_disk() as disk, capture_logs() as lines:
+        cluster.join(disk=disk).train_to_end()
+    [reason] = [line["reason"] for line in lines if line["event"].startswith("the disk hangs")]
+    assert disk.url in reason
+    assert [left.reason for left in cluster.events_of(LearnerLeft)] == ["finished"]
+
+
+def test_a_learner_whose_disk_hangs_leaves_with_a_checkpoint_in_the_store(cluster, monkeypatch):
+    monkeypatch.setattr(disk_watch, "DISK_SILENCE_SECONDS_MAX", 0.03)
+    with hanging_disk() as disk:
+        loop = cluster.join(disk=disk)
+        loop.train_until(lambda: cluster.events_of(FragmentMerged))
+        loop.train()
+        assert loop.session.leave(within_seconds=60)
+    cluster.wait_for(CheckpointStored)

@@ -1,0 +1,339 @@
+"""Runs a learner's uploads, downloads and disk jobs in threads; `retries` says how often."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import Awaitable, Callable
+from concurrent.futures import Executor, Future
+from dataclasses import dataclass
+from functools import partial
+from typing import assert_never
+
+from decodiloco.config.times import (
+    TRANSFER_WAIT_LOG_SECONDS,
+)
+from decodiloco.connect.backends import Backends
+from decodiloco.errors import (
+    BlobMissing,
+    DeviceFailed,
+    Orphaned,
+    RankFailed,
+    StoreDenied,
+    StoreUnreachable,
+)
+from decodiloco.health.waits import DenialLimit
+from decodiloco.learner import retries
+from decodiloco.learner.core import LearnerCore
+from decodiloco.learner.jobs import (
+    CheckpointJob,
+    FetchCheckpointJob,
+    FetchJob,
+    Job,
+    OfferJob,
+    PruneJob,
+    Result,
+    StoreJob,
+    UploadJob,
+    WriteJob,
+)
+from decodiloco.learner.line_meter import LineMeter, MeteredStore
+from decodiloco.learner.wait_log import WaitLog
+from decodiloco.process.changes import ChangeNotifier
+from decodiloco.store.blobs import progress_of
+from decodiloco.store.keys import initial_blobs
+from streams.errors import Corrupt, Failure, ServerUnreachable, Trouble
+
+TRANSFERS_AT_ONCE = 4  # in each direction
+
+Transfer = StoreJob | FetchCheckpointJob
+
+
+@dataclass(frozen=True, slots=True)
+class _Lane:
+    """What the jobs of one kind share."""
+
+    executor: Executor
+    meter: LineMeter
+    denials: DenialLimit  # a job may be replaced before the limit, and only writes may be denied
+
+
+@dataclass(frozen=True, slots=True)
+class _Done:
+    """A job's result and its time on the line. A job that is given up has none."""
+
+    result: Result
+    line_seconds: float = 0.0
+
+
+class Transfers:
+    """Runs the jobs of a `LearnerCore`. `catch_up` waits until the core has read the tape."""
+
+    def __init__(
+        self,
+        core: LearnerCore,
+        backends: Backends,
+        waits: WaitLog,
+        changes: ChangeNotifier,
+        catch_up: Callable[[], Awaitable[None]],
+    ) -> None:
+        self._core = core
+        self._store = backends.store
+        self._clock = backends.host.monotonic
+        self._wait_log = waits
+        self._changes = changes
+        self._catch_up = catch_up
+        self._wait = backends.host.wait
+        self._is_closed = False
+        self._paused_jobs = 0  # between two attempts
+        self._reads = 0  # that the store has answered
+        self._attempts_ended = 0
+        self._stall = retries.Stall()
+        self._executors: list[Executor] = []
+
+        def threads(count: int, name: str) -> Executor:
+            self._executors.append(backends.host.daemon_executor(count, f"decodiloco-{name}"))
+            return self._executors[-1]
+
+        def lane(executor: Executor) -> _Lane:
+            denials = DenialLimit(self._clock, core.run.times.orphan_seconds_max)
+            return _Lane(executor, LineMeter(self._clock), denials)
+
+        # Apart, so that a full line in one direction does not hold up the other.
+        self._versions = lane(threads(TRANSFERS_AT_ONCE, "bytes"))
+        self._deltas = lane(threads(TRANSFERS_AT_ONCE, "deltas"))
+        self._checkpoints = lane(self._versions.executor)
+        # Threads of their own: a paused upload must hold up neither deltas nor the disk.
+        self._disk_executor = threads(1, "disk")
+        self._upload_executor = threads(1, "checkpoint")
+
+    def close(self) -> None:
+        self._is_closed = True
+        for executor in self._executors:
+            executor.shutdown()
+
+    async def load_versions(self, jobs: list[FetchJob]) -> list[Result | None]:
+        """For a join, concurrently. Results are in order; None if retention deleted the version."""
+        progress = self._wait_log.download(sum(job.command.manifest.bytes for job in jobs))
+
+        async def download(job: FetchJob) -> Result | None:
+            done = await self._fetch_version(job, retries.JOIN, lambda: True)
+            progress(job.command.manifest.bytes)
+            return done.result if done else None
+
+        return await asyncio.gather(*map(download, jobs))
+
+    async def load_checkpoint(self, job: FetchCheckpointJob) -> Result:
+        """For a join."""
+        policy = retries.JOIN if job.disk is None else retries.JOIN_FROM_DISK
+        done = await self._retry(job, self._checkpoints, policy, lambda: True)
+        assert done is not None, "a join gives up no job"
+        return done.result
+
+    async def start_jobs(self, group: asyncio.TaskGroup) -> None:
+        """Starts each job of the core in the group, until cancelled."""
+        while True:
+            for job in self._core.take_jobs():
+                group.create_task(self._run_job(job))
+                del job  # its tensors must be freed when it ends, not when the next one starts
+            await self._changes.wait(self._core.has_jobs)
+
+    async def _run_job(self, job: Job) -> None:
+        started_seconds = self._clock()
+        try:
+            done = await self._carry_out(job)
+        except (RankFailed, DeviceFailed):
+            # The next step raises it; the transport stays up to send LearnerLeft.
+            if not isinstance(job, WriteJob | CheckpointJob):  # which waits for these
+                return
+            done = None
+        if done is None:
+            self._core.fail_job(job)
+        else:
+            seconds = self._clock() - started_seconds
+            self._core.complete_job(job, done.result, seconds, done.line_seconds)
+        self._changes.notify()
+
+    async def _carry_out(self, job: Job) -> _Done | None:
+        is_wanted = partial(self._core.is_wanted, job)
+        match job:
+            case OfferJob():
+                return await self._retry(job, self._deltas, retries.WHILE_WANTED, is_wanted)
+            case FetchJob():
+                return await self._fetch_version(job, retries.WHILE_WANTED, is_wanted)
+            case CheckpointJob():
+                return await self._retry(job, self._checkpoints, retries.CHECKPOINT, is_wanted)
+            case WriteJob() | PruneJob():
+                return await self._run_on_disk(job)
+            case UploadJob():
+                return await self._upload(job)
+            case _:
+                assert_never(job)
+
+    async def _run_on_disk(self, job: WriteJob | PruneJob) -> _Done | None:
+        """One attempt. The disk limits its own calls."""
+        running: Future[Result] = self._disk_executor.submit(job.run_on, self._store)
+        try:
+            return _Done(await asyncio.wrap_future(running))
+        except StoreUnreachable as error:  # the captured state is in a temporary file
+            self._wait_log.info("gave up writing a checkpoint", reason=str(error))
+            return None
+
+    async def _upload(self, job: UploadJob) -> _Done | None:
+        """One attempt, which pauses while a delta is under way. Later checkpoints follow."""
+        loop, core = asyncio.get_running_loop(), self._core
+
+        def may_go_on() -> bool:
+            return self._is_closed or not core.state.making or not core.is_wanted(job)
+
+        def pause() -> None:
+            while not may_go_on():
+                waiting = self._changes.wait(may_go_on, TRANSFER_WAIT_LOG_SECONDS)
+                self._wait(
+                    asyncio.run_coroutine_threadsafe(waiting, loop), TRANSFER_WAIT_LOG_SECONDS
+                )
+            if self._is_closed or not core.is_wanted(job):
+                raise Trouble("the learner or the run ends")
+
+        running = self._upload_executor.submit(job.run_on, self._store, pause)
+        try:
+            return _Done(await asyncio.wrap_future(running))
+        except RankFailed:
+            raise
+        except Failure as error:
+            if isinstance(error, Corrupt) and core.is_wanted(job):  # else it may be pruned
+                core.disk.report_loss(error)
+            self._wait_log.info(f"gave up {job.description}", reason=str(error))
+            return None
+
+    async def _fetch_version(
+        self, job: FetchJob, policy: retries.RetryPolicy, is_wanted: Callable[[], bool]
+    ) -> _Done | None:
+        """Gives up a missing version if the tape has a newer one, or may have.
+
+        A learner that is slow, paused or cut off from the tape can ask for what retention deleted.
+        """
+        try:
+            return await self._retry(job, self._versions, policy, is_wanted)
+        except BlobMissing:
+            try:
+                await self._catch_up()
+            except (ServerUnreachable, Orphaned) as error:
+                self._wait_log.begin("tape", str(error))
+                return None
+            if self._core.is_wanted(job):
+                raise
+            return None
+
+    async def _retry(
+        self, job: Transfer, lane: _Lane, policy: retries.RetryPolicy, is_wanted: Callable[[], bool]
+    ) -> _Done | None:
+        """Repeats a job while it is wanted and the policy allows. Fails with its last error."""
+        failures = retries.Failures()
+        while is_wanted():
+            store = MeteredStore(self._store, lane.meter, self._on_read)
+            attempt = await self._attempt(job, store, lane.executor, policy)
+            try:
+                done = _Done(attempt.result(), store.seconds)
+            except (RankFailed, DeviceFailed):
+                raise
+            except (Corrupt, Trouble) as error:
+                failures = await self._note_failure(job, error, failures)
+                verdict, why = policy.decide(failures)
+                if verdict != "retry":
+                    self._wait_log.info(f"gave up {job.description}", reason=f"{why}: {error}")
+                    if verdict == "fail":
+                        raise
+                    return None
+                if policy.limits_denials and failures.cause != "corrupt":
+                    lane.denials.check(error)
+            else:
+                lane.denials.reset()
+                if not self._paused_jobs:
+                    self._wait_log.end("store")
+                return done
+            self._paused_jobs += 1
+            await asyncio.sleep(failures.pause_seconds)
+            self._paused_jobs -= 1
+        return None
+
+    async def _note_failure(
+        self, job: Transfer, error: Failure, failures: retries.Failures
+    ) -> retries.Failures:
+        cause: retries.Cause = "corrupt"
+        if not isinstance(error, Corrupt):
+            self._wait_log.begin("store", str(error))
+            cause = "withheld" if await self._is_withheld(job, error) else "trouble"
+        self._stall = self._stall.after_failure(self._store_moves(), self._clock())
+        return failures.after(cause, self._stall, self._clock())
+
+    async def _is_withheld(self, job: Transfer, error: Failure) -> bool:
+        """Whether the store denies a checkpoint but not the model, so that waiting is useless."""
+        if not (isinstance(job, FetchCheckpointJob) and isinstance(error, StoreDenied)):
+            return False
+        key, _ = next(initial_blobs(self._core.state.opening))
+        try:
+            await asyncio.wrap_future(self._checkpoints.executor.submit(self._store.size, key))
+        except Trouble:
+            return False
+        return True
+
+    async def _attempt(
+        self, job: Transfer, store: MeteredStore, executor: Executor, policy: retries.RetryPolicy
+    ) -> asyncio.Future[Result]:
+        """The attempt, once it has ended. One that hangs keeps its thread, and is not repeated."""
+        submitted: Future[Result] = executor.submit(job.run_on, store)
+        running = asyncio.wrap_future(submitted)
+        running.add_done_callback(self._on_attempt_ended)
+        seconds_max = self._core.run.times.orphan_seconds_max if policy.limits_silence else math.inf
+        try:
+            await self._watch(running, job.description, seconds_max)
+        finally:
+            self._wait_log.end_slow(running)
+        return running
+
+    async def _watch(self, running: asyncio.Future[Result], what: str, seconds_max: float) -> None:
+        """Reports a long attempt as slow, or as a wait if a call of the store is silent.
+
+        Raises after `seconds_max` without activity of any job: this one may be queued.
+        """
+        progress, disk = progress_of(self._store), self._core.disk
+        activity, idle_seconds = self._activity(), 0.0
+        pause_seconds = limit_seconds = float(TRANSFER_WAIT_LOG_SECONDS)
+        why, was_silent = f"{what} takes longer than {limit_seconds:.0f} s", progress is None
+        while not (await asyncio.wait({running}, timeout=pause_seconds))[0]:
+            before, activity = activity, self._activity()
+            idle_seconds = idle_seconds + pause_seconds if activity == before else 0.0
+            silent_seconds = progress.silent_seconds() if progress else math.inf
+            if disk.watch.is_awaited and silent_seconds in (None, math.inf):
+                self._wait_log.begin_slow(running, f"{why}: disk {disk.url} is busy")
+            elif silent_seconds is None:
+                self._wait_log.begin_slow(running, f"{why}: it is being coded, or queued")
+            elif silent_seconds < limit_seconds / 2:
+                self._wait_log.begin_slow(running, f"{why}: bytes are moving")
+            elif was_silent and silent_seconds >= limit_seconds:
+                self._wait_log.begin("store", why)
+            if progress:  # two looks must agree: the first may follow a pause of this process
+                was_silent = (silent_seconds or 0.0) >= limit_seconds / 2
+                pause_seconds = limit_seconds / 10
+            if idle_seconds > seconds_max:
+                raise StoreUnreachable(
+                    f"store {self._store.url}: {what} timed out after {seconds_max:.0f} s"
+                )
+
+    def _store_moves(self) -> int:
+        """Rises with each read, and during one if the store tracks its bytes."""
+        progress = progress_of(self._store)
+        return self._reads + (progress.moves if progress else 0)
+
+    def _activity(self) -> int:
+        return self._store_moves() + self._attempts_ended + self._core.disk.watch.activity
+
+    def _on_read(self) -> None:
+        self._reads += 1
+
+    def _on_attempt_ended(self, future: asyncio.Future[Result]) -> None:
+        """Also retrieves the exception, which asyncio logs for an abandoned job."""
+        self._attempts_ended += 1
+        if not future.cancelled():
+            future.exception()
