@@ -6,6 +6,7 @@ grouped by kind and learner, so access can be granted by prefix.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable, Iterator
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -63,6 +64,23 @@ def delta_key(
         f"{check_name(run, 'run')}/delta/{check_name(learner, 'learner')}/{incarnation}"
         f"/f{fragment}-{learner_step}-{_digest_prefix(manifest)}"
     )
+
+
+class DeltaOrigin(NamedTuple):
+    """What the key of a delta says about it."""
+
+    learner: str
+    incarnation: int
+    fragment: int
+    learner_step: int
+
+
+def origin_of_delta(run: str, key: str) -> DeltaOrigin | None:
+    """The inverse of `delta_key`; None for any other key."""
+    found = re.fullmatch(r"([^/]+)/delta/([^/]+)/(\d+)/f(\d+)-(\d+)-[0-9a-f]{16}", key)
+    if found is None or found[1] != run:
+        return None
+    return DeltaOrigin(found[2], int(found[3]), int(found[4]), int(found[5]))
 
 
 def key_of_offer(run: str, offer: DeltaOffered) -> str:

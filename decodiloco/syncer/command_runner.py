@@ -48,6 +48,7 @@ from decodiloco.store.run.older_states import OlderStates
 from decodiloco.store.run.retention import (
     PositionedBlobEvent,
     RetainedVersions,
+    abandoned_deltas,
     deletable_blobs,
     positions_kept,
 )
@@ -59,14 +60,8 @@ from streams.event_parts import KEPT_MAX
 from streams.manifest import Manifest
 
 RetentionCommand = RaiseHorizon | SweepStore
-
 ComputeCommand = MergeFragment | StoreSnapshot | CloseRun
-
-
-# Executes the two retention commands: raise the horizon, and delete the blobs below it.
-#
-# No blob is deleted before the HorizonRaised event is folded. The horizon moves only to a snapshot
-# that is readable and whose parameters and momentum are in the store.
+LongCommand = ComputeCommand | RetentionCommand
 
 
 async def read_needed_events(
@@ -79,9 +74,7 @@ async def read_needed_events(
         after = horizon.position if horizon else 0
         return await read_blob_events(backends.tape, kept, after, command.position)
     assert horizon is not None
-    return await read_blob_events(
-        backends.tape, horizon.kept_before, horizon.after, horizon.raised_at
-    )
+    return await read_blob_events(backends.tape, horizon.kept_before, horizon.after, state.position)
 
 
 def execute_retention(
@@ -91,13 +84,20 @@ def execute_retention(
     events: Collection[PositionedBlobEvent],
     check: Callable[[], None],
 ) -> EventDraft:
-    """Runs a retention command in this thread; `check` may raise to abort a sweep."""
+    """Runs a retention command in this thread; `check` may raise to abort a sweep.
+
+    No blob is deleted before the HorizonRaised event is folded. The horizon moves only to a
+    snapshot that is readable and whose parameters and momentum are in the store.
+    """
     if isinstance(command, RaiseHorizon):
         return raise_horizon(store, state, command, events)
     horizon = state.retention.horizon
     assert horizon is not None
     deletable = deletable_blobs(state.run, events, horizon.position, horizon.kept)
     delete_blobs(store, [key for key, _ in deletable], check)
+    # Not counted: readers subtract StoreSwept from the sizes in events, and no event has these.
+    listed, ended = store.keys(prefixes_of(state.run)["delta"]), _ended_incarnations(state)
+    delete_blobs(store, abandoned_deltas(state.run, listed, events, horizon.position, ended), check)
     if state.config.retention.checkpoints_kept:  # most were deleted when they were superseded
         prefix = prefixes_of(state.run)["checkpoint"]
         deletable = tuple(each for each in deletable if not each[0].startswith(prefix))
@@ -148,6 +148,14 @@ def with_older_states(
     return older.added_to(needed, state.config.retention, best[0] if best else None, step)
 
 
+def _ended_incarnations(state: RunState) -> dict[str, int]:
+    """By learner, the position up to which its incarnations have ended. A lost one may return."""
+    return {
+        name: each.incarnation if each.status in ("left", "quarantined") else each.incarnation - 1
+        for name, each in state.learners.items()
+    }
+
+
 def _merge_input_blobs(state: RunState) -> Iterator[tuple[str, Manifest]]:
     """The blobs of each fragment that its next merge reads."""
     for fragment, merged in enumerate(state.fragments):
@@ -159,12 +167,6 @@ def _merge_input_blobs(state: RunState) -> Iterator[tuple[str, Manifest]]:
             yield report_key(state.run, merged.round, merged.report), merged.report
         if merged.residual is not None:
             yield residual_key(state.run, fragment, version, merged.residual), merged.residual
-
-
-# Runs long commands in threads: merges, snapshots, retention and the final model digest.
-
-
-LongCommand = ComputeCommand | RetentionCommand
 
 
 class CommandRunner:

@@ -9,7 +9,7 @@ import json
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
-from decodiloco.store.keys import blobs_named_by
+from decodiloco.store.keys import blobs_named_by, origin_of_delta
 from decodiloco.store.run.kept_states import KeptStates
 from decodiloco.store.run.opening import Opening
 from replay.invariants.invariant import Invariant
@@ -18,8 +18,13 @@ from replay.tape.horizon import BlobHorizon
 from streams.envelope import Envelope
 from streams.events import (
     CheckpointStored,
+    DeltaOffered,
+    DeltaRefused,
     FragmentMerged,
     HorizonRaised,
+    LearnerJoined,
+    LearnerLeft,
+    LearnerLost,
     RetentionAsked,
     SettingsChanged,
     SnapshotStored,
@@ -183,7 +188,8 @@ class DeletesOnlyBelowHorizon(Invariant):
                 self._named.setdefault(name, []).append(envelope.position)
         self._read = len(records)
         positions = self._named.get(key, [])
-        self.require(bool(positions), f"{key} is deleted, but no event names it", len(records))
+        fault = f"{key} is deleted, but no event names it, and one still may"
+        self.require(bool(positions) or self._is_abandoned(records, run, key), fault, len(records))
         needing = [
             position
             for position in positions
@@ -191,6 +197,25 @@ class DeletesOnlyBelowHorizon(Invariant):
         ]
         fault = f"{key} is deleted, but the events at {needing} need it"
         self.require(not needing, fault, len(records))
+
+    def _is_abandoned(self, records: Sequence[Envelope], run: str, key: str) -> bool:
+        """Whether it is a delta whose incarnation has ended, or has gone on below the horizon."""
+        delta = origin_of_delta(run, key)
+        if delta is None or not self._horizon.position:
+            return False
+        for envelope in records[delta.incarnation :]:
+            match event := envelope.event:
+                case (
+                    LearnerJoined(learner=delta.learner)
+                    | LearnerLeft(incarnation=delta.incarnation)
+                    | LearnerLost(incarnation=delta.incarnation, reason="quarantined")
+                ):
+                    return True
+                case DeltaOffered() | DeltaRefused() if event.learner_step > delta.learner_step:
+                    is_same = (event.learner, event.incarnation, event.fragment) == delta[:3]
+                    if is_same and envelope.position <= self._horizon.position:
+                        return True
+        return False
 
     def check_store(
         self,

@@ -1,25 +1,30 @@
-"""Decides which blobs below a horizon are kept and which may be deleted.
+"""Decides which blobs are kept and which may be deleted.
 
-Works from events, not from a store listing: a blob that no event refers to is never deleted.
+Three kinds may go: blobs of events below the horizon, deltas that no event names or will name, and
+checkpoints that newer ones supersede. No event announces the last: it follows from `run.retention`
+and from the CheckpointStored events of their successors.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple, TypeGuard
 
-from decodiloco.store.keys import blobs_named_by
+from decodiloco.store.keys import blobs_named_by, key_of_offer, origin_of_delta
 from streams.events import (
     CheckpointStored,
     DeltaOffered,
+    DeltaRefused,
     Event,
     FragmentMerged,
     SnapshotStored,
 )
 from streams.manifest import Manifest
 
-BlobEvent = DeltaOffered | FragmentMerged | CheckpointStored | SnapshotStored
+BlobEvent = DeltaOffered | DeltaRefused | FragmentMerged | CheckpointStored | SnapshotStored
+
+_WRONG_STEP_REASONS = ("counters", "unknown incarnation")  # such a refusal proves no step
 
 
 class PositionedBlobEvent(NamedTuple):
@@ -95,10 +100,38 @@ def deletable_blobs(
     return tuple(sorted(deletable.items()))
 
 
-# Decides which checkpoints are superseded by newer ones of the same learner.
-#
-# No separate event announces their deletion: it follows from `run.retention` in the opening and
-# from the CheckpointStored events of their successors.
+def abandoned_deltas(
+    run: str,
+    listed: Iterable[str],
+    events: Iterable[PositionedBlobEvent],
+    horizon: int,
+    ended: Mapping[str, int],
+) -> list[str]:
+    """The `listed` deltas that were refused or never offered, and that no offer can name any more.
+
+    Age proves nothing: a refused delta may be offered again, and a message may be under way for any
+    time. But admission refuses an incarnation that has ended, and a learner offers the copies of a
+    fragment in the order of their steps. `ended` is, by learner, the position up to which its
+    incarnations have ended; `events` must reach as far as the state from which that was taken.
+    """
+    named: list[str] = []
+    passed_steps: dict[tuple[str, int, int], int] = {}
+    for position, event in events:
+        if isinstance(event, DeltaOffered):
+            named.append(key_of_offer(run, event))
+        elif not isinstance(event, DeltaRefused) or event.reason.startswith(_WRONG_STEP_REASONS):
+            continue
+        if position <= horizon:
+            passed_steps[event.learner, event.incarnation, event.fragment] = event.learner_step
+
+    def is_abandoned(key: str) -> bool:
+        origin = origin_of_delta(run, key)
+        return origin is not None and (
+            origin.incarnation <= ended.get(origin.learner, 0)
+            or origin.learner_step < passed_steps.get(origin[:3], 0)
+        )
+
+    return sorted(filter(is_abandoned, frozenset(listed).difference(named)))
 
 
 def split_superseded(

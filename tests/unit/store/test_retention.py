@@ -16,7 +16,14 @@ from decodiloco.store.run.retention import (
 )
 from decodiloco.store.run.sweep import delete_blobs, read_blob_events
 from streams.errors import ChainBroken
-from streams.events import EVENTS, CheckpointStored, DeltaOffered, FragmentMerged, SnapshotStored
+from streams.events import (
+    EVENTS,
+    CheckpointStored,
+    DeltaOffered,
+    DeltaRefused,
+    FragmentMerged,
+    SnapshotStored,
+)
 from streams.memory import MemoryTape
 from tests.support.builders import (
     RUN,
@@ -45,7 +52,7 @@ ENTRIES = [
 
 def test_only_deltas_versions_checkpoints_and_snapshots_are_deletable():
     kinds = {type(event) for event in one_of_each() if has_deletable_blobs(event)}
-    assert kinds == {DeltaOffered, FragmentMerged, CheckpointStored, SnapshotStored}
+    assert kinds == {DeltaOffered, DeltaRefused, FragmentMerged, CheckpointStored, SnapshotStored}
     assert kinds < set(EVENTS)
 
 

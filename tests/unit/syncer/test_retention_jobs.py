@@ -14,12 +14,13 @@ from decodiloco.protocol.snapshot import encode_state
 from decodiloco.protocol.state import Horizon, RetentionState, RunState, SnapshotReference
 from decodiloco.store.backends.memory import MemoryStore
 from decodiloco.store.blobs import put_small
-from decodiloco.store.keys import blobs_named_by, global_key, snapshot_key
+from decodiloco.store.keys import blobs_named_by, global_key, key_of_offer, snapshot_key
 from decodiloco.store.run.retention import PositionedBlobEvent
 from decodiloco.syncer.command_runner import execute_retention, raise_horizon, read_needed_events
 from streams.events import HorizonRaised, StoreSwept
-from tests.support.builders import manifest, offered
+from tests.support.builders import manifest, offered, refused
 from tests.support.scripted_run import config_of, memory_backends, open_scripted_run
+from tests.support.syncer_driver import SyncerDriver
 
 
 class NoDeleteStore(MemoryStore):
@@ -87,3 +88,40 @@ def test_a_sweep_deletes_blobs_below_the_horizon_and_counts_them():
     assert draft.decide(state) == StoreSwept(position=at, blobs=1, bytes=5)
     with pytest.raises(StoreDenied):
         execute_retention(NoDeleteStore("denied"), state, command, events, lambda: None)
+
+
+@pytest.mark.parametrize(
+    ("below", "above", "learner", "is_deleted"),
+    [
+        ([refused()], [], {}, False),  # it may be offered again
+        ([refused(), refused(learner_step=8)], [], {}, True),
+        ([offered(learner_step=8)], [], {}, True),
+        ([], [offered(learner_step=8)], {}, False),
+        ([offered(fragment=1, learner_step=8), offered("b", learner_step=8)], [], {}, False),
+        ([refused(learner_step=8, incarnation=2)], [], {}, False),
+        ([refused(reason="counters: too many", learner_step=8)], [], {}, False),
+        ([], [], {"status": "lost"}, False),
+        ([], [], {"status": "left"}, True),
+        ([], [], {"incarnation": 5}, True),
+        ([], [], {"incarnation": 2, "status": "left"}, False),  # it has joined since this state
+        ([refused()], [offered()], {"status": "left"}, False),
+    ],
+)
+def test_a_sweep_deletes_a_delta_that_no_offer_can_name(below, above, learner, is_deleted):
+    driver = SyncerDriver()
+    driver.join("a")
+    state = replace(
+        driver.state,
+        learners={"a": replace(driver.state.learners["a"], **{"incarnation": 3, **learner})},
+        retention=RetentionState(horizon=Horizon(20, 25, ())),
+    )
+    events = [PositionedBlobEvent(*each) for each in (*enumerate(below, 10), *enumerate(above, 30))]
+    store, key = MemoryStore("swept"), key_of_offer(state.run, offered())
+    others = key_of_offer(f"{state.run}-fork", offered()), f"{state.run}/delta/a/3/notes"
+    for each in (key, *others):
+        store.put(each, [b"x"])
+
+    execute_retention(store, state, SweepStore(20), events, lambda: None)
+
+    assert (store.size(key) is None) == is_deleted
+    assert all(map(store.size, others))
