@@ -11,6 +11,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from types import MappingProxyType
 
+from decodiloco.errors import RulesUnknown
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RuleSet:
@@ -123,13 +125,18 @@ RULE_SETS: Mapping[int, RuleSet] = MappingProxyType(
         ),
     }
 )
-_NEWEST = RULE_SETS[max(RULE_SETS)]
+
+
+def check_rules(version: int, what: str) -> None:
+    """Raises RulesUnknown unless this build implements that version."""
+    if version not in RULE_SETS:
+        raise RulesUnknown(
+            f"{what}: written by rules {version}, and this build knows rules 1 to "
+            f"{max(RULE_SETS)}; install the decodiloco whose rules are {version}"
+        )
 
 
 def rules_of(version: int) -> RuleSet:
-    """The row of this version, or the newest row if this build does not know the version.
-
-    Syncers, mergers and `replay verify` refuse an unknown version when they read it. A learner does
-    not check it, so the lookup must not fail.
-    """
-    return RULE_SETS.get(version, _NEWEST)
+    """The row of this version. Raises RulesUnknown if there is none."""
+    check_rules(version, "the run")
+    return RULE_SETS[version]

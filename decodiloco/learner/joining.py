@@ -60,8 +60,8 @@ async def read_run_opened(backends: Backends) -> tuple[RunOpened | None, bytes]:
 def read_opening(store: BlobStore, run: RunConfig, opened: RunOpened | None) -> Opening:
     """Reads the run's opening and checks this config against it.
 
-    Raises AskedWrongly if the run is not open, ConfigDiffers with the first differing setting, and
-    BlobCorrupt if the stored settings do not match `opened`.
+    Raises AskedWrongly if the run is not open, ConfigDiffers with the first differing setting,
+    RulesUnknown for a run of a later release, and BlobCorrupt if `opened` names another opening.
     """
     if opened is None:
         raise AskedWrongly(

@@ -15,8 +15,9 @@ from decodiloco.protocol.batches import PlannedRecord
 from decodiloco.protocol.machine import fold, initial_state
 from decodiloco.protocol.snapshot import state_digest
 from decodiloco.protocol.state import RunState
+from decodiloco.rules_versions import check_rules
 from decodiloco.store.run.stored_opening import read_opening
-from decodiloco.syncer.stored_snapshot import check_rules, newest_stored_state
+from decodiloco.syncer.stored_snapshot import newest_stored_state
 from streams.envelope import Envelope
 from streams.errors import AskedWrongly
 from streams.events import FragmentMerged, RunOpened, SyncerTookOver
@@ -112,7 +113,6 @@ async def catch_up(backends: Backends) -> RunState:
         raise AskedWrongly(f"run {backends.tape.run} is not opened yet: `decodiloco open` first")
     opening = await asyncio.to_thread(read_opening, backends.store, first[0].event)
     last = await backends.tape.last()
-    check_rules(first[0].event.rules, f"run {backends.tape.run}")
     state = await newest_stored_state(
         backends.tape,
         backends.store,

@@ -10,9 +10,10 @@ import asyncio
 from collections.abc import AsyncIterator, Callable
 from itertools import count
 
-from decodiloco.errors import BlobCorrupt, BlobMissing, RulesUnknown
+from decodiloco.errors import BlobCorrupt, BlobMissing
 from decodiloco.protocol.snapshot import decode_state
-from decodiloco.protocol.state import KNOWN_RULES, RULES_VERSION, RunState
+from decodiloco.protocol.state import RunState
+from decodiloco.rules_versions import check_rules
 from decodiloco.store.blobs import BlobStore, read_small
 from decodiloco.store.keys import snapshot_key
 from decodiloco.store.run.opening import Opening
@@ -30,15 +31,6 @@ SNAPSHOTS_TRIED_MAX = 3
 UNUSABLE = "a snapshot cannot be used"
 
 Warn = Callable[[str], None]
-
-
-def check_rules(rules: int, what: str) -> None:
-    """Raises RulesUnknown unless this build implements that rules version."""
-    if rules not in KNOWN_RULES:
-        raise RulesUnknown(
-            f"{what}: written by rules {rules}, and this build knows rules 1 to {RULES_VERSION}; "
-            f"install the decodiloco whose rules are {rules}"
-        )
 
 
 def read_snapshot(

@@ -12,8 +12,8 @@ from typing import Any
 from decodiloco.protocol.machine import fold, initial_state
 from decodiloco.protocol.snapshot import state_digest
 from decodiloco.protocol.state import RunState
+from decodiloco.rules_versions import check_rules
 from decodiloco.store.run.opening import Opening, opening_mismatch
-from decodiloco.syncer.stored_snapshot import check_rules
 from replay.errors import Differs
 from streams.envelope import Envelope
 from streams.events import EventBase, FragmentMerged, LearnerJoined, RunOpened, SyncerTookOver

@@ -13,6 +13,7 @@ from decodiloco.config.resolving import stored_run_config
 from decodiloco.config.validation_messages import validation_messages
 from decodiloco.errors import BlobCorrupt
 from decodiloco.fragments.layout import Layout, UntrainedTensor
+from decodiloco.rules_versions import check_rules
 from decodiloco.store.run.parent import Parent, ParentFragment, ParentLearner
 from streams.codec import pack, unpack
 from streams.errors import Unreadable
@@ -149,7 +150,9 @@ def decode_named_opening(opened: RunOpened, payload: bytes) -> Opening:
     """Decodes the opening that `RunOpened` names.
 
     Raises BlobCorrupt if it is another one, or if run, settings or layout differ from the event.
+    Unknown rules raise RulesUnknown first, since their opening may have unknown settings.
     """
+    check_rules(opened.rules, f"run {opened.run}")
     opening = decode_opening(payload, opened.opening)
     mismatch = opening_mismatch(opened, opening)
     if mismatch is not None:

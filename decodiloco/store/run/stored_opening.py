@@ -19,7 +19,7 @@ from streams.manifest import Manifest
 def read_opening(store: BlobStore, opened: RunOpened) -> Opening:
     """Read the opening and check its digest, run, settings and layout against `RunOpened`.
 
-    Raises BlobMissing, BlobCorrupt or StoreUnreachable.
+    Raises RulesUnknown, BlobMissing, BlobCorrupt or StoreUnreachable.
     """
     key = opening_key(opened.run, opened.opening)
     return decode_named_opening(opened, read_small(store, key, opened.opening))
