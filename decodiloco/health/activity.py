@@ -97,8 +97,8 @@ class RunActivity:
                 learner.why = sanitize(event.why)
             case events.CheckpointStored() | events.CheckpointWritten():
                 self._see(event.learner, "live")
-            case events.DeltaRefused() if not event.reason.startswith(events.HARMLESS_REFUSALS):
-                self._refuse(event.learner, event.reason)
+            case events.DeltaRefused():
+                self._on_refused_offer(event)
             case events.MessageRefused():
                 sender = "".join(event.source.split(".")[3:4]) or event.source
                 self._refuse(sender, event.reason, event.count)
@@ -118,6 +118,15 @@ class RunActivity:
         since_seconds = self.time_seconds - PROBLEM_RECENT_SECONDS
         recent = (each for each in self.refusals if each.seconds >= since_seconds)
         self.refusals = deque(recent, REFUSALS_KEPT_MAX)
+
+    def _on_refused_offer(self, event: events.DeltaRefused) -> None:
+        """It revives a lost learner, unless it comes from another incarnation."""
+        known = self.learners.get(event.learner)
+        is_own = not event.reason.startswith(("old incarnation", "unknown incarnation"))
+        if known is not None and known.status == "lost" and is_own:
+            self._see(event.learner, "live")
+        if not event.reason.startswith(events.HARMLESS_REFUSALS):
+            self._refuse(event.learner, event.reason)
 
     def _see(self, name: str, status: str) -> Presence:
         learner = self.learners.setdefault(name, Presence(status))

@@ -97,10 +97,14 @@ class RunView:
             case LearnerLeft(learner=learner) | LearnerLost(learner=learner) as end:
                 if isinstance(end, LearnerLeft):
                     self.departures[learner] = end
+                    self._resume_active_period(learner)  # it may have been lost until now
                 if self.state.learners[learner].status != "live":
                     self._end_active_period(learner)
             case _:
                 pass
+        sender = self.state.learners.get(getattr(envelope.event, "learner", ""))
+        if sender is not None and sender.status == "live":
+            self._resume_active_period(sender.id)
 
     def compact(self) -> None:
         """Drop what no later status report needs, so that the size does not grow with the tape.
@@ -135,6 +139,11 @@ class RunView:
         for number in list(self.opened_seconds)[: -RECENT_ROUNDS - 1]:
             if number not in self.state.rounds:
                 del self.opened_seconds[number]
+
+    def _resume_active_period(self, learner: str) -> None:
+        """Any message revives a lost learner. Its time and steps in between count too."""
+        if periods := self.active_periods.get(learner):
+            periods[-1].ended_seconds = None
 
     def _end_active_period(self, learner: str) -> None:
         periods = self.active_periods.get(learner, [])

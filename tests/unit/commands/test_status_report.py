@@ -9,7 +9,7 @@ from decodiloco.monitor.status.run_view import RunView, empty_view
 from decodiloco.monitor.status.watch import format_report
 from streams.events import RoundOpened
 from streams.heartbeats import Heartbeat
-from tests.support.builders import evaluated
+from tests.support.builders import checkpointed, evaluated, left, message_refused
 from tests.support.syncer_driver import SyncerDriver
 
 
@@ -107,6 +107,25 @@ def test_a_learner_is_training_waiting_or_silent_by_its_heartbeat():
     a, _ = report["learners"]
     assert (a["state"], a["waiting"]) == ("waiting", "store")
     assert "waits: store" in "\n".join(format_report(report))
+
+
+@pytest.mark.parametrize("message", ["offer", "refused offer", "checkpoint", "leave"])
+def test_goodput_counts_a_lost_learner_that_returns(message):
+    def outcome(is_lost):
+        driver = two_learners_one_answer()
+        driver.lose("b") if is_lost else driver.write(message_refused())
+        own = {"incarnation": driver.state.learners["b"].incarnation, "said": 2}
+        if message == "checkpoint":
+            driver.write(checkpointed("b", **own))
+        elif message == "leave":
+            driver.write(left("b", learner_step=12, tokens_trained=1200, **own))
+        else:
+            driver.answer("b", 2, base_version=0 if message == "offer" else 9)
+        view = view_of(driver)
+        assert view.activity.learners["b"].status == driver.state.learners["b"].status != "lost"
+        return report_of(driver)["goodput"], len(view.active_periods["b"])
+
+    assert outcome(is_lost=True) == outcome(is_lost=False)
 
 
 def test_shares_loss_and_lag_are_those_of_the_run_so_far():
