@@ -14,6 +14,7 @@ from decodiloco.health.problems import Problem, format_some
 from decodiloco.protocol.lines import LineLoad, LineSettings
 from decodiloco.protocol.pace import Pace, pace_of
 from decodiloco.protocol.state import Learner, RunState
+from decodiloco.rules_versions import rules_of
 from streams.heartbeats import Heartbeat
 
 HEALTHY_SHARE = 0.8
@@ -32,7 +33,7 @@ _ADVICE = {
     "restarts": "keep the learner running: a kill loses its unmerged steps",
     "refusals": "`replay show` prints why its offers were refused or left out",
     "late offers": "raise inner_steps",
-    "run length": "a longer run: only the steps after the last merge are missing",
+    "run length": "a longer run: the steps after the last merge cannot be merged",
 }
 
 
@@ -119,7 +120,8 @@ def _share_of(state: RunState, learner: Learner, pace: Pace) -> MergedShare:
     if merged < UNBOUNDED_SHARE * (counted - tail) or max(load.up, load.down) > 1:
         bound = _bound(state, learner, pace, load, totals)
     elif merged < UNBOUNDED_SHARE * counted:
-        bound = "restarts" if learner.status == "lost" else "run length"
+        is_killed = _misses_lost_work(state, totals, counted, tail) or learner.status == "lost"
+        bound = "restarts" if is_killed else "run length"
     is_judged = has_begun and learner.learner_step >= JUDGED_CYCLES * state.config.inner_steps
     is_present = learner.status == "live" or state.closed is not None
     is_low = is_judged and is_present and merged < HEALTHY_SHARE * (counted - tail)
@@ -128,6 +130,14 @@ def _share_of(state: RunState, learner: Learner, pace: Pace) -> MergedShare:
     worst = (fragment, least) if merged > (least + FRAGMENT_GAP) * counted else (None, None)
     advice = _advice(settings, bound) if bound else None
     return MergedShare(merged, counted, worst[0], worst[1], bound, advice, is_low)
+
+
+def _misses_lost_work(state: RunState, fates: Mapping[str, int], counted: int, tail: float) -> bool:
+    """Whether ended incarnations cost as much as the tail, or the share would do without them."""
+    lost: float = fates["lost"]
+    if not rules_of(state.rules).drops_the_last_steps:  # then the tail may count as lost
+        lost = min(lost, counted - fates["merged"] - tail)
+    return lost >= tail or fates["merged"] + lost >= UNBOUNDED_SHARE * counted
 
 
 def _bound(

@@ -99,6 +99,24 @@ def test_the_tail_of_a_killed_learner_is_not_blamed_on_the_length_of_the_run():
     assert verdict(state) == (0.75, "restarts", False)
 
 
+@pytest.mark.parametrize(
+    ("rules", "lost", "dropped", "cycles", "bound"),
+    [
+        (3, 2.5, 3, 90, "restarts"),
+        (3, 0.125, 3, 30, "run length"),
+        (2, 5.5, 0, 90, "restarts"),
+        (2, 3, 0, 30, "run length"),
+    ],
+)
+def test_the_work_that_a_restarted_learner_lost_is_compared_with_its_tail(
+    rules, lost, dropped, cycles, bound
+):
+    fates = account(cycles - lost - dropped, lost=lost, dropped=dropped)
+    state = state_of(cycles, replace(fates, merged_step=8 * (cycles - 3)), is_closed=True)
+
+    assert verdict(replace(state, rules=rules))[1] == bound
+
+
 def test_a_slow_line_is_named_and_its_work_may_wait_longer():
     assert verdict(state_of(13, account(5), line=LineRates(up=1, down=0))) == (1, "line up", False)
 
