@@ -51,11 +51,24 @@ def find_run_config(run: Path | None, option: Path | None, settings: list[str] |
     return find_config(Path(default_run())) if path == Path(DEFAULT_RUN) and not settings else path
 
 
-def find_folder(run: Path | None, given: Path | None) -> Path | None:
-    """The folder of `up`: --dir, or RUN if that is the folder of an earlier `up` or `demo`."""
-    return given or (
-        run if run is not None and (run / "logs").is_dir() and (run / "lock").exists() else None
+def find_folder(
+    run: Path | None,
+    given: Path | None,
+    option: Path | None = None,
+    settings: list[str] | None = None,
+) -> Path | None:
+    """The folder of `up`: --dir, or the run folder that RUN is or whose run.toml it names."""
+    from decodiloco.local.run_folder import folder_of_config, is_run_folder
+
+    if given is not None:
+        return given
+    # A lock alone counts only here: `restore --local` leaves one beside a user's own file too.
+    if run is not None and (is_run_folder(run) or os.path.isfile(run / "lock")):  # noqa: PTH113
+        return run
+    is_renamed = any(
+        each.partition("=")[0].strip() in ("name", "run.name") for each in settings or ()
     )
+    return None if is_renamed else folder_of_config(find_config(run, option))
 
 
 def prepare_process(

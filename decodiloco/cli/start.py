@@ -145,7 +145,7 @@ def up(
     address = None if listen is None else ListenAddress.parse(listen, bind)
     trace = read_trace(spot) if spot else None
     size = ClusterSize(learners, syncers, mergers, trace, ranks, page, page_port, address)
-    folder = find_folder(run, folder)
+    folder = find_folder(run, folder, config, settings)
     raise typer.Exit(local_demo.up(find_config(run, config), settings or (), folder, size, as_json))
 
 
@@ -175,7 +175,7 @@ def show_config(
         return
     path, overrides = find_config(run, config), settings or ()
     file = read_tables(path)
-    loaded, _ = local_config(file, str(path), overrides, find_folder(run, folder))
+    loaded, _ = local_config(file, str(path), overrides, find_folder(run, folder, config, settings))
     opened, note = (None, "the store was not read") if offline else _find_opening(loaded)
     listed = list_settings(loaded, file, overrides, opened)
     if as_json:

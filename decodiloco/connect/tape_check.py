@@ -16,7 +16,6 @@ from decodiloco.connect.backends import Backends, Closable
 from decodiloco.connect.evidence import Evidence, TapeEnd, find_evidence, key_after_opening
 from decodiloco.errors import StoreDenied, StoreUnreachable, TapeBehind, TapeLost
 from decodiloco.store.blobs import BlobStore
-from decodiloco.store.keys import prefixes_of
 from streams.errors import ServerUnreachable, StreamMissing
 from streams.events import RoundOpened
 from streams.tape import BATCH_MAX, Tape, read_existing
@@ -121,8 +120,8 @@ def _lost_error(store: BlobStore, run: str, key: str, may_read: bool) -> TapeLos
             "restore`: check here.nats, or start NATS on the run's data"
         )
     return TapeLost(
-        f"run {run} has no tape, but {found}. To start over, choose another run.name or delete "
-        f"{prefixes_of(run)['run']} in the store"
+        f"run {run} has no tape, but {found}. If `up` ran it, the tape is in its run folder: name "
+        "that with --dir. To start over, choose another run.name"
     )
 
 

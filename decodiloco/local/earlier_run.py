@@ -8,8 +8,9 @@ from pathlib import Path
 
 from decodiloco.config import Config, RunConfig
 from decodiloco.config.times import CONFIG_STORE_SECONDS_MAX
-from decodiloco.local.run_folder import check_same_run, existing_config, holds_tape
+from decodiloco.local.run_folder import check_same_run, existing_config, holds_tape, is_run_folder
 from decodiloco.local.supervisor import stop_leftover_processes
+from decodiloco.store.backends.local import LocalStore
 from decodiloco.store.backends.open_store import open_store
 from decodiloco.store.blobs import BlobStore
 from decodiloco.store.keys import BLOB_KINDS, prefixes_of
@@ -40,6 +41,8 @@ def is_replaceable(folder: Path, config: Config) -> bool:
     store under a tape proves nothing: it may not be mounted.
     """
     with _open(config) as store:
+        if _is_of_another_folder(store, folder):
+            return False
         keys = store.keys(prefixes_of(config.run.name)["global"])
         opening = find_opening(store, config.run.name)
     if opening and opening.parent:  # a fork holds its parent's work
@@ -64,6 +67,14 @@ def set_aside(folder: Path, config: Config) -> Path:
     except OSError as error:
         raise Trouble(f"folder {kept}: {error.strerror}; choose another with --dir") from None
     return kept
+
+
+def _is_of_another_folder(store: BlobStore, folder: Path) -> bool:
+    """The run.toml of a copied run folder still names the store of the original."""
+    if not isinstance(store, LocalStore) or store.folder.name != "store":
+        return False
+    owner = store.folder.parent
+    return owner.resolve() != folder.resolve() and is_run_folder(owner)
 
 
 def _delete_blobs(config: Config) -> None:

@@ -15,6 +15,7 @@ from typing import Any
 from urllib.parse import urlsplit
 
 from decodiloco.config import Config, RunConfig, load_config
+from decodiloco.config.loading import read_tables
 from decodiloco.config.recipe import with_recipe
 from decodiloco.config.resolving import differing_values, folder_differences
 from decodiloco.config.table import setting_name
@@ -31,6 +32,29 @@ from streams.nats.server import NatsServer, stop_orphan
 
 LOOPBACK_HOSTS = ("127.0.0.1", "localhost", "::1")
 TEXT_ID_FILE = "text.digest"
+
+
+def is_run_folder(folder: Path) -> bool:
+    """Whether `up`, `demo` or `fork` has put a run here. Any one trace will do: users tidy up."""
+    try:
+        is_finished = (folder / "summary.json").is_file() and (folder / "run.tape").is_file()
+        if is_finished or (folder / TEXT_ID_FILE).is_file() or holds_tape(folder):
+            return True
+        config = existing_config(folder)
+    except (OSError, AskedWrongly):  # whoever reads the config reports it
+        return False
+    return config is not None and config.here.fork_of is not None
+
+
+def folder_of_config(path: Path) -> Path | None:
+    """The run folder whose run.toml this is, unless the run has its tape in runs/NAME instead."""
+    folder = path.parent
+    if path.name != "run.toml" or not is_run_folder(folder):
+        return None
+    match read_tables(path):
+        case {"run": {"name": str(name)}} if holds_tape(Path("runs", name)):
+            return folder if holds_tape(folder) else None
+    return folder
 
 
 @contextmanager

@@ -80,10 +80,7 @@ def store_fork(
 ) -> Opening:
     """Every blob is checked against its digest. The opening is last, so a failure leaves no run."""
     if stores.fork.keys_after(prefixes_of(run.name)["opening"], "", 1):
-        raise AskedWrongly(
-            f"{stores.fork.url} has a run {run.name} already; choose another --name, or delete "
-            f"{prefixes_of(run.name)['run']} there"
-        )
+        raise AskedWrongly(f"{stores.fork.url} has a run {run.name} already; choose another --name")
     state, parent = point.state, _fitted(point.parent(source), point.state.config, run)
     opening = replace(state.opening, run=run, fragments=state.parameters, stored=b"", parent=parent)
     as_parent = replace(opening, run=state.opening.run)

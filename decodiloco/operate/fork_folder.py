@@ -18,7 +18,13 @@ from decodiloco.connect.backends import disk_folder
 from decodiloco.gateway.access import AccessFolder
 from decodiloco.health.problems import format_size
 from decodiloco.local.local_config import EMBEDDED_NATS_URL, folder_store
-from decodiloco.local.run_folder import TEXT_ID_FILE, holds_tape, lock_folder, write_config
+from decodiloco.local.run_folder import (
+    TEXT_ID_FILE,
+    holds_tape,
+    is_run_folder,
+    lock_folder,
+    write_config,
+)
 from decodiloco.operate.fork import ForkStores, fork_settings, has_other_text, store_fork
 from decodiloco.protocol.fork_point import NEWEST, find_fork_point
 from decodiloco.store.backends.open_store import open_store
@@ -140,7 +146,7 @@ def fork_run(
 def _default_folder(parent: ParentRun, name: str) -> Path:
     """Beside a run folder, else where `up` would put it."""
     folder = parent.folder
-    if folder is None or not ((folder / "run.tape").exists() or holds_tape(folder)):
+    if folder is None or not ((folder / "run.tape").exists() or is_run_folder(folder)):
         return Path("runs") / name
     return (folder.resolve() if folder.name in ("", "..") else folder).parent / name
 
