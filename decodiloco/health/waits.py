@@ -1,4 +1,7 @@
-"""What a service waits for while a server fails, and how long it waits for access to the store."""
+"""What a service waits for while a server fails, and how long it waits for access to the store.
+
+A process can also start while the store denies access for some seconds, or its server restarts.
+"""
 
 from __future__ import annotations
 
@@ -84,9 +87,6 @@ class DenialLimit:
     def reset(self) -> None:
         """Records an attempt that was not denied."""
         self._since_seconds = None
-
-
-# Lets a process start while the store denies access for some seconds, or its server restarts.
 
 
 async def retry_denied(call: Callable[[], Awaitable[T]], log: Any) -> T:

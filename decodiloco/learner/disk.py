@@ -23,7 +23,7 @@ from decodiloco.store.blobs import BlobStore, JoinedParts, LazyParts, Part, size
 from decodiloco.store.formats.header import CHUNK_BYTES
 from decodiloco.store.keys import checkpoint_key, prefixes_of
 from decodiloco.store.run.opening import Opening
-from decodiloco.store.run.sweep import StagingStore
+from decodiloco.store.run.unfinished_uploads import StagingStore
 from streams.errors import Failure, Trouble
 
 T = TypeVar("T")

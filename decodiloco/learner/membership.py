@@ -225,9 +225,6 @@ class Membership:
             self._core.disk.remove(self._core.run.name)
 
 
-# Leaves a run before it ends: stores a checkpoint and sends `LearnerLeft` within a time limit.
-
-
 @dataclass(frozen=True, slots=True)
 class LeaveResult:
     """`is_delivered`: `LearnerLeft` is on the tape, or in the inbox for the next leader."""
@@ -239,7 +236,10 @@ class LeaveResult:
 def leave_run(
     runtime: LearnerRuntime, reason: LeaveReason, seconds: float, checkpoint: bool = True
 ) -> LeaveResult:
-    """Takes at most `seconds`, even if store or network hang. Call it between two steps."""
+    """Stores a checkpoint and sends `LearnerLeft` before the run ends. Call it between two steps.
+
+    Takes at most `seconds`, even if disk, store or network hang.
+    """
     core = runtime.core
     deadline_seconds = runtime.host.monotonic() + seconds
 

@@ -325,11 +325,11 @@ def _pack_cursor(call: str, cursor: Any) -> bytes:
     return packed
 
 
-# Reads the loss of a step without making the CPU wait for the device.
-
-
 class LossReader:
-    """A loss on an accelerator is reported late: by one step, or more if the CPU is far ahead."""
+    """Reads the loss of a step without making the CPU wait for the device.
+
+    A loss on an accelerator is reported late: by one step, or more if the CPU is far ahead.
+    """
 
     def __init__(self) -> None:
         self._newest: float | None = None

@@ -1,7 +1,8 @@
 """The interface of a blob store: write a blob once, read any range of it, get its size.
 
 A store handles only keys and bytes; the caller verifies digests. Calls block. They are thread-safe,
-but must not be made from an event loop's thread.
+but must not be made from an event loop's thread. `put_small` and `read_small` move small msgpack
+blobs (openings, reports, snapshots) in one piece, with their digests.
 """
 
 from __future__ import annotations
@@ -72,7 +73,7 @@ class BlobStore(BlobReader, Protocol):
     def delete(self, key: str) -> None:
         """Delete a blob, if it exists.
 
-        Only the leader deletes, and only below a horizon recorded on the tape. Deletion need not be
+        Only the leader deletes, and only what the tape shows to be needless. Deletion need not be
         durable: nothing reads a blob that reappears after a power failure.
         """
 
@@ -242,9 +243,6 @@ def hide_credentials(url: str) -> str:
     scheme, separator, rest = url.partition("://")
     host, slash, path = rest.partition("/")
     return f"{scheme}{separator}{host.rpartition('@')[2]}{slash}{path}"
-
-
-# Writes and reads small msgpack blobs (openings, reports, snapshots) in one piece.
 
 
 def put_small(store: BlobStore, key_of: Callable[[Manifest], str], payload: bytes) -> Manifest:

@@ -27,7 +27,7 @@ from decodiloco.protocol.commands import (
 )
 from decodiloco.protocol.draft_events import InvalidMessageCounter
 from decodiloco.protocol.state import RunState
-from decodiloco.store.run.sweep import UploadCleaner
+from decodiloco.store.run.unfinished_uploads import UploadCleaner
 from decodiloco.syncer.checkpoint_pruner import CheckpointPruner
 from decodiloco.syncer.command_runner import CommandRunner
 from decodiloco.syncer.follower import TapeFollower

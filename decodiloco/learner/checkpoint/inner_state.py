@@ -56,12 +56,12 @@ _MALFORMED_ERRORS = (
 """What torch, numpy and Python raise for a malformed checkpoint."""
 
 
-# The random states of torch, Python and numpy in a checkpoint.
-
-
 @dataclass(frozen=True, slots=True)
 class RandomStates:
-    """Validated states. `accelerator` is None unless the writer had this kind of device."""
+    """The validated random states of torch, Python and numpy.
+
+    `accelerator` is None unless the writer had this kind of device.
+    """
 
     cpu: torch.Tensor
     accelerator: torch.Tensor | None
@@ -108,9 +108,6 @@ def read_random(arrays: RawArrays, notes: Mapping[str, Any], device: torch.devic
     np.random.RandomState().set_state(numpy)
     stored = arrays.get(RANDOM_PREFIX + device.type)
     return RandomStates(cpu, None if stored is None else torch.from_numpy(stored), python, numpy)
-
-
-# One rank's share of a learner's inner state: that of its optimizers, and the random states.
 
 
 @dataclass(frozen=True, slots=True)

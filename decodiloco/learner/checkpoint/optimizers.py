@@ -32,14 +32,13 @@ _OPTIONAL_STATE = (
 )
 
 
-# Finds the entries of `param_groups` that are state, by watching what `step` changes.
-#
-# Prodigy, D-Adaptation, schedule-free and apex optimizers count there, next to hyperparameters.
-# What the user or a scheduler sets between two steps is a hyperparameter, and is never stored.
-
-
 class GroupCounters:
-    """The counters of one optimizer. Holds no reference to it."""
+    """Finds the entries of `param_groups` that are state, by watching what `step` changes.
+
+    Prodigy, D-Adaptation, schedule-free and apex optimizers count there, next to hyperparameters.
+    What the user or a scheduler sets between two steps is a hyperparameter, and is never stored.
+    Holds no reference to its optimizer.
+    """
 
     def __init__(self) -> None:
         self._initial: dict[tuple[int, str], Any] = {}  # by group index and key

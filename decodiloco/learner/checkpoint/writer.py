@@ -1,4 +1,7 @@
-"""Describes optimizer state as a checkpoint's notes, and collects the tensors of one rank."""
+"""Describes optimizer state as a checkpoint's notes, and collects the tensors of one rank.
+
+A `Spool` holds their copies between the capture and the upload.
+"""
 
 from __future__ import annotations
 
@@ -139,9 +142,6 @@ def to_array(tensor: torch.Tensor) -> npt.NDArray[Any]:
     if host.dtype in (torch.float32, torch.int64, torch.uint8):
         return host.numpy()
     return host.reshape(-1).view(torch.uint8).numpy()
-
-
-# Holds the arrays of a checkpoint between its capture and its upload.
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,4 +1,7 @@
-"""Which rank holds which part of each tensor, and how parts are gathered and scattered."""
+"""Which rank holds which part of each tensor, and how parts are gathered and scattered.
+
+To open a run, rank 0 reads a sharded model one whole tensor at a time.
+"""
 
 from __future__ import annotations
 
@@ -189,9 +192,6 @@ def _receive_into(wire: Wire, channel: Channel, rank: int, target: torch.Tensor)
     wire.receive_tensors(channel, {rank: buffer})
     if buffer is not target:
         target.copy_(buffer)
-
-
-# Lets rank 0 read a sharded model one whole tensor at a time, to open a run with it.
 
 
 def send_untrained(wire: Wire, model: torch.nn.Module, unchecked: Sequence[str]) -> None:

@@ -147,9 +147,6 @@ class RunCounters:
         return label
 
 
-# Counters and histograms by name and labels. Pure; knows no metric by name.
-
-
 @dataclass(slots=True)
 class Histogram:
     """The number of values up to each bound; the last count is of those above all bounds."""

@@ -1,4 +1,4 @@
-"""`decodiloco status`: show the report once, or every second."""
+"""`decodiloco status`: the report as plain text or JSON, once or every second."""
 
 from __future__ import annotations
 
@@ -79,9 +79,6 @@ async def watch_status(address: RunAddress, as_json: bool, wait_seconds: float) 
                 if report["phase"] == "closed" and states <= {"left", "lost", "quarantined"}:
                     return
                 await asyncio.sleep(STATUS_REFRESH_SECONDS)
-
-
-# The report of `status` as plain text.
 
 
 def problem_lines(problems: list[StatusReport]) -> list[str]:

@@ -151,11 +151,11 @@ class TrackFollower:
             await asyncio.sleep(TRACK_POLL_SECONDS)
 
 
-# Loads a tracker, and runs its blocking calls in order on one thread.
-
-
 class TrackerThread:
-    """Raises AskedWrongly if the tracker's package is not installed."""
+    """Loads a tracker, and runs its blocking calls in order on one thread.
+
+    Raises AskedWrongly if the tracker's package is not installed.
+    """
 
     def __init__(self, name: str) -> None:
         if find_spec(name) is None:

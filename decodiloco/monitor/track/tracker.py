@@ -1,4 +1,7 @@
-"""The interface of a tracker. The module `to_NAME` implements it for the package NAME."""
+"""The interface of a tracker. The module `to_NAME` implements it for the package NAME.
+
+How far a tape was sent to it is kept in a file that one process at a time may use.
+"""
 
 from __future__ import annotations
 
@@ -58,9 +61,6 @@ def flat_settings(table: Mapping[str, object]) -> dict[str, object]:
         key: redacted_text(value) if isinstance(value, str) else value
         for key, value in flatten(table).items()
     }
-
-
-# How far a tape was sent to a tracker, kept in a file that one process at a time may use.
 
 
 class TrackCursor(BaseModel, frozen=True):
