@@ -7,8 +7,9 @@ from contextlib import closing
 import pytest
 
 from decodiloco.errors import StoreUnreachable
-from decodiloco.monitor.status.reader import TimedStore
+from decodiloco.monitor.status.timed_store import TimedStore
 from decodiloco.store.backends.s3 import S3Store
+from tests.contract.proxy import Proxy
 from tests.contract.slow_line import SlowLine
 
 pytestmark = pytest.mark.long
@@ -76,3 +77,24 @@ def test_a_request_that_hangs_alone_is_ended_although_the_server_answers_probes(
         pytest.raises(StoreUnreachable, match="no byte has moved"),
     ):
         store.put("run/blob", [bytes(2000)])
+
+
+def test_a_download_that_breaks_after_the_limit_of_retries_is_repeated(s3_server, s3_url):
+    blob = secrets.token_bytes(60_000)
+    with impatient(s3_url, s3_server.endpoint) as store:
+        store.put("run/blob", [blob])
+
+    def cut_once(head, chunk):
+        if line.carried_bytes["down"] < 45_000 or line.rates["down"] == FAST:  # after 3 s
+            return chunk
+        line.rates["down"] = FAST
+        return None
+
+    with (
+        SlowLine(s3_server.endpoint, FAST, 120e3) as line,
+        Proxy(line.endpoint) as proxy,
+        impatient(s3_url, proxy.endpoint) as store,
+    ):
+        proxy.fault = cut_once
+        assert store.read("run/blob", 0, len(blob)) == blob
+        assert line.rates["down"] == FAST

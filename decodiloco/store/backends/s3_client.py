@@ -1,4 +1,4 @@
-"""Requests to one S3 bucket through s3fs's blocking API, with retries and changing credentials.
+"""One S3 bucket: its address, and requests through s3fs with retries and changing credentials.
 
 Only `_retry` retries; botocore's and s3fs's retries are off because they would multiply.
 """
@@ -141,22 +141,32 @@ class S3Client:
     def _send(
         self, where: str, path: str, size_bytes: int, send: Callable[[S3FileSystem], Awaitable[T]]
     ) -> T:
+        moved_seconds = time.monotonic()
         with self.progress.track() as on_progress:
 
+            def on_moved() -> None:
+                nonlocal moved_seconds
+                moved_seconds = time.monotonic()
+                on_progress()
+
             def attempt(files: S3FileSystem) -> T:
-                watched = WatchedAttempt(size_bytes, self._silence_seconds_max, on_progress)
+                watched = WatchedAttempt(size_bytes, self._silence_seconds_max, on_moved)
                 probe = partial(_answers, files, self._bucket, path)
                 response: T = sync(files.loop, watched.run, partial(send, files), probe)
                 return response
 
-            return self._retry(where, attempt)
+            return self._retry(where, attempt, lambda: moved_seconds)
 
-    def _retry(self, where: str, attempt: Callable[[S3FileSystem], T]) -> T:
+    def _retry(
+        self, where: str, attempt: Callable[[S3FileSystem], T], moved_at: Callable[[], float]
+    ) -> T:
         """Retry transient errors with exponential backoff and jitter until the time limit.
 
+        The limit counts from the last progress before the first error. Later progress does not
+        renew it: a request that always breaks halfway must end.
         A denied request is repeated once, and only with other credentials.
         """
-        deadline = time.monotonic() + self._limit_seconds
+        deadline = math.inf
         wait_seconds: float = S3_PAUSE_SECONDS_MIN
         may_reload = self._credentials is None
         while True:
@@ -169,6 +179,7 @@ class S3Client:
                     may_reload = False
                     continue
                 pause_seconds = SystemRandom().uniform(0.5, 1.0) * wait_seconds
+                deadline = min(deadline, moved_at() + self._limit_seconds)
                 expired = time.monotonic() + pause_seconds > deadline
                 if kind is not ErrorKind.RETRY or expired:
                     raise to_store_error(error, kind, where) from error
@@ -235,9 +246,6 @@ async def _get_object(files: S3FileSystem, request: dict[str, str]) -> bytes:
     finally:
         body.close()
     return data
-
-
-# Parses the address and the endpoint of an S3 store.
 
 
 def parse_s3_url(url: str) -> tuple[str, str]:
