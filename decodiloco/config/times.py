@@ -15,15 +15,13 @@ from streams.times import Timeout
 if TYPE_CHECKING:
     from decodiloco.config.run_times import TimesConfig
 
-# The start of any process.
-
+# The start of any process:
 OPEN_WAIT_SECONDS = Timeout(900.0, "the run to be opened", "the command fails")
 OPEN_POLL_SECONDS = Timeout(0.5, "the run to be opened, between looks at the tape", "another look")
 OPEN_LOG_SECONDS = Timeout(30.0, "the run to be opened", "a line in the log, a look at the store")
 TAPE_RECHECK_SECONDS = Timeout(0.2, "a tape that is behind the store", "it is read again")
 
-# The syncer.
-
+# The syncer:
 TAPE_APPEND_SECONDS_MAX = Timeout(
     600.0, "the tape to accept a batch of the leader", "the syncer exits, and a standby takes over"
 )
@@ -44,8 +42,7 @@ MERGER_POLL_SECONDS_MAX = Timeout(
     "the merger is asked again, for up to run.times.takeover_seconds",
 )
 
-# The learner.
-
+# The learner:
 RESEND_SECONDS = Timeout(
     5.0, "a message to appear on the tape", "it is sent again with the same number"
 )
@@ -109,8 +106,7 @@ TRAINER_STEP_LOG_SECONDS = Timeout(
     300.0, "a step of the built-in trainer, or twice its longest one", "a warning names the device"
 )
 
-# The ranks of one learner.
-
+# The ranks of one learner:
 RANKS_MEET_SECONDS_MAX = Timeout(
     1800.0, "the other ranks of a learner to build their model and call `join`", "`join` fails"
 )
@@ -129,8 +125,7 @@ RANK_WAIT_LOG_SECONDS = Timeout(30.0, "another rank", "the log names that rank")
 RANK_WATCH_SECONDS = Timeout(0.5, "another rank", "the wait is compared with its limit")
 RANK_LOAD_SECONDS_MAX = Timeout(21600.0, "rank 0 to open or join the run", "the other ranks fail")
 
-# The store.
-
+# The store:
 S3_TOTAL_SECONDS_MAX = Timeout(
     20.0,
     "an S3 server that fails or throttles, over all attempts, from the last progress of the first",
@@ -161,8 +156,7 @@ UPLOADS_ABORT_SECONDS_MAX = Timeout(
     5.0, "unfinished uploads to be aborted", "the process continues without waiting"
 )
 
-# Processes that follow the tape.
-
+# Processes that follow the tape:
 EVALUATOR_RETRY_SECONDS = Timeout(
     1.0, "a store that failed during an evaluation", "another attempt"
 )
@@ -231,8 +225,7 @@ DISK_PROBE_SECONDS = Timeout(
     3.0, "a disk or NATS monitoring port to answer the exporter", "its size is left out"
 )
 
-# One machine: `demo` and `up`.
-
+# `demo` and `up`, on one machine:
 SUPERVISOR_POLL_SECONDS = Timeout(0.25, "a change of the supervised processes", "another look")
 TAPE_IDLE_SECONDS_MAX = Timeout(180.0, "any event on the tape of an open run", "the command fails")
 SLOW_TAPE_IDLE_SECONDS_MAX = Timeout(
