@@ -12,6 +12,7 @@ from typing import Any
 from blake3 import blake3
 
 from decodiloco.connect.backends import cache_folder
+from decodiloco.learner.disk_watch import DiskCall, DiskWatch
 from decodiloco.process.logs import get_logger
 from decodiloco.store.run.model_files import ModelFiles
 from decodiloco.training.text.hf_source import fetch_folder
@@ -58,10 +59,14 @@ def base_folder(files: ModelFiles, disk: str | None = None) -> Path:
             folder = cache_folder(disk) / ".base-models" / blake3(source).hexdigest(8)
         case _:
             raise AskedWrongly(f"the run's {BASE_FILE} names no weights; open a new run")
-    try:
+
+    def copy(call: DiskCall) -> None:
         folder.mkdir(parents=True, exist_ok=True)
         for name, digests in pieces.items():
-            _complete(folder / name, digests, files)
+            _complete(folder / name, digests, files, call)
+
+    try:
+        DiskWatch(folder.as_uri()).run(copy)
     except OSError as error:
         raise Trouble(
             f"the base model cannot be copied to {folder}: {error}; make room, or set here.disk"
@@ -69,15 +74,19 @@ def base_folder(files: ModelFiles, disk: str | None = None) -> Path:
     return folder
 
 
-def _complete(path: Path, digests: list[str], files: ModelFiles) -> None:
+def _complete(path: Path, digests: list[str], files: ModelFiles, call: DiskCall) -> None:
     path.touch()
     with path.open("r+b") as file:
-        fcntl.flock(file, fcntl.LOCK_EX)
+        with call.elsewhere():  # another process may be copying
+            fcntl.flock(file, fcntl.LOCK_EX)
         for number, digest in enumerate(digests):
+            call.advance()
             if blake3(file.read(PIECE_BYTES)).hexdigest() != digest:
                 if number % PIECES_PER_LOG_LINE == 1:  # a small file needs no line
                     done = f"{100 * number // len(digests)} %"
                     get_logger("trainer").info("loading the base model", file=path.name, done=done)
+                with call.elsewhere():
+                    piece = files.read(f"base/{path.name}.{number}")
                 file.seek(number * PIECE_BYTES)
-                file.write(files.read(f"base/{path.name}.{number}"))
+                file.write(piece)
         file.truncate()
