@@ -13,7 +13,6 @@ from decodiloco.store.blobs import BlobStore
 from decodiloco.store.run.opening import Opening
 from replay.errors import InvariantBroken
 from replay.invariants import blobs, retention, rounds, run_end, state, tape, tokens
-from replay.invariants import rounds as quarantine
 from replay.invariants.invariant import Invariant
 from replay.invariants.ledger import Ledger
 from replay.tape.horizon import NO_HORIZON, BlobHorizon
@@ -67,7 +66,7 @@ _EVENT_INVARIANTS: tuple[type[Invariant], ...] = (
     rounds.StepsMergedOnce,
     rounds.VersionsNeverDecrease,
     rounds.BaseVersionWasAdopted,
-    quarantine.QuarantinedForStrikes,
+    rounds.QuarantinedForStrikes,
     tokens.CountersIncrease,
     tokens.RefusalsHaveReasons,
     retention.HorizonKeepsNeededBlobs,

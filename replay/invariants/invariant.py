@@ -20,8 +20,8 @@ class Invariant:
 
     @classmethod
     def description(cls) -> str:
-        """The condition as a sentence."""
-        return cls.__doc__ or ""
+        """The condition on one line: the first paragraph of the docstring."""
+        return " ".join((cls.__doc__ or "").partition("\n\n")[0].split())
 
     def check(self, ledger: Ledger, envelope: Envelope) -> None:
         """Checks one event against the ledger of all events before it."""

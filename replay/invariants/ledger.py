@@ -5,13 +5,14 @@ Written independently of the syncer's fold, so that a bug there cannot hide itse
 
 from __future__ import annotations
 
-import math
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 
 from decodiloco.config import RunConfig
 from decodiloco.config.changes import with_texts
 from decodiloco.store.run.opening import Opening
+from replay.invariants import durations
+from replay.invariants.durations import Durations
 from streams.envelope import Envelope
 from streams.event_parts import Adoption, LeftOut
 from streams.events import (
@@ -56,6 +57,7 @@ class LearnerRecord:
     anchors: list[int]
     cursor: bytes
     cursor_step: int
+    durations: Durations
     message_number: int = 0
     is_live: bool = True
     has_left: bool = False
@@ -64,7 +66,7 @@ class LearnerRecord:
     penalized_step: int | None = None
     points_before_stretch: int = 0
     has_contributed: bool = False
-    has_missed_window: bool = False  # since its last offer
+    has_missed_window: bool = False  # that awaited it, since its last offer
 
     def adopt(self, adoptions: Iterable[Adoption]) -> None:
         """Records adopted versions."""
@@ -121,15 +123,15 @@ class Ledger:
     learners: dict[str, LearnerRecord] = field(default_factory=dict)
     residuals: dict[int, Manifest | None] = field(default_factory=dict)  # by fragment
     changed: dict[str, str] = field(default_factory=dict)  # settings, by key
-    uploads_seconds: dict[str, float] = field(default_factory=dict)  # the longest of each learner
-    upload_seconds_min: float = math.inf
     config: RunConfig = field(init=False)  # with the changes of operators
+    settings: RunConfig = field(init=False)  # also with those of the syncer
     closing_at: int = 0
     closed: RunClosed | None = None
 
     def __post_init__(self) -> None:
         opening = self.opening
         self.config, self.quorum, self.step = opening.run, opening.run.quorum, opening.step
+        self.settings = opening.run
         self.versions = list(opening.versions)
         self.parameters = list(opening.fragments)
         self.momentum = [each.momentum for each in opening.outer_states]
@@ -178,6 +180,32 @@ class Ledger:
         answered = {offer.learner for offer in offers if offer.round == event.round}
         return [name for name in self.live_learners() if name not in answered]
 
+    def awaited_in_vain(self, event: WindowClosed) -> list[str]:
+        """Those without an answer that are neither too slow nor silent since a missed window."""
+        missing = self.without_answer(event)
+        if not missing or self.rules < 3 or self.closing_at:
+            return missing
+        present = {
+            name: each.durations
+            for name, each in self.learners.items()
+            if each.is_live and not each.has_missed_window
+        }
+        layout, step_seconds = self.opening.layout, self._step_seconds()
+        slow = durations.too_slow_to_await(self.settings, layout, present, step_seconds)
+        return [name for name in missing if name in present and name not in slow]
+
+    def versions_allowed(self, offer: DeltaOffered) -> int:
+        """How far behind the base of an offer may be that is admitted as the next event."""
+        run, before = self.config, self.learners[offer.learner].durations
+        usual = run.merge.staleness_versions_max
+        if self.rules < 3:
+            return usual
+        return usual + durations.explained_versions(run, offer, before, self._step_seconds())
+
+    def _step_seconds(self) -> float:
+        live = (each.durations for each in self.learners.values() if each.is_live)
+        return durations.paced_step_seconds(self.config, live)
+
     def apply(self, envelope: Envelope) -> None:
         """Records one event."""
         self.position, self.digest = envelope.position, envelope.digest
@@ -190,6 +218,7 @@ class Ledger:
             case SettingsChanged():
                 values = {each.key: each.value for each in event.values}
                 self.changed |= values
+                self.settings = with_texts(self.opening.run, self.changed)
                 if event.said:
                     self.config = with_texts(self.config, values)
                     self.quorum = self.config.quorum if "quorum" in values else self.quorum
@@ -267,6 +296,7 @@ class Ledger:
                 self._add_points(each.position, STRIKE_POINTS)
 
     def _join(self, event: LearnerJoined) -> None:
+        before = self.learners.get(event.learner)
         self.learners[event.learner] = LearnerRecord(
             incarnation=self.position,
             region=event.region,
@@ -278,6 +308,7 @@ class Ledger:
             anchors=[event.learner_step] * len(event.versions),
             cursor=event.cursor,
             cursor_step=event.learner_step,
+            durations=before.durations if before else Durations(),
         )
 
     def _offer(self, event: DeltaOffered) -> None:
@@ -287,9 +318,7 @@ class Ledger:
         learner.update_cursor(event.cursor, event.learner_step)
         learner.message_number, learner.is_live = event.said, True
         learner.has_missed_window = False
-        longest = self.uploads_seconds.get(event.learner, 0.0)
-        self.uploads_seconds[event.learner] = max(longest, event.upload_seconds)
-        self.upload_seconds_min = min(self.upload_seconds_min, event.upload_seconds)
+        learner.durations.add(event)
         for position in self.waiting_offers(event.fragment):
             if self.offers[position].learner == event.learner:
                 self.unreported_superseded[position] = event.fragment
@@ -313,7 +342,7 @@ class Ledger:
                     ),
                 )
             case WindowClosed():
-                for name in self.without_answer(event):
+                for name in self.awaited_in_vain(event):
                     self.learners[name].has_missed_window = True
                 self.rounds[event.round].window = event.offers
                 self.rounds[event.round].quorum = self.quorum

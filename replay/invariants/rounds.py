@@ -1,4 +1,4 @@
-"""Invariants of rounds and merges, checked on events alone."""
+"""Invariants of rounds, merges and quarantines, checked on events alone."""
 
 from __future__ import annotations
 
@@ -92,7 +92,7 @@ class WindowHoldsWaitingOffers(Invariant):
 
 
 class QuorumReached(Invariant):
-    """A window closes when K learners have answered its round, and not before its grace ends."""
+    """A window closes when K learners have answered; early only if the rest is slow or absent."""
 
     name = "at least K"
 
@@ -104,7 +104,7 @@ class QuorumReached(Invariant):
         self.require(not fault, fault, position)
         missing = ledger.without_answer(event)
         if event.reason == "all awaited answered" and ledger.rules >= 3 and not ledger.closing_at:
-            healthy = [name for name in missing if not _may_be_passed_over(ledger, name)]
+            healthy = ledger.awaited_in_vain(event)
             self.require(not healthy, f"round {event.round} did not wait for {healthy}", position)
             return
         if event.reason == "all answered":
@@ -117,12 +117,6 @@ class QuorumReached(Invariant):
         )
         has_waited = event.waited_seconds >= grace_seconds - CLOCK_ERROR_SECONDS
         self.require(has_waited, fault, position)
-
-
-def _may_be_passed_over(ledger: Ledger, name: str) -> bool:
-    """Whether a learner has missed a window and been silent since, or has had slower uploads."""
-    seconds, fastest = ledger.uploads_seconds.get(name, 0.0), ledger.upload_seconds_min
-    return ledger.learners[name].has_missed_window or seconds > 1.5 * fastest
 
 
 class SettingsWithinLimits(Invariant):
@@ -191,23 +185,32 @@ class StepsMergedOnce(Invariant):
 
 
 class BaseVersionWasAdopted(Invariant):
-    """An offer starts from the version its learner adopted; a merged one is fresh enough."""
+    """An offer starts from the version its learner adopted, no older than its times explain."""
 
     name = "base is real"
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._allowed: dict[int, int] = {}  # versions behind, by position of a pending offer
 
     def check(self, ledger: Ledger, envelope: Envelope) -> None:
         event, position = envelope.event, envelope.position
         if isinstance(event, DeltaOffered):
             self._check_offer(ledger, event, position)
+            self._check_age(ledger, event, position)
         if not isinstance(event, FragmentMerged):
             return
-        limit = ledger.opening.run.merge.staleness_versions_max
-        if ledger.rules >= 3:
-            limit = max(limit, ledger.opening.run.adapt.staleness_versions_max or 0)
+        self._allowed = {each: self._allowed[each] for each in ledger.offers}
         for each in event.contributions:
-            stale = event.version - 1 - ledger.offers[each].base_version
+            stale, limit = event.version - 1 - ledger.offers[each].base_version, self._allowed[each]
             fault = f"merges offer {each}, {stale} versions behind; the limit is {limit}"
             self.require(0 <= stale <= limit, fault, position)
+
+    def _check_age(self, ledger: Ledger, event: DeltaOffered, position: int) -> None:
+        limit = self._allowed[position] = ledger.versions_allowed(event)
+        stale = ledger.versions[event.fragment] - event.base_version
+        fault = f"admits an offer of {event.learner}, {stale} versions behind; its limit is {limit}"
+        self.require(stale <= limit, fault, position)
 
     def _check_offer(self, ledger: Ledger, event: DeltaOffered, position: int) -> None:
         learner = ledger.learners[event.learner]
@@ -241,9 +244,6 @@ class VersionsNeverDecrease(Invariant):
             )
             self.require(previous <= adoption.version <= newest, fault, envelope.position)
             adopted[adoption.fragment] = adoption.version
-
-
-# The invariant of strikes and quarantine.
 
 
 class QuarantinedForStrikes(Invariant):

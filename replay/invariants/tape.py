@@ -266,6 +266,6 @@ class DataCursorContinues(Invariant):
         cursor, step = (before.cursor, before.cursor_step) if before else (first, 0)
         fault = (
             f"{event.learner} continues its data at {event.cursor!r:.60}; expected {cursor!r:.60} "
-            f"of merge {step}"
+            f"of its step {step}"
         )
         self.require(event.cursor == cursor, fault, envelope.position)

@@ -11,6 +11,7 @@ from replay.errors import InvariantBroken
 from replay.invariants import InvariantChecker, checker
 from replay.invariants.recorded_run import check_recorded_run
 from replay.invariants.state import BoundedState
+from replay.invariants.tape import DataCursorContinues
 from replay.invariants.tokens import RefusalsHaveReasons
 from replay.progress import ignore_progress
 from replay.tape.source import find_source
@@ -58,6 +59,24 @@ def test_an_impossible_event_breaks_its_invariant(run, name, kind, changes):
     with pytest.raises(InvariantBroken) as broken:
         invariant.check(invariants.ledger, replace(changed, event=event))
     assert (broken.value.invariant, broken.value.position) == (name, changed.position)
+
+
+def test_a_description_fits_into_a_row_of_a_table():
+    class Explained(BoundedState):
+        """The condition,
+        in two lines.
+
+        Its reasons.
+        """
+
+    assert Explained.description() == "The condition, in two lines."
+
+
+def test_a_wrong_data_cursor_is_reported_with_the_step_of_its_learner(run):
+    joined = next(each for each in run.tape if isinstance(each.event, LearnerJoined))
+    wrong = replace(joined, event=joined.event.model_copy(update={"cursor": b"far"}))
+    with pytest.raises(InvariantBroken, match="expected b'' of its step 0"):
+        DataCursorContinues().check(InvariantChecker(run.opening).ledger, wrong)
 
 
 def test_a_refusal_of_a_learner_that_never_joined_breaks_an_invariant(run):

@@ -1,0 +1,94 @@
+"""What learners' reported durations excuse under rules 3: an old base, and not being awaited.
+
+Written independently of `decodiloco.protocol`, so that a bug there cannot hide itself here.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass
+
+from decodiloco.config import RunConfig
+from decodiloco.fragments.layout import Layout
+from decodiloco.store.formats.codecs import tensor_bytes
+from streams.event_parts import LineRates
+from streams.events import DeltaOffered
+
+SLOWER_UPLOAD_FACTOR = 1.5  # of the fastest upload
+AWAITED_CYCLE_SHARE_MAX = 0.5  # of H steps
+
+
+@dataclass(slots=True)
+class Durations:
+    """Moving averages over the admitted offers of a learner id, and its newest line rates."""
+
+    step_seconds: float | None = None
+    upload_seconds: float | None = None
+    fetch_seconds: float | None = None
+    line: LineRates | None = None
+
+    def add(self, offer: DeltaOffered) -> None:
+        """Records an admitted offer."""
+        self.step_seconds = _average(self.step_seconds, offer.step_seconds)
+        self.upload_seconds = _average(self.upload_seconds, offer.upload_seconds)
+        for adoption in offer.adopted:
+            self.fetch_seconds = _average(self.fetch_seconds, adoption.fetch_seconds)
+        self.line = offer.line or self.line
+
+
+def paced_step_seconds(run: RunConfig, live: Iterable[Durations]) -> float:
+    """The step time of the live learner at `pace_quantile`, rounded towards the faster one."""
+    known = sorted(each.step_seconds for each in live if each.step_seconds)
+    if not known:
+        return run.window.step_seconds
+    return known[int(run.window.pace_quantile * (len(known) - 1))]
+
+
+def explained_versions(
+    run: RunConfig, offer: DeltaOffered, before: Durations, step_seconds: float
+) -> int:
+    """Versions beyond the usual limit: those of twice a download, a step and an upload."""
+    extra_max = (run.adapt.staleness_versions_max or 0) - run.merge.staleness_versions_max
+    cycle_seconds = run.inner_steps * step_seconds
+    if extra_max <= 0 or cycle_seconds <= 0:
+        return 0
+    fetches = [each.fetch_seconds for each in (*offer.adopted, *offer.held)]
+    seconds = offer.step_seconds + offer.upload_seconds + max([before.fetch_seconds or 0, *fetches])
+    return round(min(extra_max, 2 * seconds / cycle_seconds))
+
+
+def too_slow_to_await(
+    run: RunConfig, layout: Layout, present: Mapping[str, Durations], step_seconds: float
+) -> list[str]:
+    """The learners that upload much slower than the fastest, and also too slowly for the pace."""
+    uploads = {name: each.upload_seconds for name, each in present.items() if each.upload_seconds}
+    usual_seconds_max = SLOWER_UPLOAD_FACTOR * min(uploads.values(), default=0.0)
+    share = AWAITED_CYCLE_SHARE_MAX
+    if run.window.overlap != "auto":
+        share = min(share, run.window.overlap / run.fragments)
+    return [
+        name
+        for name, seconds in uploads.items()
+        if seconds > usual_seconds_max
+        and (
+            seconds > share * run.inner_steps * step_seconds
+            or _is_overloaded(present[name].line, run, layout, run.inner_steps * step_seconds)
+        )
+    ]
+
+
+def _is_overloaded(
+    line: LineRates | None, run: RunConfig, layout: Layout, cycle_seconds: float
+) -> bool:
+    """Whether a measured direction cannot carry the whole model once in H steps."""
+    if line is None or not cycle_seconds:
+        return False
+    shapes = layout.shape_counts.items()
+    return any(
+        0 < rate < sum(n * tensor_bytes(codec, shape) for shape, n in shapes) / cycle_seconds
+        for rate, codec in ((line.up, run.codecs.delta), (line.down, run.codecs.fragment))
+    )
+
+
+def _average(old: float | None, new: float) -> float:
+    return new if old is None else old / 2 + new / 2
