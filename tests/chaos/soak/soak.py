@@ -11,15 +11,16 @@ import time
 import traceback
 from collections import Counter
 from collections.abc import Sequence
+from contextlib import closing
 from dataclasses import dataclass
 from pathlib import Path
 
 import psutil
 
-from replay.state.moment import END
+from replay.state.moment import END, Moment
 from replay.state.rebuild import rebuild_state
 from replay.tape.recording import RecordOutput, record_tape
-from replay.tape.source import find_source
+from replay.tape.source import TapeSource, find_source
 from streams.errors import Failure
 from streams.events import RunClosing
 from tests.chaos.soak import checks, tape_statistics
@@ -33,6 +34,7 @@ from tests.chaos.soak.processes import ProcessExit
 from tests.chaos.soak.report import SoakReport
 from tests.chaos.soak.settings import LEARNERS, PACE_SECONDS, REGION, ROGUE, SYNCERS
 from tests.chaos.soak.stepping import gaps_of, stepping, steps_by_incarnation
+from tests.chaos.soak.watcher import SoakWatcher
 
 BEGIN_SECONDS_MAX = 240.0
 RECOVERY_SECONDS_MAX = 90.0
@@ -47,7 +49,7 @@ SHARE_MIN = 0.977
 LOSS_SHARE_MAX = 0.02
 LONG_MINUTES = 10.0
 SETTLE_MERGES = 40
-"""Without faults at the end of a long soak, so that its loss shows lasting harm only."""
+"""Without faults at the end of a long soak, to tell lasting harm from passing harm."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,17 +62,25 @@ class SoakOptions:
     kinds: Sequence[str] | None = None
 
 
+@dataclass(frozen=True, slots=True)
+class LossPoint:
+    """Where the loss is compared with that of the control run after as many tokens."""
+
+    name: str
+    moment: Moment
+    tokens: int
+
+
 async def soak(options: SoakOptions) -> SoakReport:
     """Runs a soak. A failure becomes a figure in the report."""
     report = SoakReport(options.seed, options.minutes, options.folder)
     try:
         async with soak_cluster(options.folder) as cluster:
             async with control_run(options.folder / "control") as control:
-                await _inject_and_heal(options, cluster, report)
-                closed = cluster.watcher.closed
-                tokens = 0 if closed is None else closed.tokens
+                points = await _inject_and_heal(options, cluster, report)
+                tokens = points[-1].tokens
                 await control.until(lambda: control.tokens >= tokens, CONTROL_SECONDS_MAX)
-            await _check(cluster, report)
+            await _check(cluster, report, points)
             cluster.failed = not report.ok
     except (Failure, BaseExceptionGroup, AssertionError, OSError) as error:
         (options.folder / "failure.txt").write_text(traceback.format_exc(), encoding="utf-8")
@@ -83,8 +93,10 @@ async def soak(options: SoakOptions) -> SoakReport:
     return report
 
 
-async def _inject_and_heal(options: SoakOptions, cluster: SoakCluster, report: SoakReport) -> None:
-    """Injects the faults, heals the cluster and closes the run."""
+async def _inject_and_heal(
+    options: SoakOptions, cluster: SoakCluster, report: SoakReport
+) -> list[LossPoint]:
+    """Injects the faults, heals the cluster and closes the run. The last point is its end."""
     watcher = cluster.watcher
     begun = await watcher.until(lambda: watcher.step >= 4, BEGIN_SECONDS_MAX)
     assert begun, f"under four merges in {BEGIN_SECONDS_MAX:.0f} s, before any fault"
@@ -105,14 +117,25 @@ async def _inject_and_heal(options: SoakOptions, cluster: SoakCluster, report: S
     report.skipped = nemesis.skipped
     await cluster.heal()
     report.figures.append(await _all_step_again(cluster))
-    settled = watcher.step + (SETTLE_MERGES if is_long else 0)
-    await watcher.until(lambda: watcher.step >= settled, RECOVERY_SECONDS_MAX)
+    healed = await _settle(watcher, SETTLE_MERGES if is_long else 0)
     report.figures += await _drain(cluster)
     report.figures.append(_unexpected_exits(cluster))
     report.notes["starts refused on an old or empty log"] = cluster.refused_starts
     report.notes["offers merged whose loss was not a number"] = watcher.merged_without_loss
     _report_steps(cluster, report)
     report.notes["longest time without a merge"] = _longest(watcher.merged_at)
+    tokens = 0 if watcher.closed is None else watcher.closed.tokens
+    return [healed, LossPoint("last held-out loss", END, tokens)]
+
+
+async def _settle(watcher: SoakWatcher, merges: int) -> LossPoint:
+    """Waits for the quiet merges, and returns the point before them."""
+    before = LossPoint(
+        "held-out loss before the quiet merges", Moment(position=watcher.position), watcher.tokens
+    )
+    settled = watcher.step + merges
+    await watcher.until(lambda: watcher.step >= settled, RECOVERY_SECONDS_MAX)
+    return before
 
 
 async def _all_step_again(cluster: SoakCluster) -> SoakFigure:
@@ -202,7 +225,7 @@ def _report_steps(cluster: SoakCluster, report: SoakReport) -> None:
     report.notes["longest gap between two steps"] = f"{stats.longest_gap_seconds:.2f} s"
 
 
-async def _check(cluster: SoakCluster, report: SoakReport) -> None:
+async def _check(cluster: SoakCluster, report: SoakReport, points: Sequence[LossPoint]) -> None:
     """Records the tape into the folder and runs all checks on it."""
     path = cluster.folder / "run.tape"
     await record_tape(cluster.connection.tape(RUN), path, RecordOutput(lambda note: None))
@@ -216,26 +239,24 @@ async def _check(cluster: SoakCluster, report: SoakReport) -> None:
     held, counts = await asyncio.to_thread(checks.invariants_hold, source, cluster.folder)
     verified, adds_up, _ = await asyncio.to_thread(checks.verification_figures, source)
     report.figures += [held, verified, adds_up]
-    ended = await asyncio.to_thread(rebuild_state, source, END)
-    loss = await asyncio.to_thread(loss_of, cluster.config, ended)
-    await asyncio.to_thread(ended.close)
-    closed = cluster.watcher.closed
-    tokens = 0 if closed is None else closed.tokens
-    control = await asyncio.to_thread(
-        control_loss, cluster.config, tokens, cluster.folder / "control"
-    )
-    report.figures.append(
-        SoakFigure(
-            "last held-out loss compared with the control run",
-            f"{loss:.4f} and {control:.4f}: {100 * (loss / control - 1):+.2f} %",
-            f"within {100 * LOSS_SHARE_MAX:.0f} %",
-            abs(loss / control - 1) <= LOSS_SHARE_MAX,
-            timed=True,
-        )
-    )
-    report.notes["tokens"] = f"{tokens:,}"
+    for point in points:
+        report.figures.append(await asyncio.to_thread(_compare_loss, cluster, source, point))
+    report.notes["tokens"] = f"{points[-1].tokens:,}"
     report.notes["invariants checked"] = sum(counts.values())
     report.notes |= tape_statistics.notes_of(tape)
+
+
+def _compare_loss(cluster: SoakCluster, source: TapeSource, point: LossPoint) -> SoakFigure:
+    with closing(rebuild_state(source, point.moment)) as state:
+        loss = loss_of(cluster.config, state)
+    control = control_loss(cluster.config, point.tokens, cluster.folder / "control")
+    return SoakFigure(
+        f"{point.name} compared with the control run",
+        f"{loss:.4f} and {control:.4f}: {100 * (loss / control - 1):+.2f} %",
+        f"within {100 * LOSS_SHARE_MAX:.0f} %",
+        abs(loss / control - 1) <= LOSS_SHARE_MAX,
+        timed=True,
+    )
 
 
 def _longest(times: Sequence[float]) -> str:
