@@ -195,7 +195,7 @@ class Transfers:
             if self._is_closed or not core.is_wanted(job):
                 raise Trouble("the learner or the run ends")
 
-        running = self._upload_executor.submit(job.run_on, self._store, pause)
+        running: Future[Result] = self._upload_executor.submit(job.run_on, self._store, pause)
         try:
             return _Done(await asyncio.wrap_future(running))
         except RankFailed:

@@ -2,6 +2,7 @@
 
 import asyncio
 from itertools import count
+from threading import Event
 
 import pytest
 import torch
@@ -13,6 +14,7 @@ import decodiloco
 import replay
 from decodiloco.fragments.part import local_tensor
 from decodiloco.fragments.trained_tensors import trained_tensors
+from decodiloco.store.backends.disk import DiskStore
 from streams import events
 from streams.errors import StreamExists
 from tests.ranks.models import Uneven, digest_of, distribute, model_and_optimizer, train, whole
@@ -128,6 +130,24 @@ def test_ranks_on_several_machines_restore_from_their_disks_and_else_from_the_st
 
     places = [joined.moments.place for joined in run.events_of(events.LearnerJoined)]
     assert places == [None, "disk", "disk", "store"]  # the last lacks the disk of rank 2
+
+
+def with_a_hanging_disk_on_rank_1(function, *arguments):
+    repaired = Event()
+    with pytest.MonkeyPatch.context() as patch:
+        if dist.get_rank() == 1:
+            patch.setattr("decodiloco.learner.disk_watch.DISK_SILENCE_SECONDS_MAX", 0.03)
+            patch.setattr(DiskStore, "put", lambda *_: repaired.wait())
+        try:
+            return function(*arguments)
+        finally:
+            repaired.set()
+
+
+def test_the_checkpoint_goes_to_the_store_if_the_disk_of_one_rank_hangs(run):
+    run_ranks(2, with_a_hanging_disk_on_rank_1, moments_before_and_after, run.start(), "fsdp")
+
+    assert run.events_of(events.CheckpointStored) and not run.events_of(events.CheckpointWritten)
 
 
 def test_optimizer_state_passes_bit_for_bit_from_four_ranks_to_two_to_one_and_back(run):
