@@ -32,8 +32,8 @@ from streams import times as streams_times
 from streams.codec import EVENT_BYTES_MAX
 from streams.manifest import Manifest
 from streams.times import timeouts_in
-from tests.simulation.catching import measured
 from tests.simulation.planted_bugs import BUGS
+from tests.simulation.stored import stored
 from tests.support.limits import limits_page
 
 FOLDER = Path(__file__).resolve().parent / "reference"
@@ -241,22 +241,19 @@ def times_page() -> str:
 
 
 def planted_bugs_page() -> str:
-    """All planted bugs, the invariant that detects each, and the seeds needed."""
+    """All planted bugs, the invariant that detects each, and the faults of its scenario."""
     lines = [
         "# Planted bugs\n",
         GENERATED,
         "Bugs that tests insert into the production code (`tests/simulation/bugs/`). The",
-        "named [invariant](invariants.md) must detect each of them in simulated runs of some 40",
-        "merges. `seeds` is the number of runs that the last measurement needed",
-        "(`python -m tests.simulation.catching`), counted from seed 1.\n",
-        "| bug | what is wrong | caught by | seeds |",
+        "named [invariant](invariants.md) must detect each of them in its",
+        "[stored scenario](../how-to/simulate.md#stored-scenarios), which has these faults.\n",
+        "| bug | what is wrong | caught by | faults |",
         "|---|---|---|---|",
     ]
-    seeds_needed = measured()
-    lines += [
-        f"| {name} | {bug.description} | {bug.invariant} | {seeds_needed[name]} |"
-        for name, bug in BUGS.items()
-    ]
+    for name, bug in BUGS.items():
+        faults = ", ".join(sorted({each.kind for each in stored(name).faults})) or "none"
+        lines.append(f"| {name} | {bug.description} | {bug.invariant} | {faults} |")
     return "\n".join(lines) + "\n"
 
 

@@ -1,4 +1,4 @@
-"""`replay simulate`: parses the options, plays the seeds and prints the results.
+"""`replay simulate`: parses the options, plays the seeds and prints results and commit.
 
 Heavy imports are inside the functions, so that `replay --help` answers at once.
 """
@@ -72,12 +72,13 @@ def simulate(
     if not next(path for path in (folder, *folder.absolute().parents) if path.exists()).is_dir():
         raise AskedWrongly(f"--dir {folder}: a file is in the way; choose another folder")
     from replay.world import campaign
+    from replay.world.case import draw_scenario
     from replay.world.world import World
 
     if keep and seed is None:
         typer.echo("--keep needs --seed: only failing seeds are saved", err=True)
     if wanted and seed is not None:
-        planned = World(seed, wanted, merges).faults
+        planned = draw_scenario(seed, wanted, merges).faults
         for name in wanted:
             if not any(name in (fault.kind, fault.name) for fault in planned):
                 typer.echo(f"seed {seed} has no fault {name}: it is not injected", err=True)
@@ -87,7 +88,7 @@ def simulate(
         result = campaign.run_campaign(asked, wanted, folder, count, report, merges)
     seconds = time.monotonic() - began
     if keep and seed is not None and result.ok:
-        world = World(seed, wanted, merges)
+        world = World(draw_scenario(seed, wanted, merges))
         world.play()
         print(f"record: {campaign.save_record(world, folder / f'seed-{seed}')}")
     for line in _lines(result, seconds):
@@ -177,9 +178,6 @@ def _as_json(result: Campaign, seconds: float) -> dict[str, object]:
         "commit": code_version(),
         "seconds": round(seconds, 2),
     }
-
-
-# Identifies the running code, so that results and failures can be reproduced.
 
 
 def code_version() -> str:

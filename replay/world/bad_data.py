@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import replace
-from random import Random
 
 import numpy as np
 from blake3 import blake3
@@ -15,7 +14,9 @@ from decodiloco.store.formats.codecs import SMALL_TENSOR_ELEMENTS_MAX
 from decodiloco.store.formats.header import parse_header, render_header
 from decodiloco.store.formats.tensors import PreparedBlob, encode_tensors, read_tensors
 from decodiloco.store.keys import key_of_offer
-from replay.world.case import RUN, WorldConfig
+from decodiloco.store.run.opening import Opening
+from replay.world.draws import Draws
+from replay.world.scenario import RUN
 from streams.codec import encode_event, pack
 from streams.errors import Corrupt
 from streams.event_parts import Moments
@@ -34,7 +35,6 @@ CORRUPTIONS = (
 )  # fmt: skip
 
 RawMessage = tuple[str, str, bytes]
-RawMessages = Callable[[Random, WorldConfig], Iterator[RawMessage]]
 
 
 def poison_offer(how: str, offer: DeltaOffered, store: BlobStore) -> DeltaOffered:
@@ -97,14 +97,14 @@ def _forge_blob(how: str, blob: PreparedBlob) -> PreparedBlob:
             return blob
 
 
-def malformed_messages(random: Random, config: WorldConfig) -> Iterator[RawMessage]:
+def malformed_messages(draws: Draws, learners: Iterable[str]) -> Iterator[RawMessage]:
     """Bytes that are no message, and a valid one under another sender's name."""
-    names = [learner.id for learner in config.learners] + ["stranger"]
+    names = [*learners, "stranger"]
     valid = encode_event(_checkpoint("stranger", 1))
     for payload in (
         b"",
         b"\xc1",
-        random.randbytes(40),
+        draws["bytes"].randbytes(40),
         valid[: len(valid) // 2],
         valid + b"\x00",
         pack([9, "checkpoint_stored", {}]),
@@ -114,15 +114,15 @@ def malformed_messages(random: Random, config: WorldConfig) -> Iterator[RawMessa
         b"\x00" * 20_000,
         valid,
     ):
-        yield random.choice(names), "checkpoint_stored", payload
+        yield draws["sender"].choice(names), "checkpoint_stored", payload
 
 
-def false_messages(random: Random, config: WorldConfig) -> Iterator[RawMessage]:
+def false_messages(draws: Draws, opening: Opening) -> Iterator[RawMessage]:
     """Well-formed messages with impossible values."""
     name = "liar"
-    layout = config.opening.layout.digest
-    versions = (0,) * config.opening.run.fragments
-    region = config.opening.run.regions[0]
+    layout = opening.layout.digest
+    versions = (0,) * opening.run.fragments
+    region = opening.run.regions[0]
     far = 2**53
     messages: list[LearnerMessage] = [
         _join(name, layout, region, (far,) * len(versions)),
@@ -130,7 +130,7 @@ def false_messages(random: Random, config: WorldConfig) -> Iterator[RawMessage]:
         _join(name, layout, "nowhere", versions),
         _join(name, layout, region, versions).model_copy(update={"learner_step": 7}),
         _join(name, layout, region, (*versions, 0)),
-        _offer(name, 1, random),
+        _offer(name, 1, draws),
         _checkpoint(name, 1),
         LearnerLeft(
             learner=name,
@@ -178,22 +178,22 @@ def _checkpoint(name: str, incarnation: int) -> CheckpointStored:
     )
 
 
-def _offer(name: str, incarnation: int, random: Random) -> DeltaOffered:
+def _offer(name: str, incarnation: int, draws: Draws) -> DeltaOffered:
     return DeltaOffered(
         learner=name,
         incarnation=incarnation,
         said=1,
         seen=0,
-        round=random.choice((0, 1, 2**53)),
-        fragment=random.choice((0, 2**53)),
-        base_version=random.choice((0, 2**53)),
-        learner_step=random.choice((-1, 1, 2**60)),
-        inner_steps=random.choice((-1, 0, 1, 2**60)),
-        tokens=random.choice((-1, 0, 1, 2**60)),
-        tokens_trained=random.choice((-1, 0, 2**60)),
+        round=draws["round"].choice((0, 1, 2**53)),
+        fragment=draws["fragment"].choice((0, 2**53)),
+        base_version=draws["base_version"].choice((0, 2**53)),
+        learner_step=draws["learner_step"].choice((-1, 1, 2**60)),
+        inner_steps=draws["inner_steps"].choice((-1, 0, 1, 2**60)),
+        tokens=draws["tokens"].choice((-1, 0, 1, 2**60)),
+        tokens_trained=draws["tokens_trained"].choice((-1, 0, 2**60)),
         step_seconds=0.0,
         upload_seconds=0.0,
-        loss=random.choice((float("nan"), 1.0)),
+        loss=draws["loss"].choice((float("nan"), 1.0)),
         cursor=b"",
         adopted=(),
         manifest=Manifest(bytes=1, digest=bytes(32), codec="bf16"),

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import gc
+import sys
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import ProcessPoolExecutor
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from multiprocessing import get_context
 from pathlib import Path
@@ -18,11 +19,15 @@ from replay.progress import ReportProgress
 from replay.tape.file import TapeFileHeader
 from replay.tape.file_writer import open_writer
 from replay.world.branches import missed_branches
-from replay.world.case import RUN
-from replay.world.world import MERGES, World, WorldOutcome
+from replay.world.case import MERGES, draw_scenario
+from replay.world.scenario import RUN, WorldScenario
+from replay.world.world import TIME_LIMIT, World, WorldOutcome
 
 SHRINK_TRIES_MAX = 80
+SHRINK_EVENTS_MAX = 10_000  # of all tries together: as many as five runs of the default length
+SHRINK_LATER_SECONDS = 30.0  # a try ends so long after the virtual time of the failure
 SHRUNK_MAX = 3  # failing seeds of a campaign that are shrunk: the first ones
+GC_THRESHOLDS = 50_000, 20, 100
 NONE = "none"
 
 
@@ -65,8 +70,15 @@ class Campaign:
         return not self.failed and not self.missed
 
 
-def play_seed(seed: int, wanted: Sequence[str] | None = None, merges: int = MERGES) -> WorldOutcome:
-    return World(seed, wanted, merges).play()
+def play_seed(
+    seed: int, wanted: Sequence[str] | None = None, merges: int = MERGES, folder: Path | None = None
+) -> WorldOutcome:
+    """With a folder, a run that fails is saved in it."""
+    world = World(draw_scenario(seed, wanted, merges))
+    outcome = world.play()
+    if outcome.broken and folder:
+        save_record(world, folder / f"seed-{seed}")
+    return outcome
 
 
 def run_campaign(
@@ -83,7 +95,8 @@ def run_campaign(
     """
     campaign = Campaign()
     hasher = blake3()
-    for outcome in _play_seeds(seeds, partial(play_seed, wanted=wanted, merges=merges), processes):
+    play = partial(play_seed, wanted=wanted, merges=merges, folder=folder)
+    for outcome in _play_seeds(seeds, play, processes):
         campaign.seeds += 1
         campaign.events += outcome.events
         campaign.merges += outcome.merges
@@ -93,8 +106,9 @@ def run_campaign(
         campaign.checked.update(outcome.checked)
         hasher.update(outcome.tape_digest)
         if outcome.broken is not None:
-            needed = shrink(outcome, merges) if len(campaign.failed) < SHRUNK_MAX else wanted
-            campaign.failed.append(_record_failure(outcome.seed, needed, merges, folder))
+            print(f"seed {outcome.seed} fails: {outcome.broken}", file=sys.stderr, flush=True)
+            may_shrink = len(campaign.failed) < SHRUNK_MAX
+            campaign.failed.append(_failed_seed(outcome, wanted, merges, folder, may_shrink))
         report(campaign.seeds, len(seeds))
     campaign.tape_digest = hasher.digest()
     if wanted is None:
@@ -107,11 +121,16 @@ def _play_seeds(
 ) -> Iterable[WorldOutcome]:
     """Outcomes in the order of the seeds."""
     if processes == 1 or len(seeds) == 1:
-        yield from map(play, seeds)
+        thresholds = gc.get_threshold()
+        gc.set_threshold(*GC_THRESHOLDS)
+        try:
+            yield from map(play, seeds)
+        finally:
+            gc.set_threshold(*thresholds)
         return
     pool = ProcessPoolExecutor(processes, mp_context=get_context("spawn"), initializer=tune_gc)
     try:
-        yield from pool.map(play, seeds, chunksize=2)
+        yield from pool.map(play, seeds)
     finally:
         pool.shutdown(cancel_futures=True)
 
@@ -120,41 +139,43 @@ def tune_gc() -> None:
     """Collects garbage rarely: a world creates many objects and few cycles."""
     gc.collect()
     gc.freeze()
-    gc.set_threshold(50_000, 20, 100)
+    gc.set_threshold(*GC_THRESHOLDS)
 
 
-def _record_failure(
-    seed: int, faults: Sequence[str] | None, merges: int, folder: Path
+def _failed_seed(
+    outcome: WorldOutcome, faults: Sequence[str] | None, merges: int, folder: Path, may_shrink: bool
 ) -> FailedSeed:
-    world = World(seed, faults, merges)
-    broken = world.play().broken
-    assert broken is not None, f"seed {seed} is not deterministic: it failed only once"
-    saved = save_record(world, folder / f"seed-{seed}")
-    names = None if faults is None else tuple(faults)
+    seed, broken = outcome.seed, outcome.broken
+    assert broken is not None
+    if may_shrink and broken.invariant != TIME_LIMIT:
+        print(f"seed {seed}: looking for the faults that it needs", file=sys.stderr, flush=True)
+        faults = [each.name for each in shrink(draw_scenario(seed, faults, merges), outcome).faults]
+        broken = play_seed(seed, faults, merges, folder).broken
+        assert broken is not None, f"seed {seed} is not deterministic: it failed only once"
+    names, saved = None if faults is None else tuple(faults), folder / f"seed-{seed}"
     return FailedSeed(seed, broken.invariant, str(broken), names, str(saved), merges)
 
 
-def shrink(outcome: WorldOutcome, merges: int) -> tuple[str, ...]:
+def shrink(scenario: WorldScenario, outcome: WorldOutcome) -> WorldScenario:
     """Fewer faults with which the same invariant still breaks: halves first, then one by one."""
-
-    def breaks(faults: Sequence[str]) -> bool:
-        broken = play_seed(outcome.seed, faults, merges).broken
-        return bool(broken and outcome.broken and broken.invariant == outcome.broken.invariant)
-
-    kept = [fault.name for fault in outcome.faults]
-    tries = 0
-    size = 2 * len(kept)  # halved below: the first try is without any fault
-    while size >= 1 and tries < SHRINK_TRIES_MAX:
-        size = max(1, size // 2) if size > 1 else 0
-        start = 0
-        while size and start < len(kept) and tries < SHRINK_TRIES_MAX:
-            without = [*kept[:start], *kept[start + size :]]
-            tries += 1
-            if breaks(without):
-                kept = without
-            else:
-                start += size
-    return tuple(kept)
+    assert outcome.broken is not None
+    kept = tuple(fault for fault in scenario.faults if fault.at_seconds <= outcome.seconds)
+    tries, events, size, start = 0, 0, len(kept), 0
+    while size and kept and tries < SHRINK_TRIES_MAX and events < SHRINK_EVENTS_MAX:
+        without = (*kept[:start], *kept[start + size :])
+        world = World(replace(scenario, faults=without))
+        tried = world.play(outcome.seconds + SHRINK_LATER_SECONDS)
+        tries, events = tries + 1, events + tried.events
+        invariant = tried.broken.invariant if tried.broken else None
+        if invariant == TIME_LIMIT:
+            break
+        if invariant == outcome.broken.invariant:
+            kept = without
+        else:
+            start += size
+        if start >= len(kept):
+            size, start = size // 2, 0
+    return replace(scenario, faults=kept)
 
 
 def save_record(world: World, folder: Path) -> Path:

@@ -1,8 +1,9 @@
-"""The run that a seed draws: its settings, and the number and speed of its machines."""
+"""Draws the scenario of a seed: settings, machines, and some kinds of faults (swarm testing)."""
 
 from __future__ import annotations
 
-from dataclasses import dataclass, replace
+from collections.abc import Sequence
+from dataclasses import replace
 from random import Random
 from typing import Any
 
@@ -10,20 +11,19 @@ from decodiloco.config import (
     AdaptConfig,
     AdoptionConfig,
     CodecsConfig,
-    Config,
     GatesConfig,
     HereConfig,
     RunConfig,
 )
 from decodiloco.config.settings import RetentionConfig
 from decodiloco.config.training import TrainingConfig
-from decodiloco.open_run import store_opening
-from decodiloco.protocol.pace import quantile
-from decodiloco.store.blobs import BlobStore
-from decodiloco.store.run.opening import Opening
-from replay.world.model import ToyModel, split_tensors
+from replay.world.bad_data import CORRUPTIONS
+from replay.world.branches import points_of
+from replay.world.fault_plan import AT_THE_START, FAULT_KINDS, NEED_MERGERS, NEED_RULES_3, Fault
+from replay.world.scenario import RUN, LearnerConfig, WorldScenario, seconds_per_merge
+from replay.world.steering import possible_values
 
-RUN = "world"
+MERGES = 200
 RULES_3_SHARE = 0.4
 SLOW_LINES_SHARE, SLOW_SECONDS_MAX = 0.4, 4.0  # of the seeds of rules 3
 ROWS_MIN = 45  # of large tensors per fragment: five patches are smaller than a version
@@ -32,57 +32,10 @@ _OVERWRITE = {"carry": False}
 _QUANTIZED = (CodecsConfig(delta="int4"), CodecsConfig(delta="int8", feedback=True))
 
 
-@dataclass(frozen=True, slots=True)
-class LearnerConfig:
-    """One learner's machine: seconds per step and per blob transfer, and tokens per step."""
-
-    id: str
-    region: str
-    step_seconds: float
-    transfer_seconds: float
-    tokens: int
-
-
-@dataclass(frozen=True, slots=True)
-class WorldConfig:
-    """A world without its faults.
-
-    The run must reach `merges` merges. Faults are injected during the first `fault_seconds`;
-    without faults there is a merge about every `merge_every_seconds`, or more often. `rows` is the
-    size of the model's large tensors, and `cache_mb` the syncers' setting.
-    """
-
-    seed: int
-    merges: int
-    rules: int
-    opening: Opening
-    learners: tuple[LearnerConfig, ...]
-    syncers: tuple[str, ...]
-    mergers: tuple[str, ...]
-    merge_seconds: float
-    fault_seconds: float
-    merge_every_seconds: float
-    rows: int
-    cache_mb: int
-
-    @property
-    def pass_seconds(self) -> float:
-        """About how long it takes until every fragment has had another version."""
-        return self.opening.run.fragments * self.merge_every_seconds
-
-    def of_process(self, name: str) -> Config:
-        """The config file of the machine with this name."""
-        region = next((each.region for each in self.learners if each.id == name), "home")
-        here = HereConfig(store=f"memory://{RUN}", region=region, cache_mb=self.cache_mb)
-        return Config(run=self.opening.run, here=here)
-
-    def model(self, noise_seed: int = 0) -> ToyModel:
-        """A new model with the parameters of the opening."""
-        return ToyModel(self.opening.run.fragments, self.seed, noise_seed, self.rows)
-
-
-def draw_config(seed: int, store: BlobStore, merges: int) -> WorldConfig:
-    """Draws the world of a seed and stores its opening."""
+def draw_scenario(
+    seed: int, faults: Sequence[str] | None = None, merges: int = MERGES
+) -> WorldScenario:
+    """The scenario of a seed, with all faults that it draws or only the named ones."""
     random = Random(f"case {seed}")
     keep = Random(f"retention {seed}").choice
     retention = RetentionConfig(
@@ -103,23 +56,20 @@ def draw_config(seed: int, store: BlobStore, merges: int) -> WorldConfig:
         cache_mb = newest.choice((0, cache_mb))
         if newest.random() < SLOW_LINES_SHARE:
             learners = _with_slow_lines(run, learners)
-    tensors = split_tensors(ToyModel(run.fragments, seed, rows=rows))
-    return WorldConfig(
+    scenario = WorldScenario(
         seed=seed,
         merges=merges,
         rules=rules,
-        opening=store_opening(run, tensors, store),
+        run=run,
         learners=learners,
         syncers=tuple(f"syncer-{number + 1}" for number in range(random.choice((1, 2, 2, 3)))),
         mergers=tuple(f"merger-{number + 1}" for number in range(mergers)),
         merge_seconds=random.uniform(0.02, 0.3),
-        fault_seconds=30.0 + merges * _seconds_per_merge(run, learners),
-        merge_every_seconds=max(
-            _seconds_per_merge(run, learners), _seconds_per_quorum(run, learners)
-        ),
+        fault_seconds=30.0 + merges * seconds_per_merge(run, learners),
         rows=rows,
         cache_mb=cache_mb,
     )
+    return replace(scenario, faults=draw_faults(scenario, faults))
 
 
 def _draw_rules_3(random: Random, run: RunConfig) -> RunConfig:
@@ -153,25 +103,6 @@ def _with_slow_lines(
     )
 
 
-def _seconds_per_merge(run: RunConfig, learners: tuple[LearnerConfig, ...]) -> float:
-    """The estimated time between merges: the pace, or the duration of overlapping rounds."""
-    steps = [learner.step_seconds for learner in learners]
-    step_seconds = quantile(steps, run.window.pace_quantile)
-    round_seconds = step_seconds + 2 * learners[0].transfer_seconds
-    inner_steps = run.adapt.inner_steps_max or run.inner_steps
-    return max(step_seconds * inner_steps / run.fragments, round_seconds / run.fragments)
-
-
-def _seconds_per_quorum(run: RunConfig, learners: tuple[LearnerConfig, ...]) -> float:
-    """About how long it takes until K learners have answered: with few fast ones it sets the pace.
-
-    An automatic overlap of rounds is counted as none.
-    """
-    steps = sorted(learner.step_seconds for learner in learners)
-    overlap = 1 if run.window.overlap == "auto" else min(run.window.overlap, run.fragments)
-    return (steps[run.quorum - 1] + 2 * learners[0].transfer_seconds) / overlap
-
-
 def _draw_run_and_learners(
     random: Random, merges: int, retention: RetentionConfig
 ) -> tuple[RunConfig, tuple[LearnerConfig, ...]]:
@@ -179,7 +110,7 @@ def _draw_run_and_learners(
     run = _draw_run(random, retention)
     learners = _draw_learners(random, run)
     tokens_per_second = sum(learner.tokens / learner.step_seconds for learner in learners)
-    tokens = merges * _seconds_per_merge(run, learners) * tokens_per_second
+    tokens = merges * seconds_per_merge(run, learners) * tokens_per_second
     end = random.choice(
         (
             {},
@@ -243,3 +174,50 @@ def _draw_learners(random: Random, run: RunConfig) -> tuple[LearnerConfig, ...]:
         )
         for number in range(count)
     )
+
+
+def draw_faults(scenario: WorldScenario, names: Sequence[str] | None) -> tuple[Fault, ...]:
+    """The faults that a seed draws, in order of time; with `names`, only those kinds or faults.
+
+    A named kind that the seed does not draw is injected once. Each fault has its own random
+    generator, so leaving some out does not change the others.
+    """
+    share = Random(f"swarm {scenario.seed}").choice((0.0, 0.1, 0.25, 0.25, 0.5, 0.8))
+    plan = []
+    for kind in FAULT_KINDS:
+        if kind in NEED_MERGERS and not scenario.mergers:
+            continue
+        if kind in NEED_RULES_3 and scenario.rules < 3:
+            continue
+        random = Random(f"{kind} {scenario.seed}")
+        is_drawn = scenario.seed and random.random() < share
+        for number in range(random.randint(1, FAULT_KINDS[kind].count_max) if is_drawn else 1):
+            fault = _draw_fault(scenario, kind, number)
+            if is_drawn if names is None else (kind in names or fault.name in names):
+                plan.append(fault)
+    return tuple(sorted(plan, key=lambda fault: (fault.at_seconds, fault.name)))
+
+
+def _draw_fault(scenario: WorldScenario, name: str, number: int) -> Fault:
+    kind, random = FAULT_KINDS[name], Random(f"{name} {number} {scenario.seed}")
+    seconds = min(random.uniform(kind.seconds_min, kind.seconds_max), 0.4 * scenario.fault_seconds)
+    at_seconds = random.uniform(3.0, scenario.fault_seconds - seconds - 1.0)
+    if name in AT_THE_START:
+        at_seconds = 0.0
+    draw = random.getrandbits(48)
+    return Fault(name, number, at_seconds, seconds, draw, _draw_choices(random, scenario, name))
+
+
+def _draw_choices(random: Random, scenario: WorldScenario, kind: str) -> tuple[str, ...]:
+    match kind:
+        case "kill-learner" | "kill-syncer" | "kill-merger" | "pause-merger":
+            # Half of them wait for one certain point, as some are far rarer than others.
+            points = points_of(kind.partition("-")[2], scenario.rules)
+            return (random.choice(points),) if random.random() < 0.5 else ()
+        case "poison-delta":
+            return (random.choice(CORRUPTIONS),)
+        case "set" | "set-at-takeover" | "set-at-closing":
+            keys = sorted(possible_values(scenario.run, 0))
+            return tuple(sorted(random.sample(keys, random.randint(1, 3))))
+        case _:
+            return ()

@@ -20,8 +20,9 @@ from replay.invariants.run_end import AcknowledgedIsRecorded, FinishedWithFinalM
 from replay.invariants.state import ReferenceFold
 from replay.world import invariants
 from replay.world.branches import branches_of
-from replay.world.case import RUN
 from replay.world.process import Process
+from replay.world.scenario import RUN
+from replay.world.stale_verdicts import StaleVerdictsAreRare
 from replay.world.steering import SettingsFollowTheRound
 from replay.world.store import blob_kind
 from replay.world.traffic import TrafficChecks
@@ -29,9 +30,7 @@ from streams.envelope import Envelope
 from streams.errors import AskedWrongly, ChainBroken, Failure, ServerUnreachable
 from streams.events import (
     DeltaOffered,
-    FragmentMerged,
     LearnerLost,
-    MergeAbandoned,
     RoundOpened,
     SyncerTookOver,
 )
@@ -57,6 +56,7 @@ class WorldChecks:
         self.records: list[Envelope] = []
         self.tape = InvariantChecker(opening, blobs, self.damaged_keys.__contains__, reference)
         self.traffic = TrafficChecks(self.tape, self.records, blobs, branches)
+        self.stale_verdicts = StaleVerdictsAreRare(self.tape.ledger, branches)
         self.had_fault = False
         self.is_log_lost = False
         self.messages = invariants.MessagesAreRecorded()
@@ -81,7 +81,7 @@ class WorldChecks:
 
     def counts(self) -> Counter[str]:
         own = self.messages, self.model, self._residuals, self._quiet, self._exits, self._losses
-        checked = *own, self._offers, self._settings, *self.traffic.invariants
+        checked = *own, self._offers, self._settings, self.stale_verdicts, *self.traffic.invariants
         counts = {each.name: each.checked for each in checked}
         return Counter({**self.tape.counts(), **counts})
 
@@ -94,9 +94,8 @@ class WorldChecks:
         self._residuals.check(self.tape.ledger, envelope)
         self._losses.check(self.tape.ledger, envelope)
         self._offers.check(self.tape.ledger, envelope)
-        if isinstance(event, FragmentMerged | MergeAbandoned) and self._opposes_stale(event):
-            self._branches["a stale delta points elsewhere"] += 1
-            self.had_fault = True
+        if not self.had_fault:
+            self.stale_verdicts.check(self.tape.ledger, envelope)
         self.tape.check(envelope)
         self.traffic.on_record(envelope)
         self._settings.on_record(envelope)
@@ -115,38 +114,15 @@ class WorldChecks:
     def on_settings_read(self, step: int, settings: RunConfig) -> None:
         self._settings.on_step(self.tape.state.opening.run, step, settings, self.position)
 
-    def _opposes_stale(self, event: FragmentMerged | MergeAbandoned) -> bool:
-        """Once the outer momentum overshoots, a sound delta of an older version opposes the others.
-
-        The direction gate cannot tell it from a reversed one, so this counts as a fault.
-        """
-        ledger = self.tape.ledger
-        opposed = (each for each in event.left_out if each.reason.startswith("direction"))
-        offers = (ledger.offers[each.position] for each in opposed)
-        return any(self._is_stale(offer) for offer in offers)
-
-    def _is_stale(self, offer: DeltaOffered) -> bool:
-        """Also if its base is the newest, but most of its steps were carried over to that base."""
-        if offer.base_version < self.tape.ledger.versions[offer.fragment]:
-            return True
-        return any(
-            2 * (offer.learner_step - each.learner_step) < offer.inner_steps
-            for record in self.records
-            if isinstance(record.event, DeltaOffered)
-            and record.event.incarnation == offer.incarnation
-            for each in record.event.adopted
-            if (each.fragment, each.version) == (offer.fragment, offer.base_version)
-        )
-
     def on_warning(self, name: str, text: str) -> None:
-        """A syncer or a merger has warned. Only what slow lines make true needs no fault."""
+        """A syncer or a merger has warned. Only slow lines and stale deltas need no fault."""
         state = self.tape.state
         if text.startswith("waiting for learners"):  # the others still load the model
             is_true = len(state.learners) < max(state.config.quorum, state.config.learners_min)
         else:
             _, is_stalled, awaited = text.partition("and waits for a usable delta of ")
             is_true = bool(is_stalled) and set(awaited.split(", ")) <= self._slower_than_rounds()
-        if not is_true:
+        if not (is_true or self.stale_verdicts.explains(text)):
             self.require_fault(f"{name} warns: {text}")
 
     def _slower_than_rounds(self) -> set[str]:

@@ -1,4 +1,4 @@
-"""The servers and machines of a world, and the supervisor that starts their processes.
+"""The servers, machines and scripted senders of a world, and the supervisor of its processes.
 
 Processes run the shipped entry points: `run_syncer`, `run_merger`, and `join` in a training loop.
 """
@@ -8,12 +8,11 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable
 from functools import partial
-from random import Random
 from typing import Any
 
 import torch
 
-from decodiloco.config import Config
+from decodiloco.config import Config, HereConfig
 from decodiloco.connect.backends import Backends
 from decodiloco.errors import Orphaned
 from decodiloco.learner.session import join
@@ -22,14 +21,15 @@ from decodiloco.open_run import append_opening
 from decodiloco.syncer.service import run_syncer
 from replay.world.bad_data import poison_offer
 from replay.world.branches import LOGGED_BRANCHES
-from replay.world.case import WorldConfig
 from replay.world.checks import WorldChecks
 from replay.world.disk import WorldDiskClient
+from replay.world.draws import Draws
 from replay.world.loop import WorldScheduler
 from replay.world.model import ToyModel, split_tensors
 from replay.world.network import Network
 from replay.world.ports import WorldCalls, WorldConnection, WorldHeartbeats, WorldInbox, WorldTape
 from replay.world.process import Machine, Process, Role
+from replay.world.scenario import WorldScenario
 from replay.world.server import WorldServer
 from replay.world.store import WorldStore, WorldStoreClient
 from streams.codec import encode_event
@@ -54,20 +54,26 @@ DUPLICATE_EVERY = 3  # every third evaluation is sent twice
 class WorldCluster:
     """Restarts each process that fails or is killed, until the run is over for its machine."""
 
-    def __init__(self, config: WorldConfig, checks: WorldChecks, branches: Counter[str]) -> None:
-        self.config = config
+    def __init__(
+        self, scenario: WorldScenario, checks: WorldChecks, branches: Counter[str]
+    ) -> None:
+        self.scenario = scenario
+        self.opening = checks.tape.ledger.opening
         self.checks = checks
         self.branches = branches
         self.scheduler = WorldScheduler()
-        self.network = Network(self.scheduler, Random(f"network {config.seed}"), branches)
-        self.server = WorldServer(config.opening.run.regions, checks.on_record)
+        self.network = Network(self.scheduler, branches)
+        self.server = WorldServer(scenario.run.regions, checks.on_record)
         self.store = WorldStore(checks.blobs, self.network, checks.damaged_keys)
         self.machines = [
-            *(Machine(name, "syncer", config.merge_seconds) for name in config.syncers),
-            *(Machine(name, "merger", config.merge_seconds) for name in config.mergers),
-            *(Machine(each.id, "learner", 0.0, each.transfer_seconds) for each in config.learners),
+            *(Machine(name, "syncer", scenario.merge_seconds) for name in scenario.syncers),
+            *(Machine(name, "merger", scenario.merge_seconds) for name in scenario.mergers),
+            *(
+                Machine(each.id, "learner", 0.0, each.transfer_seconds)
+                for each in scenario.learners
+            ),
         ]
-        self.disks = {each.id: checks.traffic.disk_of(each.id) for each in config.learners}
+        self.disks = {each.id: checks.traffic.disk_of(each.id) for each in scenario.learners}
         self.unfinished = [machine.name for machine in self.machines]
         self.log: list[str] = []
         self.models: dict[Process, ToyModel] = {}
@@ -90,8 +96,9 @@ class WorldCluster:
 
     def start(self, machine: Machine) -> None:
         """Starts a process, even if one of this name is running."""
-        random = Random(f"process {self.config.seed} {len(self._processes)}")
-        process = Process(self.scheduler, machine, random, self)
+        earlier = sum(each.machine.name == machine.name for each in self._processes)
+        draws = Draws(f"{self.scenario.seed} {machine.name} {earlier}")
+        process = Process(self.scheduler, machine, draws, self)
         if machine.name in self.disks and any(each.machine == machine for each in self.running()):
             self.disks[machine.name].mishaps.add("shared")
         self._processes.append(process)
@@ -149,11 +156,11 @@ class WorldCluster:
 
     def _has_missed_the_end(self, machine: Machine, error: Exception) -> bool:
         """A merger learns of the run's end from syncers only, and these may all have exited."""
-        has_syncer = any(name in self.unfinished for name in self.config.syncers)
+        has_syncer = any(name in self.unfinished for name in self.scenario.syncers)
         return machine.role == "merger" and isinstance(error, Orphaned) and not has_syncer
 
     def _main(self, process: Process) -> None:
-        name, run = process.machine.name, self.config.opening.run
+        name, run = process.machine.name, self.opening.run
         connection = WorldConnection(process, self.network, self.server)
         on_send = partial(self._on_send, process)
         disk = self.disks.get(name)
@@ -166,7 +173,11 @@ class WorldCluster:
             host=process.host,
             disk=WorldDiskClient(process, disk, self.checks.traffic) if disk else None,
         )
-        config = self.config.of_process(name)
+        region = next((each.region for each in self.scenario.learners if each.id == name), "home")
+        here = HereConfig(
+            store=self.store.blobs.url, region=region, cache_mb=self.scenario.cache_mb
+        )
+        config = Config(run=run, here=here)
         match process.machine.role:
             case "syncer":
                 process.run(run_syncer(config, name, backends))
@@ -175,14 +186,14 @@ class WorldCluster:
             case "learner":
                 self._train(process, config, backends)
             case "opener":
-                tensors = split_tensors(self.config.model())
+                tensors = split_tensors(self.scenario.model())
                 tape, store = backends.tape, backends.store
                 process.run(append_opening(config, tensors, tape, store, process.host))
 
     def _train(self, process: Process, config: Config, backends: Backends) -> None:
         """A user's training loop."""
-        learner = next(each for each in self.config.learners if each.id == process.machine.name)
-        model = self.config.model(process.random.getrandbits(32))
+        learner = next(each for each in self.scenario.learners if each.id == process.machine.name)
+        model = self.scenario.model(process.draws["noise"].getrandbits(32))
         optimizer = torch.optim.SGD(model.parameters())
         with join(config, learner.id, model, optimizer, backends) as session:
             self.models[process] = model
@@ -192,7 +203,7 @@ class WorldCluster:
             first = next(model.parameters())
             while not session.finished and not process.is_asked_to_stop:
                 self.checks.on_settings_read(session.clock.step, session.settings)
-                process.compute(learner.step_seconds)
+                process.compute("step", learner.step_seconds)
                 optimizer.state[first]["step"] = batch = batch + 1
                 loss = model.train_step() * process.machine.loss_factor
                 session.step(learner.tokens, loss, cursor=batch)
@@ -213,13 +224,11 @@ class WorldCluster:
         return message
 
 
-# Scripted senders that do not train: the operator, an evaluator and the fault injector.
-#
-# They run beside the server, so their messages always reach the inbox.
-
-
 class WorldClients:
-    """The scripted senders of one world."""
+    """Scripted senders that do not train: the operator, an evaluator and the fault injector.
+
+    They run beside the server, so their messages always reach the inbox.
+    """
 
     def __init__(self, cluster: WorldCluster) -> None:
         self._cluster = cluster
@@ -247,7 +256,7 @@ class WorldClients:
         self._put(RunClosing(**self._next_of("operator"), reason="asked"))
 
     def report_fault(self, kind: str, name: str) -> None:
-        sender, seed = self._next_of("injector"), self._cluster.config.seed
+        sender, seed = self._next_of("injector"), self._cluster.scenario.seed
         self._put(HardshipInjected(**sender, hardship=kind, target=name, seed=seed))
 
     def _evaluate(self) -> None:
@@ -273,5 +282,5 @@ class WorldClients:
         return {"speaker": sender, "life": 1, "said": self._sent[sender]}
 
     def _put(self, message: EvaluationReported | HardshipInjected | RunClosing) -> None:
-        region = self._cluster.config.opening.run.regions[-1]
+        region = self._cluster.opening.run.regions[-1]
         self._cluster.server.put(region, message.speaker, message.kind, encode_event(message))

@@ -9,8 +9,8 @@ from typing import Protocol
 from decodiloco.errors import StoreUnreachable
 from decodiloco.store.backends.memory import MemoryStore
 from decodiloco.store.blobs import JoinedParts, Part
-from replay.world.case import RUN
 from replay.world.process import Process
+from replay.world.scenario import RUN
 from replay.world.store import blob_kind, damaged_copy
 
 WRITE_SECONDS = {"global": 0.01, "checkpoint": 0.25}  # only checkpoints are synced
@@ -69,7 +69,7 @@ class WorldDiskClient:
     def put(self, key: str, parts: Sequence[Part]) -> None:
         self._check_space()
         blob = b"".join(JoinedParts(parts))
-        self._process.compute(WRITE_SECONDS[blob_kind(key)])
+        self._process.compute("disk write", WRITE_SECONDS[blob_kind(key)])
         self._check_space()
         self._observer.on_disk_put(self._process, key)
         self._disk.replace(key, blob)

@@ -1,28 +1,24 @@
-"""The faults of a seed: a random subset of all kinds (swarm testing), and the time of each.
-
-Each fault has its own random generator, so leaving some out does not change the others.
-"""
+"""The kinds of faults, and one planned fault. It loads no torch, for `--faults list`."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from dataclasses import dataclass
-from random import Random
-from typing import TYPE_CHECKING
-
-if TYPE_CHECKING:  # it loads torch, which `--faults list` does not need
-    from replay.world.case import WorldConfig
 
 
 @dataclass(frozen=True, slots=True)
 class Fault:
-    """One fault: when it begins, how long it lasts, and the seed of its own choices."""
+    """One fault: when it begins, how long it lasts, and the seed of its own choices.
+
+    `choices` are those from lists that grow with the simulator: the point of a kill or pause
+    (none for any), the corruption of a delta, or the keys of changed settings.
+    """
 
     kind: str
     number: int
     at_seconds: float
     seconds: float
     draw: int
+    choices: tuple[str, ...] = ()
 
     @property
     def name(self) -> str:
@@ -108,33 +104,3 @@ NEED_RULES_3 = (
 )
 
 AT_THE_START = ("early-blow-up", "late-open")
-
-
-def draw_faults(config: WorldConfig, names: Sequence[str] | None) -> tuple[Fault, ...]:
-    """The faults that a seed draws, in order of time; with `names`, only those kinds or faults.
-
-    A named kind that the seed does not draw is injected once.
-    """
-    share = Random(f"swarm {config.seed}").choice((0.0, 0.1, 0.25, 0.25, 0.5, 0.8))
-    plan = []
-    for kind in FAULT_KINDS:
-        if kind in NEED_MERGERS and not config.mergers:
-            continue
-        if kind in NEED_RULES_3 and config.rules < 3:
-            continue
-        random = Random(f"{kind} {config.seed}")
-        is_drawn = config.seed and random.random() < share
-        for number in range(random.randint(1, FAULT_KINDS[kind].count_max) if is_drawn else 1):
-            fault = _draw_fault(config, kind, number)
-            if is_drawn if names is None else (kind in names or fault.name in names):
-                plan.append(fault)
-    return tuple(sorted(plan, key=lambda fault: (fault.at_seconds, fault.name)))
-
-
-def _draw_fault(config: WorldConfig, name: str, number: int) -> Fault:
-    kind, random = FAULT_KINDS[name], Random(f"{name} {number} {config.seed}")
-    seconds = min(random.uniform(kind.seconds_min, kind.seconds_max), 0.4 * config.fault_seconds)
-    at_seconds = random.uniform(3.0, config.fault_seconds - seconds - 1.0)
-    if name in AT_THE_START:
-        at_seconds = 0.0
-    return Fault(name, number, at_seconds, seconds, random.getrandbits(48))

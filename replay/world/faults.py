@@ -18,13 +18,14 @@ from replay.tape.file import TapeFileHeader, read_tape_file
 from replay.tape.file_writer import open_writer
 from replay.world import bad_data
 from replay.world.branches import points_of
-from replay.world.case import RUN
 from replay.world.cluster import WorldClients, WorldCluster
 from replay.world.disk import WorldDisk
+from replay.world.draws import Draws
 from replay.world.fault_plan import Fault
 from replay.world.network import DIRECTIONS, SERVICES, Service
 from replay.world.ports import APPEND, CALL, SEND
 from replay.world.process import Machine, Process, Role
+from replay.world.scenario import RUN
 from replay.world.steering import draw_change
 from replay.world.store import GET, PUT
 from streams.codec import encode_event
@@ -82,11 +83,12 @@ class ActiveFault:
         self.undo = ExitStack()
         self._cluster = cluster
         self._seconds = fault.seconds
-        self._random = Random(fault.draw)
+        self._choices = fault.choices
+        self._draws = Draws(str(fault.draw))
         self._call_later = cluster.scheduler.call_later
 
     def actions(self) -> dict[str, Callable[[], None]]:
-        cluster, choice = self._cluster, self._random.choice
+        cluster, choice = self._cluster, self._draws["action"].choice
         network, store, machines = cluster.network, cluster.store, cluster.machines
         learners, disks = cluster.running("learner"), list(cluster.disks.values())
         return {
@@ -95,7 +97,7 @@ class ActiveFault:
             "kill-merger": lambda: self._trap("merger", self._kill_at),
             "kill-all": lambda: self._kill(cluster.running()),
             "site-loss": lambda: self._kill(learners[::2]),
-            "no-quorum": lambda: self._kill(learners[cluster.config.opening.run.quorum - 1 :]),
+            "no-quorum": lambda: self._kill(learners[cluster.opening.run.quorum - 1 :]),
             "pause-learner": lambda: self._pause(self._machine("learner").name),
             "pause-syncer": lambda: self._pause(self._machine("syncer").name),
             "pause-merger": lambda: self._trap(
@@ -131,8 +133,12 @@ class ActiveFault:
             "poison-delta": self._poison,
             "broken-model": self._break_model,
             "early-blow-up": self._blow_up,
-            "malformed": lambda: self._send(bad_data.malformed_messages),
-            "lying-words": lambda: self._send(bad_data.false_messages),
+            "malformed": lambda: self._send(
+                bad_data.malformed_messages(self._draws, cluster.disks)
+            ),
+            "lying-words": lambda: self._send(
+                bad_data.false_messages(self._draws, cluster.opening)
+            ),
             "old-log": lambda: self._roll_back_log(is_empty=False),
             "empty-log": lambda: self._roll_back_log(is_empty=True),
             "nats-disk-full": lambda: self._set(cluster.server, "is_full", True, False),
@@ -140,7 +146,9 @@ class ActiveFault:
             "quorum-poisoned": self._poison_quorum,
             "late-open": lambda: None,  # `World` delays the opening
             "disk-wiped": lambda: self._harm_disk(WorldDisk.wipe),
-            "disk-damaged": lambda: self._harm_disk(lambda disk: disk.damage(self._random)),
+            "disk-damaged": lambda: self._harm_disk(
+                lambda disk: disk.damage(self._draws["damage"])
+            ),
             "disk-full": lambda: self._set(choice(disks), "is_full", True, False),
             "set": self._change_settings,
             "set-at-takeover": self._change_at_takeover,
@@ -159,14 +167,15 @@ class ActiveFault:
             self.undo.callback(target.remove, item)
 
     def _machine(self, role: Role) -> Machine:
-        return self._random.choice([each for each in self._cluster.machines if each.role == role])
+        machines = [each for each in self._cluster.machines if each.role == role]
+        return self._draws["machine"].choice(machines)
 
     # The operator.
 
     def _change_settings(self) -> None:
         cluster = self._cluster
-        message = draw_change(self._random, cluster.checks.tape.state)
-        region = self._random.choice(cluster.config.opening.run.regions)
+        message = draw_change(self._draws, self._choices, cluster.checks.tape.state)
+        region = self._draws["region"].choice(cluster.opening.run.regions)
         cluster.server.put(region, message.speaker, message.kind, encode_event(message))
 
     def _change_at_takeover(self) -> None:
@@ -174,13 +183,13 @@ class ActiveFault:
         leader = self._cluster.checks.tape.state.leader
         dying = [each for each in self._cluster.running("syncer") if each.machine.name == leader]
         self._change_settings()
-        self._call_later(self._random.uniform(0.0, 0.05), self._kill, dying)
-        self._call_later(self._random.uniform(0.1, self._seconds), self._change_settings)
+        self._call_later(self._draws["kill"].uniform(0.0, 0.05), self._kill, dying)
+        self._call_later(self._draws["again"].uniform(0.1, self._seconds), self._change_settings)
 
     def _change_at_closing(self) -> None:
         """Outlasts the other faults: changes come while the end is near, and in the last pass."""
         state = self._cluster.checks.tape.state
-        is_near = state.step >= self._cluster.config.merges and self._random.random() < 0.1
+        is_near = state.step >= self._cluster.scenario.merges and self._draws["near"].random() < 0.1
         if state.closing is not None:
             self._cluster.branches["a change comes in the closing pass"] += 1
         if state.closing is not None or is_near:
@@ -191,13 +200,9 @@ class ActiveFault:
     # Processes.
 
     def _trap(self, role: Role, act: Callable[[Process, str], None]) -> None:
-        """Acts on a process of this role when it passes a point.
-
-        Half of the traps wait for one certain point, as some are far rarer than others.
-        """
-        points, passes = points_of(role, self._cluster.config.rules), self._random.randrange(40)
-        if self._random.random() < 0.5:
-            points, passes = (self._random.choice(points),), 0
+        """Acts on a process of this role at the chosen point, or after it has passed some."""
+        points = self._choices or points_of(role, self._cluster.scenario.rules)
+        passes = 0 if self._choices else self._draws["passes"].randrange(40)
 
         def trap(process: Process, point: str) -> None:
             nonlocal passes
@@ -215,11 +220,11 @@ class ActiveFault:
 
     def _kill(self, processes: Iterable[Process]) -> None:
         for process in processes:
-            self._cluster.kill(process, self._seconds + self._random.uniform(0.0, 3.0))
+            self._cluster.kill(process, self._seconds + self._draws["down"].uniform(0.0, 3.0))
 
     def _restart_all(self) -> None:
         for process in self._cluster.running():
-            self._cluster.kill(process, self._random.uniform(0.1, 1.0))
+            self._cluster.kill(process, self._draws["down"].uniform(0.1, 1.0))
 
     def _pause(self, name: str) -> None:
         for process in self._cluster.running():
@@ -229,14 +234,14 @@ class ActiveFault:
                 self._call_later(self._seconds, process.loop.resume)
 
     def _slow(self, role: Role) -> None:
-        self._set(self._machine(role), "slowness", self._random.choice((2.0, 5.0)), 1.0)
+        self._set(self._machine(role), "slowness", self._draws["slowness"].choice((2.0, 5.0)), 1.0)
 
     def _ask_to_stop(self) -> None:
         for process in self._cluster.running("learner"):
-            process.is_asked_to_stop |= self._random.random() < 0.4
+            process.is_asked_to_stop |= self._draws["stops"].random() < 0.4
 
     def _jump_clock(self) -> None:
-        seconds = self._random.choice((-1e6, -3600.0, 0.5, 7200.0, 1e6))
+        seconds = self._draws["jump"].choice((-1e6, -3600.0, 0.5, 7200.0, 1e6))
         self._set(self._machine("syncer"), "clock_error_seconds", seconds, 0.0)
 
     # Network and servers.
@@ -246,14 +251,14 @@ class ActiveFault:
         self._add(self._cluster.network.cuts, *product(names, services, DIRECTIONS))
 
     def _cut_one_way(self) -> None:
-        choice = self._random.choice
+        choice = self._draws["link"].choice
         link = choice(self._cluster.machines).name, choice(SERVICES), choice(DIRECTIONS)
         self._add(self._cluster.network.cuts, link)
 
     def _swizzle(self) -> None:
         machines, cuts = self._cluster.machines, self._cluster.network.cuts
-        for machine in self._random.sample(machines, len(machines) // 2):
-            begin, end = sorted(self._random.uniform(0.0, self._seconds) for _ in range(2))
+        for machine in self._draws["machines"].sample(machines, len(machines) // 2):
+            begin, end = sorted(self._draws["span"].uniform(0.0, self._seconds) for _ in range(2))
             for link in product([machine.name], SERVICES, DIRECTIONS):
                 self._call_later(begin, cuts.append, link)
                 self._call_later(end, cuts.remove, link)
@@ -276,7 +281,8 @@ class ActiveFault:
         ]
         if not ends or cluster.checks.is_log_lost:
             return
-        position = 0 if is_empty else self._random.choice((ends[-1], self._random.choice(ends)))
+        choice = self._draws["end"].choice
+        position = 0 if is_empty else choice((ends[-1], choice(ends)))
         self._set(cluster.checks, "is_log_lost", True, False)
         self._set(tape, "items", tape.items[:position], tape.items)
         self._set(tape, "audiences", tape.audiences[:position], tape.audiences)
@@ -294,23 +300,23 @@ class ActiveFault:
         cluster, machine = self._cluster, self._machine("learner")
         cluster.write_log(machine.name, "has its disk harmed")
         harm(cluster.disks[machine.name])
-        if self._random.random() < 0.5:
+        if self._draws["kill"].random() < 0.5:
             self._kill(each for each in cluster.running() if each.machine is machine)
 
     def _tear_recording(self) -> None:
         checks = self._cluster.checks
         if not checks.records:
             return
-        fault = check_torn_recording(RUN, checks.records, self._random)
+        fault = check_torn_recording(RUN, checks.records, self._draws["tear"])
         checks.tape.recordings.require(not fault, fault, checks.position)
 
     def _poison(self) -> None:
-        corruption = self._random.choice(bad_data.CORRUPTIONS)
+        (corruption,) = self._choices
         self._add(self._cluster.poisoned, (self._machine("learner").name, corruption))
 
     def _poison_quorum(self) -> None:
         learners = self._cluster.running("learner")
-        self._kill(learners[self._cluster.config.opening.run.quorum :])
+        self._kill(learners[self._cluster.opening.run.quorum :])
         self._add(self._cluster.poisoned, *((each.machine.name, "nan") for each in learners[:1]))
 
     def _break_model(self) -> None:
@@ -323,7 +329,7 @@ class ActiveFault:
         """Multiplies the parameters of a learner after a few steps, and watches the merged ones."""
         cluster, checks = self._cluster, self._cluster.checks
 
-        steps = self._random.choice((0, self._random.randrange(30)))
+        steps = self._draws["at once"].choice((0, self._draws["steps"].randrange(30)))
 
         def blow_up(process: Process, point: str) -> None:
             nonlocal steps
@@ -331,8 +337,8 @@ class ActiveFault:
             if steps < 0:
                 cluster.traps.remove(blow_up)
                 cluster.write_log(process.machine.name, "blows up")
-                cluster.models[process].values *= self._random.choice(BLOW_UP_FACTORS)
-                for second in range(int(self._seconds) if cluster.config.rules >= 2 else 0):
+                cluster.models[process].values *= self._draws["factor"].choice(BLOW_UP_FACTORS)
+                for second in range(int(self._seconds) if cluster.scenario.rules >= 2 else 0):
                     self._call_later(second, check_merged)
 
         def check_merged() -> None:
@@ -347,18 +353,17 @@ class ActiveFault:
 
         cluster.traps.append(blow_up)
 
-    def _send(self, messages: bad_data.RawMessages) -> None:
-        config = self._cluster.config
-        region = self._random.choice(config.opening.run.regions)
-        for sender, kind, payload in messages(self._random, config):
+    def _send(self, messages: Iterable[bad_data.RawMessage]) -> None:
+        region = self._draws["region"].choice(self._cluster.opening.run.regions)
+        for sender, kind, payload in messages:
             self._cluster.server.put(region, sender, kind, payload)
 
 
-# Tears a real tape file within a record, and lets the shipped writer continue it.
-
-
 def check_torn_recording(run: str, records: Sequence[Envelope], random: Random) -> str:
-    """Returns what is wrong with the continued file, or "" if it has exactly these records."""
+    """Tears a real tape file within a record, and lets the shipped writer continue it.
+
+    Returns what is wrong with the continued file, or "" if it has exactly these records.
+    """
     records = records[:RECORDS_MAX]
     header = TapeFileHeader(run, "memory://world")
     with TemporaryDirectory(prefix="world-") as folder:

@@ -4,13 +4,16 @@ from __future__ import annotations
 
 from replay.invariants.invariant import Invariant
 from replay.invariants.ledger import Ledger
+from replay.world.stale_verdicts import StaleVerdictsAreRare
 from replay.world.steering import SettingsFollowTheRound
 from streams.envelope import Envelope
 from streams.events import DeltaOffered, DeltaRefused, FragmentMerged
 
 
 class QuietWithoutFaults(Invariant):
-    """Before the first fault no standby takes over, no learner is lost and no syncer warns."""
+    """Before the first fault no standby takes over, no learner is lost and no syncer warns,
+    except of slow learners and of a quarantine for a stale delta.
+    """
 
     name = "quiet without faults"
 
@@ -127,6 +130,7 @@ class RestoresWhatItNames(Invariant):
 
 WORLD_INVARIANTS = (
     QuietWithoutFaults,
+    StaleVerdictsAreRare,
     ExitsAreExpected,
     MessagesAreRecorded,
     ModelStaysBounded,

@@ -19,7 +19,7 @@ from streams.errors import Failure
 Ts = TypeVarTuple("Ts")
 
 TICK_SECONDS = 1e-6  # each callback takes some time, so that a wait for a rounding error ends
-BUSY_CALLBACKS_MAX = 50_000
+BUSY_CALLBACKS_MAX = 50_000  # in one `run_for`; a world runs half a second at a time
 
 
 class ScheduledCall:
@@ -63,14 +63,14 @@ class WorldScheduler:
         busy = 0
         try:
             while ready or (timers and timers[0][0] <= deadline):
+                busy += 1
+                assert busy < BUSY_CALLBACKS_MAX, "a process spins, and hardly ever waits"
                 if ready:
-                    busy += 1
-                    assert busy < BUSY_CALLBACKS_MAX, "a process spins without ever waiting"
                     handle = ready.popleft()
                 else:
                     when, _, handle = heappop(timers)
                     if when > self.now:
-                        self.now, busy = when, 0
+                        self.now = when
                 if handle.callback is None:
                     continue
                 if (loop := handle.loop) is not None:
@@ -107,6 +107,8 @@ class VirtualLoop(asyncio.BaseEventLoop):
 
     def __del__(self) -> None:
         """Nothing needs closing."""
+
+    get_debug = staticmethod(bool)  # False without a Python call, for every new future
 
     def time(self) -> float:
         return self._scheduler.now + self._uptime_seconds

@@ -5,8 +5,10 @@ from __future__ import annotations
 import random
 from collections.abc import Iterator
 from contextlib import contextmanager
+from functools import lru_cache
 
 import numpy as np
+import numpy.typing as npt
 import torch
 from torch import nn
 
@@ -20,6 +22,7 @@ ELEMENTS = 17  # of a fragment: a 3 x 4 matrix and an embedding of 5 rows, which
 COLUMNS = 32  # of the large tensors
 STILL_ROWS = 20  # at the end of the table: more than two blocks of q4 and q2
 SPLIT_ELEMENTS_MIN = 256
+NOISE_OFFSETS = 1 << 17  # a step takes its noise from a table, at one of so many places
 
 
 class ToyModel(nn.Module):
@@ -37,13 +40,13 @@ class ToyModel(nn.Module):
 
     def __init__(self, fragments: int, seed: int, noise_seed: int = 0, rows: int = 0) -> None:
         super().__init__()
-        shared, large = np.random.default_rng(seed), fragments * rows * COLUMNS
+        large = fragments * rows * COLUMNS
         size = large + fragments * ELEMENTS
-        self.values, self._goal = shared.standard_normal((2, size), np.float32)
-        self._noise = np.random.default_rng(noise_seed)
-        moves = np.ones((fragments, ELEMENTS), bool)
-        moves[:, -1] = moves[0, 12:] = False
-        self._moves = np.concatenate((np.ones(large, bool), moves.reshape(-1)))
+        start, self._goal, self._noise = _shared_arrays(seed, size)
+        self.values, self._offsets = start.copy(), random.Random(noise_seed)
+        moves = np.ones((fragments, ELEMENTS), np.float32)
+        moves[:, -1] = moves[0, 12:] = 0
+        self._moves = np.concatenate((np.ones(large, np.float32), moves.reshape(-1)))
         self._rounded: list[tuple[torch.Tensor, torch.Tensor]] = []
         values = torch.from_numpy(self.values)
         for index, part in enumerate(values[large:].view(fragments, ELEMENTS)):
@@ -54,7 +57,7 @@ class ToyModel(nn.Module):
             self.add_module(f"embedding{index}", nn.Embedding(5, 1, _weight=column))
         if large:
             table, wide = values[:large].view(-1, COLUMNS).tensor_split([2 * fragments * rows // 3])
-            self._moves[table[:-STILL_ROWS].numel() : table.numel()] = False
+            self._moves[table[:-STILL_ROWS].numel() : table.numel()] = 0
             self._rounded.append((wide, wide := wide.bfloat16()))
             self.table = nn.Embedding(len(table), COLUMNS, _weight=table)
             self.wide = nn.Parameter(wide)
@@ -63,12 +66,27 @@ class ToyModel(nn.Module):
         """Returns the largest distance as the loss, which no order of summation can change."""
         for exact, rounded in self._rounded:
             exact.copy_(rounded)
-        distance = (self._goal - self.values) * self._moves
-        step = PULL * distance + NOISE * self._noise.standard_normal(distance.size, np.float32)
-        np.add(self.values, step, out=self.values, where=self._moves)
+        step = self._goal - self.values
+        step *= self._moves
+        loss, offset = (
+            float(np.maximum.reduce(np.abs(step))),
+            self._offsets.randrange(NOISE_OFFSETS),
+        )
+        step *= PULL
+        step += self._noise[offset : offset + step.size]
+        step *= self._moves
+        self.values += step
         for exact, rounded in self._rounded:
             rounded.copy_(exact)
-        return float(np.maximum.reduce(np.abs(distance)))
+        return loss
+
+
+@lru_cache(maxsize=1)
+def _shared_arrays(seed: int, size: int) -> tuple[npt.NDArray[np.float32], ...]:
+    """Start, goal and noise: drawing normal numbers would be most of the cost of a step."""
+    generator = np.random.default_rng(seed)
+    start, goal = generator.standard_normal((2, size), np.float32)
+    return start, goal, NOISE * generator.standard_normal(size + NOISE_OFFSETS, np.float32)
 
 
 class _SplitTensors(TrainedTensors):

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable
-from random import Random
 from typing import Any, Literal, NamedTuple
 
 from decodiloco.errors import StoreUnreachable
@@ -38,20 +37,19 @@ class RequestKind(NamedTuple):
 class Network:
     """All links of a world. Faults set the public attributes."""
 
-    def __init__(self, scheduler: WorldScheduler, random: Random, branches: Counter[str]) -> None:
+    def __init__(self, scheduler: WorldScheduler, branches: Counter[str]) -> None:
         self.scheduler = scheduler
-        self.random = random
         self.branches = branches
         self.cuts: list[NetworkLink] = []
         self.lossy: list[RequestKind] = []
         self.late_seconds_max = 0.0  # extra delay of some messages, so that others overtake them
         self.hangs_until: dict[Service, float] = dict.fromkeys(SERVICES, 0.0)
 
-    def delay(self, service: Service) -> float:
+    def delay(self, process: Process, service: Service, purpose: str) -> float:
         """How long a message to or from a service takes if it is sent now."""
-        seconds = DELAY_SECONDS * (0.5 + self.random.random())
-        if self.late_seconds_max and self.random.random() < FAULT_SHARE:
-            seconds += self.late_seconds_max * self.random.random()
+        seconds = DELAY_SECONDS * (0.5 + process.draws[purpose].random())
+        if self.late_seconds_max and process.draws["is late"].random() < FAULT_SHARE:
+            seconds += self.late_seconds_max * process.draws["lateness"].random()
         hang_seconds = self.hangs_until[service] - self.scheduler.now
         return seconds + hang_seconds if hang_seconds > 0 else seconds
 
@@ -71,11 +69,11 @@ class Network:
         time-out. A request that timed out may have taken effect, or may still do so.
         """
         process.check_alive()
-        service, _, timeout_seconds = kind
-        there, back = self.delay(service), self.delay(service)
-        loss = self._draw_loss(kind) if self.is_open(process, service, "to") else "request"
+        service, name, timeout_seconds = kind
+        there, back = self.delay(process, service, name), self.delay(process, service, name)
+        loss = self._draw_loss(process, kind) if self.is_open(process, service, "to") else "request"
         if loss == "late":
-            there += timeout_seconds * (1 + self.random.random())
+            there += timeout_seconds * (1 + process.draws["overdue"].random())
         is_answered = (
             not loss and there + back < timeout_seconds and self.is_open(process, service, "from")
         )
@@ -99,7 +97,7 @@ class Network:
             error = unreachable(f"no answer from {service} within {timeout_seconds:.0f} s")
             process.loop.call_later(timeout_seconds, settle, error)
 
-    def _draw_loss(self, kind: RequestKind) -> str:
-        if kind not in self.lossy or self.random.random() >= FAULT_SHARE:
+    def _draw_loss(self, process: Process, kind: RequestKind) -> str:
+        if kind not in self.lossy or process.draws[f"loses {kind.name}"].random() >= FAULT_SHARE:
             return ""
-        return self.random.choice(("request", "answer", "late"))
+        return process.draws[f"loss of {kind.name}"].choice(("request", "answer", "late"))

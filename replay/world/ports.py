@@ -9,9 +9,9 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any, TypeVar
 
-from replay.world.case import RUN
 from replay.world.network import FAULT_SHARE, Network, RequestKind
 from replay.world.process import Process
+from replay.world.scenario import RUN
 from replay.world.server import INBOX_ID, WorldServer, WorldStream
 from streams import times
 from streams.calls import CallHandler
@@ -58,7 +58,7 @@ class WorldConnection:
         arrived = process.loop.create_future()
 
         def send() -> None:
-            process.loop.call_later(network.delay("nats"), _resolve, arrived, None)
+            process.loop.call_later(network.delay(process, "nats", "pull"), _resolve, arrived, None)
 
         if len(stream.items) == after:
             stream.waiting.append((learner, send))
@@ -66,7 +66,9 @@ class WorldConnection:
             send()
         await arrived
         while not network.is_open(process, "nats", "from"):
-            reconnect_seconds = network.random.uniform(0.02, times.RECONNECT_PAUSE_SECONDS_MAX)
+            reconnect_seconds = process.draws["reconnect"].uniform(
+                0.02, times.RECONNECT_PAUSE_SECONDS_MAX
+            )
             await asyncio.sleep(reconnect_seconds)
         end = len(stream.items)
         if end < after:
@@ -173,10 +175,10 @@ class WorldInbox(_WorldPort):
     def _store(self, message: LearnerMessage, payload: bytes) -> int:
         self._check_space()
         put = partial(self._server.put, self.region, sender_of(message), message.kind, payload)
-        network = self._network
-        if self._server.duplicates_messages and network.random.random() < FAULT_SHARE:
+        network, draws = self._network, self._process.draws
+        if self._server.duplicates_messages and draws["is doubled"].random() < FAULT_SHARE:
             network.branches["a letter comes twice"] += 1
-            network.scheduler.call_later(network.random.choice((0.0, 3.0, 30.0)), put)
+            network.scheduler.call_later(draws["doubled after"].choice((0.0, 3.0, 30.0)), put)
         return put()
 
 
@@ -188,7 +190,8 @@ class WorldHeartbeats(_WorldPort):
         self._process.has_started = True
         network = self._network
         if network.is_open(self._process, "nats", "to"):
-            network.scheduler.call_later(network.delay("nats"), self._server.publish, heartbeat)
+            seconds = network.delay(self._process, "nats", "heartbeat")
+            network.scheduler.call_later(seconds, self._server.publish, heartbeat)
 
     async def listen(self) -> AsyncGenerator[Heartbeat, None]:
         process = self._process

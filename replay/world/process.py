@@ -9,12 +9,12 @@ from concurrent.futures import Executor, Future
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
-from random import Random
 from typing import Any, Literal, ParamSpec, Protocol, TypeVar
 
 from greenlet import getcurrent, greenlet
 
 from decodiloco.process.host import Host
+from replay.world.draws import Draws
 from replay.world.loop import VirtualLoop, WorldScheduler
 
 Role = Literal["learner", "syncer", "merger", "opener"]
@@ -54,13 +54,13 @@ class Process:
     """One start of a program. `host` is all that the program sees of its machine."""
 
     def __init__(
-        self, scheduler: WorldScheduler, machine: Machine, random: Random, observer: ProcessObserver
+        self, scheduler: WorldScheduler, machine: Machine, draws: Draws, observer: ProcessObserver
     ) -> None:
         self.machine = machine
-        self.random = random
+        self.draws = draws
         self.has_started = False  # it has sent a heartbeat
         self.is_asked_to_stop = False  # as by SIGTERM
-        self.loop = VirtualLoop(scheduler, uptime_seconds=random.uniform(100.0, 10_000.0))
+        self.loop = VirtualLoop(scheduler, uptime_seconds=draws["uptime"].uniform(100.0, 10_000.0))
         self.threads = VirtualThreads(self.loop)
         self.loop.executor = self._executor(4, "default")
         self._scheduler = scheduler
@@ -69,7 +69,7 @@ class Process:
         self.host = Host(
             monotonic=self.loop.time,
             wall_time=lambda: START_TIME_SECONDS + scheduler.now + machine.clock_error_seconds,
-            random_bytes=random.randbytes,
+            random_bytes=draws["bytes"].randbytes,
             executor=self._executor,
             daemon_executor=self._executor,
             loop_thread=lambda _: _SharedLoop(self.loop),
@@ -97,10 +97,12 @@ class Process:
         self.threads.wait(running, None)
         running.result()
 
-    def compute(self, seconds: float) -> None:
+    def compute(self, work: str, seconds: float) -> None:
         """Blocks a thread for work that takes about so long on a healthy machine."""
         if seconds:
-            self.threads.sleep(seconds * self.machine.slowness * self.random.uniform(0.95, 1.05))
+            self.threads.sleep(
+                seconds * self.machine.slowness * self.draws[work].uniform(0.95, 1.05)
+            )
 
     def kill(self) -> None:
         """Like SIGKILL. Tasks and threads are unwound, but their cleanup reaches no port or log."""
@@ -127,7 +129,9 @@ class Process:
             self._scheduler.call_later(0.0, self._observer.on_exit, self, error)
 
     def _executor(self, count: int, name: str) -> VirtualExecutor:
-        return VirtualExecutor(self.threads, count, partial(self.compute, self.machine.job_seconds))
+        return VirtualExecutor(
+            self.threads, count, partial(self.compute, "job", self.machine.job_seconds)
+        )
 
 
 @dataclass(frozen=True, slots=True)
@@ -153,13 +157,12 @@ class _ObservedLogger:
         return self
 
 
-# Threads in virtual time. Each is a greenlet that runs until it blocks.
-#
-# So blocking code (a training loop, a merge, an upload) runs unchanged and in a reproducible order.
-
-
 class VirtualThreads:
-    """The threads of one process. Once it is dead, whatever blocks raises CancelledError."""
+    """The threads of one process, in virtual time: greenlets that run until they block.
+
+    So blocking code (a training loop, a merge, an upload) runs unchanged and in a reproducible
+    order. Once the process is dead, whatever blocks raises CancelledError.
+    """
 
     def __init__(self, loop: VirtualLoop) -> None:
         self._loop = loop

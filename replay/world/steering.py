@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from random import Random
 
 from decodiloco.config import RunConfig
 from decodiloco.config.changes import as_text
 from decodiloco.protocol.state import RunState
 from replay.invariants.invariant import Invariant
+from replay.world.draws import Draws
 from streams.envelope import Envelope
 from streams.event_parts import ChangedSetting
 from streams.events import FragmentMerged, SettingsChanged
@@ -16,10 +16,9 @@ from streams.events import FragmentMerged, SettingsChanged
 SPEAKER = "steerer"
 
 
-def draw_change(random: Random, state: RunState) -> SettingsChanged:
-    """One to three values, none of which slows the run down much. Some must be refused."""
-    opened, step = state.opening.run, state.step
-    choices: dict[str, Sequence[object]] = {
+def possible_values(opened: RunConfig, step: int) -> dict[str, Sequence[object]]:
+    """By key. None of them slows the run down much, and some must be refused."""
+    return {
         "training.lr": (1e-4, 3e-3, 0.01),
         "training.schedule": ("wsd", "linear", "cubic"),
         "end.steps": (None, step + 1, step + 20, step),
@@ -36,14 +35,20 @@ def draw_change(random: Random, state: RunState) -> SettingsChanged:
         "retention.pins": ((), (step,), (max(0, step - 2), step + 3)),
         "fragments": (2,),
     }
-    keys = sorted(random.sample(sorted(choices), random.randint(1, 3)))
-    values = (ChangedSetting(key=key, value=as_text(random.choice(choices[key]))) for key in keys)
+
+
+def draw_change(draws: Draws, keys: Sequence[str], state: RunState) -> SettingsChanged:
+    """An operator's message with a value for each key."""
+    choices = possible_values(state.opening.run, state.step)
+    values = (
+        ChangedSetting(key=key, value=as_text(draws[key].choice(choices[key]))) for key in keys
+    )
     return SettingsChanged(
         speaker=SPEAKER,
         round=0,
         values=tuple(values),
         reason="drawn",
-        life=1 + random.getrandbits(40),
+        life=1 + draws["life"].getrandbits(40),
         said=1,
     )
 

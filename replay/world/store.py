@@ -10,6 +10,7 @@ from typing import Protocol, TypeVar
 from decodiloco.errors import StoreDenied, StoreUnreachable
 from decodiloco.store.backends.memory import MemoryStore
 from decodiloco.store.blobs import CallProgress, JoinedParts, Part
+from replay.world.draws import Draws
 from replay.world.network import FAULT_SHARE, Network, RequestKind
 from replay.world.process import Process
 from streams.errors import Failure
@@ -50,22 +51,22 @@ class WorldStore:
         self.damages: list[str] = []  # of new deltas: "corrupt", "torn" or "missing"
         self._damaged = damaged
 
-    def answer(self, operation: Callable[[], T]) -> T:
+    def answer(self, draws: Draws, operation: Callable[[], T]) -> T:
         if self.denies:
             raise StoreDenied(f"store {self.blobs.url}: 403 Forbidden")
-        if self.error_share and self.network.random.random() < self.error_share:
+        if self.error_share and draws["store error"].random() < self.error_share:
             self.network.branches["the store answers with an error"] += 1
             raise StoreUnreachable(f"store {self.blobs.url}: 503 Service Unavailable")
         return operation()
 
-    def put(self, key: str, blob: bytes) -> None:
+    def put(self, draws: Draws, key: str, blob: bytes) -> None:
         if self.is_full:
             raise StoreUnreachable(f"store {self.blobs.url}: no space left on device")
         if key in self._damaged:
             return
-        random = self.network.random
+        random = draws["damage"]
         may_damage = self.damages and "/delta/" in key and self.blobs.size(key) is None
-        if may_damage and random.random() < FAULT_SHARE:
+        if may_damage and draws["is damaged"].random() < FAULT_SHARE:
             self._damaged.add(key)
             blob = damaged_copy(blob, random.choice(self.damages), random)
         if blob:
@@ -84,18 +85,18 @@ class WorldStoreClient:
 
     def put(self, key: str, parts: Sequence[Part]) -> None:
         blob = b"".join(JoinedParts(parts))
-        self._transfer()
+        self._transfer(key)
         self._observer.on_put(self._process, key, blob)
-        self._request(PUT, partial(self._store.put, key, blob))
+        self._request(PUT, partial(self._store.put, self._process.draws, key, blob))
         self._process.reach(f"{blob_kind(key)} stored")
 
     def read(self, key: str, start: int, stop: int, bypass_cache: bool = False) -> Part:
         read = partial(self._store.blobs.read, key, start, stop)
         self._process.check_alive()
         if start:  # a later range of a small blob takes no time, but may fail
-            return self._store.answer(read)
+            return self._store.answer(self._process.draws, read)
         self._observer.on_request(self._process, key)
-        self._transfer()
+        self._transfer(key)
         part = self._request(GET, read)
         self._observer.on_read(self._process, key)
         self._process.reach(f"{blob_kind(key)} read")
@@ -121,17 +122,21 @@ class WorldStoreClient:
     def close(self) -> None:
         """Nothing is held open."""
 
-    def _transfer(self) -> None:
+    def _transfer(self, key: str) -> None:
         self._process.check_alive()
         if self._process.loop.held is not None:  # it was paused at its last point
             self._process.threads.sleep(0.0)
         with self.progress.track():
-            self._process.compute(self._process.machine.transfer_seconds * self._store.slowness)
+            seconds = self._process.machine.transfer_seconds * self._store.slowness
+            self._process.compute(blob_kind(key), seconds)
 
     def _request(self, kind: RequestKind, operation: Callable[[], T]) -> T:
         threads, store = self._process.threads, self._store
         store.network.request(
-            self._process, kind, partial(store.answer, operation), threads.waker()
+            self._process,
+            kind,
+            partial(store.answer, self._process.draws, operation),
+            threads.waker(),
         )
         result: T | Failure = threads.block()
         if isinstance(result, Failure):

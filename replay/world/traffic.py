@@ -7,16 +7,16 @@ Such a bug costs only bytes, so no invariant of the tape can see it.
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field
 
 from decodiloco.store.backends.memory import MemoryStore
 from decodiloco.store.keys import checkpoint_key, patch_key
 from replay.invariants.checker import InvariantChecker
 from replay.world import invariants
-from replay.world.case import RUN
 from replay.world.disk import WorldDisk
 from replay.world.process import Process
+from replay.world.scenario import RUN
 from replay.world.store import blob_kind
 from streams.envelope import Envelope
 from streams.events import (
@@ -107,10 +107,11 @@ class TrafficChecks:
         if self._needless_download:
             self._disk_use.require(False, self._needless_download, envelope.position)
 
-    def check_totals(self) -> None:
-        """At the end of a run without faults, in which no transfer was repeated."""
+    def check_totals(self, restarted: Collection[str]) -> None:
+        """At the end of a run without faults, in which only the `restarted` lost a count."""
         for envelope in self._records:
-            if isinstance(event := envelope.event, LearnerLeft) and event.traffic is not None:
+            event = envelope.event
+            if isinstance(event, LearnerLeft) and event.traffic and event.learner not in restarted:
                 moved = self._learners[event.learner].moved
                 for kind in DOWNLOADS.values():
                     count = getattr(event.traffic, kind)

@@ -6,29 +6,35 @@ run must make progress, close, and all processes exit within a time limit (liven
 
 from __future__ import annotations
 
+import math
 import traceback
 from collections import Counter
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
+from contextlib import suppress
 from dataclasses import dataclass
-from random import Random
 
 from decodiloco.merge import kernel_loading
+from decodiloco.open_run import store_opening
 from decodiloco.store.backends.memory import MemoryStore
+from decodiloco.store.formats import rotated_loading
 from decodiloco.store.run.opening import Opening, run_opened_event
 from replay.errors import InvariantBroken
 from replay.invariants.state import ReferenceFold
-from replay.world.case import RUN, draw_config
+from replay.times import SEED_SECONDS_MAX
 from replay.world.checks import WorldChecks
 from replay.world.cluster import WorldClients, WorldCluster
-from replay.world.fault_plan import Fault, draw_faults
+from replay.world.draws import Draws
 from replay.world.faults import FaultInjector
-from replay.world.model import seeded_global_generators
+from replay.world.model import seeded_global_generators, split_tensors
 from replay.world.process import START_TIME_SECONDS, Process
+from replay.world.scenario import RUN, WorldScenario
+from replay.world.time_limit import OutOfTime, TimeLimit
 from streams.codec import make_envelope
 from streams.envelope import genesis_digest
 from streams.events import DeltaOffered
 
-MERGES = 200
+TIME_LIMIT = "time limit"  # in place of the name of an invariant
+LIMIT_MERGES = 200  # a longer run gets more time in proportion
 RECOVERY_SECONDS = 40.0  # a takeover with backoff, a restart and a resent message
 CLOSING_SECONDS = 70.0  # also an orphaned process that is restarted and finds the run closed
 SLOWDOWN_MAX = 4  # of a recovered run, compared with the estimate for a run without faults
@@ -36,7 +42,7 @@ SLOWDOWN_MAX = 4  # of a recovered run, compared with the estimate for a run wit
 
 @dataclass(frozen=True, slots=True)
 class WorldOutcome:
-    """How a world ended. `broken` is None if every invariant held."""
+    """How a world ended. `broken` is None if every invariant held; `seconds` are virtual."""
 
     seed: int
     broken: InvariantBroken | None
@@ -45,97 +51,105 @@ class WorldOutcome:
     tape_digest: bytes
     branches: Counter[str]
     checked: Counter[str]
-    faults: tuple[Fault, ...]
+    seconds: float
+
+
+class _Stopped(Exception):
+    """The run has reached the time up to which it was asked for."""
 
 
 class World:
-    """The run of a seed, with all faults that it draws or only the named ones.
+    """The run of a scenario.
 
     `reference` creates a second implementation of the fold, which is compared at each merge.
     """
 
     def __init__(
         self,
-        seed: int,
-        faults: Sequence[str] | None = None,
-        merges: int = MERGES,
+        scenario: WorldScenario,
         reference: Callable[[Opening], ReferenceFold] | None = None,
     ) -> None:
         self.blobs = MemoryStore(RUN)
-        self.config = config = draw_config(seed, self.blobs, merges)
-        self.faults = draw_faults(config, faults)
+        self.scenario = scenario
+        self.opening = store_opening(scenario.run, split_tensors(scenario.model()), self.blobs)
         branches: Counter[str] = Counter()
-        second_fold = reference(config.opening) if reference else None
-        self.checks = WorldChecks(config.opening, self.blobs, branches, second_fold)
-        self.cluster = WorldCluster(config, self.checks, branches)
-        self._clients = WorldClients(self.cluster)
+        second_fold = reference(self.opening) if reference else None
+        self.checks = WorldChecks(self.opening, self.blobs, branches, second_fold)
+        self.cluster = WorldCluster(scenario, self.checks, branches)
+        self.clients = WorldClients(self.cluster)
+        self._limit = TimeLimit(SEED_SECONDS_MAX * max(1.0, scenario.merges / LIMIT_MERGES))
+        self._until_seconds = math.inf
 
-    def play(self) -> WorldOutcome:
-        """Runs until all processes have exited, or until an invariant breaks."""
+    def play(self, until_seconds: float = math.inf) -> WorldOutcome:
+        """Runs until all processes have exited, an invariant breaks, or this virtual time."""
         kernel_loading.are_ready()
-        kernel_loading.load_in_background(
-            lambda: None
-        )  # else the first leader logs from a real thread
-        checks, broken = self.checks, None
+        kernel_loading.load_in_background(lambda: None)  # else a leader logs from a real thread
+        rotated_loading.load()  # no tensor here is large enough to start that
+        checks, broken, self._until_seconds = self.checks, None, until_seconds
         with seeded_global_generators():
             try:
-                self._play()
+                with self._limit, suppress(_Stopped):
+                    self._play()
             except InvariantBroken as error:
                 broken = error
-            except Exception as error:
+            except (Exception, OutOfTime) as error:
                 self.cluster.write_log("world", traceback.format_exc())
                 what = f"{type(error).__name__}: {error}".rstrip(": ")
                 broken = InvariantBroken(checks.tape.internal_errors.name, what, checks.position)
             finally:
-                self.cluster.shut_down()
+                with suppress(OutOfTime), TimeLimit(0.0):
+                    self.cluster.shut_down()
+        if why := self._limit.why_expired:
+            what = f"seed {self.scenario.seed} {why}; the end of world.log shows where it was"
+            broken = InvariantBroken(TIME_LIMIT, what, checks.position)
         return WorldOutcome(
-            seed=self.config.seed,
+            seed=self.scenario.seed,
             broken=broken,
             events=checks.position,
             merges=checks.tape.state.step,
             tape_digest=checks.records[-1].digest if checks.records else b"",
             branches=self.cluster.branches,
             checked=checks.counts(),
-            faults=self.faults,
+            seconds=self.cluster.scheduler.now,
         )
 
     def _play(self) -> None:
-        cluster, checks, opening = self.cluster, self.checks, self.config.opening
-        opened = run_opened_event(opening, self.blobs.url, self.config.rules)
+        cluster, checks, opening = self.cluster, self.checks, self.opening
+        opened = run_opened_event(opening, self.blobs.url, self.scenario.rules)
         first = make_envelope(1, genesis_digest(RUN), 0, "opener", None, START_TIME_SECONDS, opened)
-        delay = sum(fault.seconds for fault in self.faults if fault.kind == "late-open")
+        delay = sum(fault.seconds for fault in self.scenario.faults if fault.kind == "late-open")
         cluster.scheduler.call_later(delay, cluster.server.append, [first])
-        random = Random(f"starts {self.config.seed}")
+        starts = Draws(f"starts {self.scenario.seed}")
         for machine in cluster.machines:
-            seconds = random.uniform(0.0, 3.0 if machine.role == "learner" else 1.0)
+            seconds = starts[machine.name].uniform(0.0, 3.0 if machine.role == "learner" else 1.0)
             cluster.scheduler.call_later(seconds, cluster.ensure_running, machine)
-        self._clients.run_evaluator()
-        injector = FaultInjector(cluster, self._clients, self.faults)
-        self._run_until(lambda: not cluster.unfinished, self.config.fault_seconds)
+        self.clients.run_evaluator()
+        injector = FaultInjector(cluster, self.clients, self.scenario.faults)
+        self._run_until(lambda: not cluster.unfinished, self.scenario.fault_seconds)
         injector.heal()
         self._check_progress()
         self._check_close()
-        self._clients.check_evaluations()
+        self.clients.check_evaluations()
         if not checks.had_fault:
-            checks.traffic.check_totals()
+            checks.traffic.check_totals(checks.stale_verdicts.quarantined)
         checks.tape.finish(cluster.server.attempted, cluster.server.acknowledged)
         is_damaged = checks.damaged_keys.__contains__
         checks.tape.deletions.check_store(checks.records, opening, self.blobs.size, is_damaged)
 
     def _check_progress(self) -> None:
         """Sent offers are recorded, each fragment gets two versions, and the run all its merges."""
-        config, tape = self.config, self.checks.tape
+        scenario, tape = self.scenario, self.checks.tape
         before = tape.state.versions
         offers = dict(self.cluster.last_offers)
 
         def has_progressed() -> bool:
             state = tape.state
             gains = (new - old for old, new in zip(before, state.versions, strict=True))
-            has_merged = state.step >= config.merges and min(gains) >= 2
+            has_merged = state.step >= scenario.merges and min(gains) >= 2
             return state.closing is not None or (has_merged and not self._unrecorded(offers))
 
-        merges_left = max(0, config.merges - tape.state.step)
-        estimate_seconds = config.pass_seconds + merges_left * config.merge_every_seconds
+        merges_left = max(0, scenario.merges - tape.state.step)
+        estimate_seconds = scenario.pass_seconds + merges_left * scenario.merge_every_seconds
         seconds = RECOVERY_SECONDS + SLOWDOWN_MAX * estimate_seconds
         tape.liveness.require(
             self._run_until(has_progressed, seconds),
@@ -155,9 +169,9 @@ class World:
 
     def _check_close(self) -> None:
         """The run closes on request, and every process exits."""
-        self._clients.request_close()
+        self.clients.request_close()
         tape = self.checks.tape
-        seconds = CLOSING_SECONDS + SLOWDOWN_MAX * self.config.pass_seconds
+        seconds = CLOSING_SECONDS + SLOWDOWN_MAX * self.scenario.pass_seconds
         tape.liveness.require(
             self._run_until(lambda: not self.cluster.unfinished, seconds),
             f"{seconds:.0f} s after the request the run is {'' if tape.state.closed else 'not '}"
@@ -169,5 +183,8 @@ class World:
         scheduler = self.cluster.scheduler
         deadline = scheduler.now + seconds
         while not is_done() and scheduler.now < deadline:
+            self._limit.check()
+            if scheduler.now >= self._until_seconds:
+                raise _Stopped
             scheduler.run_for(0.5)
         return is_done()

@@ -1,10 +1,10 @@
 """A simulated process behaves like a real one when it is paused or killed."""
 
 import asyncio
-from random import Random
 
 import pytest
 
+from replay.world.draws import Draws
 from replay.world.loop import WorldScheduler
 from replay.world.process import Machine, Process
 
@@ -12,7 +12,7 @@ from replay.world.process import Machine, Process
 class Recorder(list):
     def __init__(self):
         self.scheduler = WorldScheduler()
-        self.process = Process(self.scheduler, Machine("a", "learner"), Random(0), self)
+        self.process = Process(self.scheduler, Machine("a", "learner"), Draws("a"), self)
 
     def on_point(self, process, point):
         self.append((round(self.scheduler.now), point))
@@ -68,6 +68,16 @@ def test_the_cleanup_of_a_killed_process_has_no_effect(recorder):
     recorder.process.kill()
     recorder.scheduler.run_for(9000)
     assert recorder == [] and not asyncio.all_tasks(recorder.process.loop)
+
+
+def test_a_process_that_only_waits_for_instants_is_stopped():
+    def spin():
+        recorder.process.loop.call_later(2e-6, spin)
+
+    recorder = Recorder()
+    spin()
+    with pytest.raises(AssertionError, match="a process spins"):
+        recorder.scheduler.run_for(0.5)
 
 
 def test_a_crash_in_a_task_that_nobody_awaits_is_raised():

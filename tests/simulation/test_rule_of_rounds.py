@@ -14,6 +14,7 @@ import pytest
 from decodiloco.protocol.state import RunState
 from decodiloco.protocol.token_accounts import TOKEN_FATES
 from tests.simulation.rounds_driver import RoundsCase, RoundsSimulation
+from tests.support.cases import sampled
 
 CASES = {
     "8 equal, upload 0.2": (RoundsCase((1.0,) * 8), 1.0, {1.0: 93}),
@@ -35,6 +36,7 @@ CASES = {
     "K = 4": (RoundsCase((1.0,) * 8, quorum=4), 1.0, {1.0: 93}),
     "K = 8": (RoundsCase((1.0,) * 8, quorum=8), 1.0, {1.0: 93}),
 }  # fmt: skip
+IN_CI = ("one 10 x slow, upload 1", "two fast", "P = 1", "H = 36, P = 24", "K = 4")
 
 
 def counts(state: RunState) -> dict[str, tuple[int, int]]:
@@ -48,7 +50,7 @@ def counts(state: RunState) -> dict[str, tuple[int, int]]:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("name", CASES)
+@pytest.mark.parametrize("name", sampled(CASES, *IN_CI))
 def test_the_rule_of_rounds_holds_its_figures(name: str) -> None:
     case, rounds_per_second, shares = CASES[name]
     until = 240.0 if case.fragments > 1 else 480.0

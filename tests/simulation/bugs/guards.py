@@ -53,18 +53,20 @@ def full_disk_is_final():
         if "disk full" in why:
             raise Trouble(why)
 
-    yield around(leader_term, "append_confirmed", lambda append, *args: append(*args[:3], fail))
+    yield around(
+        leader_term, "append_confirmed", lambda append, *args: append(*args[:3], fail, *args[4:])
+    )
 
 
 @bug("merged from these bytes", faults=("early-blow-up",))
 def early_deltas_unclipped():
-    """Gates: small windows of the first versions are not clipped (run with `early-blow-up`)."""
+    """Gates: small windows of the first versions are not clipped."""
     yield constant(WindowNorms, "early_clips", ())
 
 
 @bug("merged from these bytes", faults=("early-blow-up",))
 def first_delta_trusted():
-    """Gates: a single delta is not compared with the parameters (run with `early-blow-up`)."""
+    """Gates: a single delta is not compared with the parameters."""
     yield after(merge_pass, "measure_window", lambda window: replace(window, scale=0.0))
 
 

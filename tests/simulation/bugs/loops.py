@@ -22,7 +22,7 @@ QUIET = "quiet without faults"
 def inbox_unread():
     """Leader: it never reads the inboxes."""
 
-    async def wrong(term, inbox):
+    async def wrong(*_):
         await asyncio.Event().wait()
 
     yield leader_term.LeaderTerm, "_read_inbox", wrong
@@ -49,9 +49,9 @@ def leader_spins():
 def slot_never_freed():
     """Leader: a job that fails keeps its compute slot."""
 
-    def wrong(release, slots, kind, *rest):
+    def wrong(release, slots, kind):
         if kind is None:
-            release(slots, kind, *rest)
+            release(slots, kind)
 
     yield around(ComputeSlots, "__exit__", wrong)
 
@@ -111,9 +111,9 @@ def no_learner_heartbeats():
 def job_result_dropped():
     """Transport: a download that took more than two seconds is never reported."""
 
-    def wrong(complete, core, job, result, seconds, line_seconds):
+    def wrong(complete, core, job, result, seconds):
         if seconds < 2.0 or not isinstance(job, FetchJob):
-            complete(core, job, result, seconds, line_seconds)
+            complete(core, job, result, seconds)
 
     yield around(LearnerCore, "complete_job", wrong)
 

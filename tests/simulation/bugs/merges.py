@@ -13,7 +13,7 @@ from decodiloco.merger import service as jobs
 from decodiloco.protocol import commands, machine
 from decodiloco.protocol import commands as merge_inputs
 from decodiloco.protocol.penalties import STRIKE_POINTS
-from tests.simulation.bugs.registry import after, around, bug, constant
+from tests.simulation.bugs.registry import after, around, bug, constant, given
 
 WRONG_RESULT = "merged from these bytes"
 
@@ -31,7 +31,7 @@ def weight_of_steps():
 @bug(WRONG_RESULT)
 def no_momentum():
     """Each outer step starts without momentum."""
-    yield around(tensor_compiled, "step_tile", lambda step, old, _, *rest: step(old, None, *rest))
+    yield around(tensor_compiled, "step_tile", lambda step, old, _: step(old, None))
 
 
 @bug("no machine stumbles")
@@ -45,11 +45,7 @@ def not_finite_passes():
 @bug(WRONG_RESULT)
 def no_clip():
     """No delta's norm is clipped."""
-
-    def wrong(plan, rule, weights, squares, clipping, gram):
-        return plan(rule, weights, squares, replace(clipping, norm_clip=None), gram)
-
-    yield around(merge_pass, "plan_merge", wrong)
+    yield given(merge_pass, "plan_merge", "clipping", lambda old: replace(old, norm_clip=None))
 
 
 @bug("bytes before words")
@@ -93,7 +89,7 @@ def strikes_not_reset():
 @bug("quarantined for strikes")
 def struck_too_early():
     """A learner is quarantined at its first strike."""
-    yield commands, "is_due_for_quarantine", lambda _, learner: learner.marks >= STRIKE_POINTS
+    yield commands, "is_due_for_quarantine", lambda _, learner, *__: learner.marks >= STRIKE_POINTS
 
 
 @bug("no machine stumbles")

@@ -8,7 +8,7 @@ from decodiloco.learner.machine.state import FragmentCopy
 from decodiloco.protocol import admission, draft_events, machine, offer_gates
 from decodiloco.protocol.admission import Admitted
 from decodiloco.syncer import stored_snapshot
-from tests.simulation.bugs.registry import after, around, bug, constant, updated
+from tests.simulation.bugs.registry import after, around, bug, constant, given, updated
 
 
 def without_gates(*names):
@@ -56,10 +56,10 @@ def cursor_back_at_takeover():
 def messages_again():
     """An offer that is on the tape already is admitted again."""
 
-    def wrong(admit, state, message, *rest):
+    def wrong(admit, state, message):
         if message.kind == "delta_offered" and message.learner in state.learners:
             return admission._admit_offer(state, state.learners[message.learner], message)
-        return admit(state, message, *rest)
+        return admit(state, message)
 
     yield around(admission, "_admit_decoded", wrong)
 
@@ -68,10 +68,10 @@ def messages_again():
 def any_incarnation_sends():
     """A checkpoint of an older incarnation is admitted."""
 
-    def wrong(admit, state, message, *rest):
+    def wrong(admit, state, message):
         if message.kind == "checkpoint_stored" and message.learner in state.learners:
             return Admitted(message)
-        return admit(state, message, *rest)
+        return admit(state, message)
 
     yield around(admission, "_admit_decoded", wrong)
 
@@ -80,6 +80,12 @@ def any_incarnation_sends():
 def staleness_unchecked():
     """An offer may be any number of versions behind."""
     yield without_gates("staleness")
+
+
+@bug("base is real", rules_min=3)
+def staleness_unexplained():
+    """Every offer gets the allowance of the slowest line, whatever its learner's times."""
+    yield given(offer_gates, "staleness_limit", "delay_seconds", lambda _: 1e9)
 
 
 @bug("offers well formed", rules_min=3)
@@ -129,10 +135,8 @@ def a_token_too_many():
 @bug("letters once", reference_fold=False)
 def cursor_stays():
     """The state forgets which inbox messages were read."""
-    yield machine, "_advance_inbox", lambda state, _: state.inboxes
-    yield around(
-        draft_events, "admit", lambda admit, state, raw: admit(without_cursors(state), raw)
-    )
+    yield machine, "_advance_inbox", lambda state, *_: state.inboxes
+    yield around(draft_events, "admit", lambda admit, state: admit(without_cursors(state)))
 
 
 @bug("no machine stumbles")
@@ -166,8 +170,9 @@ def residual_added_again():
     previous = {}
 
     def change(offer):
-        both = {*previous.get((offer.learner, offer.fragment), ()), *offer.residuals}
-        previous[offer.learner, offer.fragment] = offer.residuals
+        sent = previous.setdefault((offer.learner, offer.fragment), {0: ()})
+        sent[offer.said] = offer.residuals  # a message is built more than once
+        both = {*sent[max(said for said in sent if said < offer.said)], *offer.residuals}
         return updated(offer, residuals=tuple(sorted(both)))
 
     yield after(outbox, "_delta_offered", change)

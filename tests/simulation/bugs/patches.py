@@ -30,13 +30,13 @@ def patch_applied_twice():
 
 @newest_bug(SPARED, faults=("pause-learner",))
 def patch_skipped():
-    """A learner that is behind adds only the newest patch (run with `pause-learner`)."""
+    """A learner that is behind adds only the newest patch."""
     yield around(versions, "apply_patches", lambda apply, base, all_: apply(base, all_[-1:]))
 
 
 @newest_bug(SPARED, faults=("pause-learner",))
 def patches_forgotten():
-    """A learner that is behind downloads the whole version (run with `pause-learner`)."""
+    """A learner that is behind downloads the whole version."""
     yield after(rounds, "_patches_after", lambda patches: patches[-1:])
 
 
@@ -44,10 +44,10 @@ def patches_forgotten():
 def residual_lost_in_a_takeover():
     """A leader that keeps versions in memory takes the residual only from there."""
 
-    def wrong(open_previous, order, store, retrying):
+    def wrong(open_previous, order, store):
         has_memory = isinstance(store, WrittenVersions) and store._bytes_max
         is_lost = has_memory and order.fragment not in store._keys
-        return open_previous(replace(order, residual=None) if is_lost else order, store, retrying)
+        return open_previous(replace(order, residual=None) if is_lost else order, store)
 
     yield around(fragment, "_open_previous", wrong)
 
@@ -60,7 +60,7 @@ def residual_not_added():
 
 @newest_bug("same bytes from all", faults=("store-unknown",))
 def residual_by_chance():
-    """A repeated merge gives the same version and another residual (run with `store-unknown`)."""
+    """A repeated merge gives the same version and another residual."""
     calls = count()
 
     def wrong(encode, builder, name, start, values):
@@ -111,7 +111,7 @@ def checkpoint_unnamed():
 def other_checkpoint_restored():
     """A joining learner names a checkpoint, and keeps its fresh optimizer."""
 
-    def wrong(restore, core, job, run_job):
+    def wrong(restore, core):
         core.restore_residuals({})
 
     yield around(joining, "_try_restore", wrong)

@@ -11,17 +11,13 @@ from replay.invariants import state as state_invariants
 from replay.tape.file_writer import TapeFileWriter
 from replay.world.server import WorldServer
 from streams.tape import Appended
-from tests.simulation.bugs.registry import after, around, bug, constant
+from tests.simulation.bugs.registry import after, around, bug, constant, updated
 
 
 @bug("fences grow")
 def stale_fence():
     """A takeover keeps the fence, and the fold does not check fences."""
-
-    def wrong(event, fence, **fields):
-        return event(fence=max(1, fence - 1), **fields)
-
-    yield around(service, "SyncerTookOver", wrong)
+    yield after(service, "SyncerTookOver", lambda new: updated(new, fence=max(1, new.fence - 1)))
     yield constant(machine, "_check_fence", None)
 
 
@@ -108,9 +104,9 @@ def refusal_acknowledged():
 def torn_tail_stays():
     """A recorder continues after the torn part of a record."""
 
-    def wrong(write, writer, data):
+    def wrong(write, writer):
         writer._offset += writer.torn_bytes
-        write(writer, data)
+        write(writer)
 
     yield around(TapeFileWriter, "_write", wrong)
 

@@ -6,7 +6,7 @@ from decodiloco.protocol import horizon
 from decodiloco.store.run.retention import deletable_blobs
 from decodiloco.syncer import checkpoint_pruner
 from decodiloco.syncer import command_runner as retention_jobs
-from tests.simulation.bugs.registry import after, around, bug, constant
+from tests.simulation.bugs.registry import after, around, bug, constant, given
 
 NEEDED, BELOW = "horizon keeps what is needed", "only below the horizon"
 
@@ -33,8 +33,8 @@ def base_version_goes():
 def checkpoints_go():
     """A horizon keeps no checkpoint below it."""
 
-    def wrong(kept, events, *rest):
-        return kept([each for each in events if each.event.kind != "checkpoint_stored"], *rest)
+    def wrong(kept, events):
+        return kept([each for each in events if each.event.kind != "checkpoint_stored"])
 
     yield keeps(wrong)
 
@@ -49,8 +49,8 @@ def horizon_too_early():
 def swept_above():
     """A sweep goes ten events beyond the horizon."""
 
-    def wrong(deletable, run, events, position, kept):
-        return deletable(run, events, position + 10, kept)
+    def wrong(deletable, run, events, position):
+        return deletable(run, events, position + 10)
 
     yield around(retention_jobs, "deletable_blobs", wrong)
 
@@ -67,6 +67,12 @@ def swept_before_the_event():
         return draft
 
     yield around(retention_jobs, "raise_horizon", wrong)
+
+
+@bug(BELOW)
+def newest_delta_swept():
+    """A sweep takes every incarnation for ended, and deletes deltas whose offer is under way."""
+    yield given(retention_jobs, "abandoned_deltas", "ended", lambda old: dict.fromkeys(old, 2**53))
 
 
 @bug(BELOW)

@@ -3,9 +3,20 @@
 from dataclasses import replace
 
 from decodiloco.config.changes import values_at
+from decodiloco.errors import LifeEnded
 from decodiloco.learner.machine.state import LearnerState
+from decodiloco.learner.session import Session
 from decodiloco.merge.order import StoredMerge
-from decodiloco.protocol import commands, draft_events, lines, offer_gates, offers, quorum, rounds
+from decodiloco.protocol import (
+    commands,
+    draft_events,
+    lines,
+    offer_gates,
+    offers,
+    pace,
+    quorum,
+    rounds,
+)
 from decodiloco.protocol.batches import EventDraft
 from decodiloco.protocol.pending_offers import PendingOffers
 from decodiloco.protocol.quorum import WindowDecision
@@ -43,7 +54,11 @@ def no_grace():
 @bug("at least K")
 def late_offers_count():
     """An offer for an earlier round counts for the quorum."""
-    yield quorum, "offers_for_round", lambda state, round_: state.waiting_offers(round_.fragment)
+    yield (
+        quorum,
+        "offers_for_round",
+        lambda state, round_, *_: state.waiting_offers(round_.fragment),
+    )
 
 
 @bug("at least K")
@@ -99,8 +114,8 @@ def window_by_arrival():
 def late_offer_lost():
     """An offer that missed its round joins no later one."""
 
-    def wrong(close, state, command, waited):
-        event = close(state, command, waited)
+    def wrong(close, state, command):
+        event = close(state, command)
         kept = tuple(each for each in event.offers if state.offers[each].round == command.round)
         return updated(event, offers=kept)
 
@@ -120,10 +135,10 @@ def grace_never_ends():
 def left_out_unrecorded():
     """A merge does not record which offers it left out."""
 
-    def wrong(draft, command, result, seconds):
+    def wrong(draft, command, result):
         if isinstance(result, StoredMerge):
             result = replace(result, left_out=())
-        return draft(command, result, seconds)
+        return draft(command, result)
 
     yield around(draft_events, "from_merge", wrong)
 
@@ -171,6 +186,32 @@ def two_rounds_of_a_fragment():
 def nobody_is_awaited():
     """A window passes over healthy learners as if they were paused."""
     yield constant(quorum, "awaited_learners", ())
+
+
+@bug("at least K", rules_min=3)
+def slower_upload_passed_over():
+    """A window passes over a learner that uploads slower than others, but in time."""
+    yield constant(pace, "keeps_up", False)
+
+
+@bug("quiet without faults", faults=())
+def stale_learner_exits():
+    """A learner whose stale delta is left out takes itself for replaced, and exits."""
+    opposed = set()
+
+    def remember(fold, state, event):
+        left_out = (state.offers[each.position] for each in event.left_out)
+        stale = (each for each in left_out if each.base_version < event.version - 1)
+        opposed.update(each.incarnation for each in stale)
+        return fold(state, event)
+
+    def wrong(step, session):
+        if session.incarnation in opposed:
+            raise LifeEnded("its delta was left out")
+        return step(session)
+
+    yield around(rounds, "on_fragment_merged", remember)
+    yield around(Session, "step", wrong)
 
 
 @bug("settings within limits", rules_min=3)

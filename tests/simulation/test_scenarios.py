@@ -1,0 +1,59 @@
+"""Stored scenarios reach their cases, and do not depend on what else the simulator draws."""
+
+from dataclasses import replace
+
+import pytest
+
+from replay.world import stale_verdicts
+from replay.world.case import draw_scenario
+from replay.world.draws import Draws
+from replay.world.world import World
+from tests.simulation import find
+from tests.simulation.cases import CASES
+from tests.simulation.planted_bugs import BUGS
+from tests.simulation.stored import SCENARIO, as_entry, entries, how_to_find, stored
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("name", CASES)
+def test_a_named_case_is_reached_and_ends_as_expected(name):
+    why = CASES[name].why_not_shown(stored(name))
+    assert not why, f"{why}; if the code is right, run: {how_to_find(name)}"
+
+
+def test_each_bug_and_case_has_a_scenario():
+    named = {name for name in entries() if not name.startswith("world: ")}
+    assert named == {*BUGS, *CASES}, "run: python -m tests.simulation.find"
+
+
+def test_a_scenario_is_stored_without_loss_and_states_its_outer_step():
+    for scenario in map(draw_scenario, range(12)):
+        assert SCENARIO.validate_python(as_entry(scenario)) == scenario
+        assert as_entry(scenario)["run"]["outer"].keys() == {"lr", "momentum"}
+
+
+def test_a_new_kind_of_draw_changes_no_run(monkeypatch):
+    def with_another_draw(draws, purpose):
+        dict.__getitem__(draws, "new").random()
+        return dict.__getitem__(draws, purpose)
+
+    before = World(stored("world: small")).play(10.0)
+    monkeypatch.setattr(Draws, "__getitem__", with_another_draw)
+    assert World(stored("world: small")).play(10.0) == before and before.merges
+
+
+@pytest.mark.long
+def test_a_scenario_is_shrunk_to_what_its_bug_needs(monkeypatch):
+    needed = stored("empty message crashes")
+    more = replace(needed, faults=(*needed.faults, replace(needed.faults[0], kind="clock-jump")))
+    monkeypatch.setattr(find, "candidates", lambda *_: [more])
+    found = find.find("empty message crashes")
+    assert (found.faults, len(found.learners)) == (needed.faults, 1)
+
+
+@pytest.mark.long
+def test_too_many_verdicts_on_stale_deltas_are_not_excused(monkeypatch):
+    monkeypatch.setattr(stale_verdicts, "FREE_VERDICTS", 0)
+    monkeypatch.setattr(stale_verdicts, "VERDICTS_SHARE_MAX", 0.001)
+    broken = World(stored("a stale delta quarantines its learner")).play().broken
+    assert broken.invariant == "stale verdicts are rare"
