@@ -1,4 +1,4 @@
-"""Writes the golden tapes: `python -m tests.golden.make_tapes [live-3] [world-3]`.
+"""Writes the golden tapes: `python -m tests.golden.make_tapes [live-N] [world-N]`, for rules N.
 
 `live` runs real processes on a real nats-server with a model of 3,000 parameters: a learner is
 killed and restarted, and the leading syncer is killed. `world` is a simulated run with many faults.
@@ -35,6 +35,7 @@ from replay.state.rebuild import opening_event, read_opening, state_at
 from replay.tape.source import TapeSource, find_source
 from replay.verify.verification import verify_run
 from replay.world.campaign import save_record
+from replay.world.case import draw_scenario
 from replay.world.world import World
 from streams.envelope import Envelope
 from streams.events import (
@@ -49,6 +50,7 @@ FOLDER = Path(__file__).with_name("tapes")
 NUMBERS = FOLDER / "tapes.json"
 LIVE, WORLD = "live", "world"
 TEXT = "text.txt"  # what the live run trains on; kept with its blobs, for `retrain --data`
+RELEASED = (LIVE, WORLD, "live-2", "world-2", "verdicts-2", "live-3", "world-3")
 SEED, MERGES = 95, 15
 VOCABULARY = (
     "a",
@@ -110,8 +112,8 @@ async def _run_scenario(cluster: ProcessCluster) -> None:
 
 def make_world(folder: Path) -> None:
     """Simulates a run with many faults."""
-    world = World(SEED, merges=MERGES)
-    assert world.config.rules == RULES_VERSION, "choose another seed"
+    world = World(draw_scenario(SEED, merges=MERGES))
+    assert world.scenario.rules == RULES_VERSION, "choose another seed"
     outcome = world.play()
     assert outcome.broken is None, outcome.broken
     save_record(world, folder)
@@ -191,6 +193,8 @@ MAKERS: dict[str, Callable[[Path], None]] = {
 def main(names: Sequence[str]) -> None:
     """Makes the tapes that are named, or all."""
     for name in names or MAKERS:
+        if name in RELEASED:
+            sys.exit(f"{name} was written by a release and must stay as it is")
         folder = Path(tempfile.mkdtemp(prefix="golden-"))
         try:
             MAKERS[name](folder)

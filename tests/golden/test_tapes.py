@@ -25,9 +25,9 @@ from replay.state.rebuild import opening_event, read_opening, rebuild_state, sta
 from replay.tape.source import find_source
 from replay.verify.verification import verify_run
 from streams.events import LearnerJoined, RunClosed, SnapshotStored, SyncerTookOver
-from tests.golden.make_tapes import FOLDER, LIVE, MAKERS, NUMBERS, WORLD, numbers_of
+from tests.golden.make_tapes import FOLDER, LIVE, MAKERS, NUMBERS, RELEASED, WORLD, numbers_of
 
-NAMES = (LIVE, WORLD, "live-2", "world-2", "verdicts-2", *MAKERS)
+NAMES = tuple(dict.fromkeys((*RELEASED, *MAKERS)))
 BYTES_MAX = 600_000
 
 
