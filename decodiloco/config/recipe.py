@@ -69,7 +69,7 @@ def with_recipe(run: RunConfig) -> RunConfig:
 def _with_tuned_settings(run: RunConfig) -> RunConfig:
     fragments_max = run.model.layers + 1 if run.partition == "layer" else FRAGMENTS
     run = with_defaults(run, {"fragments": min(FRAGMENTS, fragments_max)})
-    values = {
+    values: dict[str, Any] = {
         # At most one round per step.
         "inner_steps": min(max(INNER_STEPS, run.fragments), run.adapt.inner_steps_max or math.inf),
         # Stated, so that `end.tokens` tells the length of the run.

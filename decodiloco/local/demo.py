@@ -27,6 +27,7 @@ from decodiloco.local.earlier_run import (
     check_finished_run,
     is_replaceable,
     set_aside,
+    settings_if_readable,
     stored_settings,
 )
 from decodiloco.local.local_config import (
@@ -170,8 +171,9 @@ def run_cluster(
     devices = place_learners(config.here.device, started, size.ranks, display.note)
     size = replace(size, devices=devices)
     config = prepare_folder(folder, config, size, display.note)
-    if existing_config(folder) is None and stored_settings(config) is None:
-        config = with_learners(config, max(1, size.learners))
+    if existing_config(folder) is None:
+        opened = settings_if_readable(config)  # the run may have been opened by hand
+        config = with_learners(config, opened.learners_min if opened else max(1, size.learners))
     for key, needed in (("learners_min", config.run.learners_min), ("quorum", config.run.quorum)):
         if needed > started and size.listen:
             display.note(f"run.{key} is {needed}: merging begins when invited machines have joined")

@@ -25,13 +25,17 @@ def stored_settings(config: Config, limit_seconds: float | None = None) -> RunCo
     return opening.run if opening else None
 
 
+def settings_if_readable(config: Config) -> RunConfig | None:
+    """`stored_settings`, or None if the store fails or is slow."""
+    with suppress(Failure):
+        return stored_settings(config, CONFIG_STORE_SECONDS_MAX)
+    return None
+
+
 def check_finished_run(folder: Path, requested: Config) -> None:
     """`check_same_run` against the opening, since each release may resolve "auto" differently."""
-    opened = None
-    if (existing := existing_config(folder)) is not None:
-        with suppress(Failure):  # a summary needs no store; run.toml is compared instead
-            opened = stored_settings(existing, CONFIG_STORE_SECONDS_MAX)
-    check_same_run(folder, requested, opened)
+    existing = existing_config(folder)  # a summary needs no store; run.toml is compared instead
+    check_same_run(folder, requested, settings_if_readable(existing) if existing else None)
 
 
 def is_replaceable(folder: Path, config: Config) -> bool:

@@ -6,7 +6,7 @@ from decodiloco.config import load_config
 from decodiloco.local.run_folder import holds_tape
 from decodiloco.local.settings import to_toml
 from streams.nats.server import NatsServer
-from tests.chaos.cluster import assert_error, watched_cluster
+from tests.chaos.cluster import ForkedCluster, assert_error, watched_cluster
 from tests.support.forked import ForkedProcess, decodiloco
 from tests.support.process_cluster import tiny, until
 
@@ -77,6 +77,20 @@ async def test_only_an_untrained_run_is_replaced_and_a_trained_one_keeps_its_tap
         other.stop()
     assert "the tape is in this folder" in output and not holds_tape(tmp_path / "other")
     assert load_config(folder / "run.toml").here.nats != other.url
+
+
+def test_a_file_without_outer_settings_continues_a_run_that_was_opened_by_hand(tmp_path):
+    released = {"lr": 0.7, "momentum": 0.9}
+    with ForkedCluster(tmp_path, outer=released, end={"merges": 4}) as cluster:
+        here = cluster.config.here.model_dump(exclude_unset=True)
+        (config := tmp_path / "mine.toml").write_text(
+            to_toml({"run": tiny(outer={}), "here": here})
+        )
+
+        done = decodiloco("up", config, "--dir", tmp_path / "run", "--learners=2", "--no-page")
+
+    assert done.returncode == 0, done.stdout + done.stderr
+    assert "outer lr 0.7 and momentum 0.9" in done.stdout
 
 
 async def test_a_restarted_learner_trains_on_a_grown_file_only_if_asked(tmp_path):

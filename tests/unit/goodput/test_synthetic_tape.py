@@ -10,6 +10,7 @@ import pytest
 
 from decodiloco.config import load_config
 from decodiloco.config.changes import with_chosen_limits
+from decodiloco.config.recipe import with_chosen_outer
 from decodiloco.errors import ConfigInvalid
 from decodiloco.merge.model_digest import model_digest
 from decodiloco.protocol.lines import line_load
@@ -74,7 +75,7 @@ def test_the_folder_has_the_tape_and_the_real_initial_parameters(tmp_path, confi
     store = source.open_store(opening_event(envelopes[0], source))
     opening = read_opening(store, opening_event(envelopes[0], source))
     store.close()
-    assert opening.run == with_chosen_limits(run)
+    assert opening.run == with_chosen_outer(with_chosen_limits(run))
     assert [e.digest for e in envelopes] == [
         e.digest for e in synthetic_records(opening, CLUSTER, seed=3)
     ]
