@@ -43,8 +43,6 @@ def status(
 ) -> None:
     """Show a live run's problems and what to do, then its learners, rounds, loss and disk use."""
     import asyncio
-    import atexit
-    import gc
 
     from decodiloco.config.times import STATUS_SLOW_STORE_SECONDS
     from decodiloco.connect.run_connection import resolve_run
@@ -58,7 +56,6 @@ def status(
 
     if wait_seconds is not None and isnan(wait_seconds):
         raise typer.BadParameter("nan is not a number of seconds", param_hint="--wait")
-    atexit.register(gc.freeze)  # the collections at exit would take 0.2 s
     address = resolve_run(run, store_endpoint)
     if address.recorded_folder and address.is_stopped():
         finished = import_module("replay.page.finished_status")  # only replay reads tape files

@@ -5,6 +5,8 @@ Imports only typer, so that `--help` is fast.
 
 from __future__ import annotations
 
+import atexit
+import gc
 import os
 import sys
 import traceback
@@ -113,6 +115,7 @@ def run_program(app: typer.Typer) -> None:
     """Runs the command in `sys.argv`. A Failure becomes a line on stderr and its exit code."""
     name = app.info.name
     debug = "--debug" in sys.argv
+    atexit.register(gc.freeze)  # with torch loaded, the collections at exit would take a second
     try:
         check_system()
         app([argument for argument in sys.argv[1:] if argument != "--debug"], prog_name=name)
