@@ -36,8 +36,8 @@ STARTS_MAX = 3
 GRPC_OFFSET = 10_000
 """For each configured port, weed also opens a gRPC port at this offset."""
 
-PORTS = range(12_000, 32_000)
-"""Below the kernel's range of ephemeral ports."""
+PORTS = range(12_000, 22_000)
+"""With their gRPC ports, these are below the kernel's range of ephemeral ports."""
 
 
 class S3Server:
@@ -221,7 +221,7 @@ def _log_tail(folder: Path) -> str:
 
 def _free_ports(count: int) -> list[int]:
     chosen: list[int] = []
-    for port in random.sample(PORTS, 1000):
+    for port in random.SystemRandom().sample(PORTS, 1000):  # tests seed `random` in all workers
         if all(_port_is_free(each) for each in (port, port + GRPC_OFFSET)):
             chosen.append(port)
         if len(chosen) == count:
