@@ -13,6 +13,7 @@ import pytest
 
 from decodiloco.store.backends.open_store import open_store
 from decodiloco.store.keys import blobs_named_by
+from decodiloco.store.run.kept_states import KeptStates
 from decodiloco.store.run.retention import superseded_positions
 from replay.state.rebuild import read_opening
 from replay.tape.horizon import horizon_of
@@ -36,7 +37,7 @@ from tests.chaos.cluster import (
 from tests.support.forked import decodiloco, json_output, replay
 from tests.support.process_cluster import tiny, until
 
-pytestmark = [pytest.mark.long, pytest.mark.xdist_group("retention")]
+pytestmark = pytest.mark.long
 
 SETTINGS: dict[str, Any] = {
     "name": "swept",
@@ -54,15 +55,23 @@ def swept(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
         yield folder
 
 
+def first_deleted(tape):
+    """The oldest merge that the newest horizon does not keep."""
+    horizon = horizon_of(tape)
+    merges = (each for each in tape if isinstance(each.event, FragmentMerged))
+    return next(each for each in merges if not horizon.has_blobs_at(each.position))
+
+
 async def run_to_the_end(cluster):
     async def wait_for(kind, count):
         await until(lambda: len(follower.events_of(kind)) >= count, f"{count} {kind.kind}", 150)
 
     async with watch(cluster.config) as follower:
-        cluster.start_all(["one", "two"])
-        assert json_output(decodiloco("retain", cluster.folder, "--pin", 5, "--json"))["pins"] == [
-            5
-        ]
+        cluster.start_all(["one", "two"], learners="")  # nothing is merged before the pin
+        await wait_for(SyncerTookOver, 1)
+        pinned = json_output(decodiloco("retain", cluster.folder, "--pin", 5, "--json"))
+        assert pinned["pins"] == [5]
+        cluster.start_all(syncers=())
         await wait_for(StoreSwept, 2)
         cluster.start("learner", "c")
         cluster.start("evaluator", "evaluator")
@@ -75,7 +84,9 @@ async def run_to_the_end(cluster):
         assert json_output(done)["keep_merges_before"] == 12
         await wait_for(RetentionAsked, 1)
         await wait_for(StoreSwept, len(follower.events_of(StoreSwept)) + 2)
-        refused = decodiloco("retain", cluster.folder, "--pin", 6)
+        refused = decodiloco(
+            "retain", cluster.folder, "--pin", first_deleted(follower.tape).event.step
+        )
         assert refused.returncode == 2 and re.search("Kept states: (all from )?0", refused.stderr)
         await wait_for(EvaluationReported, 1)
         await wait_for(FragmentMerged, 48)
@@ -137,7 +148,7 @@ def test_states_are_available_everywhere_and_models_down_to_the_horizon(swept, t
     assert replay("state", swept, "--at", at, "-o", model).returncode == 0
     assert replay("state", swept, "--at", at - 1).returncode == 0
 
-    beyond = replay("state", swept, "--at", at // 2, "-o", model)
+    beyond = replay("state", swept, "--at", first_deleted(tape).position, "-o", model)
 
     assert beyond.returncode == 3
     assert f"beyond the horizon: blobs up to position {at} were deleted" in beyond.stderr
@@ -213,7 +224,7 @@ def test_horizons_rise_one_after_the_other(tape):
 def test_a_step_is_exported_unless_its_blobs_were_deleted(swept, tape, tmp_path):
     at, folder = horizon_of(tape).position, tmp_path / "model"
 
-    beyond = replay("export", swept, "--step", 6, "-o", folder)
+    beyond = replay("export", swept, "--step", first_deleted(tape).event.step, "-o", folder)
 
     assert (beyond.returncode, folder.exists()) == (3, False)
     assert f"Ask for position {at} or later" in beyond.stderr
@@ -222,11 +233,23 @@ def test_a_step_is_exported_unless_its_blobs_were_deleted(swept, tape, tmp_path)
     )
 
 
-def test_the_pinned_and_the_best_state_are_exported(swept, tape, tmp_path):
-    losses = [each.event.loss for each in tape if isinstance(each.event, EvaluationReported)]
-
+def test_the_pinned_state_is_exported(swept, tmp_path):
     pinned = replay("export", swept, "--merge", 5, "-o", tmp_path / "pinned", "--json")
+
+    assert json_output(pinned)["step"] == 5
+    assert "deletes nothing more" in decodiloco("retain", swept, "--pin", 5).stdout
+
+
+def test_the_best_state_is_exported_unless_it_was_deleted(swept, tape, tmp_path):
+    kept = KeptStates()
+    for each in tape:
+        kept.add(each)
+    evaluations = [each.event for each in tape if isinstance(each.event, EvaluationReported)]
+
     best = replay("export", swept, "--best", "-o", tmp_path / "best", "--json")
 
-    assert (json_output(pinned)["step"], json_output(best)["loss"]) == (5, min(losses))
-    assert "deletes nothing more" in decodiloco("retain", swept, "--pin", 5).stdout
+    lowest = min(evaluations, key=lambda each: each.loss)
+    if kept.has(lowest.step):
+        assert json_output(best)["loss"] == lowest.loss
+    else:
+        assert best.returncode == 3 and f"merge {lowest.step} has the lowest" in best.stderr

@@ -7,7 +7,13 @@ import threading
 from collections.abc import AsyncGenerator
 from contextlib import aclosing
 
-from streams.heartbeats import Heartbeat, Heartbeats, decode_heartbeat, encode_heartbeat
+from streams.heartbeats import (
+    QUEUED_HEARTBEATS_MAX,
+    Heartbeat,
+    Heartbeats,
+    decode_heartbeat,
+    encode_heartbeat,
+)
 from tests.contract.ports import memory_ports
 
 LEARNER = Heartbeat(
@@ -50,14 +56,30 @@ async def test_sending_without_a_listener_succeeds(ports):
         await ports.heartbeats.send(LEARNER)
 
 
-async def test_a_slow_listener_keeps_the_newest_heartbeats(ports):
-    async with aclosing(ports.heartbeats.listen()) as listener:
-        await first_received(ports.heartbeats, listener, LEARNER)
-        for position in range(3000):
+async def positions_before(listener: AsyncGenerator[Heartbeat, None], end: Heartbeat) -> list[int]:
+    positions = []
+    while (heartbeat := await anext(listener)) != end:
+        positions.append(heartbeat.count("position"))
+    return positions
+
+
+async def test_a_slow_listener_keeps_only_the_newest_heartbeats(ports):
+    sent = list(range(QUEUED_HEARTBEATS_MAX + 100))
+    async with (
+        aclosing(ports.heartbeats.listen()) as slow,
+        aclosing(ports.heartbeats.listen()) as witness,
+    ):
+        for listener in (slow, witness):
+            await first_received(ports.heartbeats, listener, LEARNER)
+        for position in sent:
             await ports.heartbeats.send(Heartbeat("syncer", "s", {"position": position}))
-        async for heartbeat in listener:
-            if heartbeat.values.get("position") == 2999:
-                break
+        await ports.heartbeats.send(SYNCER)
+        await positions_before(witness, SYNCER)
+
+        kept = await positions_before(slow, SYNCER)
+
+    newest = sent[-QUEUED_HEARTBEATS_MAX:]
+    assert kept in (newest, newest[1:])  # SYNCER takes a place if it has reached both listeners
 
 
 def test_invalid_bytes_decode_to_none():

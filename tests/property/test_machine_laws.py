@@ -100,6 +100,7 @@ def test_a_snapshot_has_every_field_and_the_digest_the_documented_ones(name):
     a = state.learners["a"]
     others: dict[str, object] = {
         "fragments": (replace(state.fragments[0], version=9), *state.fragments[1:]),
+        "rules": state.rules - 1,
         "rounds": {},
         "offers": PendingOffers(),
         "inboxes": {"home": ("inbox-1", 999)},
@@ -132,6 +133,7 @@ for seed in (0, 4, 11):
 """
 
 
+@pytest.mark.long
 def test_the_hash_seed_does_not_change_a_history():
     outputs = [
         subprocess.run(

@@ -67,7 +67,7 @@ def test_a_run_with_an_archive_but_no_tape_is_not_reopened():
     asyncio.run(archive(backends.tape, backends.store, asyncio.Event(), 0.0, once=True))
     lost = replace(backends, tape=MemoryTape("lost"))
 
-    with pytest.raises(StreamMissing, match=r"with `decodiloco restore`.* delete lost/ in"):
+    with pytest.raises(StreamMissing, match=r"with `decodiloco restore`.* choose another run.name"):
         decodiloco.open_run(config, build_gpt(config.run.model), lost)
 
     assert asyncio.run(lost.tape.last()) == 0

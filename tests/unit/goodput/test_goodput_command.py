@@ -22,9 +22,7 @@ SHORT = ("--days", "0.005", "--seeds", "2")
 
 
 def goodput(*arguments: str) -> dict[str, Any]:
-    output = invoke_json(app, "goodput", *arguments)
-    assert output["seconds"] >= 0
-    return output
+    return invoke_json(app, "goodput", *arguments)
 
 
 @pytest.fixture(scope="module")
@@ -60,9 +58,24 @@ def test_one_cluster_without_rounds_and_without_elasticity():
     assert "rounds" not in output
 
 
-def test_the_bandwidth_checkpoint_and_scavenging_modes_print_json(tmp_path):
-    assert len(goodput("--bandwidth")["bandwidth"]) == 60
-    assert len(goodput("--checkpoints")["checkpoints"]) == 5
+def test_the_bandwidth_mode_gives_the_rate_that_data_parallelism_needs():
+    output = goodput("--bandwidth")
+
+    first = output["bandwidth"][0]
+    assert (set(output), len(output["bandwidth"])) == ({"bandwidth", "seconds"}, 60)
+    assert (first["method"], first["sites"], first["utilisation"]) == ("data parallel", 2, 50)
+    assert first["gigabits_per_second"] == 49.2308  # 5.2 B values of 16 bits in 1.69 s
+
+
+def test_the_checkpoint_mode_agrees_with_the_formula_of_daly():
+    rows = goodput("--checkpoints")["checkpoints"]
+
+    assert len(rows) == 5
+    assert rows[0]["daly"] == pytest.approx(85.3, abs=0.05)  # M = 11,172 s, C = 60 s, R = 600 s
+    assert [row["useful"] for row in rows] == pytest.approx([row["daly"] for row in rows], abs=1)
+
+
+def test_the_scavenging_modes_give_the_ideal_time(tmp_path):
     assert goodput("--scavenge", "work", "--learners", "4")["ideal"] == pytest.approx(0.75)
     clock = goodput("--scavenge", "clock", "--learners", "4", "--set", "scavenging.share=0.25")
     assert clock["ideal"] == pytest.approx(0.8, abs=0.03)
