@@ -20,7 +20,7 @@ from decodiloco.config.times import (
     TRANSFER_WAIT_LOG_SECONDS,
 )
 from decodiloco.connect.backends import Backends, check_key, open_backends
-from decodiloco.connect.tape_check import check_tape
+from decodiloco.connect.tape_check import check_tape, last_position
 from decodiloco.errors import ConfigInvalid, Orphaned, StoreUnreachable
 from decodiloco.health.problems import format_size
 from decodiloco.health.waits import retry_denied, retry_unreachable
@@ -68,10 +68,7 @@ class LearnerRuntime:
             connecting = open_backends(self._config, f"learner-{self._learner}")
             backends = self._own_backends = self._await_startup("backends", self._start(connecting))
         log, seconds_max = self.host.logger("learner"), self._config.run.times.orphan_seconds_max
-        checking = retry_unreachable(
-            lambda: retry_denied(lambda: check_tape(backends), log), log, seconds_max
-        )
-        self._await_startup("store", self._start(checking))
+        checked = self._check_tape(backends)
         first = retry_unreachable(lambda: joining.read_run_opened(backends), log, seconds_max)
         opened, digest = self._await_startup("tape", self._start(first))
         executor = self.host.daemon_executor(1, "decodiloco-opening")
@@ -85,7 +82,7 @@ class LearnerRuntime:
         self._config = resolve_config(self._config, opening.run)
         name = disk_name(opening.run.name, digest, self._learner)
         disk = open_disk(self._config, backends, name, opening)
-        self._join(open_tensors(opening), backends, disk)
+        self._join(open_tensors(opening), backends, disk, checked)
 
     def notify(self) -> None:
         """Wakes the network thread after the training thread has changed the state."""
@@ -156,7 +153,25 @@ class LearnerRuntime:
         self._waits.end(what)
         return future.result()
 
-    def _join(self, tensors: LearnerTensors, backends: Backends, disk: Disk) -> None:
+    def _check_tape(self, backends: Backends) -> int:
+        """Compares the tape with the store; returns the last position that was compared."""
+        log, seconds_max = self.host.logger("learner"), self._config.run.times.orphan_seconds_max
+        checking = retry_unreachable(
+            lambda: retry_denied(lambda: check_tape(backends), log), log, seconds_max
+        )
+        return self._await_startup("store", self._start(checking))
+
+    def _check_not_replaced(self, backends: Backends, checked: int) -> None:
+        """Since the check, the server may have come up on an old copy that names deleted blobs."""
+        if self.core.state.position >= checked:
+            return
+        # The newest records may be for other learners only.
+        log, seconds_max = self.host.logger("learner"), self._config.run.times.orphan_seconds_max
+        last = retry_unreachable(lambda: last_position(backends.tape), log, seconds_max)
+        if self._run(last) < checked:
+            self._check_tape(backends)
+
+    def _join(self, tensors: LearnerTensors, backends: Backends, disk: Disk, checked: int) -> None:
         region = self._config.here.region
         if region not in backends.inboxes:
             raise ConfigInvalid(f"run {self._config.run.name} has no region {region!r}")
@@ -165,6 +180,7 @@ class LearnerRuntime:
         self._running = self._start(self._transport.run())
         self._running.add_done_callback(lambda _: self._waiting.cancel())
         self._run(self._transport.catch_up())
+        self._check_not_replaced(backends, checked)
         was_closed = self.core.state.closed is not None
         self._log_traffic(tensors.opening)
         self._load()

@@ -20,8 +20,7 @@ class WorldDisk:
     """Outlasts the processes of its machine.
 
     `mishaps` has all that has ever happened to it: "full", "lost" blobs, or "shared" by two
-    processes, each of which deletes what the other has written. It has "old tape" while NATS
-    has one.
+    processes, each of which deletes what the other has written.
     """
 
     def __init__(self, learner: str) -> None:

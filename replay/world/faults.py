@@ -287,9 +287,6 @@ class ActiveFault:
         self._set(tape, "items", tape.items[:position], tape.items)
         self._set(tape, "audiences", tape.audiences[:position], tape.audiences)
         self.undo.callback(self._restart_all)
-        for disk in cluster.disks.values():  # the old tape names checkpoints that are pruned
-            disk.mishaps.add("old tape")
-            self.undo.callback(disk.mishaps.discard, "old tape")
         tape.wake()
         cluster.start(Machine("opener", "opener"))
 

@@ -33,7 +33,7 @@ DELTA_BYTES_PER_CHECKPOINT_BYTE = 10
 
 EXCUSES = {
     "a patch is unusable": set(),  # a damaged base version is noticed as such
-    "the disk lacks what the tape names": {"lost", "shared", "old tape"},
+    "the disk lacks what the tape names": {"lost", "shared"},
     "the disk cannot be written": {"full"},
 }
 """How a learner's warning begins, and the mishaps of its disk that explain it."""

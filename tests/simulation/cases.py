@@ -241,13 +241,17 @@ def the_log_is_replaced_while_a_syncer_starts(world, spy):
 
 @case("site-loss")
 def the_log_is_replaced_while_a_learner_starts(world, spy):
-    """The old copy names a checkpoint that the disk has pruned."""
+    """The old copy may name versions and checkpoints that are deleted, so none is asked for."""
 
     def has_checked(process, point):
         return (process.machine.name, point) == ("l0", "opening read")
 
     world.cluster.traps.append(replace_log_once(world, has_checked))
-    return lambda: has_logged(world, "l0 ", "the disk lacks what the tape names")
+    loads = spy(world.checks, "on_request", lambda _, key: world.checks.is_log_lost and key)
+    return lambda: (
+        has_logged(world, "l0 ", "exits: TapeBehind")
+        and not any(blob_kind(key) == "global" for key in loads if key)
+    )
 
 
 @case("old-log")
