@@ -58,12 +58,11 @@ def find_folder(
     settings: list[str] | None = None,
 ) -> Path | None:
     """The folder of `up`: --dir, or the run folder that RUN is or whose run.toml it names."""
-    from decodiloco.local.run_folder import folder_of_config, is_run_folder
+    from decodiloco.local.run_folder import folder_of_config, is_run_folder, was_locked_by_up
 
     if given is not None:
         return given
-    # A lock alone counts only here: `restore --local` leaves one beside a user's own file too.
-    if run is not None and (is_run_folder(run) or os.path.isfile(run / "lock")):  # noqa: PTH113
+    if run is not None and (is_run_folder(run) or was_locked_by_up(run)):
         return run
     is_renamed = any(
         each.partition("=")[0].strip() in ("name", "run.name") for each in settings or ()

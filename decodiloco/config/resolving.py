@@ -71,6 +71,7 @@ def folder_differences(existing: Config, requested: Config) -> list[str]:
         (setting_name(f"run.{key}"), here, there)
         for key, here, there in _differences(requested.run, existing.run)
         if key not in RELEASED_VALUES or key in named
+        if key not in OUTER_KEYS or there != "auto"  # only the opening has the number
     ]
     if requested.here.store != existing.here.store:
         found.insert(0, ("here.store", requested.here.store, existing.here.store))

@@ -95,6 +95,7 @@ class LocalCluster:
 
     def __init__(self, folder: Path, config: Config, size: ClusterSize, display: Display) -> None:
         self.progress: RunProgress | None = None
+        self._learners_max = size.learners_max
         self._folder = folder
         self._config = config
         self._display = display
@@ -197,6 +198,7 @@ class LocalCluster:
                 await provision_guests(self._config, self._access)
             await self._catch_up(backends, progress)
             if not progress.is_finished():
+                self._note_missing_learners(progress)
                 if self._page is not None:
                     page = running_page(self._page, self._supervisor, self._display)
                     await self._after_stop.enter_async_context(page)
@@ -235,6 +237,23 @@ class LocalCluster:
                 f"{run.outer.momentum}"
             )
         return RunProgress(opening)
+
+    def _note_missing_learners(self, progress: RunProgress) -> None:
+        run, started = progress.state.config, self._learners_max
+        is_met = len(progress.state.learners) >= run.learners_min  # by all who have ever joined
+        for key, needed in (
+            ("learners_min", 0 if is_met else run.learners_min),
+            ("quorum", run.quorum),
+        ):
+            if needed > started and self._listen:
+                self._display.note(
+                    f"run.{key} is {needed}: merging begins when invited machines have joined"
+                )
+            elif needed > started:
+                self._display.note(
+                    f"WARNING: run.{key} is {needed}, but --learners starts {started}; the run "
+                    "waits for more to join"
+                )
 
     async def _catch_up(self, backends: Backends, progress: RunProgress) -> None:
         """Apply the events of earlier starts."""

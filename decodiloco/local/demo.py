@@ -167,21 +167,12 @@ def run_cluster(
         check_finished_run(folder, config)
         return finished
     display = Display(sys.stderr if as_json else sys.stdout, time.monotonic)
-    started = size.learners_max
-    devices = place_learners(config.here.device, started, size.ranks, display.note)
+    devices = place_learners(config.here.device, size.learners_max, size.ranks, display.note)
     size = replace(size, devices=devices)
     config = prepare_folder(folder, config, size, display.note)
     if existing_config(folder) is None:
         opened = settings_if_readable(config)  # the run may have been opened by hand
         config = with_learners(config, opened.learners_min if opened else max(1, size.learners))
-    for key, needed in (("learners_min", config.run.learners_min), ("quorum", config.run.quorum)):
-        if needed > started and size.listen:
-            display.note(f"run.{key} is {needed}: merging begins when invited machines have joined")
-        elif needed > started:
-            display.note(
-                f"WARNING: run.{key} is {needed}, but --learners starts {started}; the run waits "
-                "for more to join"
-            )
     cluster = LocalCluster(folder, config, size, display)
 
     def on_stop() -> None:

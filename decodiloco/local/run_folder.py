@@ -22,7 +22,7 @@ from decodiloco.config.table import setting_name
 from decodiloco.config.times import PORT_CHECK_SECONDS
 from decodiloco.errors import ConfigDiffers
 from decodiloco.gateway.access import AccessFolder
-from decodiloco.local.settings import explicit_settings, to_toml, toml_literal
+from decodiloco.local.settings import TOML_HEADER, explicit_settings, to_toml, toml_literal
 from decodiloco.protocol.steering import CHANGEABLE_KEYS, MODEL_KEYS
 from streams.access.key_file import read_key
 from streams.address import redacted_address
@@ -37,13 +37,25 @@ TEXT_ID_FILE = "text.digest"
 def is_run_folder(folder: Path) -> bool:
     """Whether `up`, `demo` or `fork` has put a run here. Any one trace will do: users tidy up."""
     try:
-        is_finished = (folder / "summary.json").is_file() and (folder / "run.tape").is_file()
-        if is_finished or (folder / TEXT_ID_FILE).is_file() or holds_tape(folder):
+        if holds_tape(folder):
             return True
-        config = existing_config(folder)
+        config = existing_config(folder)  # that of a project may lack `[here]`
+        is_finished = (folder / "summary.json").is_file() and (folder / "run.tape").is_file()
+        is_fork = config is not None and config.here.fork_of is not None
+        return is_finished or is_fork or (folder / TEXT_ID_FILE).is_file()
     except (OSError, AskedWrongly):  # whoever reads the config reports it
         return False
-    return config is not None and config.here.fork_of is not None
+
+
+def was_locked_by_up(folder: Path) -> bool:
+    """A weaker trace: `restore --local` leaves a lock and logs beside a user's own file too."""
+    try:
+        return (folder / "lock").is_file() and (
+            (folder / "logs").is_dir()
+            or (folder / "run.toml").read_bytes().startswith(TOML_HEADER.encode())
+        )
+    except OSError:
+        return False
 
 
 def folder_of_config(path: Path) -> Path | None:

@@ -4,15 +4,19 @@
 and another outer rate, stopped at merge 151. Tapes of all releases are in tests/golden.
 """
 
+import json
 import re
 import tarfile
 
 import pytest
 
 from tests.compat.names import FOLDER, released_names
-from tests.support.forked import json_output, replay, run_forked
+from tests.support.forked import ForkedProcess, decodiloco, json_output, replay, run_forked
+from tests.support.progress import Progress
 
 pytestmark = pytest.mark.long
+
+OF_ROUNDS = {"answered", "fragment", "missed", "round", "seconds", "version"}
 
 
 def unpacked(kind, parent):
@@ -32,11 +36,16 @@ def keys_in(value):
     return {key for each in value for key in keys_in(each)} if isinstance(value, list) else set()
 
 
-def run(program, command, *arguments):
-    """The output of a command, which must have the keys that it had in the release."""
-    output = json_output(run_forked(f"{program}.cli", command, *arguments, "--json", timeout=280))
-    assert set(released_names("0.3")[f"json: {program} {command}"]) - keys_in(output) == set()
+def with_released_keys(command, output):
+    """Only a round that happens to be open has the keys of `rounds`."""
+    released = set(released_names("0.3")[f"json: {command}"])
+    assert released - keys_in(output) <= (OF_ROUNDS if output.get("rounds") == [] else set())
     return output
+
+
+def run(program, command, *arguments):
+    output = json_output(run_forked(f"{program}.cli", command, *arguments, "--json"))
+    return with_released_keys(f"{program} {command}", output)
 
 
 def test_a_finished_run_has_its_state_and_is_verified_and_forked(tmp_path):
@@ -54,8 +63,25 @@ def test_a_stopped_run_continues_with_a_file_that_leaves_out_the_outer_settings(
     config = unpacked("half", tmp_path) / "run.toml"
     config.write_text(re.sub(r"\[run\.outer\][^[]*", "", config.read_text()))
 
-    summary = run("decodiloco", "up", config.parent, "--learners", 2, "--syncers", 1, "--no-page")
-    proof = run("replay", "verify", config.parent, "--invariants")
+    (config.parent / "logs").rmdir()
+    folder, out, log = config.parent, tmp_path / "up.out", tmp_path / "up.log"
+    options = ("--learners", 1, "--syncers", 1, "--no-page", "--json")
 
-    assert summary["digests_equal"] and summary["merges"] > 151
+    up = ForkedProcess("decodiloco.cli", "up", folder, *options, stdout=out, stderr=log)
+    try:
+        progress = Progress("the run has merged again")
+        while not any(folder.glob("store/half3/global/f0/55-*")):
+            assert up.poll() is None, log.read_text()
+            progress.check(None, log.read_text())
+            progress.pause(0.05)
+        changed = run("decodiloco", "set", folder, "outer.momentum=0.5", "end.merges=100000")
+        run("decodiloco", "status", folder)
+        assert decodiloco("close", folder).returncode == up.wait(120) == 0, log.read_text()
+    finally:
+        up.terminate()
+    proof = run("replay", "verify", folder, "--invariants")
+
+    assert "waits for more to join" not in log.read_text()  # its learners_min of 2 was met
+    assert changed["values"]["outer.momentum"] == [0.7, 0.5]
+    assert with_released_keys("decodiloco up", json.loads(out.read_text()))["digests_equal"]
     assert proof["ok"] and proof["merges_checked"] == proof["merges"]

@@ -6,7 +6,7 @@ import pytest
 
 from decodiloco.config import ModelConfig, parse_config
 from decodiloco.config.recipe import with_chosen_outer
-from decodiloco.config.resolving import continued_config, resolve_config
+from decodiloco.config.resolving import continued_config, folder_differences, resolve_config
 from decodiloco.config.training import FITTED_KEYS
 from decodiloco.errors import BlobCorrupt, ConfigDiffers, ConfigInvalid
 from decodiloco.fragments.trained_tensors import trained_tensors
@@ -84,6 +84,10 @@ def test_a_run_that_is_opened_with_nothing_set_gets_the_low_momentum():
 def test_a_file_without_outer_settings_joins_a_run_with_the_released_defaults():
     opened = opening_of(outer={"lr": 0.7, "momentum": 0.9}).run
     assert resolve_config(config_of(), opened).run.outer.lr_and_momentum == (0.7, 0.9)
+
+
+def test_a_folder_without_outer_settings_does_not_contradict_the_released_defaults():
+    assert folder_differences(config_of(), config_of(outer={"lr": 0.7, "momentum": 0.9})) == []
 
 
 def test_auto_joins_a_run_with_any_numbers():

@@ -87,6 +87,7 @@ def test_after_init_and_up_the_default_is_the_run_folder(run, tmp_path):
 def test_a_run_folder_as_the_run_of_up_is_its_folder(tmp_path):
     assert find_folder(tmp_path, None) is None
 
+    (tmp_path / "logs").mkdir()
     (tmp_path / "lock").touch()
     assert find_folder(tmp_path, None) == tmp_path
 

@@ -45,6 +45,15 @@ def test_a_project_with_logs_a_store_and_a_recording_is_no_run_folder(tmp_path):
     assert find_folder(folder / "run.toml", None) is None
 
 
+@pytest.mark.parametrize("names", [["lock"], ["text.digest"], ["summary.json", "run.tape"]])
+def test_a_stray_trace_beside_a_users_own_file_marks_no_run_folder(tmp_path, names):
+    folder = folder_with(tmp_path / "x", *names)
+    assert find_folder(folder, None) == folder
+
+    (folder / "run.toml").write_text('[run]\nname = "trial"\n')
+    assert find_folder(folder, None) is None
+
+
 def test_a_config_leads_to_the_folder_that_has_the_tape(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     folder_with(tmp_path / "runs/trial", TAPE)
