@@ -31,9 +31,7 @@ def test_every_device_passes_alone_and_with_the_others(pytestconfig):
 
 
 def test_a_device_that_gives_other_bits_fails_by_name():
-    bug = "a checkpoint is written before its copy ends"
-
-    code, checks = doctor("tests.devices.sim_command", PLANTED_BUG=bug)
+    code, checks = doctor("tests.devices.sim_command", LOSES_COPIES="1")
 
     failed = {name: check["told"] for name, check in checks.items() if not check["ok"]}
     assert code == 3 and failed.keys() == {"sim:0 float32", "sim:1 float32"}
