@@ -8,6 +8,8 @@ MINUTES ?= 30
 SEED ?=
 STAND_INS ?=
 COVERAGE ?=
+# For two cores: many tests wait for a timer.
+WORKERS ?= 3
 
 VENV := .venv
 BIN := $(VENV)/bin
@@ -16,8 +18,8 @@ INSTALLED := $(VENV)/.installed
 LOWEST := $(VENV)/lowest
 LOWEST_PIP := $(LOWEST)/bin/python -m pip --disable-pip-version-check
 PYTEST_PARALLEL := $(BIN)/python -m pytest tests --ignore tests/containers --ignore tests/geo \
-  --ignore tests/schedulers --ignore tests/lowest -n 2 --dist loadgroup --no-loadscope-reorder \
-  --durations=25
+  --ignore tests/schedulers --ignore tests/lowest -n $(WORKERS) --dist loadfile \
+  --no-loadscope-reorder --durations=10
 # STAND_INS=1 pulls no image: podman builds stand-ins from Debian and Python packages.
 PYTEST_CONTAINERS := $(BIN)/python -m pytest --long -s $(if $(STAND_INS),--stand-ins)
 
@@ -26,7 +28,7 @@ export OMP_NUM_THREADS ?= 1
 
 .PHONY: setup demo check test test-long chaos soak compose-test compose-small compose-chaos \
   kube-test slurm-test geo-test geo-short fuzz audit bench bench-quick docs study clean \
-  check-format check-lint check-types check-imports check-tidy test-lowest gpu-test
+  check-format check-lint check-types check-imports check-tidy test-full test-lowest gpu-test
 
 setup: $(INSTALLED)
 
@@ -84,6 +86,10 @@ test: setup
 test-long: setup
 	$(PYTEST_PARALLEL) --long -m long
 
+# What CI leaves out to save time: the tests marked exhaustive. Those in tests/geo need root.
+test-full: setup
+	$(BIN)/python -m pytest tests --long --full-size -m exhaustive -rs
+
 # Short runs with the lowest versions that pyproject.toml allows, in a separate venv. Without a
 # TORCH_INDEX of CPU builds, that takes 6 GB on Linux.
 test-lowest: | $(VENV)/bin/python
@@ -134,7 +140,7 @@ slurm-test: setup
 geo-test: setup
 	$(BIN)/python -m pytest tests/geo --long -s --full-size
 
-# As in CI: the same with a short cut, and without the tight bounds on durations.
+# As in CI: a short cut, only the proxy, and no tight bounds on durations.
 geo-short: setup
 	$(BIN)/python -m pytest tests/geo --long -s
 

@@ -1,24 +1,35 @@
-"""Test selection and order: long tests only with --long, folders that start servers last.
+"""Selects and orders the tests, and checks that none leaves an event loop running.
 
-Two workers may run servers at the same time, so each test needs its own folder and ports and must
-tolerate the other's load. Tests that share a costly fixture belong in one `xdist_group`.
+A test of more than about a second is marked `long`. One that repeats a tested behaviour with other
+values, at a cost, is marked `exhaustive`. Workers run servers at the same time, so each test needs
+its own folder and ports and must tolerate the others' load.
 """
 
 from __future__ import annotations
 
+import gc
 import os
+import re
 import shutil
 import signal
 import sys
 import tempfile
+from collections import Counter
+from collections.abc import Iterator
+from pathlib import Path
 
+import psutil
 import pytest
 from hypothesis import HealthCheck, settings
 
+from tests.support.connections import no_leaked_loops
 from tests.support.watchdog import start_watchdog
 
-LAST_FOLDERS = ("contract", "chaos", "containers", "geo")
-NO_COVERAGE_FOLDERS = ("simulation", "fuzz", *LAST_FOLDERS, "tidy")  # too slow under coverage
+LAST_FOLDERS = ("chaos", "contract", "containers", "geo")
+NO_COVERAGE_FOLDERS = ("simulation", "fuzz", "ranks", "trainers", *LAST_FOLDERS, "tidy")  # too slow
+LONG_FILE = re.compile(r"^pytestmark = \[?pytest\.mark\.long\b", re.MULTILINE)
+SLOWEST_FILES = 20
+MEMORY_FOLDER, MEMORY_BYTES_MIN = "/dev/shm", 10 * 2**30
 
 settings.register_profile(
     "seeded",
@@ -41,13 +52,27 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 def pytest_configure(config: pytest.Config) -> None:
     config.addinivalue_line("markers", "long: slow; runs only with --long (make test-long)")
+    config.addinivalue_line("markers", "exhaustive: not in CI; needs --full-size (make test-full)")
+    gc.set_threshold(50_000, 20, 100)  # with torch loaded, a full collection takes half a second
     os.environ.setdefault("OMP_NUM_THREADS", "1")
     os.environ["AWS_EC2_METADATA_DISABLED"] = "true"  # tests talk only to their own servers
     os.environ.pop("PYTHONDONTWRITEBYTECODE", None)  # or each child process compiles our packages
     cache = os.environ["XDG_CACHE_HOME"] = tempfile.mkdtemp(prefix="cache-")  # learners' disks
     config.add_cleanup(lambda: shutil.rmtree(cache, ignore_errors=True))
+    if config.getoption("--long"):
+        os.environ["LONG_TESTS"] = "1"  # for tests.support.preloaded
+    if config.getoption("numprocesses", None) and has_room_in_memory():
+        os.environ.setdefault("PYTEST_DEBUG_TEMPROOT", MEMORY_FOLDER)
     if sys.platform == "linux" and not hasattr(config, "workerinput"):
         config.add_cleanup(start_watchdog())
+
+
+def has_room_in_memory() -> bool:
+    """Stores and servers sync every write, so on a disk a suite spends much of its time waiting."""
+    if sys.platform != "linux" or not os.access(MEMORY_FOLDER, os.W_OK):
+        return False
+    free_bytes = min(shutil.disk_usage(MEMORY_FOLDER).free, psutil.virtual_memory().available)
+    return free_bytes >= MEMORY_BYTES_MIN and not os.statvfs(MEMORY_FOLDER).f_flag & os.ST_NOEXEC
 
 
 @pytest.fixture(scope="session", autouse=True)
@@ -70,20 +95,49 @@ def full_size(pytestconfig: pytest.Config) -> bool:
     return pytestconfig.getoption("--full-size")
 
 
+@pytest.fixture(scope="module", autouse=True)
+def links_are_closed() -> Iterator[None]:
+    with no_leaked_loops():
+        yield
+
+
+def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
+    """Without --long, a file of long tests is not even imported."""
+    if config.getoption("--long") or not collection_path.match("test_*.py"):
+        return None
+    return bool(LONG_FILE.search(collection_path.read_text(encoding="utf-8"))) or None
+
+
+def pytest_collection_finish() -> None:
+    gc.freeze()
+
+
+def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
+    """With --durations, also lists the slowest files: most time is in tests that are each short."""
+    if terminalreporter.config.getoption("--durations") is None:
+        return
+    seconds = Counter()
+    for reports in terminalreporter.stats.values():
+        for report in reports:
+            if isinstance(report, pytest.TestReport):
+                seconds[report.location[0]] += report.duration
+    terminalreporter.section("slowest files")
+    for path, total in seconds.most_common(SLOWEST_FILES):
+        terminalreporter.line(f"{total:6.1f}s {path}")
+
+
 def folder_of(item: pytest.Item) -> str:
     return item.path.relative_to(item.config.rootpath / "tests").parts[0]
 
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    if not config.getoption("--long"):
-        long = [item for item in items if item.get_closest_marker("long")]
-        config.hook.pytest_deselected(items=long)
-        items[:] = [item for item in items if not item.get_closest_marker("long")]
+    for marker, option in (("long", "--long"), ("exhaustive", "--full-size")):
+        if not config.getoption(option):
+            config.hook.pytest_deselected(items=[i for i in items if i.get_closest_marker(marker)])
+            items[:] = [item for item in items if not item.get_closest_marker(marker)]
     for item in items:
         if folder_of(item) in NO_COVERAGE_FOLDERS:
             item.add_marker(pytest.mark.no_cover)
-        if "finished_demo" in item.fixturenames:
-            item.add_marker(pytest.mark.xdist_group("finished_demo"))
     order = {folder: rank for rank, folder in enumerate(LAST_FOLDERS)}
     items.sort(key=lambda item: order.get(folder_of(item), -1))

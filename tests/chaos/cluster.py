@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import os
 import subprocess
 import sys
 import time
@@ -159,6 +160,9 @@ def supervised_pids(folder):
 
 
 def processes_of(folder):
-    """The command lines that mention a folder."""
-    lines = (" ".join(each.info["cmdline"] or []) for each in psutil.process_iter(["cmdline"]))
-    return [line for line in lines if str(folder) in line]
+    """Other processes that name a folder in their command line, or have a file open in it."""
+    return [
+        each.info
+        for each in psutil.process_iter(["pid", "cmdline", "open_files"])
+        if each.pid != os.getpid() and str(folder) in str(each.info)
+    ]

@@ -1,7 +1,9 @@
 """Runs `async def` tests, and provides one finished demo for the tests that only read it."""
 
 import asyncio
+import fcntl
 import inspect
+import os
 
 import pytest
 
@@ -19,8 +21,13 @@ def pytest_pyfunc_call(pyfuncitem):
 
 @pytest.fixture(scope="session")
 def finished_demo(tmp_path_factory):
-    """The folder of a short, closed run. Copy it before changing it."""
-    folder = tmp_path_factory.mktemp("finished") / "demo"
-    done = demo(folder, "--steps", 24, "--kill", "none")
-    assert done.returncode == 0, done.stderr
+    """The folder of a short, closed run, shared by all workers. Copy it before changing it."""
+    own = tmp_path_factory.getbasetemp()
+    shared = own.parent if "PYTEST_XDIST_WORKER" in os.environ else own
+    folder = shared / "finished/demo"
+    with (shared / "finished.lock").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        if not (folder / "summary.json").exists():
+            done = demo(folder, "--steps", 24, "--kill", "none")
+            assert done.returncode == 0, done.stderr
     return folder

@@ -33,6 +33,8 @@ from streams.inbox import Inbox, InboxMessage
 from streams.tape import AppendOutcome, AppendUnknown, Tape
 from tests.support.scripted_run import ScriptedRun, config_of, memory_backends, open_scripted_run
 
+pytestmark = pytest.mark.long
+
 
 class Killed(Exception):
     """Simulates the death of the process."""
@@ -260,7 +262,7 @@ def test_the_undisturbed_run_is_complete(undisturbed):
             assert sum(fate.values()) == 100_000
 
 
-@pytest.mark.parametrize("nth", [pytest.param(1, marks=pytest.mark.long), 3])
+@pytest.mark.parametrize("nth", [1, 3])
 @pytest.mark.parametrize("point", POINTS)
 def test_a_syncer_may_die_at_any_point(undisturbed, point, nth):
     name = f"{point} {nth}".replace(" ", "-").replace(",", "")

@@ -67,6 +67,7 @@ def test_a_demo_outlives_a_killed_learner_and_a_killed_syncer(tmp_path):
     assert "run.end.merges: 80 in the folder, 50 requested" in done.stderr
 
 
+@pytest.mark.exhaustive
 async def test_a_demo_that_is_stopped_leaves_nothing_running_and_is_continued(tmp_path):
     folder = tmp_path / "demo"
     out, err = tmp_path / "out", tmp_path / "err"

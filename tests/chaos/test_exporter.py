@@ -16,6 +16,8 @@ from tests.chaos.cluster import (
 from tests.support.forked import decodiloco
 from tests.support.process_cluster import until
 
+pytestmark = pytest.mark.long
+
 
 class ExporterProcess:
     """An exporter process and a client for its metrics."""
@@ -49,7 +51,6 @@ class ExporterProcess:
         return None
 
 
-@pytest.mark.long
 async def test_the_exporter_reports_merges_a_dead_syncer_and_a_dead_server(tmp_path):
     with ForkedCluster(tmp_path) as cluster:
         cluster.start_all()

@@ -21,6 +21,7 @@ from tests.bench import bench_line
 from tests.ranks.conftest import LiveRun
 from tests.ranks.models import digest_of, train
 from tests.support import forked
+from tests.support.cases import sampled
 from tests.support.ranks import run_ranks, started_ranks
 from tests.support.s3_server import S3Server
 
@@ -64,10 +65,8 @@ def run(tmp_path, monkeypatch):
         nats.stop()
 
 
-@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16], ids=str)
-def test_all_end_with_the_digest_of_the_run(run, tmp_path, dtype, full_size):
-    if dtype == torch.float32 and not full_size:
-        pytest.skip("needs --full-size: the bf16 run has the same faults, and each takes a minute")
+@pytest.mark.parametrize("dtype", sampled([torch.float32, torch.bfloat16], torch.bfloat16), ids=str)
+def test_all_end_with_the_digest_of_the_run(run, tmp_path, dtype):
     config = run.configure(window={"pace_quantile": 1.0, "step_seconds": 0.1})
     decodiloco.open_run(config, large_model(dtype))
     run.start_syncer()

@@ -12,6 +12,8 @@ import pytest
 from streams.nats.server import NatsServer
 from tests.support.process_cluster import until
 
+pytestmark = pytest.mark.long
+
 LEAKING_TEST = """
 import signal, subprocess
 from pathlib import Path
@@ -41,6 +43,7 @@ def test_an_interrupted_run_kills_its_own_processes_only(tmp_path, pytestconfig,
     shutil.copy(pytestconfig.rootpath / "tests" / "conftest.py", tmp_path)
     monkeypatch.setenv("PYTHONPATH", str(pytestconfig.rootpath))
     monkeypatch.setenv("PYTEST_DISABLE_PLUGIN_AUTOLOAD", "1")
+    monkeypatch.delenv("PYTEST_ADDOPTS", raising=False)
     command = [sys.executable, "-m", "pytest", "-qs"]
     with subprocess.Popen(command, cwd=tmp_path, stdout=subprocess.PIPE) as run:
         unrelated = NatsServer.start(tmp_path / "unrelated")

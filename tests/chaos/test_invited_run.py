@@ -3,8 +3,6 @@
 import os
 import shutil
 import signal
-import subprocess
-import sys
 from contextlib import ExitStack, suppress
 
 import pytest
@@ -12,7 +10,7 @@ import pytest
 from replay import open_tape
 from streams.errors import Failure
 from streams.events import DeltaOffered, FragmentMerged
-from tests.support.forked import decodiloco
+from tests.support.forked import ForkedProcess, decodiloco
 from tests.support.hosted_run import free_port
 from tests.support.progress import Progress
 from tests.support.tiny_hf import json_lines, numbered_texts, write_model
@@ -28,9 +26,9 @@ class Processes(ExitStack):
         self.folder = folder
 
     def start(self, name, *arguments):
-        log = self.enter_context((self.folder / f"{name}.log").open("w"))
-        command = [sys.executable, "-m", *map(str, arguments)]
-        process = self.enter_context(subprocess.Popen(command, stdout=log, stderr=log))
+        (log := self.folder / f"{name}.log").write_text("")
+        process = ForkedProcess(*arguments, stdout=log)
+        self.callback(process.wait, 120)
         self.callback(process.terminate)
         return process
 

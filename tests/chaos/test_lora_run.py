@@ -8,6 +8,7 @@ import torch
 from streams.events import DeltaOffered, EvaluationReported
 from tests.chaos.cluster import watched_cluster
 from tests.chaos.test_trainer_ranks import train
+from tests.support.cases import sampled
 from tests.support.process_cluster import until
 from tests.support.tape_queries import select_events
 from tests.support.tiny_hf import json_lines, numbered_texts, write_model
@@ -15,7 +16,9 @@ from tests.support.tiny_hf import json_lines, numbered_texts, write_model
 pytestmark = pytest.mark.long
 
 
-@pytest.mark.parametrize(("precision", "optimizer"), [("fp32", "adamw"), ("bf16", "muon")])
+@pytest.mark.parametrize(
+    ("precision", "optimizer"), sampled([("fp32", "adamw"), ("bf16", "muon")], ("bf16", "muon"))
+)
 async def test_an_adapter_is_trained_from_the_store_alone(tmp_path, precision, optimizer):
     from peft import PeftModel
 

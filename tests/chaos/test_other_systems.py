@@ -30,6 +30,7 @@ def like_macos(monkeypatch):
     assert run_python("-c", "import os; os.pipe2").returncode == 1
 
 
+@pytest.mark.long
 async def test_a_learner_trains_and_stops_without_the_names_of_linux(tmp_path, like_macos):
     async with watched_cluster(tmp_path, inner_steps=8) as (cluster, follower):
         ProcessCluster.launch(cluster, "a", "decodiloco", "learner", cluster.config_path, "--id=a")

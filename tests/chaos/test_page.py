@@ -29,6 +29,8 @@ from tests.support.forked import json_output, replay
 from tests.support.process_cluster import until
 from tests.support.sample_run import SampleRun
 
+pytestmark = pytest.mark.long
+
 HOSTILE = "=1+1 \"'$(x)<img src=x onerror=f()></script><script>f()</script>"
 
 
@@ -77,7 +79,6 @@ def open_report(page, place, path):
     expect(page.locator("#mode")).to_have_text("report")
 
 
-@pytest.mark.long
 def test_the_page_of_up_shows_a_learner_die_and_return_and_outlives_the_run(page, tmp_path):
     with up(tmp_path, "--page", "--page-port", 0) as folder:
         page.goto(address_in(tmp_path / "up.log"))
@@ -103,7 +104,6 @@ def test_the_page_of_up_shows_a_learner_die_and_return_and_outlives_the_run(page
     assert processes_of(folder) == []
 
 
-@pytest.mark.long
 async def test_a_busy_port_costs_a_cluster_only_its_page(tmp_path):
     saved_run(tmp_path)
     notes = io.StringIO()
@@ -116,7 +116,6 @@ async def test_a_busy_port_costs_a_cluster_only_its_page(tmp_path):
     assert re.search("page: cannot listen .* the run continues without", notes.getvalue())
 
 
-@pytest.mark.long
 async def test_a_killed_page_is_restarted_and_a_frozen_one_is_ended(tmp_path, monkeypatch):
     monkeypatch.setattr("decodiloco.local.page.PAGE_EXIT_SECONDS", 0.1)
     saved_run(tmp_path)
@@ -133,7 +132,6 @@ async def test_a_killed_page_is_restarted_and_a_frozen_one_is_ended(tmp_path, mo
     assert supervisor.pid("page") is None
 
 
-@pytest.mark.long
 def test_the_page_agrees_with_status_and_survives_its_own_and_the_nats_servers_end(page, tmp_path):
     mode, log = page.locator("#mode"), tmp_path / "watch.log"
     with ForkedCluster(tmp_path) as cluster:
@@ -162,7 +160,6 @@ def test_the_page_agrees_with_status_and_survives_its_own_and_the_nats_servers_e
         expect(page.locator("#verdict")).to_have_text("No syncer leads")
 
 
-@pytest.mark.long
 def test_the_report_of_the_demo_works_from_disk_without_a_network(page, finished_demo, tmp_path):
     requests, path = [], tmp_path / "run.html"
     page.on("request", lambda request: requests.append(request.url))
@@ -207,7 +204,6 @@ class ReportingRun(SampleRun):
         super().send(message)
 
 
-@pytest.mark.long
 def test_traffic_is_that_of_the_position_in_the_page_and_the_report(page, tmp_path):
     run = saved_run(tmp_path, ReportingRun)
     cells, last = page.locator("#traffic td"), run.learners["a"].step
@@ -231,7 +227,6 @@ def test_traffic_is_that_of_the_position_in_the_page_and_the_report(page, tmp_pa
     check()
 
 
-@pytest.mark.long
 def test_hostile_text_stays_text_in_the_page_its_last_copy_and_the_report(page, tmp_path):
     run = saved_run(tmp_path, HostileRun)
     changes = {

@@ -2,12 +2,15 @@
 
 import shlex
 
+import pytest
 from playwright.sync_api import expect
 
 from tests.support.browser import open_page
 from tests.support.forged_tapes import saved_run
 from tests.support.forked import json_output, replay
 from tests.support.steered_run import REASON, SpikedRun
+
+pytestmark = pytest.mark.long
 
 
 def test_the_page_marks_a_change_and_gives_the_command_that_forks(tmp_path):

@@ -65,12 +65,13 @@ def check_same(
         assert each == outputs[0], (platform, everywhere[0])
 
 
+@pytest.mark.exhaustive
 @pytest.mark.long
-def test_a_run_with_faults_gives_the_same_report_and_states_everywhere(tmp_path, full_size):
+def test_a_run_with_faults_gives_the_same_report_and_states_everywhere(tmp_path):
     run = SampleRun(open_store((tmp_path / "store").as_uri())).play()
     run.save_tape(tmp_path / "run.tape")
 
-    check_same(platforms(), tmp_path, (0, 5, run.state.step) if full_size else (5,), tmp_path)
+    check_same(platforms(), tmp_path, (0, 5, run.state.step), tmp_path)
 
 
 @pytest.mark.long

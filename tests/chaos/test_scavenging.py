@@ -15,6 +15,7 @@ from tests.chaos.cluster import (
 )
 from tests.chaos.scavenging.__main__ import WITHIN
 from tests.chaos.scavenging.trial import TrialOptions, scavenge
+from tests.support.forked import SupervisedFork
 from tests.support.process_cluster import until
 
 LIMIT_SECONDS = 240.0
@@ -26,7 +27,10 @@ STEPPING_MIN = 0.97  # below this, the machine was too busy for a measurement
 pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
 
 
-async def test_spot_learners_shorten_a_run_and_leave_within_their_notice(tmp_path, full_size):
+async def test_spot_learners_shorten_a_run_and_leave_within_their_notice(
+    tmp_path, full_size, monkeypatch
+):
+    monkeypatch.setattr(asyncio, "create_subprocess_exec", SupervisedFork.start)
     trial = FULL_TRIAL if full_size else SHORT_TRIAL
     alone, more = await asyncio.gather(
         scavenge(tmp_path / "alone", trial, 0), scavenge(tmp_path / "more", trial, 2, verify=True)
@@ -43,7 +47,7 @@ async def test_spot_learners_shorten_a_run_and_leave_within_their_notice(tmp_pat
 
 async def test_up_starts_and_preempts_learners_according_to_a_trace(tmp_path):
     trace = tmp_path / "trace.csv"
-    trace.write_text("seconds,learners\n0,1\n30,0\n33,1\n")
+    trace.write_text("seconds,learners\n0,1\n20,0\n23,1\n")
     with up(tmp_path, "--spot", trace) as folder:
         await until((folder / "logs" / "syncer-1.log").exists, "the run is open", LIMIT_SECONDS)
         async with watch(load_config(folder / "run.toml")) as follower:

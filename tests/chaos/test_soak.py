@@ -6,9 +6,7 @@ import json
 
 import pytest
 
-from tests.chaos.cluster import (
-    run_python,
-)
+from tests.support.forked import run_forked
 
 SEED = 2440  # begins with five faults, among them 403s, a full NATS disk and a NaN loss
 
@@ -18,8 +16,8 @@ SEED = 2440  # begins with five faults, among them 403s, a full NATS disk and a 
 def test_a_cluster_loses_nothing_under_random_faults(tmp_path, full_size):
     folder = tmp_path / "soak"
     minutes = 2 if full_size else 0.9
-    done = run_python(
-        "-m", "tests.chaos.soak", "--minutes", minutes, "--seed", SEED, "--dir", folder
+    done = run_forked(
+        "tests.chaos.soak", "--minutes", minutes, "--seed", SEED, "--dir", folder, timeout=590
     )
 
     output = done.stdout + done.stderr

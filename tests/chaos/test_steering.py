@@ -13,9 +13,10 @@ from replay import open_tape
 from replay.retrain.history import read_history
 from replay.tape.source import find_source
 from streams import events
+from tests.chaos.cluster import ForkedCluster
 from tests.support import forked
 from tests.support.forked import json_output, replay
-from tests.support.process_cluster import TEXTS, ProcessCluster, until
+from tests.support.process_cluster import TEXTS, until
 
 pytestmark = pytest.mark.long
 
@@ -30,12 +31,6 @@ def events_of(place, kind):
     return [each.event for each in open_tape(place) if isinstance(each.event, kind)]
 
 
-def start(cluster, role, name):
-    log = cluster.folder / f"{name}.log"
-    arguments = (role, cluster.config_path, "--id", name)
-    cluster.processes[name] = forked.ForkedProcess("decodiloco.cli", *arguments, stdout=log)
-
-
 async def merged(cluster, count):
     def is_reached():
         return len(events_of(cluster.config_path, events.FragmentMerged)) >= count
@@ -45,27 +40,27 @@ async def merged(cluster, count):
 
 async def test_a_rate_that_changes_while_the_syncer_is_dead_applies_to_all_from_one_round(tmp_path):
     settings = {"inner_steps": 16, "learners_min": 3, "quorum": 3, "training": TRAINING}
-    with ProcessCluster(tmp_path, **settings, end={"merges": 10_000}) as cluster:
-        start(cluster, "syncer", "s1")
+    with ForkedCluster(tmp_path, **settings, end={"merges": 10_000}) as cluster:
+        cluster.start("syncer", "s1")
         for name in "abc":
-            start(cluster, "learner", name)
+            cluster.start("learner", name)
         await merged(cluster, 8)
         change = ("set", tmp_path, "training.lr=0.0005", "outer.lr=0.4", "--reason", "too noisy")
         for name in "abc":  # their steps without a leader would only lengthen the retraining
             cluster.processes[name].send_signal(signal.SIGSTOP)
         cluster.processes.pop("s1").kill()
         asking = asyncio.create_task(asyncio.to_thread(decodiloco, *change, "--by", "x", "--json"))
-        start(cluster, "syncer", "s2")
+        cluster.start("syncer", "s2")
         report = json_output(await asking)
         for name in "abc":
             cluster.processes[name].send_signal(signal.SIGCONT)
         cluster.processes.pop("c").kill()
-        start(cluster, "learner", "c")  # with the config that it had
+        cluster.start("learner", "c")  # with the config that it had
         await merged(cluster, report["step"] + 10)
         step = len(events_of(tmp_path, events.FragmentMerged))
         change = (f"end.merges={step + 40}", "inner_steps=20")
         json_output(decodiloco("set", tmp_path, *change, "--json"))
-        start(cluster, "syncer", "s3")  # its config has the first end
+        cluster.start("syncer", "s3")  # its config has the first end
         assert [await cluster.ended(name, 150) for name in "abc"] == [0, 0, 0]
         assert await cluster.ended("s3", 150) == 0
         refused = decodiloco("set", tmp_path, "outer.lr=0.1")

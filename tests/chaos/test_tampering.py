@@ -34,6 +34,8 @@ from tests.support.forged_tapes import rewritten, with_fields
 from tests.support.forked import json_output, replay
 from tests.support.sample_run import SampleRun
 
+pytestmark = pytest.mark.long
+
 SEED = 20261129
 OFFSETS_PER_KIND = 4
 TAPE_OFFSETS = 24
@@ -106,12 +108,10 @@ def test_an_intact_run_exits_with_zero_and_every_merge_is_recomputed(run):
     assert report["merges"] == report["merges_checked"] == merges > 8
 
 
-@pytest.mark.long
 def test_a_changed_byte_in_any_kind_of_blob_is_named_by_its_key(run, tmp_path):
     check_detected(changed_blobs(folder_of(run), tmp_path, KINDS, OFFSETS_PER_KIND))
 
 
-@pytest.mark.long
 def test_a_changed_byte_anywhere_in_the_tape_is_named_by_its_position(run, tmp_path):
     pieces = pieces_of(run)
     size, header = len(pieces.joined()), len(pieces.header)
@@ -159,7 +159,6 @@ EDITS: dict[str, Edit] = {
 }
 
 
-@pytest.mark.long
 def test_records_removed_swapped_or_added_are_detected_with_the_old_seal_and_a_new_one(
     run, tmp_path
 ):
@@ -253,7 +252,6 @@ def left_out_because(run: SampleRun, reason: str) -> Forgery:
     return change
 
 
-@pytest.mark.long
 def test_a_real_demo_that_was_tampered_with_is_detected(finished_demo, tmp_path):
     done = replay("verify", finished_demo, "--json")
     assert done.returncode == 0, done.stdout

@@ -26,6 +26,8 @@ from streams.nats.server import NatsServer
 from tests.support.forked import ForkedProcess
 from tests.support.scripted_run import ScriptedRun, config_of, open_scripted_run
 
+pytestmark = pytest.mark.long
+
 TAKEOVER_SECONDS = 1.0
 T = TypeVar("T")
 
@@ -166,6 +168,5 @@ def test_a_paused_leader_is_replaced_and_steps_down(tmp_path, server):
     play(tmp_path, server, seconds=2.0)
 
 
-@pytest.mark.long
 def test_repeated_pauses_do_not_fork_the_tape(tmp_path, server, full_size):
     play(tmp_path, server, seconds=120.0 if full_size else 15.0)

@@ -37,7 +37,7 @@ from tests.support.connections import only_connections_to
 from tests.support.progress import Progress
 from tests.support.sample_run import SampleRun
 
-pytestmark = pytest.mark.xdist_group("auth_readers")
+pytestmark = pytest.mark.long
 
 KEYS = ("operator", "syncer-s1", "viewer", "evaluator", "learner-a", "merger-m1")
 PARTIAL = ("learner-a", "merger-m1")
@@ -163,10 +163,10 @@ def command(cli, finished, monkeypatch, tmp_path, caplog, closed_address):
 
 
 def cells() -> Iterator[object]:
-    """A result takes a second or more, so only a viewer's are in the quick suite."""
+    """A result takes a second, so CI has every refusal, and the results of the weakest keys."""
     for (name, (_, _, refused)), key in itertools.product(COMMANDS.items(), KEYS):
-        is_quick = key == "viewer" or key in refused
-        yield pytest.param(name, key, marks=() if is_quick else pytest.mark.long)
+        is_in_ci = key not in ("operator", "syncer-s1") or key in refused or name == "doctor"
+        yield pytest.param(name, key, marks=() if is_in_ci else pytest.mark.exhaustive)
 
 
 @pytest.mark.parametrize(("name", "key"), list(cells()))

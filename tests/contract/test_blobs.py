@@ -118,6 +118,7 @@ def test_a_large_blob_round_trips(store):
     assert store.read("run/large", 3 * MIB + 1, 30 * MIB) == blob[3 * MIB + 1 : 30 * MIB]
 
 
+@pytest.mark.long
 def test_lazy_parts_are_uploaded(store):
     blob = np.random.Generator(np.random.Philox(8)).bytes(33 * MIB + 5)
     starts = range(0, len(blob), 3 * MIB)

@@ -29,6 +29,7 @@ async def test_connect_skips_a_server_that_hangs(nats_server):
             await connection.close()
 
 
+@pytest.mark.long
 async def test_connect_to_a_hanging_server_times_out_after_a_second_attempt():
     attempts = []
 

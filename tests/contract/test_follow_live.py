@@ -86,6 +86,7 @@ def test_a_viewer_key_is_enough_to_verify(cli, tmp_path):
         assert "(learner a of run auth) reads only a part" in stderr
 
 
+@pytest.mark.long
 def test_sigterm_stops_following(nats_server, tmp_path):
     run = SampleRun(open_store((tmp_path / "store").as_uri()), steps=4, name=new_run()).play()
     write_tape(nats_server.url, run.name, run.tape[:9])

@@ -198,6 +198,7 @@ def test_the_oldest_of_too_many_unfinished_uploads_ends(guest):
     assert [status for status, _ in sent] == [404, 200]
 
 
+@pytest.mark.long
 def test_no_malformed_request_makes_the_gateway_fail(hosted, guest):
     rng, own = random.Random(1), f"/decodiloco/{RUN}/doctor/guest/blob"
     request(guest, "PUT", own, b"12345")
@@ -302,6 +303,7 @@ def test_the_aws_settings_of_a_guest_do_not_apply_to_the_gateway(guest, tmp_path
         assert store.keys(f"{RUN}/opening/") == []
 
 
+@pytest.mark.long
 def test_with_a_bucket_an_invitation_has_only_the_keys_of_a_named_profile(
     s3_server, tmp_path, monkeypatch
 ):

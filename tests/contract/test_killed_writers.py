@@ -14,6 +14,7 @@ import pytest
 from decodiloco.store.backends.open_store import open_store
 from decodiloco.store.blobs import BlobStore
 from tests.contract.blob_writer import content_of, key_of
+from tests.support.cases import sampled
 
 MIB = 1024 * 1024
 
@@ -49,7 +50,7 @@ def check(store: BlobStore, output: list[str], size_bytes: int) -> None:
             assert store.read(key_of(number), 0, size_bytes) == content_of(number, size_bytes)
 
 
-@pytest.mark.parametrize("seed", range(6))
+@pytest.mark.parametrize("seed", sampled(range(6), 0, 1))
 @pytest.mark.long
 def test_a_writer_killed_at_a_random_moment_leaves_no_partial_file(tmp_path, seed):
     moment_seconds = random.Random(seed).uniform(0.0, 0.1)
@@ -60,7 +61,7 @@ def test_a_writer_killed_at_a_random_moment_leaves_no_partial_file(tmp_path, see
 
 
 @pytest.mark.parametrize("size_bytes", [4 * MIB, 40 * MIB])
-@pytest.mark.parametrize("seed", range(2))
+@pytest.mark.parametrize("seed", sampled(range(2), 0))
 @pytest.mark.long
 def test_a_writer_killed_at_a_random_moment_leaves_no_partial_object(s3_server, seed, size_bytes):
     url = f"{s3_server.url}/killed-{secrets.token_hex(6)}"

@@ -29,6 +29,7 @@ FROZEN = "critical write error"
 EVENTS = tape_of([opened(RUN), joined("a"), joined("b"), round_opened()], RUN)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.long
 def test_the_pinned_server_still_has_the_bug_for_which_inboxes_have_one_replica(own_cluster):
     """If this fails, the server is fixed and `provision` can give inboxes three replicas."""

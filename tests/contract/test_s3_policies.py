@@ -24,6 +24,8 @@ from tests.support.s3_server import S3Server
 from tests.support.tiny_hf import json_lines, numbered_texts
 from tests.unit.training.test_tokens import opened_on
 
+pytestmark = pytest.mark.long
+
 FOLDER = "some/folder"
 IDENTITIES: tuple[tuple[Role, str], ...] = (
     ("learner", "a"),
@@ -200,7 +202,6 @@ def test_a_learner_and_the_syncer_may_abort_its_uploads(bucket, role):
         assert store.abort_uploads(prefix, 0.0) == 1
 
 
-@pytest.mark.long
 def test_a_learner_reads_text_from_s3_although_it_may_not_cache_tokens(bucket, monkeypatch):
     server = bucket.server
     root = {"endpoint_url": server.endpoint, "key": server.key, "secret": server.secret}

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import signal
 from dataclasses import dataclass
+from itertools import cycle, product
 
 import pytest
 
@@ -19,6 +20,7 @@ from streams.times import API_SECONDS
 from tests.contract.ports import new_run
 from tests.contract.write_load import WriteLoad, nothing_is_lost, write_load
 from tests.support.builders import fault_injected
+from tests.support.cases import sampled
 from tests.support.nats_cluster import NatsCluster, leader_of, wait_until_replicated
 
 DEAD_SECONDS = 12.0  # longer than any election
@@ -106,17 +108,18 @@ async def lose_all(cluster: LoadedCluster) -> None:
     await cluster.wait_for_recovery()
 
 
-@pytest.mark.parametrize("size", [1, 20])
+FAULTS = (
+    lose_a_minority,
+    lose_the_leader,
+    pause_the_leader,
+    rolling_restart,
+    lose_a_majority,
+    lose_all,
+)
+
+
 @pytest.mark.parametrize(
-    "fault",
-    [
-        lose_a_minority,
-        lose_the_leader,
-        pause_the_leader,
-        rolling_restart,
-        lose_a_majority,
-        lose_all,
-    ],
+    ("fault", "size"), sampled(product(FAULTS, (1, 20)), *zip(FAULTS, cycle((1, 20))))
 )
 @pytest.mark.long
 async def test_acknowledged_writes_survive_server_faults(run, own_cluster, fault, size):

@@ -40,6 +40,7 @@ async def test_a_client_that_trusts_the_ca_connects(secured):
         await connection.close()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("ca", [None, "stranger/ca.pem"])
 async def test_an_untrusted_certificate_error_names_the_setting(secured, ca, no_connect_retries):
     trusted = str(secured.keys.parent / ca) if ca else None

@@ -23,6 +23,8 @@ from tests.contract.tracker_readers import read_tensorboard
 from tests.support.builders import evaluated
 from tests.support.sample_run import SampleRun
 
+pytestmark = pytest.mark.long
+
 LIMIT_SECONDS = 120
 
 
@@ -107,7 +109,6 @@ def if_installed(name):
     return pytest.param(name, marks=pytest.mark.skipif(not find_spec(name), reason=reason))
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("to", ["tensorboard", "trackio", *map(if_installed, ["mlflow", "wandb"])])
 def test_a_kill_loses_and_doubles_nothing(tracked, nats_server, to):
     place, cursor = tracked.publish(nats_server, 2), tracked.folder(to) / "cursor.json"
@@ -126,7 +127,6 @@ def test_a_kill_loses_and_doubles_nothing(tracked, nats_server, to):
     tracked.check(json.loads(subprocess.check_output(reader).splitlines()[-1]))
 
 
-@pytest.mark.long
 def test_it_outlasts_a_restart_of_the_server_and_waits_for_the_last_evaluation(tracked, own_server):
     with tracked.following(tracked.publish(own_server, 2)) as process:
         tracked.wait_until_sent()
@@ -144,7 +144,6 @@ def test_it_outlasts_a_restart_of_the_server_and_waits_for_the_last_evaluation(t
     tracked.check(read_tensorboard(tracked.folder()))
 
 
-@pytest.mark.long
 def test_a_stop_signal_ends_it_with_a_result(tracked, nats_server):
     with tracked.following(tracked.publish(nats_server, 2)) as process:
         tracked.wait_until_sent()

@@ -12,6 +12,8 @@ from decodiloco.learner.device_link import DeviceLink
 from decodiloco.learner.tensors.anchors import Anchors, HostCopy
 from tests.devices.scenario import play
 
+pytestmark = pytest.mark.long
+
 UNORDERED, FREED = "without an order", "reused while another stream"
 OTHER_BITS, STALLS = "other bits", "the training thread waits"
 BUGS = {
@@ -63,8 +65,12 @@ def plant(function, old, new):
     function.__code__ = next(each for each in module.co_consts if inspect.iscode(each))
 
 
-def play_with_bug(device, name, folder):
-    expected = play(torch.device("cpu"), "carry", torch.float32, folder)
+@pytest.fixture(scope="module")
+def expected(tmp_path_factory):
+    return play(torch.device("cpu"), "carry", torch.float32, tmp_path_factory.mktemp("cpu"))
+
+
+def play_with_bug(device, name, folder, expected):
     function, change, _ = BUGS[name]
     plant(function, *change)
     found = play(device, "carry", torch.float32, folder)
@@ -72,10 +78,9 @@ def play_with_bug(device, name, folder):
         raise AssertionError(STALLS if found == expected else OTHER_BITS)
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("name", BUGS)
-def test_a_planted_bug_is_caught(on_sim, tmp_path, name):
+def test_a_planted_bug_is_caught(on_sim, tmp_path, name, expected):
     with pytest.raises(AssertionError) as caught:
-        on_sim(play_with_bug, name, tmp_path)
+        on_sim(play_with_bug, name, tmp_path, expected)
 
     assert BUGS[name][2] in str(caught.value).splitlines()[-1]

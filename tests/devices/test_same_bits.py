@@ -1,20 +1,30 @@
 """A learner on a device makes the blobs that it makes on the CPU, and its steps never wait."""
 
+from itertools import product
+
 import pytest
 import torch
 
 from tests.devices.scenario import SETTINGS, play
+from tests.support.cases import sampled
+
+pytestmark = pytest.mark.long
 
 CPU = torch.device("cpu")
-DTYPES = [pytest.param(torch.float32, marks=pytest.mark.long), torch.bfloat16]
+CASES = sampled(
+    product(SETTINGS, (torch.float32, torch.bfloat16)),
+    ("overwrite", torch.float32),
+    ("alpha", torch.bfloat16),
+    ("carry", torch.float32),
+    ("patches", torch.bfloat16),
+)
 
 
 def play_here_and_on_cpu(device, *arguments):
     return play(device, *arguments), play(CPU, *arguments[:3])
 
 
-@pytest.mark.parametrize("dtype", DTYPES, ids=str)
-@pytest.mark.parametrize("name", SETTINGS)
+@pytest.mark.parametrize(("name", "dtype"), CASES, ids=str)
 def test_one_device_gives_the_bits_of_the_cpu_without_a_stall(on_devices, tmp_path, name, dtype):
     found, expected = on_devices(play_here_and_on_cpu, name, dtype, tmp_path)
 
@@ -25,15 +35,18 @@ def test_one_device_gives_the_bits_of_the_cpu_without_a_stall(on_devices, tmp_pa
     assert found.seen["checkpoints"] >= 6 and found.seen["merges"] >= 40
 
 
-@pytest.mark.long
 @pytest.mark.parametrize(
     ("kind", "name", "dtype"),
-    [
-        ("ddp", "carry", torch.float32),
+    sampled(
+        [
+            ("ddp", "carry", torch.float32),
+            ("ddp", "overwrite", torch.bfloat16),
+            ("fsdp", "patches", torch.bfloat16),
+            ("fsdp", "alpha", torch.float32),
+        ],
         ("ddp", "overwrite", torch.bfloat16),
         ("fsdp", "patches", torch.bfloat16),
-        ("fsdp", "alpha", torch.float32),
-    ],
+    ),
     ids=str,
 )
 def test_two_ranks_give_the_bits_of_one_cpu(on_devices, tmp_path, kind, name, dtype):

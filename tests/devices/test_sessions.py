@@ -22,6 +22,8 @@ from tests.devices.processes import await_pinning, sim_log
 from tests.support.learner_cluster import NO_CHECKPOINTS, WAIT_SECONDS_MAX, MemoryCluster
 from tests.support.stepped_run import small_model
 
+pytestmark = pytest.mark.long
+
 
 class Loop:
     """Its loss is the distance of all parameters from 1."""

@@ -267,10 +267,10 @@ def cluster(tmp_path_factory):
         yield made
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("codec", [None, "q2"])
 def test_a_learner_moves_far_fewer_bytes_than_an_all_reduce(tmp_path_factory, full_size, codec):
-    if not full_size:
-        pytest.skip("needs --full-size: on a small model, headers outweigh the tensors")
+    """Needs a large model: on a small one, headers outweigh the tensors."""
     with GeoCluster(tmp_path_factory.mktemp("geo"), True, codec) as cluster:
         result = asyncio.run(run_scenario(cluster, full_size, has_faults=False))
 

@@ -19,6 +19,7 @@ from streams.errors import Failure
 from streams.events import DeltaOffered, FragmentMerged
 from tests.geo import net
 from tests.geo.two_machines import NAME, RENTED, TwoMachines, install
+from tests.support.cases import sampled
 from tests.support.progress import Progress
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(1800)]
@@ -115,7 +116,7 @@ def check_no_secret(machines, arguments):
         assert [each for each in files if secret.encode() in each.read_bytes()] == []
 
 
-@pytest.mark.parametrize("only_proxy", [False, True], ids=["nat", "proxy"])
+@pytest.mark.parametrize("only_proxy", sampled([False, True], True), ids=["nat", "proxy"])
 def test_a_home_machine_joins_by_one_command_and_survives_kills(programs, tmp_path, only_proxy):
     port = 443 if only_proxy else 8443
     listen = f"{NAME}:443" if only_proxy else NAME

@@ -13,6 +13,8 @@ from tests.support.builders import closing
 from tests.support.random_run import RandomLearner, RandomRun
 from tests.support.syncer_driver import opening_of
 
+pytestmark = pytest.mark.long
+
 # The only reasons for which a correct learner's offer may be refused.
 EXPECTED = {"old incarnation", "not finite", "overlaps", "too old", "the run is closed"}
 # With strikes enabled, left-out deltas can also lead to a quarantine.
@@ -88,7 +90,6 @@ def test_every_history_keeps_the_safety_laws(seed):
     assert [r for r in run.syncer.unreadable if not r.startswith(JOIN_RACES)] == []
 
 
-@pytest.mark.long
 @few_examples
 @given(seeds)
 def test_after_any_history_the_run_makes_progress(seed):
@@ -107,7 +108,6 @@ def test_after_any_history_the_run_makes_progress(seed):
     no_step_is_merged_twice(run)
 
 
-@pytest.mark.long
 @few_examples
 @given(seeds)
 def test_after_any_history_a_run_can_be_closed(seed):
@@ -146,7 +146,6 @@ def messages_of(
     ]  # fmt: skip
 
 
-@pytest.mark.long
 @few_examples
 @given(seeds)
 def test_adoptions_are_reported_in_order_and_without_gaps(seed):

@@ -19,8 +19,11 @@ from decodiloco.process.host import REAL_HOST
 from streams.codec import encode_event
 from streams.events import FragmentMerged
 from tests.ranks.models import Uneven, digest_of, distribute
+from tests.support.cases import sampled
 from tests.support.ranks import run_ranks
 from tests.support.stepped_run import SteppedRun, memory_disk, plain_run
+
+pytestmark = pytest.mark.long
 
 STEPS = 18
 CODECS = ("fp32", "bf16", "int4")
@@ -91,10 +94,13 @@ def play_all_codecs(kind):
 
 @pytest.mark.parametrize(
     ("kind", "ranks"),
-    [("fsdp", 2)]
-    + [
-        pytest.param(kind, 4, marks=pytest.mark.long) for kind in ("ddp", "fsdp", "hsdp", "fsdp+tp")
-    ],
+    sampled(
+        [("fsdp", 2), *((kind, 4) for kind in ("ddp", "fsdp", "hsdp", "fsdp+tp"))],
+        ("fsdp", 2),
+        ("ddp", 4),
+        ("hsdp", 4),
+        ("fsdp+tp", 4),
+    ),
 )
 def test_events_are_byte_for_byte_those_of_one_process(kind, ranks):
     results = run_ranks(ranks, play_all_codecs, kind)

@@ -2,12 +2,12 @@
 
 A cold learner spends about five seconds on imports. A fork is a real process with its own pid,
 signals and exit code. Use `subprocess` to test start-up, interpreter shutdown, memory use, or
-environment variables that are read at import.
+environment variables that are read at import. The children of a forked `up` are forks, too.
 """
 
 from __future__ import annotations
 
-import gc
+import asyncio
 import json
 import multiprocessing
 import os
@@ -20,33 +20,21 @@ import tempfile
 import threading
 from contextlib import suppress
 from functools import partial
+from multiprocessing import forkserver
 from multiprocessing.connection import wait
 from pathlib import Path
 
 import psutil
 
 CONTEXT = multiprocessing.get_context("forkserver")
-CONTEXT.set_forkserver_preload(
-    [
-        "decodiloco.merge.compiled",  # numba and the kernels
-        "s3fs",
-        "torch.distributed.fsdp",
-        "torch._dynamo",  # imported by the first optimizer
-        "decodiloco.syncer.service",
-        "decodiloco.training.trainer",
-        "replay.state.rebuild",
-        "replay.verify.verification",
-        "typer",
-        __name__,
-    ]
-)
+CONTEXT.set_forkserver_preload(["tests.support.preloaded"])
 _LOCK = threading.Lock()  # multiprocessing reads an exit code from a pipe, which works only once
 
 
 class ForkedProcess:
     """The part of `subprocess.Popen` that tests use. Output is appended to files.
 
-    `limits`: `memory_bytes` (address space on top of the imports) and `file_bytes`.
+    `limits`: `memory_bytes` (address space on top of the imports), `file_bytes` and `own_session`.
     """
 
     def __init__(self, module, *arguments, stdout, stderr=None, **limits):
@@ -84,6 +72,24 @@ class ForkedProcess:
         self.send_signal(signal.SIGKILL)
 
 
+class SupervisedFork(ForkedProcess):
+    """The part of `asyncio.subprocess.Process` that the supervisor of `up` uses."""
+
+    @classmethod
+    async def start(cls, python, flag, module, *arguments, stdout, start_new_session, **_):
+        assert (python, flag, start_new_session) == (sys.executable, "-m", True)
+        child = cls(module, *arguments, stdout=Path(stdout.name), own_session=True)
+        with suppress(ProcessLookupError):  # signals go to its group, so that must exist
+            while os.getpgid(child.pid) != child.pid and child.poll() is None:
+                wait([child._process.sentinel], 0.002)
+        return child
+
+    async def wait(self) -> int:
+        while (code := self.poll()) is None:  # noqa: ASYNC110  # several tasks may wait
+            await asyncio.sleep(0.05)
+        return code
+
+
 def run_forked(module, *arguments, timeout=120.0, **limits) -> subprocess.CompletedProcess[str]:
     """Like `subprocess.run` with captured text. Fails if the command prints a traceback."""
     with tempfile.TemporaryDirectory() as folder:
@@ -109,7 +115,8 @@ def json_output(done: subprocess.CompletedProcess[str], exit_code: int = 0) -> d
 
 
 def _main(argv, outputs, environment, limits) -> None:
-    gc.freeze()  # a collection would copy every inherited page
+    if limits.get("own_session"):
+        os.setsid()
     for descriptor, path in enumerate(outputs, 1):
         with path.open("ab") as file:
             os.dup2(file.fileno(), descriptor)
@@ -121,4 +128,6 @@ def _main(argv, outputs, environment, limits) -> None:
         resource.setrlimit(resource.RLIMIT_AS, (total, total))
     if "file_bytes" in limits:
         resource.setrlimit(resource.RLIMIT_FSIZE, (limits["file_bytes"],) * 2)
+    forkserver._forkserver.ensure_running = lambda: None  # or this fork would start another one
+    asyncio.create_subprocess_exec = SupervisedFork.start
     runpy.run_module(argv[0], run_name="__main__", alter_sys=True)

@@ -1,6 +1,5 @@
 """Runs a function in the ranks of a gloo group on loopback. Ranks are forks, so they start fast."""
 
-import gc
 import os
 import tempfile
 import threading
@@ -68,7 +67,6 @@ def run_ranks(count, function, *arguments):
 
 
 def _main(rank, count, folder, pipe, function, arguments, environment):
-    gc.freeze()
     torch.set_num_threads(1)
     os.environ.update(environment, GLOO_SOCKET_IFNAME="lo", LOCAL_RANK=str(rank))
     dist.init_process_group("gloo", f"file://{folder}/store", rank=rank, world_size=count)

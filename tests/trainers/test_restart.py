@@ -13,7 +13,7 @@ from streams.events import LearnerJoined, LearnerLeft
 from tests.support.progress import Progress
 from tests.trainers.observed import Example
 
-pytestmark = [pytest.mark.long, pytest.mark.xdist_group("trainers")]
+pytestmark = pytest.mark.long
 SCRIPT = str(Path(__file__).with_name("incarnation.py"))
 TRAINERS = ["lightning", "transformers"]
 SET_UPS = {

@@ -21,12 +21,13 @@ from decodiloco.local.spot_learners import run_spot_learners
 from replay.goodput.scavenging import extra_by_work, ideal_time_by_work, simulate_decoupled
 from streams.events import LearnerLeft, RunClosed, RunClosing
 from tests.chaos.cluster import (
+    ForkedCluster,
     watch,
 )
 from tests.chaos.scavenging.machines import SpotMachines, learner_command, step_times
 from tests.chaos.soak.stepping import gaps_of, stepping
 from tests.support.hostile_learner import RunObserver
-from tests.support.process_cluster import ProcessCluster, until
+from tests.support.process_cluster import until
 
 START_SECONDS_MAX = 240.0
 END_SECONDS_MAX = 120.0
@@ -93,7 +94,7 @@ async def scavenge(
     """Runs until the budget is reached, and optionally verifies the tape and all blobs."""
     result = TrialResult(options, extra)
     await asyncio.to_thread(folder.mkdir, parents=True)
-    cluster = await asyncio.to_thread(lambda: ProcessCluster(folder, **settings(options)))
+    cluster = await asyncio.to_thread(lambda: ForkedCluster(folder, **settings(options)))
     with cluster:
         async with watch(cluster.config) as follower:
             cluster.start("syncer", "one")

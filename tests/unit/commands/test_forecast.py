@@ -53,6 +53,7 @@ def outlook(opening, up, down, step_seconds=None, steps=None, **told):
     return outlook_of(outline, line, 0.0, step_seconds, steps)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("carry", [True, False])
 @pytest.mark.parametrize(
     ("up", "down", "is_free", "merge_seconds"),
@@ -126,6 +127,7 @@ def test_the_tape_goes_before_the_option_and_the_option_before_the_config():
     ]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("is_whole", [True, False])
 def test_the_settings_in_force_are_read_from_the_tape_or_from_its_end(is_whole):
     opening = opening_of(is_free=True)

@@ -13,6 +13,8 @@ from streams.events import DeltaOffered, FragmentMerged, RunClosing
 from tests.support.goodput_scenarios import NO_FAILURES, scenario
 from tests.support.line_runs import final_state, sized_opening
 
+pytestmark = pytest.mark.long
+
 FRAGMENTS, INNER_STEPS, PARAMETERS = 6, 12, 6_000_000
 SMALL = ("cluster.learners=3", f"sync.fragments={FRAGMENTS}", f"sync.inner_steps={INNER_STEPS}")
 FAILURES = "cluster.chips=900000"  # as many per learner as 8 have on 2.4 M chips

@@ -99,6 +99,7 @@ CLUSTERS = {
 }
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", CLUSTERS)
 def test_a_synthetic_tape_is_what_a_syncer_would_have_written(name):
     cluster = CLUSTERS[name]

@@ -115,6 +115,7 @@ def max_difference(ours: dict[str, np.ndarray], theirs: dict[str, np.ndarray]) -
     return max(float(np.abs(array - theirs[name]).max()) for name, array in ours.items())
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("upload", "download", "inbox", "merge_steps"),
     [*product((0, 1, 3, 10), (0, 1, 3, 10), [0], (0, 3)), *product([1], (0, 3), (1, 2, 7), [0])],

@@ -44,7 +44,7 @@ def merge_in_subprocess(threads, **environment):
 
 
 @pytest.mark.long
-def test_any_cpu_any_hash_seed_and_any_number_of_threads_give_the_same_bits():
+def test_any_cpu_any_hash_seed_and_any_number_of_threads_give_the_same_bits(full_size):
     variants: list[tuple[int, dict[str, str]]] = [
         (1, {"PYTHONHASHSEED": "0"}),
         (2, {"PYTHONHASHSEED": "1", "ATEN_CPU_CAPABILITY": "default"}),
@@ -54,6 +54,8 @@ def test_any_cpu_any_hash_seed_and_any_number_of_threads_give_the_same_bits():
         hidden = {"NPY_DISABLE_CPU_FEATURES": optional_cpu_features()}
         variants.append((1, {**hidden, "PYTHONHASHSEED": "3"}))
         variants.append((2, {**hidden, "PYTHONHASHSEED": "4", "ATEN_CPU_CAPABILITY": "default"}))
+    if not full_size:  # the two that have the least in common
+        variants = [variants[0], variants[-1 if optional_cpu_features() else 1]]
     with ThreadPoolExecutor(2) as pool:
         results = list(pool.map(lambda case: merge_in_subprocess(case[0], **case[1]), variants))
     capabilities = [result.pop(1) for result in results]

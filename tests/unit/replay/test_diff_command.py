@@ -198,6 +198,7 @@ def test_one_store_is_not_compared_with_itself(diff, tape):
     assert "0 blobs compared" in done.stdout
 
 
+@pytest.mark.long
 def test_a_closed_pipe_does_not_change_the_exit_code(shorter, tape):
     left, stdout = os.pipe()
     os.close(left)

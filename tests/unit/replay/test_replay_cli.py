@@ -37,6 +37,7 @@ def test_an_intact_run_exits_with_zero_and_prints_json(replay, tape):
     assert result["ok"] is True and result["merges_checked"] == result["merges"]
 
 
+@pytest.mark.exhaustive
 @pytest.mark.long
 @pytest.mark.parametrize(
     "environment",

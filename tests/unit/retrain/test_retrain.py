@@ -75,6 +75,7 @@ def with_fields(**fields: object) -> Change:
 OTHER_CURSOR = pack({"pass": 0, "batch": 3})
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "settings",
     [

@@ -269,12 +269,14 @@ def least_share(opening, records):
     )
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("load", "count"), [(0.7, 0), (0.95, 0), (1.1, 1), (2.5, 1), (12, 1)])
 def test_a_steady_line_causes_one_change_at_most(load, count):
     _, records = run_on((0, load), steps=1200)
     assert len(changes_in(records)) == count
 
 
+@pytest.mark.long
 def test_a_run_follows_a_line_that_falls_to_a_tenth_and_recovers():
     opening, records = run_on((0, 0.6), (300, 6.0), (1200, 0.6))
     changes, checker = changes_in(records), InvariantChecker(opening)
@@ -286,6 +288,7 @@ def test_a_run_follows_a_line_that_falls_to_a_tenth_and_recovers():
     assert least_share(opening, records) > 0.98
 
 
+@pytest.mark.long
 def test_a_line_that_keeps_changing_is_followed_ever_more_slowly():
     _, records = run_on(
         *((step, 0.6 if step % 300 else 1.3) for step in range(0, 1800, 150)), steps=1800
@@ -298,11 +301,13 @@ def test_a_stall_shorter_than_a_cycle_changes_nothing():
     assert changes_in(records) == []
 
 
+@pytest.mark.long
 def test_one_slow_learner_of_four_changes_nothing_and_still_counts():
     opening, records = run_on((0, 2.5), learners=4, steps=1200)
     assert changes_in(records) == [] and least_share(opening, records) > 0.9
 
 
+@pytest.mark.long
 def test_beyond_the_limits_a_learner_takes_part_in_every_fragment_and_holds_up_no_round():
     opening, records = run_on((0, 6.0), steps=1600, inner_steps=24)
     state, offers, opened = initial_state(opening), Counter(), []

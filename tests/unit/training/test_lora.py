@@ -26,6 +26,8 @@ from decodiloco.training.run_model import build_model
 from streams.errors import AskedWrongly
 from tests.support.tiny_hf import json_lines, numbered_texts, write_model
 
+pytestmark = pytest.mark.long
+
 TOKENS = torch.tensor([[3, 1, 4, 1, 5, 9]])
 CPU = Ranks(torch.device("cpu"))
 
