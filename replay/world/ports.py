@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any, TypeVar
 
+from replay.invariants.run_end import AcknowledgedIsRecorded
 from replay.world.network import FAULT_SHARE, Network, RequestKind
 from replay.world.process import Process
 from replay.world.scenario import RUN
@@ -139,7 +140,12 @@ class WorldTape(_WorldPort):
 
     def _store(self, batch: Sequence[Envelope]) -> AppendOutcome:
         self._check_space()
-        return self._server.append(batch)
+        outcome = self._server.append(batch)
+        if isinstance(outcome, Appended):  # at once: the writer's next record would hide the cause
+            is_stored = self._server.tape.items[-1] is batch[-1]
+            fault = "a batch is acknowledged, but not stored"
+            AcknowledgedIsRecorded().require(is_stored, fault, batch[-1].position)
+        return outcome
 
 
 class WorldInbox(_WorldPort):

@@ -198,3 +198,10 @@ def test_a_campaign_in_two_processes_keeps_every_invariant(tmp_path, full_size):
     seeds = range(2000) if full_size else range(1, 5)
     campaign = run_campaign(seeds, None, tmp_path, 2, ignore_progress, MERGES)
     assert (campaign.seeds, campaign.failed, campaign.missed) == (len(seeds), [], ())
+
+
+def test_an_acknowledged_record_that_is_gone_at_the_end_is_named():
+    world = World(draw_scenario(0, (), 1))
+    world.cluster.server.acknowledged[b"another record"] = 2
+
+    assert "an acknowledged record is missing" in str(world.play().broken)
