@@ -165,6 +165,7 @@ def run_cluster(
     """Run a cluster to the end of its run and store the summary. Returns None if interrupted."""
     if finished := existing_summary(folder):
         check_finished_run(folder, config)
+        print(f"the run in {folder} is already finished; this is its summary", file=sys.stderr)
         return finished
     display = Display(sys.stderr if as_json else sys.stdout, time.monotonic)
     devices = place_learners(config.here.device, size.learners_max, size.ranks, display.note)

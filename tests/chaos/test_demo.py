@@ -59,6 +59,8 @@ def test_a_demo_outlives_a_killed_learner_and_a_killed_syncer(tmp_path):
     assert summary["loss_last"] < summary["loss_first"]
     assert first_log_time(folder, "syncer-2") > first_round(folder)  # the standby starts later
     assert replay("verify", folder).returncode == 0
+    again = demo(folder, *KILLED)
+    assert json_output(again) == summary and "is already finished" in again.stderr
     assert replay("retrain", folder).returncode == 0  # every delta, bit for bit, across both kills
 
     assert json_output(demo(folder, *KILLED)) == summary
