@@ -77,16 +77,15 @@ def simulate(
 
     if keep and seed is None:
         typer.echo("--keep needs --seed: only failing seeds are saved", err=True)
-    if wanted and seed is not None:
-        planned = draw_scenario(seed, wanted, merges).faults
-        for name in wanted:
-            if not any(name in (fault.kind, fault.name) for fault in planned):
-                typer.echo(f"seed {seed} has no fault {name}: it is not injected", err=True)
+    expected = _planned(seed, wanted, merges) if wanted and seed is not None else wanted or ()
     count = processes or os.cpu_count() or 1
     began = time.monotonic()
     with progress("simulating") as report:
         result = campaign.run_campaign(asked, wanted, folder, count, report, merges)
     seconds = time.monotonic() - began
+    for name in expected:
+        if result.ok and not result.branches[f"hardship {name.partition('.')[0]}"]:
+            typer.echo(f"no run reached the fault {name}; try other seeds or --merges", err=True)
     if keep and seed is not None and result.ok:
         world = World(draw_scenario(seed, wanted, merges))
         world.play()
@@ -97,6 +96,18 @@ def simulate(
         print(to_json(_as_json(result, seconds)), flush=True)
     if not result.ok:
         raise typer.Exit(1)
+
+
+def _planned(seed: int, wanted: tuple[str, ...], merges: int) -> tuple[str, ...]:
+    """The named faults that this seed can have. The others are reported."""
+    from replay.world.case import draw_scenario
+
+    faults = draw_scenario(seed, wanted, merges).faults
+    known = {name for fault in faults for name in (fault.kind, fault.name)}
+    for name in wanted:
+        if name not in known:
+            typer.echo(f"seed {seed} has no fault {name}: it is not injected", err=True)
+    return tuple(name for name in wanted if name in known)
 
 
 def _parse_seeds(seed: int | None, seeds: str | None) -> range:

@@ -13,6 +13,7 @@ import pytest
 import torch
 from typer.testing import CliRunner
 
+from decodiloco.config.settings import EndConfig
 from decodiloco.store.formats.codecs import tensor_codec
 from replay import cli
 from replay.progress import ignore_progress
@@ -21,7 +22,7 @@ from replay.verify.verification import verify_run
 from replay.world import branches
 from replay.world.campaign import run_campaign, save_record
 from replay.world.case import draw_faults, draw_scenario
-from replay.world.fault_plan import FAULT_KINDS, NEED_MERGERS, NEED_RULES_3
+from replay.world.fault_plan import FAULT_KINDS, NEED_MERGERS, NEED_RULES_3, Fault
 from replay.world.world import World
 from tests.simulation.cases import CASES
 from tests.simulation.stored import entries, stored
@@ -36,8 +37,8 @@ def played(name):
     return World(stored(name), ReferenceFold).play()
 
 
-def first_drawn(is_wanted, faults=None):
-    return next(filter(is_wanted, (draw_scenario(seed, faults, MERGES) for seed in range(1000))))
+def first_drawn(is_wanted, faults=None, merges=MERGES):
+    return next(filter(is_wanted, (draw_scenario(seed, faults, merges) for seed in range(1000))))
 
 
 def simulate(*arguments):
@@ -173,8 +174,17 @@ def test_a_campaign_fails_if_it_never_takes_a_rare_branch(monkeypatch):
 @pytest.mark.long
 @pytest.mark.parametrize("option", ["--faults", "--hardships"])
 def test_a_named_fault_is_injected_even_if_the_seed_does_not_draw_it(option):
-    report = json.loads(simulate("--seed", "0", option, "churn", "--json").stdout.splitlines()[-1])
+    seed = first_drawn(lambda each: not each.faults and each.run.end == EndConfig(), merges=5).seed
+    result = simulate("--seed", str(seed), option, "churn", "--json")
+    report = json.loads(result.stdout.splitlines()[-1])
     assert (report["ok"], report["branches"]["hardship churn"]) == (True, 1)
+    assert "no run reached" not in result.stderr
+
+
+def test_a_named_fault_that_is_due_after_the_end_is_reported(monkeypatch):
+    late = replace(stored("world: small"), faults=(Fault("churn", 0, 1e6, 1.0, 0, ()),))
+    monkeypatch.setattr("replay.world.campaign.draw_scenario", lambda *_: late)
+    assert "no run reached the fault churn" in simulate("--seed", "0", "--faults", "churn").stderr
 
 
 @pytest.mark.parametrize(
