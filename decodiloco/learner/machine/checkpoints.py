@@ -92,7 +92,6 @@ def disk_commands(state: LearnerState) -> Iterator[UploadCheckpoint | PruneDisk]
 
 
 def on_kept(state: LearnerState, event: local.CheckpointKept) -> LearnerState:
-    """One that the disk did not take stays only if it may go to the store at once."""
     record, disk = event.checkpoint, state.disk
     disk = replace(
         disk,
@@ -106,7 +105,20 @@ def on_kept(state: LearnerState, event: local.CheckpointKept) -> LearnerState:
     state = replace(state, disk=disk, checkpointing=state.checkpointing and not is_newest)
     if event.is_durable:
         return add_draft(state, _draft(record, event.tokens_trained))
-    return state if _is_upload_due(state) else replace(state, disk=replace(disk, newest=None))
+    return drop_unwritten(state)
+
+
+def drop_unwritten(state: LearnerState) -> LearnerState:
+    """Frees a checkpoint that the disk did not take, unless it goes to the store.
+
+    It stays until the next step ends, because a leave makes no second checkpoint of one step.
+    """
+    disk = state.disk
+    if not disk.has_failed or disk.newest is None or disk.is_newest_sent:
+        return state
+    if disk.newest.learner_step == state.learner_step or _is_upload_due(state):
+        return state
+    return replace(state, disk=replace(disk, newest=None))
 
 
 def on_upload(

@@ -55,7 +55,7 @@ def fold(state: LearnerState, event: Envelope | local.LocalEvent) -> LearnerStat
             assert not state.incarnation, "residuals are restored before the learner joins"
             return residuals.restore(state, event.residuals)
         case local.StepTrained():
-            return _on_step_trained(state, event)
+            return checkpoints.drop_unwritten(_on_step_trained(state, event))
         case local.FragmentsCopied():
             return _count_copies(rounds.on_fragments_copied(state, event))
         case local.OfferStarted() | local.OfferStored() | local.OfferFailed():

@@ -137,9 +137,26 @@ def test_nothing_is_uploaded_at_the_end_of_a_run():
     assert pending(learner, UploadCheckpoint) == []
 
 
+def test_a_learner_that_leaves_uploads_the_checkpoint_that_its_disk_just_refused():
+    learner = driver().join()
+    record = keep(learner, 100, is_durable=False)
+    assert pending(learner, UploadCheckpoint) == []
+    assert pending(learner, PruneDisk) == [PruneDisk((record,))]
+    learner.apply(local.LeaveRequested(Leaving("preempted", checkpoint_seconds=10.0)))
+    assert pending(learner, UploadCheckpoint) == [UploadCheckpoint(record)]
+
+
+def test_a_checkpoint_that_the_disk_refused_is_freed_after_the_next_step():
+    learner = driver().join()
+    keep(learner, 100, is_durable=False)
+    learner.step()
+    assert pending(learner, PruneDisk) == [PruneDisk(())]
+
+
 def test_a_lost_learner_without_a_disk_proves_alive_by_an_upload():
     learner = driver().join()
     keep(learner, 100, is_durable=False)
+    learner.step()
     assert (pending(learner, UploadCheckpoint), next_message(learner.state)) == ([], None)
     learner.record(builders.lost("a", incarnation=learner.state.incarnation))
     assert checkpoints.must_prove_alive(learner.state)
