@@ -7,6 +7,7 @@ its own folder and ports and must tolerate the others' load.
 
 from __future__ import annotations
 
+import functools
 import gc
 import os
 import re
@@ -20,13 +21,14 @@ from pathlib import Path
 
 import psutil
 import pytest
+import typer.main
 from hypothesis import HealthCheck, settings
 
 from tests.support.connections import no_leaked_loops
 from tests.support.watchdog import start_watchdog
 
-LAST_FOLDERS = ("chaos", "contract", "containers", "geo")
-NO_COVERAGE_FOLDERS = ("simulation", "fuzz", "ranks", "trainers", *LAST_FOLDERS, "tidy")  # too slow
+SERVER_FOLDERS = ("chaos", "contract", "containers", "geo")
+NO_COVERAGE_FOLDERS = ("simulation", "fuzz", "ranks", "trainers", *SERVER_FOLDERS, "tidy")  # slow
 LONG_FILE = re.compile(r"^pytestmark = \[?pytest\.mark\.long\b", re.MULTILINE)
 SLOWEST_FILES = 20
 MEMORY_FOLDER, MEMORY_BYTES_MIN = "/dev/shm", 10 * 2**30
@@ -89,6 +91,15 @@ def signals_reach_children() -> None:
             signal.signal(number, lambda *_: None)
 
 
+@pytest.fixture(scope="session", autouse=True)
+def commands_are_inspected_once() -> Iterator[None]:
+    """Typer evaluates the annotations of all commands each time that one of them is called."""
+    with pytest.MonkeyPatch.context() as patch:
+        cached = functools.cache(typer.main.get_params_from_function)
+        patch.setattr(typer.main, "get_params_from_function", cached)
+        yield
+
+
 @pytest.fixture(scope="session")
 def full_size(pytestconfig: pytest.Config) -> bool:
     """Whether to use the sizes of `make chaos`, `compose-test` and `geo-test`, not of CI."""
@@ -139,5 +150,17 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     for item in items:
         if folder_of(item) in NO_COVERAGE_FOLDERS:
             item.add_marker(pytest.mark.no_cover)
-    order = {folder: rank for rank, folder in enumerate(LAST_FOLDERS)}
+    order = {folder: rank for rank, folder in enumerate(SERVER_FOLDERS)}
     items.sort(key=lambda item: order.get(folder_of(item), -1))
+    if hasattr(config, "workerinput") and not config.getoption("--long"):
+        spread_server_tests(items)
+
+
+def spread_server_tests(items: list[pytest.Item]) -> None:
+    """They mostly wait, so cores are idle if all workers run them at the same time."""
+    files = {item.path: folder_of(item) in SERVER_FOLDERS for item in items}
+    places = {}
+    for has_servers in (False, True):
+        paths = [path for path in files if files[path] == has_servers]
+        places |= {path: index / len(paths) for index, path in enumerate(paths)}
+    items.sort(key=lambda item: places[item.path])
