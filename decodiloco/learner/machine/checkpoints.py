@@ -92,6 +92,7 @@ def disk_commands(state: LearnerState) -> Iterator[UploadCheckpoint | PruneDisk]
 
 
 def on_kept(state: LearnerState, event: local.CheckpointKept) -> LearnerState:
+    """Only one that reached the disk is announced as written."""
     record, disk = event.checkpoint, state.disk
     disk = replace(
         disk,
