@@ -150,9 +150,11 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     for item in items:
         if folder_of(item) in NO_COVERAGE_FOLDERS:
             item.add_marker(pytest.mark.no_cover)
-    order = {folder: rank for rank, folder in enumerate(SERVER_FOLDERS)}
-    items.sort(key=lambda item: order.get(folder_of(item), -1))
-    if hasattr(config, "workerinput") and not config.getoption("--long"):
+    if not hasattr(config, "workerinput"):  # the quick tests answer first
+        items.sort(key=lambda item: folder_of(item) in SERVER_FOLDERS)
+    elif config.getoption("--long"):  # short files last, so that the workers end together
+        items.sort(key=lambda item: folder_of(item) not in SERVER_FOLDERS)
+    else:
         spread_server_tests(items)
 
 

@@ -202,10 +202,10 @@ def test_a_corrupt_cache_entry_is_bypassed_and_replaced(readers, hub, cache, met
     again = read_tensors(readers[1], key, manifest)["w"]
 
     assert again.tobytes() == good.tobytes()
+    await_stale(cache)
     assert "BYPASS" in {
         entry.cache_status for entry in logged_requests(cache) if entry.method == "GET"
     }
-    await_stale(cache)
     meter.take_bytes()
     read_tensors(readers[0], key, manifest)
     assert meter.take_bytes() < REVALIDATION_BYTES_MAX, "the corrupt entry was not replaced"
