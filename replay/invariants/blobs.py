@@ -135,10 +135,12 @@ class MergeMatchesDeltas(Invariant):
             mean = self._outer_gradient(
                 config, tensor, shares, [delta[name] for delta in deltas], early_clips, floors[name]
             )
-            if (gradient := stepped_gradient(config.outer, tensor, mean)) is None:
+            velocity = before[1][name].astype(np.float64)
+            gradient = stepped_gradient(config.outer, tensor, event.version, mean, velocity)
+            if gradient is None:
                 continue
             lr, mu = config.outer.lr_and_momentum
-            velocity = mu * before[1][name].astype(np.float64) + gradient
+            velocity = mu * velocity + gradient
             step = gradient + mu * velocity
             expected = [before[0][name].astype(np.float64) - lr * step, velocity]
             # A residual is rounded to bf16.

@@ -12,7 +12,7 @@ Float64s = npt.NDArray[np.float64]
 
 
 def stepped_gradient(
-    outer: OuterConfig, tensor: LayoutTensor, gradient: Float64s
+    outer: OuterConfig, tensor: LayoutTensor, version: int, gradient: Float64s, momentum: Float64s
 ) -> Float64s | None:
     """What enters Nesterov's formula; None for a step that only `replay verify` can check."""
     if outer.method != "isotropic":
@@ -27,7 +27,14 @@ def stepped_gradient(
         return scale * gradient
     count = max(1, rows // (4096 if columns < 128 else 64))
     borders = np.arange(1, count) * rows // count
-    strips = [_flattened(strip, scale) for each in matrices for strip in np.split(each, borders)]
+    sample = slice(0, 2**18, min(gradient.size, 2**18) // 2**15 * 2 + 1)
+    now, before = gradient.ravel()[sample], momentum.ravel()[sample]
+    cosine = float(now @ before / (np.linalg.norm(now) * np.linalg.norm(before) or 1))
+    strips = [
+        _flattened(strip, version, cosine, scale)
+        for each in matrices
+        for strip in np.split(each, borders)
+    ]
     return np.concatenate(strips).reshape(gradient.shape)
 
 
@@ -36,15 +43,16 @@ def rounding_error(tensor: LayoutTensor, gradient: Float64s) -> float:
     return 2.0**-12 * float(np.abs(gradient).max()) if tensor.is_hidden else 0.0
 
 
-def _flattened(strip: Float64s, scale: float) -> Float64s:
+def _flattened(strip: Float64s, version: int, cosine: float, scale: float) -> Float64s:
     """By singular value decomposition; the formula is in docs/explanation/outer-step.md."""
     if not strip.any():
         return strip
     left, values, right = np.linalg.svd(strip, full_matrices=False)
     squares = values**2 / np.mean(values**2)
     shifted = squares + 1 / 64
-    gains = squares**2 / shifted**3 + 0.2
+    gains = squares**2 / shifted**3 + 1.6 / np.sqrt(len(values)) + max(0, 3 * cosine - 0.75)
     gains /= max(1, np.sqrt(np.mean(squares * gains**2)))
-    share = np.clip(64 / np.mean(1 / shifted) - 2, 0, 1)
+    share = np.clip(8 * np.mean(squares**14 / shifted**15) - 1, 0, 1)
+    share *= max(0, 1 - 16 / len(values) / version)
     result: Float64s = (left * (values * (share * gains + (1 - share) * scale))) @ right
     return result

@@ -7,8 +7,9 @@ mean eigenvalue, and
     w(λ) = p f(λ) / max(1, ‖f(G) X‖ / ‖X‖) + (1 - p) s,    f(λ) = λ² / (λ + ε)³ + t.
 
 The singular values √λ f(λ) are nearly level from λ = ε on. Unlike 1 / √λ, f falls below ε, where
-the coding noise is, and needs one inverse in place of an iteration. p falls from 1 to 0 as the rank
-of a strip gets low. s is the setting `plain_scale`, which also multiplies all other tensors.
+the coding noise is, and needs one inverse in place of an iteration. t rises while the gradient
+keeps its direction, since nothing overshoots then. p is 0 for a strip of low rank, and otherwise
+warms up to 1. s is the setting `plain_scale`, which also multiplies all other tensors.
 
 Matrix products are of integers whose sums fit into float64, so any BLAS gives the same bits.
 """
@@ -17,19 +18,22 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterator
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from functools import partial
-from itertools import pairwise
+from itertools import chain, pairwise
 
 import numpy as np
 
-from decodiloco.exact import Doubles, Floats, to_float32, tree_sum
+from decodiloco.exact import BLOCK_ELEMENTS, Doubles, Floats, to_float32, tree_sum
 from decodiloco.merge.exact_matrices import inverse, product, to_integers
-from decodiloco.merge.outer_steps.interface import OuterStep, TensorUpdate
+from decodiloco.merge.outer_steps.interface import MOMENTUM, OuterStep, TensorUpdate
 from decodiloco.merge.outer_steps.nesterov import NESTEROV
 
 EPSILON = 1 / 64  # about the eigenvalues of the coding error of q4
-FLOOR = 0.2  # t: with the default rates, the steepest directions move less than by averaging
+FLOOR = 1.6  # t √rows: what remains of the largest possible singular value, √rows
+COSINE_MIN, FLOOR_PER_COSINE = 0.25, 3.0  # at a well-tuned inner rate, the cosine is below 0.1
+WARMUP_ROWS = 16  # p = 1 - 16 / (rows · version): flattened early, LoRA's factors overshoot
+LOW_RANK_BAND = 1 / 8  # with q4, a quarter of the full rank has about 0.1, a real delta 0.5
 
 STRIP_ROWS = 64  # and fewer than twice as many
 NARROW_ROWS = 4096  # the same for a matrix of few columns, such as LoRA's B
@@ -39,14 +43,31 @@ STRIP_BITS = 18  # a sum of 2^17 products of two such integers is exact
 WEIGHT_BITS = 28  # and so is one of 2^7 products of those with these
 
 
+@dataclass(frozen=True, slots=True)
+class Flattening:
+    """What the strips of one matrix have in common."""
+
+    version: int
+    cosine: float  # of gradient and momentum
+    plain_scale: float
+    has_kernels: bool
+
+
 def _apply(update: TensorUpdate) -> None:
     stacked, rows, columns = _as_matrices(update.tensor.shape)
+    scale = update.settings["plain_scale"]
     if update.tensor.is_hidden and rows > 1 and 1 < columns <= COLUMNS_MAX:
+        cosine = 0.0
+        if (momentum := update.state[MOMENTUM]) is not None:
+            tile = next(momentum)  # it can be read only once, so the first tile stands for all
+            update = replace(update, state={MOMENTUM: chain([tile], momentum)})
+            cosine = _sampled_cosine(update.delta_sum.read(0, len(tile)), tile)
+        how = Flattening(update.window.version, cosine, scale, update.has_kernels)
         for first, stop in _strips(stacked, rows, columns):
-            update.executor.submit(partial(_flatten_rows, update, first, stop, columns))
+            update.executor.submit(partial(_flatten_rows, update, first, stop, columns, how))
         update.executor.wait()
     else:
-        update = replace(update, factor=to_float32(update.factor * update.settings["plain_scale"]))
+        update = replace(update, factor=to_float32(update.factor * scale))
     NESTEROV.apply(update)
 
 
@@ -54,44 +75,59 @@ ISOTROPIC = OuterStep(
     name="isotropic",
     apply=_apply,
     settings={"lr": 1.25, "momentum": 0.5, "plain_scale": 0.6},
-    known_answer="706a41464181c9e542ad3aae1020d7a1",
+    known_answer="c7ba5a35a674ed3ddf963d564e63d19d",
 )
 
 
-def flatten_spectrum(strip: Floats, plain_scale: float, has_kernels: bool) -> None:
+def flatten_spectrum(strip: Floats, how: Flattening) -> None:
     """Replaces X by w(G) X. Rows and columns of zeros stay zeros."""
     if strip.shape[0] > strip.shape[1]:
         strip = strip.T  # the same function of X, from the smaller Gram matrix
     assert strip.shape[0] <= 2**7 and strip.shape[1] <= 2**17
-    integers, unit = to_integers(strip, STRIP_BITS, has_kernels)
+    integers, unit = to_integers(strip, STRIP_BITS, how.has_kernels)
     gram = integers @ integers.T
-    if mean := _mean_eigenvalue(gram):
-        weights = _weights(gram / mean, plain_scale, has_kernels)
+    if mean := tree_sum(gram.diagonal()) / len(gram):
+        weights = _weights(gram / mean, how)
         weights, weight_unit = to_integers(weights, WEIGHT_BITS)
         strip[...] = (weights * (unit * weight_unit)) @ integers  # the units are powers of two
         strip += np.float32(0)  # the sign of a sum of zeros depends on the BLAS
 
 
-def _weights(gram: Doubles, plain_scale: float, has_kernels: bool) -> Doubles:
+def _weights(gram: Doubles, how: Flattening) -> Doubles:
     identity = np.eye(len(gram))
-    resolvent = inverse(gram + EPSILON * identity, has_kernels)
-    passed = identity - EPSILON * resolvent  # λ / (λ + ε)
-    flat = product(product(passed, passed), resolvent) + FLOOR * identity
-    growth = math.sqrt(tree_sum((product(flat, gram) * flat).reshape(-1)) / len(gram))
-    # The harmonic mean is that of the small eigenvalues. At a low rank, those are coding noise.
-    harmonic_mean = 1 / _mean_eigenvalue(resolvent) - EPSILON
-    share = min(1.0, max(0.0, harmonic_mean / EPSILON - 1))
-    return flat * (share / max(1.0, growth)) + identity * ((1 - share) * plain_scale)
+    resolvent = inverse(gram + EPSILON * identity, how.has_kernels)
+    passed = identity - EPSILON * resolvent  # λ / (λ + ε); its powers follow
+    squared = product(passed, passed)
+    falling = product(squared, resolvent)  # f(λ) - t
+    cubed = squared - EPSILON * falling
+    sixth = product(cubed, cubed)
+    # λ¹⁴ / (λ + ε)¹⁵ peaks between the coding noise and the mean, where a low rank has nothing.
+    band = _mean_of_product(product(sixth, falling), sixth)
+    share = min(1.0, max(0.0, band / LOW_RANK_BAND - 1))
+    share *= max(0.0, 1 - WARMUP_ROWS / (len(gram) * how.version))
+    floor = FLOOR / math.sqrt(len(gram)) + FLOOR_PER_COSINE * max(0.0, how.cosine - COSINE_MIN)
+    flat = falling + floor * identity
+    growth = math.sqrt(_mean_of_product(cubed + floor * gram, flat))
+    return flat * (share / max(1.0, growth)) + identity * ((1 - share) * how.plain_scale)
 
 
-def _mean_eigenvalue(matrix: Doubles) -> float:
-    return tree_sum(matrix.diagonal()) / len(matrix)
+def _mean_of_product(left: Doubles, right: Doubles) -> float:
+    """The mean eigenvalue of the product of two symmetric matrices."""
+    return tree_sum((left * right).reshape(-1)) / len(left)
 
 
-def _flatten_rows(update: TensorUpdate, first: int, stop: int, columns: int) -> None:
+def _sampled_cosine(first: Floats, second: Floats) -> float:
+    stride = len(first) // BLOCK_ELEMENTS | 1  # odd, to meet every column of a power of two
+    left, right = first[::stride].astype(np.float64), second[::stride].astype(np.float64)
+    norms = math.sqrt(tree_sum(left * left) * tree_sum(right * right))
+    return tree_sum(left * right) / norms if norms else 0.0
+
+
+def _flatten_rows(
+    update: TensorUpdate, first: int, stop: int, columns: int, how: Flattening
+) -> None:
     flat = update.delta_sum.read(first * columns, stop * columns)
-    scale = update.settings["plain_scale"]
-    flatten_spectrum(flat.reshape(-1, columns), scale, update.has_kernels)
+    flatten_spectrum(flat.reshape(-1, columns), how)
     update.delta_sum.commit(first * columns, flat)
 
 

@@ -8,7 +8,7 @@ from decodiloco.config import ModelConfig, OuterConfig, RunConfig
 from decodiloco.fragments.trained_tensors import trained_tensors
 from decodiloco.merge import kernel_loading
 from decodiloco.merge.exact_matrices import product
-from decodiloco.merge.outer_steps.isotropic import flatten_spectrum
+from decodiloco.merge.outer_steps.isotropic import Flattening, flatten_spectrum
 from decodiloco.merger.messages import decode_order, encode_order
 from decodiloco.store import byte_buffer
 from decodiloco.store.formats.codecs import decode, encode
@@ -25,6 +25,7 @@ from tests.support.merge_orders import (
 )
 
 OUTER = OuterConfig(method="isotropic", options={"plain_scale": 0.6})
+LATE = 10**6  # a version at which the warm-up is over
 
 
 def noise(*shape, seed=0):
@@ -36,10 +37,14 @@ def steep(rows, columns):
     return noise(rows, 3, seed=1) @ noise(3, columns, seed=2) + noise(rows, columns)
 
 
-def flattened(matrix):
+def coded(matrix):
+    return decode(encode(matrix, "q4"), "q4", matrix.size).reshape(matrix.shape)
+
+
+def flattened(matrix, version=LATE, cosine=0.0):
     defined, compiled = matrix.copy(), matrix.copy()
-    flatten_spectrum(defined, 0.6, has_kernels=False)
-    flatten_spectrum(compiled, 0.6, has_kernels=True)
+    flatten_spectrum(defined, Flattening(version, cosine, 0.6, has_kernels=False))
+    flatten_spectrum(compiled, Flattening(version, cosine, 0.6, has_kernels=True))
     assert defined.tobytes() == compiled.tobytes()
     return defined
 
@@ -56,13 +61,19 @@ def test_a_merge_is_close_to_the_singular_value_decomposition_in_float64(shape):
     tensor = hidden("w", shape)
     delta = 1e-3 * steep(shape[0], tensor.elements // shape[0]).reshape(shape)
     bench = FragmentBench("isotropic", (tensor,))
-    blob = encode_tensors({"w": delta}, "fp32", squares=True)
-    order = bench.order({"a": blob}, delta_codec="fp32", **ISOTROPIC_SETTINGS)
+    deltas = delta, delta + 2e-3 * noise(*shape, seed=3)
+    blobs = [{"a": encode_tensors({"w": each}, "fp32", squares=True)} for each in deltas]
+    order = bench.order(blobs[0], delta_codec="fp32", **ISOTROPIC_SETTINGS)
 
-    momentum = tensors_of(bench.merge(order).momentum)["w"]
+    first = bench.merge(order)
+    second = bench.merge(bench.following(order, first, blobs[1]))
 
-    expected = stepped_gradient(OUTER, tensor, delta.astype(np.float64))
-    assert np.abs(momentum - expected).max() < 5e-5 * np.abs(expected).max()
+    before = np.zeros(shape)
+    for version, result, gradient in zip((1, 2), (first, second), deltas, strict=True):
+        momentum = tensors_of(result.momentum)["w"].astype(np.float64)
+        expected = stepped_gradient(OUTER, tensor, version, gradient.astype(np.float64), before)
+        assert np.abs(momentum - 0.5 * before - expected).max() < 5e-5 * np.abs(expected).max()
+        before = momentum
 
 
 @pytest.mark.parametrize("seed", range(10))
@@ -71,7 +82,7 @@ def test_outliers_and_heavy_tails_stay_within_the_rounding_error(seed):
     heavy = outlier * np.exp(noise(64, 1, seed=seed) + noise(1, 256, seed=seed + 1))
     outlier[0, 0] = 100 * seed
     for strip in (outlier, heavy):
-        expected = stepped_gradient(OUTER, tensor, strip.astype(np.float64))
+        expected = stepped_gradient(OUTER, tensor, LATE, strip.astype(np.float64), 0 * strip)
         assert np.abs(flattened(strip) - expected).max() < rounding_error(tensor, strip)
 
 
@@ -84,15 +95,42 @@ def test_steep_directions_lose_their_lead_and_the_length_stays():
 
 
 @pytest.mark.parametrize("rank", [1, 2, 8, 16])
-def test_the_coding_noise_beside_a_low_rank_does_not_grow(rank):
-    exact = noise(64, rank) @ noise(rank, 1024, seed=1)
-    coded = decode(encode(exact, "q4"), "q4", exact.size).reshape(exact.shape)
+@pytest.mark.parametrize("has_feedback", [False, True])
+def test_the_coding_noise_beside_a_low_rank_does_not_grow(rank, has_feedback):
+    exact, earlier = (noise(64, rank) @ noise(rank, 1024, seed=seed) for seed in (1, 2))
+    sent = coded(exact + has_feedback * (earlier - coded(earlier)))
     empty = np.linalg.svd(exact, full_matrices=False)[0][:, rank:].T
 
-    result = flattened(coded)
+    result = flattened(sent)
 
-    assert np.linalg.norm(empty @ result) <= np.linalg.norm(empty @ coded)
+    assert np.linalg.norm(empty @ result) <= np.linalg.norm(empty @ sent)
     assert np.vdot(result, exact) > 0.55 * np.vdot(exact, exact)
+
+
+@pytest.mark.parametrize("columns", [64, 1024])
+@pytest.mark.parametrize("send", [np.copy, coded])
+def test_a_spectrum_that_falls_below_the_coding_noise_is_no_low_rank(columns, send):
+    left, _, right = np.linalg.svd(noise(64, columns), full_matrices=False)
+    values = 0.87 ** np.arange(64, dtype=np.float32)  # as in the attention of a small Llama
+
+    gains = (left.T @ flattened(send((left * values) @ right)) @ right.T).diagonal() / values
+
+    assert gains[0] < 0.3 and gains[20] > 4
+
+
+def test_steep_directions_keep_their_lead_while_the_gradient_keeps_its_direction():
+    delta = steep(64, 1024)
+    opposed, unrelated, steady = (flattened(delta, cosine=each) for each in (-0.9, 0.2, 0.9))
+
+    assert np.array_equal(opposed, unrelated)
+    assert np.linalg.norm(steady, 2) > np.linalg.norm(delta, 2) / 2 > np.linalg.norm(unrelated, 2)
+
+
+def test_flattening_warms_up_with_the_version():
+    delta = steep(16, 200)
+
+    assert flattened(delta, 1) == pytest.approx(0.6 * delta, abs=1e-4)
+    assert flattened(delta, 4) == pytest.approx(0.15 * delta + 0.75 * flattened(delta), abs=1e-4)
 
 
 @pytest.mark.parametrize("shape", [(64, 256), (256, 64)])
