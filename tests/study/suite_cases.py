@@ -7,7 +7,7 @@ from typing import Literal
 
 from decodiloco.merge.outer_steps.isotropic import ISOTROPIC
 
-SEEDS = (11, 12, 13)  # defaults and rates were chosen on 0 and 1
+SEEDS = (11, 12, 13)  # defaults and rates were chosen on 0 to 2
 
 PARALLEL_RATES = {
     ("llama", 2): 0.5,
@@ -17,6 +17,7 @@ PARALLEL_RATES = {
     ("lora", 2): 2,
     ("decoder", 8): 2,
     ("llama", 8): 2,
+    ("muon", 8): 2,
 }
 """The best power of two for data parallelism, as a multiple of the task's rate, if it is not 1."""
 
@@ -66,20 +67,24 @@ LANGUAGE_ROWS = [SuiteCase(task, m) for task in ("decoder", "llama") for m in (2
 SMALL_ROWS = [SuiteCase(task) for task in ("conv", "mlp", "tuning", "lora")]
 MUON_ROWS = [SuiteCase("muon", length=0.25), SuiteCase("muon", 8)]
 ROWS = [*LANGUAGE_ROWS, SuiteCase("large"), *MUON_ROWS, *SMALL_ROWS]
-PAIRS = [row for row in ROWS if row.learners == 2 and row.task != "large"]
+NESTEROV_ROWS = [row for row in ROWS if row.learners == 2 or row.task == "muon"]
 
 DETUNED = {
+    "a tenth of the rate": {"rate": 0.1},
     "half the rate": {"rate": 0.5},
     "twice the rate": {"rate": 2},
     "a quarter of the steps": {"length": 0.25},
 }
-DETUNED_ROWS = {row: [replace(row, **change) for change in DETUNED.values()] for row in SMALL_ROWS}
+DETUNED_ROWS = {
+    row: [replace(row, **change) for change in DETUNED.values()]
+    for row in (SuiteCase("decoder"), SuiteCase("llama"), *SMALL_ROWS)
+}
 CODED = [SuiteCase("decoder", codec=codec) for codec in ("fp32", "q4", "q2")]
 
 SUITE_PARTS = {
     "headline": [case for row in LANGUAGE_ROWS for case in (row, row.parallel, row.alone)],
     "suite": [case for row in ROWS for case in (row, row.parallel, row.alone, row.undivided)],
-    "steps": [case for row in PAIRS for case in (row, row.nesterov)],
+    "steps": [case for row in NESTEROV_ROWS for case in (row, row.nesterov)],
     "detuned": [
         case
         for rows in DETUNED_ROWS.values()
@@ -93,6 +98,6 @@ SUITE_PARTS = {
 def seeds_of(case: SuiteCase) -> tuple[int, ...]:
     """Costly cases and side questions get one seed."""
     is_undivided = case.method == "default" and case.learners == 1
-    is_costly = case.task in ("large", "muon") and case.length == 1
+    is_costly = case.task == "large" or case == MUON_ROWS[-1].nesterov
     has_one = is_undivided or is_costly or case.codec != "q4" or case in SUITE_PARTS["detuned"]
     return SEEDS[:1] if has_one else SEEDS

@@ -45,10 +45,14 @@ def _controls(summary: Summary, rows: list[SuiteCase]) -> Iterator[str]:
 
 
 def _steps(summary: Summary) -> Iterator[str]:
-    yield from format_header("model", "loss with `nesterov`", "`isotropic`, % against it")
-    for row in cases.PAIRS:
+    yield from format_header(
+        "model", "learners", "loss with `nesterov`", "`isotropic`, % against it"
+    )
+    for row in cases.NESTEROV_ROWS:
         gap = format_gap(summary, row, row.nesterov)
-        yield format_row(LABELS[row.task], format_loss(summary, row.nesterov), gap)
+        yield format_row(
+            LABELS[row.task], str(row.learners), format_loss(summary, row.nesterov), gap
+        )
 
 
 def _detuned(summary: Summary) -> Iterator[str]:
