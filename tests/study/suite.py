@@ -23,7 +23,8 @@ from streams.errors import AskedWrongly
 
 DATA = Path(__file__).parents[2] / "runs/study-data"
 CONTEXT, NOVELS, PASSAGE_BYTES = 64, 40, 20_000
-WARMUP_SHARE, SCHEDULE = 0.03, "linear"
+FALLING = {"warmup_share": 0.03, "schedule": "linear"}
+CONSTANT = FALLING | {"schedule": "wsd", "decay_share": 0.0}
 HELD_OUT_BATCHES, BASE_STEPS = 16, 1500
 
 Draw = Callable[[np.random.Generator, int, bool], tuple[Tensor, Tensor]]
@@ -76,12 +77,14 @@ class Task:
         batches = (self.draw(draws, 16 * self.batch, True) for _ in range(HELD_OUT_BATCHES))
         return sum(_loss(model, *batch).item() for batch in batches) / HELD_OUT_BATCHES
 
-    def train_alone(self, seed: int, batch: int, steps: int, rate: float) -> nn.Module:
+    def train_alone(
+        self, seed: int, batch: int, steps: int, rate: float, schedule: dict = FALLING
+    ) -> nn.Module:
         """A plain loop. With the batches of all learners, it is data parallelism."""
         model, draws = self.model(seed), np.random.default_rng([seed, 0])
         optimizer = self.optimizer_of(model)
         for step in range(steps):
-            share = rate_share(step / steps, WARMUP_SHARE, SCHEDULE)
+            share = rate_share(step / steps, **schedule)
             self.step(model, optimizer, draws, batch, rate * share)
         return model
 

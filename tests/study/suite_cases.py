@@ -33,6 +33,7 @@ class SuiteCase:
     rate: float = 1
     length: float = 1
     codec: str = "q4"
+    has_constant_rate: bool = False
 
     @property
     def name(self) -> str:
@@ -41,7 +42,8 @@ class SuiteCase:
         sizes = (
             f"M={self.learners} batches={self.batches} rate={self.rate:g} length={self.length:g}"
         )
-        return f"{self.task} {step} {sizes} {self.codec}"
+        schedule = " constant" if self.has_constant_rate else ""
+        return f"{self.task} {step} {sizes}{schedule} {self.codec}"
 
     @property
     def alone(self) -> SuiteCase:
@@ -73,6 +75,7 @@ DETUNED = {
     "a tenth of the rate": {"rate": 0.1},
     "half the rate": {"rate": 0.5},
     "twice the rate": {"rate": 2},
+    "a constant rate": {"has_constant_rate": True},
     "a quarter of the steps": {"length": 0.25},
 }
 DETUNED_ROWS = {
