@@ -98,7 +98,8 @@ class DeltaOffered(EventBase):
     are reported in the `adopted` of a later message, once an older offer of their fragment is sent;
     `replay retrain` needs them if the learner dies before that. `residuals` are positions of merged
     offers of this learner and fragment: this delta contains their encoding error. `loss` is what
-    the training loop reported; it may be NaN or infinite.
+    the training loop reported; it may be NaN or infinite. `cooldown` is the factor that the learner
+    asks for on the outer rate: below 1 if its own rate stays high at the end of the run.
     """
 
     kind = "delta_offered"
@@ -123,6 +124,7 @@ class DeltaOffered(EventBase):
     manifest: Manifest
     traffic: Traffic | None = None
     line: LineRates | None = None
+    cooldown: Annotated[float, Field(ge=0.1, le=1)] = 1.0
 
     def __eq__(self, other: object) -> bool:
         """Two copies of an offer are equal even if its loss is NaN."""

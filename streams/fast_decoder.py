@@ -154,7 +154,7 @@ def _resolve_refs(schema: Any, definitions: Mapping[str, Any]) -> Any:
 
 _SUPPORTED_KEYS = {
     "int": {"ge", "le"},
-    "float": {"ge", "allow_inf_nan"},
+    "float": {"ge", "le", "allow_inf_nan"},
     "str": {"pattern", "min_length", "max_length"},
     "bytes": {"min_length", "max_length"},
     "tuple": {"items_schema", "variadic_item_index", "max_length"},
@@ -187,9 +187,9 @@ def _field_type(schema: Mapping[str, Any]) -> Any:
             base: Any = GenericAlias(tuple, (_field_type(schema["items_schema"][0]), ...))
             limits = {"max_length": schema.get("max_length")}
         case "float":
-            base, limits = float, {"ge": schema.get("ge")}
+            base, limits = float, {"ge": schema.get("ge"), "le": schema.get("le")}
             if not schema.get("allow_inf_nan", True):
-                limits = {"ge": schema.get("ge", -FLOAT_MAX), "le": FLOAT_MAX}
+                limits = {"ge": schema.get("ge", -FLOAT_MAX), "le": schema.get("le", FLOAT_MAX)}
         case "str":
             base = str
             limits = {name: schema.get(name) for name in ("min_length", "max_length")}

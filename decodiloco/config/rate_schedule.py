@@ -61,6 +61,19 @@ def learning_rate(run: RunConfig, step: int, tokens: int) -> float:
     return run.training.lr * _share(run, step, tokens)
 
 
+def outer_cooldown(run: RunConfig, step: int, tokens: int, inner_share: float) -> float:
+    """The factor on the outer rate that makes up for an inner rate that does not decay.
+
+    Times `inner_share`, that rate over its peak, it stays below a line from 1 to 0.1 over the last
+    `decay_share` of the run. The paper's step has none.
+    """
+    done, length = progress(run.end, step, tokens), run.training.decay_share
+    if run.outer.method == "nesterov" or done is None or 1 - done >= length:
+        return 1.0
+    limit = RATE_FLOOR + (1 - RATE_FLOOR) * (1 - done) / length
+    return round(limit / inner_share, 2) if inner_share > limit else 1.0
+
+
 def ramp_values(run: RunConfig, step: int, tokens: int) -> dict[str, str]:
     """The settings that lead a changed schedule on from the rate that `run` has at this clock."""
     if not step:

@@ -178,7 +178,11 @@ class TrainingConfig(ConfigTable):
         "or `linear` to 1 %. `wsd` (warmup-stable-decay) keeps the peak until a linear decay at "
         "the end, which suits a run that may be extended.",
     )
-    decay_share: Share = Field(0.2, description="Fraction of the run with decay, under `wsd`.")
+    decay_share: Share = Field(
+        0.2,
+        description="Fraction of the run with decay, under `wsd`. If a loop's own rate stays high "
+        "during it, the isotropic step lowers the outer rate instead.",
+    )
     ramp: RampConfig | None = Field(
         None, description="Set by `decodiloco set` and `fork` when the end or the schedule changes."
     )

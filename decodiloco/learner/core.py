@@ -193,6 +193,7 @@ class LearnerCore:
         cursor: bytes = b"",
         step_seconds: float = 0.0,
         since_seconds: float = 0.0,
+        rate_share: float = 0.0,
     ) -> None:
         """Counts one inner step, copies fragments that are due and adopts fetched versions.
 
@@ -200,7 +201,7 @@ class LearnerCore:
         true afterwards, the model holds the last versions of a closed run and must not be trained.
         """
         assert not self.state.final, "the model holds the run's last versions"
-        state = self.fold(local.StepTrained(tokens, loss, cursor, step_seconds))
+        state = self.fold(local.StepTrained(tokens, loss, cursor, step_seconds, rate_share))
         mean_seconds = state.step_seconds or 0.0
         pace_seconds = state.pace_seconds
         if not state.round:  # before the first round the pace is as configured

@@ -50,9 +50,8 @@ def add_reports(reports: Sequence[StepReport]) -> StepReport:
     tokens = sum(report.tokens for report in reports)
     nats = sum(report.tokens * report.loss for report in reports if report.tokens)
     leave = next((report.leave for report in reports if report.leave), None)
-    return StepReport(
-        tokens, nats / tokens if tokens else reports[0].loss, reports[0].cursor, leave
-    )
+    loss = nats / tokens if tokens else reports[0].loss
+    return reports[0]._replace(tokens=tokens, loss=loss, leave=leave)
 
 
 class RootMember:

@@ -30,12 +30,13 @@ CHECKPOINT_SHARE = 0.6  # of the limit; the rest is for `LearnerLeft`, should th
 
 
 class StepReport(NamedTuple):
-    """The arguments of `Session.step`."""
+    """The arguments of `Session.step`, and the learning rate over its peak."""
 
     tokens: int
     loss: float
     cursor: bytes
     leave: LeaveReason | None
+    rate_share: float = 0.0
 
 
 class SessionView(NamedTuple):
@@ -118,7 +119,13 @@ class Membership:
             cursor=report.cursor,
             step_seconds=now_seconds - self._stepped_seconds,
             since_seconds=max(0.0, now_seconds - self._runtime.round_opened_seconds),
+            rate_share=report.rate_share,
         )
+        if self._core.state.cooldown < before.cooldown == 1:
+            self._runtime.log_info(
+                "the run nears its end at a high learning rate, so the outer rate cools down; "
+                "training.decay_share = 0 turns that off"
+            )
         if self._core.state.checkpointed_step != before.checkpointed_step:
             self._core.fold(CaptureTimed(self._runtime.host.monotonic() - now_seconds))
         if self._core.state.healed_step != before.healed_step:

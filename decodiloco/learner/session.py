@@ -13,7 +13,7 @@ runs in the background, and the next `step` raises its errors.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from types import TracebackType
@@ -30,6 +30,7 @@ from decodiloco.connect.backends import Backends
 from decodiloco.fragments.part import local_tensor
 from decodiloco.fragments.untrained import add_shards, untrained_shards
 from decodiloco.learner.device_link import is_gpu
+from decodiloco.learner.inner_rate import InnerRate
 from decodiloco.learner.joining import as_config
 from decodiloco.learner.machine.state import LeaveReason
 from decodiloco.learner.members import join_as_rank
@@ -105,14 +106,16 @@ def join(
     host = REAL_HOST if places is None else places.host
     ranks = find_group("join", f"learner {learner} of run {config.run.name}", model, group, host)
     if ranks is not None:
-        return Session(join_as_rank(config, learner, trained, Wire(ranks, host), places), host)
+        member = join_as_rank(config, learner, trained, Wire(ranks, host), places)
+        return Session(member, host, trained.optimizers)
 
     def open_tensors(opening: Opening) -> LearnerTensors:
         tensors = LearnerTensors(opening, trained)
         trained.check_untrained(opening, lambda *given: add_shards([untrained_shards(*given)]))
         return tensors
 
-    return Session(Membership(LearnerRuntime(config, learner, places), open_tensors), host)
+    member = Membership(LearnerRuntime(config, learner, places), open_tensors)
+    return Session(member, host, trained.optimizers)
 
 
 class Session:
@@ -121,10 +124,16 @@ class Session:
     Call all methods on the training thread, between two optimizer steps, and on every rank.
     """
 
-    def __init__(self, member: Member, host: Host = REAL_HOST) -> None:
+    def __init__(
+        self,
+        member: Member,
+        host: Host = REAL_HOST,
+        optimizers: Sequence[torch.optim.Optimizer] = (),
+    ) -> None:
         self._host = host
         self._member = member
         self._losses = LossReader()
+        self._rate = InnerRate(optimizers)
         self._hook: StepHook | None = None
         self._knows_settings = False  # the loop reads them, or was told to
 
@@ -207,8 +216,8 @@ class Session:
         self._check_report("step", tokens, leave)
         if self._hook is not None:
             raise AskedWrongly("session.step: the attached optimizer calls it; use session.record")
-        packed = _pack_cursor("step", cursor)
-        self._member.step(StepReport(int(tokens), self._losses.read(loss), packed, leave))
+        packed, share = _pack_cursor("step", cursor), self._rate.share_of_peak()
+        self._member.step(StepReport(int(tokens), self._losses.read(loss), packed, leave, share))
         self._warn_of_unread_rate()
 
     def attach(self, optimizer: torch.optim.Optimizer | Iterable[torch.optim.Optimizer]) -> None:
@@ -283,9 +292,9 @@ class Session:
             _check_reason(leave)
 
     def _report_step(self, done: MicroBatches) -> None:
-        loss = self._losses.read(done.loss)
+        loss, share = self._losses.read(done.loss), self._rate.share_of_peak()
         try:
-            self._member.step(StepReport(done.tokens, loss, done.cursor, done.leave))
+            self._member.step(StepReport(done.tokens, loss, done.cursor, done.leave, share))
             self._warn_of_unread_rate()
         finally:
             if self._member.view.has_ended:

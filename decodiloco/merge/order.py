@@ -30,6 +30,7 @@ class Contribution:
     manifest: Manifest
     distrusted: bool = False
     versions_behind: int = 0  # of its base; always 0 under rules 1 and 2
+    cooldown: float = 1.0  # see DeltaOffered
 
     @property
     def weight(self) -> Fraction:

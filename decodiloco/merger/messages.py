@@ -145,7 +145,7 @@ def result_error(order: MergeOrder, result: MergeResult) -> str | None:
 
 def _without_unused(fields: list[tuple[str, object]]) -> dict[str, object]:
     """A run of older rules has the messages that released mergers and syncers know."""
-    unused = ("patch", None), ("residual", None), ("versions_behind", 0)
+    unused = ("patch", None), ("residual", None), ("versions_behind", 0), ("cooldown", 1.0)
     return dict(
         each for each in fields if each not in (*unused, ("step", "nesterov"), ("options", ()))
     )

@@ -424,4 +424,5 @@ def _contribution(state: RunState, round_: Round, offer: PendingOffer) -> Contri
         manifest=offer.manifest,
         distrusted=offer.position in round_.distrusted,
         versions_behind=state.versions_behind(offer.position),
+        cooldown=offer.cooldown,
     )

@@ -103,6 +103,7 @@ def _pending_offer(event: DeltaOffered, position: int) -> PendingOffer:
         inner_steps=event.inner_steps,
         tokens=event.tokens,
         manifest=event.manifest,
+        cooldown=event.cooldown,
     )
 
 

@@ -31,6 +31,7 @@ class PendingOffer:
     inner_steps: int
     tokens: int  # with `inner_steps`, its weight in the merge
     manifest: Manifest
+    cooldown: float = 1.0
 
 
 NO_OFFERS: Mapping[int, PendingOffer] = MappingProxyType({})

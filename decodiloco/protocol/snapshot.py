@@ -40,6 +40,7 @@ _OPTIONAL_FIELDS = {
     "reviews": (),
     "reversals": 0,
     "best": None,
+    "cooldown": 1.0,
     "earlier_incarnations": (),
 }
 _NO_DEFAULT = object()

@@ -59,6 +59,7 @@ class SyntheticCluster:
     `availability`: the number of extra learners over time, if any.
     `lines`: in the order of time. On a line, transfers queue, and their time comes on top of
     `upload_seconds` and `fetch_seconds`. Without one, a transfer's size makes no difference.
+    `has_constant_rate`: whether the learners ignore the schedule, and so ask for a cooldown.
     """
 
     step_seconds: tuple[float, ...]
@@ -71,6 +72,7 @@ class SyntheticCluster:
     failures: Scenario | None = None
     availability: Availability | None = None
     lines: tuple[SyntheticLine, ...] = ()
+    has_constant_rate: bool = False
 
     def __post_init__(self) -> None:
         assert len(self.step_seconds) >= 1 and min(self.step_seconds) > 0.0

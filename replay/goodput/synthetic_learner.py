@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
-from functools import partial
+from functools import partial, reduce
 
 from decodiloco.fragments.schedule import pace_steps, rounds_ahead
 from decodiloco.learner.machine import checkpoints
@@ -42,6 +42,7 @@ from decodiloco.learner.machine.state import (
     Leave,
     Leaving,
     OfferDelta,
+    RunClock,
     StoreCheckpoint,
     UploadCheckpoint,
 )
@@ -75,6 +76,7 @@ class SyntheticLearner:
         self._round_seen_at = self._stepped_at = self._scheduler.now
         self._resume_check_at = -math.inf
         self._on_disk: list[int] = []  # the version of each fragment, from which patches start
+        self._clocks: dict[int, RunClock] = {}  # of the last fetch of each fragment
         self._up = LineQueue([(line.begins_seconds, line.up) for line in plan.lines])
         self._down = LineQueue([(line.begins_seconds, line.down) for line in plan.lines])
 
@@ -143,14 +145,17 @@ class SyntheticLearner:
         now, run = self._scheduler.now, self._context.config
         share = self._schedule.share_between(started_at, now)
         tokens = batch_with_share(run.training.batch_sequences, share) * run.model.context
-        self._apply_local(StepTrained(tokens, 0.0, b"", now - self._stepped_at))
+        rate_share = float(self._context.cluster.has_constant_rate)
+        self._apply_local(StepTrained(tokens, 0.0, b"", now - self._stepped_at, rate_share))
         self._stepped_at = now
         for command in boundary_commands(self.state, self._next_rounds()):
             match command:
                 case CopyFragments():
                     self._apply_local(FragmentsCopied(command.fragments))
                 case AdoptVersions():
-                    self._apply_local(VersionsAdopted(command.versions, command.refresh))
+                    clocks = (self._clocks[fragment] for fragment, _ in command.versions)
+                    clock = reduce(RunClock.later, clocks, self.state.clock)
+                    self._apply_local(VersionsAdopted(command.versions, command.refresh, clock))
                 case StoreCheckpoint():
                     self._checkpoint(command)
                 case Leave():
@@ -230,6 +235,7 @@ class SyntheticLearner:
 
     def _fetch(self, command: FetchVersion) -> None:
         self._apply_local(FetchStarted(command.fragment, command.version))
+        self._clocks[command.fragment] = command.clock
         behind = command.version - self._on_disk[command.fragment]
         self._on_disk[command.fragment] = command.version
         patch_bytes, version_bytes = 0, command.manifest.bytes

@@ -127,6 +127,9 @@ class MergeMatchesDeltas(Invariant):
         floors = self._piece_floors(ledger, event, deltas)
         early_clips = self._check_gates(ledger, event, deltas, before[0], position)
         config = ledger.rounds[event.round].config
+        lr, mu = config.outer.lr_and_momentum
+        if config.outer.method == "isotropic":
+            lr *= float(np.dot(shares, [offer.cooldown for offer in offers]))
         for tensor in ledger.opening.layout.tensors_of(event.fragment):
             name = tensor.name
             merged = [stepped[name], momentum[name]]
@@ -139,7 +142,6 @@ class MergeMatchesDeltas(Invariant):
             gradient = stepped_gradient(config.outer, tensor, event.version, mean, velocity)
             if gradient is None:
                 continue
-            lr, mu = config.outer.lr_and_momentum
             velocity = mu * velocity + gradient
             step = gradient + mu * velocity
             expected = [before[0][name].astype(np.float64) - lr * step, velocity]

@@ -153,6 +153,7 @@ class RetrainedModel:
             key=self.key_of_delta(offer, manifest),
             manifest=manifest,
             versions_behind=event.versions_behind(offer),
+            cooldown=offer.cooldown,
         )
 
 

@@ -20,6 +20,14 @@ def test_two_learners_end_below_data_parallelism_and_the_papers_step():
     assert loss_of(CASE) < 0.97 * min(loss_of(CASE.parallel), loss_of(CASE.nesterov))
 
 
+def test_a_loop_without_a_schedule_gains_from_the_cooldown(monkeypatch):
+    case = SuiteCase("decoder", has_constant_rate=True)
+    cooled = loss_of(case)
+    monkeypatch.setattr("decodiloco.learner.machine.fold.outer_cooldown", lambda *_: 1.0)
+
+    assert cooled < 0.98 * loss_of(case)
+
+
 def test_on_real_servers_they_end_below_one_machine_although_one_is_killed(tmp_path):
     outcome = run_live(tmp_path, CASE, SEEDS[0], step_seconds=0.06)
 

@@ -28,7 +28,7 @@ from streams.events import LearnerJoined
 from streams.nats.server import NatsServer
 from tests.study.suite import CONTEXT, TASKS
 from tests.study.suite_cases import SEEDS, SuiteCase
-from tests.study.suite_run import CLOSING_STEPS, TaskLoop, run_tables
+from tests.study.suite_run import CLOSING_STEPS, TaskLoop, run_tables, task_of
 
 WAIT_SECONDS = 900
 SPAWN = get_context("spawn")
@@ -36,7 +36,7 @@ SPAWN = get_context("spawn")
 
 def _learn(config: Path, case: SuiteCase, seed: int, slot: int, step_seconds: float, start, steps):
     torch.set_num_threads(1)
-    task = TASKS[case.task]
+    task = task_of(case)
     loop = TaskLoop(task, seed, slot)
     task.held_out_loss(loop.model)  # reads the data
     start.wait(WAIT_SECONDS)
@@ -54,7 +54,7 @@ def _learn(config: Path, case: SuiteCase, seed: int, slot: int, step_seconds: fl
 
 def run_live(folder: Path, case: SuiteCase, seed: int, step_seconds: float) -> dict:
     """The held-out loss, and what `replay verify` says."""
-    task, config = TASKS[case.task], folder / "run.toml"
+    task, config = task_of(case), folder / "run.toml"
     length, model = round(task.steps * case.length), task.model(seed)
     folder.mkdir(parents=True, exist_ok=True)
     with ExitStack() as stack:

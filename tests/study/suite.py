@@ -23,8 +23,7 @@ from streams.errors import AskedWrongly
 
 DATA = Path(__file__).parents[2] / "runs/study-data"
 CONTEXT, NOVELS, PASSAGE_BYTES = 64, 40, 20_000
-FALLING = {"warmup_share": 0.03, "schedule": "linear"}
-CONSTANT = FALLING | {"schedule": "wsd", "decay_share": 0.0}
+WARMUP_SHARE, SCHEDULE = 0.03, "linear"
 HELD_OUT_BATCHES, BASE_STEPS = 16, 1500
 
 Draw = Callable[[np.random.Generator, int, bool], tuple[Tensor, Tensor]]
@@ -41,6 +40,7 @@ class Task:
     rate: float
     batch: int
     steps: int
+    has_constant_rate: bool = False  # it ignores the rate that a schedule gives
 
     def model(self, seed: int) -> nn.Module:
         torch.manual_seed(seed)
@@ -61,7 +61,7 @@ class Task:
 
     def step(self, model, optimizer, draws: np.random.Generator, batch: int, rate: float) -> float:
         for group in optimizer.param_groups:
-            group["lr"] = rate
+            group["lr"] = self.rate if self.has_constant_rate else rate
         loss = _loss(model, *self.draw(draws, batch, False))
         loss.backward()
         if self.optimizer != "sgd":
@@ -77,14 +77,12 @@ class Task:
         batches = (self.draw(draws, 16 * self.batch, True) for _ in range(HELD_OUT_BATCHES))
         return sum(_loss(model, *batch).item() for batch in batches) / HELD_OUT_BATCHES
 
-    def train_alone(
-        self, seed: int, batch: int, steps: int, rate: float, schedule: dict = FALLING
-    ) -> nn.Module:
+    def train_alone(self, seed: int, batch: int, steps: int, rate: float) -> nn.Module:
         """A plain loop. With the batches of all learners, it is data parallelism."""
         model, draws = self.model(seed), np.random.default_rng([seed, 0])
         optimizer = self.optimizer_of(model)
         for step in range(steps):
-            share = rate_share(step / steps, **schedule)
+            share = rate_share(step / steps, WARMUP_SHARE, SCHEDULE)
             self.step(model, optimizer, draws, batch, rate * share)
         return model
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 import numpy as np
 from torch import nn
@@ -19,7 +19,7 @@ from streams.events import DeltaOffered, FragmentMerged
 from tests.study.cases import StudyCase
 from tests.study.results import Result
 from tests.study.settings import Study, trial_of
-from tests.study.suite import CONSTANT, CONTEXT, FALLING, TASKS, Task
+from tests.study.suite import CONTEXT, SCHEDULE, TASKS, WARMUP_SHARE, Task
 from tests.study.suite_cases import SuiteCase
 from tests.study.tape_summary import summarize_tape
 
@@ -59,16 +59,22 @@ class TaskLoop:
         return self._task.step(self.model, self.optimizer, draws, sequences, rate)
 
 
+def task_of(case: SuiteCase) -> Task:
+    task = TASKS[case.task]
+    return replace(task, rate=task.rate * case.rate, has_constant_rate=case.has_constant_rate)
+
+
 def run_tables(case: SuiteCase, steps: int) -> dict:
     """`[run]` with the length and the inner schedule. An image counts as CONTEXT tokens."""
-    task = TASKS[case.task]
+    task = task_of(case)
     batch = task.batch * case.batches
+    schedule = {"lr": task.rate, "schedule": SCHEDULE, "warmup_share": WARMUP_SHARE}
     tables = {
         "name": "study",
         "learners_min": case.learners,
         "end": {"tokens": steps * case.learners * batch * CONTEXT},
         "model": {"context": CONTEXT},
-        "training": {"batch_sequences": batch, "lr": task.rate * case.rate, **_schedule(case)},
+        "training": {"batch_sequences": batch, **schedule},
     }
     if case.codec != "q4":
         tables["codecs"] = {"delta": case.codec}
@@ -81,14 +87,15 @@ def run_tables(case: SuiteCase, steps: int) -> dict:
 
 
 def run_suite_case(case: SuiteCase, seed: int, study: Study) -> Result:
-    task = TASKS[case.task]
+    task = task_of(case)
     steps = round(task.steps * case.length * study.steps / Study().steps)
     batch = task.batch * case.batches
     step_tokens = case.learners * batch * CONTEXT
     if case.method == "plain":
-        model = task.train_alone(seed, batch, steps, task.rate * case.rate, _schedule(case))
-        return Result(case.name, seed, task.held_out_loss(model), (), steps * step_tokens, steps)
+        loss = task.held_out_loss(task.train_alone(seed, batch, steps, task.rate))
+        return Result(case.name, seed, loss, (), steps * step_tokens, steps)
     cluster = trial_of(StudyCase(learners=case.learners), study).cluster
+    cluster = replace(cluster, has_constant_rate=case.has_constant_rate)
     window = {"step_seconds": cluster.median_step_seconds, "upload_seconds": cluster.upload_seconds}
     workload, store, end = TaskWorkload(task, seed), MemoryStore("study"), steps - CLOSING_STEPS
     while True:  # learners train on while a run closes; that must not give them more tokens
@@ -113,10 +120,6 @@ def run_suite_case(case: SuiteCase, seed: int, study: Study) -> Result:
         merged=100 * tape.merged_share,
         traffic=_traffic(records, opening, case.learners) / steps,
     )
-
-
-def _schedule(case: SuiteCase) -> dict:
-    return CONSTANT if case.has_constant_rate else FALLING
 
 
 def _traffic(records, opening, learners: int) -> float:

@@ -51,8 +51,8 @@ def _field_values(schema: dict[str, Any], annotation: Any) -> st.SearchStrategy[
         case "integer":
             return st.integers(schema["minimum"], schema["maximum"])
         case "number":
-            lowest = schema.get("minimum")
-            return st.floats(min_value=lowest, allow_nan=False, allow_infinity=False)
+            lowest, highest = schema.get("minimum"), schema.get("maximum")
+            return st.floats(lowest, highest, allow_nan=False, allow_infinity=False)
         case "array":
             inner = annotation.__args__[0]
             inner = getattr(inner, "__origin__", inner)

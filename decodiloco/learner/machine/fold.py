@@ -9,7 +9,8 @@ from __future__ import annotations
 
 from typing import assert_never
 
-from decodiloco.config.changes import with_change
+from decodiloco.config.changes import settings_at, with_change
+from decodiloco.config.rate_schedule import outer_cooldown
 from decodiloco.learner.machine import checkpoints, outbox, residuals, rounds, traffic
 from decodiloco.learner.machine import local_events as local
 from decodiloco.learner.machine.commands import copies_in_use
@@ -183,12 +184,14 @@ def _on_step_trained(state: LearnerState, event: local.StepTrained) -> LearnerSt
     average = state.step_seconds
     is_long = average is not None and event.step_seconds > PAUSE_STEPS_MIN * average
     is_pause = is_long and state.steady_steps >= state.opening.run.inner_steps
+    run = settings_at(state.opening.run, state.changes, state.clock.round)
     return replace(
         state,
         learner_step=state.learner_step + 1,
         tokens_trained=state.tokens_trained + event.tokens,
         cursor=event.cursor,
         loss=event.loss,
+        cooldown=outer_cooldown(run, state.clock.step, state.clock.tokens, event.rate_share),
         step_seconds=average if is_pause else moving_average(average, event.step_seconds),
         steady_steps=0 if is_long else state.steady_steps + 1,
         disk=replace(state.disk, since_seconds=state.disk.since_seconds + event.step_seconds),

@@ -43,6 +43,7 @@ class StepTrained:
     loss: float
     cursor: bytes
     step_seconds: float
+    rate_share: float = 0.0  # the learning rate over its peak; 0 if unknown
 
 
 @dataclass(frozen=True, slots=True)

@@ -111,6 +111,7 @@ def _delta_offered(state: LearnerState, draft: DraftMessage, copy: FragmentCopy)
         manifest=draft.manifest,
         traffic=traffic.to_report(state),
         line=traffic.line_to_report(state),
+        cooldown=state.cooldown,
     )
 
 

@@ -252,6 +252,7 @@ class LearnerState:
     tokens_trained: int = 0
     cursor: bytes = b""
     loss: float = 0.0
+    cooldown: float = 1.0  # of the outer rate, as of the last step
     step_seconds: float | None = None
     steady_steps: int = 0  # since the last step that took far longer than `step_seconds`
     upload_seconds: float | None = None

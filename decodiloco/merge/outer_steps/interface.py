@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
+from fractions import Fraction
 
 import numpy as np
 
@@ -56,6 +57,12 @@ class MergeWindow:
 
     contributions: Sequence[Contribution]
     """The merged offers, with their learners, steps, tokens and staleness."""
+
+    @property
+    def cooldown(self) -> float:
+        """The factor on the outer rate that the offers ask for, averaged by their weights."""
+        asked = sum(each.weight * Fraction(each.cooldown) for each in self.contributions)
+        return float(asked / sum(each.weight for each in self.contributions))
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -8,8 +8,9 @@ mean eigenvalue, and
 
 The singular values √λ f(λ) are nearly level from λ = ε on. Unlike 1 / √λ, f falls below ε, where
 the coding noise is, and needs one inverse in place of an iteration. t rises while the gradient
-keeps its direction, since nothing overshoots then. p is 0 for a strip of low rank, and otherwise
-warms up to 1. s is the setting `plain_scale`, which also multiplies all other tensors.
+keeps its direction, since nothing overshoots then. p is 0 if a gap separates a low rank from the
+noise, and otherwise warms up to 1. s is the setting `plain_scale`, which also multiplies all other
+tensors.
 
 Matrix products are of integers whose sums fit into float64, so any BLAS gives the same bits.
 """
@@ -68,7 +69,8 @@ def _apply(update: TensorUpdate) -> None:
         update.executor.wait()
     else:
         update = replace(update, factor=to_float32(update.factor * scale))
-    NESTEROV.apply(update)
+    lr = update.settings["lr"] * update.window.cooldown
+    NESTEROV.apply(replace(update, settings={**update.settings, "lr": lr}))
 
 
 ISOTROPIC = OuterStep(

@@ -118,6 +118,13 @@ def test_a_spectrum_that_falls_below_the_coding_noise_is_no_low_rank(columns, se
     assert gains[0] < 0.3 and gains[20] > 4
 
 
+def test_no_direction_of_the_coding_noise_grows_tenfold_beside_an_uneven_low_rank():
+    exact = noise(64, 16) * 0.8 ** np.arange(16, dtype=np.float32) @ noise(16, 1024, seed=1)
+    sent = coded(exact)
+
+    assert np.linalg.norm(flattened(sent) @ np.linalg.pinv(sent), 2) < 10
+
+
 def test_steep_directions_keep_their_lead_while_the_gradient_keeps_its_direction():
     delta = steep(64, 1024)
     opposed, unrelated, steady = (flattened(delta, cosine=each) for each in (-0.9, 0.2, 0.9))

@@ -1,0 +1,34 @@
+"""Watches how far a training loop has lowered its learning rate."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from numbers import Real
+
+import torch
+
+
+class InnerRate:
+    """The peak is the highest rate since the join, or the one that a scheduler started from."""
+
+    def __init__(self, optimizers: Sequence[torch.optim.Optimizer]) -> None:
+        self._optimizers = optimizers
+        self._peak = self._highest("lr")
+
+    def share_of_peak(self) -> float:
+        """From 0 to 1; 0 if no rate can be read."""
+        rate = self._highest("lr")
+        self._peak = max(self._peak, rate, self._highest("initial_lr"))
+        return rate / self._peak if rate else 0.0
+
+    def _highest(self, key: str) -> float:
+        groups = (group for each in self._optimizers for group in each.param_groups)
+        return max((_on_host(group.get(key)) for group in groups), default=0.0)
+
+
+def _on_host(rate: object) -> float:
+    """Adafactor may have None, and reading a tensor on a GPU would wait for it."""
+    if isinstance(rate, torch.Tensor) and rate.device.type == "cpu" and rate.numel() == 1:
+        rate = rate.item()
+    return float(rate) if isinstance(rate, Real) and 0 < float(rate) < math.inf else 0.0
