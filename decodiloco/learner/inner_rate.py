@@ -10,7 +10,7 @@ import torch
 
 
 class InnerRate:
-    """The peak is the highest rate since the join, or the one that a scheduler started from."""
+    """The peak is the highest rate since the join, or the one that a scheduler has noted."""
 
     def __init__(self, optimizers: Sequence[torch.optim.Optimizer]) -> None:
         self._optimizers = optimizers
@@ -19,7 +19,7 @@ class InnerRate:
     def share_of_peak(self) -> float:
         """From 0 to 1; 0 if no rate can be read."""
         rate = self._highest("lr")
-        self._peak = max(self._peak, rate, self._highest("initial_lr"))
+        self._peak = max(self._peak, rate, self._highest("initial_lr"), self._highest("max_lr"))
         return rate / self._peak if rate else 0.0
 
     def _highest(self, key: str) -> float:

@@ -79,6 +79,7 @@ class Membership:
     ) -> None:
         self._runtime = runtime
         self._leave_reason: LeaveReason | None = None
+        self._has_logged_cooldown = False
         self._ended = self._finished = self._has_left = False
         try:
             runtime.start(open_tensors)
@@ -121,10 +122,10 @@ class Membership:
             since_seconds=max(0.0, now_seconds - self._runtime.round_opened_seconds),
             rate_share=report.rate_share,
         )
-        if self._core.state.cooldown < before.cooldown == 1:
+        if self._core.state.cooldown < 1 and not self._has_logged_cooldown:
+            self._has_logged_cooldown = True
             self._runtime.log_info(
-                "the run nears its end at a high learning rate, so the outer rate cools down; "
-                "training.decay_share = 0 turns that off"
+                "the run nears its end at a high learning rate, so the outer rate cools down"
             )
         if self._core.state.checkpointed_step != before.checkpointed_step:
             self._core.fold(CaptureTimed(self._runtime.host.monotonic() - now_seconds))

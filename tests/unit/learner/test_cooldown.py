@@ -47,9 +47,10 @@ def test_it_needs_an_end_a_share_and_another_step_than_the_papers(tables):
         ({"lr": 0}, [0, 1, 4, 1], [0, 1, 1, 0.25]),
         ({"lr": 4}, [torch.tensor(1.0)], [0.25]),
         ({"lr": 1, "initial_lr": 4}, [1], [0.25]),
+        ({"lr": 2, "initial_lr": 1, "max_lr": 8}, [2], [0.25]),
         ({}, [None, float("nan"), float("inf"), torch.ones((), device="meta"), 2], [0, 0, 0, 0, 1]),
     ],
-    ids=["warm-up", "resumed by hand", "resumed by a scheduler", "unreadable"],
+    ids=["warm-up", "resumed by hand", "resumed by a scheduler", "one cycle", "unreadable"],
 )
 def test_the_inner_rate_is_compared_with_its_peak(joined, rates, shares):
     group = dict(joined)
