@@ -20,6 +20,7 @@ def test_two_learners_end_below_data_parallelism_and_the_papers_step():
     assert loss_of(CASE) < 0.97 * min(loss_of(CASE.parallel), loss_of(CASE.nesterov))
 
 
+@pytest.mark.exhaustive
 def test_a_loop_without_a_schedule_gains_from_the_cooldown(monkeypatch):
     case = SuiteCase("decoder", has_constant_rate=True)
     cooled = loss_of(case)
