@@ -13,7 +13,7 @@ import threading
 from collections.abc import Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
-from functools import partial
+from functools import cached_property, partial
 from typing import TYPE_CHECKING, TypeVar
 
 import numpy as np
@@ -306,6 +306,10 @@ class MergePass:
         )
         return TensorResult(report, direction_sums)
 
+    @cached_property
+    def _merge_window(self) -> MergeWindow:
+        return MergeWindow(self._order.version, self._offers)
+
     def _take_step(
         self,
         tensor: LayoutTensor,
@@ -318,7 +322,7 @@ class MergePass:
         parameter, new_parameter = self._parameter_of(tensor.name, inputs)
         update = TensorUpdate(
             tensor=tensor,
-            window=MergeWindow(self._order.version, self._offers),
+            window=self._merge_window,
             settings=dict(settings.options, lr=settings.lr, momentum=settings.mu),
             parameter=parameter,
             state={state: _tiles_of(inputs.state[state], name) for state, name in names.items()},

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from fractions import Fraction
+from functools import cached_property
 
 import numpy as np
 
@@ -48,7 +49,7 @@ def stored_name(state: str, tensor: str) -> str:
     return tensor if state == MOMENTUM else f"{STATE_PREFIX}{state}/{tensor}"
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class MergeWindow:
     """The work behind an outer gradient."""
 
@@ -58,7 +59,7 @@ class MergeWindow:
     contributions: Sequence[Contribution]
     """The merged offers, with their learners, steps, tokens and staleness."""
 
-    @property
+    @cached_property
     def cooldown(self) -> float:
         """The factor on the outer rate that the offers ask for, averaged by their weights."""
         asked = sum(each.weight * Fraction(each.cooldown) for each in self.contributions)
