@@ -205,15 +205,27 @@ def open_disk(config: Config, backends: Backends | None, name: str, opening: Ope
     return disk
 
 
-def _link_inherited(disks: Path, name: str, learner: str, opening: Opening, call: DiskCall) -> None:
-    """Gives a fork's disk the checkpoint on the parent's. The join reports one that is missing."""
+def inherited_keys(opening: Opening, learner: str) -> list[tuple[str, str]]:
+    """The parent's key and the fork's, for each blob that only the learner's old disk has."""
     parent, own = opening.parent, opening.inherited.get(learner)
     if parent is None or own is None or own.on_disk is None:
+        return []
+    return [
+        (
+            checkpoint_key(parent.run, learner, own.on_disk.learner_step, each),
+            checkpoint_key(opening.run.name, learner, 0, each),
+        )
+        for each in own.on_disk.manifests
+    ]
+
+
+def _link_inherited(disks: Path, name: str, learner: str, opening: Opening, call: DiskCall) -> None:
+    """Gives a fork's disk the checkpoint on the parent's. The join reports one that is missing."""
+    if (parent := opening.parent) is None:
         return
     old = disks / disk_name(parent.run, parent.opened_digest, learner)
-    for each in own.on_disk.manifests:
-        source = old / checkpoint_key(parent.run, learner, own.on_disk.learner_step, each)
-        target = disks / name / checkpoint_key(opening.run.name, learner, 0, each)
+    for old_key, key in inherited_keys(opening, learner):
+        source, target = old / old_key, disks / name / key
         call.advance()
         with suppress(OSError):
             if source.exists() and not target.exists():

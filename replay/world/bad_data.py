@@ -16,7 +16,6 @@ from decodiloco.store.formats.tensors import PreparedBlob, encode_tensors, read_
 from decodiloco.store.keys import key_of_offer
 from decodiloco.store.run.opening import Opening
 from replay.world.draws import Draws
-from replay.world.scenario import RUN
 from streams.codec import encode_event, pack
 from streams.errors import Corrupt
 from streams.event_parts import Moments
@@ -37,18 +36,18 @@ CORRUPTIONS = (
 RawMessage = tuple[str, str, bytes]
 
 
-def poison_offer(how: str, offer: DeltaOffered, store: BlobStore) -> DeltaOffered:
+def poison_offer(how: str, run: str, offer: DeltaOffered, store: BlobStore) -> DeltaOffered:
     """Stores a corrupted copy of an offer's delta; returns the offer with the copy's manifest."""
     try:
-        delta = read_tensors(store, key_of_offer(RUN, offer), offer.manifest)
+        delta = read_tensors(store, key_of_offer(run, offer), offer.manifest)
     except Corrupt:  # another fault has damaged it already
         return offer
     with np.errstate(all="ignore"):
         delta = _corrupt_delta(how, delta)
     blob = _forge_blob(how, encode_tensors(delta, offer.manifest.codec, squares=True))
     offer = offer.model_copy(update={"manifest": blob.manifest})
-    if store.size(key_of_offer(RUN, offer)) is None:
-        store.put(key_of_offer(RUN, offer), blob.parts)
+    if store.size(key_of_offer(run, offer)) is None:
+        store.put(key_of_offer(run, offer), blob.parts)
     return offer
 
 

@@ -31,7 +31,12 @@ LOGGED_BRANCHES = {
 OBSERVED_BRANCHES = (
     "a change comes in the closing pass",
     "a checkpoint is stored within the budget",
+    "a closed run is forked",
     "a delta holds residuals",
+    "a fork restores a checkpoint of its parent: disk",
+    "a fork restores a checkpoint of its parent: store",
+    "a fork rolls back",
+    "a fork skips data",
     "a learner applies a patch",
     "a learner applies several patches",
     "a learner borrows optimizer state",
@@ -43,6 +48,7 @@ OBSERVED_BRANCHES = (
     "a learner restarts from a version on its disk",
     "a letter comes twice",
     "a life goes on with residuals",
+    "a live run is forked",
     "a merge is abandoned",
     "a merge is made twice",
     "a merger merges",
@@ -150,6 +156,8 @@ def branches_of(event: events.Event, run: RunConfig) -> Iterator[str]:
                 yield "a life goes on with residuals"
             if event.adopted and run.adoption.carry:
                 yield "a learner carries its work over"
+        case events.LearnerJoined() if event.moments.position == 1:
+            yield f"a fork restores a checkpoint of its parent: {event.moments.place}"
         case events.LearnerJoined() if event.moments.source == "borrowed":
             yield "a learner borrows optimizer state"
         case events.LearnerJoined() if event.moments.place == "disk":

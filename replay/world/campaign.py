@@ -20,7 +20,7 @@ from replay.tape.file import TapeFileHeader
 from replay.tape.file_writer import open_writer
 from replay.world.branches import missed_branches
 from replay.world.case import MERGES, draw_scenario
-from replay.world.scenario import RUN, WorldScenario
+from replay.world.scenario import WorldScenario
 from replay.world.world import TIME_LIMIT, World, WorldOutcome
 
 SHRINK_TRIES_MAX = 80
@@ -184,14 +184,16 @@ def save_record(world: World, folder: Path) -> Path:
     (folder / "store").mkdir(exist_ok=True)
     store = open_store((folder / "store").resolve().as_uri())
     try:
-        for key in world.blobs.keys(f"{RUN}/"):
+        for key in world.blobs.keys(f"{world.opening.run.name}/"):
             store.put(key, [world.blobs.read(key, 0, world.blobs.size(key) or 0)])
     finally:
         store.close()
     path = folder / "run.tape"
     path.unlink(missing_ok=True)
-    writer = open_writer(path, TapeFileHeader(RUN, store.url))
+    writer = open_writer(path, TapeFileHeader(world.opening.run.name, store.url))
     writer.append(world.checks.records)
     writer.seal()
     (folder / "world.log").write_text("\n".join([*world.cluster.log, ""]), encoding="utf-8")
+    if world.fork is not None:
+        save_record(world.fork, folder / "fork")
     return folder

@@ -18,16 +18,24 @@ from decodiloco.config import (
 )
 from decodiloco.config.settings import RetentionConfig
 from decodiloco.config.training import TrainingConfig
+from decodiloco.protocol.fork_point import NEWEST
 from replay.world.bad_data import CORRUPTIONS
 from replay.world.branches import points_of
 from replay.world.fault_plan import AT_THE_START, FAULT_KINDS, NEED_MERGERS, NEED_RULES_3, Fault
-from replay.world.scenario import RUN, LearnerConfig, WorldScenario, seconds_per_merge
+from replay.world.scenario import RUN, ForkPlan, LearnerConfig, WorldScenario, seconds_per_merge
 from replay.world.steering import possible_values
 
 MERGES = 200
 RULES_3_SHARE = 0.4
 RULES_4_SHARE = 0.6  # of the seeds of rules 3
 SLOW_LINES_SHARE, SLOW_SECONDS_MAX = 0.4, 4.0  # of the seeds of rules 3
+FORKS_SHARE = 0.25
+FORK_SETTINGS = (
+    ("codecs.delta=bf16", "codecs.fragment=fp32"),
+    ("codecs.delta=q4", "codecs.fragment=q4"),
+    ("outer.momentum=0.3",),
+    ("quorum=1",),
+)
 ROWS_MIN = 45  # of large tensors per fragment: five patches are smaller than a version
 ROWS_IN_ALL = 900  # with these, some 10 to 100 deltas earn the upload of a checkpoint
 _OVERWRITE = {"carry": False}
@@ -73,8 +81,21 @@ def draw_scenario(
         fault_seconds=30.0 + merges * seconds_per_merge(run, learners),
         rows=rows,
         cache_mb=cache_mb,
+        fork=_draw_fork(Random(f"fork {seed}"), merges, len(learners)),
     )
     return replace(scenario, faults=draw_faults(scenario, faults))
+
+
+def _draw_fork(random: Random, merges: int, learners: int) -> ForkPlan | None:
+    if random.random() >= FORKS_SHARE:
+        return None
+    return ForkPlan(
+        after_merges=random.randint(1, merges) if random.random() < 0.6 else NEWEST,
+        merges_back=random.randint(1, merges) if random.random() < 0.6 else 0,
+        skips_data=random.random() < 0.5,
+        local_disks=random.choice((0, learners // 2, learners // 2, learners)),
+        settings=random.choice(FORK_SETTINGS) if random.random() < 0.5 else (),
+    )
 
 
 def _draw_rules_3(random: Random, run: RunConfig) -> RunConfig:

@@ -21,7 +21,6 @@ from replay.invariants.state import ReferenceFold
 from replay.world import invariants
 from replay.world.branches import branches_of
 from replay.world.process import Process
-from replay.world.scenario import RUN
 from replay.world.stale_verdicts import StaleVerdictsAreRare
 from replay.world.steering import SettingsFollowTheRound
 from replay.world.store import blob_kind
@@ -61,6 +60,7 @@ class WorldChecks:
         self.is_log_lost = False
         self.messages = invariants.MessagesAreRecorded()
         self.model = invariants.ModelStaysBounded()
+        self.forks = invariants.ForkContinuesParent()
         self._residuals = invariants.ResidualsMergedOnce()
         self._quiet = invariants.QuietWithoutFaults()
         self._exits = invariants.ExitsAreExpected()
@@ -82,7 +82,7 @@ class WorldChecks:
     def counts(self) -> Counter[str]:
         own = self.messages, self.model, self._residuals, self._quiet, self._exits, self._losses
         checked = *own, self._offers, self._settings, self.stale_verdicts, *self.traffic.invariants
-        counts = {each.name: each.checked for each in checked}
+        counts = {each.name: each.checked for each in (*checked, self.forks)}
         return Counter({**self.tape.counts(), **counts})
 
     def on_record(self, envelope: Envelope) -> None:
@@ -97,6 +97,7 @@ class WorldChecks:
         if not self.had_fault:
             self.stale_verdicts.check(self.tape.ledger, envelope)
         self.tape.check(envelope)
+        self.forks.on_record(self.tape.ledger)
         self.traffic.on_record(envelope)
         self._settings.on_record(envelope)
         for branch in branches_of(event, self.tape.state.config):
@@ -163,7 +164,7 @@ class WorldChecks:
         return is_refusal or isinstance(error, EXPECTED_EXITS)
 
     def on_delete(self, key: str) -> None:
-        self.tape.deletions.check_delete(self.records, RUN, key)
+        self.tape.deletions.check_delete(self.records, self.tape.state.run, key)
 
     def on_request(self, process: Process, key: str) -> None:
         if process.machine.role == "learner":

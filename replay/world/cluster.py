@@ -63,7 +63,7 @@ class WorldCluster:
         self.branches = branches
         self.scheduler = WorldScheduler()
         self.network = Network(self.scheduler, branches)
-        self.server = WorldServer(scenario.run.regions, checks.on_record)
+        self.server = WorldServer(scenario.run, checks.on_record)
         self.store = WorldStore(checks.blobs, self.network, checks.damaged_keys)
         self.machines = [
             *(Machine(name, "syncer", scenario.merge_seconds) for name in scenario.syncers),
@@ -220,7 +220,7 @@ class WorldCluster:
         self.last_offers[process] = message
         for learner, corruption in self.poisoned:
             if message.learner == learner:
-                return poison_offer(corruption, message, self.store.blobs)
+                return poison_offer(corruption, self.server.run, message, self.store.blobs)
         return message
 
 

@@ -10,7 +10,6 @@ from decodiloco.errors import StoreUnreachable
 from decodiloco.store.backends.memory import MemoryStore
 from decodiloco.store.blobs import JoinedParts, Part
 from replay.world.process import Process
-from replay.world.scenario import RUN
 from replay.world.store import blob_kind, damaged_copy
 
 WRITE_SECONDS = {"global": 0.01, "checkpoint": 0.25}  # only checkpoints are synced
@@ -23,23 +22,27 @@ class WorldDisk:
     processes, each of which deletes what the other has written.
     """
 
-    def __init__(self, learner: str) -> None:
+    def __init__(self, run: str, learner: str) -> None:
+        self._prefix = f"{run}/"
         self.blobs = MemoryStore(f"disk-{learner}")
         self.is_full = False
         self.mishaps: set[str] = set()
 
     def wipe(self) -> None:
         self.mishaps.add("lost")
-        for key in self.blobs.keys(f"{RUN}/"):
+        for key in self.blobs.keys(self._prefix):
             self.blobs.delete(key)
 
     def damage(self, random: Random) -> None:
         """Truncates about half of the blobs, or flips one of their bits."""
         self.mishaps.add("lost")
-        for key in self.blobs.keys(f"{RUN}/"):
-            blob = bytes(self.blobs.read(key, 0, self.blobs.size(key) or 0))
+        for key in self.blobs.keys(self._prefix):
+            blob = self.read(key)
             if len(blob) > 1 and random.random() < 0.5:
                 self.replace(key, damaged_copy(blob, random.choice(("corrupt", "torn")), random))
+
+    def read(self, key: str) -> bytes:
+        return bytes(self.blobs.read(key, 0, self.blobs.size(key) or 0))
 
     def replace(self, key: str, blob: bytes) -> None:
         self.blobs.delete(key)

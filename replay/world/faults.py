@@ -25,7 +25,6 @@ from replay.world.fault_plan import Fault
 from replay.world.network import DIRECTIONS, SERVICES, Service
 from replay.world.ports import APPEND, CALL, SEND
 from replay.world.process import Machine, Process, Role
-from replay.world.scenario import RUN
 from replay.world.steering import draw_change
 from replay.world.store import GET, PUT
 from streams.codec import encode_event
@@ -304,7 +303,7 @@ class ActiveFault:
         checks = self._cluster.checks
         if not checks.records:
             return
-        fault = check_torn_recording(RUN, checks.records, self._draws["tear"])
+        fault = check_torn_recording(self._cluster.server.run, checks.records, self._draws["tear"])
         checks.tape.recordings.require(not fault, fault, checks.position)
 
     def _poison(self) -> None:
@@ -342,7 +341,7 @@ class ActiveFault:
             if cluster.branches["hardship poison-delta"]:  # two bad learners can be a majority
                 return
             for index, merged in enumerate(checks.tape.state.fragments):
-                key = global_key(RUN, index, merged.version, merged.parameters)
+                key = global_key(cluster.server.run, index, merged.version, merged.parameters)
                 for name, array in read_tensors(checks.blobs, key, merged.parameters).items():
                     largest = float(np.abs(array).max())
                     fault = f"version {merged.version} of {name} contains {largest:.3g}"

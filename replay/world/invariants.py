@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from decodiloco.store.run.opening import Opening
 from replay.invariants.invariant import Invariant
 from replay.invariants.ledger import Ledger
 from replay.world.stale_verdicts import StaleVerdictsAreRare
@@ -128,6 +129,44 @@ class RestoresWhatItNames(Invariant):
     name = "restored as named"
 
 
+class ForkContinuesParent(Invariant):
+    """A fork opens with its parent's versions, momentum, residuals, tokens and data cursors."""
+
+    name = "fork continues its parent"
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._states: dict[int, dict[str, object]] = {}  # right after each merge
+
+    def on_record(self, ledger: Ledger) -> None:
+        if ledger.step not in self._states:
+            self._states[ledger.step] = self._state_of(ledger)
+
+    def check_opening(
+        self, fork: Opening, parent: Ledger, step: int, data_step: int, position: int
+    ) -> None:
+        """The newest merge stands for the end of the tape."""
+        states = self._states | {parent.step: self._state_of(parent)}
+        expected = states[step] | {"cursors": states[data_step]["cursors"]}
+        if fork.run.codecs.fragment == "fp32":
+            expected["residuals"] = {}
+        cursors = {name: each.cursor for name, each in fork.inherited.items()}
+        for key, found in (self._state_of(Ledger(fork)) | {"cursors": cursors}).items():
+            fault = f"the {key} of a fork at merge {step}: {found}, not {expected[key]}"
+            self.require(found == expected[key], fault, position)
+
+    @staticmethod
+    def _state_of(ledger: Ledger) -> dict[str, object]:
+        return {
+            "versions": tuple(ledger.versions),
+            "parameters": tuple(ledger.parameters),
+            "momentum": tuple(ledger.momentum),
+            "residuals": {index: each for index, each in ledger.residuals.items() if each},
+            "tokens": ledger.tokens,
+            "cursors": {name: each.cursor for name, each in ledger.learners.items()},
+        }
+
+
 WORLD_INVARIANTS = (
     QuietWithoutFaults,
     StaleVerdictsAreRare,
@@ -142,4 +181,5 @@ WORLD_INVARIANTS = (
     TrafficIsCounted,
     RestoresWhatItNames,
     SettingsFollowTheRound,
+    ForkContinuesParent,
 )

@@ -12,7 +12,6 @@ from typing import Any, TypeVar
 from replay.invariants.run_end import AcknowledgedIsRecorded
 from replay.world.network import FAULT_SHARE, Network, RequestKind
 from replay.world.process import Process
-from replay.world.scenario import RUN
 from replay.world.server import INBOX_ID, WorldServer, WorldStream
 from streams import times
 from streams.calls import CallHandler
@@ -82,9 +81,8 @@ class WorldConnection:
 
 
 class _WorldPort:
-    run = RUN
-
     def __init__(self, connection: WorldConnection) -> None:
+        self.run = connection.server.run
         self._connection = connection
         self._process = connection.process
         self._network = connection.network

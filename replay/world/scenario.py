@@ -24,6 +24,21 @@ class LearnerConfig:
 
 
 @dataclass(frozen=True, slots=True)
+class ForkPlan:
+    """`decodiloco fork` is called once the run has `after_merges`, or else after its end.
+
+    It takes the oldest kept state of the last `merges_back`. `settings` are those of `--set`. The
+    first `local_disks` learners have their disks on the machine of the command.
+    """
+
+    after_merges: int
+    merges_back: int
+    skips_data: bool
+    local_disks: int
+    settings: tuple[str, ...]
+
+
+@dataclass(frozen=True, slots=True)
 class WorldScenario:
     """Settings, machines and faults. `seed` gives the model and the jitter of the running world.
 
@@ -43,6 +58,7 @@ class WorldScenario:
     rows: int
     cache_mb: int
     faults: tuple[Fault, ...] = ()
+    fork: ForkPlan | None = None
 
     @property
     def merge_every_seconds(self) -> float:

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 from typing import Generic, TypeVar
 
+from decodiloco.config import RunConfig
 from replay.world.process import Process
 from streams.calls import CallHandler
 from streams.envelope import Envelope, Source
@@ -47,9 +48,10 @@ class WorldServer:
     `attempted` and `acknowledged` are the writers' own view (digest: position), for checks.
     """
 
-    def __init__(self, regions: Iterable[str], on_record: Callable[[Envelope], None]) -> None:
+    def __init__(self, run: RunConfig, on_record: Callable[[Envelope], None]) -> None:
+        self.run = run.name
         self.tape: WorldStream[Envelope] = WorldStream()
-        self.inboxes = {region: WorldStream[InboxMessage]() for region in regions}
+        self.inboxes = {region: WorldStream[InboxMessage]() for region in run.regions}
         self.listeners: dict[Process, Callable[[Heartbeat], None]] = {}
         self.handlers: dict[str, tuple[Process, CallHandler]] = {}
         self.attempted: dict[bytes, int] = {}

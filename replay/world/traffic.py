@@ -7,7 +7,7 @@ Such a bug costs only bytes, so no invariant of the tape can see it.
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass, field
 
 from decodiloco.store.backends.memory import MemoryStore
@@ -16,7 +16,6 @@ from replay.invariants.checker import InvariantChecker
 from replay.world import invariants
 from replay.world.disk import WorldDisk
 from replay.world.process import Process
-from replay.world.scenario import RUN
 from replay.world.store import blob_kind
 from streams.envelope import Envelope
 from streams.events import (
@@ -78,6 +77,7 @@ class TrafficChecks:
         self._restores = invariants.RestoresWhatItNames()
         self.invariants = self._disk_use, self._budget, self._reports, self._restores
         self._ledger = tape.ledger
+        self._run = tape.ledger.opening.run.name
         self._records = records
         self._blobs = blobs
         self._branches = branches
@@ -86,9 +86,12 @@ class TrafficChecks:
         self._merges: dict[tuple[int, int], FragmentMerged] = {}  # by fragment and version
         self._needless_download = ""
 
+    def add_disk(self, learner: str, disk: WorldDisk) -> None:
+        self._learners[learner] = _Learner(disk)
+
     def disk_of(self, learner: str) -> WorldDisk:
         if learner not in self._learners:
-            self._learners[learner] = _Learner(WorldDisk(learner))
+            self._learners[learner] = _Learner(WorldDisk(self._run, learner))
         return self._learners[learner].disk
 
     def on_record(self, envelope: Envelope) -> None:
@@ -132,13 +135,25 @@ class TrafficChecks:
         )
         joined = self._records[incarnation - 1].event
         assert isinstance(joined, LearnerJoined)
-        if joined.moments.position:
+        if joined.moments.position == 1:
+            fault = f"{name} has read {seen.checkpoint_read}, and names {joined.moments!r}"
+            is_named = seen.checkpoint_read in list(self._inherited(joined))
+            self._restores.require(is_named, fault, incarnation)
+        elif joined.moments.position:
             named = self._records[joined.moments.position - 1].event
             assert isinstance(named, CheckpointStored | CheckpointWritten)
-            key = checkpoint_key(RUN, named.learner, named.learner_step, named.manifest)
+            key = checkpoint_key(self._run, named.learner, named.learner_step, named.manifest)
             expected = joined.moments.place, key
             fault = f"{name} has read {seen.checkpoint_read}, and names {expected}"
             self._restores.require(seen.checkpoint_read == expected, fault, incarnation)
+
+    def _inherited(self, joined: LearnerJoined) -> Iterator[tuple[str | None, str]]:
+        """Place and key of the parent's checkpoints that fit what a join in a fork says."""
+        place, is_own = joined.moments.place, joined.moments.source == "own"
+        for name, each in self._ledger.opening.inherited.items():
+            found = each.on_disk if place == "disk" else each.stored
+            if found and (name == joined.learner) == is_own:
+                yield place, checkpoint_key(self._run, name, 0, found.manifests[0])
 
     def on_stepped(self, process: Process) -> None:
         """A learner that trains on after an upload was not leaving."""
@@ -220,7 +235,7 @@ class TrafficChecks:
         fragment, version = _version_of(key)
         patches = [self._merges[fragment, each + 1] for each in range(held, version)]
         sizes = [
-            self._blobs.size(patch_key(RUN, fragment, each.version, each.patch)) or 0
+            self._blobs.size(patch_key(self._run, fragment, each.version, each.patch)) or 0
             for each in patches
             if each.patch is not None
         ]

@@ -2,6 +2,7 @@
 
 First faults are injected, and only the invariants must hold (safety). Then all faults end, and the
 run must make progress, close, and all processes exit within a time limit (liveness).
+A fork of the run then goes through the same two phases, in a world of its own.
 """
 
 from __future__ import annotations
@@ -11,7 +12,9 @@ import traceback
 from collections import Counter
 from collections.abc import Callable, Mapping
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+
+from blake3 import blake3
 
 from decodiloco.merge import kernel_loading
 from decodiloco.open_run import store_opening
@@ -25,6 +28,7 @@ from replay.world.checks import WorldChecks
 from replay.world.cluster import WorldClients, WorldCluster
 from replay.world.draws import Draws
 from replay.world.faults import FaultInjector
+from replay.world.forks import StoredFork, fork_world
 from replay.world.model import seeded_global_generators, split_tensors
 from replay.world.process import START_TIME_SECONDS, Process
 from replay.world.scenario import RUN, WorldScenario
@@ -62,26 +66,55 @@ class World:
     """The run of a scenario.
 
     `reference` creates a second implementation of the fold, which is compared at each merge.
+    With `stored` the run is a fork. `fork` is the world of this run's fork, once it is played.
     """
 
     def __init__(
         self,
         scenario: WorldScenario,
         reference: Callable[[Opening], ReferenceFold] | None = None,
+        stored: StoredFork | None = None,
     ) -> None:
-        self.blobs = MemoryStore(RUN)
         self.scenario = scenario
-        self.opening = store_opening(scenario.run, split_tensors(scenario.model()), self.blobs)
+        if stored is None:
+            self.blobs = MemoryStore(RUN)
+            self.opening = store_opening(scenario.run, split_tensors(scenario.model()), self.blobs)
+        else:
+            self.blobs, self.opening = stored.blobs, stored.opening
         branches: Counter[str] = Counter()
         second_fold = reference(self.opening) if reference else None
         self.checks = WorldChecks(self.opening, self.blobs, branches, second_fold)
+        for name, disk in stored.disks.items() if stored else ():
+            self.checks.traffic.add_disk(name, disk)
         self.cluster = WorldCluster(scenario, self.checks, branches)
         self.clients = WorldClients(self.cluster)
+        self.fork: World | None = None
+        self._stored_fork: StoredFork | None = None
+        self._reference = reference
         self._limit = TimeLimit(SEED_SECONDS_MAX * max(1.0, scenario.merges / LIMIT_MERGES))
         self._until_seconds = math.inf
 
     def play(self, until_seconds: float = math.inf) -> WorldOutcome:
         """Runs until all processes have exited, an invariant breaks, or this virtual time."""
+        own, stored = self._play_own(until_seconds), self._stored_fork
+        if own.broken or stored is None or own.seconds >= until_seconds:
+            return own
+        self.fork = World(stored.scenario, self._reference, stored)
+        fork = self.fork.play(until_seconds - own.seconds)
+        if error := fork.broken:
+            error = InvariantBroken(error.invariant, f"in the fork, {error.what}", error.position)
+        fork.checked.update(own.checked)  # a sum would drop the counts of 0
+        return replace(
+            fork,
+            broken=error,
+            events=own.events + fork.events,
+            merges=own.merges + fork.merges - stored.opening.step,
+            tape_digest=blake3(own.tape_digest + fork.tape_digest).digest(),
+            branches=own.branches + fork.branches,
+            seconds=own.seconds + fork.seconds,
+        )
+
+    def _play_own(self, until_seconds: float) -> WorldOutcome:
         kernel_loading.are_ready()
         kernel_loading.load_in_background(lambda: None)  # else a leader logs from a real thread
         rotated_loading.load()  # no tensor here is large enough to start that
@@ -116,7 +149,8 @@ class World:
     def _play(self) -> None:
         cluster, checks, opening = self.cluster, self.checks, self.opening
         opened = run_opened_event(opening, self.blobs.url, self.scenario.rules)
-        first = make_envelope(1, genesis_digest(RUN), 0, "opener", None, START_TIME_SECONDS, opened)
+        genesis = genesis_digest(opened.run)
+        first = make_envelope(1, genesis, 0, "opener", None, START_TIME_SECONDS, opened)
         delay = sum(fault.seconds for fault in self.scenario.faults if fault.kind == "late-open")
         cluster.scheduler.call_later(delay, cluster.server.append, [first])
         starts = Draws(f"starts {self.scenario.seed}")
@@ -135,6 +169,12 @@ class World:
         checks.tape.finish(cluster.server.attempted, cluster.server.acknowledged)
         is_damaged = checks.damaged_keys.__contains__
         checks.tape.deletions.check_store(checks.records, opening, self.blobs.size, is_damaged)
+        self._fork_if_due(math.inf)
+
+    def _fork_if_due(self, merges: float) -> None:
+        plan = self.scenario.fork
+        if plan and self._stored_fork is None and merges >= plan.after_merges:
+            self._stored_fork = fork_world(self.cluster, plan)
 
     def _check_progress(self) -> None:
         """Sent offers are recorded, each fragment gets two versions, and the run all its merges."""
@@ -187,4 +227,5 @@ class World:
             if scheduler.now >= self._until_seconds:
                 raise _Stopped
             scheduler.run_for(0.5)
+            self._fork_if_due(self.checks.tape.state.step)
         return is_done()

@@ -31,6 +31,7 @@ def candidates(name, faults):
 def simpler(scenario):
     """Scenarios with less of one thing, the largest cuts first."""
     faults, run = scenario.faults, scenario.run
+    yield replace(scenario, fork=None)
     size = len(faults)
     while size:
         for start in range(0, len(faults), size):

@@ -6,7 +6,17 @@ from tests.simulation.bugs.registry import BUGS, planted
 
 __all__ = ["BUGS", "planted"]
 
-_MODULES = ("rounds", "messages", "records", "merges", "retention", "loops", "guards", "patches")
+_MODULES = (
+    "rounds",
+    "messages",
+    "records",
+    "merges",
+    "retention",
+    "loops",
+    "guards",
+    "patches",
+    "forks",
+)
 
 for _module in _MODULES:
     import_module(f"tests.simulation.bugs.{_module}")

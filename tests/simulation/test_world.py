@@ -118,6 +118,23 @@ def test_a_process_with_another_hash_seed_gives_the_same_tapes():
     assert printed.decode().split() == [played(name).tape_digest.hex() for name in HARD]
 
 
+def test_a_fork_continues_under_faults_and_is_saved_beside_its_parent(tmp_path):
+    world = World(stored("world: forked"), ReferenceFold)
+
+    outcome = world.play()
+
+    assert outcome.broken is None and world.fork.checks.had_fault
+    assert {name for name in outcome.branches if "fork" in name} == {
+        "a live run is forked",
+        "a fork skips data",
+        "a fork restores a checkpoint of its parent: disk",
+        "a fork restores a checkpoint of its parent: store",
+    }
+    report = verify_run(find_source(save_record(world, tmp_path) / "fork"), 1, ignore_progress)
+    merges = outcome.merges - world.checks.tape.state.step
+    assert (report.first_difference, report.merges_checked) == (None, merges)
+
+
 def spin():
     while True:
         pass
@@ -174,7 +191,9 @@ def test_a_campaign_fails_if_it_never_takes_a_rare_branch(monkeypatch):
 @pytest.mark.long
 @pytest.mark.parametrize("option", ["--faults", "--hardships"])
 def test_a_named_fault_is_injected_even_if_the_seed_does_not_draw_it(option):
-    seed = first_drawn(lambda each: not each.faults and each.run.end == EndConfig(), merges=5).seed
+    seed = first_drawn(
+        lambda each: not (each.faults or each.fork) and each.run.end == EndConfig(), merges=5
+    ).seed
     result = simulate("--seed", str(seed), option, "churn", "--json")
     report = json.loads(result.stdout.splitlines()[-1])
     assert (report["ok"], report["branches"]["hardship churn"]) == (True, 1)

@@ -152,12 +152,14 @@ class ReferenceFold:
         self.carries = opening.run.adoption.carry
         self.inner_steps, self.rules, self.lowered = opening.run.inner_steps, 0, 0
         self.quorum = self.opened_quorum = opening.run.quorum
-        count = opening.run.fragments
-        self.position = self.fence = self.step = 0
-        self.versions = [0] * count
+        self.position = self.fence = 0
+        self.step, self.versions = opening.step, list(opening.versions)
         self.parameters = [manifest.digest for manifest in opening.fragments]
-        self.momentum = [b""] * count
-        self.residuals: dict[int, bytes] = {}
+        outer = opening.outer_states
+        self.momentum = [each.momentum.digest if each.momentum else b"" for each in outer]
+        self.residuals = {
+            at: each.residual.digest for at, each in enumerate(outer) if each.residual
+        }
         self.settings: dict[str, str] = {}
         self.changes: list[list] = []
         self.rounds: dict[int, ReferenceRound] = {}
