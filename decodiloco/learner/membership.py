@@ -163,6 +163,8 @@ class Membership:
             raise
         why = self._runtime.orphaned_reason
         if why:
+            incarnation = self._core.state.incarnation
+            self._runtime.log_info("leaves because the run is silent", incarnation=incarnation)
             try:
                 result = leave_run(self._runtime, "failed", LEAVE_SECONDS_MAX)
             finally:

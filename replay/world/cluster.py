@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable
 from functools import partial
-from typing import Any
+from typing import Any, cast
 
 import torch
 
@@ -135,6 +135,8 @@ class WorldCluster:
         self.write_log(name, f"{level}: {event} {fields or ''}")
         if branch := LOGGED_BRANCHES.get(event) or LOGGED_BRANCHES.get(f"{role} {event}"):
             self.branches[branch] += 1
+        if event == "leaves because the run is silent":  # within `step`, unseen by the loop
+            self.checks.on_leaving(cast(int, fields["incarnation"]))
         if level != "info" and role == "learner":
             self.checks.traffic.on_warning(process, event)
         if level != "info" and role != "learner" and not event.startswith(ABOUT_SLOW_LEARNERS):

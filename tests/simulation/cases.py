@@ -221,6 +221,19 @@ def a_leaving_learner_offers_on_an_adoption_that_was_refused(world, spy):
     )
 
 
+@case("poison-delta", "pause-syncer")
+def an_orphaned_learner_offers_on_an_adoption_that_was_refused(world, spy):
+    def is_reached():
+        left = (each.event for each in records(world, "learner_left"))
+        orphans = {each.incarnation for each in left if each.reason == "failed"}
+        return any(
+            each.event.reason.startswith("unknown base") and each.event.incarnation in orphans
+            for each in records(world, "delta_refused")
+        )
+
+    return is_reached
+
+
 def replace_log_once(world, when):
     """A spy that injects `old-log` the first time after some merges that `when` holds."""
     pending = [Fault("old-log", 0, at_seconds=0.0, seconds=8.0, draw=10)]  # keeps about half
