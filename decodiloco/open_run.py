@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import warnings
 from collections.abc import Iterator
 from concurrent.futures import Future
 from contextlib import contextmanager
@@ -20,8 +21,11 @@ from decodiloco.config.times import OPEN_WAIT_SECONDS, RANK_LOAD_SECONDS_MAX, RA
 from decodiloco.connect.backends import Backends
 from decodiloco.connect.run_connection import RunAddress
 from decodiloco.connect.tape_check import check_tape, compare_with_store, last_position
+from decodiloco.exact import Floats
+from decodiloco.fragments.layout import LayoutTensor
 from decodiloco.fragments.part import is_dtensor
 from decodiloco.fragments.partition import with_fitted_fragments
+from decodiloco.fragments.pruning import is_pruned
 from decodiloco.fragments.trained_tensors import TrainedTensors, trained_tensors
 from decodiloco.fragments.untrained import adapter_config, add_shards, untrained_shards
 from decodiloco.learner.joining import as_config, read_opening
@@ -34,7 +38,7 @@ from decodiloco.process.threads import run_blocking
 from decodiloco.protocol.state import RULES_VERSION
 from decodiloco.store.backends.open_store import open_store, url_to_record
 from decodiloco.store.blobs import BlobStore
-from decodiloco.store.formats.codecs import LOSSLESS
+from decodiloco.store.formats.codecs import LOSSLESS, tensor_codec
 from decodiloco.store.formats.tensors import encode_tensors
 from decodiloco.store.keys import global_key, opening_key
 from decodiloco.store.run.opening import Opening, encode_opening, run_opened_event
@@ -45,6 +49,8 @@ from streams.errors import AskedWrongly, Corrupt, StreamExists
 from streams.events import RunOpened
 from streams.manifest import Manifest
 from streams.tape import AppendRefused, Tape, append_confirmed, read_existing
+
+KEEP_ZEROS = ('outer.method = "nesterov"', 'codecs.delta = "int4"', 'codecs.fragment = "fp32"')
 
 
 def open_run(
@@ -227,12 +233,15 @@ def store_opening(run: RunConfig, trained: TrainedTensors, store: BlobStore) -> 
     run = with_chosen_outer(run)
     layout = trained.layout(run)
     manifests: list[Manifest] = []
+    has_warned = False
     read_split = lru_cache(maxsize=2)(trained.read)  # consecutive fragments have its pieces
     for fragment in range(layout.fragments):
         arrays = {
             each.name: (read_split if each.rows_of else trained.read)(each.model_name)[each.rows]
             for each in layout.tensors_of(fragment)
         }
+        for each in layout.tensors_of(fragment):
+            has_warned = has_warned or _warn_if_zeros_fill(run, each, arrays[each.name])
         encoded = encode_tensors(arrays, LOSSLESS)
         store.put(global_key(run.name, fragment, 0, encoded.manifest), encoded.parts)
         manifests.append(encoded.manifest)
@@ -244,3 +253,21 @@ def store_opening(run: RunConfig, trained: TrainedTensors, store: BlobStore) -> 
     payload, manifest = encode_opening(opening)
     store.put(opening_key(run.name, manifest), [payload])
     return opening
+
+
+def _warn_if_zeros_fill(run: RunConfig, tensor: LayoutTensor, array: Floats) -> bool:
+    """Rotating codecs and flattening mix the elements of a matrix. Returns whether it warned."""
+    codecs = {tensor_codec(each, tensor.shape) for each in (run.codecs.delta, run.codecs.fragment)}
+    causes = [f"the codec {each}" for each in ("q4", "q2") if each in codecs]
+    if tensor.is_hidden and run.outer.method == "isotropic":
+        causes.append("the isotropic outer step")
+    if not (causes and is_pruned(array)):
+        return False
+    warnings.warn(
+        f"decodiloco: run {run.name}: tensor {tensor.model_name} looks pruned, and "
+        f"{' and '.join(causes)} will fill its zeros; to keep them, mask the gradients and open a "
+        f"new run with {', '.join(KEEP_ZEROS)}",
+        RuntimeWarning,
+        stacklevel=1,
+    )
+    return True

@@ -446,8 +446,10 @@ async def _start_server(folder: Path, port: int | None) -> NatsServer:
 
 
 def logged_warnings(log: bytes) -> Iterator[str]:
-    """The warnings among the JSON lines of a log, with the names that they list as `first`."""
+    """Our Python warnings in a log, and those among its JSON lines with their `first` names."""
     for line in log.splitlines():
+        if text := line.partition(b": RuntimeWarning: decodiloco: ")[2]:
+            yield sanitize(f"WARNING: {text.decode(errors='replace')}")
         with suppress(ValueError, TypeError, KeyError):  # libraries print other lines
             if (entry := json.loads(line))["level"] == "warning":
                 names = ", ".join(entry.get("first", ()))
