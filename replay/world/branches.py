@@ -67,6 +67,7 @@ OBSERVED_BRANCHES = (
     "an append without an answer was stored",
     "an offer has no loss",
     "an operator changes the settings",
+    "idle tensors begin to work",
     "the answer to a call is lost: append",
     "the answer to a call is lost: call",
     "the answer to a call is lost: put",

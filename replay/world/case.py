@@ -22,6 +22,7 @@ from decodiloco.protocol.fork_point import NEWEST
 from replay.world.bad_data import CORRUPTIONS
 from replay.world.branches import points_of
 from replay.world.fault_plan import AT_THE_START, FAULT_KINDS, NEED_MERGERS, NEED_RULES_3, Fault
+from replay.world.model import IdlePlan
 from replay.world.scenario import RUN, ForkPlan, LearnerConfig, WorldScenario, seconds_per_merge
 from replay.world.steering import possible_values
 
@@ -29,6 +30,7 @@ MERGES = 200
 RULES_3_SHARE = 0.4
 RULES_4_SHARE = 0.6  # of the seeds of rules 3
 SLOW_LINES_SHARE, SLOW_SECONDS_MAX = 0.4, 4.0  # of the seeds of rules 3
+IDLE_SHARE = 0.4  # of the seeds of rules 4
 FORKS_SHARE = 0.25
 FORK_SETTINGS = (
     ("codecs.delta=bf16", "codecs.fragment=fp32"),
@@ -82,8 +84,25 @@ def draw_scenario(
         rows=rows,
         cache_mb=cache_mb,
         fork=_draw_fork(Random(f"fork {seed}"), merges, len(learners)),
+        idle=_draw_idle(Random(f"idle {seed}"), merges, learners) if rules >= 4 else None,
     )
     return replace(scenario, faults=draw_faults(scenario, faults))
+
+
+def _draw_idle(random: Random, merges: int, learners: Sequence[LearnerConfig]) -> IdlePlan | None:
+    """On all learners or most, for a first or a middle stretch."""
+    if random.random() >= IDLE_SHARE:
+        return None
+    names = [each.id for each in learners]
+    count = random.choice((len(names), len(names), len(names) - 1, len(names) // 2 + 1))
+    first = random.choice((0, random.randint(0, merges // 3)))
+    return IdlePlan(
+        part=random.choice(("model", "large", "table", "wide", "rows")),
+        learners=tuple(sorted(random.sample(names, count))),
+        from_merge=first,
+        until_merge=first + 1 + random.randint(merges // 4, merges // 2),
+        decay=random.choice((0.0, 1e-5, 1e-4, 1e-4)),
+    )
 
 
 def _draw_fork(random: Random, merges: int, learners: int) -> ForkPlan | None:

@@ -65,6 +65,7 @@ class WorldChecks:
         self._quiet = invariants.QuietWithoutFaults()
         self._exits = invariants.ExitsAreExpected()
         self._losses = invariants.LossIsNoVerdict()
+        self._norms = invariants.HonestNormsPass()
         self._offers = invariants.OffersAreWellFormed()
         self._settings = SettingsFollowTheRound()
         self._started_early: set[Process] = set()
@@ -82,7 +83,7 @@ class WorldChecks:
     def counts(self) -> Counter[str]:
         own = self.messages, self.model, self._residuals, self._quiet, self._exits, self._losses
         checked = *own, self._offers, self._settings, self.stale_verdicts, *self.traffic.invariants
-        counts = {each.name: each.checked for each in (*checked, self.forks)}
+        counts = {each.name: each.checked for each in (*checked, self.forks, self._norms)}
         return Counter({**self.tape.counts(), **counts})
 
     def on_record(self, envelope: Envelope) -> None:
@@ -95,6 +96,7 @@ class WorldChecks:
         self._losses.check(self.tape.ledger, envelope)
         self._offers.check(self.tape.ledger, envelope)
         if not self.had_fault:
+            self._norms.check(self.tape.ledger, envelope)
             self.stale_verdicts.check(self.tape.ledger, envelope)
         self.tape.check(envelope)
         self.forks.on_record(self.tape.ledger)

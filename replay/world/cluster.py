@@ -203,11 +203,16 @@ class WorldCluster:
             process.reach("joined")
             batch = session.cursor or 0
             first = next(model.parameters())
+            plan, was_idle = self.scenario.idle, False
             while not session.finished and not process.is_asked_to_stop:
                 self.checks.on_settings_read(session.clock.step, session.settings)
                 process.compute("step", learner.step_seconds)
                 optimizer.state[first]["step"] = batch = batch + 1
-                loss = model.train_step() * process.machine.loss_factor
+                is_idle = plan is not None and plan.applies(learner.id, session.clock.step)
+                if was_idle and not is_idle:
+                    self.branches["idle tensors begin to work"] += 1
+                was_idle = is_idle
+                loss = model.train_step(plan if is_idle else None) * process.machine.loss_factor
                 session.step(learner.tokens, loss, cursor=batch)
                 if not optimizer.state.get(first):  # healing resets the optimizer
                     self.branches["a learner refreshes all to heal"] += 1

@@ -8,7 +8,7 @@ from replay.invariants.ledger import Ledger
 from replay.world.stale_verdicts import StaleVerdictsAreRare
 from replay.world.steering import SettingsFollowTheRound
 from streams.envelope import Envelope
-from streams.events import DeltaOffered, DeltaRefused, FragmentMerged
+from streams.events import DeltaOffered, DeltaRefused, FragmentMerged, MergeAbandoned
 
 
 class QuietWithoutFaults(Invariant):
@@ -47,6 +47,24 @@ class LossIsNoVerdict(Invariant):
         if isinstance(event, DeltaRefused) and ledger.rules >= 2:
             fault = f"an offer of {event.learner} is refused: {event.reason}"
             self.require("loss" not in event.reason, fault, envelope.position)
+
+
+class HonestNormsPass(Invariant):
+    """From rules 4 on and before the first fault, no delta is left out as `extreme norm`, even
+    if tensors were idle. So nobody gets a strike or a quarantine for it.
+    """
+
+    name = "honest norms pass"
+
+    def check(self, ledger: Ledger, envelope: Envelope) -> None:
+        event = envelope.event
+        if isinstance(event, FragmentMerged | MergeAbandoned) and ledger.rules >= 4:
+            extreme = {
+                ledger.offers[each.position].learner: each.reason
+                for each in event.left_out
+                if each.reason.startswith("extreme norm")
+            }
+            self.require(not extreme, f"honest deltas are left out: {extreme}", envelope.position)
 
 
 class OffersAreWellFormed(Invariant):
@@ -174,6 +192,7 @@ WORLD_INVARIANTS = (
     MessagesAreRecorded,
     ModelStaysBounded,
     LossIsNoVerdict,
+    HonestNormsPass,
     OffersAreWellFormed,
     ResidualsMergedOnce,
     DisksSpareDownloads,

@@ -5,7 +5,9 @@ from __future__ import annotations
 import random
 from collections.abc import Iterator
 from contextlib import contextmanager
+from dataclasses import dataclass
 from functools import lru_cache
+from typing import Literal
 
 import numpy as np
 import numpy.typing as npt
@@ -23,6 +25,24 @@ COLUMNS = 32  # of the large tensors
 STILL_ROWS = 20  # at the end of the table: more than two blocks of q4 and q2
 SPLIT_ELEMENTS_MIN = 256
 NOISE_OFFSETS = 1 << 17  # a step takes its noise from a table, at one of so many places
+
+
+@dataclass(frozen=True, slots=True)
+class IdlePlan:
+    """On `learners`, a part of the model gets no gradient for a stretch of the run's merges.
+
+    A step only multiplies it by 1 - `decay`. The part is the whole model, its two large tensors,
+    one of them, or 15 of every 16 of their rows.
+    """
+
+    part: Literal["model", "large", "table", "wide", "rows"]
+    learners: tuple[str, ...]
+    from_merge: int
+    until_merge: int
+    decay: float
+
+    def applies(self, learner: str, merges: int) -> bool:
+        return learner in self.learners and self.from_merge <= merges < self.until_merge
 
 
 class ToyModel(nn.Module):
@@ -55,14 +75,21 @@ class ToyModel(nn.Module):
                 self._rounded.append((column, column := column.bfloat16()))
             self.register_parameter(f"matrix{index}", nn.Parameter(matrix))
             self.add_module(f"embedding{index}", nn.Embedding(5, 1, _weight=column))
+        self._parts: dict[str, slice | npt.NDArray[np.intp]] = {"model": slice(size)}
         if large:
             table, wide = values[:large].view(-1, COLUMNS).tensor_split([2 * fragments * rows // 3])
             self._moves[table[:-STILL_ROWS].numel() : table.numel()] = 0
+            self._parts |= {
+                "large": slice(large),
+                "table": slice(table.numel()),
+                "wide": slice(table.numel(), large),
+                "rows": np.flatnonzero(np.arange(large) // COLUMNS % 16),
+            }
             self._rounded.append((wide, wide := wide.bfloat16()))
             self.table = nn.Embedding(len(table), COLUMNS, _weight=table)
             self.wide = nn.Parameter(wide)
 
-    def train_step(self) -> float:
+    def train_step(self, idle: IdlePlan | None = None) -> float:
         """Returns the largest distance as the loss, which no order of summation can change."""
         for exact, rounded in self._rounded:
             exact.copy_(rounded)
@@ -75,6 +102,9 @@ class ToyModel(nn.Module):
         step *= PULL
         step += self._noise[offset : offset + step.size]
         step *= self._moves
+        if idle is not None:
+            part = self._parts[idle.part]
+            step[part] = np.float32(-idle.decay) * self.values[part]
         self.values += step
         for exact, rounded in self._rounded:
             rounded.copy_(exact)

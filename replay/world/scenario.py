@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from decodiloco.config import RunConfig
 from decodiloco.protocol.pace import quantile
 from replay.world.fault_plan import Fault
-from replay.world.model import ToyModel
+from replay.world.model import IdlePlan, ToyModel
 
 RUN = "world"
 
@@ -59,6 +59,7 @@ class WorldScenario:
     cache_mb: int
     faults: tuple[Fault, ...] = ()
     fork: ForkPlan | None = None
+    idle: IdlePlan | None = None
 
     @property
     def merge_every_seconds(self) -> float:

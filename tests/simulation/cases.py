@@ -122,6 +122,26 @@ def a_fragment_is_skipped_before_the_closing_pass(world, spy):
     return partial(any, spy(turns, "due_offers", look))
 
 
+def wakes(is_wanted):
+    def prepare(world, spy):
+        scenario, has_woken = world.scenario, takes("idle tensors begin to work")(world, spy)
+        return lambda: (
+            has_woken()
+            and is_wanted(scenario.idle, len(scenario.learners) - len(scenario.idle.learners))
+            and not (world.checks.had_fault or records(world, "learner_lost"))
+        )
+
+    return Case(prepare)
+
+
+CASES["a model wakes after weight decay alone"] = wakes(
+    lambda idle, working: idle.part == "model" and idle.decay and not working
+)
+CASES["tensors are idle on all learners but one"] = wakes(
+    lambda idle, working: idle.part == "model" and idle.decay and working == 1
+)
+
+
 def opposed(world, spy, is_wanted):
     """Whether one is left out for its direction with `is_wanted(its age, those of the merged)`."""
     ledger, verdicts = world.checks.tape.ledger, world.checks.stale_verdicts

@@ -32,6 +32,7 @@ def simpler(scenario):
     """Scenarios with less of one thing, the largest cuts first."""
     faults, run = scenario.faults, scenario.run
     yield replace(scenario, fork=None)
+    yield replace(scenario, idle=None)
     size = len(faults)
     while size:
         for start in range(0, len(faults), size):

@@ -109,3 +109,9 @@ def settings_of_its_own():
     yield after(
         jobs, "decode_order", lambda order: replace(order, settings=replace(order.settings, lr=1.0))
     )
+
+
+@bug("honest norms pass", faults=(), rules_min=4)
+def every_norm_is_extreme():
+    """The norm gate takes a delta for a thousand times as long as it is."""
+    yield around(gates, "check_norm", lambda check, norm: check(1000 * norm))
