@@ -72,6 +72,10 @@ class RuleSet:
     """A repeated message of an evaluator or operator is ignored even after another incarnation of
     that name has sent one. Otherwise it is recorded again."""
 
+    compares_like_work: bool
+    """Learners report idle tensors and rates near zero. Gates, clipping and the radial rule take
+    neither as a reference, and clipping allows for a delta's steps."""
+
 
 RULE_SETS: Mapping[int, RuleSet] = MappingProxyType(
     {
@@ -90,6 +94,7 @@ RULE_SETS: Mapping[int, RuleSet] = MappingProxyType(
             drops_the_last_steps=False,
             can_be_steered=False,
             remembers_earlier_senders=False,
+            compares_like_work=False,
         ),
         2: RuleSet(
             refuses_non_finite_loss=False,
@@ -106,6 +111,7 @@ RULE_SETS: Mapping[int, RuleSet] = MappingProxyType(
             drops_the_last_steps=False,
             can_be_steered=False,
             remembers_earlier_senders=False,
+            compares_like_work=False,
         ),
         3: RuleSet(
             refuses_non_finite_loss=False,
@@ -122,6 +128,7 @@ RULE_SETS: Mapping[int, RuleSet] = MappingProxyType(
             drops_the_last_steps=True,
             can_be_steered=True,
             remembers_earlier_senders=True,
+            compares_like_work=False,
         ),
         # Its opening names the outer step, which a build of rules 3 would not take.
         4: RuleSet(
@@ -139,6 +146,7 @@ RULE_SETS: Mapping[int, RuleSet] = MappingProxyType(
             drops_the_last_steps=True,
             can_be_steered=True,
             remembers_earlier_senders=True,
+            compares_like_work=True,
         ),
     }
 )

@@ -8,6 +8,8 @@ from pydantic import BaseModel, ConfigDict, Field, StringConstraints
 
 CURSOR_BYTES_MAX = 1024
 FRAGMENTS_MAX = 1024
+ATTENDANCE_MIN = 0.001
+LOW_RATE_MIN = 1e-6  # a smaller share of the peak rate is reported as this
 RESIDUALS_MAX = 64  # in one delta; usually there is one
 PARTS_MAX = 128  # blobs of a checkpoint besides that of rank 0
 KEPT_MAX = 1700  # positions; more do not fit into one event
@@ -20,6 +22,7 @@ Integer = Annotated[
 Duration = Annotated[float, Field(ge=0, allow_inf_nan=False)]
 Finite = Annotated[float, Field(allow_inf_nan=False)]
 Reason = Annotated[str, StringConstraints(min_length=1, max_length=200)]
+Remark = Annotated[str, StringConstraints(max_length=200)]
 Cursor = Annotated[bytes, Field(max_length=CURSOR_BYTES_MAX)]
 
 

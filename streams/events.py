@@ -8,8 +8,10 @@ from typing import Annotated, Literal, get_args
 from pydantic import Field, StringConstraints
 
 from streams.event_parts import (
+    ATTENDANCE_MIN,
     FRAGMENTS_MAX,
     KEPT_MAX,
+    LOW_RATE_MIN,
     PARTS_MAX,
     RESIDUALS_MAX,
     Adoption,
@@ -24,6 +26,7 @@ from streams.event_parts import (
     Moments,
     Name,
     Reason,
+    Remark,
     Traffic,
 )
 from streams.event_parts import EventBase as EventBase
@@ -100,6 +103,7 @@ class DeltaOffered(EventBase):
     offers of this learner and fragment: this delta contains their encoding error. `loss` is what
     the training loop reported; it may be NaN or infinite. `cooldown` is the factor that the learner
     asks for on the outer rate: below 1 if its own rate stays high at the end of the run.
+    `low_rate` is its rate over its peak rate if that is below a hundredth, and otherwise 1.
     """
 
     kind = "delta_offered"
@@ -125,6 +129,7 @@ class DeltaOffered(EventBase):
     traffic: Traffic | None = None
     line: LineRates | None = None
     cooldown: Annotated[float, Field(ge=0.1, le=1)] = 1.0
+    low_rate: Annotated[float, Field(ge=LOW_RATE_MIN, le=1)] = 1.0
 
     def __eq__(self, other: object) -> bool:
         """Two copies of an offer are equal even if its loss is NaN."""
@@ -247,6 +252,9 @@ class FragmentMerged(EventBase):
     `doubted` are contributions that agree with the others no more than by chance. With a `patch`,
     the parameters are those of the last version plus the decoded patch, and `residual` is what the
     patch lacks of the outer step. `weighting` says whether stale contributions got less weight.
+    With `cycle_steps`, which is H, a weight is the tokens of at most so many steps.
+    `attendance` is the share of the cluster's tokens per second that the window's learners train.
+    `clipped` names a tensor that has lost most of its movement in several versions in a row.
     """
 
     kind = "fragment_merged"
@@ -263,6 +271,9 @@ class FragmentMerged(EventBase):
     patch: Manifest | None = None
     residual: Manifest | None = None
     weighting: Literal["tokens", "staleness"] = "tokens"
+    cycle_steps: Count = 0
+    attendance: Annotated[float, Field(ge=ATTENDANCE_MIN, le=1)] = 1.0
+    clipped: Remark = ""
     outer_gradient_norm: Finite
     merge_seconds: Duration
     state_digest: Digest

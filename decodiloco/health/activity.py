@@ -69,6 +69,7 @@ class RunActivity:
     rounds: dict[int, RoundProgress] = field(default_factory=dict)
     refusals: deque[RecentRefusal] = field(default_factory=lambda: deque(maxlen=REFUSALS_KEPT_MAX))
     growth: GrowthMeter = field(default_factory=GrowthMeter)
+    clipped: dict[int, str] = field(default_factory=dict)  # by fragment, from its newest merge
     _offered_by: dict[int, str] = field(default_factory=dict)
 
     def apply(self, envelope: Envelope) -> None:
@@ -164,6 +165,9 @@ class RunActivity:
             self._refuse(sender, each.reason)
         if isinstance(merge, events.FragmentMerged):
             self.step = merge.step
+            self.clipped.pop(merge.fragment, None)
+            if merge.clipped:
+                self.clipped[merge.fragment] = sanitize(merge.clipped)
             self.round_seconds = self.time_seconds - self.rounds.pop(merge.round).opened_seconds
             for position in merge.contributions:
                 self._offered_by.pop(position, None)

@@ -52,7 +52,7 @@ def diagnose(
         return wrong_log  # all else would be concluded from the wrong tape
     found = [*_waits(heartbeats), *observed]
     if activity.phase == "closed":
-        return worst_first(found)
+        return worst_first([*found, *_clipping(activity)])
     leaders = [each for each in heartbeats.values() if is_leading(each)]
     if not leaders:
         found.append(_no_leader(activity, heartbeats, now_seconds))
@@ -63,6 +63,7 @@ def diagnose(
     found += _duplicate_ids(activity, now_seconds)
     found += _quarantines(activity)
     found += _refusals(activity, now_seconds)
+    found += _clipping(activity)
     found += _unwritable_disks(heartbeats)
     if quorum is None:
         found += [problem for leader in leaders for problem in problems_in(leader)]
@@ -97,6 +98,12 @@ def repeated_replacements(learner: Presence, now_seconds: float) -> list[float]:
     """The recent times at which a live incarnation was replaced, if they are too many."""
     times = [at for at in learner.replaced_seconds if now_seconds - at <= PROBLEM_RECENT_SECONDS]
     return times if len(times) >= REPLACEMENTS_MIN else []
+
+
+def _clipping(activity: RunActivity) -> Iterator[Problem]:
+    if remarks := [remark for _, remark in sorted(activity.clipped.items())]:
+        more = f"; others in {len(remarks) - 1} of the fragments" if remarks[1:] else ""
+        yield Problem("clipping", remarks[0] + more)
 
 
 def _unwritable_disks(heartbeats: Mapping[str, Heartbeat]) -> Iterator[Problem]:

@@ -87,6 +87,12 @@ KINDS = {
         "work is refused",
         "`replay show` prints each refusal; docs/how-to/status.md explains the reasons",
     ),
+    "clipping": ProblemKind(
+        "warning",
+        "clipping keeps removing most of a tensor's movement",
+        "check that learner's rate and data; if both are as intended, raise merge.norm_clip with "
+        "`decodiloco set`",
+    ),
     "low_merged_share": ProblemKind(
         "warning",
         "too little work is merged",

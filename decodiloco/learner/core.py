@@ -74,6 +74,7 @@ from decodiloco.learner.tensors.anchors import HostCopy
 from decodiloco.learner.tensors.model import Handle, LearnerTensors
 from decodiloco.merge.model_digest import model_digest
 from decodiloco.process.host import REAL_HOST
+from decodiloco.rules_versions import rules_of
 from decodiloco.store.backends.memory import MemoryStore
 from decodiloco.store.blobs import BlobStore
 from streams.envelope import Envelope
@@ -411,6 +412,7 @@ class LearnerCore:
             copy=self._copies[copy.fragment],
             codec=self.state.settings.codecs.delta,
             residuals=held,
+            with_activity=rules_of(self.state.rules).compares_like_work,
         )
 
     def _keep_residual(self, copy: FragmentCopy, residual: CodedResidual | None) -> None:

@@ -50,6 +50,7 @@ class OfferJob:
     copy: Handle[HostCopy] | tuple[PreparedBlob, CodedResidual | None]
     codec: str
     residuals: tuple[CodedResidual, ...] | None = None
+    with_activity: bool = False
 
     @property
     def description(self) -> str:
@@ -60,7 +61,9 @@ class OfferJob:
         """The stored delta."""
         if isinstance(self.copy, Handle):
             fragment = self.command.copy.fragment
-            self.copy = self.tensors.encode_delta(fragment, self.copy, self.codec, self.residuals)
+            self.copy = self.tensors.encode_delta(
+                fragment, self.copy, self.codec, self.residuals, self.with_activity
+            )
         encoded, residual = self.copy
         key = delta_key(
             self.tensors.opening.run.name,

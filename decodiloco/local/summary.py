@@ -9,7 +9,7 @@ from typing import Any
 from decodiloco.health.merged_share import SHARE_KEYS, share_lines
 from decodiloco.local.progress import RunProgress
 
-SHOWN_PROBLEMS = ("low_merged_share", "loss_spike")
+SHOWN_PROBLEMS = ("low_merged_share", "loss_spike", "clipping")
 LOSS_RISE_MIN = 0.02  # a smaller rise over the best evaluation is not worth a warning
 
 

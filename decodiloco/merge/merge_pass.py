@@ -13,7 +13,7 @@ import threading
 from collections.abc import Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
-from functools import cached_property, partial
+from functools import partial
 from typing import TYPE_CHECKING, TypeVar
 
 import numpy as np
@@ -24,10 +24,9 @@ from decodiloco.fragments.layout import LayoutTensor
 from decodiloco.merge import direction, gates, kernel_loading, tensor_numpy
 from decodiloco.merge.direction import Agreement, DirectionSums
 from decodiloco.merge.geometric import gram_matrix
-from decodiloco.merge.norms import measure_window
+from decodiloco.merge.limits import WindowLimits
 from decodiloco.merge.order import MergedFragment, MergeOrder
 from decodiloco.merge.outer_steps.interface import (
-    MergeWindow,
     OuterStep,
     TensorUpdate,
     stored_name,
@@ -37,7 +36,6 @@ from decodiloco.merge.outer_steps.registry import outer_step_named
 from decodiloco.merge.patch import PatchBlobs, PatchedTensor
 from decodiloco.merge.plan import (
     COHORT_SIZE_MIN,
-    Clipping,
     MergePlan,
     SquareSums,
     compute_factor_and_norm,
@@ -48,7 +46,7 @@ from decodiloco.merge.report import (
     Contributor,
     Report,
     TensorReport,
-    append_median,
+    clipping_remark,
     encode_report,
 )
 from decodiloco.merge.self_test import check_outer_step, self_test
@@ -82,9 +80,6 @@ class PreviousVersion:
     momentum: TensorBlob | None
     report: Report | None
     residual: TensorBlob | None = None
-
-    def median_norms(self, name: str) -> tuple[float, ...]:
-        return () if self.report is None else self.report.median_norms(name)
 
 
 @dataclass(frozen=True, slots=True)
@@ -129,9 +124,13 @@ class MergePass:
         self._weights = [offer.weight for offer in self._offers]
         self._squares = [_delta_squares(delta) for delta in self._deltas]
         norms = [math.sqrt(squares) for squares in self._squares]
-        steps = [offer.inner_steps for offer in self._offers]
-        self._window = measure_window(order, norms, steps, previous.report, previous.parameters)
-        self._unit_scales = direction.unit_scales(norms)
+        self._limits = WindowLimits(
+            order, self._offers, self._deltas, norms, previous.report, previous.parameters
+        )
+        self._window = self._limits.window
+        # Idle deltas all point the way of weight decay, which says nothing about one that works.
+        working = [norm if at in self._window.peers else 0.0 for at, norm in enumerate(norms)]
+        self._unit_scales = direction.unit_scales(working)
         is_small = len(self._deltas) < COHORT_SIZE_MIN
         self._is_momentum_compared = (
             rules_of(order.rules).compares_pair_with_momentum
@@ -178,7 +177,8 @@ class MergePass:
             return {}
         agreements = self._agreements(tensors)
         # A delta must oppose the others to be left out; a distrusted one need only look random.
-        limits = [direction.DOUBT_SHARE if offer.distrusted else -share for offer in self._offers]
+        distrust = direction.DOUBT_SHARE if self._limits.activity.is_dense else -share
+        limits = [distrust if offer.distrusted else -share for offer in self._offers]
         index = direction.find_outlier(agreements, limits, self._order.elements)
         if index is None:
             return {}
@@ -208,16 +208,9 @@ class MergePass:
         assert len(tensors) == len(order.tensors), "a version has every tensor of its fragment"
         agreements = self._agreements(tensors)
         doubted = direction.find_doubted(agreements, len(self._deltas), order.elements)
-        payload, manifest = encode_report(
-            Report(
-                order.round,
-                order.fragment,
-                order.version,
-                self._contributors(agreements),
-                tuple(tensor.report for tensor in tensors),
-                *self._window.next_history(order.settings.norm_clip),
-            )
-        )
+        contributors, reports = self._contributors(agreements), tuple(t.report for t in tensors)
+        report = Report(order.round, order.fragment, order.version, contributors, reports)
+        payload, manifest = encode_report(self._limits.with_history(report))
         return MergedFragment(
             tuple(offer.position for offer in self._offers),
             left_out,
@@ -225,9 +218,12 @@ class MergePass:
             self._state.build(),
             PreparedBlob((payload,), manifest),
             _total_norm([tensor.report.outer_gradient_norm for tensor in tensors]),
-            tuple(self._offers[index].position for index in doubted),
+            tuple(
+                self._offers[index].position for index in doubted if self._limits.activity.is_dense
+            ),
             self._coded.patch.build() if self._coded else None,
             self._coded.residual.build() if self._coded else None,
+            clipping_remark(report),
         )
 
     def _contributors(self, agreements: Sequence[Agreement | None]) -> tuple[Contributor, ...]:
@@ -271,20 +267,13 @@ class MergePass:
         self, tensor: LayoutTensor, inputs: PassInputs, executor: TileExecutor
     ) -> TensorResult:
         """Plan from the headers' sums of squares, sum, verify the headers, take the outer step."""
-        name, settings = tensor.name, self._order.settings
-        history = self._previous.median_norms(name)
+        name = tensor.name
         squares = [_header_squares(delta, name) for delta in self._deltas]
         gram = None
         # The weights of the median depend on all dot products, which takes an extra read.
         if tensor.rule == "median" and len(self._deltas) > 1:
             gram = gram_matrix(self._tile_streams(name, self._deltas), tensor.elements)
-        clipping = Clipping(
-            settings.norm_clip,
-            history,
-            self._window.early_clips(settings.norm_clip),
-            self._window.piece_median_min(tensor, self._order.tensors),
-        )
-        plan = plan_merge(tensor.rule, self._weights, squares, clipping, gram)
+        plan = plan_merge(tensor.rule, self._weights, squares, self._limits.clipping(tensor), gram)
         momentum = self._state.tensor(name)
         # The buffer of the new momentum holds the sum until the outer step overwrites it, which
         # saves a third buffer.
@@ -292,29 +281,15 @@ class MergePass:
         self._check_squares(name, squares, sums.delta_squares)
         factor, norm = compute_factor_and_norm(plan, sums)
         assert math.isfinite(norm), f"{name}: the norms of all deltas are limited"
-        self._take_step(tensor, inputs, factor, executor)
-        report = TensorReport(
-            name=name,
-            rule=tensor.rule,
-            norms=plan.norms,
-            limit=plan.limit,
-            clips=plan.clips,
-            scales=plan.scales,
-            factor=factor,
-            outer_gradient_norm=norm,
-            medians=append_median(history, plan),
-        )
-        return TensorResult(report, direction_sums)
-
-    @cached_property
-    def _merge_window(self) -> MergeWindow:
-        return MergeWindow(self._order.version, self._offers)
+        self._take_step(tensor, inputs, factor, plan.mean_share(sums), executor)
+        return TensorResult(self._limits.tensor_report(tensor, plan, factor, norm), direction_sums)
 
     def _take_step(
         self,
         tensor: LayoutTensor,
         inputs: PassInputs,
         factor: float,
+        mean_share: float,
         executor: TileExecutor,
     ) -> None:
         settings = self._order.settings
@@ -322,13 +297,14 @@ class MergePass:
         parameter, new_parameter = self._parameter_of(tensor.name, inputs)
         update = TensorUpdate(
             tensor=tensor,
-            window=self._merge_window,
+            window=self._limits.work,
             settings=dict(settings.options, lr=settings.lr, momentum=settings.mu),
             parameter=parameter,
             state={state: _tiles_of(inputs.state[state], name) for state, name in names.items()},
             new_parameter=new_parameter,
             new_state={state: self._state.tensor(name) for state, name in names.items()},
             factor=factor,
+            mean_share=mean_share,
             has_kernels=check_this_thread(self._step),
             executor=executor,
         )

@@ -10,7 +10,7 @@ from decodiloco.fragments.layout import LayoutTensor
 from decodiloco.merge.rules import token_weight
 from decodiloco.store.formats.tensors import Part, PreparedBlob
 from decodiloco.store.keys import VERSION_BLOBS, VersionManifests, manifests_of, version_blobs
-from streams.event_parts import LeftOut
+from streams.event_parts import LeftOut, Remark
 from streams.manifest import Manifest
 
 
@@ -31,10 +31,12 @@ class Contribution:
     distrusted: bool = False
     versions_behind: int = 0  # of its base; always 0 under rules 1 and 2
     cooldown: float = 1.0  # see DeltaOffered
+    low_rate: float = 1.0
+    cycle_steps: int = 0  # see FragmentMerged
 
     @property
     def weight(self) -> Fraction:
-        return token_weight(self.tokens, self.inner_steps, self.versions_behind)
+        return token_weight(self.tokens, self.inner_steps, self.versions_behind, self.cycle_steps)
 
 
 @dataclass(frozen=True, slots=True)
@@ -80,6 +82,7 @@ class MergeOrder:
     settled: bool = False
     rules: int = 1
     residual: Manifest | None = None
+    attendance: float = 1.0  # see FragmentMerged
 
     @property
     def elements(self) -> int:
@@ -103,6 +106,7 @@ class MergedFragment:
     doubted: tuple[int, ...] = ()
     patch: PreparedBlob | None = None
     residual: PreparedBlob | None = None
+    clipped: str = ""  # see FragmentMerged
 
     def blobs(self, order: MergeOrder) -> list[tuple[str, Sequence[Part]]]:
         """Key and parts of each blob, in the order of `VERSION_BLOBS`."""
@@ -126,6 +130,7 @@ class MergedFragment:
             doubted=self.doubted,
             patch=self.patch.manifest if self.patch else None,
             residual=self.residual.manifest if self.residual else None,
+            clipped=self.clipped,
         )
 
 
@@ -142,6 +147,7 @@ class StoredMerge:
     doubted: tuple[int, ...]
     patch: Manifest | None = None
     residual: Manifest | None = None
+    clipped: Remark = ""
 
 
 @dataclass(frozen=True, slots=True)

@@ -6,6 +6,7 @@ Notation as in the paper: Δ_m is the delta of learner m, w_m its weight, ‖·�
 from __future__ import annotations
 
 import math
+import operator
 from collections.abc import Sequence
 from dataclasses import dataclass
 from fractions import Fraction
@@ -15,6 +16,8 @@ from decodiloco.exact import normalize_weights, ordered_sum, to_float32
 from decodiloco.merge.geometric import Gram, median_scales
 
 Rule = Literal["radial", "mean", "trimmed", "median"]
+Votes = Literal["equal", "working", "by length"]
+"""A delta's say in the radial direction. `working` is `equal`, except for one that hardly moved."""
 
 NORM_MAX = 2.0**64  # longer deltas are left out, so that sums of the others stay finite in float32
 NORM_MIN = 2.0**-100  # shorter deltas count as zero: w / norm would exceed float32
@@ -22,6 +25,7 @@ HISTORY_VERSIONS = 8
 COHORT_SIZE_MIN = 3  # the median of fewer norms does not identify an outlier
 
 CANCELLED_SHARE = 2.0**-20
+WORKING_SHARE = 1 / 8  # of the longest delta; a shorter one has hardly moved
 
 
 @dataclass(frozen=True, slots=True)
@@ -31,13 +35,15 @@ class Clipping:
     `history` holds the tensor's median norm in each of its last versions, oldest first. It is used
     once it is full: norms grow tenfold while a run warms up. Until then, fewer than three deltas
     are multiplied by `early_clips`, if given (`decodiloco.merge.norms`). A median below
-    `median_min` counts as that.
+    `median_min` counts as that. `stretches`, if given, multiply the limit for each delta.
     """
 
     norm_clip: float | None
     history: tuple[float, ...] = ()
     early_clips: tuple[float, ...] = ()
     median_min: float = 0.0
+    stretches: tuple[float, ...] = ()
+    votes: Votes = "equal"
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,6 +67,16 @@ class MergePlan:
     def median(self) -> float:
         """The median of the clipped norms above zero; 0 if there are none."""
         return median([norm * clip for norm, clip in zip(self.norms, self.clips, strict=True)])
+
+    @property
+    def kept_share(self) -> float:
+        """What clipping leaves of the deltas' mean norm."""
+        offered = mean_norm(self.weights, self.norms, (1.0,) * len(self.norms))
+        return mean_norm(self.weights, self.norms, self.clips) / offered if offered else 1.0
+
+    def mean_share(self, sums: SquareSums) -> float:
+        """The norm of the deltas' plain mean over that of their merge, under votes by length."""
+        return 1.0 if self.result_norm is None else math.sqrt(sums.result_squares)
 
 
 @dataclass(frozen=True, slots=True)
@@ -87,7 +103,8 @@ def plan_merge(
     norms = tuple(_checked_norm(value) for value in squares)
     limit = _norm_limit(norms, clipping)
     clips = clipping.early_clips or tuple(
-        1.0 if limit is None or norm <= limit else limit / norm for norm in norms
+        1.0 if limit is None or norm <= limit * stretch else limit * stretch / norm
+        for norm, stretch in zip(norms, clipping.stretches or (1.0,) * len(norms), strict=True)
     )
     if rule == "mean" or len(norms) == 1:
         return MergePlan(w, norms, limit, clips, mean_scales(w, clips), None)
@@ -96,8 +113,16 @@ def plan_merge(
     if rule == "median":
         assert gram is not None, "the median of several deltas needs their dot products"
         return MergePlan(w, norms, limit, clips, median_scales(w, clips, gram), None)
-    scales = directional_scales(w, norms)
-    return MergePlan(w, norms, limit, clips, scales, mean_norm(w, norms, clips))
+    scales, length = directional_scales(w, norms), mean_norm(w, norms, clips)
+    clipped = tuple(map(operator.mul, norms, clips))
+    if min(clipped) < (least := WORKING_SHARE * max(clipped)) and clipping.votes != "equal":
+        # An expert that one of n learners trains keeps 1 / √n of its delta, as it does when fused.
+        votes = [each * min(1.0, norm / least) for each, norm in zip(w, clipped, strict=True)]
+        scales = directional_scales(votes, norms)
+        length /= math.sqrt(ordered_sum(votes) or 1.0)
+    if clipping.votes == "by length" and length >= NORM_MIN:
+        scales = mean_scales(w, [clip / length for clip in clips])
+    return MergePlan(w, norms, limit, clips, scales, length)
 
 
 def compute_factor_and_norm(plan: MergePlan, sums: SquareSums) -> tuple[float, float]:

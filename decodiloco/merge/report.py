@@ -6,12 +6,14 @@ float64 values.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any
 
 from blake3 import blake3
 
 from decodiloco.errors import BlobCorrupt
+from decodiloco.merge.gates import format_reason
 from decodiloco.merge.plan import HISTORY_VERSIONS, MergePlan
 from streams.codec import pack, unpack
 from streams.errors import Unreadable
@@ -19,7 +21,9 @@ from streams.manifest import Manifest
 from streams.sanitize import describe_first_error
 
 SCHEMA = 1
+CLIPPED_VERSIONS_MIN = 4
 REPORT_BYTES_MAX = 64 * 1024 * 1024
+_OPTIONAL_FIELDS = ("peak_step_norm", "activities", "steps", "window_steps", "clipped_versions")
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,6 +48,8 @@ class TensorReport:
 
     `norms`, `clips` and `scales` are in the order of the contributors. `medians` are the tensor's
     median norms in its last 8 versions, this one last: the history for the next clipping.
+    `activities` are its lowest in each of them, or empty if all are 1. `clipped_versions` counts
+    the versions in a row in which clipping took most of its movement.
     """
 
     name: str
@@ -55,13 +61,16 @@ class TensorReport:
     factor: float
     outer_gradient_norm: float
     medians: tuple[float, ...]
+    activities: tuple[float, ...] = ()
+    clipped_versions: int = 0
 
 
 @dataclass(frozen=True, slots=True)
 class Report:
     """The report of one merge. `step_norms` has the median of the contributors' `step_norm` in each
     of the last versions, this one last. `peak_step_norm` is the largest median that `step_norms`
-    ever had; under rules 1 it is 0 and not stored.
+    ever had; under rules 1 it is 0 and not stored. From rules 4 on, `activities` and `steps` have
+    the highest activity and the median steps of the deltas behind each of `step_norms`.
     """
 
     round: int
@@ -71,10 +80,24 @@ class Report:
     tensors: tuple[TensorReport, ...]
     step_norms: tuple[float, ...] = ()
     peak_step_norm: float = 0.0
+    activities: tuple[float, ...] = ()
+    steps: tuple[float, ...] = ()
+    window_steps: tuple[float, ...] = ()  # `MergeWindow.steps` of the same versions
 
     def median_norms(self, name: str) -> tuple[float, ...]:
         """The median norms of a tensor's last versions, oldest first."""
         return next((tensor.medians for tensor in self.tensors if tensor.name == name), ())
+
+
+def clipping_remark(report: Report) -> str:
+    """Names the tensor that has lost most of its movement for longest, if that has lasted."""
+    worst = max(report.tensors, key=lambda tensor: tensor.clipped_versions)
+    if worst.clipped_versions < CLIPPED_VERSIONS_MIN:
+        return ""
+    clip = min(worst.clips)
+    learner = report.contributors[worst.clips.index(clip)].learner
+    kept = f"{100 * clip:.2g} % of the delta of learner {learner} is kept"
+    return format_reason(f"{worst.name[-80:]}, for {worst.clipped_versions} versions", kept)
 
 
 def append_median(history: tuple[float, ...], plan: MergePlan) -> tuple[float, ...]:
@@ -103,8 +126,8 @@ def encode_report(report: Report) -> tuple[bytes, Manifest]:
                 for entry in report.contributors
             ],
             "step_norms": report.step_norms,
-            **({"peak_step_norm": report.peak_step_norm} if report.peak_step_norm else {}),
-            "tensors": [_tensor_fields(tensor) for tensor in report.tensors],
+            **_fields(report, ("peak_step_norm", "activities", "steps", "window_steps")),
+            "tensors": [_fields(tensor, TensorReport.__slots__) for tensor in report.tensors],
         }
     )
     assert len(payload) <= REPORT_BYTES_MAX, f"a report of {len(payload)} bytes"
@@ -127,5 +150,6 @@ def decode_report(payload: bytes) -> Report:
         raise BlobCorrupt(f"the merge report cannot be read: {detail}"[:300]) from None
 
 
-def _tensor_fields(tensor: TensorReport) -> dict[str, Any]:
-    return {name: getattr(tensor, name) for name in TensorReport.__slots__}
+def _fields(part: Report | TensorReport, names: Sequence[str]) -> dict[str, Any]:
+    values = ((name, getattr(part, name)) for name in names)
+    return {name: value for name, value in values if value or name not in _OPTIONAL_FIELDS}

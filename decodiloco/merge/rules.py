@@ -25,18 +25,24 @@ from decodiloco.merge.tensor_buffer import ArrayBuffer, split_tiles
 from decodiloco.merge.tensor_compiled import TileExecutor
 
 
-def token_weight(tokens: int, inner_steps: int, versions_behind: int = 0) -> Fraction:
+def token_weight(
+    tokens: int, inner_steps: int, versions_behind: int = 0, cycle_steps: int = 0
+) -> Fraction:
     """The weight of a delta: w = c_tokens² / c_steps, as an exact ratio (paper section 3.2).
 
     It is divided by (1 + `versions_behind`)², since part of a stale delta corrects errors that are
     gone by now (polynomial staleness weights: Xie et al. 2019, "Asynchronous Federated
     Optimization").
 
+    With `cycle_steps`, w is instead the tokens of at most so many steps. A quarter of the batch
+    then has a quarter of the weight, and a long delta counts once, by its length.
+
     Raises ValueError unless both counts are at least 1.
     """
     if tokens < 1 or inner_steps < 1:
         raise ValueError(f"tokens and inner_steps must be >= 1, got {tokens} and {inner_steps}")
-    return Fraction(tokens * tokens, inner_steps * (1 + max(0, versions_behind)) ** 2)
+    amount = min(inner_steps, cycle_steps) or tokens
+    return Fraction(tokens * amount, inner_steps * (1 + max(0, versions_behind)) ** 2)
 
 
 def merge_tensor(

@@ -58,7 +58,7 @@ def check_outer_step(step: OuterStep, has_kernels: bool) -> None:
         results = [_test_values(size, 1, 118).copy() for _ in range(1 + len(step.state))]
         update = TensorUpdate(
             tensor=tensor,
-            window=MergeWindow(2, offers),
+            window=MergeWindow(2, offers, attendance=0.75, usual_steps=20),
             settings=step.settings,
             parameter=split_tiles(_test_values(size, 7, 122)),
             state={name: split_tiles(np.abs(_test_values(size, 8, 110))) for name in step.state},

@@ -24,6 +24,18 @@ from streams.sanitize import describe_first_error, sanitize
 SCHEMA = 1
 NESTING_MAX = 8
 WHY_LENGTH_MAX = 500
+_UNUSED = {
+    "patch": None,
+    "residual": None,
+    "versions_behind": 0,
+    "cooldown": 1.0,
+    "low_rate": 1.0,
+    "attendance": 1.0,
+    "cycle_steps": 0,
+    "step": "nesterov",
+    "options": (),
+    "clipped": "",
+}
 
 MergeResult = StoredMerge | AbandonedMerge
 
@@ -145,10 +157,7 @@ def result_error(order: MergeOrder, result: MergeResult) -> str | None:
 
 def _without_unused(fields: list[tuple[str, object]]) -> dict[str, object]:
     """A run of older rules has the messages that released mergers and syncers know."""
-    unused = ("patch", None), ("residual", None), ("versions_behind", 0), ("cooldown", 1.0)
-    return dict(
-        each for each in fields if each not in (*unused, ("step", "nesterov"), ("options", ()))
-    )
+    return dict(each for each in fields if each not in _UNUSED.items())
 
 
 def _unpack_array(payload: bytes, count: int) -> tuple[object, ...]:

@@ -18,6 +18,7 @@ from decodiloco.config import RunConfig
 from decodiloco.fragments.schedule import fragment_of_round
 from decodiloco.merge.fragment import Contribution, MergeOrder, MergeSettings
 from decodiloco.protocol import horizon
+from decodiloco.protocol.attendance import cycle_steps_of
 from decodiloco.protocol.lines import wanted_change
 from decodiloco.protocol.pace import Pace, pace_of
 from decodiloco.protocol.penalties import is_due_for_quarantine
@@ -363,7 +364,7 @@ def merge_order(
     """Everything that the merge of a closed round depends on.
 
     With `contributions` (positions, as in FragmentMerged) only these offers take part; this is how
-    a recorded merge is recomputed. An offer's weight is tokens² / steps (paper section 3.2).
+    a recorded merge is recomputed.
     """
     round_ = state.rounds[round_number]
     assert not round_.is_open, f"round {round_number} is not closed"
@@ -387,6 +388,7 @@ def merge_order(
         report_round=before.round if before.report else None,
         settings=merge_settings(state.settings_of(round_number)),
         rules=state.rules,
+        attendance=round_.attendance,
     )
 
 
@@ -425,4 +427,6 @@ def _contribution(state: RunState, round_: Round, offer: PendingOffer) -> Contri
         distrusted=offer.position in round_.distrusted,
         versions_behind=state.versions_behind(offer.position),
         cooldown=offer.cooldown,
+        low_rate=offer.low_rate,
+        cycle_steps=cycle_steps_of(state, round_),
     )

@@ -13,6 +13,7 @@ from dataclasses import dataclass
 from decodiloco.config.times import INVALID_MESSAGES_SECONDS
 from decodiloco.merge.order import AbandonedMerge, StoredMerge
 from decodiloco.protocol.admission import Admitted, InvalidMessage, admit
+from decodiloco.protocol.attendance import cycle_steps_of
 from decodiloco.protocol.batches import EventDraft
 from decodiloco.protocol.commands import (
     BeginClosing,
@@ -130,6 +131,9 @@ def from_merge(
             weighting="staleness"
             if any(map(state.versions_behind, result.contributions))
             else "tokens",
+            cycle_steps=cycle_steps_of(state, round_),
+            attendance=round_.attendance,
+            clipped=result.clipped,
             outer_gradient_norm=result.outer_gradient_norm,
             merge_seconds=merge_seconds,
             state_digest=state_digest(state),

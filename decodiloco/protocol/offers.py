@@ -104,6 +104,7 @@ def _pending_offer(event: DeltaOffered, position: int) -> PendingOffer:
         tokens=event.tokens,
         manifest=event.manifest,
         cooldown=event.cooldown,
+        low_rate=event.low_rate,
     )
 
 

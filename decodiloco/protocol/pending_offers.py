@@ -32,6 +32,7 @@ class PendingOffer:
     tokens: int  # with `inner_steps`, its weight in the merge
     manifest: Manifest
     cooldown: float = 1.0
+    low_rate: float = 1.0
 
 
 NO_OFFERS: Mapping[int, PendingOffer] = MappingProxyType({})

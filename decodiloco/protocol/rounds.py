@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping
 
 from decodiloco.protocol import lines, offers, penalties
+from decodiloco.protocol.attendance import attendance_of
 from decodiloco.protocol.pace import awaited_learners, moving_average
 from decodiloco.protocol.pending_offers import PendingOffer
 from decodiloco.protocol.state import FragmentVersion, Round, RunState
@@ -53,6 +54,7 @@ def on_window_closed(state: RunState, event: WindowClosed) -> RunState:
                 round_,
                 offers=event.offers,
                 distrusted=distrusted,
+                attendance=attendance_of(state, round_, {held[at].learner for at in event.offers}),
                 closed_at=state.position,
                 lowered_quorum=0 if state.quorum == state.opening.run.quorum else state.quorum,
             ),

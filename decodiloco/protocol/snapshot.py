@@ -41,6 +41,8 @@ _OPTIONAL_FIELDS = {
     "reversals": 0,
     "best": None,
     "cooldown": 1.0,
+    "attendance": 1.0,
+    "low_rate": 1.0,
     "earlier_incarnations": (),
 }
 _NO_DEFAULT = object()

@@ -146,7 +146,9 @@ def _first_position(pair: MergePair) -> tuple[int, int, int]:
 def _weight_of(offer: DeltaOffered, merged: FragmentMerged) -> Fraction:
     if offer.tokens < 1 or offer.inner_steps < 1:  # only on a forged tape: admission refuses it
         return Fraction(0)
-    return token_weight(offer.tokens, offer.inner_steps, merged.versions_behind(offer))
+    return token_weight(
+        offer.tokens, offer.inner_steps, merged.versions_behind(offer), merged.cycle_steps
+    )
 
 
 def _contributors(merge: ComparedMerge) -> list[tuple[str, int, int, int]]:

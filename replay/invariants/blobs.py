@@ -13,11 +13,9 @@ from fractions import Fraction
 import numpy as np
 import numpy.typing as npt
 
-from decodiloco.config import RunConfig
-from decodiloco.fragments.layout import LayoutTensor
 from decodiloco.merge.report import Report, decode_report
 from decodiloco.store.blobs import BlobStore, read_small
-from decodiloco.store.formats.tensors import read_tensors
+from decodiloco.store.formats.tensors import open_tensors, read_tensors
 from decodiloco.store.keys import (
     blobs_named_by,
     global_key,
@@ -26,29 +24,29 @@ from decodiloco.store.keys import (
     report_key,
     residual_key,
 )
+from replay.invariants.clipping import (
+    NORM_MIN,
+    WHOLE,
+    NormHistory,
+    ReferenceWindow,
+    Tensors,
+    positive_median,
+    remember,
+)
 from replay.invariants.invariant import Invariant
 from replay.invariants.ledger import Ledger
-from replay.invariants.outer_steps import rounding_error, stepped_gradient
-from replay.invariants.outliers import (
-    ROBUST_RULES,
-    Deltas,
-    NormHistory,
-    Tensors,
-    find_outlier,
-    positive_median,
-)
+from replay.invariants.outer_steps import by_work, rounding_error, stepped_gradient
+from replay.invariants.outliers import ROBUST_RULES, find_outlier
 from replay.tape.checkpoints import is_superseded_in
 from replay.tape.horizon import NO_HORIZON, BlobHorizon
 from streams.envelope import Envelope
 from streams.errors import Corrupt
-from streams.events import FragmentMerged
+from streams.events import DeltaOffered, FragmentMerged
 from streams.manifest import Manifest
 
 Float64s = npt.NDArray[np.float64]
 
-HISTORY_VERSIONS = 8
 DIRECTION_NORM_MIN = 2.0**-20
-NORM_MIN = 2.0**-100
 TOLERANCE = 1e-4  # relative to a tensor's largest value: some hundred times the float32 rounding
 
 
@@ -85,7 +83,6 @@ class MergeMatchesDeltas(Invariant):
     def __init__(self, store: BlobStore, horizon: BlobHorizon = NO_HORIZON) -> None:
         super().__init__()
         self._store, self._horizon = store, horizon
-        self._medians: dict[str, list[float]] = {}
         self._histories: dict[int, NormHistory] = {}
         self._skipped: dict[int, FragmentMerged] = {}  # by fragment: last merge below the horizon
 
@@ -99,7 +96,9 @@ class MergeMatchesDeltas(Invariant):
         offers = [ledger.offers[each] for each in event.contributions]
         run = ledger.opening.run.name
         try:
-            self._load_medians(run, self._skipped.pop(event.fragment, None))
+            if skipped := self._skipped.pop(event.fragment, None):
+                self._histories[event.fragment] = NormHistory.of(self._read_report(run, skipped))
+            activities = self._read_activities(run, offers) if ledger.rules >= 4 else None
             report = self._read_report(run, event)
             deltas = [self._read(key_of_offer(run, offer), offer.manifest) for offer in offers]
             before = self._read_fragment(ledger, event)
@@ -111,39 +110,37 @@ class MergeMatchesDeltas(Invariant):
         except Corrupt as error:
             self.require(False, f"a blob of the merge is unreadable: {error}", position)
             return
-        weights = [
-            Fraction(offer.tokens**2, offer.inner_steps * (1 + ledger.versions_behind(at)) ** 2)
-            for at, offer in zip(event.contributions, offers, strict=True)
-        ]
-        weighting = (
-            "staleness" if any(map(ledger.versions_behind, event.contributions)) else "tokens"
-        )
-        self.require(event.weighting == weighting, f"not weighted by {weighting}", position)
-        shares = [float(weight / sum(weights)) for weight in weights]
-        found = [each.weight for each in report.contributors]
-        exact = [float(np.float32(share)) for share in shares]
-        fault = f"the report has the weights {found}; the token counts give {exact}"
-        self.require(found == exact, fault, position)
-        floors = self._piece_floors(ledger, event, deltas)
-        early_clips = self._check_gates(ledger, event, deltas, before[0], position)
-        config = ledger.rounds[event.round].config
+        shares = self._check_weights(ledger, event, report, position)
+        config, steps = ledger.rounds[event.round].config, [each.inner_steps for each in offers]
+        history = self._histories.setdefault(event.fragment, NormHistory())
+        window = ReferenceWindow(ledger.rules, deltas, steps, history, activities)
+        fault = find_outlier(window, config.gates, event.left_out)
+        self.require(not fault, fault, position)
+        tensors, bound = ledger.opening.layout.tensors_of(event.fragment), config.merge.norm_clip
+        clips = window.clip(tensors, math.inf if bound == "none" else bound, before[0])
+        held = event.attendance * float(np.dot(shares, steps))
+        usual = max(event.cycle_steps, positive_median(history.window_steps))
+        work = held / usual if event.cycle_steps else 1.0
+        remember(history.window_steps, held)
         lr, mu = config.outer.lr_and_momentum
         if config.outer.method == "isotropic":
             lr *= float(np.dot(shares, [offer.cooldown for offer in offers]))
-        for tensor in ledger.opening.layout.tensors_of(event.fragment):
+        for tensor in tensors:
             name = tensor.name
             merged = [stepped[name], momentum[name]]
             is_finite = all(bool(np.isfinite(array).all()) for array in merged)
             self.require(is_finite, f"{name} is not finite", position)
-            mean = self._outer_gradient(
-                config, tensor, shares, [delta[name] for delta in deltas], early_clips, floors[name]
+            clipped = [
+                c * d[name].astype(np.float64) for c, d in zip(clips[name], deltas, strict=True)
+            ]
+            mean, plain = _merge(
+                tensor.rule, shares, clipped, ledger.rules, bool(event.cycle_steps)
             )
             velocity = before[1][name].astype(np.float64)
             gradient = stepped_gradient(config.outer, tensor, event.version, mean, velocity)
             if gradient is None:
                 continue
-            velocity = mu * velocity + gradient
-            step = gradient + mu * velocity
+            step, velocity = by_work(gradient, plain, velocity, mu, event.attendance, work)
             expected = [before[0][name].astype(np.float64) - lr * step, velocity]
             # A residual is rounded to bf16.
             slack = 2.0**-8 * float(np.abs(lost[name]).max()) if lost else 0.0
@@ -176,45 +173,43 @@ class MergeMatchesDeltas(Invariant):
         stepped = {name: after[name] + (lost[name] - owed.get(name, 0)) for name in after}
         return stepped, lost
 
-    def _piece_floors(
-        self, ledger: Ledger, event: FragmentMerged, deltas: Deltas
-    ) -> dict[str, float]:
-        """The least that counts as each tensor's median norm; 0 unless it is a piece."""
-        tensors = ledger.opening.layout.tensors_of(event.fragment)
-        floors = {tensor.name: 0.0 for tensor in tensors}
-        if pieces := [tensor for tensor in tensors if tensor.rows_of]:
-            steps = [ledger.offers[each].inner_steps for each in event.contributions]
-            usual = self._histories.get(event.fragment, NormHistory()).usual_norm(deltas, steps)
-            whole = sum(tensor.elements for tensor in tensors if not tensor.rows_of) or 1
-            floors |= {each.name: usual * max(1, each.elements / whole) ** 0.5 for each in pieces}
-        return floors
-
-    def _check_gates(
-        self, ledger: Ledger, event: FragmentMerged, deltas: Deltas, before: Tensors, position: int
+    def _check_weights(
+        self, ledger: Ledger, event: FragmentMerged, report: Report, position: int
     ) -> list[float]:
-        """Requires that no delta is an outlier. Returns the factors that clip whole deltas."""
-        run = ledger.rounds[event.round].config
-        steps = [ledger.offers[each].inner_steps for each in event.contributions]
-        history = None
-        if ledger.rules >= 2:
-            history = self._histories.setdefault(event.fragment, NormHistory())
-        fault = find_outlier(deltas, steps, run.gates, event.left_out, history)
-        self.require(not fault, fault, position)
-        bound = math.inf if run.merge.norm_clip == "none" else run.merge.norm_clip
-        return history.add_merge(deltas, steps, bound, before) if history else [1.0] * len(deltas)
+        """Returns each contribution's share of them."""
+        round_, weights = ledger.rounds[event.round], []
+        cycle = 0 if round_.config.outer.method == "nesterov" else round_.inner_steps
+        self.require(event.cycle_steps == cycle, f"not weighted by {cycle} steps", position)
+        is_explained = event.attendance == 1 or bool(cycle and round_.lacks_learners)
+        self.require(is_explained, f"a full window has attendance {event.attendance}", position)
+        for at in event.contributions:
+            tokens, steps = ledger.offers[at].tokens, ledger.offers[at].inner_steps
+            weight = Fraction(tokens, steps) * (min(cycle, steps) if cycle else tokens)
+            weights.append(weight / (1 + ledger.versions_behind(at)) ** 2)
+        weighting = (
+            "staleness" if any(map(ledger.versions_behind, event.contributions)) else "tokens"
+        )
+        self.require(event.weighting == weighting, f"not weighted by {weighting}", position)
+        shares = [float(weight / sum(weights)) for weight in weights]
+        found = [each.weight for each in report.contributors]
+        exact = [float(np.float32(share)) for share in shares]
+        fault = f"the report has the weights {found}; the token counts give {exact}"
+        self.require(found == exact, fault, position)
+        return shares
+
+    def _read_activities(self, run: str, offers: list[DeltaOffered]) -> dict[str, list[float]]:
+        found: dict[str, list[float]] = {}
+        for offer in offers:
+            blob = open_tensors(self._store, key_of_offer(run, offer), offer.manifest)
+            for key, names in ((WHOLE, blob.names), *((name, (name,)) for name in blob.names)):
+                elements = sum(math.prod(blob.shape(name)) for name in names)
+                share = sum(map(blob.active_elements, names)) / max(1, elements)
+                found.setdefault(key, []).append(offer.low_rate * math.sqrt(share))
+        return found
 
     def _read_report(self, run: str, event: FragmentMerged) -> Report:
         key = report_key(run, event.round, event.report)
         return decode_report(read_small(self._store, key, event.report))
-
-    def _load_medians(self, run: str, event: FragmentMerged | None) -> None:
-        """Continues the medians from the report of the last merge below the horizon."""
-        if event is not None:
-            report = self._read_report(run, event)
-            history = NormHistory(list(report.step_norms), report.peak_step_norm)
-            self._histories[event.fragment] = history
-            for tensor in report.tensors:
-                self._medians[tensor.name] = list(tensor.medians)
 
     def _read(self, key: str, manifest: Manifest) -> dict[str, npt.NDArray[np.float32]]:
         return read_tensors(self._store, key, manifest)
@@ -231,56 +226,26 @@ class MergeMatchesDeltas(Invariant):
             return parameters, {name: np.zeros_like(each) for name, each in parameters.items()}
         return parameters, self._read(outer_key(run, index, version, stored), stored)
 
-    def _outer_gradient(
-        self,
-        run: RunConfig,
-        tensor: LayoutTensor,
-        shares: list[float],
-        deltas: list[npt.NDArray[np.float32]],
-        early_clips: list[float],
-        floor: float,
-    ) -> Float64s:
-        """sum w c Delta, or its direction with the mean clipped norm as its length (paper D.2)."""
-        wide = [delta.astype(np.float64) for delta in deltas]
-        lengths = [math.sqrt(float(np.square(delta).sum())) for delta in wide]
-        norms = [length if length >= NORM_MIN else 0.0 for length in lengths]
-        clips = self._clip_factors(run, tensor.name, norms, early_clips, floor)
-        if tensor.rule in ROBUST_RULES and len(wide) > 1:
-            clipped = [clip * delta for clip, delta in zip(clips, wide, strict=True)]
-            return ROBUST_RULES[tensor.rule](clipped, shares)
-        if tensor.rule == "mean" or len(wide) == 1:
-            terms = [w * c * delta for w, c, delta in zip(shares, clips, wide, strict=True)]
-            total: Float64s = np.sum(terms, axis=0)
-            return total
-        units = [
-            w * delta / norm if norm else 0.0 * delta
-            for w, norm, delta in zip(shares, norms, wide, strict=True)
-        ]
-        direction: Float64s = np.sum(units, axis=0)
-        length = math.sqrt(float(np.square(direction).sum()))
-        if length <= DIRECTION_NORM_MIN:
-            return np.zeros_like(direction)
-        radial = sum(w * c * norm for w, c, norm in zip(shares, clips, norms, strict=True))
-        return direction * (radial / length)
 
-    def _clip_factors(
-        self, run: RunConfig, name: str, norms: list[float], early_clips: list[float], floor: float
-    ) -> list[float]:
-        """Factors that limit norms to `norm_clip` medians of this round and the last versions."""
-        history = self._medians.setdefault(name, [])
-        full = history if len(history) == HISTORY_VERSIONS else []
-        middle = positive_median(full)
-        if len(norms) >= 3:
-            middle = max(positive_median(norms), positive_median([*norms, *full]))
-        bound = run.merge.norm_clip
-        limit = math.inf if bound == "none" or middle == 0.0 else bound * max(middle, floor)
-        clips = [
-            early if norm <= limit else limit / norm
-            for norm, early in zip(norms, early_clips, strict=True)
-        ]
-        history.append(positive_median([c * norm for c, norm in zip(clips, norms, strict=True)]))
-        del history[:-HISTORY_VERSIONS]
-        return clips
+def _merge(
+    rule: str, shares: list[float], deltas: list[Float64s], rules: int, is_by_length: bool
+) -> tuple[Float64s, Float64s]:
+    """The outer gradient of clipped deltas (paper D.2), and their mean without a radial length."""
+    if rule in ROBUST_RULES and len(deltas) > 1:
+        return (ROBUST_RULES[rule](deltas, shares),) * 2
+    mean = np.tensordot(shares, deltas, 1)
+    if rule == "mean" or len(deltas) == 1:
+        return mean, mean
+    norms = np.array([np.linalg.norm(delta) for delta in deltas])
+    if not (is_directed := norms >= NORM_MIN).any():
+        return 0.0 * mean, mean
+    radial, least = float(norms @ shares), norms.max() / 8 if rules >= 4 else NORM_MIN
+    if rules >= 4:
+        radial /= math.sqrt(np.minimum(1, norms / least) @ shares)
+    votes = is_directed / np.maximum(norms, least)
+    direction = mean / radial if is_by_length else np.tensordot(votes * shares, deltas, 1)
+    length = float(np.linalg.norm(direction))
+    return direction * (radial / length if length > DIRECTION_NORM_MIN else 0.0), mean
 
 
 def _is_close(found: npt.NDArray[np.float32], expected: Float64s, slack: float) -> bool:

@@ -97,6 +97,8 @@ class UnmergedRound:
     window: tuple[int, ...] | None = None
     quorum: int = 0
     patch_codec: str = ""
+    inner_steps: int = 0
+    lacks_learners: bool = False  # some live learner has not answered it
 
 
 @dataclass(slots=True)
@@ -337,6 +339,7 @@ class Ledger:
                     self.position,
                     event.grace_seconds_max,
                     self.config,
+                    inner_steps=self.settings.inner_steps,
                     patch_codec=self.changed.get(
                         "codecs.fragment", self.opening.run.codecs.fragment
                     ),
@@ -345,6 +348,7 @@ class Ledger:
                 for name in self.awaited_in_vain(event):
                     self.learners[name].has_missed_window = True
                 self.rounds[event.round].window = event.offers
+                self.rounds[event.round].lacks_learners = bool(self.without_answer(event))
                 self.rounds[event.round].quorum = self.quorum
                 for position in event.superseded:
                     self.unreported_superseded.pop(position, None)

@@ -38,6 +38,22 @@ def stepped_gradient(
     return np.concatenate(strips).reshape(gradient.shape)
 
 
+def by_work(
+    gradient: Float64s,
+    mean: Float64s,
+    momentum: Float64s,
+    mu: float,
+    attendance: float,
+    work: float,
+) -> tuple[Float64s, Float64s]:
+    """The step before its rate, and the new momentum. For a full window they are Nesterov's."""
+    stepped, spent = min(1, (1.25 / work) ** 0.5), min(1, work)
+    share = min(1, 1.25 * attendance, 1.25 * work) ** 0.5
+    gradient = stepped * share * gradient + (1 - stepped) * attendance * mean / 2
+    step = (1 + mu) * gradient + spent * mu**2 * momentum
+    return step, momentum - spent * (1 - mu) * momentum + gradient
+
+
 def rounding_error(tensor: LayoutTensor, gradient: Float64s) -> float:
     """A strip is rounded at 2^-18 of its largest element; flattening mixes and amplifies that."""
     return 2.0**-12 * float(np.abs(gradient).max()) if tensor.is_hidden else 0.0

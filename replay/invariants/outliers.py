@@ -7,77 +7,23 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, field
-from statistics import median
 
 import numpy as np
 import numpy.typing as npt
 
 from decodiloco.config import GatesConfig
+from replay.invariants.clipping import (
+    COHORT_MIN,
+    NORM_MIN,
+    Deltas,
+    ReferenceWindow,
+    positive_median,
+)
 from streams.event_parts import LeftOut
 
 TOLERANCE = 1e-3  # absolute for cosines, relative for norms: closer to a limit is rounding
-COHORT_MIN = 3
-DIRECTED_NORM_MIN = 2.0**-100  # a shorter delta has no direction
 
 Float64s = npt.NDArray[np.float64]
-
-Tensors = dict[str, npt.NDArray[np.float32]]
-Deltas = Sequence[Tensors]
-
-
-@dataclass(slots=True)
-class NormHistory:
-    """A fragment's median norms per step in its last eight versions, and their peak (rules 2)."""
-
-    medians: list[float] = field(default_factory=list)
-    peak: float = 0.0
-
-    def add_merge(
-        self, deltas: Deltas, steps: Sequence[int], bound: float, parameters: Tensors
-    ) -> list[float]:
-        """Records a merge. Returns the factors that clip one or two early deltas; otherwise 1."""
-        norms = _step_norms(deltas, steps)
-        clips, (before,) = [1.0] * len(norms), _vectors([parameters])
-        scale = math.sqrt(max(float(before @ before), before.size))
-        if len(norms) < COHORT_MIN and len(self.medians) < 8:
-            for index, norm in enumerate(norms):
-                usual = 5 * self._alone(steps[index])
-                if len(norms) == 2 and all(norms):
-                    other = norms[1 - index] * max(steps) / steps[index]
-                    usual = max(other, positive_median(self.medians))
-                elif norm * steps[index] > math.sqrt(before.size):
-                    usual = min(usual or math.inf, scale / steps[index])
-                clips[index] = min(1.0, bound * usual / norm) if usual and norm else 1.0
-        newest = positive_median([clip * norm for clip, norm in zip(clips, norms, strict=True)])
-        self.medians = [*self.medians[-7:], newest]
-        if len(self.medians) >= COHORT_MIN:
-            self.peak = max(self.peak, positive_median(self.medians))
-        return clips
-
-    def reference(self, norms: Sequence[float], steps: Sequence[int], index: int) -> float:
-        """The norm per step that one delta of a window is compared with; 0 if there is none."""
-        if len(norms) >= COHORT_MIN:
-            usual = positive_median(norms)
-        elif len(norms) == 2 and all(norms):
-            usual = max(norms[1 - index] * steps[index] / min(steps), positive_median(self.medians))
-        else:
-            usual = self._alone(steps[index])
-        return max(usual, self.peak / 10)
-
-    def usual_norm(self, deltas: Deltas, steps: Sequence[int]) -> float:
-        """Of a whole delta: the lowest reference, for the median number of steps."""
-        norms = _step_norms(deltas, steps)
-        return median(steps) * min(self.reference(norms, steps, at) for at in range(len(norms)))
-
-    def _alone(self, steps: int) -> float:
-        return positive_median(self.medians) * (max(1, steps / 10) if len(self.medians) == 1 else 1)
-
-
-def positive_median(values: Sequence[float]) -> float:
-    """The median of the values above zero; 0 if there are none."""
-    counted = [value for value in values if value > 0.0]
-    return median(counted) if counted else 0.0
 
 
 def _vectors(deltas: Deltas) -> list[Float64s]:
@@ -87,39 +33,30 @@ def _vectors(deltas: Deltas) -> list[Float64s]:
     ]
 
 
-def _step_norms(deltas: Deltas, steps: Sequence[int]) -> list[float]:
-    pairs = zip(_vectors(deltas), steps, strict=True)
-    return [float(np.linalg.norm(vector)) / count for vector, count in pairs]
-
-
-def find_outlier(
-    deltas: Deltas,
-    steps: Sequence[int],
-    gates: GatesConfig,
-    left_out: Sequence[LeftOut],
-    history: NormHistory | None = None,
-) -> str:
+def find_outlier(window: ReferenceWindow, gates: GatesConfig, left_out: Sequence[LeftOut]) -> str:
     """Returns why one of these merged deltas should have been left out, or "".
 
-    Under rules 1 there is no `history`, and fewer than three deltas are not checked.
+    Under rules 1 fewer than three deltas are not checked.
     """
-    if history is None and len(deltas) < COHORT_MIN:
+    deltas = window.deltas
+    if window.rules == 1 and len(deltas) < COHORT_MIN:
         return ""
-    history, per_step = history or NormHistory(), _step_norms(deltas, steps)
     if gates.norm_extreme != "none":
-        for index, norm in enumerate(per_step):
-            middle = history.reference(per_step, steps, index)
+        for index, norm in enumerate(window.norms):
+            middle = window.reference(index)
             if middle and norm > gates.norm_extreme * middle * (1 + TOLERANCE):
                 return f"merges a delta of norm {norm:.3g} per step; the median is {middle:.3g}"
-    if positive_median(per_step) < 0.05 * history.peak * (1 + TOLERANCE):
+    if positive_median(list(window.working.values())) < 0.05 * window.history.peak * (
+        1 + TOLERANCE
+    ):
         return ""
-    vectors = _vectors(deltas)
+    vectors = _vectors([deltas[index] for index in window.working])
     norms = [float(np.linalg.norm(vector)) for vector in vectors]
     removed = sum(each.reason.startswith(("direction", "extreme norm")) for each in left_out)
     if gates.direction == "none" or removed + 1 > (len(deltas) + removed - 1) // 2:
         return ""
     pairs = zip(vectors, norms, strict=True)
-    units = [vector / norm for vector, norm in pairs if norm >= DIRECTED_NORM_MIN]
+    units = [vector / norm for vector, norm in pairs if norm >= NORM_MIN]
     if len(units) < COHORT_MIN:
         return ""
     cosines = np.array([[unit @ other for other in units] for unit in units])

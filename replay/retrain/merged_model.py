@@ -97,6 +97,7 @@ class RetrainedModel:
             settings=merge_settings(settings_at(self._opening.run, self._changes, event.round)),
             settled=True,
             rules=self._rules,
+            attendance=event.attendance,
         )
 
     def merge(self, order: MergeOrder, position: int) -> MergedFragment:
@@ -154,6 +155,8 @@ class RetrainedModel:
             manifest=manifest,
             versions_behind=event.versions_behind(offer),
             cooldown=offer.cooldown,
+            low_rate=offer.low_rate,
+            cycle_steps=event.cycle_steps,
         )
 
 

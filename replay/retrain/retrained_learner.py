@@ -21,6 +21,7 @@ from decodiloco.learner.machine.error_feedback import CodedResidual, residuals_t
 from decodiloco.learner.machine.state import RunClock
 from decodiloco.learner.tensors.anchors import Anchors, Arrays, HostCopy
 from decodiloco.learner.tensors.delta import encode_delta
+from decodiloco.rules_versions import rules_of
 from decodiloco.store.backends.memory import MemoryStore
 from decodiloco.store.formats.tensors import PreparedBlob, encode_raw, read_raw
 from decodiloco.store.run.opening import Opening
@@ -188,7 +189,8 @@ class RetrainedLearner:
         residuals = (
             tuple(map(context.take_residual, offer.residuals)) if codecs.feeds_back else None
         )
-        encoded, residual = encode_delta(copy, offer.manifest.codec, residuals)
+        with_activity = rules_of(context.history.rules).compares_like_work
+        encoded, residual = encode_delta(copy, offer.manifest.codec, residuals, with_activity)
         if residual is not None and context.history.residual_uses[position]:
             context.residuals[position] = residual
         return encoded

@@ -125,9 +125,12 @@ class RoundRecord:
         for each in known:
             if min(each.event.tokens, each.event.inner_steps) < 1:
                 raise Differs("an offer without tokens or steps was merged", each.position)
-        behind = self.merged.event.versions_behind
+        behind, cycle_steps = self.merged.event.versions_behind, self.merged.event.cycle_steps
         offers = [each.event for each in known if isinstance(each.event, DeltaOffered)]
-        exact = [token_weight(each.tokens, each.inner_steps, behind(each)) for each in offers]
+        exact = [
+            token_weight(each.tokens, each.inner_steps, behind(each), cycle_steps)
+            for each in offers
+        ]
         return dict(zip((each.position for each in known), normalize_weights(exact), strict=True))
 
 

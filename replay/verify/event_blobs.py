@@ -266,6 +266,9 @@ def check_merge(
         )
     for name, ours, theirs in (
         ("doubted offers", list(merged.doubted), list(event.doubted)),
+        ("attendance", order.attendance, event.attendance),
+        ("steps of a cycle", order.contributions[0].cycle_steps, event.cycle_steps),
+        ("note on clipping", merged.clipped, event.clipped),
         ("outer gradient norm", merged.outer_gradient_norm, event.outer_gradient_norm),
     ):
         if ours != theirs:

@@ -112,6 +112,7 @@ def _delta_offered(state: LearnerState, draft: DraftMessage, copy: FragmentCopy)
         traffic=traffic.to_report(state),
         line=traffic.line_to_report(state),
         cooldown=state.cooldown,
+        low_rate=state.low_rate,
     )
 
 

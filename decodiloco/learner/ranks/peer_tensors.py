@@ -13,6 +13,7 @@ from decodiloco.learner.ranks.disks import SharedDisks
 from decodiloco.learner.ranks.failures import encode_error
 from decodiloco.learner.ranks.sharding import PeerSharding
 from decodiloco.learner.ranks.wire import Channel, Wire
+from decodiloco.learner.tensors.active_elements import measure_growth
 from decodiloco.learner.tensors.masters import sample_of
 from decodiloco.learner.tensors.model import Handle, LearnerTensors
 from decodiloco.learner.tensors.user_model import UserModel
@@ -86,6 +87,8 @@ class PeerTensors:
             match self._wire.receive(channel, [0])[0]:
                 case "gather", number, name, start, shape:
                     self._sharding.send_slab(name, Part(start, shape), self._await(number).value)
+                case "growth", number, name:
+                    self._wire.send(channel, [0], *measure_growth(self._await(number).value, name))
                 case "release", numbers:
                     self._release(numbers)
                 case "scatter", number, name, start, shape:

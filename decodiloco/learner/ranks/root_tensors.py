@@ -108,6 +108,7 @@ class RootTensors(LearnerTensors):
         copy: Handle[HostCopy],
         codec: str,
         residuals: Sequence[CodedResidual] | None,
+        with_activity: bool = False,
     ) -> tuple[PreparedBlob, CodedResidual | None]:
         sharding = self._sharding
 
@@ -117,7 +118,12 @@ class RootTensors(LearnerTensors):
 
         shapes = {name: sharding.shapes[name] for name in self.names[fragment]}
         with self._fragments_lock:
-            return encode_differences(shapes, gather, codec, residuals)
+            growth = {
+                name: sharding.gather_growth(name, copy.number, copy.value)
+                for name in shapes
+                if with_activity
+            }
+            return encode_differences(shapes, gather, codec, residuals, growth)
 
     def fetch(self, store: RangeReader, key: str, manifest: Manifest) -> Handle[HostTensors]:
         """A version counts as fetched when every rank has staged its part."""

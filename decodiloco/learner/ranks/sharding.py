@@ -19,6 +19,7 @@ from decodiloco.fragments.part import Part, is_tiling, local_tensor, part_in_pie
 from decodiloco.fragments.trained_tensors import TrainedTensors
 from decodiloco.fragments.untrained import add_shards, untrained_shards
 from decodiloco.learner.ranks.wire import Channel, Wire
+from decodiloco.learner.tensors.active_elements import Growth, measure_growth
 from decodiloco.learner.tensors.anchors import HostCopy
 from decodiloco.store.byte_buffer import allocate_floats
 from decodiloco.store.formats.codecs import LOSSLESS, encoded_bytes
@@ -90,6 +91,13 @@ class RootSharding:
             else:
                 values[index] = copy.difference(name, shared.within(self.parts[0][name]).slices)
         return values
+
+    def gather_growth(self, name: str, number: int, copy: HostCopy) -> list[Growth]:
+        """That of each distinct part of a tensor in a copy."""
+        peers = self.senders(name)
+        self._wire.send(Channel.FRAGMENTS, peers, "growth", number, name)
+        own = measure_growth(copy, name)
+        return [own, *map(Growth._make, self._wire.receive(Channel.FRAGMENTS, peers))]
 
     def scatter(self, name: str, slab: Part, values: Floats, own: Floats) -> None:
         """Writes some rows of a tensor into rank 0's part, and sends the peers their share."""

@@ -43,9 +43,13 @@ class HostCopy:
 
     def difference_tiles(self, name: str) -> Iterator[Floats]:
         """The same for the flattened tensor, one tile at a time."""
+        return (base - live for base, live in self.tiles(name))
+
+    def tiles(self, name: str) -> Iterator[tuple[Floats, Floats]]:
+        """The flattened anchor and live tensor, read-only."""
         base, live = (torch.split(each.view(-1), TILE_ELEMENTS) for each in self._tensors(name))
         for first, second in zip(base, live, strict=True):
-            yield first.float().numpy() - second.float().numpy()
+            yield first.float().numpy(), second.float().numpy()
 
     def _tensors(self, name: str) -> tuple[torch.Tensor, torch.Tensor]:
         self.base.wait()

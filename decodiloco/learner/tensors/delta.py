@@ -14,6 +14,7 @@ from decodiloco.learner.machine.error_feedback import (
     encode_residual,
     residual_codec,
 )
+from decodiloco.learner.tensors.active_elements import Growth, active_elements, measure_growth
 from decodiloco.learner.tensors.anchors import HostCopy
 from decodiloco.store.blobs import Part
 from decodiloco.store.byte_buffer import allocate_bytes
@@ -24,14 +25,19 @@ Shapes = Mapping[str, tuple[int, ...]]
 
 
 def encode_delta(
-    copy: HostCopy, codec: str, residuals: Sequence[CodedResidual] | None = None
+    copy: HostCopy,
+    codec: str,
+    residuals: Sequence[CodedResidual] | None = None,
+    with_activity: bool = False,
 ) -> tuple[PreparedBlob, CodedResidual | None]:
     """The delta in the run's codec; its header carries each tensor's sum of squares.
 
     Unless `residuals` is None, adds them to the delta and also returns the new residual.
+    `with_activity` adds the counts of active elements to the header.
     """
     shapes = {name: tuple(tensor.shape) for name, tensor in copy.live.items()}
-    return encode_differences(shapes, copy.difference_tiles, codec, residuals)
+    growth = {name: [measure_growth(copy, name)] for name in shapes if with_activity}
+    return encode_differences(shapes, copy.difference_tiles, codec, residuals, growth)
 
 
 def encode_differences(
@@ -39,6 +45,7 @@ def encode_differences(
     difference: Callable[[str], Floats | Iterator[Floats]],
     codec: str,
     residuals: Sequence[CodedResidual] | None = None,
+    growth: Mapping[str, Sequence[Growth]] | None = None,
 ) -> tuple[PreparedBlob, CodedResidual | None]:
     """Like `encode_delta`, for any delta, such as one that is gathered from several ranks.
 
@@ -54,7 +61,10 @@ def encode_differences(
             )
         encoded.append((name, payload))
         sums.append(squares)
-    return blob_of_encoded(shapes, encoded, codec, sums), None if residuals is None else lost
+    active = [active_elements(shapes[name], growth[name]) for name, _ in encoded if growth]
+    return blob_of_encoded(
+        shapes, encoded, codec, sums, active
+    ), None if residuals is None else lost
 
 
 def _encode_tensor(

@@ -152,9 +152,10 @@ class LearnerTensors:
         copy: Handle[HostCopy],
         codec: str,
         residuals: Sequence[CodedResidual] | None,
+        with_activity: bool = False,
     ) -> tuple[PreparedBlob, CodedResidual | None]:
         """A copy's delta in this codec, and its residual."""
-        return encode_delta(copy.value, codec, residuals)
+        return encode_delta(copy.value, codec, residuals, with_activity)
 
     def fetch(self, store: RangeReader, key: str, manifest: Manifest) -> Handle[HostTensors]:
         """Reads a version of a fragment from the store or the disk, ready to be adopted."""

@@ -59,6 +59,24 @@ class MergeWindow:
     contributions: Sequence[Contribution]
     """The merged offers, with their learners, steps, tokens and staleness."""
 
+    attendance: float = 1.0
+    """The share of the cluster's tokens per second that these learners train."""
+
+    usual_steps: float = 0.0
+    """The median of `steps` over the last versions. It exceeds H where merges are slow."""
+
+    @cached_property
+    def steps(self) -> float:
+        """The mean steps of all learners; one that is absent counts with none."""
+        steps = sum(each.weight * each.inner_steps for each in self.contributions)
+        return self.attendance * float(steps / sum(each.weight for each in self.contributions))
+
+    @property
+    def work(self) -> float:
+        """1 if all learners offer H steps; 0.5 if half of them do, or all offer half as many."""
+        usual = max(self.contributions[0].cycle_steps, self.usual_steps)
+        return self.steps / usual if usual else self.attendance
+
     @cached_property
     def cooldown(self) -> float:
         """The factor on the outer rate that the offers ask for, averaged by their weights."""
@@ -78,6 +96,7 @@ class TensorUpdate:
     new_parameter: TensorSink
     new_state: Mapping[str, TensorBuffer]
     factor: float = 1.0
+    mean_share: float = 1.0  # the length of the deltas' plain mean over that of the outer gradient
     has_kernels: bool = False  # whether they are loaded, and have passed the self-test
     executor: TileExecutor = field(default_factory=TileExecutor)
 

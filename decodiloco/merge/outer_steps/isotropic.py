@@ -12,6 +12,9 @@ keeps its direction, since nothing overshoots then. p is 0 if a gap separates a 
 noise, and otherwise warms up to 1. s is the setting `plain_scale`, which also multiplies all other
 tensors.
 
+The deltas after an outage have gone as far as their directions lead. So of a window with k > 1.25
+times the usual work, only the share √(1.25 / k) is treated like this, and the rest is averaged.
+
 Matrix products are of integers whose sums fit into float64, so any BLAS gives the same bits.
 """
 
@@ -27,14 +30,15 @@ import numpy as np
 
 from decodiloco.exact import BLOCK_ELEMENTS, Doubles, Floats, to_float32, tree_sum
 from decodiloco.merge.exact_matrices import inverse, product, to_integers
+from decodiloco.merge.outer_steps.by_work import WORK_SLACK, gradient_share, step_by_work
 from decodiloco.merge.outer_steps.interface import MOMENTUM, OuterStep, TensorUpdate
-from decodiloco.merge.outer_steps.nesterov import NESTEROV
 
 EPSILON = 1 / 64  # about the eigenvalues of the coding error of q4
 FLOOR = 1.6  # t √rows: what remains of the largest possible singular value, √rows
 COSINE_MIN, FLOOR_PER_COSINE = 0.25, 3.0  # at a well-tuned inner rate, the cosine is below 0.1
 WARMUP_ROWS = 16  # p = 1 - 16 / (rows · version): flattened early, LoRA's factors overshoot
 LOW_RANK_BAND = 1 / 8  # with q4, a quarter of the full rank has about 0.1, a real delta 0.5
+AVERAGED_SCALE = 0.5  # times η (1 + μ) this is about 1: the model moves to the learners' mean
 
 STRIP_ROWS = 64  # and fewer than twice as many
 NARROW_ROWS = 4096  # the same for a matrix of few columns, such as LoRA's B
@@ -52,32 +56,39 @@ class Flattening:
     cosine: float  # of gradient and momentum
     plain_scale: float
     has_kernels: bool
+    stepped: float = 1.0  # the result is (stepped w(G) + averaged) X
+    averaged: float = 0.0
 
 
 def _apply(update: TensorUpdate) -> None:
     stacked, rows, columns = _as_matrices(update.tensor.shape)
     scale = update.settings["plain_scale"]
+    stepped = math.sqrt(min(1.0, WORK_SLACK / update.window.work))
+    averaged = (1 - stepped) * AVERAGED_SCALE * update.mean_share
+    # The mean is over all learners, since the absent ones will bring the same progress again.
+    averaged *= update.window.attendance / gradient_share(update.window)
     if update.tensor.is_hidden and rows > 1 and 1 < columns <= COLUMNS_MAX:
         cosine = 0.0
         if (momentum := update.state[MOMENTUM]) is not None:
             tile = next(momentum)  # it can be read only once, so the first tile stands for all
             update = replace(update, state={MOMENTUM: chain([tile], momentum)})
             cosine = _sampled_cosine(update.delta_sum.read(0, len(tile)), tile)
-        how = Flattening(update.window.version, cosine, scale, update.has_kernels)
+        how = Flattening(
+            update.window.version, cosine, scale, update.has_kernels, stepped, averaged
+        )
         for first, stop in _strips(stacked, rows, columns):
             update.executor.submit(partial(_flatten_rows, update, first, stop, columns, how))
         update.executor.wait()
     else:
-        update = replace(update, factor=to_float32(update.factor * scale))
-    lr = update.settings["lr"] * update.window.cooldown
-    NESTEROV.apply(replace(update, settings={**update.settings, "lr": lr}))
+        update = replace(update, factor=to_float32(update.factor * (stepped * scale + averaged)))
+    step_by_work(update)
 
 
 ISOTROPIC = OuterStep(
     name="isotropic",
     apply=_apply,
     settings={"lr": 1.25, "momentum": 0.5, "plain_scale": 0.6},
-    known_answer="c7ba5a35a674ed3ddf963d564e63d19d",
+    known_answer="9bc9b2c6f836a542566ef11549dd42b3",
 )
 
 
@@ -110,7 +121,8 @@ def _weights(gram: Doubles, how: Flattening) -> Doubles:
     floor = FLOOR / math.sqrt(len(gram)) + FLOOR_PER_COSINE * max(0.0, how.cosine - COSINE_MIN)
     flat = falling + floor * identity
     growth = math.sqrt(_mean_of_product(cubed + floor * gram, flat))
-    return flat * (share / max(1.0, growth)) + identity * ((1 - share) * how.plain_scale)
+    plain = how.stepped * (1 - share) * how.plain_scale + how.averaged
+    return flat * (how.stepped * share / max(1.0, growth)) + identity * plain
 
 
 def _mean_of_product(left: Doubles, right: Doubles) -> float:

@@ -55,13 +55,15 @@ class BlobHeader:
     """A blob's tensors, the blake3 of each 8 MiB of payload, and the tensors' sums of squares.
 
     `squares` is in tensor order and only set for deltas. `shapes` is only set for quantized blobs,
-    whose entries describe encoded bytes; it has the shapes of the decoded tensors.
+    whose entries describe encoded bytes; it has the shapes of the decoded tensors. `active` counts
+    the elements of each tensor of a delta that had a gradient; it is empty if all had.
     """
 
     entries: tuple[TensorEntry, ...]
     chunks: tuple[bytes, ...]
     squares: tuple[float, ...] | None
     shapes: tuple[tuple[int, ...], ...] | None = None
+    active: tuple[int, ...] = ()
 
     @property
     def payload_bytes(self) -> int:
@@ -87,6 +89,8 @@ def render_header(header: BlobHeader) -> bytes:
     }
     if header.shapes is not None:
         metadata["shapes"] = header.shapes
+    if header.active:
+        metadata["active"] = header.active
     table: dict[str, Any] = {"__metadata__": {METADATA_KEY: _compact_json(metadata)}}
     for entry in header.entries:
         assert entry.name not in table, entry.name
@@ -137,6 +141,7 @@ def _header_from_json(table: Any) -> BlobHeader:
         tuple(bytes.fromhex(chunk) for chunk in metadata["chunks"]),
         None if squares is None else tuple(float.fromhex(value) for value in squares),
         None if shapes is None else tuple(map(_checked_shape, table, shapes)),
+        tuple(metadata.get("active", ())),
     )
     if len(header.chunks) != -(-header.payload_bytes // CHUNK_BYTES):
         raise ValueError("one digest for each chunk of payload")
@@ -146,6 +151,8 @@ def _header_from_json(table: Any) -> BlobHeader:
         raise ValueError("one sum of squares for each tensor")
     if header.shapes is not None and len(header.shapes) != len(header.entries):
         raise ValueError("one shape for each tensor")
+    if len(header.active) not in (0, len(header.entries)) or not all(map(_is_size, header.active)):
+        raise ValueError("one count of active elements for each tensor")
     return header
 
 

@@ -111,9 +111,11 @@ def build_header(
     codec: str,
     sums: Sequence[float] | None = None,
     shapes: tuple[tuple[int, ...], ...] | None = None,
+    active: Sequence[int] = (),
 ) -> tuple[bytes, Manifest]:
     """Header and manifest for (name, dtype, shape) in payload order and the chunks' digests."""
-    header = BlobHeader(lay_out(specs), chunks, None if sums is None else tuple(sums), shapes)
+    squares = None if sums is None else tuple(sums)
+    header = BlobHeader(lay_out(specs), chunks, squares, shapes, tuple(active))
     start = render_header(header)
     assert len(start) <= HEADER_BYTES_MAX, f"a header of {len(start)} bytes"
     size_bytes, digest = len(start) + header.payload_bytes, blake3(start).digest()
@@ -218,6 +220,11 @@ class TensorBlob:
         """The tensor's sum of squares according to the header, if the header has sums."""
         sums = self._header.squares
         return None if sums is None else sums[self._entries[name]]
+
+    def active_elements(self, name: str) -> int:
+        """How many of the tensor's elements had a gradient, according to a delta's header."""
+        counts, elements = self._header.active, math.prod(self.shape(name))
+        return min(elements, counts[self._entries[name]]) if counts else elements
 
     def iter_elements(self, name: str, elements_max: int) -> Iterator[Floats]:
         """The tensor's elements, float32 and 1-D, in order, `elements_max` at a time.
@@ -338,16 +345,18 @@ def blob_of_encoded(
     encoded: Sequence[tuple[str, memoryview]],
     codec: str,
     sums: Sequence[float] | None,
+    active: Sequence[int] = (),
 ) -> PreparedBlob:
     """Assemble encoded tensors. The header of a quantized blob also has the decoded shapes."""
     dtype, payload = _DTYPE_OF_CODEC[codec], [part for _, part in encoded]
     shapes = tuple(shape_of[name] for name, _ in encoded)
+    if sum(active) == sum(map(math.prod, shapes)):
+        active = ()
     if codec not in QUANTIZERS:
         specs = [(name, dtype, shape_of[name]) for name, _ in encoded]
-        return _build_blob(specs, payload, codec, sums)
-    return _build_blob(
-        [(name, dtype, (part.nbytes,)) for name, part in encoded], payload, codec, sums, shapes
-    )
+        return _build_blob(specs, payload, codec, sums, None, active)
+    specs = [(name, dtype, (part.nbytes,)) for name, part in encoded]
+    return _build_blob(specs, payload, codec, sums, shapes, active)
 
 
 def _has_matching_shapes(header: BlobHeader, manifest: Manifest) -> bool:
@@ -366,8 +375,9 @@ def _build_blob(
     codec: str,
     sums: Sequence[float] | None,
     shapes: tuple[tuple[int, ...], ...] | None = None,
+    active: Sequence[int] = (),
 ) -> PreparedBlob:
-    start, manifest = build_header(specs, chunk_digests(payload), codec, sums, shapes)
+    start, manifest = build_header(specs, chunk_digests(payload), codec, sums, shapes, active)
     return PreparedBlob((start, *(part for part in payload if part.nbytes)), manifest)
 
 

@@ -5,7 +5,7 @@ from dataclasses import replace
 
 from decodiloco.connect import evidence, tape_check
 from decodiloco.health.waits import DenialLimit
-from decodiloco.merge import merge_pass
+from decodiloco.merge import limits
 from decodiloco.merge.norms import WindowNorms
 from decodiloco.protocol import commands, offer_gates, penalties
 from decodiloco.syncer import leader_term, service
@@ -67,7 +67,7 @@ def early_deltas_unclipped():
 @bug("merged from these bytes", faults=("early-blow-up",))
 def first_delta_trusted():
     """Gates: a single delta is not compared with the parameters."""
-    yield after(merge_pass, "measure_window", lambda window: replace(window, scale=0.0))
+    yield after(limits, "measure_window", lambda window: replace(window, scale=0.0))
 
 
 @bug("loss is no verdict")

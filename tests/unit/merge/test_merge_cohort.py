@@ -8,7 +8,8 @@ import pytest
 from decodiloco.config import GatesConfig
 from decodiloco.merge.fragment import AbandonedMerge, merge_fragment
 from decodiloco.store.formats.tensors import encode_tensors
-from replay.invariants.outliers import find_outlier
+from replay.invariants import outliers
+from replay.invariants.clipping import NormHistory, ReferenceWindow
 from streams.event_parts import LeftOut
 from tests.support.invalid_offers import with_squares
 from tests.support.merge_orders import TENSORS, digests, report_of
@@ -151,6 +152,10 @@ def test_without_gates_everything_finite_is_merged(bench, factor):
 def test_a_merge_that_was_settled_before_leaves_nobody_out(bench):
     order = bench.order(scaled("c", -1000))
     assert bench.merge(replace(order, settled=True)).left_out == ()
+
+
+def find_outlier(deltas, steps, gates, left_out):
+    return outliers.find_outlier(ReferenceWindow(1, deltas, steps, NormHistory()), gates, left_out)
 
 
 def test_the_invariant_checker_finds_the_same_outliers():
