@@ -60,6 +60,9 @@ class SyntheticCluster:
     `lines`: in the order of time. On a line, transfers queue, and their time comes on top of
     `upload_seconds` and `fetch_seconds`. Without one, a transfer's size makes no difference.
     `has_constant_rate`: whether the learners ignore the schedule, and so ask for a cooldown.
+    `batch_shares`: of the run's batch, for the first base learners.
+    `missing`: how many base learners make no offer for a version; they are drawn for each.
+    `store_outages`: begin and end of times in which no transfer completes.
     """
 
     step_seconds: tuple[float, ...]
@@ -73,6 +76,9 @@ class SyntheticCluster:
     availability: Availability | None = None
     lines: tuple[SyntheticLine, ...] = ()
     has_constant_rate: bool = False
+    batch_shares: tuple[float, ...] = ()
+    missing: int = 0
+    store_outages: tuple[tuple[float, float], ...] = ()
 
     def __post_init__(self) -> None:
         assert len(self.step_seconds) >= 1 and min(self.step_seconds) > 0.0
@@ -90,6 +96,11 @@ class SyntheticCluster:
     def median_step_seconds(self) -> float:
         """The lower median over the base learners."""
         return sorted(self.step_seconds)[(self.learners - 1) // 2]
+
+    def with_outages(self, now: float, seconds: float) -> float:
+        """The duration of a transfer that begins now."""
+        ends = (end for begin, end in self.store_outages if begin <= now + seconds < end)
+        return next((end - now for end in ends), seconds)
 
 
 def cluster_of(

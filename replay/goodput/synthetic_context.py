@@ -5,6 +5,7 @@ from __future__ import annotations
 import heapq
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
+from random import Random
 
 from decodiloco.store.run.opening import Opening
 from replay.goodput.synthetic_cluster import PlaceholderManifests, SyntheticCluster, SyntheticLine
@@ -20,6 +21,15 @@ class SyntheticContext:
         self.opening, self.config, self.cluster = opening, opening.run, cluster
         self.scheduler = Scheduler()
         self.manifests = PlaceholderManifests(opening, seed)
+        self._seed = seed
+
+    def is_missing(self, learner: str, fragment: int, version: int) -> bool:
+        if not self.cluster.missing:
+            return False
+        draw = Random(f"{self._seed} {fragment} {version}").sample
+        return learner in draw(
+            [f"l{n:02}" for n in range(self.cluster.learners)], self.cluster.missing
+        )
 
 
 @dataclass(frozen=True, slots=True)
@@ -32,6 +42,7 @@ class LearnerPlan:
     schedule: StepSchedule
     draws: Iterator[float]
     lines: tuple[SyntheticLine, ...] = ()
+    batch_share: float = 1.0
 
 
 class LineQueue:

@@ -143,7 +143,7 @@ class SyntheticLearner:
         if not self.state.is_active:
             return
         now, run = self._scheduler.now, self._context.config
-        share = self._schedule.share_between(started_at, now)
+        share = self._plan.batch_share * self._schedule.share_between(started_at, now)
         tokens = batch_with_share(run.training.batch_sequences, share) * run.model.context
         rate_share = float(self._context.cluster.has_constant_rate)
         self._apply_local(StepTrained(tokens, 0.0, b"", now - self._stepped_at, rate_share))
@@ -151,7 +151,8 @@ class SyntheticLearner:
         for command in boundary_commands(self.state, self._next_rounds()):
             match command:
                 case CopyFragments():
-                    self._apply_local(FragmentsCopied(command.fragments))
+                    copied = tuple(filter(self._attends, command.fragments))
+                    self._apply_local(FragmentsCopied(copied))
                 case AdoptVersions():
                     clocks = (self._clocks[fragment] for fragment, _ in command.versions)
                     clock = reduce(RunClock.later, clocks, self.state.clock)
@@ -165,6 +166,10 @@ class SyntheticLearner:
             self._apply_local(LeaveRequested(Leaving("finished", digest)))
         self._work_in_background()
         self._step(self._jittered(self._plan.step_seconds))
+
+    def _attends(self, fragment: int) -> bool:
+        state, version = self.state, self.state.fragments[fragment].newest + 1
+        return bool(state.closing) or not self._context.is_missing(state.learner, fragment, version)
 
     def _next_rounds(self) -> range:
         state, run = self.state, self._context.config
@@ -255,7 +260,7 @@ class SyntheticLearner:
             self._apply_local(event)
             self._work_in_background()
 
-        self._call_later(seconds, callback)
+        self._call_later(self._context.cluster.with_outages(self._scheduler.now, seconds), callback)
 
     def _apply_local(self, event: LocalEvent) -> None:
         self.state = machine.fold(self.state, event)

@@ -216,7 +216,10 @@ def _learner_plans(
         schedule = _schedule(cluster, seed, number, until_seconds)
         stream = draws.uniforms(seed, draws.TAPE, number)
         lines = tuple(line for line in cluster.lines if line.learner == number)
-        yield LearnerPlan(f"l{number:02}", next(region), step_seconds, schedule, stream, lines)
+        share = cluster.batch_shares[number] if number < len(cluster.batch_shares) else 1.0
+        yield LearnerPlan(
+            f"l{number:02}", next(region), step_seconds, schedule, stream, lines, share
+        )
     if cluster.availability is not None:
         step_seconds = cluster.median_step_seconds
         for number, schedule in enumerate(from_availability(cluster.availability, until_seconds)):

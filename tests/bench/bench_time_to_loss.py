@@ -3,7 +3,7 @@
 python -m tests.bench.bench_time_to_loss [--seed 0] [--steps 3200] [--case slow]
 
 The rate decays to the end of a run, so each case is a whole run, planned for the time that it may
-take: one learner for `--steps`; two for 1 / 1.6 of that, on a fast line and with the second on a
+take: one learner for `--steps`; two for 1 / 1.8 of that, on a fast line and with the second on a
 slow one; and two for nearly all of it, the second on a tenth of that line. The slow line has the
 bits per parameter and step of 20 Mbit/s up and 100 down for 24 M parameters and steps of 0.3 s. It
 carries blobs only, since messages and the heads of requests do not shrink with the model.
@@ -22,12 +22,13 @@ from tests.bench import paced_learner
 from tests.bench.bench_slow_line import changes_of, forecast, outcome, seconds_until
 from tests.bench.figures import Figure
 from tests.bench.testbed import Line, Servers
+from tests.study.uneven import HOME_LINE
 
-UP_BYTES, DOWN_BYTES = (rate * 0.3 / 24e6 / 8 for rate in (20e6, 100e6))  # per parameter and step
+UP_BYTES, DOWN_BYTES = HOME_LINE
 MODEL = {"layers": 2, "width": 64, "heads": 2, "context": 64}
 SEQUENCES = 4
 CLOSING_STEPS = 24  # about; they are planned for
-CASES = {"alone": (1, 1.0, 0), "fast": (2, 1.6, 0), "slow": (2, 1.6, 1), "tenth": (2, 1.04, 0.1)}
+CASES = {"alone": (1, 1.0, 0), "fast": (2, 1.8, 0), "slow": (2, 1.8, 1), "tenth": (2, 1.04, 0.1)}
 """Learners, how many times sooner the run is to end, and the share of the slow line (0: none)."""
 
 

@@ -21,7 +21,8 @@ def train_data_parallel(
     """Trains one step per batch size in `sequences`. Returns (tokens, held-out loss) pairs."""
     gpt = build_gpt(run.model)
     optimizer = build_optimizer(gpt, run.training)
-    batches = open_batches(run.training, run.model.context, corpus, 0)
+    training = run.training.model_copy(update={"batch_sequences": max(sequences)})
+    batches = open_batches(training, run.model.context, corpus, 0)
     gpt.train()
     every = max(1, len(sequences) // evaluations)
     losses: list[tuple[int, float]] = []

@@ -58,6 +58,8 @@ class StudyCase:
     @property
     def learners_max(self) -> int:
         """Base learners plus extra learners."""
+        if self.is_data_parallel:
+            return 1
         return self.learners + round(self.learners * self.extra_percent / 100)
 
     @property
@@ -110,10 +112,11 @@ def momentum_cases() -> list[StudyCase]:
 
 
 def scavenging_cases() -> list[StudyCase]:
-    """Extra learners for half of the work (paper table 4), and the base alone for equal time."""
+    """Extra learners for half of the work (paper table 4), and their two controls."""
     return [
         *(replace(DEFAULTS, extra_percent=percent) for percent in EXTRA_PERCENT),
         *(replace(DEFAULTS, steps_percent=percent) for percent in SAME_TIME_PERCENT.values()),
+        *(replace(DEFAULTS, learners=1, extra_percent=percent) for percent in EXTRA_PERCENT),
     ]
 
 

@@ -1,6 +1,6 @@
 """A case of the suite as a user's own loop on real servers: `python -m tests.study.live FOLDER`.
 
-One of two learners is killed and restarted. Steps are slowed down, since the syncer merges after
+The second learner is killed and restarted. Steps are slowed down, since the syncer merges after
 nearly each one.
 """
 
@@ -49,7 +49,8 @@ def _learn(config: Path, case: SuiteCase, seed: int, slot: int, step_seconds: fl
             loss = loop.step(task.batch, session.lr)
             threading.Event().wait(until - time.monotonic())  # the rest of a slower step
             session.step(tokens=task.batch * CONTEXT, loss=loss, cursor=loop.cursor)
-            steps.value += slot
+            if slot == 1:
+                steps.value += 1
 
 
 def run_live(folder: Path, case: SuiteCase, seed: int, step_seconds: float) -> dict:
@@ -66,12 +67,12 @@ def run_live(folder: Path, case: SuiteCase, seed: int, step_seconds: float) -> d
         decodiloco.open_run(config, model)
         command = [sys.executable, "-m", "decodiloco", "syncer", str(config), "--id", "syncer"]
         stack.callback(stack.enter_context(subprocess.Popen(command)).kill)
-        both, again, steps = SPAWN.Barrier(2), SPAWN.Event(), SPAWN.RawValue("i")
-        survivor, victim, successor = learners = [
+        first, again, steps = SPAWN.Barrier(case.learners), SPAWN.Event(), SPAWN.RawValue("i")
+        survivor, victim, *others = learners = [
             SPAWN.Process(
                 target=_learn, args=(config, case, seed, slot, step_seconds, start, steps)
             )
-            for slot, start in ((0, both), (1, both), (1, again))
+            for slot, start in (*enumerate([first] * case.learners), (1, again))
         ]
         for each in learners:
             each.start()
@@ -80,7 +81,7 @@ def run_live(folder: Path, case: SuiteCase, seed: int, step_seconds: float) -> d
             victim.join(0.05)
         victim.kill()
         again.set()
-        for each in (survivor, successor):
+        for each in (survivor, *others):
             each.join(WAIT_SECONDS)
             assert each.exitcode == 0
         return _outcome(f"{server.url}/study", task, model)
@@ -91,10 +92,14 @@ def _outcome(address: str, task, model) -> dict:
     load_parameters(model, state.parameters())
     state.close()
     proof = verify_run(find_source(address), 1, ignore_progress)
+    events = [each.event for each in replay.open_tape(address)]
     return {
         "loss": task.held_out_loss(model),
         "tokens": state.tokens,
-        "joins": sum(isinstance(each.event, LearnerJoined) for each in replay.open_tape(address)),
+        "joins": sum(isinstance(each, LearnerJoined) for each in events),
+        "left_out": [out.reason for each in events for out in getattr(each, "left_out", ())],
+        "doubted": sum(len(getattr(each, "doubted", ())) for each in events),
+        "clipped": [each.clipped for each in events if getattr(each, "clipped", "")],
         "merges": proof.merges,
         "is_verified": proof.ok and proof.merges_checked == proof.merges,
     }
@@ -105,7 +110,7 @@ if __name__ == "__main__":
     parser.add_argument("folder", type=Path)
     parser.add_argument("--task", choices=TASKS, default="llama")
     parser.add_argument("--step-seconds", type=float, default=0.2)
+    parser.add_argument("--learners", type=int, default=2)
     options = parser.parse_args()
-    print(
-        run_live(options.folder.resolve(), SuiteCase(options.task), SEEDS[0], options.step_seconds)
-    )
+    chosen = SuiteCase(options.task, options.learners)
+    print(run_live(options.folder.resolve(), chosen, SEEDS[0], options.step_seconds))

@@ -33,7 +33,9 @@ class Result:
     `loss` is the final held-out loss, and `losses` has (share of tokens, loss) pairs. `versions` is
     merges per fragment, `per_merge` the mean learners per merge, and `steps_between` the inner
     steps between two versions. `goodput` and `merged` (of trained tokens) are in percent. `lives`
-    counts incarnations. `traffic` is a learner's, in bf16 models per step.
+    counts incarnations. `traffic` is a learner's, in bf16 models per step. `by_kind` has
+    the loss on each kind of text. `rise` is by how many percent the loss after an outage exceeds
+    the one before it, at most.
     """
 
     case: str
@@ -50,6 +52,8 @@ class Result:
     merged: float = 100.0
     lives: int = 1
     traffic: float = 0.0
+    by_kind: tuple[float, ...] = ()
+    rise: float | None = None
     cpu_seconds: float = 0.0
 
 

@@ -24,6 +24,7 @@ from tests.study.settings import Study, evaluate_merges, run_of, trial_of
 from tests.study.suite_cases import SuiteCase
 from tests.study.suite_run import run_suite_case
 from tests.study.tape_summary import summarize_tape
+from tests.study.uneven import batch_schedule
 
 
 def run_case(case: StudyCase | SuiteCase, seed: int, study: Study) -> Result:
@@ -73,6 +74,9 @@ def _run_data_parallel(
     job = data_parallel_steps(
         study_scenario(1, case.chips), batch, batch * steps, seed, failing=case.chips > 0
     )
+    if case.extra_percent:
+        sizes = batch_schedule(batch, steps, case.extra_percent)
+        job = replace(job, sequences=tuple(sizes), seconds=job.seconds * len(sizes) / steps)
     losses = baseline.train_data_parallel(run, corpus, job.sequences, study.evaluations)
     elapsed_steps = job.seconds / study_scenario(1, case.chips).step_seconds(0)
     return Result(

@@ -59,7 +59,7 @@ def trial_of(case: StudyCase, study: Study) -> Trial:
     if case.slower_percent:
         full_quorum, no_grace, with_grace = heterogeneous(case.learners)
         trial = full_quorum if case.quorum > 1 else with_grace if case.grace else no_grace
-    elif case.extra_percent:
+    elif case.extra_percent and not case.is_data_parallel:
         trial = scavenging(case.extra_percent, study.steps, study.days, case.learners)
     else:
         trial = homogeneous(case.learners, case.chips)

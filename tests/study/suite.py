@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import copy
 import gzip
-from collections.abc import Callable
-from dataclasses import dataclass
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, replace
 from functools import cache, partial
+from itertools import accumulate
 from pathlib import Path
 
 import numpy as np
@@ -20,6 +21,7 @@ from decodiloco.training.gpt import build_gpt
 from decodiloco.training.optimizer import build_optimizer
 from decodiloco.training.text.corpus import read_corpus
 from streams.errors import AskedWrongly
+from tests.study.suite_cases import KINDS
 
 DATA = Path(__file__).parents[2] / "runs/study-data"
 CONTEXT, NOVELS, PASSAGE_BYTES = 64, 40, 20_000
@@ -41,6 +43,10 @@ class Task:
     batch: int
     steps: int
     has_constant_rate: bool = False  # it ignores the rate that a schedule gives
+    kinds: tuple[str, ...] = ()  # of text, if each learner has its own
+
+    def of_learner(self, slot: int) -> Task:
+        return replace(self, draw=partial(_windows, self.kinds[slot])) if self.kinds else self
 
     def model(self, seed: int) -> nn.Module:
         torch.manual_seed(seed)
@@ -77,12 +83,12 @@ class Task:
         batches = (self.draw(draws, 16 * self.batch, True) for _ in range(HELD_OUT_BATCHES))
         return sum(_loss(model, *batch).item() for batch in batches) / HELD_OUT_BATCHES
 
-    def train_alone(self, seed: int, batch: int, steps: int, rate: float) -> nn.Module:
+    def train_alone(self, seed: int, batches: Sequence[int], rate: float) -> nn.Module:
         """A plain loop. With the batches of all learners, it is data parallelism."""
         model, draws = self.model(seed), np.random.default_rng([seed, 0])
         optimizer = self.optimizer_of(model)
-        for step in range(steps):
-            share = rate_share(step / steps, WARMUP_SHARE, SCHEDULE)
+        for done, batch in zip(accumulate(batches, initial=0), batches, strict=False):
+            share = rate_share(done / sum(batches), WARMUP_SHARE, SCHEDULE)
             self.step(model, optimizer, draws, batch, rate * share)
         return model
 
@@ -107,7 +113,14 @@ def _texts(kind: str) -> tuple[np.ndarray, np.ndarray]:
     if kind == "code":
         corpus = read_corpus(TrainingConfig(), CONTEXT)
         return corpus.training, corpus.held_out
-    text = b"".join(file.read_bytes() for file in _files("novels", "*.txt", NOVELS))
+    if kind == "C++":
+        headers = sorted((Path(torch.__file__).parent / "include/c10").rglob("*.h"))
+        text = b"".join(file.read_bytes() for file in headers)
+    elif kind == "numbers":
+        rows = _fashion_mnist("t10k")[0][:1000].view(-1, 28).tolist()
+        text = "\n".join(",".join(map(str, row)) for row in rows).encode()
+    else:
+        text = b"".join(file.read_bytes() for file in _files("novels", "*.txt", NOVELS))
     is_held = np.arange(len(text)) // PASSAGE_BYTES % 16 == 0
     return np.frombuffer(text, np.uint8)[~is_held], np.frombuffer(text, np.uint8)[is_held]
 
@@ -117,6 +130,11 @@ def _windows(kind: str, draws: np.random.Generator, count: int, is_held: bool):
     starts = draws.integers(len(text) - CONTEXT, size=(count, 1))
     windows = torch.from_numpy(text[starts + np.arange(CONTEXT + 1)]).long()
     return windows[:, :-1], windows[:, 1:]
+
+
+def _all_kinds(draws: np.random.Generator, count: int, is_held: bool):
+    parts = (_windows(kind, draws, count // len(KINDS), is_held) for kind in KINDS)
+    return tuple(map(torch.cat, zip(*parts, strict=True)))
 
 
 @cache
@@ -154,10 +172,19 @@ def _llama() -> nn.Module:
     )
 
 
+def _mixtral() -> nn.Module:
+    """Without a balancing loss, so that each kind of text leaves some experts idle."""
+    from transformers import MixtralConfig, MixtralForCausalLM
+
+    sizes = {"vocab_size": 256, "hidden_size": 64, "intermediate_size": 48, "num_hidden_layers": 2}
+    heads = {"num_attention_heads": 2, "num_key_value_heads": 2}
+    return MixtralForCausalLM(MixtralConfig(**sizes, **heads, num_local_experts=8, use_cache=False))
+
+
 @cache
 def _base() -> nn.Module:
     with torch.random.fork_rng():
-        return TASKS["llama"].train_alone(0, 16, BASE_STEPS, TASKS["llama"].rate)
+        return TASKS["llama"].train_alone(0, [16] * BASE_STEPS, TASKS["llama"].rate)
 
 
 def _pretrained() -> nn.Module:
@@ -194,5 +221,6 @@ TASKS = {
     "conv": Task(_convolutional, _images, "sgd", 0.02, 32, 480),
     "mlp": Task(_perceptron, _images, "adamw", 0.002, 32, 480),
     "tuning": Task(_pretrained, _code, "adamw", 0.004, 4, 240),
+    "experts": Task(_mixtral, _all_kinds, "adamw", 0.004, 4, 600, kinds=KINDS),
     "lora": Task(_adapter, _code, "adamw", 0.004, 4, 240),
 }

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import Literal
 
 from decodiloco.merge.outer_steps.isotropic import ISOTROPIC
@@ -24,26 +25,32 @@ PARALLEL_RATES = {
 
 @dataclass(frozen=True)
 class SuiteCase:
-    """`plain` is a loop without decodiloco. `batches`, `rate` and `length` multiply the task's."""
+    """`plain` is a loop without decodiloco. `batches`, `rate` and `length` multiply the task's.
+
+    `disturbance` selects a cluster of `tests.study.uneven`.
+    """
 
     task: str
     learners: int = 2
     method: Literal["default", "nesterov", "plain"] = "default"
-    batches: int = 1
+    batches: float = 1
     rate: float = 1
     length: float = 1
     codec: str = "q4"
     has_constant_rate: bool = False
+    disturbance: str = ""
+    inner_steps: int = 0  # H, if it is set
 
     @property
     def name(self) -> str:
         """The key in results.jsonl. It names the default step, so a new one is trained anew."""
         step = ISOTROPIC.known_answer[:6] if self.method == "default" else self.method
         sizes = (
-            f"M={self.learners} batches={self.batches} rate={self.rate:g} length={self.length:g}"
+            f"M={self.learners} batches={self.batches:g} rate={self.rate:g} length={self.length:g}"
         )
         schedule = " constant" if self.has_constant_rate else ""
-        return f"{self.task} {step} {sizes}{schedule} {self.codec}"
+        schedule += f" H={self.inner_steps}" if self.inner_steps else ""
+        return f"{self.task} {step} {sizes}{schedule} {self.codec} {self.disturbance}".strip()
 
     @property
     def alone(self) -> SuiteCase:
@@ -53,12 +60,16 @@ class SuiteCase:
     @property
     def parallel(self) -> SuiteCase:
         rate = PARALLEL_RATES.get((self.task, self.learners), 1)
-        return replace(self.alone, batches=self.learners, rate=rate)
+        return replace(self.alone, batches=self.learners * self.batches, rate=rate)
 
     @property
     def undivided(self) -> SuiteCase:
         """One learner with the batches of all."""
         return replace(self, learners=1, batches=self.learners)
+
+    @property
+    def undisturbed(self) -> SuiteCase:
+        return replace(self, disturbance="")
 
     @property
     def nesterov(self) -> SuiteCase:
@@ -84,6 +95,43 @@ DETUNED_ROWS = {
 }
 CODED = [SuiteCase("decoder", codec=codec) for codec in ("fp32", "q4", "q2")]
 
+_llama = partial(SuiteCase, "llama")
+_sooner = _llama(length=0.555, disturbance="line")
+UNEVEN_ROWS = [
+    ("failures of 1.2 M chips", _llama(4, disturbance="failures"), "undisturbed", _llama(4)),
+    ("the same", _llama(8, disturbance="failures"), "undisturbed", _llama(8)),
+    (
+        "half of the windows missed",
+        _llama(4, disturbance="missed"),
+        "H = 48",
+        _llama(4, inner_steps=48),
+    ),
+    ("two outages, 72 % of the run", _llama(disturbance="outages"), "undisturbed", _llama()),
+    (
+        "two outages, 24 % of 3,000 steps",
+        _llama(length=3, disturbance="outages"),
+        "undisturbed",
+        _llama(length=3),
+    ),
+    ("the second is ten times slower", _llama(disturbance="slow"), "one learner", _llama(1)),
+    (
+        "the second has a quarter of the batch",
+        _llama(disturbance="small"),
+        "one learner",
+        _llama(1),
+    ),
+    ("one on a home line, 1 / 1.8 of the time", _sooner, "one learner", _llama(1)),
+    ("the same", _sooner, "one machine", _llama().alone),
+]
+"""Each case and its control, with their labels."""
+
+BORROWED_ROWS = [
+    _llama(4, disturbance="extra"),
+    _llama(2, batches=0.25, rate=0.5, length=2, disturbance="extra"),
+]
+KINDS = ("prose", "code", "C++", "numbers")
+EXPERTS = SuiteCase("experts", 4)
+
 SUITE_PARTS = {
     "headline": [case for row in LANGUAGE_ROWS for case in (row, row.parallel, row.alone)],
     "suite": [case for row in ROWS for case in (row, row.parallel, row.alone, row.undivided)],
@@ -95,12 +143,20 @@ SUITE_PARTS = {
         for case in (row, row.alone, row.nesterov)
     ],
     "patches": CODED,
+    "uneven": [case for _, row, _, control in UNEVEN_ROWS for case in (row, control)],
+    "borrowed": [
+        case
+        for row in BORROWED_ROWS
+        for each in (row, row.undisturbed)
+        for case in (each, each.parallel)
+    ],
+    "experts": [EXPERTS, EXPERTS.parallel],
 }
 
 
 def seeds_of(case: SuiteCase) -> tuple[int, ...]:
     """Costly cases and side questions get one seed."""
-    is_undivided = case.method == "default" and case.learners == 1
+    is_undivided = case.method == "default" and case.learners == 1 and case.batches > 1
     is_costly = case.task == "large" or case == MUON_ROWS[-1].nesterov
     has_one = is_undivided or is_costly or case.codec != "q4" or case in SUITE_PARTS["detuned"]
     return SEEDS[:1] if has_one else SEEDS

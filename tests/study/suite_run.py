@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Container
 from dataclasses import dataclass, replace
+from itertools import chain
 
 import numpy as np
 from torch import nn
@@ -14,22 +16,27 @@ from decodiloco.open_run import store_opening
 from decodiloco.store.backends.memory import MemoryStore
 from decodiloco.store.formats.codecs import tensor_bytes
 from replay.goodput.synthetic_tape import synthetic_records
-from replay.retrain.retraining import train_under_tape
+from replay.retrain.retraining import RetrainScope, train_under_tape
 from streams.events import DeltaOffered, FragmentMerged
-from tests.study.cases import StudyCase
 from tests.study.results import Result
-from tests.study.settings import Study, trial_of
+from tests.study.settings import Study
 from tests.study.suite import CONTEXT, SCHEDULE, TASKS, WARMUP_SHARE, Task
 from tests.study.suite_cases import SuiteCase
 from tests.study.tape_summary import summarize_tape
+from tests.study.uneven import EXTRA_PERCENT, batch_schedule, cluster_of, full_learners
 
 CLOSING_STEPS = 5
 
 
-@dataclass(frozen=True)
+@dataclass
 class TaskWorkload:
+    """With `evaluated`, it skips the evaluations of all other numbers."""
+
     task: Task
     seed: int
+    evaluated: Container[int] | None = None
+    evaluations: int = -1
+    by_kind: tuple[float, ...] = ()
 
     def model(self) -> nn.Module:
         return self.task.model(self.seed)
@@ -38,6 +45,11 @@ class TaskWorkload:
         return TaskLoop(self.task, self.seed, slot)
 
     def held_out_loss(self, model: nn.Module) -> float:
+        self.evaluations += 1
+        if self.evaluated is not None and self.evaluations not in self.evaluated:
+            return math.nan
+        slots = range(len(self.task.kinds))
+        self.by_kind = tuple(self.task.of_learner(slot).held_out_loss(model) for slot in slots)
         return self.task.held_out_loss(model)
 
 
@@ -48,7 +60,7 @@ class TaskLoop:
         self.model = task.model(seed)
         self.optimizer = task.optimizer_of(self.model)
         self.cursor, self.slot = {"batch": 0}, slot
-        self._task, self._seed = task, seed
+        self._task, self._seed = task.of_learner(slot), seed
 
     def resume(self, cursor) -> None:
         self.cursor = cursor
@@ -67,15 +79,17 @@ def task_of(case: SuiteCase) -> Task:
 def run_tables(case: SuiteCase, steps: int) -> dict:
     """`[run]` with the length and the inner schedule. An image counts as CONTEXT tokens."""
     task = task_of(case)
-    batch = task.batch * case.batches
+    batch = round(task.batch * case.batches)
     schedule = {"lr": task.rate, "schedule": SCHEDULE, "warmup_share": WARMUP_SHARE}
     tables = {
         "name": "study",
         "learners_min": case.learners,
-        "end": {"tokens": steps * case.learners * batch * CONTEXT},
+        "end": {"tokens": round(steps * full_learners(case) * batch * CONTEXT)},
         "model": {"context": CONTEXT},
         "training": {"batch_sequences": batch, **schedule},
     }
+    if case.inner_steps:
+        tables["inner_steps"] = case.inner_steps
     if case.codec != "q4":
         tables["codecs"] = {"delta": case.codec}
     if case.method == "nesterov":  # with the values that "auto" had in 0.3
@@ -89,15 +103,16 @@ def run_tables(case: SuiteCase, steps: int) -> dict:
 def run_suite_case(case: SuiteCase, seed: int, study: Study) -> Result:
     task = task_of(case)
     steps = round(task.steps * case.length * study.steps / Study().steps)
-    batch = task.batch * case.batches
-    step_tokens = case.learners * batch * CONTEXT
+    batch = round(task.batch * case.batches)
+    step_tokens, workload = full_learners(case) * batch * CONTEXT, TaskWorkload(task, seed)
     if case.method == "plain":
-        loss = task.held_out_loss(task.train_alone(seed, batch, steps, task.rate))
-        return Result(case.name, seed, loss, (), steps * step_tokens, steps)
-    cluster = trial_of(StudyCase(learners=case.learners), study).cluster
-    cluster = replace(cluster, has_constant_rate=case.has_constant_rate)
+        sizes = batch_schedule(batch, steps, EXTRA_PERCENT if case.disturbance == "extra" else 0)
+        loss = workload.held_out_loss(task.train_alone(seed, sizes, task.rate))
+        tokens = sum(sizes) * CONTEXT
+        return Result(case.name, seed, loss, (), tokens, len(sizes), by_kind=workload.by_kind)
+    cluster = cluster_of(case, steps, sum(each.numel() for each in workload.model().parameters()))
     window = {"step_seconds": cluster.median_step_seconds, "upload_seconds": cluster.upload_seconds}
-    workload, store, end = TaskWorkload(task, seed), MemoryStore("study"), steps - CLOSING_STEPS
+    store, end = MemoryStore("study"), steps - CLOSING_STEPS
     while True:  # learners train on while a run closes; that must not give them more tokens
         run = RunConfig.model_validate({**run_tables(case, end), "window": window})
         opening = store_opening(run, trained_tensors(workload.model()), store)
@@ -106,11 +121,19 @@ def run_suite_case(case: SuiteCase, seed: int, study: Study) -> Result:
         if tape.tokens <= steps * step_tokens:
             break
         end -= math.ceil(tape.tokens / step_tokens - steps)
-    loss = train_under_tape(records, opening, store, workload).losses[-1].loss
+    watched = [
+        _merges_from(records, end, opening.layout.fragments) for _, end in cluster.store_outages
+    ]
+    workload.evaluated = {tape.merges, *chain(*watched)} if watched else {1}
+    scope = RetrainScope(evaluate_merges=1 if watched else None)
+    losses = [
+        each.loss for each in train_under_tape(records, opening, store, workload, scope).losses
+    ]
+    rises = (100 * (losses[at] / losses[before] - 1) for before, *after in watched for at in after)
     return Result(
         case.name,
         seed,
-        loss,
+        losses[-1],
         (),
         tape.tokens,
         tape.tokens / step_tokens,
@@ -119,7 +142,16 @@ def run_suite_case(case: SuiteCase, seed: int, study: Study) -> Result:
         steps_between=tape.steps_between,
         merged=100 * tape.merged_share,
         traffic=_traffic(records, opening, case.learners) / steps,
+        by_kind=workload.by_kind,
+        rise=max(rises, default=None),
     )
+
+
+def _merges_from(records, seconds: float, fragments: int) -> range:
+    """The last merge before this time, and every fourth of the next three versions."""
+    earlier = (each for each in records if each.time_seconds - records[0].time_seconds < seconds)
+    last = sum(isinstance(each.event, FragmentMerged) for each in earlier)
+    return range(last, last + 3 * fragments, 4)
 
 
 def _traffic(records, opening, learners: int) -> float:

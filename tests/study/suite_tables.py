@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from statistics import fmean
 
 from tests.study import suite_cases as cases
 from tests.study.cells import EMPTY_CELL, format_gap, format_header, format_loss, format_row
@@ -29,6 +30,9 @@ def render_suite(summary: Summary) -> dict[str, str]:
         "steps": _steps(summary),
         "detuned": _detuned(summary),
         "patches": _patches(summary),
+        "uneven": _uneven(summary),
+        "borrowed": _borrowed(summary),
+        "experts": _experts(summary),
     }
     return {name: "\n".join(lines) for name, lines in tables.items()}
 
@@ -70,3 +74,43 @@ def _patches(summary: Summary) -> Iterator[str]:
     yield from format_header("fp32", *(f"{case.codec}, %" for case in coded))
     gaps = (format_gap(summary, case, exact) for case in coded)
     yield format_row(format_loss(summary, exact), *gaps)
+
+
+def _uneven(summary: Summary) -> Iterator[str]:
+    rise = "highest loss after an outage, % above the one before"
+    yield from format_header("case", "learners", "control", "% against it", rise)
+    for label, case, against, control in cases.UNEVEN_ROWS:
+        rises = [each.rise for each in summary.results_of(case) if each.rise is not None]
+        highest = f"{max(rises):+.1f}" if rises else EMPTY_CELL
+        yield format_row(
+            label, str(case.learners), against, format_gap(summary, case, control), highest
+        )
+
+
+def _borrowed(summary: Summary) -> Iterator[str]:
+    gaps = (
+        "% against no extra",
+        "the same for data parallelism",
+        "against data parallelism with extra",
+    )
+    yield from format_header("learners", "sequences each", *gaps)
+    for row in cases.BORROWED_ROWS:
+        pairs = (
+            (row, row.undisturbed),
+            (row.parallel, row.undisturbed.parallel),
+            (row, row.parallel),
+        )
+        sizes = f"{row.learners} + {row.learners}", f"{4 * row.batches:g}"
+        yield format_row(*sizes, *(format_gap(summary, *pair) for pair in pairs))
+
+
+def _experts(summary: Summary) -> Iterator[str]:
+    yield from format_header("", "all", *cases.KINDS)
+    for label, case in (
+        ("four learners", cases.EXPERTS),
+        ("data parallelism", cases.EXPERTS.parallel),
+    ):
+        kinds = zip(*(each.by_kind for each in summary.results_of(case)), strict=True)
+        yield format_row(
+            label, format_loss(summary, case), *(f"{fmean(each):.3f}" for each in kinds)
+        )

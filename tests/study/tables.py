@@ -25,7 +25,14 @@ from tests.study.cases import (
     codecs_cases,
     quorum_cases,
 )
-from tests.study.cells import EMPTY_CELL, format_difference, format_header, format_loss, format_row
+from tests.study.cells import (
+    EMPTY_CELL,
+    format_difference,
+    format_gap,
+    format_header,
+    format_loss,
+    format_row,
+)
 from tests.study.results import Environment, Result
 from tests.study.settings import ideal_time
 from tests.study.suite_tables import render_suite
@@ -164,7 +171,8 @@ def _momentum(summary: Summary) -> Iterator[str]:
 
 def _scavenging(summary: Summary) -> Iterator[str]:
     yield from format_header(
-        "extra %", "loss", "against no extra", "the same in %", "time (ideal, paper)",
+        "extra %", "loss", "against no extra", "the same in %", "for data parallelism",
+        "time (ideal, paper)",
         "4 learners alone in that time", "against them", "paper: loss in %, text, vision",
     )  # fmt: skip
     for percent in EXTRA_PERCENT:
@@ -176,6 +184,7 @@ def _scavenging(summary: Summary) -> Iterator[str]:
             format_loss(summary, case),
             format_difference(summary, case, DEFAULTS),
             _percent(summary, case, DEFAULTS),
+            format_gap(summary, replace(case, learners=1), replace(DEFAULTS, learners=1)),
             f"{_time(summary, case)} ({ideal_time(case):.3f}, {row[0]:.2f})",
             format_loss(summary, alone) if percent else EMPTY_CELL,
             format_difference(summary, case, alone),

@@ -31,7 +31,6 @@ def tables(name: str) -> dict[str, Any]:
         "snapshot_merges": 40,
         "retention": {"keep_merges": 0, "keep_checkpoints": 2},  # every merge is verified
         "window": {"step_seconds": PACE_SECONDS, "upload_seconds": 0.05},
-        "outer": {"lr": 0.7, "momentum": 0.5},
         "times": {
             "heartbeat_seconds": 0.5,
             "takeover_seconds": TAKEOVER_SECONDS,

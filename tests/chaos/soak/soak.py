@@ -34,7 +34,6 @@ from tests.chaos.soak.processes import ProcessExit
 from tests.chaos.soak.report import SoakReport
 from tests.chaos.soak.settings import LEARNERS, PACE_SECONDS, REGION, ROGUE, SYNCERS
 from tests.chaos.soak.stepping import gaps_of, stepping, steps_by_incarnation
-from tests.chaos.soak.watcher import SoakWatcher
 
 BEGIN_SECONDS_MAX = 240.0
 RECOVERY_SECONDS_MAX = 90.0
@@ -48,8 +47,6 @@ QUARANTINE_SECONDS_MAX = 120.0  # after a blow-up; any other quarantine of a lea
 SHARE_MIN = 0.977
 LOSS_SHARE_MAX = 0.02
 LONG_MINUTES = 10.0
-SETTLE_MERGES = 40
-"""Without faults at the end of a long soak, to tell lasting harm from passing harm."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -117,7 +114,9 @@ async def _inject_and_heal(
     report.skipped = nemesis.skipped
     await cluster.heal()
     report.figures.append(await _all_step_again(cluster))
-    healed = await _settle(watcher, SETTLE_MERGES if is_long else 0)
+    healed = LossPoint(
+        "held-out loss after the last fault", Moment(position=watcher.position), watcher.tokens
+    )
     report.figures += await _drain(cluster)
     report.figures.append(_unexpected_exits(cluster))
     report.notes["starts refused on an old or empty log"] = cluster.refused_starts
@@ -126,16 +125,6 @@ async def _inject_and_heal(
     report.notes["longest time without a merge"] = _longest(watcher.merged_at)
     tokens = 0 if watcher.closed is None else watcher.closed.tokens
     return [healed, LossPoint("last held-out loss", END, tokens)]
-
-
-async def _settle(watcher: SoakWatcher, merges: int) -> LossPoint:
-    """Waits for the quiet merges, and returns the point before them."""
-    before = LossPoint(
-        "held-out loss before the quiet merges", Moment(position=watcher.position), watcher.tokens
-    )
-    settled = watcher.step + merges
-    await watcher.until(lambda: watcher.step >= settled, RECOVERY_SECONDS_MAX)
-    return before
 
 
 async def _all_step_again(cluster: SoakCluster) -> SoakFigure:
