@@ -157,6 +157,6 @@ SUITE_PARTS = {
 def seeds_of(case: SuiteCase) -> tuple[int, ...]:
     """Costly cases and side questions get one seed."""
     is_undivided = case.method == "default" and case.learners == 1 and case.batches > 1
-    is_costly = case.task == "large" or case == MUON_ROWS[-1].nesterov
+    is_costly = case.task == "large" or case in (MUON_ROWS[-1], MUON_ROWS[-1].nesterov)
     has_one = is_undivided or is_costly or case.codec != "q4" or case in SUITE_PARTS["detuned"]
     return SEEDS[:1] if has_one else SEEDS

@@ -112,7 +112,7 @@ def run_suite_case(case: SuiteCase, seed: int, study: Study) -> Result:
         return Result(case.name, seed, loss, (), tokens, len(sizes), by_kind=workload.by_kind)
     cluster = cluster_of(case, steps, sum(each.numel() for each in workload.model().parameters()))
     window = {"step_seconds": cluster.median_step_seconds, "upload_seconds": cluster.upload_seconds}
-    store, end = MemoryStore("study"), steps - CLOSING_STEPS
+    store, end = MemoryStore("study"), steps - CLOSING_STEPS - steps // 400
     while True:  # learners train on while a run closes; that must not give them more tokens
         run = RunConfig.model_validate({**run_tables(case, end), "window": window})
         opening = store_opening(run, trained_tensors(workload.model()), store)
