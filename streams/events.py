@@ -103,7 +103,7 @@ class DeltaOffered(EventBase):
     offers of this learner and fragment: this delta contains their encoding error. `loss` is what
     the training loop reported; it may be NaN or infinite. `cooldown` is the factor that the learner
     asks for on the outer rate: below 1 if its own rate stays high at the end of the run.
-    `low_rate` is its rate over its peak rate if that is below a hundredth, and otherwise 1.
+    `low_rate` is its highest rate of the last H to 2 H steps over a tenth of its peak, at most 1.
     """
 
     kind = "delta_offered"

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 from dataclasses import replace
 
@@ -10,7 +11,7 @@ from decodiloco.merge.activity import measure_activity
 from decodiloco.merge.norms import measure_window
 from decodiloco.merge.order import Contribution, MergeOrder
 from decodiloco.merge.outer_steps.interface import MergeWindow
-from decodiloco.merge.plan import Clipping, MergePlan, Votes, median
+from decodiloco.merge.plan import COHORT_SIZE_MIN, Clipping, MergePlan, Votes, median
 from decodiloco.merge.report import Report, TensorReport, append_median, append_version
 from decodiloco.rules_versions import rules_of
 from decodiloco.store.formats.tensors import TensorBlob
@@ -33,8 +34,7 @@ class WindowLimits:
         self._order, self._last = order, report or Report(0, order.fragment, 0, (), ())
         self._tensors = {each.name: each for each in self._last.tensors}
         self._is_like_work = rules_of(order.rules).compares_like_work
-        past = {each.name: each.activities for each in self._last.tensors}
-        self.activity = measure_activity(order, offers, deltas, past)
+        self.activity = measure_activity(order, offers, deltas, self._last)
         steps = [offer.inner_steps for offer in offers]
         self.window = measure_window(order, lengths, steps, self.activity.whole, report, parameters)
         usual_steps = median(self._last.window_steps)
@@ -43,15 +43,19 @@ class WindowLimits:
         if offers[0].cycle_steps:
             self._votes = "by length"
 
-    def clipping(self, tensor: LayoutTensor) -> Clipping:
+    def clipping(self, tensor: LayoutTensor, squares: Sequence[float]) -> Clipping:
         norm_clip, window = self._order.settings.norm_clip, self.window
-        if self.activity.is_uneven(tensor.name):
-            return Clipping(None, early_clips=window.uneven_clips(norm_clip), votes=self._votes)
+        median_min = window.piece_median_min(tensor, self._order.tensors)
+        if self.activity.is_uneven(tensor.name) or not window.peers:
+            norms = [math.sqrt(squares[at]) for at in self.activity.busiest(tensor.name)]
+            if len(norms) < COHORT_SIZE_MIN or not window.peers:
+                return Clipping(None, early_clips=window.uneven_clips(norm_clip), votes=self._votes)
+            median_min = max(median_min, median(norms))
         return Clipping(
             norm_clip,
             self._last.median_norms(tensor.name),
             window.early_clips(norm_clip),
-            window.piece_median_min(tensor, self._order.tensors),
+            median_min,
             window.stretches(self._last.steps),
             votes=self._votes,
         )

@@ -128,8 +128,7 @@ class MergePass:
             order, self._offers, self._deltas, norms, previous.report, previous.parameters
         )
         self._window = self._limits.window
-        # Idle deltas all point the way of weight decay, which says nothing about one that works.
-        working = [norm if at in self._window.peers else 0.0 for at, norm in enumerate(norms)]
+        working = [norm if self._window.has_direction(at) else 0.0 for at, norm in enumerate(norms)]
         self._unit_scales = direction.unit_scales(working)
         is_small = len(self._deltas) < COHORT_SIZE_MIN
         self._is_momentum_compared = (
@@ -273,7 +272,9 @@ class MergePass:
         # The weights of the median depend on all dot products, which takes an extra read.
         if tensor.rule == "median" and len(self._deltas) > 1:
             gram = gram_matrix(self._tile_streams(name, self._deltas), tensor.elements)
-        plan = plan_merge(tensor.rule, self._weights, squares, self._limits.clipping(tensor), gram)
+        plan = plan_merge(
+            tensor.rule, self._weights, squares, self._limits.clipping(tensor, squares), gram
+        )
         momentum = self._state.tensor(name)
         # The buffer of the new momentum holds the sum until the outer step overwrites it, which
         # saves a third buffer.

@@ -6,7 +6,6 @@ Norms are per inner step. docs/explanation/gates.md has the rules as a table.
 from __future__ import annotations
 
 import math
-import operator
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
@@ -14,7 +13,7 @@ from functools import cached_property
 from decodiloco.exact import TILE_ELEMENTS, ordered_sum, square_sum
 from decodiloco.fragments.layout import LayoutTensor
 from decodiloco.merge.order import MergeOrder
-from decodiloco.merge.plan import COHORT_SIZE_MIN, HISTORY_VERSIONS, median
+from decodiloco.merge.plan import COHORT_SIZE_MIN, HISTORY_VERSIONS, WORKING_SHARE, median
 from decodiloco.merge.report import Report, append_version
 from decodiloco.rules_versions import rules_of
 from decodiloco.store.formats.tensors import TensorBlob
@@ -54,6 +53,10 @@ class WindowNorms:
     def is_converged(self) -> bool:
         """Whether most deltas are too short for their direction to say anything."""
         return self._median < CONVERGED_PEAK_SHARE * self.peak
+
+    def has_direction(self, index: int) -> bool:
+        """Idle deltas all point the way of weight decay. A long one is judged all the same."""
+        return index in self.peers or self.norms[index] > WORKING_SHARE * self._median > 0
 
     def references(self) -> tuple[float, ...]:
         """For each delta, the norm that it may exceed `norm_extreme` times; 0 if unknown."""
@@ -110,17 +113,15 @@ class WindowNorms:
     ) -> tuple[tuple[float, ...], float]:
         """The `stored` history and the peak after this merge.
 
-        The peak is a median, which no single merge sets. Where work comes in bursts, that median is
-        the inner momentum running out, so the longest delta counts.
+        The peak is a median, which no single merge sets. After a rest there may be no median, so
+        the shortest delta that works counts too.
         """
         clips = self.uneven_clips(norm_clip) if is_waking else self.early_clips(norm_clip)
         clips = clips or (1.0,) * len(self.norms)
-        history = append_version(
-            stored, median([norm * clips[at] for at, norm in self.peers.items()])
-        )
-        peak = self.peak
-        if is_waking and not self._is_cohort:
-            peak = max(peak, *map(operator.mul, self.norms, clips))
+        kept = [self.norms[at] * clips[at] for at in self.peers] or [0.0]
+        newest = min(max(kept), median([norm * clips[at] for at, norm in self.peers.items()]))
+        history = append_version(stored, newest)
+        peak = max(self.peak, min(kept)) if is_waking else self.peak
         if not rules_of(self.rules).tracks_peak_norm or len(history) < COHORT_SIZE_MIN:
             return history, peak
         return history, max(peak, median(history))

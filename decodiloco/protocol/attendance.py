@@ -8,6 +8,7 @@ from decodiloco.exact import ordered_sum
 from decodiloco.protocol.state import Learner, Round, RunState
 from streams.event_parts import ATTENDANCE_MIN
 
+FASTER_MAX = 16  # times the mean of those present; it limits the harm of a wrong step time
 EXPECTED_VERSIONS_MAX = 8  # a learner that is further behind hangs, or its offers are refused
 
 
@@ -19,15 +20,15 @@ def cycle_steps_of(state: RunState, round_: Round) -> int:
 
 def attendance_of(state: RunState, round_: Round, present: Collection[str]) -> float:
     """The tokens per second of these learners, over those of all whose work is still expected."""
-    if not cycle_steps_of(state, round_):
+    if not present or not cycle_steps_of(state, round_):
         return 1.0
+    held = ordered_sum(_tokens_per_second(state.learners[name]) for name in sorted(present))
     missing = ordered_sum(
-        _tokens_per_second(each)
+        min(_tokens_per_second(each), FASTER_MAX * held / len(present))
         for each in state.live_learners
         if each.id not in present
         and round_.version - each.adopted[round_.fragment] <= EXPECTED_VERSIONS_MAX
     )
-    held = ordered_sum(_tokens_per_second(state.learners[name]) for name in sorted(present))
     return max(ATTENDANCE_MIN, round(held / (held + missing), 3)) if held else 1.0
 
 

@@ -84,6 +84,7 @@ class MergeMatchesDeltas(Invariant):
         super().__init__()
         self._store, self._horizon = store, horizon
         self._histories: dict[int, NormHistory] = {}
+        self._reports: dict[int, Report] = {}  # the newest of each fragment
         self._skipped: dict[int, FragmentMerged] = {}  # by fragment: last merge below the horizon
 
     def check(self, ledger: Ledger, envelope: Envelope) -> None:
@@ -97,9 +98,10 @@ class MergeMatchesDeltas(Invariant):
         run = ledger.opening.run.name
         try:
             if skipped := self._skipped.pop(event.fragment, None):
-                self._histories[event.fragment] = NormHistory.of(self._read_report(run, skipped))
+                self._reports[event.fragment] = self._read_report(run, skipped)
+                self._histories[event.fragment] = NormHistory.of(self._reports[event.fragment])
             activities = self._read_activities(run, offers) if ledger.rules >= 4 else None
-            report = self._read_report(run, event)
+            report = self._reports[event.fragment] = self._read_report(run, event)
             deltas = [self._read(key_of_offer(run, offer), offer.manifest) for offer in offers]
             before = self._read_fragment(ledger, event)
             key = global_key(run, event.fragment, event.version, event.parameters)
@@ -199,11 +201,18 @@ class MergeMatchesDeltas(Invariant):
 
     def _read_activities(self, run: str, offers: list[DeltaOffered]) -> dict[str, list[float]]:
         found: dict[str, list[float]] = {}
+        before = _moved_per_step(self._reports.get(offers[0].fragment))
         for offer in offers:
             blob = open_tensors(self._store, key_of_offer(run, offer), offer.manifest)
+            counts = {
+                name: blob.active_elements(name)
+                for name in blob.names
+                if offer.inner_steps < 8
+                or math.sqrt(blob.squares(name) or 0) >= 4.1 * before.get((offer.learner, name), 0)
+            }
             for key, names in ((WHOLE, blob.names), *((name, (name,)) for name in blob.names)):
                 elements = sum(math.prod(blob.shape(name)) for name in names)
-                share = sum(map(blob.active_elements, names)) / max(1, elements)
+                share = sum(counts.get(name, 0) for name in names) / max(1, elements)
                 found.setdefault(key, []).append(offer.low_rate * math.sqrt(share))
         return found
 
@@ -225,6 +234,18 @@ class MergeMatchesDeltas(Invariant):
         if stored is None:
             return parameters, {name: np.zeros_like(each) for name, each in parameters.items()}
         return parameters, self._read(outer_key(run, index, version, stored), stored)
+
+
+def _moved_per_step(report: Report | None) -> dict[tuple[str, str], float]:
+    """Clipped norms by learner and tensor."""
+    moved: dict[tuple[str, str], float] = {}
+    if report is not None:
+        for at, each in enumerate(report.contributors):
+            share = each.step_norm / (math.hypot(*(t.norms[at] for t in report.tensors)) or 1)
+            moved |= {
+                (each.learner, t.name): share * t.norms[at] * t.clips[at] for t in report.tensors
+            }
+    return moved
 
 
 def _merge(

@@ -88,14 +88,17 @@ class ReferenceWindow:
         early = [1.0] * count
         if self.rules >= 2 and count < COHORT_MIN and len(history.medians.get(WHOLE, ())) < 8:
             early = self._whole_clips(bound, 0.0, parameters)
-        uneven = [each.name for each in tensors if self._is_uneven(each.name)]
+        uneven = [each.name for each in tensors if self._is_uneven(each.name) or not self.working]
         as_whole = self._whole_clips(bound, history.peak, parameters) if uneven else []
         clips = dict.fromkeys(uneven, as_whole)
         for tensor in tensors:
             name = tensor.name
             norms = [n if (n := _norm(delta[name])) >= NORM_MIN else 0.0 for delta in self.deltas]
-            if name not in uneven:
-                limits = self._limits(name, norms, bound, self._piece_floor(tensor, tensors))
+            now, floor = np.array(self._activities[name]), self._piece_floor(tensor, tensors)
+            busiest = np.array(norms)[now >= now.max() / 1.5].tolist()
+            if name not in uneven or (self.working and len(busiest) >= COHORT_MIN):
+                floor = max(floor, positive_median(busiest)) if name in uneven else floor
+                limits = self._limits(name, norms, bound, floor)
                 rows = zip(norms, limits, early, strict=True)
                 clips[name] = [c if norm <= limit else limit / norm for norm, limit, c in rows]
             kept = positive_median([c * norm for c, norm in zip(clips[name], norms, strict=True)])
@@ -108,11 +111,13 @@ class ReferenceWindow:
 
     def _remember_whole(self, clips: list[float], is_waking: bool) -> None:
         history, medians = self.history, self.history.medians.setdefault(WHOLE, [])
-        remember(medians, positive_median([clips[at] * n for at, n in self.working.items()]))
+        kept = [clips[at] * self.norms[at] for at in self.working]
+        scaled = positive_median([clips[at] * norm for at, norm in self.working.items()])
+        remember(medians, min(scaled, max(kept, default=0.0)))
         remember(history.activities.setdefault(WHOLE, []), max(self._activities[WHOLE]))
         remember(history.steps, median(self.steps))
-        if is_waking and len(self.working) < COHORT_MIN:
-            history.peak = max(history.peak, float(np.multiply(clips, self.norms).max()))
+        if is_waking:
+            history.peak = max(history.peak, min(kept))
         if len(medians) >= COHORT_MIN:
             history.peak = max(history.peak, positive_median(medians))
 

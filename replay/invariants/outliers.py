@@ -50,7 +50,9 @@ def find_outlier(window: ReferenceWindow, gates: GatesConfig, left_out: Sequence
         1 + TOLERANCE
     ):
         return ""
-    vectors = _vectors([deltas[index] for index in window.working])
+    least = positive_median(list(window.working.values())) / 8 or math.inf
+    judged = (at for at, norm in enumerate(window.norms) if at in window.working or norm > least)
+    vectors = _vectors([deltas[at] for at in judged])
     norms = [float(np.linalg.norm(vector)) for vector in vectors]
     removed = sum(each.reason.startswith(("direction", "extreme norm")) for each in left_out)
     if gates.direction == "none" or removed + 1 > (len(deltas) + removed - 1) // 2:

@@ -4,12 +4,13 @@
 """
 
 import json
-from dataclasses import asdict
 from pathlib import Path
+
+import msgpack
 
 from decodiloco.exact import square_sum
 from decodiloco.store.formats.tensors import encode_tensors
-from tests.support.merge_orders import FragmentBench, digests, filled, numbers, report_of, tensor
+from tests.support.merge_orders import FragmentBench, digests, filled, numbers, tensor
 
 NUMBERS = Path(__file__).with_name("merge_v1.json")
 
@@ -40,13 +41,13 @@ def current_values(name):
     """This build's values, in the format of the golden file."""
     values = {"square_sum": square_sum(numbers(100_003, 1)).hex(), "versions": []}
     for _, merged in three_versions(name):
-        report = report_of(merged)
+        report = msgpack.unpackb(merged.report.parts[0])
         values["versions"].append(
             {
                 **digests(merged),
                 "manifest": merged.parameters.manifest.digest.hex(),
                 "outer_gradient_norm": merged.outer_gradient_norm.hex(),
-                "attention": _in_hex(asdict(report.tensors[0])),
+                "attention": _in_hex(report["tensors"][0]),
             }
         )
     delta = encode_tensors(filled(5, 0.1, TENSORS), "bf16", squares=True)

@@ -400,4 +400,4 @@ def sealed(event: Event, position: int = 1, source: Source | None = None) -> Env
 def with_paper_outer(run: RunConfig) -> RunConfig:
     """For an opening that is built by hand, which needs numbers in place of "auto"."""
     outer = {"lr": 0.7, "momentum": 0.9} | run.outer.model_dump(exclude_defaults=True)
-    return run.model_copy(update={"outer": OuterConfig(**{**outer, "method": "nesterov"})})
+    return run.model_copy(update={"outer": OuterConfig(**{"method": "nesterov", **outer})})

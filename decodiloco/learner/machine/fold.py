@@ -10,7 +10,7 @@ from __future__ import annotations
 from typing import assert_never
 
 from decodiloco.config.changes import settings_at, with_change
-from decodiloco.config.rate_schedule import LINEAR_FLOOR, outer_cooldown
+from decodiloco.config.rate_schedule import outer_cooldown
 from decodiloco.learner.machine import checkpoints, outbox, residuals, rounds, traffic
 from decodiloco.learner.machine import local_events as local
 from decodiloco.learner.machine.commands import copies_in_use
@@ -22,11 +22,9 @@ from decodiloco.learner.machine.state import (
     RunClock,
     moving_average,
 )
-from decodiloco.rules_versions import rules_of
 from decodiloco.store.run.opening import Opening
 from streams import events
 from streams.envelope import Envelope
-from streams.event_parts import LOW_RATE_MIN
 from streams.fast_dataclass import replace
 
 NOT_FINITE = rounds.NOT_FINITE
@@ -187,7 +185,9 @@ def _on_step_trained(state: LearnerState, event: local.StepTrained) -> LearnerSt
     is_long = average is not None and event.step_seconds > PAUSE_STEPS_MIN * average
     is_pause = is_long and state.steady_steps >= state.opening.run.inner_steps
     run = settings_at(state.opening.run, state.changes, state.clock.round)
-    is_low = 0 < event.rate_share < LINEAR_FLOOR and rules_of(state.rules).compares_like_work
+    earlier, current = state.rate_shares
+    if state.learner_step % run.inner_steps == 0:
+        earlier, current = current, 0.0
     return replace(
         state,
         learner_step=state.learner_step + 1,
@@ -195,7 +195,7 @@ def _on_step_trained(state: LearnerState, event: local.StepTrained) -> LearnerSt
         cursor=event.cursor,
         loss=event.loss,
         cooldown=outer_cooldown(run, state.clock.step, state.clock.tokens, event.rate_share),
-        low_rate=max(LOW_RATE_MIN, event.rate_share) if is_low else 1.0,
+        rate_shares=(earlier, max(current, event.rate_share)),
         step_seconds=average if is_pause else moving_average(average, event.step_seconds),
         steady_steps=0 if is_long else state.steady_steps + 1,
         disk=replace(state.disk, since_seconds=state.disk.since_seconds + event.step_seconds),

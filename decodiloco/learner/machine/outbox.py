@@ -6,10 +6,12 @@ until it, or its refusal, is on the tape. A message names only durable blobs.
 
 from __future__ import annotations
 
+from decodiloco.config.rate_schedule import RATE_FLOOR
 from decodiloco.learner.machine import checkpoints, traffic
 from decodiloco.learner.machine.commands import is_mergeable
 from decodiloco.learner.machine.state import DraftMessage, FragmentCopy, LearnerState
-from streams.event_parts import Adoption, Moments
+from decodiloco.rules_versions import rules_of
+from streams.event_parts import LOW_RATE_MIN, Adoption, Moments
 from streams.events import (
     CheckpointStored,
     CheckpointWritten,
@@ -112,7 +114,7 @@ def _delta_offered(state: LearnerState, draft: DraftMessage, copy: FragmentCopy)
         traffic=traffic.to_report(state),
         line=traffic.line_to_report(state),
         cooldown=state.cooldown,
-        low_rate=state.low_rate,
+        low_rate=_low_rate(state),
     )
 
 
@@ -189,3 +191,9 @@ def _reportable_adoptions(
     free.sort(key=lambda adoption: adoption.fragment != copy.fragment)
     chosen = free[:ADOPTIONS_MAX]
     return tuple(adoption for adoption in state.adoptions if adoption in chosen)
+
+
+def _low_rate(state: LearnerState) -> float:
+    """See DeltaOffered. A share of 0 is unknown, or has moved nothing."""
+    share = max(state.rate_shares) if rules_of(state.rules).compares_like_work else 0.0
+    return min(1.0, max(LOW_RATE_MIN, share / RATE_FLOOR)) if share else 1.0

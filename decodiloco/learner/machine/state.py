@@ -253,7 +253,7 @@ class LearnerState:
     cursor: bytes = b""
     loss: float = 0.0
     cooldown: float = 1.0  # of the outer rate, as of the last step
-    low_rate: float = 1.0  # see DeltaOffered
+    rate_shares: tuple[float, float] = (0.0, 0.0)  # the highest in the last H steps, and since
     step_seconds: float | None = None
     steady_steps: int = 0  # since the last step that took far longer than `step_seconds`
     upload_seconds: float | None = None

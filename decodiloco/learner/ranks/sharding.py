@@ -97,7 +97,7 @@ class RootSharding:
         peers = self.senders(name)
         self._wire.send(Channel.FRAGMENTS, peers, "growth", number, name)
         own = measure_growth(copy, name)
-        return [own, *map(Growth._make, self._wire.receive(Channel.FRAGMENTS, peers))]
+        return [own, *(Growth(*each) for each in self._wire.receive(Channel.FRAGMENTS, peers))]
 
     def scatter(self, name: str, slab: Part, values: Floats, own: Floats) -> None:
         """Writes some rows of a tensor into rank 0's part, and sends the peers their share."""

@@ -108,6 +108,21 @@ def test_a_learner_at_thirty_times_the_rate_stays_clipped_and_is_named(others):
     assert results[3].clipped.endswith(" % of the delta of learner l0 is kept")
 
 
+def test_a_long_delta_beside_an_idle_one_does_not_become_the_peak():
+    assert least_clip(merges(*[[delta(0.3), WORK, IDLE]] * 8)[-1]) < 0.25
+
+
+def test_a_tensor_that_one_learner_has_erased_is_clipped():
+    erased = encoded(BASE, trained() | {"shared": 0 * BASE["shared"]})
+    (merged,) = merges([erased, *[WORK] * 3])
+    assert report_of(merged).tensors[1].clips == pytest.approx((0.2, 1, 1, 1), rel=0.1)
+
+
+def test_a_delta_that_only_shrinks_is_doubted_if_it_is_as_long_as_work():
+    shrunk = encoded(BASE, {name: 0.9 * each for name, each in BASE.items()})
+    assert merges([shrunk, *[WORK] * 3])[0].doubted == (11,)
+
+
 def test_weight_decay_has_no_vote_on_the_direction_of_an_expert():
     (merged,) = merges([WORK, *[NO_EXPERT] * 3])
     gradient = tensors_of(merged.momentum)["experts"]
@@ -116,19 +131,24 @@ def test_weight_decay_has_no_vote_on_the_direction_of_an_expert():
 
 @pytest.mark.parametrize("decay", [0.0, 0.01])
 @pytest.mark.parametrize("learners", [1, 3])
-def test_rare_rewards_are_not_compared_with_adams_momentum_running_out(decay, learners):
+@pytest.mark.parametrize(("period", "first"), [(150, 30), (120, 0), (72, 0)])
+def test_rare_rewards_are_not_compared_with_adams_momentum_running_out(
+    decay, learners, period, first
+):
     def deltas(first_reward):
         live = {name: each.clone() for name, each in BASE.items()}
         optimizer = torch.optim.AdamW(live.values(), 1e-3, weight_decay=decay)
         for version in range(16):
             base = {name: each.clone() for name, each in live.items()}
             for step in range(24 * version, 24 * version + 24):
-                for name, gradient in noise(step, step % 150 == first_reward).items():
+                for name, gradient in noise(step, step % period == first_reward).items():
                     live[name].grad = gradient
                 optimizer.step()
             yield encoded(base, live)
 
-    results = merges(*zip(*(deltas(30 + 50 * number) for number in range(learners)), strict=True))
+    results = merges(
+        *zip(*(deltas(first + period // 3 * number) for number in range(learners)), strict=True)
+    )
     assert min(map(least_clip, results)) > 0.5
 
 

@@ -61,8 +61,10 @@ def test_a_linear_warm_up_from_zero_passes_with_500_inner_steps():
         norm = 251.5 + 500 * version
         window = WindowNorms(2, (norm,), (500,), {0: norm}, history, 0.0)
         assert window.early_clips(2.0) == (1.0,) and norm < 100 * window.references()[0]
-        history, _ = window.next_history(2.0)
-    assert WindowNorms(2, (1.0, 250.5), (1, 500), (), 0.0).references()[1] > 250.5
+        history, _ = window.next_history(2.0, history, is_waking=False)
+    assert (
+        WindowNorms(2, (1.0, 250.5), (1, 500), {0: 1.0, 1: 250.5}, (), 0.0).references()[1] > 250.5
+    )
 
 
 def test_the_momentum_takes_no_side_between_two_opposed_deltas():

@@ -53,7 +53,7 @@ def test_a_merge_of_one_step_spends_one_step_of_the_momentum():
     assert short == pytest.approx(full / H, abs=1e-6)
 
 
-def test_the_common_progress_of_an_outage_counts_about_once_in_any_grouping():
+def test_the_shared_progress_of_an_outage_counts_about_once_in_any_grouping():
     rest, long = [(1.0, (ZERO, H), (ZERO, H))] * 9, (A, 15 * H)
     together = moves(*rest, (1.0, long, long), *rest).sum(0)
     in_turn = moves(*rest, (0.5, long), (1.0, (A / 8, H), long), *rest).sum(0)

@@ -40,7 +40,7 @@ def test_every_case_is_named_by_what_differs_and_is_run_once():
     assert (
         StudyCase(learners=8, rule="mean", momentum=0.9).name == "learners=8 rule=mean momentum=0.9"
     )
-    assert len({case.name for case in cases}) == len(cases) == 58
+    assert len({case.name for case in cases}) == len(cases) == 63
     assert sum(len(part()) for part in PARTS.values()) > len(cases)
 
 
