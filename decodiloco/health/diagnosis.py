@@ -102,7 +102,7 @@ def repeated_replacements(learner: Presence, now_seconds: float) -> list[float]:
 
 def _clipping(activity: RunActivity) -> Iterator[Problem]:
     if remarks := [remark for _, remark in sorted(activity.clipped.items())]:
-        more = f"; others in {len(remarks) - 1} of the fragments" if remarks[1:] else ""
+        more = f"; {len(remarks)} fragments have such tensors" if remarks[1:] else ""
         yield Problem("clipping", remarks[0] + more)
 
 

@@ -90,8 +90,8 @@ KINDS = {
     "clipping": ProblemKind(
         "warning",
         "clipping keeps removing most of a tensor's movement",
-        "check that learner's rate and data; if both are as intended, raise merge.norm_clip with "
-        "`decodiloco set`",
+        "compare that learner's learning rate and data with the others'; a higher merge.norm_clip "
+        "helps only if they are meant to differ",
     ),
     "low_merged_share": ProblemKind(
         "warning",

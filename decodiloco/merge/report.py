@@ -96,8 +96,10 @@ def clipping_remark(report: Report) -> str:
         return ""
     clip = min(worst.clips)
     learner = report.contributors[worst.clips.index(clip)].learner
-    kept = f"{100 * clip:.2g} % of the delta of learner {learner} is kept"
-    return format_reason(f"{worst.name[-80:]}, for {worst.clipped_versions} versions", kept)
+    return format_reason(
+        f"the delta of learner {learner} is {1 / clip:.3g} times the limit in {worst.name[-60:]}, "
+        f"clipped for {worst.clipped_versions} versions"
+    )
 
 
 def append_median(history: tuple[float, ...], plan: MergePlan) -> tuple[float, ...]:

@@ -227,8 +227,8 @@ def a_joining_learner_gives_up_a_download_that_hangs(world, spy):
 
 @case("poison-delta")
 def a_delta_is_too_short_to_have_a_direction(world, spy):
-    def look(deltas, *_):
-        peaks = [max(np.abs(array).max() for array in delta.values()) for delta in deltas]
+    def look(window, *_):
+        peaks = [max(np.abs(array).max() for array in delta.values()) for delta in window.deltas]
         return len(peaks) >= 3 and any(0 < peak < 2.0**-110 for peak in peaks)
 
     return partial(any, spy(blobs, "find_outlier", look))

@@ -71,6 +71,7 @@ def test_a_loop_asks_for_it_unless_it_has_lowered_its_rate(rate, is_cooled):
     asked = [offer.cooldown for offer in cluster.events_of(DeltaOffered)]
     assert asked[0] == 1 and asked == sorted(asked, reverse=True)
     assert (asked[-1] < 1) == is_cooled
+    assert (cluster.events_of(DeltaOffered)[-1].low_rate < 1) != is_cooled
 
 
 def test_a_merger_multiplies_the_outer_rate_by_it():

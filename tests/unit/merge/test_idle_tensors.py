@@ -1,5 +1,6 @@
 """What has no gradient is no reference for what has one, and bad deltas are caught all the same."""
 
+import re
 from dataclasses import replace
 
 import pytest
@@ -104,8 +105,10 @@ def test_a_learner_at_thirty_times_the_rate_stays_clipped_and_is_named(others):
     results = merges(*[[delta(0.3), *others]] * 12, [WORK] * 3)
     assert max(map(least_clip, results[:-1])) < 0.1
     assert [bool(each.clipped) for each in results] == [False] * 3 + [True] * 9 + [False]
-    assert results[3].clipped.startswith("experts, for 4 versions: 6.")
-    assert results[3].clipped.endswith(" % of the delta of learner l0 is kept")
+    named = (
+        r"the delta of learner l0 is 1[45][.\d]* times the limit in experts, clipped for 4 versions"
+    )
+    assert re.fullmatch(named, results[3].clipped)
 
 
 def test_a_long_delta_beside_an_idle_one_does_not_become_the_peak():
