@@ -26,6 +26,7 @@ COHORT_SIZE_MIN = 3  # the median of fewer norms does not identify an outlier
 
 CANCELLED_SHARE = 2.0**-20
 WORKING_SHARE = 1 / 8  # of the longest delta; a shorter one has hardly moved
+LIGHT_SHARE = 1 / 3  # of the largest weight
 
 
 @dataclass(frozen=True, slots=True)
@@ -121,8 +122,15 @@ def plan_merge(
         scales = directional_scales(votes, norms)
         length /= math.sqrt(ordered_sum(votes) or 1.0)
     if clipping.votes == "by length" and length >= NORM_MIN:
+        length = max(length, mean_norm(_without_light(w), norms, clips))
         scales = mean_scales(w, [clip / length for clip in clips])
     return MergePlan(w, norms, limit, clips, scales, length)
+
+
+def _without_light(weights: Sequence[float]) -> list[float]:
+    """Fades out small weights: a slow learner's few steps must not shorten the others' step."""
+    least = LIGHT_SHARE * max(weights)
+    return [each * min(1.0, each * each / (least * least)) for each in weights]
 
 
 def compute_factor_and_norm(plan: MergePlan, sums: SquareSums) -> tuple[float, float]:

@@ -17,6 +17,7 @@ from decodiloco.store.formats.codecs import tensor_bytes
 from streams.event_parts import LineRates
 
 AWAITED_CYCLE_SHARE = 0.5  # of H steps; no window waits for a longer upload or pause
+AWAITED_STEP_RATIO = 4.0  # to the step that sets the pace
 CLOSING_CYCLES = 1.5  # of H steps
 UPLOAD_MARGIN = 1.5  # costs nothing while all answer, since the window then closes at once
 
@@ -148,7 +149,8 @@ def _pacing_step_seconds(state: RunState, live: Sequence[Learner]) -> float:
 
 def _awaited(state: RunState, live: Sequence[Learner], step: float) -> tuple[Learner, ...]:
     """Where all lines are slow, the quorum takes as long as the fastest of them anyway."""
-    present = [each for each in live if not each.is_absent]
+    step_max = AWAITED_STEP_RATIO * step if _passes_slow_learners(state) else math.inf
+    present = [each for each in live if not each.is_absent and (each.step_seconds or 0) <= step_max]
     fastest = min((each.upload_seconds for each in present if each.upload_seconds), default=0.0)
     seconds_max = _awaited_share(state.settings) * state.settings.inner_steps * step
     needed = rates_needed(state.layout, state.settings, step)
@@ -158,6 +160,16 @@ def _awaited(state: RunState, live: Sequence[Learner], step: float) -> tuple[Lea
         if (seconds := each.upload_seconds or 0.0) <= UPLOAD_MARGIN * fastest
         or (seconds <= seconds_max and keeps_up(each.line, needed))
     )
+
+
+def _passes_slow_learners(state: RunState) -> bool:
+    """Delaying every merge costs more loss than they bring, if the outer step allows for absences.
+
+    The step times of the first cycle say too little.
+    """
+    config = state.config
+    is_under_way = state.step >= config.fragments
+    return is_under_way and config.adoption.carry and config.outer.method != "nesterov"
 
 
 def _awaited_share(settings: RunConfig) -> float:

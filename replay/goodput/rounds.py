@@ -15,7 +15,12 @@ from heapq import heappop, heappush
 from statistics import median
 
 from decodiloco.learner.machine.turns import SKIPPED_MAX, UPLOADS_AT_ONCE
-from decodiloco.protocol.pace import AWAITED_CYCLE_SHARE, UPLOAD_MARGIN, moving_average
+from decodiloco.protocol.pace import (
+    AWAITED_CYCLE_SHARE,
+    AWAITED_STEP_RATIO,
+    UPLOAD_MARGIN,
+    moving_average,
+)
 from replay.goodput.learner import LearnerHistory, SteppingIntervals
 from replay.goodput.settings import Scenario
 
@@ -187,8 +192,9 @@ class _RoundsSimulation:
         return overlap, max(answer, quorum + max(0.0, min(sync.gamma * slack, step)))
 
     def _awaited(self) -> list[RoundsLearner]:
-        """As `awaited_learners`: not those on a slow line, and a paused one only once."""
-        present = [each for each in self.learners if not each.is_absent]
+        """As `awaited_learners`: not those with slow steps or lines, and a paused one only once."""
+        step_max = AWAITED_STEP_RATIO * self.step_seconds if self.sync.carry else math.inf
+        present = [e for e in self.learners if not e.is_absent and e.step_seconds <= step_max]
         fastest = min((each.upload_seconds for each in present), default=0.0)
         return [
             each

@@ -263,10 +263,15 @@ def _merge(
     radial, least = float(norms @ shares), norms.max() / 8 if rules >= 4 else NORM_MIN
     if rules >= 4:
         radial /= math.sqrt(np.minimum(1, norms / least) @ shares)
+    if is_by_length:
+        heavy = np.minimum(1, np.divide(shares, max(shares) / 3)) ** 2 * shares
+        radial = max(radial, float(norms @ heavy / heavy.sum()))
     votes = is_directed / np.maximum(norms, least)
     direction = mean / radial if is_by_length else np.tensordot(votes * shares, deltas, 1)
     length = float(np.linalg.norm(direction))
-    return direction * (radial / length if length > DIRECTION_NORM_MIN else 0.0), mean
+    if length <= DIRECTION_NORM_MIN:  # cancelled: nothing is averaged either
+        return 0.0 * mean, 0.0 * mean
+    return direction * (radial / length), mean
 
 
 def _is_close(found: npt.NDArray[np.float32], expected: Float64s, slack: float) -> bool:

@@ -15,6 +15,7 @@ from streams.event_parts import LineRates
 from streams.events import DeltaOffered
 
 SLOWER_UPLOAD_FACTOR = 1.5  # of the fastest upload
+SLOWER_STEP_FACTOR = 4.0  # of the paced step
 AWAITED_CYCLE_SHARE_MAX = 0.5  # of H steps
 
 

@@ -157,6 +157,29 @@ def test_under_carry_a_window_outlasts_a_short_pause(settings, step_seconds, exp
     assert pace_of(driver.state).window_seconds == expected
 
 
+@pytest.mark.parametrize(
+    ("method", "carry", "step_seconds", "reason"),
+    [
+        ("isotropic", True, 10.0, "all awaited answered"),
+        ("isotropic", True, 4.0, "grace ended"),
+        ("isotropic", False, 10.0, "grace ended"),
+        ("nesterov", True, 10.0, "grace ended"),
+    ],
+)
+def test_after_the_first_cycle_no_window_waits_for_far_slower_steps(
+    method, carry, step_seconds, reason
+):
+    outer = {"method": method, "lr": 1.0, "momentum": 0.5}
+    driver = with_learners("ab", rules=4, inner_steps=24, adoption={"carry": carry}, outer=outer)
+    for _ in driver.state.fragments:
+        driver.answer("a", number := driver.open_round())
+        assert reason_to_close(driver, number) == "grace ended"
+        driver.answer("b", number, step_seconds=step_seconds)
+        driver.close_and_merge(number)
+    driver.send(driver.adopt_and_offer("a", number := driver.open_round()))
+    assert reason_to_close(driver, number) == reason
+
+
 def test_no_window_waits_for_a_line_that_does_not_keep_up():
     driver = after_one_round(upload_seconds=2.0, line=LineRates(up=10, down=0))
     driver.answer("a", driver.open_round())
