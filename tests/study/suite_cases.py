@@ -122,6 +122,14 @@ UNEVEN_ROWS = [
     ),
     ("one on a home line, 1 / 1.8 of the time", _sooner, "one learner", _llama(1)),
     ("the same", _sooner, "one machine", _llama().alone),
+    ("the same on fast lines", _sooner.undisturbed, "one learner", _llama(1)),
+    ("the same, both batches on one", _sooner.undisturbed.undivided, "one learner", _llama(1)),
+    (
+        "one on a home line, 1 / 1.25 of the time",
+        replace(_sooner, length=0.8),
+        "one learner",
+        _llama(1),
+    ),
 ]
 """Each case and its control, with their labels."""
 
@@ -156,7 +164,7 @@ SUITE_PARTS = {
 
 def seeds_of(case: SuiteCase) -> tuple[int, ...]:
     """Costly cases and side questions get one seed."""
-    is_undivided = case.method == "default" and case.learners == 1 and case.batches > 1
-    is_costly = case.task == "large" or case in (MUON_ROWS[-1], MUON_ROWS[-1].nesterov)
+    is_undivided = any(case == row.undivided for row in ROWS)
+    is_costly = case.task == "large" or case == MUON_ROWS[-1].nesterov
     has_one = is_undivided or is_costly or case.codec != "q4" or case in SUITE_PARTS["detuned"]
     return SEEDS[:1] if has_one else SEEDS

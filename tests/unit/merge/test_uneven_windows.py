@@ -48,6 +48,16 @@ def test_independent_deltas_move_the_model_about_as_far_alone_as_together(mu):
     assert alone == pytest.approx(together * 1.25**0.5, rel=1e-3)
 
 
+def test_a_slow_learner_takes_nothing_from_the_step_of_a_fast_one():
+    (alone,), (beside,) = moves((1.0, (A, H))), moves((1.0, (A, H), (B / 5, 2)))
+    assert beside[0] == pytest.approx(alone[0], rel=0.01) and beside[1] > 0
+
+
+def test_what_only_a_slow_learner_trains_still_moves():
+    (move,) = moves((1.0, (ZERO, H), (B, 2)))
+    assert move[1] == pytest.approx(1.5 * GAIN * (2 / 26) ** 0.5, rel=1e-3)
+
+
 def test_a_merge_of_one_step_spends_one_step_of_the_momentum():
     full, short = (moves((1.0, (A, H)), (1.0, (ZERO, steps)))[1] for steps in (H, 1))
     assert short == pytest.approx(full / H, abs=1e-6)
