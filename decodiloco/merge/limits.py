@@ -5,18 +5,20 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 from dataclasses import replace
+from statistics import median_low
 
 from decodiloco.fragments.layout import LayoutTensor
 from decodiloco.merge.activity import measure_activity
 from decodiloco.merge.norms import measure_window
 from decodiloco.merge.order import Contribution, MergeOrder
 from decodiloco.merge.outer_steps.interface import MergeWindow
-from decodiloco.merge.plan import COHORT_SIZE_MIN, Clipping, MergePlan, Votes, median
+from decodiloco.merge.plan import COHORT_SIZE_MIN, Clipping, MergePlan, median
 from decodiloco.merge.report import Report, TensorReport, append_median, append_version
 from decodiloco.rules_versions import rules_of
 from decodiloco.store.formats.tensors import TensorBlob
 
 KEPT_SHARE_MIN = 0.5
+FAR_RATIO = 8.0  # of a whole delta to the median: a rare expert is long in a few tensors only
 
 
 class WindowLimits:
@@ -39,9 +41,11 @@ class WindowLimits:
         self.window = measure_window(order, lengths, steps, self.activity.whole, report, parameters)
         usual_steps = median(self._last.window_steps)
         self.work = MergeWindow(order.version, offers, order.attendance, usual_steps)
-        self._votes: Votes = "working" if self._is_like_work else "equal"
+        self._unclipped = Clipping(None, votes="working" if self._is_like_work else "equal")
         if offers[0].cycle_steps:
-            self._votes = "by length"
+            far = FAR_RATIO * median_low([each for each in lengths if each] or [1.0])
+            fades_min = tuple(far / max(far, each) for each in lengths)
+            self._unclipped = Clipping(None, votes="by length", fades_min=fades_min)
 
     def clipping(self, tensor: LayoutTensor, squares: Sequence[float]) -> Clipping:
         norm_clip, window = self._order.settings.norm_clip, self.window
@@ -49,15 +53,15 @@ class WindowLimits:
         if self.activity.is_uneven(tensor.name) or not window.peers:
             norms = [math.sqrt(squares[at]) for at in self.activity.busiest(tensor.name)]
             if len(norms) < COHORT_SIZE_MIN or not window.peers:
-                return Clipping(None, early_clips=window.uneven_clips(norm_clip), votes=self._votes)
+                return replace(self._unclipped, early_clips=window.uneven_clips(norm_clip))
             median_min = max(median_min, median(norms))
-        return Clipping(
-            norm_clip,
-            self._last.median_norms(tensor.name),
-            window.early_clips(norm_clip),
-            median_min,
-            window.stretches(self._last.steps),
-            votes=self._votes,
+        return replace(
+            self._unclipped,
+            norm_clip=norm_clip,
+            history=self._last.median_norms(tensor.name),
+            early_clips=window.early_clips(norm_clip),
+            median_min=median_min,
+            stretches=window.stretches(self._last.steps),
         )
 
     def tensor_report(

@@ -27,6 +27,7 @@ COHORT_SIZE_MIN = 3  # the median of fewer norms does not identify an outlier
 CANCELLED_SHARE = 2.0**-20
 WORKING_SHARE = 1 / 8  # of the longest delta; a shorter one has hardly moved
 LIGHT_SHARE = 1 / 3  # of the largest weight
+FAR_CLIP = 1 / 4  # a tensor that clipping leaves less of is far too long
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,6 +38,7 @@ class Clipping:
     once it is full: norms grow tenfold while a run warms up. Until then, fewer than three deltas
     are multiplied by `early_clips`, if given (`decodiloco.merge.norms`). A median below
     `median_min` counts as that. `stretches`, if given, multiply the limit for each delta.
+    With `fades_min`, a delta that is far too long loses weight, down to that share of it.
     """
 
     norm_clip: float | None
@@ -45,6 +47,7 @@ class Clipping:
     median_min: float = 0.0
     stretches: tuple[float, ...] = ()
     votes: Votes = "equal"
+    fades_min: tuple[float, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -107,24 +110,46 @@ def plan_merge(
         1.0 if limit is None or norm <= limit * stretch else limit * stretch / norm
         for norm, stretch in zip(norms, clipping.stretches or (1.0,) * len(norms), strict=True)
     )
+    faded = _without_far(w, clips, clipping.fades_min) if clipping.fades_min else w
     if rule == "mean" or len(norms) == 1:
-        return MergePlan(w, norms, limit, clips, mean_scales(w, clips), None)
+        return MergePlan(w, norms, limit, clips, mean_scales(faded, clips), None)
     if rule == "trimmed":
         return MergePlan(w, norms, limit, clips, w, None, is_trimmed=True)
     if rule == "median":
         assert gram is not None, "the median of several deltas needs their dot products"
         return MergePlan(w, norms, limit, clips, median_scales(w, clips, gram), None)
+    return MergePlan(w, norms, limit, clips, *_plan_radial(faded, norms, clips, clipping.votes))
+
+
+def _plan_radial(
+    w: Sequence[float], norms: Sequence[float], clips: Sequence[float], say: Votes
+) -> tuple[tuple[float, ...], float]:
+    """The scales of the direction, and the length of the result."""
     scales, length = directional_scales(w, norms), mean_norm(w, norms, clips)
     clipped = tuple(map(operator.mul, norms, clips))
-    if min(clipped) < (least := WORKING_SHARE * max(clipped)) and clipping.votes != "equal":
+    if min(clipped) < (least := WORKING_SHARE * max(clipped)) and say != "equal":
         # An expert that one of n learners trains keeps 1 / √n of its delta, as it does when fused.
         votes = [each * min(1.0, norm / least) for each, norm in zip(w, clipped, strict=True)]
         scales = directional_scales(votes, norms)
         length /= math.sqrt(ordered_sum(votes) or 1.0)
-    if clipping.votes == "by length" and length >= NORM_MIN:
+    if say == "by length" and length >= NORM_MIN:
         length = max(length, mean_norm(_without_light(w), norms, clips))
         scales = mean_scales(w, [clip / length for clip in clips])
-    return MergePlan(w, norms, limit, clips, scales, length)
+    return scales, length
+
+
+def _without_far(
+    weights: Sequence[float], clips: Sequence[float], fades_min: Sequence[float]
+) -> Sequence[float]:
+    """Fades out a learner that has diverged: merely clipped, its delta would count the most."""
+    fades = [
+        min(1.0, max(least, clip / FAR_CLIP)) for clip, least in zip(clips, fades_min, strict=True)
+    ]
+    if min(fades) == 1.0:
+        return weights
+    faded = list(map(operator.mul, weights, fades))
+    total = ordered_sum(faded)
+    return [each / total for each in faded]
 
 
 def _without_light(weights: Sequence[float]) -> list[float]:

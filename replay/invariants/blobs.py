@@ -36,7 +36,7 @@ from replay.invariants.clipping import (
 from replay.invariants.invariant import Invariant
 from replay.invariants.ledger import Ledger
 from replay.invariants.outer_steps import by_work, rounding_error, stepped_gradient
-from replay.invariants.outliers import ROBUST_RULES, find_outlier
+from replay.invariants.outliers import ROBUST_RULES, fades_min, find_outlier
 from replay.tape.checkpoints import is_superseded_in
 from replay.tape.horizon import NO_HORIZON, BlobHorizon
 from streams.envelope import Envelope
@@ -127,6 +127,7 @@ class MergeMatchesDeltas(Invariant):
         lr, mu = config.outer.lr_and_momentum
         if config.outer.method == "isotropic":
             lr *= float(np.dot(shares, [offer.cooldown for offer in offers]))
+        fades = fades_min(deltas) if event.cycle_steps else 1.0
         for tensor in tensors:
             name = tensor.name
             merged = [stepped[name], momentum[name]]
@@ -135,8 +136,10 @@ class MergeMatchesDeltas(Invariant):
             clipped = [
                 c * d[name].astype(np.float64) for c, d in zip(clips[name], deltas, strict=True)
             ]
+            least = 1.0 if tensor.rule in ROBUST_RULES else fades
+            says = np.clip(np.multiply(4, clips[name]), least, 1.0) * shares
             mean, plain = _merge(
-                tensor.rule, shares, clipped, ledger.rules, bool(event.cycle_steps)
+                tensor.rule, list(says / says.sum()), clipped, ledger.rules, bool(event.cycle_steps)
             )
             velocity = before[1][name].astype(np.float64)
             gradient = stepped_gradient(config.outer, tensor, event.version, mean, velocity)

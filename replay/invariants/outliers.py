@@ -72,6 +72,13 @@ def find_outlier(window: ReferenceWindow, gates: GatesConfig, left_out: Sequence
     return ""
 
 
+def fades_min(deltas: Deltas) -> Float64s:
+    """The share of its weight that each delta keeps, however much a tensor of it is clipped."""
+    lengths = np.array([np.linalg.norm(vector) for vector in _vectors(deltas)])
+    far = 8 * np.quantile(lengths[lengths > 0], 0.5, method="lower") if lengths.any() else 1.0
+    return np.asarray(far / np.maximum(far, lengths))
+
+
 def trimmed_mean(deltas: Sequence[Float64s], shares: Sequence[float]) -> Float64s:
     """The weighted mean per element, without the (n + 1) // 4 smallest and largest values."""
     table = np.stack(deltas)
