@@ -74,7 +74,8 @@ class RuleSet:
 
     compares_like_work: bool
     """Learners report idle tensors and rates near zero. Gates, clipping and the radial rule take
-    neither as a reference, and clipping allows for a delta's steps."""
+    neither as a reference, and clipping allows for a delta's steps. The direction gate allows for
+    learners with different data."""
 
 
 RULE_SETS: Mapping[int, RuleSet] = MappingProxyType(

@@ -82,7 +82,7 @@ def merge_fragment(
                 deltas = _without(deltas, error.reasons)
                 outliers = {}  # compare again without the unfit delta
                 continue
-            outliers |= (found := attempt.find_misdirected(tensors, len(outliers)))
+            outliers |= (found := attempt.find_misdirected(len(outliers)))
             if not found:
                 return attempt.build_result(tensors, _left_out(unfit | outliers))
     return AbandonedMerge(_left_out(unfit | outliers))

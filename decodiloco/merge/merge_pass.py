@@ -23,6 +23,7 @@ from decodiloco.exact import TILE_ELEMENTS, Floats, normalize_weights, tree_sum
 from decodiloco.fragments.layout import LayoutTensor
 from decodiloco.merge import direction, gates, kernel_loading, tensor_numpy
 from decodiloco.merge.direction import Agreement, DirectionSums
+from decodiloco.merge.direction_gate import DirectionVerdict, judge_directions
 from decodiloco.merge.geometric import gram_matrix
 from decodiloco.merge.limits import WindowLimits
 from decodiloco.merge.order import MergedFragment, MergeOrder
@@ -50,6 +51,7 @@ from decodiloco.merge.report import (
     encode_report,
 )
 from decodiloco.merge.self_test import check_outer_step, self_test
+from decodiloco.merge.sign_pattern import looks_trained, sampled_matrix
 from decodiloco.merge.tensor_buffer import TensorBuffer, TensorSink
 from decodiloco.merge.tensor_compiled import TileExecutor
 from decodiloco.rules_versions import rules_of
@@ -142,6 +144,7 @@ class MergePass:
             and not self._window.is_converged
             and (self._is_momentum_compared or not is_small)
         )
+        self._verdict = DirectionVerdict()
         shapes = {tensor.name: tensor.shape for tensor in order.tensors}
         self._parameters = BlobBuilder(shapes, read_pool.submit)
         self._step = outer_step_named(order.settings.step)
@@ -162,31 +165,34 @@ class MergePass:
             if (reason := gates.check_norm(norm, middle, ratio_max)) is not None
         }
 
-    def find_misdirected(self, tensors: Sequence[TensorResult], left_out: int) -> dict[int, str]:
-        """The one delta, by position, that points elsewhere than the others, if there is one.
-
-        Only the worst is named: it lowers the agreement of all others, which are judged again.
-        """
-        share = self._order.settings.direction
-        if share is None or self._order.settled:
-            return {}
-        if not direction.is_exclusion_allowed(
+    def find_misdirected(self, left_out: int) -> dict[int, str]:
+        """The one delta, by position, that points elsewhere than the others, after `run`."""
+        index = self._verdict.outlier
+        is_allowed = direction.is_exclusion_allowed(
             len(self._deltas), left_out, self._is_momentum_compared
-        ):
+        )
+        if index is None or self._order.settled or not is_allowed:
             return {}
-        agreements = self._agreements(tensors)
-        # A delta must oppose the others to be left out; a distrusted one need only look random.
-        distrust = direction.DOUBT_SHARE if self._limits.activity.is_dense else -share
-        limits = [distrust if offer.distrusted else -share for offer in self._offers]
-        index = direction.find_outlier(agreements, limits, self._order.elements)
-        if index is None:
-            return {}
-        outlier = agreements[index]
+        outlier = self._verdict.agreements[index]
         assert outlier is not None
         return {self._offers[index].position: gates.direction_reason(outlier)}
 
     def run(self, threads: int) -> list[TensorResult]:
         """Merge all tensors in order. Raises UnfitDeltas for the first tensor that has some."""
+        tensors = self._merge_tensors(threads)
+        agreements = self._agreements(tensors)
+        self._verdict = judge_directions(self._order, self._offers, agreements, self._may_be_random)
+        return tensors
+
+    def _may_be_random(self, index: int) -> bool:
+        """A delta may also be orthogonal to the others because it is sparse, or of other data."""
+        activity, matrix = self._limits.activity, sampled_matrix(self._order.tensors)
+        is_suspect = self._offers[index].distrusted or not activity.whole[index]
+        if not activity.is_dense or matrix is None or is_suspect:
+            return activity.is_dense
+        return not looks_trained(matrix, next(self._tile_streams(matrix.name, self._deltas)[index]))
+
+    def _merge_tensors(self, threads: int) -> list[TensorResult]:
         inputs = self._open_inputs()
         if threads == 1:
             executor = TileExecutor()
@@ -205,8 +211,7 @@ class MergePass:
         """The blobs of the new version, after `run`."""
         order = self._order
         assert len(tensors) == len(order.tensors), "a version has every tensor of its fragment"
-        agreements = self._agreements(tensors)
-        doubted = direction.find_doubted(agreements, len(self._deltas), order.elements)
+        agreements, doubted = self._verdict.agreements, self._verdict.doubted
         contributors, reports = self._contributors(agreements), tuple(t.report for t in tensors)
         report = Report(order.round, order.fragment, order.version, contributors, reports)
         payload, manifest = encode_report(self._limits.with_history(report))
@@ -217,9 +222,7 @@ class MergePass:
             self._state.build(),
             PreparedBlob((payload,), manifest),
             _total_norm([tensor.report.outer_gradient_norm for tensor in tensors]),
-            tuple(
-                self._offers[index].position for index in doubted if self._limits.activity.is_dense
-            ),
+            tuple(self._offers[index].position for index in doubted),
             self._coded.patch.build() if self._coded else None,
             self._coded.residual.build() if self._coded else None,
             clipping_remark(report),

@@ -63,11 +63,12 @@ def find_outlier(window: ReferenceWindow, gates: GatesConfig, left_out: Sequence
         return ""
     cosines = np.array([[unit @ other for other in units] for unit in units])
     agreement_min = max(0.1, 4.0 / math.sqrt(vectors[0].size)) + TOLERANCE
+    gap = 0.4 + 8.0 / math.sqrt(vectors[0].size) if window.rules >= 4 else 0.0
     for index in range(len(units)):
         others = np.delete(np.delete(cosines, index, 0), index, 1)
         rest = float(np.mean(others[np.triu_indices(len(others), 1)]))
         own = float(np.mean(np.delete(cosines[index], index)))
-        if rest >= agreement_min and own < -gates.direction * rest - TOLERANCE:
+        if rest >= agreement_min and own < min(rest - gap, -gates.direction * rest) - TOLERANCE:
             return f"merges a delta of mean cosine {own:.3f} to the others, which have {rest:.3f}"
     return ""
 

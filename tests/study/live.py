@@ -111,6 +111,7 @@ if __name__ == "__main__":
     parser.add_argument("--task", choices=TASKS, default="llama")
     parser.add_argument("--step-seconds", type=float, default=0.2)
     parser.add_argument("--learners", type=int, default=2)
+    parser.add_argument("--seed", type=int, default=SEEDS[0])
     options = parser.parse_args()
     chosen = SuiteCase(options.task, options.learners)
-    print(run_live(options.folder.resolve(), chosen, SEEDS[0], options.step_seconds))
+    print(run_live(options.folder.resolve(), chosen, options.seed, options.step_seconds))

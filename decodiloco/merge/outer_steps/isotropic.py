@@ -61,7 +61,7 @@ class Flattening:
 
 
 def _apply(update: TensorUpdate) -> None:
-    stacked, rows, columns = _as_matrices(update.tensor.shape)
+    stacked, rows, columns = as_matrices(update.tensor.shape)
     scale = update.settings["plain_scale"]
     stepped = math.sqrt(min(1.0, WORK_SLACK / update.window.work))
     averaged = (1 - stepped) * AVERAGED_SCALE * update.mean_share
@@ -145,7 +145,7 @@ def _flatten_rows(
     update.delta_sum.commit(first * columns, flat)
 
 
-def _as_matrices(shape: tuple[int, ...]) -> tuple[int, int, int]:
+def as_matrices(shape: tuple[int, ...]) -> tuple[int, int, int]:
     """Count, rows and columns. Each expert is a matrix; each output of a convolution is a row."""
     if len(shape) == 3 and shape[2] >= STACKED_COLUMNS_MIN:
         return shape
