@@ -8,10 +8,12 @@ from dataclasses import dataclass
 
 from decodiloco.merge import direction
 from decodiloco.merge.direction import DOUBT_SHARE, Agreement
-from decodiloco.merge.order import Contribution, MergeOrder
+from decodiloco.merge.limits import WindowLimits
+from decodiloco.merge.order import MergeOrder
 from decodiloco.rules_versions import rules_of
 
 ORTHOGONAL_COSINE_MIN = -0.05
+USUAL_LENGTH_MAX = 3.0  # times the reference for the norm per step
 
 
 @dataclass(frozen=True, slots=True)
@@ -28,23 +30,36 @@ class DirectionVerdict:
 
 def judge_directions(
     order: MergeOrder,
-    offers: Sequence[Contribution],
+    limits: WindowLimits,
     agreements: Sequence[Agreement | None],
-    may_be_random: Callable[[int], bool],
+    looks_trained: Callable[[int], bool],
 ) -> DirectionVerdict:
     """A delta must oppose the others to be left out; a distrusted one need only be doubted."""
     if (share := order.settings.direction) is None:
         return DirectionVerdict(agreements)
+    offers = limits.work.contributions
     doubted = list(direction.find_doubted(agreements, len(offers), order.elements))
-    limits = [DOUBT_SHARE if offer.distrusted else -share for offer in offers]
+    shares = [DOUBT_SHARE if offer.distrusted else -share for offer in offers]
     for at, agreement in enumerate(agreements):
         if agreement is None or at not in doubted or not rules_of(order.rules).compares_like_work:
             continue
-        is_orthogonal = agreement.own >= max(ORTHOGONAL_COSINE_MIN, -share * agreement.rest)
-        if is_orthogonal and not may_be_random(at):
+        if agreement.own >= -share * agreement.rest and (
+            not limits.activity.is_dense
+            or (_is_only_orthogonal(limits, at, agreement) and looks_trained(at))
+        ):
             doubted.remove(at)
-            limits[at] = -math.inf
+            shares[at] = -math.inf
         elif not (offers[at].distrusted or direction.is_harmful(agreement, order.elements)):
-            limits[at] = -math.inf
-    outlier = direction.find_outlier(agreements, limits, order.elements)
+            shares[at] = -math.inf
+    outlier = direction.find_outlier(agreements, shares, order.elements)
     return DirectionVerdict(agreements, tuple(doubted), outlier)
+
+
+def _is_only_orthogonal(limits: WindowLimits, at: int, agreement: Agreement) -> bool:
+    """Whether nothing else speaks against this delta, which may then be of other data."""
+    return (
+        agreement.own >= ORTHOGONAL_COSINE_MIN
+        and not limits.work.contributions[at].distrusted
+        and limits.activity.whole[at] > 0
+        and limits.window.norms[at] <= USUAL_LENGTH_MAX * limits.window.references()[at]
+    )

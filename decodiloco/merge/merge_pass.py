@@ -180,17 +180,15 @@ class MergePass:
     def run(self, threads: int) -> list[TensorResult]:
         """Merge all tensors in order. Raises UnfitDeltas for the first tensor that has some."""
         tensors = self._merge_tensors(threads)
-        agreements = self._agreements(tensors)
-        self._verdict = judge_directions(self._order, self._offers, agreements, self._may_be_random)
+        self._verdict = judge_directions(
+            self._order, self._limits, self._agreements(tensors), self._looks_trained
+        )
         return tensors
 
-    def _may_be_random(self, index: int) -> bool:
-        """A delta may also be orthogonal to the others because it is sparse, or of other data."""
-        activity, matrix = self._limits.activity, sampled_matrix(self._order.tensors)
-        is_suspect = self._offers[index].distrusted or not activity.whole[index]
-        if not activity.is_dense or matrix is None or is_suspect:
-            return activity.is_dense
-        return not looks_trained(matrix, next(self._tile_streams(matrix.name, self._deltas)[index]))
+    def _looks_trained(self, index: int) -> bool:
+        if (matrix := sampled_matrix(self._order.tensors)) is None:
+            return False
+        return looks_trained(matrix, next(self._tile_streams(matrix.name, self._deltas)[index]))
 
     def _merge_tensors(self, threads: int) -> list[TensorResult]:
         inputs = self._open_inputs()

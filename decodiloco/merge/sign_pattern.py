@@ -36,11 +36,10 @@ def looks_trained(tensor: LayoutTensor, first_tile: Floats) -> bool:
     rows = first_tile[: len(first_tile) // columns * columns].reshape(-1, columns)
     rows = rows.T if len(rows) > columns else rows  # long rows show a weak correlation better
     rows = rows[:: math.ceil(len(rows) / ROWS_MAX)]
-    middle = np.sort(rows, axis=None)[rows.size // 2]  # a common offset is no pattern
-    signs = np.sign(rows - middle).astype(np.float64)
+    signs = np.sign(rows).astype(np.float64)
     pairs = np.triu_indices(len(signs), 1)
     products, overlaps = (signs @ signs.T)[pairs], (abs(signs) @ abs(signs).T)[pairs]
-    bias = signs.sum() / max(1, np.count_nonzero(signs))  # from ties at the median
+    bias = signs.sum() / max(1, np.count_nonzero(signs))  # a common offset is no pattern
     products -= np.rint(bias * bias * overlaps)
     # With random signs, a squared product has the mean n and a variance below 2 n², for overlap n.
     chance = CHANCE_DEVIATIONS * math.sqrt(2 * overlaps @ overlaps)

@@ -6,6 +6,8 @@ import numpy as np
 import pytest
 
 from decodiloco.merge.sign_pattern import looks_trained, sampled_matrix
+from decodiloco.store.formats.codecs import CODECS
+from decodiloco.store.formats.tensors import encode_tensors
 from replay.invariants.blobs import _merge
 from replay.retrain.merged_model import tensors_of
 from tests.support.merge_orders import FragmentBench, hidden, tensor
@@ -46,6 +48,7 @@ def fate(deltas, **options):
     [
         pytest.param(0.5, gradient(5), "merged", "left out", "doubted", id="other data"),
         pytest.param(0.5, noise(5), "doubted", "left out", "doubted", id="random"),
+        pytest.param(0.5, 4 * gradient(5), "doubted", "left out", "doubted", id="long too"),
         pytest.param(
             0.15, -agreeing(0.15)[3], "doubted", "left out", "left out", id="weakly opposed"
         ),
@@ -77,6 +80,12 @@ def test_no_kind_of_noise_looks_trained(shape):
             0 * white + 1,
         ):
             assert not looks_trained(hidden("w", shape), each.astype("f4").reshape(-1))
+
+
+@pytest.mark.parametrize("codec", CODECS)
+def test_the_coding_error_of_a_constant_is_no_pattern(codec):
+    coded = tensors_of(encode_tensors({"w": np.full(SHAPE, 0.01, "f4")}, codec))["w"]
+    assert not looks_trained(hidden("w", SHAPE), coded.reshape(-1))
 
 
 def test_a_hidden_matrix_is_sampled_before_a_larger_embedding_and_a_vector_never():

@@ -76,6 +76,9 @@ HONEST = {
     "other experts than the rest": [
         [delta(experts=5, shared=0), *[delta(experts=3, shared=0)] * 3]
     ],
+    "sparse, and slightly opposed": [
+        [delta(-0.01, experts=slice(3, 7), shared=0), *[delta(experts=slice(4), shared=0)] * 3]
+    ],
     "an expert that wakes": [[NO_EXPERT]] * 9 + [[WORK]] * 10,
     "a model that wakes": [[IDLE]] * 9 + [[WORK]] * 10,
     "a model that wakes early": [[IDLE, IDLE], [WORK, IDLE], [WORK, WORK]],
