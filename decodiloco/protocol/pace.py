@@ -18,6 +18,7 @@ from streams.event_parts import LineRates
 
 AWAITED_CYCLE_SHARE = 0.5  # of H steps; no window waits for a longer upload or pause
 AWAITED_STEP_RATIO = 4.0  # to the step that sets the pace
+VAIN_POINTS, VAIN_POINTS_TOLERATED = 3, 24  # a window that waits in vain adds 3, any other -1
 CLOSING_CYCLES = 1.5  # of H steps
 UPLOAD_MARGIN = 1.5  # costs nothing while all answer, since the window then closes at once
 
@@ -114,6 +115,14 @@ def awaited_learners(state: RunState) -> tuple[Learner, ...]:
     return _awaited(state, live, _pacing_step_seconds(state, live))
 
 
+def next_vain_points(state: RunState, has_waited_in_vain: bool) -> int:
+    """They rise while over a quarter of the windows close without an awaited learner."""
+    if not _passes_slow_learners(state):
+        return 0
+    points = state.timings.vain_points + (VAIN_POINTS if has_waited_in_vain else -1)
+    return max(0, min(points, 2 * VAIN_POINTS_TOLERATED))
+
+
 def model_bytes(layout: Layout, codec: str) -> int:
     """The size of one version of every fragment, without headers."""
     return sum(count * tensor_bytes(codec, shape) for shape, count in layout.shape_counts.items())
@@ -150,13 +159,14 @@ def _pacing_step_seconds(state: RunState, live: Sequence[Learner]) -> float:
 def _awaited(state: RunState, live: Sequence[Learner], step: float) -> tuple[Learner, ...]:
     """Where all lines are slow, the quorum takes as long as the fastest of them anyway."""
     step_max = AWAITED_STEP_RATIO * step if _passes_slow_learners(state) else math.inf
-    present = [each for each in live if not each.is_absent and (each.step_seconds or 0) <= step_max]
+    present = [each for each in live if not each.is_absent]
     fastest = min((each.upload_seconds for each in present if each.upload_seconds), default=0.0)
     seconds_max = _awaited_share(state.settings) * state.settings.inner_steps * step
     needed = rates_needed(state.layout, state.settings, step)
     return tuple(
         each
         for each in present
+        if (each.step_seconds or 0) <= step_max
         if (seconds := each.upload_seconds or 0.0) <= UPLOAD_MARGIN * fastest
         or (seconds <= seconds_max and keeps_up(each.line, needed))
     )
@@ -182,7 +192,8 @@ def _answer_seconds(state: RunState, live: Sequence[Learner], step: float) -> fl
     """How long the slowest awaited learner takes to answer a round.
 
     Under *carry* a late merge loses no work, and one that lacks a learner costs more loss than the
-    delay does. So a window outlasts a short pause, unless some learner's every step is that long.
+    delay does. So a window outlasts a short pause, unless some learner's every step is that long,
+    or such waits keep ending in vain.
     """
     settings = state.settings
     first = settings.window.upload_seconds
@@ -190,7 +201,8 @@ def _answer_seconds(state: RunState, live: Sequence[Learner], step: float) -> fl
         awaited = _awaited(state, live, step)
         upload = max((each.upload_seconds or first for each in awaited), default=0.0)
         pause = min(settings.window.gamma, _awaited_share(settings)) * settings.inner_steps * step
-        if not settings.adoption.carry or any((each.step_seconds or 0) > pause for each in awaited):
+        is_worth_it = settings.adoption.carry and state.timings.vain_points <= VAIN_POINTS_TOLERATED
+        if not is_worth_it or any((each.step_seconds or 0) > pause for each in awaited):
             pause = 0.0
         return max(step + UPLOAD_MARGIN * upload, pause)
     # All rounds open at once. A learner may have to adopt a fragment before it can offer it.

@@ -6,9 +6,9 @@ from collections.abc import Iterable, Iterator, Mapping
 
 from decodiloco.protocol import lines, offers, penalties
 from decodiloco.protocol.attendance import attendance_of
-from decodiloco.protocol.pace import awaited_learners, moving_average
+from decodiloco.protocol.pace import awaited_learners, moving_average, next_vain_points
 from decodiloco.protocol.pending_offers import PendingOffer
-from decodiloco.protocol.state import FragmentVersion, Round, RunState
+from decodiloco.protocol.state import FragmentVersion, Learner, Round, RunState
 from decodiloco.protocol.token_accounts import TokenFate
 from decodiloco.rules_versions import rules_of
 from streams.event_parts import LeftOut
@@ -46,8 +46,10 @@ def on_window_closed(state: RunState, event: WindowClosed) -> RunState:
         position for position in event.offers if penalties.is_distrusted(state, held[position])
     )
     reported = frozenset(event.superseded)
+    absent = _newly_absent(state, round_)
     return replace(
-        _mark_absent(state, round_),
+        state,
+        learners={**state.learners, **absent} if absent else state.learners,
         rounds={
             **state.rounds,
             event.round: replace(
@@ -63,21 +65,21 @@ def on_window_closed(state: RunState, event: WindowClosed) -> RunState:
         timings=replace(
             state.timings,
             quorum_seconds=moving_average(state.timings.quorum_seconds, event.quorum_seconds),
+            vain_points=next_vain_points(state, bool(absent)),
         ),
     )
 
 
-def _mark_absent(state: RunState, round_: Round) -> RunState:
+def _newly_absent(state: RunState, round_: Round) -> dict[str, Learner]:
     """Learners that a window awaited in vain are probably paused: later windows do not wait."""
     if not rules_of(state.rules).fits_the_lines:
-        return state
+        return {}
     answered = {offer.learner for offer in offers_for_round(state, round_)}
-    absent = {
+    return {
         learner.id: replace(learner, is_absent=True)
         for learner in awaited_learners(state)
         if learner.id not in answered
     }
-    return replace(state, learners={**state.learners, **absent}) if absent else state
 
 
 def on_fragment_merged(state: RunState, event: FragmentMerged) -> RunState:

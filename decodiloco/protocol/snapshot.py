@@ -35,6 +35,7 @@ _OPTIONAL_FIELDS = {
     "residual": None,
     "line": None,
     "is_absent": False,
+    "vain_points": 0,
     "changes": (),
     "steered": (),
     "reviews": (),

@@ -158,6 +158,7 @@ class Timings:
 
     quorum_seconds: float | None = None  # from a round's opening to its K-th offer
     merge_seconds: float | None = None
+    vain_points: int = 0  # for recent windows that waited in vain; see `decodiloco.protocol.pace`
 
 
 @dataclass(frozen=True)

@@ -194,11 +194,12 @@ class _RoundsSimulation:
     def _awaited(self) -> list[RoundsLearner]:
         """As `awaited_learners`: not those with slow steps or lines, and a paused one only once."""
         step_max = AWAITED_STEP_RATIO * self.step_seconds if self.sync.carry else math.inf
-        present = [e for e in self.learners if not e.is_absent and e.step_seconds <= step_max]
+        present = [each for each in self.learners if not each.is_absent]
         fastest = min((each.upload_seconds for each in present), default=0.0)
         return [
             each
             for each in present
+            if each.step_seconds <= step_max
             if each.upload_seconds <= UPLOAD_MARGIN * fastest
             or (
                 each.upload_seconds <= self._upload_seconds_max

@@ -194,12 +194,12 @@ class Ledger:
         }
         layout, step_seconds = self.opening.layout, self._step_seconds()
         run = self.settings
+        slow = durations.too_slow_to_await(run, layout, present, step_seconds)
         if run.adoption.carry and run.outer.method != "nesterov" and self.step >= run.fragments:
             longest = durations.SLOWER_STEP_FACTOR * step_seconds
             present = {
                 n: each for n, each in present.items() if (each.step_seconds or 0) <= longest
             }
-        slow = durations.too_slow_to_await(run, layout, present, step_seconds)
         return [name for name in missing if name in present and name not in slow]
 
     def versions_allowed(self, offer: DeltaOffered) -> int:

@@ -180,6 +180,44 @@ def test_after_the_first_cycle_no_window_waits_for_far_slower_steps(
     assert reason_to_close(driver, number) == reason
 
 
+def under_way(method="isotropic", **durations):
+    """Learners a and b after the first cycle, in which they reported these durations."""
+    outer = {"method": method, "lr": 1.0, "momentum": 0.5}
+    driver = with_learners("ab", rules=4, inner_steps=24, adoption={"carry": True}, outer=outer)
+    for _ in driver.state.fragments:
+        number = driver.open_round()
+        for name in "ab":
+            driver.answer(name, number, **durations.get(name, {}))
+        driver.close_and_merge(number)
+    return driver
+
+
+def test_a_slow_line_is_not_awaited_because_the_fast_one_has_slow_steps():
+    driver = under_way(a={"upload_seconds": 60.0}, b={"step_seconds": 5.0, "upload_seconds": 1.0})
+    assert pace_of(driver.state).window_seconds == 12.0
+
+
+@pytest.mark.parametrize(
+    ("method", "answers", "waits"),
+    [
+        ("isotropic", ["a", "ab"] * 13, False),
+        ("isotropic", ["a", "ab"] * 30 + ["ab"] * 24, True),
+        ("isotropic", ["a", "ab", "ab", "ab"] * 13, True),
+        ("isotropic", ["a"] * 26, True),
+        ("nesterov", ["a", "ab"] * 13, True),
+    ],
+    ids=["often in vain", "no longer", "seldom", "one long pause", "nesterov"],
+)
+def test_windows_wait_out_pauses_unless_that_keeps_failing(method, answers, waits):
+    driver = under_way(method)
+    for names in answers:
+        number = driver.open_round()
+        for name in names:
+            driver.send(driver.adopt_and_offer(name, number))
+        driver.close_and_merge(number)
+    assert (pace_of(driver.state).window_seconds == 12.0) == waits
+
+
 def test_no_window_waits_for_a_line_that_does_not_keep_up():
     driver = after_one_round(upload_seconds=2.0, line=LineRates(up=10, down=0))
     driver.answer("a", driver.open_round())
