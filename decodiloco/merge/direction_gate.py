@@ -10,10 +10,11 @@ from decodiloco.merge import direction
 from decodiloco.merge.direction import DOUBT_SHARE, Agreement
 from decodiloco.merge.limits import WindowLimits
 from decodiloco.merge.order import MergeOrder
+from decodiloco.merge.plan import median
 from decodiloco.rules_versions import rules_of
 
 ORTHOGONAL_COSINE_MIN = -0.05
-USUAL_LENGTH_MAX = 3.0  # times the reference for the norm per step
+USUAL_LENGTH_MAX = 3.0  # times the reference for the norm per step, and the median steps
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,4 +63,5 @@ def _is_only_orthogonal(limits: WindowLimits, at: int, agreement: Agreement) -> 
         and not limits.work.contributions[at].distrusted
         and limits.activity.whole[at] > 0
         and limits.window.norms[at] <= USUAL_LENGTH_MAX * limits.window.references()[at]
+        and limits.window.steps[at] <= USUAL_LENGTH_MAX * median(limits.window.steps)
     )
