@@ -29,11 +29,12 @@ def agreeing(cosine):
     return [cosine**0.5 * gradient(0) + (1 - cosine) ** 0.5 * gradient(at) for at in (1, 2, 3, 4)]
 
 
-def merge(deltas, rules=4, rule="radial", **fields):
+def merge(deltas, rules=4, rule="radial", last_steps=24, **fields):
     deltas = [each if isinstance(each, dict) else {"w": each} for each in deltas]
     bench = FragmentBench("harm", tuple(tensor(name, SHAPE, rule) for name in deltas[0]))
     order = bench.order(dict(zip("abcd", deltas, strict=False)))
     offers = tuple(replace(each, tokens=1000, **fields) for each in order.contributions)
+    offers = *offers[:-1], replace(offers[-1], inner_steps=last_steps)
     return bench.merge(replace(order, rules=rules, contributions=offers))
 
 
@@ -63,6 +64,10 @@ def test_the_fate_of_a_delta_that_disagrees(cosine, last, trusted, distrusted, u
     assert fate(deltas) == trusted
     assert fate(deltas, distrusted=True) == distrusted
     assert fate(deltas, rules=3) == under_rules_3
+
+
+def test_work_that_has_piled_up_does_not_pass_as_other_data():
+    assert fate([*agreeing(0.5)[:3], gradient(5)], last_steps=96) == "doubted"
 
 
 @pytest.mark.parametrize("shape", [(8, 64), (96, 64), (2000, 16), (4, 40, 48), (32, 16, 3, 3)])
