@@ -39,7 +39,6 @@ COHORT_COSINE_MIN = 0.1  # if the others agree less, they show no common directi
 CHANCE_DEVIATIONS = 4.0  # the same below so many standard deviations (1 / √elements) of chance
 MOMENTUM_COSINE_MIN = 0.5  # the same with momentum among them, since momentum overshoots
 DOUBT_SHARE = 0.05  # a delta that agrees less than this share of `rest` may be random
-HARMFUL_GAP = 0.4  # rest - own, beyond chance; learners with different data stay below it
 
 
 @dataclass(frozen=True, slots=True)
@@ -202,13 +201,6 @@ def find_doubted(
         if agreement is not None
         and agreement.rest >= least
         and agreement.own < DOUBT_SHARE * agreement.rest
-    )
-
-
-def is_harmful(agreement: Agreement, elements: int) -> bool:
-    """Whether a delta opposes the others so clearly that one window is evidence enough."""
-    return agreement.rest - agreement.own > HARMFUL_GAP + 2 * CHANCE_DEVIATIONS / math.sqrt(
-        elements
     )
 
 

@@ -13,6 +13,7 @@ from decodiloco.merge.order import MergeOrder
 from decodiloco.merge.plan import median
 from decodiloco.rules_versions import rules_of
 
+HARMFUL_GAP = 0.4  # rest - own, beyond chance; learners with different data stay below it
 ORTHOGONAL_COSINE_MIN = -0.05
 USUAL_LENGTH_MAX = 3.0  # times the reference for the norm per step, and the median steps
 
@@ -50,10 +51,20 @@ def judge_directions(
         ):
             doubted.remove(at)
             shares[at] = -math.inf
-        elif not (offers[at].distrusted or direction.is_harmful(agreement, order.elements)):
+        elif not (offers[at].distrusted or _is_harmful(order, agreement)):
             shares[at] = -math.inf
     outlier = direction.find_outlier(agreements, shares, order.elements)
     return DirectionVerdict(agreements, tuple(doubted), outlier)
+
+
+def _is_harmful(order: MergeOrder, agreement: Agreement) -> bool:
+    """Whether a delta opposes the others so clearly that one window is evidence enough.
+
+    Vectors alone never are: the gains of a norm rise or fall together, like a single number.
+    """
+    chance = 2 * direction.CHANCE_DEVIATIONS / math.sqrt(order.elements)
+    has_matrix = any(len(each.shape) > 1 for each in order.tensors)
+    return has_matrix and agreement.rest - agreement.own > HARMFUL_GAP + chance
 
 
 def _is_only_orthogonal(limits: WindowLimits, at: int, agreement: Agreement) -> bool:

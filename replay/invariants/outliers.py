@@ -59,7 +59,8 @@ def find_outlier(window: ReferenceWindow, gates: GatesConfig, left_out: Sequence
         return ""
     pairs = zip(vectors, norms, strict=True)
     units = [vector / norm for vector, norm in pairs if norm >= NORM_MIN]
-    if len(units) < COHORT_MIN:
+    is_only_doubted = window.rules >= 4 and all(each.ndim < 2 for each in deltas[0].values())
+    if len(units) < COHORT_MIN or is_only_doubted:
         return ""
     cosines = np.array([[unit @ other for other in units] for unit in units])
     agreement_min = max(0.1, 4.0 / math.sqrt(vectors[0].size)) + TOLERANCE

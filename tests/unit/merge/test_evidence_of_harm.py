@@ -31,7 +31,9 @@ def agreeing(cosine):
 
 def merge(deltas, rules=4, rule="radial", last_steps=24, **fields):
     deltas = [each if isinstance(each, dict) else {"w": each} for each in deltas]
-    bench = FragmentBench("harm", tuple(tensor(name, SHAPE, rule) for name in deltas[0]))
+    bench = FragmentBench(
+        "harm", tuple(tensor(name, x.shape, rule) for name, x in deltas[0].items())
+    )
     order = bench.order(dict(zip("abcd", deltas, strict=False)))
     offers = tuple(replace(each, tokens=1000, **fields) for each in order.contributions)
     offers = *offers[:-1], replace(offers[-1], inner_steps=last_steps)
@@ -64,6 +66,11 @@ def test_the_fate_of_a_delta_that_disagrees(cosine, last, trusted, distrusted, u
     assert fate(deltas) == trusted
     assert fate(deltas, distrusted=True) == distrusted
     assert fate(deltas, rules=3) == under_rules_3
+
+
+def test_gains_that_fall_on_one_learner_and_rise_on_the_others_are_doubted_first():
+    deltas = [np.full(64, each, "f4") for each in (0.01, 0.01, 0.01, -0.01)]
+    assert (fate(deltas), fate(deltas, distrusted=True)) == ("doubted", "left out")
 
 
 def test_work_that_has_piled_up_does_not_pass_as_other_data():
