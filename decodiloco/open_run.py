@@ -23,6 +23,7 @@ from decodiloco.connect.run_connection import RunAddress
 from decodiloco.connect.tape_check import check_tape, compare_with_store, last_position
 from decodiloco.exact import Floats
 from decodiloco.fragments.layout import LayoutTensor
+from decodiloco.fragments.model_identity import model_name, transformers_config
 from decodiloco.fragments.part import is_dtensor
 from decodiloco.fragments.partition import with_fitted_fragments
 from decodiloco.fragments.pruning import is_pruned
@@ -249,7 +250,15 @@ def store_opening(run: RunConfig, trained: TrainedTensors, store: BlobStore) -> 
         untrained = add_shards([untrained_shards(trained.module, run.unchecked_tensors)])
     else:
         untrained = trained.untrained()
-    opening = Opening(run, layout, tuple(manifests), untrained=untrained, adapter=adapter)
+    opening = Opening(
+        run,
+        layout,
+        tuple(manifests),
+        untrained=untrained,
+        adapter=adapter,
+        model_name=run.model.source or model_name(trained.module),
+        model_config=transformers_config(trained.module) if run.is_scripted else None,
+    )
     payload, manifest = encode_opening(opening)
     store.put(opening_key(run.name, manifest), [payload])
     return opening

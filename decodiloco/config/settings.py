@@ -377,6 +377,11 @@ class RunConfig(ConfigTable):
         return blake3(pack(self.model_dump(mode="json"))).digest()
 
     @property
+    def is_scripted(self) -> bool:
+        """Whether a user's script opened it, so that the built-in trainer cannot train it."""
+        return self.training.script_lr is not None
+
+    @property
     def checkpoint_steps(self) -> int:
         """The fewest inner steps between two checkpoints of a learner."""
         return self.training.checkpoint_steps or self.inner_steps

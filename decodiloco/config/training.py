@@ -189,6 +189,11 @@ class TrainingConfig(ConfigTable):
     lr: Annotated[Positive, new_runs_at_most(FLOAT32_MAX)] = Field(
         2e-3, description="Peak learning rate." + _FITTED
     )
+    script_lr: Positive | None = Field(
+        None,
+        description="Set by a user's script that opens the run: its own peak rate. Its rates are "
+        "multiplied by `lr` over this.",
+    )
     weight_decay: Annotated[float, new_runs_at_most(FLOAT32_MAX)] = Field(
         0.1, ge=0, description="Weight decay (matrices only)."
     )

@@ -16,11 +16,20 @@ class InnerRate:
         self._optimizers = optimizers
         self._peak = self._highest("lr")
 
+    @property
+    def current(self) -> float:
+        """The highest rate of any parameter group; 0 if none can be read."""
+        return self._highest("lr")
+
+    @property
+    def peak(self) -> float:
+        self._peak = max(self._peak, *map(self._highest, ("lr", "initial_lr", "max_lr")))
+        return self._peak
+
     def share_of_peak(self) -> float:
         """From 0 to 1; 0 if no rate can be read."""
-        rate = self._highest("lr")
-        self._peak = max(self._peak, rate, self._highest("initial_lr"), self._highest("max_lr"))
-        return rate / self._peak if rate else 0.0
+        rate, peak = self.current, self.peak
+        return rate / peak if rate else 0.0
 
     def _highest(self, key: str) -> float:
         groups = (group for each in self._optimizers for group in each.param_groups)

@@ -30,13 +30,14 @@ CHECKPOINT_SHARE = 0.6  # of the limit; the rest is for `LearnerLeft`, should th
 
 
 class StepReport(NamedTuple):
-    """The arguments of `Session.step`, and the learning rate over its peak."""
+    """The arguments of `Session.step`, the learning rate over its peak, and that rate."""
 
     tokens: int
     loss: float
     cursor: bytes
     leave: LeaveReason | None
     rate_share: float = 0.0
+    rate: float = 0.0
 
 
 class SessionView(NamedTuple):
@@ -114,6 +115,7 @@ class Membership:
         self._leave_reason = self._leave_reason or report.leave
         now_seconds = self._runtime.host.monotonic()
         before = self._core.state
+        self._runtime.waits.learning_rate = report.rate
         self._core.step(
             tokens=report.tokens,
             loss=report.loss,

@@ -54,7 +54,7 @@ class LearnerRuntime:
         self.host = REAL_HOST if backends is None else backends.host
         self._config = config
         self._learner = learner
-        self._waits = WaitLog(config.run.name, learner, self.host)
+        self.waits = WaitLog(config.run.name, learner, self.host)
         self._network = self.host.loop_thread(f"decodiloco-{learner}")
         self._given_backends = backends
         self._own_backends: Backends | None = None
@@ -108,7 +108,7 @@ class LearnerRuntime:
 
     def log_info(self, event: str, **fields: object) -> None:
         """Logs a line with the names of the run and the learner."""
-        self._waits.info(event, **fields)
+        self.waits.info(event, **fields)
 
     def log_warning(self, event: str) -> None:
         """Like `log_info`."""
@@ -143,14 +143,14 @@ class LearnerRuntime:
         begun_seconds = self.host.monotonic()
         seconds_max = self._config.run.times.orphan_seconds_max
         while not self.host.wait(future, TRANSFER_WAIT_LOG_SECONDS):
-            self._waits.begin(what, f"it has not answered for {TRANSFER_WAIT_LOG_SECONDS:.0f} s")
+            self.waits.begin(what, f"it has not answered for {TRANSFER_WAIT_LOG_SECONDS:.0f} s")
             if self.host.monotonic() - begun_seconds > seconds_max:
                 future.cancel()
                 raise Orphaned(
                     f"run {self._config.run.name}: the {what} did not answer learner "
                     f"{self._learner} for {seconds_max:.0f} s; see `decodiloco doctor`"
                 )
-        self._waits.end(what)
+        self.waits.end(what)
         return future.result()
 
     def _check_tape(self, backends: Backends) -> int:
@@ -176,7 +176,7 @@ class LearnerRuntime:
         if region not in backends.inboxes:
             raise ConfigInvalid(f"run {self._config.run.name} has no region {region!r}")
         self.core = LearnerCore(self._learner, tensors, disk)
-        self._transport = Transport(self.core, backends, region, self._waits)
+        self._transport = Transport(self.core, backends, region, self.waits)
         self._running = self._start(self._transport.run())
         self._running.add_done_callback(lambda _: self._waiting.cancel())
         self._run(self._transport.catch_up())
@@ -195,7 +195,7 @@ class LearnerRuntime:
     def _log_traffic(self, opening: Opening) -> None:
         run = opening.run
         up, down = rates_needed(opening.layout, run, 1.0)
-        self._waits.info(
+        self.waits.info(
             f"every {run.inner_steps} steps the line carries {format_size(up * run.inner_steps)} "
             f"up and {format_size(down * run.inner_steps)} down: {8e-6 * up:.3g} and "
             f"{8e-6 * down:.3g} Mbit/s at one step a second; `decodiloco doctor` measures it"
@@ -215,7 +215,7 @@ class LearnerRuntime:
                 done, results = zip(*(loaded[index] for index in sorted(loaded)), strict=True)
                 self.core.write_fetched(list(done), list(results), self.host.random_bytes(16))
                 return
-            self._waits.info("a version was deleted during its download; loading the newest")
+            self.waits.info("a version was deleted during its download; loading the newest")
         raise StoreUnreachable(
             f"run {self.core.run.name}: in {LOAD_TRIES_MAX} tries, the newest versions that "
             f"learner {self._learner} knew of were missing from the store; run "
@@ -229,14 +229,14 @@ class LearnerRuntime:
 
         moments = joining.load_moments(self.core, run_job)
         for skipped in moments.passed_over:
-            self._waits.info(
+            self.waits.info(
                 "passed over a checkpoint",
                 of=skipped.learner,
                 learner_step=skipped.learner_step,
                 reason=skipped.reason,
             )
         place = {"place": moments.place} if moments.place else {}
-        self._waits.info(
+        self.waits.info(
             "optimizer state loaded", source=moments.source, age_steps=moments.age_steps, **place
         )
         return moments

@@ -217,7 +217,11 @@ class Session:
         if self._hook is not None:
             raise AskedWrongly("session.step: the attached optimizer calls it; use session.record")
         packed, share = _pack_cursor("step", cursor), self._rate.share_of_peak()
-        self._member.step(StepReport(int(tokens), self._losses.read(loss), packed, leave, share))
+        self._member.step(
+            StepReport(
+                int(tokens), self._losses.read(loss), packed, leave, share, self._rate.current
+            )
+        )
         self._warn_of_unread_rate()
 
     def attach(self, optimizer: torch.optim.Optimizer | Iterable[torch.optim.Optimizer]) -> None:
@@ -294,7 +298,9 @@ class Session:
     def _report_step(self, done: MicroBatches) -> None:
         loss, share = self._losses.read(done.loss), self._rate.share_of_peak()
         try:
-            self._member.step(StepReport(done.tokens, loss, done.cursor, done.leave, share))
+            self._member.step(
+                StepReport(done.tokens, loss, done.cursor, done.leave, share, self._rate.current)
+            )
             self._warn_of_unread_rate()
         finally:
             if self._member.view.has_ended:

@@ -17,6 +17,7 @@ class WaitLog:
     """The waits of one learner, by what is waited for: store, inbox, syncer."""
 
     def __init__(self, run: str, learner: str, host: Host = REAL_HOST) -> None:
+        self.learning_rate = 0.0
         self._clock = host.monotonic
         self._log = host.logger("learner").bind(run=run, learner=learner)
         self._since_seconds: dict[str, float] = {}
@@ -77,7 +78,7 @@ class WaitLog:
         return next(iter(self._since_seconds), "")
 
     def heartbeat_values(self, tokens_trained: int) -> dict[str, HeartbeatValue]:
-        """The longest wait and the current token rate. Call it for each heartbeat."""
+        """The longest wait and the current rates. Call it for each heartbeat."""
         what = self.longest()
         if "syncer" in self._since_seconds:
             self._problems.update([Problem("no_leader", self._reasons["syncer"])], False)
@@ -85,6 +86,7 @@ class WaitLog:
             **(wait_values(what, self._reasons[what]) if what else {"waiting": ""}),
             **({"slow": next(iter(self._slow.values()))} if self._slow and not what else {}),
             "tokens_per_second": self._rate.measure(self._clock(), tokens_trained),
+            "lr": self.learning_rate,
         }
 
     def joined(self, **fields: object) -> None:

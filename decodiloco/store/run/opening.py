@@ -23,8 +23,12 @@ from streams.sanitize import describe_first_error, sanitize
 
 OPENING_BYTES_MAX = 64 * 1024 * 1024
 OPENING_DEPTH_MAX = 9
-SCHEMA = 2  # schema 1 ends after the manifests
-_REST = TypeAdapter(tuple[tuple[UntrainedTensor, ...] | None, str | None, Parent | None])
+SCHEMA = 3  # schema 1 ends after the manifests, and 2 after the parent
+_REST_LENGTHS = {1: 0, 2: 3, 3: 5}
+_REST_DEFAULTS = (None, None, None, "", None)
+_REST = TypeAdapter(
+    tuple[tuple[UntrainedTensor, ...] | None, str | None, Parent | None, str, str | None]
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,7 +38,8 @@ class Opening:
     `fragments` has one manifest per fragment: its initial parameters. `stored` are the settings as
     stored in the blob, in canonical msgpack; empty until the blob is written. `untrained` is the
     rest of the model, or None if an older release opened the run. `adapter` is the
-    adapter_config.json of a PEFT model. Only a fork has a `parent`.
+    adapter_config.json of a PEFT model. Only a fork has a `parent`. `model_name` is for display.
+    `model_config` is the config.json of a transformers model that a user's script has built.
     """
 
     run: RunConfig
@@ -44,6 +49,8 @@ class Opening:
     untrained: tuple[UntrainedTensor, ...] | None = field(default=None, repr=False)
     adapter: str | None = field(default=None, repr=False)
     parent: Parent | None = field(default=None, repr=False)
+    model_name: str = field(default="", repr=False)
+    model_config: str | None = field(default=None, repr=False)
 
     @property
     def step(self) -> int:
@@ -83,16 +90,16 @@ class Opening:
 def encode_opening(opening: Opening) -> tuple[bytes, Manifest]:
     """The blob and its manifest, whose digest is the blake3 of the whole blob."""
     untrained = None if opening.untrained is None else [*map(list, opening.untrained)]
-    rest = [untrained, opening.adapter, opening.parent]
-    if untrained is None and opening.parent is None:
-        rest = []
+    rest = [untrained, opening.adapter, opening.parent, opening.model_name, opening.model_config]
+    # The oldest schema that holds it, so that a stored opening keeps its digest.
+    schema = 3 if opening.model_name else 1 if untrained is opening.parent is None else 2
     payload = pack(
         [
-            SCHEMA if rest else 1,
+            schema,
             _plain_settings(opening),
             opening.layout.as_plain(),
             [manifest.model_dump() for manifest in opening.fragments],
-            *rest,
+            *rest[: _REST_LENGTHS[schema]],
         ]
     )
     assert len(payload) <= OPENING_BYTES_MAX
@@ -121,7 +128,7 @@ def decode_opening(payload: bytes, manifest: Manifest) -> Opening:
         schema, run, layout, fragments, *rest = unpack(
             payload, OPENING_BYTES_MAX, OPENING_DEPTH_MAX
         )
-        if (schema, len(rest)) not in ((1, 0), (SCHEMA, 3)):
+        if (schema, len(rest)) not in list(_REST_LENGTHS.items()):
             raise BlobCorrupt(
                 f"opening of schema {sanitize(str(schema)[:20])}; this build reads {SCHEMA}"
             )
@@ -130,7 +137,7 @@ def decode_opening(payload: bytes, manifest: Manifest) -> Opening:
             Layout.model_validate(layout),
             tuple(Manifest.model_validate(fragment) for fragment in fragments),
             pack(run),
-            *(_REST.validate_python(rest) if rest else (None, None, None)),
+            *_REST.validate_python((*rest, *_REST_DEFAULTS[len(rest) :])),
         )
     except (Unreadable, ValidationError, ValueError, TypeError) as error:
         raise BlobCorrupt(f"the opening cannot be read: {describe_first_error(error)}") from None
