@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import replace
 from itertools import pairwise
-from statistics import median
+from statistics import median, median_high
 from typing import Any
 
 from decodiloco.config.times import ROUND_STALLED_SECONDS
@@ -20,6 +20,7 @@ from decodiloco.health.diagnosis import (
 from decodiloco.health.merged_share import SHARE_KEYS, low_share_problems, merged_shares
 from decodiloco.health.relay import TEXT_BYTES_MAX
 from decodiloco.health.time_left import seconds_left
+from decodiloco.monitor.status.learner_time import total
 from decodiloco.monitor.status.run_view import RECENT_ROUNDS, RunView
 from decodiloco.monitor.status.steering import ForkSource, spike_problems, steering_report
 from decodiloco.monitor.status.traffic import traffic_report
@@ -37,7 +38,7 @@ NEEDS_STATE = (
     *("end_steps", "tokens", "versions", "keep_merges", "horizon", "round_seconds", "quorum"),
     *("quorum_configured", "learners_needed", "share_merged", "goodput"),
     *("loss_first", "loss_last", "loss_step", "dataset_digest", "seconds_left", "settings"),
-    *("parent", "changes", "spikes"),
+    *("parent", "changes", "spikes", "end_tokens"),
 )
 
 
@@ -71,6 +72,7 @@ def status_report(
         "complete": True,
         **_activity_report(view.activity, quorum, heartbeats, now_seconds, probes),
         "end_steps": state.config.end.steps,
+        "end_tokens": state.config.end.tokens,
         "seconds_left": _seconds_left(view, token_rate, now_seconds),
         "tokens": state.tokens,
         "tokens_per_second": token_rate,
@@ -149,10 +151,19 @@ def _activity_report(
         "leader_waits": leader.text("waiting") if leader else "",
         "syncers_heard": sorted(b.sender for b in heartbeats.values() if b.role == "syncer"),
         "mergers": _merger_reports(heartbeats),
+        "lr": _learning_rate(activity, heartbeats),
         "pace_seconds": activity.pace_seconds or None,
         "refusals": recent_refusals(activity, now_seconds),
         "disk": disk,
     }
+
+
+def _learning_rate(activity: RunActivity, heartbeats: Mapping[str, Heartbeat]) -> float | None:
+    """The median of what live learners report. A user's script need not follow `run.training`."""
+    live = (f"learner/{id_}" for id_, each in activity.learners.items() if each.status == "live")
+    rates = [heartbeats[key].number("lr") or 0.0 for key in live if key in heartbeats]
+    known = [rate for rate in rates if 0 < rate <= COUNT_MAX]
+    return median_high(known) if known else None
 
 
 def _settings_report(view: RunView) -> StatusReport:
@@ -276,17 +287,9 @@ def _seconds_left(view: RunView, token_rate: float, now_seconds: float) -> float
 
 
 def _goodput(view: RunView, share: float | None, now_seconds: float) -> float | None:
-    """The share of all learner time that went into steps whose work was merged."""
-    useful = allocated = 0.0
+    """The share of all learner time, downtime included, in steps whose work was merged."""
     end = view.time_seconds if view.state.closed else now_seconds
-    for id_ in sorted(view.active_periods):
-        learner = view.state.learners[id_]
-        for period in view.active_periods[id_]:
-            is_active = period.ended_seconds is None
-            last_step = learner.learner_step if is_active else period.ended_step
-            last_seconds = end if period.ended_seconds is None else period.ended_seconds
-            useful += max(0, last_step - period.began_step) * (learner.step_seconds or 0.0)
-            allocated += last_seconds - period.began_seconds
+    useful, allocated = total([each for own in view.active_periods.values() for each in own], end)
     if share is None or allocated <= 0:
         return None
-    return min(1.0, useful / allocated) * share
+    return min(1.0, useful / allocated) * share  # our clock may be behind the tape's

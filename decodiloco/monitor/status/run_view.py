@@ -10,6 +10,7 @@ from dataclasses import dataclass, field
 
 from decodiloco.health.activity import RunActivity
 from decodiloco.health.loss_spikes import SpikeDetector
+from decodiloco.monitor.status.learner_time import ActivePeriod, Periods, count_time, total
 from decodiloco.monitor.status.traffic import TrafficMeter, add_report
 from decodiloco.protocol.machine import fold, initial_state
 from decodiloco.protocol.state import RunState
@@ -20,7 +21,6 @@ from streams.events import (
     EvaluationReported,
     LearnerJoined,
     LearnerLeft,
-    LearnerLost,
     RoundOpened,
     SettingsChanged,
 )
@@ -28,16 +28,6 @@ from streams.events import (
 RECENT_ROUNDS = 8
 CHANGES_KEPT_MAX = 8
 RATE_KEYS = ("training.lr", "training.ramp.", "outer.", "end.")
-
-
-@dataclass(slots=True)
-class ActivePeriod:
-    """The time from a learner's join to its end, if it has ended."""
-
-    began_seconds: float
-    began_step: int
-    ended_seconds: float | None = None
-    ended_step: int = 0
 
 
 @dataclass(slots=True)
@@ -54,7 +44,7 @@ class RunView:
     activity: RunActivity = field(default_factory=RunActivity)
     opened_seconds: dict[int, float] = field(default_factory=dict)
     last_answers: dict[str, tuple[int, int]] = field(default_factory=dict)
-    active_periods: dict[str, list[ActivePeriod]] = field(default_factory=dict)
+    active_periods: Periods = field(default_factory=dict)
     departures: dict[str, LearnerLeft] = field(default_factory=dict)
     evaluations: list[EvaluationReported] = field(default_factory=list)
     traffic: dict[str, TrafficMeter] = field(default_factory=dict)
@@ -87,24 +77,20 @@ class RunView:
                     self.loss_spikes.expect_rise()
                 _size_growth(self)
             case EvaluationReported() as evaluation:
-                self.evaluations.append(evaluation)
+                known = self.evaluations
+                is_late = any(  # learners that evaluate may overtake each other
+                    each.dataset_digest == evaluation.dataset_digest and each.step > evaluation.step
+                    for each in known[-1:]
+                )
+                known.insert(len(known) - is_late, evaluation)
                 self.loss_spikes.add(evaluation.step, evaluation.loss, evaluation.dataset_digest)
-            case LearnerJoined(learner=learner, learner_step=step):
-                self._end_active_period(learner)
+            case LearnerJoined(learner=learner):
                 self.traffic.pop(learner, None)  # neither its absence nor its join is in the rate
-                period = ActivePeriod(envelope.time_seconds, step)
-                self.active_periods.setdefault(learner, []).append(period)
-            case LearnerLeft(learner=learner) | LearnerLost(learner=learner) as end:
-                if isinstance(end, LearnerLeft):
-                    self.departures[learner] = end
-                    self._resume_active_period(learner)  # it may have been lost until now
-                if self.state.learners[learner].status != "live":
-                    self._end_active_period(learner)
+            case LearnerLeft(learner=learner) as departure:
+                self.departures[learner] = departure
             case _:
                 pass
-        sender = self.state.learners.get(getattr(envelope.event, "learner", ""))
-        if sender is not None and sender.status == "live":
-            self._resume_active_period(sender.id)
+        count_time(self.active_periods, envelope.event, self.state, self.time_seconds)
 
     def compact(self) -> None:
         """Drop what no later status report needs, so that the size does not grow with the tape.
@@ -116,9 +102,7 @@ class RunView:
         self.evaluations = [*first.values(), *self.evaluations[-1:]]
         for periods in self.active_periods.values():
             if len(ended := periods[:-1]) > 1:
-                seconds = sum((each.ended_seconds or 0.0) - each.began_seconds for each in ended)
-                steps = sum(max(0, each.ended_step - each.began_step) for each in ended)
-                periods[:-1] = [ActivePeriod(0.0, 0, seconds, steps)]
+                periods[:-1] = [ActivePeriod(0.0, 0, *total(ended, self.time_seconds))]
         self.activity.compact(self.state.offers)
 
     def comparable_evaluations(self) -> list[EvaluationReported]:
@@ -139,17 +123,6 @@ class RunView:
         for number in list(self.opened_seconds)[: -RECENT_ROUNDS - 1]:
             if number not in self.state.rounds:
                 del self.opened_seconds[number]
-
-    def _resume_active_period(self, learner: str) -> None:
-        """Any message revives a lost learner. Its time and steps in between count too."""
-        if periods := self.active_periods.get(learner):
-            periods[-1].ended_seconds = None
-
-    def _end_active_period(self, learner: str) -> None:
-        periods = self.active_periods.get(learner, [])
-        if periods and periods[-1].ended_seconds is None:
-            periods[-1].ended_seconds = self.time_seconds
-            periods[-1].ended_step = self.state.learners[learner].learner_step
 
 
 def empty_view(opening: Opening) -> RunView:

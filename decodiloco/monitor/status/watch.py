@@ -108,6 +108,7 @@ def format_report(report: StatusReport) -> list[str]:
         f"merged {_format_percent(report['share_merged'])}; "
         f"goodput {_format_percent(report['goodput'])}",
         f"loss       {_loss_text(report)}",
+        *([f"lr         {report['lr']:.3g}"] if report["lr"] else []),
         *_recovered_spike_lines(report["spikes"]),
         f"versions   {_versions_text(report['versions'])}",
         *_settings_lines(report["settings"]),

@@ -4,6 +4,7 @@ from dataclasses import replace
 
 import pytest
 
+from decodiloco.monitor.status.learner_time import total
 from decodiloco.monitor.status.report import StatusReport, status_report
 from decodiloco.monitor.status.run_view import RunView, empty_view
 from decodiloco.monitor.status.watch import format_report
@@ -126,6 +127,73 @@ def test_goodput_counts_a_lost_learner_that_returns(message):
         return report_of(driver)["goodput"], len(view.active_periods["b"])
 
     assert outcome(is_lost=True) == outcome(is_lost=False)
+
+
+def end_learner(driver: SyncerDriver, name: str, how: str) -> None:
+    learner = driver.state.learners[name]
+    if how == "lost":
+        driver.lose(name)
+    elif how == "unnoticed":
+        driver.write(message_refused())
+    else:
+        counters = {"learner_step": learner.learner_step, "tokens_trained": learner.tokens_trained}
+        own = {"incarnation": learner.incarnation, "said": learner.said + 1}
+        driver.write(left(name, reason=how, **own, **counters))
+
+
+@pytest.mark.parametrize(
+    ("ends", "away_seconds", "back_seconds"),
+    [
+        ({"b": "lost"}, 300, 1000),
+        ({"b": "failed"}, 300, 1000),
+        ({"b": "unnoticed"}, 1000, 1000),
+        ({"b": "asked"}, 0, 0),
+        ({"b": "preempted"}, 0, 0),
+        ({"b": "lost", "a": "preempted"}, 0, 0),  # the run is stopped
+    ],
+)
+def test_goodput_counts_the_time_from_a_death_to_the_restart(ends, away_seconds, back_seconds):
+    driver = two_learners_one_answer()
+    for name, how in ends.items():
+        end_learner(driver, name, how)
+    view = view_of(driver)
+    periods, later = view.active_periods["b"], view.time_seconds + 1000
+    busy, before = total(periods, view.time_seconds)
+
+    away = total(periods, later)
+    driver.join("b")
+    view.apply(replace(driver.tape[-1], time_seconds=later))
+
+    assert away == (busy, before + away_seconds)
+    assert total(periods, later) == (busy, before + back_seconds)
+
+
+def test_a_high_step_time_does_not_make_up_for_downtime():
+    driver = SyncerDriver(fragments=1, inner_steps=4)
+    joined_seconds = driver.join("a")
+    driver.answer("a", driver.open_round(), step_seconds=500.0)  # 2 s after the join
+    driver.close_and_merge(1)
+    driver.lose("a")
+
+    assert report_of(driver, now_seconds=joined_seconds + 100)["goodput"] == 0.02
+
+
+@pytest.mark.parametrize("unknown", [{}, {"lr": 0}, {"lr": float("nan")}, {"lr": "x"}])
+def test_the_learning_rate_is_only_what_learners_report(unknown):
+    driver, b = two_learners_one_answer(), Heartbeat("learner", "b", unknown)
+
+    report = report_of(driver, Heartbeat("learner", "a", {"lr": 3e-4}), b)
+
+    assert "lr         0.0003" in format_report(report)
+    assert report_of(driver, b)["lr"] is None
+
+
+def test_a_late_evaluation_is_not_the_newest():
+    driver = two_learners_one_answer()
+    driver.write(evaluated(3.0, "a", step=1, versions=(1, 0)))
+    driver.write(evaluated(5.0, "b", step=0, versions=(0, 0)))
+    report = report_of(driver)
+    assert (report["loss_first"], report["loss_last"]) == (5.0, 3.0)
 
 
 def test_shares_loss_and_lag_are_those_of_the_run_so_far():
