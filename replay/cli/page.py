@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import gc
+from collections.abc import Callable
 from functools import partial
 from pathlib import Path
-from typing import Annotated
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
@@ -18,12 +19,24 @@ from replay.cli.options import (
     refuse_options,
 )
 from replay.progress import progress
+from streams.errors import AskedWrongly
+
+if TYPE_CHECKING:
+    from replay.page.server import Listener
+    from replay.tape.source import TapeSource
 
 LOOPBACK = "127.0.0.1"
+OTHERS_MAX = 5  # each run has a colour of its own
+
+OtherRuns = Annotated[
+    list[str] | None,
+    typer.Argument(metavar="[OTHER]...", help=f"Up to {OTHERS_MAX} runs to compare its loss with."),
+]
 
 
 def watch(
     place: TapeArgument = DEFAULT_RUN,
+    others: OtherRuns = None,
     at: Annotated[
         list[int] | None,
         typer.Option(
@@ -61,36 +74,27 @@ def watch(
         server = {"--port": port, "--host": host != LOOPBACK, "--token": token}
         refuse_options("not with -o, which starts no server", server)
         report(
-            place, output=output, at=at, store=store, store_endpoint=store_endpoint, as_json=as_json
+            place,
+            others,
+            output=output,
+            at=at,
+            store=store,
+            store_endpoint=store_endpoint,
+            as_json=as_json,
         )
         return
-    from decodiloco.process.signals import run_until_stopped
     from replay.page.indexed_run import shell_arguments
-    from replay.page.server import listen, serving
-    from replay.page.watcher import RunWatcher
-    from replay.tape.source import find_source
+    from replay.page.server import listen
 
-    find = partial(find_source, place, store, store_endpoint)
-    source, listener = find(), listen(host, port, token)
-    position = at[-1] if at else None
-    url = listener.url + (f"#at={position}" if position else "")
-
-    async def serve() -> None:
-        watcher = RunWatcher(find, shell_arguments(place, store, store_endpoint), print_note)
-        async with serving(watcher, listener):
-            if as_json:
-                print_json({"url": url, "run": source.run})
-            else:
-                print(f"run {source.run}: {url}  (Ctrl-C stops the page)", flush=True)
-            await watcher.follow(source, position)
-
-    gc.freeze()  # a full collection of the imported modules would stall a move of the slider
+    runs = _finders(place, others, store, store_endpoint)
+    arguments, listener = shell_arguments(place, store, store_endpoint), listen(host, port, token)
     with listener.socket:
-        run_until_stopped(serve())
+        _serve(runs, arguments, listener, at[-1] if at else None, as_json)
 
 
 def report(
     place: TapeArgument = DEFAULT_RUN,
+    others: OtherRuns = None,
     *,
     output: Annotated[Path, typer.Option("-o", "--output", help="The HTML file.")],
     at: Annotated[
@@ -109,32 +113,92 @@ def report(
     import asyncio
 
     from replay.page.bundle import Bundle, make_bundle
+    from replay.page.comparison import compare_runs
     from replay.page.document import render_page
     from replay.page.index_file import IndexFile
-    from replay.page.indexed_run import open_indexed_run, shell_arguments
+    from replay.page.indexed_run import open_indexed_run, read_history, shell_arguments
+    from replay.page.moments import Plain
     from replay.tape.output_file import output_file
-    from replay.tape.source import find_source
 
-    source = find_source(place, store, store_endpoint)
+    runs = _finders(place, others, store, store_endpoint)
+    (shown, source), *rest = ((where, find()) for where, find in runs)
     arguments = shell_arguments(place, store, store_endpoint)
     print_note(source.note)
 
-    async def read() -> tuple[int, Bundle]:
+    async def read() -> tuple[int, Bundle, list[Plain]]:
+        histories = [(where, await read_history(each, print_note)) for where, each in rest]
         async with open_indexed_run(source, IndexFile(source, print_note)) as run:
             with progress("indexing") as report_progress:
                 await run.catch_up(report_progress)
+            comparison = compare_runs([(shown, run.history), *histories])
             with progress("moments") as report_progress:
-                bundle = await make_bundle(run, arguments, at or (), report_progress)
+                bundle = await make_bundle(run, arguments, comparison, at or (), report_progress)
             print_note(run.feed.notice)
-            return run.history.position, bundle
+            return run.history.position, bundle, comparison["results"]
 
     with output_file(output, "report") as temporary:
-        events, bundle = asyncio.run(read())
+        events, bundle, results = asyncio.run(read())
         size = temporary.write_bytes(render_page(bundle.text).encode())
     print_note(bundle.note)
     if as_json:
         counts = {"events": events, "moments": bundle.moments, "bytes": size}
-        print_json({"file": str(output), "run": source.run, **counts})
+        print_json({"file": str(output), "run": source.run, **counts, "comparisons": results})
     else:
         contents = f"{events:,} events, {bundle.moments} moments, {size / 1000:.0f} kB"
         print(f"{output}: run {source.run}, {contents}")
+        for result in results:
+            print(result["text"], *result["notes"], sep="\n  ")
+
+
+def _finders(
+    place: str, others: list[str] | None, store: str | None, endpoint: str | None
+) -> list[tuple[str, Callable[[], TapeSource]]]:
+    """Each run's place as it is shown, and the call that resolves it. `store` is the first's."""
+    from replay.page.indexed_run import shown_place
+    from replay.tape.source import find_source
+
+    if others and len(others) > OTHERS_MAX:
+        raise AskedWrongly(f"a run is compared with at most {OTHERS_MAX} others, got {len(others)}")
+    runs = [(place, store), *((each, None) for each in others or ())]
+    return [(shown_place(each), partial(find_source, each, url, endpoint)) for each, url in runs]
+
+
+def _serve(
+    runs: list[tuple[str, Callable[[], TapeSource]]],
+    arguments: str,
+    listener: Listener,
+    position: int | None,
+    as_json: bool,
+) -> None:
+    import asyncio
+
+    from decodiloco.process.signals import first_error, run_until_stopped
+    from replay.page.indexed_run import read_history
+    from replay.page.server import serving
+    from replay.page.watcher import RunWatcher
+
+    source, *sources = (find() for _, find in runs)
+    url = listener.url + (f"#at={position}" if position else "")
+
+    async def serve() -> None:
+        compared = [(where, RunWatcher(find, arguments, print_note)) for where, find in runs]
+        watcher, *others = (each for _, each in compared)
+        watcher.compared = compared
+        for other, each in zip(others, sources, strict=True):
+            other.history = await read_history(each, print_note)
+        async with serving(watcher, listener):
+            if as_json:
+                print_json({"url": url, "run": source.run})
+            else:
+                print(f"run {source.run}: {url}  (Ctrl-C stops the page)", flush=True)
+            try:
+                async with asyncio.TaskGroup() as group:
+                    for other in others:
+                        if other.history and not other.history.view.state.closed:
+                            group.create_task(other.follow(None))
+                    await watcher.follow(source, position)
+            except ExceptionGroup as errors:  # `serving` passes the failure on to open pages
+                raise first_error(errors) from None
+
+    gc.freeze()  # a full collection of the imported modules would stall a move of the slider
+    run_until_stopped(serve())

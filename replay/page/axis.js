@@ -5,6 +5,12 @@ const POSITION = 0,
   ELAPSED = 2; // the parts of a knot
 const TICK_SECONDS = [1, 2, 5, 10, 15, 30, 60, 120, 300, 600, 900, 1800, 3600, 7200, 21600, 43200];
 
+/** The smallest round distance between two ticks that is at least `least`. */
+export const roundStepOf = (least) =>
+  [1, 2, 5, 10].map((each) => each * 10 ** Math.floor(Math.log10(least))).find((n) => n >= least);
+export const timeStepOf = (least) =>
+  TICK_SECONDS.find((each) => each >= least) ?? 86400 * Math.ceil(least / 86400);
+
 export class Axis {
   /** The first `lead` of the axis stays free: a fork's parent is drawn there. */
   constructor(knots, lead = 0) {
@@ -25,8 +31,7 @@ export class Axis {
 
   /** At most `count` pairs of a share and a round time. After a pause, the times jump. */
   ticks(count) {
-    const least = this.length / Math.max(1, count);
-    const step = TICK_SECONDS.find((each) => each >= least) ?? 86400 * Math.ceil(least / 86400);
+    const step = timeStepOf(this.length / Math.max(1, count));
     const ticks = [[this.lead, 0]];
     for (let place = this.knots[0][PLACE] + 0.9 * step; place < this.length; place += 0.9 * step) {
       const time = step * Math.ceil(this.convert(place, PLACE, ELAPSED) / step);

@@ -15,7 +15,7 @@ from replay.page.moments import Plain
 from replay.progress import ReportProgress, ignore_progress
 from streams.json_text import to_json
 
-BUNDLE_BYTES = 138_000  # with the page, under 200 kB
+BUNDLE_BYTES = 134_000  # with the page, under 200 kB
 STOPS_MIN, STOPS_MAX = 8, 256  # of merges, and as many of other events
 LEARNER_ROWS_MAX = 16_384  # more never fit, so they are not computed
 STORE_FAILURES_MAX = 3
@@ -33,6 +33,7 @@ class Bundle:
 async def make_bundle(
     run: IndexedRun,
     arguments: str,
+    comparison: Plain,
     wanted: Sequence[int] = (),
     report_progress: ReportProgress = ignore_progress,
 ) -> Bundle:
@@ -45,7 +46,8 @@ async def make_bundle(
     marks = _spread([each.position for each in history.index.lanes.marks.values()], count)
     moments, rounds, note = await _read_stops(run, [*fixed, *merges, *marks], report_progress)
     moments[history.position] = now
-    data = {"timeline": history.timeline(), "arguments": arguments, "notice": run.feed.notice}
+    timeline = history.timeline() | {"comparison": comparison}
+    data = {"timeline": timeline, "arguments": arguments, "notice": run.feed.notice}
     while True:
         positions = sorted({*fixed, *_spread(merges, count), *_spread(marks, count)})
         kept = [moments[each] for each in positions]

@@ -1,7 +1,7 @@
 // The drawings. `draw` paints a Plot and returns its legend. `series` lists [name, value of each
 // column, format] for table and tooltip; `tables` has what is not in columns.
 import { markColour, shape, table } from "./dom.js";
-import { bytes, compact, percent, real, seconds, sentence, whole } from "./format.js";
+import { bytes, compact, elapsed, percent, real, seconds, sentence, whole } from "./format.js";
 import { box, polyline } from "./plot.js";
 
 export const PHASES = [
@@ -77,7 +77,7 @@ function drawLoss(plot, timeline) {
   const lanes = learnerLanes(timeline),
     { evaluations, columns, changes, parent_losses: inherited } = timeline;
   const y = plot.scale(
-    160,
+    plot.width > 600 ? 340 : 260,
     [
       ...lanes.flatMap((lane) => lane.losses),
       ...evaluations.map((each) => each[2]),
@@ -86,6 +86,7 @@ function drawLoss(plot, timeline) {
     real,
     true,
   );
+  for (const [share, time] of plot.axis.ticks(plot.width / 70)) plot.tick(share, elapsed(time));
   lanes.forEach((lane, row) => {
     const during = (span, next) =>
       lane.losses.map((loss, at) =>
@@ -107,7 +108,7 @@ function drawLoss(plot, timeline) {
   }));
   // Losses on different held-out texts are not comparable, so no line joins them.
   plot.add(
-    "line ink",
+    "line curve ink",
     plot.marks.map(
       (each, at) =>
         `${each.dataset === plot.marks[at - 1]?.dataset ? "L" : "M"}${each.x} ${each.y}`,
@@ -255,19 +256,19 @@ function gauge(title, format, key, second) {
 
 export const CHARTS = [
   {
+    id: "chart-loss",
+    title: "Loss",
+    draw: drawLoss,
+    tables: lossTables,
+    series: (timeline) => learnerLanes(timeline).map((lane) => [lane.name, lane.losses, real]),
+  },
+  {
     id: "chart-lanes",
     title: "Contributions",
     draw: drawLanes,
     tables: laneTables,
     series: (timeline) =>
       learnerLanes(timeline).map((lane) => [`deltas of ${lane.name}`, lane.merged, whole]),
-  },
-  {
-    id: "chart-loss",
-    title: "Loss",
-    draw: drawLoss,
-    tables: lossTables,
-    series: (timeline) => learnerLanes(timeline).map((lane) => [lane.name, lane.losses, real]),
   },
   {
     id: "chart-rounds",

@@ -37,7 +37,8 @@ class MergeColumn:
 
     `seconds` are quorum, grace and merge time of the slowest, which is at `slowest`. `merged`
     counts each learner's contributions, `losses` has its highest loss, and `fragments` the fewest
-    contributions to a merge in each row of fragments.
+    contributions to a merge in each row of fragments. `trained` are the run's training seconds and
+    tokens after the last merge. `loss_sum` and `loss_count` are of all finite training losses.
     """
 
     position: int
@@ -47,12 +48,18 @@ class MergeColumn:
     merged: dict[str, int]
     losses: dict[str, float]
     fragments: dict[int, int]
+    loss_sum: float
+    loss_count: int
+    trained: tuple[float, int] = (0.0, 0)
     merges: int = 1
     gauges: Gauges = field(default_factory=Gauges)
 
     def extend(self, later: MergeColumn) -> MergeColumn:
         self.position, self.step, self.gauges = later.position, later.step, later.gauges
+        self.trained = later.trained
         self.merges += later.merges
+        self.loss_sum += later.loss_sum
+        self.loss_count += later.loss_count
         if sum(later.seconds) > sum(self.seconds):
             self.slowest, self.seconds = later.slowest, later.seconds
         for learner, count in later.merged.items():
@@ -72,9 +79,15 @@ class MergeColumns:
     partial: MergeColumn | None = None
     merges_each: int = 1
 
-    def add(self, record: RoundRecord, view: RunView, learners: Container[str]) -> None:
-        """Takes a merged round, the view after its merge, and the learners that are drawn."""
+    def every(self) -> list[MergeColumn]:
+        return [*self.complete, self.partial] if self.partial else self.complete
+
+    def add(
+        self, record: RoundRecord, view: RunView, learners: Container[str], seconds: float
+    ) -> None:
+        """Takes a merged round, the view after it, the drawn learners, and the training time."""
         column = _column_of(record, fragments_per_row(len(view.state.fragments)), learners)
+        column.trained = seconds, view.state.tokens
         column = self.partial = self.partial.extend(column) if self.partial else column
         if column.merges < self.merges_each:
             return
@@ -108,11 +121,17 @@ class EvaluationCurve:
     stride: int = 1
 
     def add(self, position: int, event: EvaluationReported) -> None:
+        """Several learners may report one merge: the last report counts, unless it is late."""
+        point = position, event.step, event.loss, event.dataset_digest.hex()[:8]
+        if self.points and point[3] == self.points[-1][3] and event.step <= self.points[-1][1]:
+            if event.step == self.points[-1][1]:
+                self.points[-1] = point
+            return
         if (self.count - 1) % self.stride:
             self.points.pop()
         if len(self.points) == COLUMNS_MAX:
             self.points, self.stride = self.points[::2], 2 * self.stride
-        self.points.append((position, event.step, event.loss, event.dataset_digest.hex()[:8]))
+        self.points.append(point)
         self.count += 1
 
 
@@ -124,16 +143,16 @@ def _column_of(record: RoundRecord, per_row: int, learners: Container[str]) -> M
     assert record.merged is not None
     position, merge = record.merged.position, record.merged.event
     offers = [each for each in record.offers if each.event.learner in learners]
+    deltas = (each.event for each in record.offers if isinstance(each.event, DeltaOffered))
+    finite = [each for each in deltas if math.isfinite(each.loss)]
     return MergeColumn(
         position=position,
         step=merge.step,
         slowest=position,
         seconds=(record.quorum_seconds or 0.0, record.grace_seconds or 0.0, merge.merge_seconds),
         merged={each.event.learner: 1 for each in offers if each.fate == "merged"},
-        losses={
-            each.event.learner: each.event.loss
-            for each in offers
-            if isinstance(each.event, DeltaOffered) and math.isfinite(each.event.loss)
-        },
+        losses={each.learner: each.loss for each in finite if each.learner in learners},
+        loss_sum=sum((each.loss for each in finite), 0.0),
+        loss_count=len(finite),
         fragments={record.fragment // per_row: len(merge.contributions)},
     )

@@ -8,7 +8,7 @@ import re
 from importlib.resources import files
 from string import Template
 
-SCRIPTS = ("format", "dom", "axis", "plot", "charts", "panels", "sources", "main")
+SCRIPTS = ("format", "dom", "axis", "plot", "charts", "overlay", "panels", "sources", "main")
 """Modules in the order of their imports. They become one, so top-level names must be unique."""
 
 _MODULE_SYNTAX = re.compile(r"^import [^;]+;\n|^export ", re.MULTILINE)

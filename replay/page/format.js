@@ -33,5 +33,9 @@ export function elapsed(value) {
   return `${count(60)}:${two(count(1) % 60)}`;
 }
 
+/** A length of time: 42 s, 4m 05s, 3h 04m or 2d 03h. */
+export const duration = (value) =>
+  value < 59.5 ? `${Math.round(value)} s` : elapsed(value).replace(/:(..)/, "m $1s");
+
 const DATE = new Intl.DateTimeFormat("en-GB", { dateStyle: "medium", timeStyle: "long" });
 export const date = (unix) => (Math.abs(unix) < 8e12 ? DATE.format(1000 * unix) : "–");

@@ -12,7 +12,7 @@ from decodiloco.store.run.kept_states import KeptStates
 from decodiloco.store.run.opening import Opening
 from replay.page.columns import EvaluationCurve, MergeColumns, fragments_per_row
 from replay.page.keyframes import Keyframes, decode_view, encode_view
-from replay.page.moments import Plain, rounded
+from replay.page.moments import Plain, plain_model, rounded
 from replay.state.checked_fold import next_state
 from replay.tables.rounds import RoundFold
 from replay.times import PAGE_PAUSE_SECONDS
@@ -84,6 +84,23 @@ class TimeAxis:
         if len(knots) > 1 and knots[-2][1] // self.cell_seconds == knot[1] // self.cell_seconds:
             knots.pop()
         knots.append(knot)
+
+
+@dataclass(slots=True)
+class TrainingClock:
+    """The time from the first round to the close, split into training and being stopped."""
+
+    seconds: float = 0.0
+    stopped_seconds: float = 0.0
+
+    def add(self, event: events.Event, before: RunState, gap_seconds: float, pace: float) -> None:
+        """Takes the time since the last event. A host that loses power records no departures."""
+        is_long = gap_seconds > max(PAGE_PAUSE_SECONDS, 10 * pace)
+        is_restart = is_long and type(event) is events.SyncerTookOver
+        if is_restart or all(each.status != "live" for each in before.learners.values()):
+            self.stopped_seconds += gap_seconds
+        else:
+            self.seconds += gap_seconds
 
 
 @dataclass(slots=True)
@@ -191,6 +208,8 @@ class HistoryIndex:
     """
 
     axis: TimeAxis = field(default_factory=TimeAxis)
+    clock: TrainingClock = field(default_factory=TrainingClock)
+    opened_digest: bytes = b""  # of the first record, by which a fork names its parent
     lanes: Lanes = field(default_factory=Lanes)
     columns: MergeColumns = field(default_factory=MergeColumns)
     evaluations: EvaluationCurve = field(default_factory=EvaluationCurve)
@@ -230,15 +249,19 @@ class RunHistory:
             self._rounds.apply(envelope)
             self.cursor += 1
             return
+        gap_seconds = max(0.0, envelope.time_seconds - view.time_seconds)
         view.apply(envelope, next_state)
+        index.opened_digest = index.opened_digest or envelope.digest
         self.cursor = position
         pace_seconds = view.activity.pace_seconds if before.next_round > 1 else None
         index.axis.add(position, envelope.time_seconds, pace_seconds)
+        if pace_seconds is not None and not before.closed:
+            index.clock.add(event, before, gap_seconds, pace_seconds)
         index.lanes.apply(event, before, view.state)
         index.kept.add(envelope)
         if record := self._rounds.apply(envelope):
             index.rounds.append((record.first_position, position))
-            index.columns.add(record, view, index.lanes.spans)
+            index.columns.add(record, view, index.lanes.spans, index.clock.seconds)
         elif type(event) is EvaluationReported:
             index.evaluations.add(position, event)
         elif type(event) is events.SettingsChanged:
@@ -262,6 +285,9 @@ class RunHistory:
         per_row, parent = fragments_per_row(len(state.fragments)), state.opening.parent
         return {
             "run": state.run,
+            "model": plain_model(state.opening),
+            "first_tokens": state.opening.tokens,
+            "training_seconds": rounded(index.clock.seconds),
             "data": "" if data == "stdlib" else sanitize(data),  # own loops ignore this default
             "position": state.position,
             "step": state.step,

@@ -22,7 +22,7 @@ from replay.tape.output_file import output_file
 from replay.tape.source import TAPE_NAME, TapeSource
 from streams.errors import Failure, Unreadable
 
-MAGIC = f"decodiloco index 2 {version('decodiloco')}\n".encode()
+MAGIC = f"decodiloco index 3 {version('decodiloco')}\n".encode()
 INDEX_BYTES_MAX = 4 * KEYFRAMES_BYTES_MAX
 UNSAVED_EVENTS_MAX = 10_000  # fewer are folded in under a second
 

@@ -17,7 +17,7 @@ from replay.page.history import RunHistory
 from replay.page.index_file import IndexFile
 from replay.page.keyframes import SPACING_EVENTS
 from replay.page.moments import Plain, plain_moment, plain_round, recorded_status
-from replay.progress import ReportProgress, ignore_progress
+from replay.progress import Notify, ReportProgress, ignore_progress, progress
 from replay.state.rebuild import opening_event, read_opening
 from replay.tables.norms import read_norms
 from replay.tables.rounds import RoundFold
@@ -125,6 +125,20 @@ async def open_indexed_run(
                 yield run
             finally:
                 index.save(known)
+
+
+async def read_history(source: TapeSource, note: Notify) -> RunHistory:
+    """The history of a run as far as its tape goes now."""
+    note(source.note)
+    async with open_indexed_run(source, IndexFile(source, note)) as run:
+        with progress(f"indexing {source.run}") as report_progress:
+            await run.catch_up(report_progress)
+        note(run.feed.notice and f"run {source.run}: {run.feed.notice}")
+        return run.history
+
+
+def shown_place(place: str) -> str:
+    return sanitize(strip_credentials(place) if "://" in place else place)
 
 
 def shell_arguments(place: str, store: str | None, endpoint: str | None) -> str:

@@ -2,11 +2,12 @@
 import { Axis } from "./axis.js";
 import { CHARTS, shortName } from "./charts.js";
 import { byId, fill, path, setText, shape, svg } from "./dom.js";
-import { date, elapsed, sentence, whole } from "./format.js";
+import { compact, date, elapsed, sentence, whole } from "./format.js";
+import { showComparison } from "./overlay.js";
 import {
+  showCommands,
   showEvents,
   showFigures,
-  showFork,
   showHealth,
   showLearners,
   showNoRound,
@@ -60,7 +61,7 @@ const refresh = coalesced(async () => {
 });
 
 async function load() {
-  const key = `${latest.moment.digest} ${latest.moment.time}`;
+  const key = `${latest.moment.digest} ${latest.moment.time} ${latest.version}`;
   if (key !== drawnKey) {
     const next = await source.timeline();
     if (next.began !== timeline?.began || next.position < timeline.position)
@@ -99,6 +100,7 @@ function drawTimeline() {
   byId("main").hidden = false;
   const letters = Math.max(...timeline.lanes.map((lane) => shortName(lane).length));
   byId("main").style.setProperty("--gutter", `${10 + 7 * letters}px`);
+  showComparison(timeline.comparison);
   for (const plot of plots) plot.draw(timeline, axis);
   const width = byId("track").clientWidth;
   fill(byId("ruler"), [
@@ -114,6 +116,9 @@ function drawTimeline() {
   ]);
   document.title = `${timeline.run} · decodiloco`;
   setText("run", timeline.run);
+  const { name, parameters, is_adapter: isAdapter } = timeline.model;
+  const size = `${compact(parameters)} ${isAdapter ? "adapter " : ""}parameters`;
+  setText("model", name ? `${name} · ${size}` : size);
   setText("last", `of ${whole(timeline.position)}`);
 }
 
@@ -136,11 +141,11 @@ function showMoment(moment) {
   const { position } = moment,
     slider = byId("slider"),
     lanes = timeline.lanes.length - 1;
-  showFigures(moment, timeline);
   const isStale = !past && !["live", "recorded", "report"].includes(latest.mode);
+  showFigures(moment, timeline, isStale);
   showHealth(moment, isStale, timeline, latest.arguments);
-  showFork(moment, timeline, latest.arguments);
-  showLearners(moment);
+  showCommands(moment, timeline, latest.arguments);
+  showLearners(moment, axis);
   showEvents(moment, timeline, axis);
   for (const plot of plots) plot.show(past ? position : timeline.position);
   if (!slider.matches(":active")) slider.value = past ? axis.share(position) : 1;
@@ -251,8 +256,8 @@ byId("play").onclick = () => play(!player);
 byId("latest").onclick = () => goTo(Infinity);
 byId("events").onclick = ({ target }) =>
   target.closest("button") && goTo(+target.closest("button").value);
-for (const [button, text] of Object.entries({ copy: "command", "copy-fork": "fork" }))
-  byId(button).onclick = () => {
+for (const text of ["export", "command", "fork"])
+  byId(`copy-${text}`).onclick = () => {
     getSelection().selectAllChildren(byId(text));
     document.execCommand("copy"); // navigator.clipboard does not exist on plain HTTP
   };

@@ -10,6 +10,8 @@ from decodiloco.monitor.status.report import StatusReport, status_report
 from decodiloco.monitor.status.run_view import RunView
 from decodiloco.monitor.status.steering import spike_text
 from decodiloco.protocol.snapshot import state_digest
+from decodiloco.protocol.state import Learner
+from decodiloco.store.run.opening import Opening
 from replay.tables.rounds import RoundRecord
 from streams.heartbeats import Heartbeat
 from streams.sanitize import sanitize
@@ -22,6 +24,7 @@ Plain = dict[str, Any]
 _STATUS_KEYS = (
     *("position", "phase", "step", "end_steps", "tokens", "versions", "leader", "quorum"),
     *("tokens_per_second", "goodput", "share_merged", "loss_first", "loss_last", "disk"),
+    *("end_tokens", "seconds_left", "lr"),
 )
 _SETTINGS_KEYS = ("inner_steps", "delta_codec", "fragment_codec")
 _SPIKE_KEYS = ("good_step", "recovered_step", "skip_data_until")
@@ -33,7 +36,7 @@ def recorded_status(view: RunView) -> StatusReport:
     learner that the tape has as live count as heard.
     """
     state = view.state
-    heard = [Heartbeat("learner", each.id, {}) for each in state.live_learners]
+    heard = [Heartbeat("learner", each.id, _recorded_rate(each)) for each in state.live_learners]
     if state.leader:
         heard.append(Heartbeat("syncer", state.leader, {"leading": 1}))
     heartbeats = {f"{each.role}/{each.sender}": each for each in heard}
@@ -64,6 +67,15 @@ def plain_moment(view: RunView, status: StatusReport) -> Plain:
             }
             for each in status["learners"]
         ],
+    }
+
+
+def plain_model(opening: Opening) -> Plain:
+    """The model's name, which is empty in older runs, and the number of trained parameters."""
+    return {
+        "name": sanitize(opening.run.model.source or opening.model_name),
+        "parameters": sum(each.elements for each in opening.layout.tensors),
+        "is_adapter": bool(opening.adapter),
     }
 
 
@@ -101,6 +113,12 @@ def plain_round(record: RoundRecord, norms: Mapping[int, ContributionNorm], note
 def rounded(value: Any, digits: int = 4) -> Any:
     """A float with the significant digits that the page shows; any other value as it is."""
     return float(f"{value:.{digits}g}") if isinstance(value, float) else value
+
+
+def _recorded_rate(learner: Learner) -> Plain:
+    """What a heartbeat would say; the time to `end.tokens` follows from it."""
+    seconds = learner.learner_step * (learner.step_seconds or 0.0)
+    return {"tokens_per_second": learner.tokens_trained / seconds if seconds else 0.0}
 
 
 def _plain_traffic(traffic: StatusReport) -> Plain:

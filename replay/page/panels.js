@@ -4,6 +4,7 @@ import { byId, fill, html, icon, legend, markColour, setText, table } from "./do
 import {
   bytes,
   compact,
+  duration,
   elapsed,
   megabits,
   percent,
@@ -30,36 +31,55 @@ const figure = (id, name, value, detail) =>
     html("dd", {}, html("b", { id }, value), html("small", {}, detail)),
   );
 
-export function showFigures(moment, timeline) {
-  const from = moment.loss_first === null ? "not evaluated" : `from ${precise(moment.loss_first)}`;
+export function showFigures(moment, timeline, isStale) {
+  const { step, tokens, end_steps: steps, end_tokens: budget, lr, phase } = moment;
+  const share = Math.max(steps && step / steps, budget && tokens / budget);
+  const done = steps || budget ? Math.min(1, share) : null;
+  const count = (id, value) => html("span", { id }, whole(value));
+  const of = (end, format) => (end && done < 1 ? ` of ${format(end)}` : "");
+  const merges = ["merge ", count("step", step), of(steps, whole)];
+  const trained = [count("tokens", tokens), `${of(budget, compact)} trained`];
+  const isMoving = !isStale && moment.learners.some((each) => AT_WORK.includes(each.state));
+  const rate = isMoving || phase === "closed" ? tokenRate(moment, timeline) : null;
+  const merged = `work merged: ${percent(moment.share_merged)}`;
   fill(byId("figures"), [
-    figure("step", "Merge", whole(moment.step), stepDetail(moment)),
-    figure("loss", "Held-out loss", precise(moment.loss_last), from),
-    figure("tokens", "Tokens", whole(moment.tokens), rateDetail(moment, timeline)),
-    figure("goodput", "Goodput", percent(moment.goodput), "of learner time"),
-    figure("merged", "Work merged", percent(moment.share_merged), "of the tokens due"),
-    figure("store", "Store", bytes(moment.disk.store_bytes), diskDetail(moment.disk)),
+    figure("done", "Progress", percent(done && Math.floor(100 * done) / 100), merges),
+    figure("left", ...timeFigure(moment, timeline, isMoving)),
+    figure("loss", ...lossFigure(moment)),
+    figure("lr", "Learning rate", lr?.toExponential(2) ?? "–", lr ? "now" : "not recorded"),
+    figure("rate", "Tokens a second", compact(rate), trained),
+    figure("goodput", "Goodput", percent(moment.goodput), merged),
   ]);
+  byId("figures").style.setProperty("--done", percent(done ?? 0));
 }
 
-function stepDetail({ step, end_steps: end, versions }) {
-  if (end && step <= end) return `of ${whole(end)}`;
-  if (end) return `${whole(end)} + ${whole(step - end)} closing`;
-  const range = new Set([Math.min(...versions), Math.max(...versions)]);
-  return `version ${[...range].map(whole).join(" to ")}`;
+function timeFigure({ phase, seconds_left: left, end_steps, end_tokens }, timeline, isMoving) {
+  if (phase === "closed") return ["Training time", duration(timeline.training_seconds), "finished"];
+  if (phase === "closing") return ["Time left", "closing", "the last merges"];
+  if (!end_steps && !end_tokens) return ["Time left", "–", "no end is set"];
+  if (left === null || !isMoving) return ["Time left", "–", "no current rate"];
+  return ["Time left", duration(left), "at the current rate"];
 }
 
-/** The rate that heartbeats report, or else the one on the tape. */
-function rateDetail({ position, phase, tokens_per_second: heard }, { columns }) {
-  const column = columns.position.findLastIndex((each) => each <= position);
-  const rate = heard ?? columns.tokens_per_second[column];
-  return rate == null || phase === "closed" ? "trained" : `${compact(rate)} a second`;
+function lossFigure({ loss_first: first, loss_last: last, learners }) {
+  if (last !== null) return ["Held-out loss", precise(last), `from ${precise(first)}`];
+  const current = learners.filter(({ state, why }) => AT_WORK.includes(state) || why === "finished");
+  const losses = current.map((each) => each.loss).filter(Number.isFinite);
+  const mean = losses.reduce((sum, each) => sum + each / losses.length, null);
+  return ["Training loss", precise(mean), "no held-out loss"];
 }
 
-function diskDetail({ disks, store_bytes_per_day: growth }) {
+/** The rate that heartbeats report, or else the one on the tape; of a finished run, the mean. */
+function tokenRate({ position, phase, tokens, tokens_per_second: heard }, timeline) {
+  const { columns, first_tokens: first, training_seconds: time } = timeline;
+  if (phase === "closed") return time ? (tokens - first) / time : null;
+  return heard ?? columns.tokens_per_second[columns.position.findLastIndex((at) => at <= position)];
+}
+
+function diskText({ disks, store_bytes: size, store_bytes_per_day: growth }) {
   const disk = disks.find((each) => each.holds === "store");
-  if (disk) return `${bytes(disk.free_bytes)} free`;
-  return growth ? `+${bytes(growth)} within a day` : "of blobs";
+  if (disk) return `Store ${bytes(size)} · ${bytes(disk.free_bytes)} free`;
+  return `Store ${bytes(size)}${growth ? ` · +${bytes(growth)} within a day` : ""}`;
 }
 
 function verdictOf(phase, problems, missing, isStale) {
@@ -77,9 +97,11 @@ function forkAt(step, { run, kept }, source) {
   return [at, `decodiloco fork ${source} --name ${run.slice(0, 16)}-from-${at} --at-merge ${at}`];
 }
 
-export function showFork({ step }, timeline, source) {
+export function showCommands({ step }, timeline, source) {
   const [at, command] = forkAt(step, timeline, source);
   const gone = `Retention has deleted merge ${whole(step)}; the nearest kept before it is ${whole(at)}.`;
+  const merge = step < timeline.step ? ` --merge ${at}` : "";
+  setText("export", `decodiloco export ${source} -o model${merge}`);
   setText("fork", command);
   setText("fork-note", at === step ? "A new run continues from this merge." : gone);
 }
@@ -106,6 +128,7 @@ export function showHealth(moment, isStale, timeline, source) {
   fill(byId("diagnosis"), [
     paragraph(`${who} · ${count} · quorum\u00a0${quorum}`),
     paragraph(`H\u00a0=\u00a0${innerSteps} · deltas in ${delta} · fragments in ${fragment}`),
+    paragraph(diskText(moment.disk)),
     ...missing
       .slice(0, problems.length ? 0 : 3)
       .map((each) => paragraph(`${each.learner}: ${each.state} (${each.why})`)),
@@ -130,14 +153,14 @@ export function showHealth(moment, isStale, timeline, source) {
   ]);
 }
 
-export function showLearners({ learners }) {
+export function showLearners({ learners }, axis) {
   const rows = learners
     .toSorted((a, b) => isMissing(b) - isMissing(a))
     .flatMap((each) => [
       [
         each.learner,
         flagged(each.why === "finished" ? each.why : each.state, isMissing(each)),
-        whole(each.incarnation),
+        elapsed(axis.elapsed(each.incarnation)),
         whole(each.step),
         precise(each.loss),
         whole(each.lag_versions),
@@ -152,7 +175,7 @@ export function showLearners({ learners }) {
         .filter(Boolean)
         .join("; "),
     ]);
-  const headings = ["id", "state", "joined at", "step", "loss", "lag", "merged"];
+  const headings = ["id", "state", "joined", "step", "loss", "lag", "merged"];
   fill(byId("learners"), [
     rows.length ? table("Learners", headings, rows) : paragraph("None has joined yet."),
   ]);

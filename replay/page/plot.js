@@ -1,10 +1,12 @@
 // A figure: a drawing of the whole run, a veil over what comes after the chosen position, and the
 // same data as a table. Moving in time only moves the veil.
-import { nearest } from "./axis.js";
+import { nearest, roundStepOf } from "./axis.js";
 import { byId, fill, html, legend, path, svg, table } from "./dom.js";
 import { whole } from "./format.js";
 
-const TIP_LINES_MAX = 9;
+const TIP_LINES_MAX = 9,
+  LABEL_PIXELS = 26,
+  LOG_TICKS = [1, 2, 5, 3, 7, 1.5, 4]; // in each decade; the first get room first
 
 export const box = (left, right, top, height) =>
   `M${left} ${top}H${Math.max(right, left + 0.6)}v${height}H${left}z`;
@@ -125,6 +127,12 @@ export class Plot {
     this.image.append(svg("text", { x, y, class: style, "text-anchor": anchor }, text));
   }
 
+  /** A label under the drawing, at this share of its width. */
+  tick(share, label) {
+    this.add("grid", [`M${share * this.width} 0V${this.height + 4}`]);
+    this.text(label, share * this.width, this.height + 14, "", "middle");
+  }
+
   /** Draws grid lines for these values, and returns the function from a value to its y. */
   scale(height, values, format, mayBeLog = false) {
     const known = values.filter(Number.isFinite);
@@ -135,22 +143,24 @@ export class Plot {
       this.text("no data yet", this.width / 2, height / 2, "", "middle");
       return () => height;
     }
-    const isLog = mayBeLog && low > 0 && high > 20 * low;
+    const isLog = mayBeLog && low > 0 && high > 4 * low;
     const warp = isLog ? Math.log10 : (value) => value / 2; // a difference of halves cannot overflow
     const margin = (warp(high) - warp(low) || Math.abs(warp(high))) / 25;
     [low, high] = [low && warp(low) - margin, warp(high) + margin];
     const y = (value) => height * ((high - warp(value)) / (high - low));
-    const least = Math.max(isLog ? 1 : 0, ((high - low) / height) * (isLog ? 26 : 52));
-    const step = [1, 2, 5, 10]
-      .map((each) => each * 10 ** Math.floor(Math.log10(least)))
-      .find((each) => each >= least);
-    for (let count = 0; count < 9; count++) {
-      const tick = step * (count + Math.ceil((isLog ? low : 2 * low) / step));
-      const value = isLog ? 10 ** tick : tick;
-      if (!(y(value) >= 0)) break;
+    const step = roundStepOf((2 * LABEL_PIXELS * (high - low)) / height);
+    const from = (first, length) => Array.from({ length }, (_, at) => Math.floor(first) + at);
+    const ticks = isLog
+      ? LOG_TICKS.flatMap((each) => from(low, high - low + 2).map((power) => each * 10 ** power))
+      : from((2 * low) / step, height / LABEL_PIXELS + 2).map((count) => count * step);
+    const taken = [];
+    for (const value of ticks.filter((each) => y(each) >= 0 && y(each) <= height)) {
+      if (taken.some((each) => Math.abs(each - y(value)) < 0.8 * LABEL_PIXELS)) continue;
+      taken.push(y(value));
       this.add("grid", [`M0 ${y(value)}H${this.width}`]);
-      this.text(format(value), -10, y(value));
+      this.text(format(value), -10, y(value), "value");
     }
+    if (isLog) this.text("log scale", this.width - 4, 10);
     return y;
   }
 }

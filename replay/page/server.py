@@ -2,7 +2,7 @@
 
 /                       the page
 /updates                server-sent events: the run now
-/timeline               the drawings of the whole run
+/timeline               the drawings of the whole run, and its comparison with others
 /moment?position=P      the run after a position; or ?step=T, after a merge
 /round?step=T           the round of a merge
 """
@@ -80,7 +80,7 @@ class PageRoutes:
         self._token = token
         self._page = render_page()
         self._moments, self._rounds = RequestQueue(), RequestQueue()
-        self._timeline = b"", b""  # the digest of its last record, and its compressed JSON
+        self._timeline = "", b""  # its version, and its compressed JSON
 
     @web.middleware
     async def guard(self, request: web.Request, handler: Handler) -> web.StreamResponse:
@@ -119,8 +119,9 @@ class PageRoutes:
 
     async def timeline(self, _: web.Request) -> web.Response:
         history = self._watcher.history or self._watcher.run.history
-        if self._timeline[0] != (digest := history.view.state.digest):
-            self._timeline = digest, gzip.compress(to_json(history.timeline()).encode(), 1)
+        if self._timeline[0] != (version := self._watcher.version()):
+            timeline = history.timeline() | {"comparison": self._watcher.comparison()}
+            self._timeline = version, gzip.compress(to_json(timeline).encode(), 1)
         return web.json_response(body=self._timeline[1], headers={"Content-Encoding": "gzip"})
 
     async def moment(self, request: web.Request) -> web.Response:

@@ -9,6 +9,7 @@ from contextlib import suppress
 
 from replay.errors import PlaceSilent, TapeCorrupt
 from replay.page.bundle import make_bundle
+from replay.page.comparison import compare_runs
 from replay.page.history import RunHistory
 from replay.page.index_file import IndexFile
 from replay.page.indexed_run import IndexedRun, open_indexed_run
@@ -32,11 +33,13 @@ class RunWatcher:
     """Publishes updates whose `mode` is indexing, live, recorded, unreachable or stopped.
 
     `find` resolves the run's place anew; `arguments` name it in the commands that the page shows.
+    `compared` has the place and watcher of each run of a comparison, this one first.
     """
 
     def __init__(self, find: Callable[[], TapeSource], arguments: str, note: Notify) -> None:
         self.updates = Broadcast()
         self.history: RunHistory | None = None
+        self.compared: list[tuple[str, RunWatcher]] = [("", self)]
         self._find = find
         self._arguments = arguments
         self._note = note
@@ -49,6 +52,14 @@ class RunWatcher:
         if self._run is None:
             raise PlaceSilent(self._trouble)
         return self._run
+
+    def comparison(self) -> Plain:
+        return compare_runs([(at, each.history) for at, each in self.compared if each.history])
+
+    def version(self) -> str:
+        """Changes with each event of any compared run."""
+        histories = (each.history for _, each in self.compared if each.history)
+        return " ".join(each.view.state.digest.hex()[:16] for each in histories)
 
     async def follow(self, source: TapeSource | None, at: int | None = None) -> None:
         """Runs until cancelled. Once the tape was read up to `at`, only a corrupt one raises."""
@@ -114,7 +125,7 @@ class RunWatcher:
 
     def _publish(self, mode: str, notice: str, moment: Plain) -> None:
         update = {"mode": mode, "notice": notice, "arguments": self._arguments, "moment": moment}
-        self.updates.publish(update)
+        self.updates.publish(update | {"version": self.version()})
 
     async def _leave_copy(self, run: IndexedRun) -> None:
         """Sends the data of a report, so that open pages outlive `demo` and `up`."""
@@ -122,7 +133,7 @@ class RunWatcher:
             with suppress(Failure, TimeoutError):
                 async with asyncio.timeout(PAGE_STOP_SECONDS):
                     await run.catch_up()
-                    bundle = await make_bundle(run, self._arguments)
+                    bundle = await make_bundle(run, self._arguments, self.comparison())
                 self.updates.publish({"mode": "stopped", "bundle": bundle.text}, is_last=True)
 
 

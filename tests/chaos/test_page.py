@@ -165,9 +165,14 @@ def test_the_report_of_the_demo_works_from_disk_without_a_network(page, finished
     page.on("request", lambda request: requests.append(request.url))
     open_report(page, finished_demo, path)
     expect(page.locator("#verdict")).to_have_text("Finished")
+    expect(page.locator("#done")).to_have_text("100%")
+    assert page.locator("#chart-loss text.value").count() >= 5
 
     slide_to(page, 0.6)
 
+    _, *export = shlex.split(page.inner_text("#export"))
+    export[export.index("-o") + 1] = tmp_path / "model"
+    assert json_output(replay(*export, "--json"))["step"] == number(page, "#step")
     assert_command_rebuilds_what_is_shown(page)
     assert [each for each in requests if not each.startswith("blob:")] == [path.as_uri()]
     page.set_viewport_size({"width": 360, "height": 700})
@@ -189,6 +194,28 @@ def test_keys_clicks_and_tables_work_in_a_report(page, tmp_path):
     page.locator("#chart-lanes .mark.refused").nth(-2).click(force=True)
 
     expect(page.locator("#round")).to_contain_text(re.compile("left out.*not finite.*60%.*40%"))
+
+
+def test_a_further_run_is_drawn_followed_and_named_as_text(page, tmp_path):
+    saved_run(tmp_path)
+    tape, other = tmp_path / "run.tape", tmp_path / HOSTILE.replace("/", "")
+    whole, results = tape.read_bytes(), page.locator("#results")
+    other.write_bytes(whole[:1500])
+
+    with watching(tape, tmp_path / "watch.log", other) as (url, _):
+        page.goto(url)
+        expect(results).to_contain_text(f"Run {other.name} has no loss to compare")
+        with other.open("ab") as file:
+            file.write(whole[1500:])
+        expect(results).to_contain_text("Run run.tape reached")
+
+    expect(page.locator("#notice")).to_contain_text("left this copy")
+    expect(page.locator("#overlays .curve")).to_have_count(4)
+    page.click("#by-tokens button")
+    expect(page.locator("#by-tokens table")).to_contain_text(other.name)
+    assert page.locator("img").count() == 0
+    page.set_viewport_size({"width": 360, "height": 700})
+    wait_for(lambda: page.evaluate("document.documentElement.scrollWidth") == 360)
 
 
 class ReportingRun(SampleRun):

@@ -165,7 +165,8 @@ def test_the_axis_advances_through_clock_jumps_and_shortens_pauses():
 def test_thinned_evaluations_are_even_and_end_with_the_newest():
     curve = EvaluationCurve()
     for position in range(3 * COLUMNS_MAX):
-        curve.add(position, evaluated())
+        for step in (position, position, position // 2):  # again by another learner, and late
+            curve.add(position, evaluated(step=step))
 
     assert [each[0] for each in curve.points] == [*range(0, position, 4), position]
 
