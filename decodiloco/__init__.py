@@ -1,7 +1,7 @@
 """Decoupled DiLoCo for PyTorch.
 
-    decodiloco.open_run("run.toml", model)     opens a run with your model
-    decodiloco.join("run.toml", ...)           joins it from any training loop
+    decodiloco.join(model=..., optimizer=...)  joins a run from any training loop
+    decodiloco.open_run("run.toml", model)     opens one by hand
     decodiloco.merge                           the arithmetic, on numpy arrays
 
 These load when they are first used: importing the package loads neither torch nor NATS.
@@ -16,12 +16,12 @@ from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
     from decodiloco import merge as merge
-    from decodiloco.learner.session import join as join
+    from decodiloco.integrations.loop import join as join
     from decodiloco.open_run import open_run as open_run
 
 __all__ = ["join", "merge", "open_run"]
 
-_FUNCTIONS = {"join": "decodiloco.learner.session", "open_run": "decodiloco.open_run"}
+_FUNCTIONS = {"join": "decodiloco.integrations.loop", "open_run": "decodiloco.open_run"}
 
 
 def __getattr__(name: str) -> Any:

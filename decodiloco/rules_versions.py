@@ -77,6 +77,9 @@ class RuleSet:
     neither as a reference, and clipping allows for a delta's steps. The direction gate allows for
     learners with different data."""
 
+    keeps_buffers: bool
+    """Learners may store the running statistics of their norms."""
+
 
 RULE_SETS: Mapping[int, RuleSet] = MappingProxyType(
     {
@@ -96,6 +99,7 @@ RULE_SETS: Mapping[int, RuleSet] = MappingProxyType(
             can_be_steered=False,
             remembers_earlier_senders=False,
             compares_like_work=False,
+            keeps_buffers=False,
         ),
         2: RuleSet(
             refuses_non_finite_loss=False,
@@ -113,6 +117,7 @@ RULE_SETS: Mapping[int, RuleSet] = MappingProxyType(
             can_be_steered=False,
             remembers_earlier_senders=False,
             compares_like_work=False,
+            keeps_buffers=False,
         ),
         3: RuleSet(
             refuses_non_finite_loss=False,
@@ -130,6 +135,7 @@ RULE_SETS: Mapping[int, RuleSet] = MappingProxyType(
             can_be_steered=True,
             remembers_earlier_senders=True,
             compares_like_work=False,
+            keeps_buffers=False,
         ),
         # Its opening names the outer step, which a build of rules 3 would not take.
         4: RuleSet(
@@ -148,6 +154,7 @@ RULE_SETS: Mapping[int, RuleSet] = MappingProxyType(
             can_be_steered=True,
             remembers_earlier_senders=True,
             compares_like_work=True,
+            keeps_buffers=True,
         ),
     }
 )

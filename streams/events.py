@@ -321,7 +321,10 @@ class SettingsChanged(EventBase):
 
 
 class EvaluationReported(EventBase):
-    """The loss, in nats per token, of the merged model at these versions on held-out text."""
+    """The held-out loss of the merged model at these versions.
+
+    An evaluator reports nats per token, and a learner what its script has computed.
+    """
 
     kind = "evaluation_reported"
     speaker: Name
@@ -332,6 +335,20 @@ class EvaluationReported(EventBase):
     tokens: Count
     loss: Finite
     dataset_digest: Digest
+
+
+class BuffersStored(EventBase):
+    """The running statistics that a learner has for this merge are durable in the store.
+
+    Never written under rules 1 to 3. The first for the last merge belong to the final model.
+    """
+
+    kind = "buffers_stored"
+    speaker: Name
+    life: Count
+    said: Count
+    step: Count
+    manifest: Manifest
 
 
 class SnapshotStored(EventBase):
@@ -444,6 +461,7 @@ RunEvent = (
     | QuorumChanged
     | SettingsChanged
     | EvaluationReported
+    | BuffersStored
     | CheckpointStored
     | SnapshotStored
     | HorizonRaised
@@ -463,6 +481,7 @@ LearnerMessage = (
     | CheckpointStored
     | CheckpointWritten
     | EvaluationReported
+    | BuffersStored
     | HardshipInjected
     | RetentionAsked
     | SettingsChanged
@@ -499,6 +518,7 @@ def sender_of(message: LearnerMessage) -> str:
     match message:
         case (
             EvaluationReported()
+            | BuffersStored()
             | HardshipInjected()
             | RetentionAsked()
             | SettingsChanged()

@@ -15,8 +15,11 @@ from decodiloco.cli.options import (
     WaitForOpen,
     find_config,
     find_folder,
+    given_command,
+    prepare_process,
 )
 from decodiloco.config.times import OPEN_WAIT_SECONDS
+from decodiloco.process.command_line import DEFAULT_RUN, INTERRUPTED, default_run
 from streams.errors import AskedWrongly
 from streams.sanitize import sanitize_lines
 
@@ -60,11 +63,15 @@ def revoke(name: GuestName, run: ConfigArgument = None, folder: RunFolder = None
 
 
 def join(
+    context: typer.Context,
     path: Annotated[Path, typer.Argument(metavar="INVITATION", help="Written by `invite`.")],
     settings: Settings = None,
     wait_seconds: WaitForOpen = OPEN_WAIT_SECONDS,
 ) -> None:
     """Train in another machine's run. Config, model and text come from the run.
+
+    With `-- COMMAND`, your script trains instead, on its own data, and is restarted if it dies.
+    An invitation never carries code or a command.
 
     It opens no port, and obeys HTTPS_PROXY. Run it again to continue after a stop. Under
     `torchrun -m decodiloco join`, all ranks together are one learner.
@@ -72,6 +79,7 @@ def join(
     from streams.access.invitation import MARK, read_invitation
     from streams.access.key_file import OTHER_USERS_MODE
 
+    command = given_command(context)
     if MARK.decode() in str(path):
         raise AskedWrongly("save the invitation in a file and name that; others can see arguments")
     invitation = read_invitation(path)
@@ -82,7 +90,16 @@ def join(
     if path.stat().st_mode & OTHER_USERS_MODE:
         typer.echo(sanitize_lines(f"other users can read {path}: chmod 600 {path}"), err=True)
     typer.echo(f"joining as {invitation.identity} at {invitation.address} ...", err=True)
-    roles.learner(path, settings=settings, wait_seconds=wait_seconds)
+    if not command:
+        roles.learner(path, settings=settings, wait_seconds=wait_seconds)
+        return
+    from decodiloco.connect.wait_for_open import wait_for_open
+    from decodiloco.local.guest_script import run_guest
+
+    config, _ = prepare_process(path, settings, "learner", None)
+    wait_for_open(config, "learner", wait_seconds)
+    if not run_guest(config, path, settings or (), command):
+        raise typer.Exit(INTERRUPTED)
 
 
 def _run_folder(run: Path | None, given: Path | None) -> Path:
@@ -90,6 +107,8 @@ def _run_folder(run: Path | None, given: Path | None) -> Path:
     from decodiloco.config.loading import read_tables
     from decodiloco.local.local_config import local_config
 
+    if run is None and given is None and not Path(DEFAULT_RUN).exists():
+        return Path(default_run())
     if folder := find_folder(run, given):
         return folder
     path = find_config(run)

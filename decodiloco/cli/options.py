@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import os
+import shutil
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
+from typer.core import TyperCommand
 
 from decodiloco.process.command_line import DEFAULT_RUN, default_config, default_run, run_argument
 from streams.errors import AskedWrongly
@@ -37,6 +39,37 @@ WaitForOpen = Annotated[
 ]
 
 
+class TakesCommand(TyperCommand):
+    """Keeps the words after `--` for `given_command`."""
+
+    def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
+        if "--" in args and not _is_only_the_run(rest := args[args.index("--") + 1 :]):
+            ctx.meta["command"], args = rest, args[: args.index("--")]
+        elif any(each.endswith(".py") and "=" not in each for each in args):
+            raise AskedWrongly("put `--` before your command, as in `-- python train.py`")
+        return super().parse_args(ctx, args)
+
+    def collect_usage_pieces(self, ctx: Any) -> list[str]:
+        return [*super().collect_usage_pieces(ctx), "[-- COMMAND ...]"]
+
+
+def _is_only_the_run(words: list[str]) -> bool:
+    """As in `up -- run.toml`, where `--` only ends the options."""
+    if len(words) != 1 or words[0].endswith((".py", ".sh")):
+        return False
+    is_data = os.access(words[0], os.F_OK) and not shutil.which(words[0])
+    return is_data or words[0].endswith((".toml", ".invite"))
+
+
+def given_command(context: typer.Context) -> tuple[str, ...]:
+    """The user's command, checked; empty if there is none."""
+    from decodiloco.local.script_learners import check_command
+
+    if command := tuple(context.meta.get("command", ())):
+        check_command(command)
+    return command
+
+
 def find_config(run: Path | None, option: Path | None = None) -> Path:
     """The TOML file that RUN or --config names, or run.toml in the current folder."""
     if run is not None and option is not None:
@@ -47,7 +80,7 @@ def find_config(run: Path | None, option: Path | None = None) -> Path:
 
 def find_run_config(run: Path | None, option: Path | None, settings: list[str] | None) -> Path:
     """As `find_config`, for a command about an existing run. `--set` may describe another one."""
-    path = find_config(run, option)
+    path = find_config(run, option) if run or option or settings else Path(DEFAULT_RUN)
     return find_config(Path(default_run())) if path == Path(DEFAULT_RUN) and not settings else path
 
 

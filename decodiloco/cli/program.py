@@ -12,6 +12,7 @@ from typing import Any
 from typer.core import TyperGroup
 
 from decodiloco.cli import data, init, invite, maintain, observe, roles, start, steer
+from decodiloco.cli.options import TakesCommand
 from decodiloco.process.command_line import examples, new_program, run_program
 
 _SECTIONS: dict[str, list[str]] = {}
@@ -40,6 +41,8 @@ def _add(section: str, name: str, function: Callable[..., None], summary: str, *
     if function is observe.run_replay:  # it gets all arguments, --help too
         passed_on = {"allow_extra_args": True, "ignore_unknown_options": True}
         options |= {"help": summary, "add_help_option": False, "context_settings": passed_on}
+    if function in (start.up, invite.join):
+        options["cls"] = TakesCommand
     app.command(name, short_help=summary, **options)(function)
     _SECTIONS.setdefault(section, []).append(name)
 
@@ -68,7 +71,8 @@ _add(
     "data run.toml --set training.data=chats.jsonl --all",
 )  # fmt: skip
 _add(
-    "Start", "up", start.up, "Run a whole cluster for your config on this machine.",
+    "Start", "up", start.up, "Run a whole cluster for your script or config here.",
+    "up --learners 2 -- python train.py --lr 3e-4",
     "up --learners 2 --syncers 1 --set end.merges=50",
     "up run.toml --learners 2 --mergers 1 --spot nights.csv",
     "up --listen rented.example --learners 1",
@@ -87,6 +91,7 @@ _add(
 _add(
     "Other machines", "join", invite.join, "Train in the run of an invitation.",
     "join home.invite",
+    "join home.invite -- torchrun --nproc-per-node 2 train.py",
     "join home.invite --set here.device=cuda",
 )  # fmt: skip
 _add(

@@ -16,10 +16,11 @@ from decodiloco.cli.options import (
     Settings,
     find_config,
     find_folder,
+    given_command,
     prepare_process,
 )
 from decodiloco.config.times import CONFIG_STORE_SECONDS_MAX
-from decodiloco.process.command_line import AsJson, StoreEndpoint, either_spelling
+from decodiloco.process.command_line import DEFAULT_RUN, AsJson, StoreEndpoint, either_spelling
 from streams.errors import AskedWrongly, Failure
 from streams.json_text import to_json
 
@@ -93,9 +94,12 @@ def demo(
 
 
 def up(
+    context: typer.Context,
     run: ConfigArgument = None,
     config: ConfigOption = None,
-    learners: Annotated[int, typer.Option(help="Number of learners.")] = 3,
+    learners: Annotated[
+        int | None, typer.Option(help="Number of learners; default 3, or 1 with a command.")
+    ] = None,
     syncers: Annotated[int, typer.Option(help="Number of syncers: a leader and standbys.")] = 2,
     mergers: Annotated[
         int, typer.Option(help="Number of mergers; with 0 the leading syncer merges.")
@@ -126,7 +130,10 @@ def up(
         typer.Option(metavar="[ADDRESS:]PORT", help="Where to listen, if that port is forwarded."),
     ] = None,
 ) -> None:
-    """Run a whole cluster for your own config on this machine, to the end of its run.
+    """Run a whole cluster on this machine, to the end of its run.
+
+    With `-- COMMAND`, each learner is that command, with an equal share of the GPUs, and no config
+    is needed. The same command continues an interrupted run.
 
     Without here.store, the store and the NATS server are in the run folder.
 
@@ -144,9 +151,18 @@ def up(
         raise AskedWrongly("--bind needs --listen, the address that other machines use")
     address = None if listen is None else ListenAddress.parse(listen, bind)
     trace = read_trace(spot) if spot else None
-    size = ClusterSize(learners, syncers, mergers, trace, ranks, page, page_port, address)
-    folder = find_folder(run, folder, config, settings)
-    raise typer.Exit(local_demo.up(find_config(run, config), settings or (), folder, size, as_json))
+    command = given_command(context)
+    if command and (ranks != 1 or spot):
+        raise AskedWrongly(
+            "--ranks and --spot are for the built-in trainer; for several ranks, make your command "
+            "`torchrun --nproc-per-node N ...`"
+        )
+    count = (1 if command else 3) if learners is None else learners
+    size = ClusterSize(count, syncers, mergers, trace, ranks, page, page_port, address, (), command)
+    path = None
+    if run or config or not command or Path(DEFAULT_RUN).exists():
+        folder, path = find_folder(run, folder, config, settings), find_config(run, config)
+    raise typer.Exit(local_demo.up(path, settings or (), folder, size, as_json))
 
 
 def show_config(

@@ -43,6 +43,17 @@ MERGER_POLL_SECONDS_MAX = Timeout(
 )
 
 # The learner:
+HOLD_SECONDS = Timeout(
+    10.0,
+    "a merge, while a learner holds back; doubled each time that none comes",
+    "it trains one step",
+)
+HOLD_POLL_SECONDS = Timeout(0.5, "the same, between looks at signals and ranks", "another look")
+REPORT_SECONDS_MAX = Timeout(
+    60.0,
+    "the versions of a merge to evaluate, or the transfer of a held-out loss or of statistics",
+    "a warning; the learner goes on without",
+)
 RESEND_SECONDS = Timeout(
     5.0, "a message to appear on the tape", "it is sent again with the same number"
 )
@@ -242,6 +253,9 @@ RESTART_PAUSE_SECONDS = Timeout(1.0, "a process that failed, first pause", "it i
 RESTART_PAUSE_SECONDS_MAX = Timeout(15.0, "a process that failed, longest pause", "it is restarted")
 RESTARTS_RESET_SECONDS = Timeout(
     60.0, "a restarted process that keeps running", "its restart count is reset"
+)
+SCRIPT_BAR_SECONDS = Timeout(
+    10.0, "the end of a line of a script, such as a progress bar", "its newest state is shown"
 )
 SIGTERM_SECONDS = Timeout(30.0, "a process to exit after SIGTERM", "it gets SIGKILL")
 PAGE_EXIT_SECONDS = Timeout(6.0, "the page to exit after SIGTERM", "it gets SIGKILL")

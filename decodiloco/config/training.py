@@ -26,6 +26,7 @@ FITTED_KEYS = (
 )
 """The settings whose defaults depend on the model of `model.from`."""
 
+LARGE_PARAMETERS = 10**7  # from here on, a run keeps only a few versions by default
 HF_CPU_SEQUENCES = 4  # the default batch of such a model on the CPU
 
 _Beta = Annotated[float, Field(ge=0, lt=1)]

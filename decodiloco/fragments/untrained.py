@@ -48,6 +48,16 @@ def untrained_shards(model: nn.Module, unchecked: Sequence[str] = ()) -> list[Sh
     return shards
 
 
+def running_statistics(model: nn.Module) -> dict[str, torch.Tensor]:
+    """The buffers that BatchNorm and its relatives estimate from a learner's data, by name."""
+    return {
+        prefix + name: local_tensor(buffer)
+        for prefix, module in unwrapped_modules(model)
+        for name in _RUNNING_STATISTICS
+        if (buffer := module._buffers.get(name)) is not None and not is_lazy(buffer)
+    }
+
+
 def is_unchecked(name: str, patterns: Sequence[str]) -> bool:
     """Whether `run.unchecked_tensors` exempts a tensor."""
     return any(fnmatchcase(name, pattern) for pattern in patterns)

@@ -11,6 +11,7 @@ from collections.abc import Sequence
 from decodiloco.health.problems import KINDS, Problem, kind_of_wait
 from streams.heartbeats import Heartbeat, HeartbeatValue
 
+FINAL_EVALUATION = "final evaluation"  # what a learner that has finished may stay for
 PROBLEMS_SENT_MAX = 4
 TEXT_BYTES_MAX = 280  # five texts and their keys must fit into a heartbeat
 

@@ -190,9 +190,12 @@ class LoaderPasses:
             and not isinstance(loader.dataset, IterableDataset)
             and loader.batch_sampler is not None
         )
-        self._indices: _RemainingIndices | None = None
-        if self.is_indexed and _package_of(type(loader).__iter__) in ("torch", "torchdata"):
-            self._indices = _RemainingIndices(loader.batch_sampler)
+        self._maker = _package_of(type(loader).__iter__) if self.is_indexed else ""
+        self.can_choose = self._maker in ("torch", "torchdata") or (
+            self._maker == "accelerate" and "Dispatcher" not in type(loader).__name__
+        )
+        self._indices = _ChosenIndices()
+        if self.can_choose:
             options = {name: getattr(loader, name) for name in _LOADER_OPTIONS}
             self._copy = DataLoader(loader.dataset, batch_sampler=self._indices, **options)
 
@@ -223,9 +226,8 @@ class LoaderPasses:
 
     def read(self, skipped: int) -> Iterator[Any]:
         """One pass without its first batches. They are loaded only if there is no other way."""
-        if self._indices is not None:
-            self._indices.skipped = skipped
-            return iter(self._copy)
+        if self._maker in ("torch", "torchdata"):
+            return self.choose(self._loader.batch_sampler, skipped)
         if skipped and self.is_indexed and _package_of(type(self._loader)) == "accelerate":
             accelerate = importlib.import_module("accelerate")
             if skipped >= len(self._loader):
@@ -234,6 +236,14 @@ class LoaderPasses:
         if skipped:
             REAL_HOST.logger("learner").info("reading the data up to the cursor", batches=skipped)
         return islice(self._loader, skipped, None)
+
+    def choose(self, batches: Iterable[list[int]], skipped: int = 0) -> Iterator[Any]:
+        """Loads the batches with these indices. Needs `can_choose`."""
+        self._indices.batches, self._indices.skipped = batches, skipped
+        if self._maker == "accelerate" and (device := self._loader.device) is not None:
+            send = importlib.import_module("accelerate.utils").send_to_device
+            return (send(batch, device) for batch in self._copy)
+        return iter(self._copy)
 
     def _first_number(self, *names: str) -> int:
         values = (getattr(part, name, None) for part in self._parts for name in names)
@@ -245,14 +255,14 @@ def is_mosaic(part: object) -> bool:
     return any(kind.__module__.startswith("streaming.base.") for kind in type(part).__mro__)
 
 
-class _RemainingIndices:
-    def __init__(self, batch_sampler: Any) -> None:
-        self._batch_sampler = batch_sampler
+class _ChosenIndices:
+    def __init__(self) -> None:
+        self.batches: Iterable[list[int]] = ()
         self.skipped = 0
 
     def __iter__(self) -> Iterator[list[int]]:
         # Lazy: a loader with subprocesses calls `iter` twice, and must shuffle only once.
-        yield from islice(self._batch_sampler, self.skipped, None)
+        yield from islice(self.batches, self.skipped, None)
 
 
 def _package_of(definition: Any) -> str:

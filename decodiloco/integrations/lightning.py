@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from collections import deque
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable
 from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
@@ -16,7 +15,10 @@ from torch import nn
 from torch.optim.lr_scheduler import LRScheduler
 
 from decodiloco.config import Config
-from decodiloco.integrations.data import DataSource, ResumableBatches, warn
+from decodiloco.integrations.data import DataSource, warn
+from decodiloco.integrations.length import measure_data
+from decodiloco.integrations.lightning_feed import BatchFeed
+from decodiloco.integrations.lightning_script import SharedFit
 from decodiloco.integrations.progress import (
     Schedule,
     StatePart,
@@ -35,8 +37,11 @@ from streams.errors import AskedWrongly
 class LightningLearner(Callback):  # type: ignore[misc]  # mypy skips this extra
     """Opens the run if necessary, joins it, and stops the trainer at its end.
 
-        learner = LightningLearner("run.toml", "a")
-        Trainer(callbacks=[learner]).fit(module, learner.batches(loader))
+        Trainer(callbacks=[LightningLearner()]).fit(module, loader)
+
+    Without `config`, the run is the launcher's. Its learners then share the trainer's epochs or
+    steps, and validations and checkpoints are of the merged weights. With one, each learner keeps
+    the trainer's own length and schedule, and `fit` needs `batches(loader)`.
 
     Data, epochs, schedules and the state of callbacks continue from the cursor. State that cannot
     is refused, unless its class name is in the set `not_resumed`. `model` is the part of the
@@ -49,7 +54,7 @@ class LightningLearner(Callback):  # type: ignore[misc]  # mypy skips this extra
 
     def __init__(
         self,
-        config: Path | str | Config,
+        config: Path | str | Config | None = None,
         learner: str | None = None,
         *,
         model: nn.Module | None = None,
@@ -60,16 +65,17 @@ class LightningLearner(Callback):  # type: ignore[misc]  # mypy skips this extra
         self._model, self._count_tokens = model, count_tokens
         self._exits = ExitStack()
         self._trainer: Any = None
-        self._feed: _BatchFeed | None = None
+        self._feed: BatchFeed | None = None
         self._pending = MicroBatches()
         self._monitored: dict[str, float] = {}
         self._has_joined = self._has_stepped = False
         self._global_step = self._resumed_batches = 0
         self._cursor: Any = None
+        self._shared: SharedFit | None = None
 
     def batches(self, data: DataSource, use_state: bool = False) -> Iterable[Any]:
         """What to pass to `fit` or return from `train_dataloader`; see `ResumableBatches`."""
-        self._feed = _BatchFeed(data, use_state, self._data_position)
+        self._feed = BatchFeed(data, use_state, self._data_position)
         return self._feed
 
     def setup(self, trainer: Any, module: Any, stage: str) -> None:
@@ -95,6 +101,8 @@ class LightningLearner(Callback):  # type: ignore[misc]  # mypy skips this extra
         self._wrap(batches, "reset", self._begin_batches)
         self._wrap(batches, "on_advance_end", self._after_batch)
         self._wrap(fit, "on_advance_end", self._after_batches)
+        if self._config is None:
+            self._shared = SharedFit(trainer, schedulers, self._wrap, self.batches)
         if not (trainer.ckpt_path or trainer.strategy.restore_checkpoint_after_setup):
             self._join()
 
@@ -105,6 +113,8 @@ class LightningLearner(Callback):  # type: ignore[misc]  # mypy skips this extra
         self._has_stepped, self._global_step = False, trainer.global_step
         if self._feed is not None:
             self._cursor = self._feed.take_cursor()
+        if self._shared:
+            self._shared.before_batch()
 
     def on_train_batch_end(
         self, trainer: Any, module: Any, outputs: Any, batch: Any, index: int
@@ -116,7 +126,10 @@ class LightningLearner(Callback):  # type: ignore[misc]  # mypy skips this extra
             self._pending.add(self._count_tokens(batch), float("nan"))
         if not self._has_stepped and trainer.global_step != self._global_step:
             self._pending = MicroBatches()  # a scaler skipped the step
-        if self.session.clock.closing:  # so that the last checkpoint has the final parameters
+        if self._shared and self._has_stepped:
+            self._report()
+            self._shared.after_step()
+        elif self.session.clock.closing:  # so that the last checkpoint has the final parameters
             self._report()
 
     def on_validation_end(self, trainer: Any, module: Any) -> None:
@@ -139,12 +152,12 @@ class LightningLearner(Callback):  # type: ignore[misc]  # mypy skips this extra
                 self.session.leave("preempted")
             exits.__exit__(type(error), error, error.__traceback__)
 
-    def _wrap(self, loop: Any, name: str, wrapper: Callable[..., None]) -> None:
+    def _wrap(self, loop: Any, name: str, wrapper: Callable[..., Any]) -> None:
         method = getattr(loop, name)
 
-        def wrapped(*args: Any) -> None:
+        def wrapped(*args: Any) -> Any:
             is_tuning = self not in self._trainer.callbacks  # a tuner hides the callbacks
-            (method if is_tuning else partial(wrapper, method))(*args)
+            return (method if is_tuning else partial(wrapper, method))(*args)
 
         setattr(loop, name, wrapped)
         self._exits.callback(delattr, loop, name)
@@ -154,10 +167,17 @@ class LightningLearner(Callback):  # type: ignore[misc]  # mypy skips this extra
             return
         trainer, skipped = self._trainer, SkippedSteps()
         model = trainer.model if self._model is None else self._model
-        open_run(self._config, model, exist_ok=True)
         is_own = not Path(trainer.ckpt_path or "").name.startswith(".")  # not a tuner's
         with warn_if_replaced(model, is_own and trainer.ckpt_path):
-            session = join(self._config, self._learner, model, trainer.optimizers)
+            if self._config is not None:
+                open_run(self._config, model, exist_ok=True)
+                session = join(self._config, self._learner, model, trainer.optimizers)
+            else:
+                self._set_up_data()
+                if not (self._shared and self._feed):
+                    raise AskedWrongly("Lightning has nothing to train; remove the callback")
+                data = measure_data(self._feed.data, self._count_tokens)
+                session = self._shared.join(self._learner, model, data, _length(trainer))
             self.session = self._exits.enter_context(session)
         self._has_joined, self._has_stepped, self._pending = True, False, MicroBatches()
         self._exits.callback(setattr, self, "_has_joined", False)
@@ -170,15 +190,15 @@ class LightningLearner(Callback):  # type: ignore[misc]  # mypy skips this extra
         for optimizer in trainer.optimizers:
             self._exits.enter_context(optimizer.register_step_post_hook(after_step))
 
-    def _data_position(self) -> tuple[int, Any] | None:
-        """Slot and cursor; None for a tuner, and for an estimate of the steps before the join."""
+    def _data_position(self) -> tuple[Session, Any] | None:
+        """With the cursor; None for a tuner, and for an estimate of the steps before the join."""
         if self._trainer is None:
             raise AskedWrongly(
                 "Lightning read the data before the learner joined; put the LightningLearner in "
                 "`callbacks`"
             )
         is_training = self._has_joined and self in self._trainer.callbacks
-        return (self.session.slot, self._cursor) if is_training else None
+        return (self.session, self._cursor) if is_training else None
 
     def _run(self, run: Callable[[], None]) -> None:
         self._join()
@@ -187,10 +207,7 @@ class LightningLearner(Callback):  # type: ignore[misc]  # mypy skips this extra
             progress.counters = None  # another kind of trainer wrote them
         at = progress.counters or _read_counters(trainer)  # those of a checkpoint, or zeros
         _write_counters(trainer, at)  # `train_dataloader` may read them
-        if self._feed is not None:
-            self._feed.close()
-        trainer.fit_loop._combined_loader = None  # what was read before the join
-        trainer.fit_loop.setup_data()
+        self._set_up_data()
         at = at.scaled(_length(trainer))
         if progress.counters is None and (steps := progress.steps):
             accumulated = trainer.accumulate_grad_batches
@@ -200,17 +217,30 @@ class LightningLearner(Callback):  # type: ignore[misc]  # mypy skips this extra
             configs = trainer.lr_scheduler_configs * trainer.lightning_module.automatic_optimization
             progress.restore_from_counts([done[one.interval] // one.frequency for one in configs])
         _write_counters(trainer, at)
-        self._resumed_batches = at.batches
+        self._resumed_batches = 0 if self._shared else at.batches
         if self._feed is None:
             warn("the data starts over after a restart; pass learner.batches(loader) to fit")
-        elif not progress.steps:
+        elif not (progress.steps or self._shared):
             self._feed.seek(at)
         progress.restore()
         for each in trainer.early_stopping_callbacks if progress.steps else ():
             waited = max(1, each.patience) if each.stopped_epoch else each.wait_count
             trainer.should_stop |= has_stopped(each, waited, each.patience)
         self._stop_at_end()
+        self._begin_shared_epoch(0)
         run()
+
+    def _set_up_data(self) -> None:
+        if self._feed is not None:
+            self._feed.close()
+        self._trainer.fit_loop._combined_loader = None  # what was read before the join
+        self._trainer.fit_loop.setup_data()
+
+    def _begin_shared_epoch(self, done: int) -> None:
+        if self._shared and not self.session.finished:
+            epoch, epochs = self._shared.begin_epoch(done), self._trainer.fit_loop.epoch_progress
+            _set(epochs.total, epoch)
+            _set(epochs.current, epoch)
 
     def _start(self, start: Callable[[], None]) -> None:
         start()
@@ -246,6 +276,7 @@ class LightningLearner(Callback):  # type: ignore[misc]  # mypy skips this extra
     def _after_batches(self, end: Callable[[], None]) -> None:
         end()
         self._report()
+        self._begin_shared_epoch(self._trainer.current_epoch)
 
     def _report(self) -> None:
         if self._has_stepped:
@@ -322,56 +353,3 @@ def _name_beside(resumed: Path, name: Callable[..., str], *args: Any, **given: A
     """ModelCheckpoint would write over its own last or best file, also over the resumed one."""
     path, later = name(*args, **given), {**given, "ver": (given.get("ver") or 0) + 1}
     return name(*args, **later) if Path(path).absolute() == resumed else path
-
-
-class _BatchFeed:
-    """Lightning may read ahead, so each batch is kept with its cursor until it is trained."""
-
-    def __init__(
-        self, data: DataSource, use_state: bool, position: Callable[[], tuple[int, Any] | None]
-    ) -> None:
-        self._data, self._use_state, self._position = data, use_state, position
-        self._batches: ResumableBatches | None = None
-        self._ahead: deque[tuple[Any, Any]] = deque()
-
-    @property
-    def dataset(self) -> Any:
-        """Limits the batch sizes that a tuner tries."""
-        return self._loader().dataset
-
-    def open(self) -> ResumableBatches:
-        if (position := self._position()) is None:
-            return ResumableBatches(self._data, 0, None)
-        if self._batches is None:
-            self._batches = ResumableBatches(self._data, *position, self._use_state)
-        return self._batches
-
-    def seek(self, at: TrainerCounters) -> None:
-        """A stream has been read ahead, and starts over as after any checkpoint of Lightning."""
-        if not self._ahead:
-            self.open().seek(at.epochs, at.batches)
-
-    def close(self) -> None:
-        self._batches = None
-        self._ahead.clear()
-
-    def take_cursor(self) -> Any:
-        if not self._ahead:
-            raise AskedWrongly("Lightning trains on other data; pass learner.batches(...) to fit")
-        return self._ahead.popleft()[1]
-
-    def __len__(self) -> int:
-        return len(self._loader())  # Lightning takes a TypeError for an endless stream
-
-    def __iter__(self) -> Iterator[Any]:
-        batches = self.open()
-        is_trained = batches is self._batches
-        yield from [batch for batch, _ in self._ahead if is_trained]
-        for batch in batches:
-            if batch is not None:
-                if is_trained:
-                    self._ahead.append((batch, batches.cursor))
-                yield batch
-
-    def _loader(self) -> Any:
-        return self._data if isinstance(self._data, Iterable) else self.open().loader

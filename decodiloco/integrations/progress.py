@@ -25,7 +25,7 @@ from streams.codec import pack
 from streams.errors import AskedWrongly
 from streams.event_parts import CURSOR_BYTES_MAX
 
-_SCHEDULED = ("lr", "momentum", "betas", "weight_decay")  # of the entries of a parameter group
+SCHEDULED = ("lr", "momentum", "betas", "weight_decay")  # of the entries of a parameter group
 _TOO_LARGE = f"it does not fit a cursor of {CURSOR_BYTES_MAX} bytes"
 
 
@@ -71,14 +71,14 @@ class Schedule:
     def __init__(self, optimizers: Sequence[Any], schedulers: Sequence[Any], key: int = 0) -> None:
         self._optimizers, self._schedulers, self._key = optimizers, schedulers, key
         self.name = "+".join(type(each).__name__ for each in schedulers) or "param_groups"
-        self.is_replayable = all(_is_replayable(x) and _count(x) is not None for x in schedulers)
+        self.is_replayable = all(is_replayable(x) and step_count(x) is not None for x in schedulers)
         self.built = b""
         with suppress(ValueError):
             self.built = self.pack()
 
     @property
     def counts(self) -> list[int]:
-        return [_count(each) or 0 for each in self._schedulers]
+        return [step_count(each) or 0 for each in self._schedulers]
 
     @property
     def rate(self) -> float | None:
@@ -88,17 +88,14 @@ class Schedule:
 
     def pack(self) -> bytes:
         """Raises ValueError, also for device tensors: those would be read at every step."""
-        rates = [{key: each[key] for key in _SCHEDULED if key in each} for each in self._groups()]
+        rates = [{key: each[key] for key in SCHEDULED if key in each} for each in self._groups()]
         states = [each.state_dict() for each in self._schedulers]
         return StatePacker(reads_device=False).pack([rates, states, self._key])
 
     def load(self, packed: bytes) -> None:
         """Raises ValueError if the number of groups differs."""
         rates, states, _ = unpack_state(packed)
-        for group, values in list(zip(self._groups(), rates, strict=True)):
-            for key, value in values.items():
-                is_shared = isinstance(group[key], torch.Tensor)  # a compiled step refers to it
-                group[key] = group[key].copy_(torch.as_tensor(value)) if is_shared else value
+        load_rates(self._groups(), rates)
         for scheduler, state in zip(self._schedulers, states, strict=True):
             scheduler.load_state_dict(state)
 
@@ -112,7 +109,7 @@ class Schedule:
         with catch_warnings():
             filterwarnings("ignore", message=r".*`optimizer\.step\(\)`")
             for scheduler, done, count in zip(self._schedulers, self.counts, counts, strict=False):
-                for _ in range(done, count if _is_replayable(scheduler) else 0):
+                for _ in range(done, count if is_replayable(scheduler) else 0):
                     scheduler.step()
 
     def _groups(self) -> list[dict[str, Any]]:
@@ -258,6 +255,14 @@ class TrainerProgress:
         self._lost.add(key)
 
 
+def load_rates(groups: Sequence[dict[str, Any]], rates: Sequence[Mapping[str, Any]]) -> None:
+    """Raises ValueError if the number of groups differs."""
+    for group, values in list(zip(groups, rates, strict=True)):
+        for key, value in values.items():
+            is_shared = isinstance(group[key], torch.Tensor)  # a compiled step refers to it
+            group[key] = group[key].copy_(torch.as_tensor(value)) if is_shared else value
+
+
 def has_stopped(callback: Any, waited: int, patience: int) -> bool:
     """Whether early stopping had ended an earlier incarnation. It would act only an epoch later."""
     if has_waited := waited >= max(1, patience):
@@ -266,15 +271,15 @@ def has_stopped(callback: Any, waited: int, patience: int) -> bool:
     return has_waited
 
 
-def _count(scheduler: Any) -> int | None:
+def step_count(scheduler: Any) -> int | None:
     """How often it has stepped, if it knows. A ChainedScheduler leaves that to its members."""
     members = getattr(scheduler, "_schedulers", None)
     if hasattr(scheduler, "last_epoch"):
         return int(scheduler.last_epoch)
-    return _count(members[0]) if members else None
+    return step_count(members[0]) if members else None
 
 
-def _is_replayable(scheduler: Any) -> bool:
+def is_replayable(scheduler: Any) -> bool:
     """Whether its rates depend only on how often it has stepped."""
     arguments = inspect.signature(scheduler.step).parameters.values()
     needs_value = any(each.default is each.empty and each.kind <= 1 for each in arguments)
@@ -310,5 +315,6 @@ def tokens_in(batch: Any) -> int:
     if isinstance(batch, torch.Tensor) and batch.ndim:
         return batch.numel() if batch.dtype in (torch.int32, torch.int64) else len(batch)
     raise AskedWrongly(
-        f"cannot count the tokens of a {type(batch).__name__}; pass count_tokens to the callback"
+        f"cannot count the tokens of a {type(batch).__name__}; pass count_tokens to the callback "
+        "or to `join`"
     )

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import signal
+import sys
 import threading
 from collections.abc import Callable
 from contextlib import ExitStack
@@ -17,6 +18,7 @@ from transformers.trainer_utils import has_length
 
 from decodiloco.config import Config
 from decodiloco.integrations.data import DataSource, ResumableBatches, warn
+from decodiloco.integrations.length import measure_data
 from decodiloco.integrations.progress import (
     Schedule,
     StatePart,
@@ -26,6 +28,7 @@ from decodiloco.integrations.progress import (
     tokens_in,
     warn_if_replaced,
 )
+from decodiloco.integrations.transformers_script import SharedTrainer
 from decodiloco.learner.machine.state import LeaveReason
 from decodiloco.learner.session import Session, join
 from decodiloco.learner.step_hook import Loss, SkippedSteps
@@ -38,7 +41,11 @@ _STATE_KEPT = ("best_metric", "best_global_step", "best_model_checkpoint", "num_
 class TransformersLearner(TrainerCallback):  # type: ignore[misc]  # mypy skips this extra
     """Opens the run if necessary, joins it, and stops the trainer at its end or on SIGTERM.
 
-        trainer.add_callback(TransformersLearner(trainer, "run.toml", "a"))
+        trainer.add_callback(TransformersLearner(trainer))
+
+    Without `config`, the run is the launcher's. Its learners then share the trainer's epochs or
+    steps, and evaluations and checkpoints are of the merged weights. With one, each learner keeps
+    the trainer's own length and schedule.
 
     Data, `global_step`, epochs, the schedule and the state of callbacks continue from the cursor.
     State that cannot is refused, unless its class name is in the set `not_resumed`. `data` replaces
@@ -54,7 +61,7 @@ class TransformersLearner(TrainerCallback):  # type: ignore[misc]  # mypy skips 
     def __init__(
         self,
         trainer: Any,
-        config: Path | str | Config,
+        config: Path | str | Config | None = None,
         learner: str | None = None,
         *,
         data: DataSource | None = None,
@@ -73,6 +80,7 @@ class TransformersLearner(TrainerCallback):  # type: ignore[misc]  # mypy skips 
         self._kept: set[str] = set()
         self._has_stepped = self._is_skipped = self._is_starting = self._is_after_step = False
         self._lacks_first_step = self._ignores_data_skip = False
+        self._shared = SharedTrainer(trainer) if config is None else None
         wrappers: dict[str, Callable[..., Any]] = {
             "train": self._train,
             "set_initial_training_values": self._plan,
@@ -95,18 +103,18 @@ class TransformersLearner(TrainerCallback):  # type: ignore[misc]  # mypy skips 
         schedule = self._schedule or Schedule([given["optimizer"]], [given["lr_scheduler"]])
         self._progress = TrainerProgress(schedule, parts, self.not_resumed)
         self._progress.check()
-        self._join(given["optimizer"])
+        self._join(given["optimizer"], given["train_dataloader"])
         self._resume(args, state, given["train_dataloader"])
         control.should_training_stop = self.session.finished or self._is_at_limit(state)
         for each in (each for each in stateful if isinstance(each, EarlyStoppingCallback)):
             waited, patience = each.early_stopping_patience_counter, each.early_stopping_patience
             control.should_training_stop |= has_stopped(each, waited, patience)
-        saved = Path(args.output_dir).glob("checkpoint-*/trainer_state.json")  # its last file
+        saved = self._output_dir().glob("checkpoint-*/trainer_state.json")  # its last file
         self._kept = {each.parent.name for each in saved}
         is_new = not (self._checkpoint or state.global_step)
         if is_new and self._kept and args.load_best_model_at_end:
             raise AskedWrongly(
-                f"{args.output_dir} has {min(self._kept)} from another training, which is never "
+                f"{self._output_dir()} has {min(self._kept)} from another training, which is never "
                 "overwritten and which load_best_model_at_end could load; use another output_dir, "
                 "or pass resume_from_checkpoint"
             )
@@ -128,7 +136,10 @@ class TransformersLearner(TrainerCallback):  # type: ignore[misc]  # mypy skips 
         self._has_stepped, self._is_after_step = not is_skipped, True
         if is_skipped:
             self._tokens, self._loss = 0, 0.0
-        if self.session.clock.closing:  # so that the last checkpoint has the final parameters
+        if self._shared:
+            self._report()
+            self._shared.after_step(self._at.epochs)
+        elif self.session.clock.closing:  # so that the last checkpoint has the final parameters
             self._report()
 
     def on_log(self, args: Any, state: Any, control: Any, logs: Any = (), **given: Any) -> None:
@@ -140,11 +151,18 @@ class TransformersLearner(TrainerCallback):  # type: ignore[misc]  # mypy skips 
                 logs[name] = logs.get(name, 0) * steps / state.max_steps
             state.log_history[-1].update(logs)
 
-    def _join(self, optimizer: Any) -> None:
+    def _join(self, optimizer: Any, loader: Any) -> None:
         model, skipped = self._trainer.model_wrapped, SkippedSteps()
-        open_run(self._config, model, exist_ok=True)
         with warn_if_replaced(model, self._checkpoint):
-            session = join(self._config, self._learner, model, optimizer)
+            if self._config is not None:
+                open_run(self._config, model, exist_ok=True)
+                session = join(self._config, self._learner, model, optimizer)
+            else:
+                assert self._shared
+                data = measure_data(
+                    loader if self._data is None else self._data, self._count_tokens
+                )
+                session = self._shared.join(self._learner, optimizer, loader, data)
             self.session = self._exits.enter_context(session)
 
         def after_step(inner: Any, *_: object) -> None:
@@ -162,9 +180,16 @@ class TransformersLearner(TrainerCallback):  # type: ignore[misc]  # mypy skips 
         at = progress.counters or TrainerCounters.after(state.global_step, accumulated, length)
         self._set_place(state, at.scaled(length))
         data = loader if self._data is None else self._data
-        self._batches = ResumableBatches(data, self.session.slot, progress.data, self._use_state)
-        if not progress.steps and not self._ignores_data_skip:
-            self._batches.seek(self._at.epochs, self._at.batches)
+        if self._shared:
+            self._at = TrainerCounters(self._shared.session.epoch_after(0), 0, length)
+            self._batches = self._shared.session.deal(data, progress.data, self._use_state)
+            self._shared.set_place()
+        else:
+            self._batches = ResumableBatches(
+                data, self.session.slot, progress.data, self._use_state
+            )
+            if not progress.steps and not self._ignores_data_skip:
+                self._batches.seek(self._at.epochs, self._at.batches)
         if progress.steps and progress.counters is None:
             progress.restore_from_counts([progress.steps])
         if progress.steps:
@@ -183,6 +208,8 @@ class TransformersLearner(TrainerCallback):  # type: ignore[misc]  # mypy skips 
         self._at, state.epoch = at, at.epochs + at.batches / length
 
     def _is_at_limit(self, state: Any) -> bool:
+        if self._shared:
+            return False
         return bool(state.global_step >= state.max_steps or self._at.epochs >= self._epochs_max)
 
     def _change(self, args: Any, name: str, value: bool) -> None:
@@ -209,6 +236,8 @@ class TransformersLearner(TrainerCallback):  # type: ignore[misc]  # mypy skips 
         self._exits.close()  # `auto_find_batch_size` begins again after an error
         self._change(args, "ignore_data_skip", True)
         self._epochs_max, *rest = plan(args, *others)
+        if self._shared:  # only the run ends it
+            return sys.maxsize, *rest
         return self._epochs_max * (2 if self._checkpoint else 1), *rest
 
     def _create_scheduler(self, create: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
@@ -219,6 +248,8 @@ class TransformersLearner(TrainerCallback):  # type: ignore[misc]  # mypy skips 
         steps = kwargs.get("num_training_steps", 0) * hasattr(scheduler, "lr_lambdas")
         if (optimizer := self._trainer.optimizer) is not None:  # a user may call it before `train`
             self._schedule = Schedule([optimizer], [self._trainer.lr_scheduler], steps)
+            if self._shared:
+                self._shared.watch_scheduler()
         return scheduler
 
     def _get_batch_samples(self, get: Callable[..., Any], _: Any, count: int, *args: Any) -> Any:
@@ -229,6 +260,8 @@ class TransformersLearner(TrainerCallback):  # type: ignore[misc]  # mypy skips 
             if at.batches:  # the hooks for the start of this epoch have run a second time
                 self._restore(trainer.state)
             self._progress.check()
+        if self._shared:
+            self._shared.before_step()
         if trainer.control.should_training_stop:  # it checks that only after a step
             count = 0
         elif at.length:
@@ -251,7 +284,9 @@ class TransformersLearner(TrainerCallback):  # type: ignore[misc]  # mypy skips 
         if control.should_epoch_stop:
             if is_after_step:
                 return
-            self._at = self._at._replace(epochs=self._at.epochs + 1, batches=0)
+            done = self._at.epochs + 1
+            epochs = self._shared.session.epoch_after(done) if self._shared else done
+            self._at = self._at._replace(epochs=epochs, batches=0)
             control.should_training_stop |= self._is_at_limit(self._trainer.state)
         self._report()
 
@@ -266,7 +301,7 @@ class TransformersLearner(TrainerCallback):  # type: ignore[misc]  # mypy skips 
 
     def _save(self, save: Callable[..., Any], *args: Any, **kwargs: Any) -> None:
         state = self._trainer.state
-        folder = Path(self._trainer.args.output_dir, f"checkpoint-{state.global_step}")
+        folder = self._output_dir() / f"checkpoint-{state.global_step}"
         is_kept = [folder.name in self._kept and folder.is_dir()]
         if dist.is_available() and dist.is_initialized():
             dist.broadcast_object_list(is_kept)  # saving is a collective
@@ -276,6 +311,9 @@ class TransformersLearner(TrainerCallback):  # type: ignore[misc]  # mypy skips 
         warn(f"{folder} is from an earlier start and is kept; this step is not saved")
         if state.best_global_step == state.global_step:
             state.best_model_checkpoint = str(folder)
+
+    def _output_dir(self) -> Path:
+        return Path(self._trainer._get_output_dir(None))
 
     def _on_sigterm(self, *_: object) -> None:
         self._leave = "preempted"

@@ -13,8 +13,8 @@ The session drives it with a training thread and a network thread. A test can dr
         while (message := core.take_message()): ...  # one at a time, folded before the next
         core.adopt()                            # only to simulate zero latency
 
-`step`, `adopt`, `checkpoint` and `digest` belong to the training thread. Everything else may be
-called from any thread.
+`step`, `adopt`, `hold`, `show_merged`, `checkpoint` and `digest` belong to the training thread.
+Everything else may be called from any thread.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ from decodiloco.learner.jobs import (
     WriteJob,
     WrittenCheckpoint,
 )
-from decodiloco.learner.machine import checkpoints, residuals
+from decodiloco.learner.machine import checkpoints, holding, residuals
 from decodiloco.learner.machine import fold as machine
 from decodiloco.learner.machine import local_events as local
 from decodiloco.learner.machine.commands import (
@@ -47,6 +47,7 @@ from decodiloco.learner.machine.commands import (
     boundary_commands,
     copies_in_use,
     fetch_newest,
+    is_anchored,
 )
 from decodiloco.learner.machine.error_feedback import (
     CodedResidual,
@@ -101,6 +102,7 @@ class LearnerCore:
         self._fetched: dict[int, tuple[FetchVersion, Handle[HostTensors]]] = {}
         self._captured: list[CheckpointJob | WriteJob] = []
         self._residuals = ResidualStore()
+        self._adopted: tuple[int, ...] = ()  # fragments, since the last step
 
     def fold(self, event: Envelope | local.LocalEvent) -> LearnerState:
         """Applies a record of the tape, or a local event; the state after it."""
@@ -203,6 +205,7 @@ class LearnerCore:
         """
         assert not self.state.final, "the model holds the run's last versions"
         state = self.fold(local.StepTrained(tokens, loss, cursor, step_seconds, rate_share))
+        self._adopted = ()
         mean_seconds = state.step_seconds or 0.0
         pace_seconds = state.pace_seconds
         if not state.round:  # before the first round the pace is as configured
@@ -226,6 +229,34 @@ class LearnerCore:
         for command in boundary_commands(self.state):
             if isinstance(command, AdoptVersions):
                 self._adopt(command)
+
+    def hold_action(self) -> holding.HoldAction:
+        return holding.next_action(self.state, self._adopted)
+
+    def hold(self) -> holding.HoldAction:
+        """Serves the run without a further step, and returns what it has done."""
+        action = self.hold_action()
+        if action == "copy":
+            self._copy(holding.to_copy(self.state, self._adopted), bool(self.state.refresh))
+        elif action == "finish":
+            self.adopt()
+        return action
+
+    def pin_merged(self) -> tuple[RunClock, tuple[int, ...]]:
+        """Chooses a merge to evaluate: that of the anchors if they form one, else the newest."""
+        with self._lock:
+            state = self.state
+            is_whole = self.run.adoption.carry and sum(state.versions) == state.clock.step
+            if is_whole:
+                return state.clock, state.versions
+            newest = tuple(fetch_newest(*each) for each in enumerate(state.fragments))
+            self.state = machine.fold(state, local.VersionsPinned(newest))
+        return _newest_clock(newest), tuple(each.version for each in newest)
+
+    def show_merged(self) -> None:
+        """Writes that merge into the parameters, once none of its versions is missing."""
+        missing = (each.fragment for each in self.state.pinned if not is_anchored(self.state, each))
+        self.tensors.show_merged({index: self._fetched[index][1] for index in missing})
 
     def checkpoint(self, is_last: bool = False) -> None:
         """Queues a checkpoint of this step, unless there is one; see `InnerState.capture`."""
@@ -280,7 +311,8 @@ class LearnerCore:
         if isinstance(job, OfferJob):
             return job.command.copy in state.making
         if isinstance(job, FetchJob):
-            return state.fragments[job.command.fragment].newest == job.command.version
+            is_newest = state.fragments[job.command.fragment].newest == job.command.version
+            return is_newest or job.command in state.pinned
         if isinstance(job, UploadJob) and state.disk.uploading != job.checkpoint:
             return False
         return not state.closed
@@ -366,6 +398,7 @@ class LearnerCore:
         if command.refresh == "heal":
             self.tensors.reset_optimizers()
         adopted = [fetch for fetch, _ in fetched]
+        self._adopted += tuple(fetch.fragment for fetch in adopted)
         versions = tuple((fetch.fragment, fetch.version) for fetch in adopted)
         with self._lock:
             for fetch in adopted:

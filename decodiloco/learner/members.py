@@ -1,4 +1,4 @@
-"""`join`, `step` and `leave` on the ranks of a learner.
+"""The calls of a session on the ranks of a learner.
 
 In each call the peers report to rank 0 and then follow its requests, until it sends them the
 session's new view. So all ranks copy, adopt, checkpoint and finish at the same step.
@@ -72,9 +72,24 @@ class RootMember:
             self.view = self._membership.view
 
     def step(self, report: StepReport) -> None:
-        with self._collective("step", self._tensors.opening.run.times.orphan_seconds_max):
-            reports = [StepReport(*values) for values in self._meet_peers("step")]
-            self._membership.step(add_reports([report, *reports]))
+        with self._with_peers("step") as reports:
+            self._membership.step(add_reports([report, *map(StepReport._make, reports)]))
+
+    def hold(self, has_signal: bool) -> None:
+        with self._with_peers("step") as signals:
+            self._membership.hold(has_signal or any(signals))
+
+    def show_merged(self) -> None:
+        with self._with_peers("evaluate"):
+            self._membership.show_merged()
+
+    def hide_merged(self, loss: float | None) -> None:
+        with self._with_peers("evaluate"):
+            self._membership.hide_merged(loss)
+
+    def conclude(self, loss: float | None) -> None:
+        self._membership.conclude(loss)
+        self.view = self._membership.view
 
     def leave(self, reason: LeaveReason, seconds: float) -> None:
         deadline_seconds = self._clock() + seconds
@@ -89,6 +104,11 @@ class RootMember:
         _log_failure(self._wire, error)
         self._leave_alone(LEAVE_SECONDS_MAX)
 
+    @contextmanager
+    def _with_peers(self, call: str) -> Iterator[list[Any]]:
+        with self._collective(call, self.opened.times.orphan_seconds_max):
+            yield self._meet_peers(call)
+
     def _meet_peers(self, call: str) -> list[Any]:
         """Their arguments. Raises AskedWrongly if one is at another point of the loop."""
         calls = self._wire.receive(Channel.STEP, self._wire.peers)
@@ -98,8 +118,8 @@ class RootMember:
                 raise AskedWrongly(
                     f"{group.label}: {group.describe([0])} is in `{call}` after "
                     f"{self._steps.count} optimizer steps, but {group.describe([rank])} is in "
-                    f"`{their_call}` after {steps}; every rank must call `step` equally often. To "
-                    "stop all ranks from one, pass `leave` to `step`"
+                    f"`{their_call}` after {steps}; every rank must call `step` equally often, "
+                    "and `evaluate` too. To stop all ranks from one, pass `leave` to `step`"
                 )
         return [arguments for _, _, arguments in calls]
 
@@ -151,11 +171,21 @@ class PeerMember:
             raise
 
     def step(self, report: StepReport) -> None:
-        # Twice the limit of rank 0, which knows better whom everybody is waiting for.
-        with self._collective("step", 2 * self._tensors.local.opening.run.times.orphan_seconds_max):
+        with self._collective("step", 2 * self.opened.times.orphan_seconds_max):
             self._tensors.local.check()
-            self._wire.send(Channel.STEP, [0], "step", self._steps.count, tuple(report))
-            self._follow()
+        self._call("step", tuple(report))
+
+    def hold(self, has_signal: bool) -> None:
+        self._call("step", has_signal)
+
+    def show_merged(self) -> None:
+        self._call("evaluate", None)
+
+    def hide_merged(self, loss: float | None) -> None:
+        self._call("evaluate", None)
+
+    def conclude(self, loss: float | None) -> None:
+        """Only rank 0 has stayed."""
 
     def leave(self, reason: LeaveReason, seconds: float) -> None:
         try:
@@ -168,6 +198,12 @@ class PeerMember:
     def fail(self, error: BaseException) -> None:
         _log_failure(self._wire, error)
         self._end()
+
+    def _call(self, call: str, arguments: Any) -> None:
+        # Twice the limit of rank 0, which knows better whom everybody is waiting for.
+        with self._collective(call, 2 * self.opened.times.orphan_seconds_max):
+            self._wire.send(Channel.STEP, [0], call, self._steps.count, arguments)
+            self._follow()
 
     def _follow(self) -> None:
         self.view = SessionView(*self._tensors.follow())

@@ -9,7 +9,12 @@ from typing import NamedTuple, Protocol
 
 from decodiloco.config import RunConfig
 from decodiloco.config.changes import Values
-from decodiloco.config.times import LEAVE_RECORDED_SECONDS_MAX, LEAVE_SECONDS_MAX
+from decodiloco.config.rate_schedule import progress
+from decodiloco.config.times import (
+    LEAVE_RECORDED_SECONDS_MAX,
+    LEAVE_SECONDS_MAX,
+    REPORT_SECONDS_MAX,
+)
 from decodiloco.errors import (
     DeviceFailed,
     Disagreement,
@@ -18,9 +23,12 @@ from decodiloco.errors import (
     Orphaned,
     Quarantined,
 )
+from decodiloco.health.relay import FINAL_EVALUATION
+from decodiloco.learner.hold import Hold
 from decodiloco.learner.machine import checkpoints
 from decodiloco.learner.machine.local_events import CaptureTimed
 from decodiloco.learner.machine.state import LearnerState, LeaveReason
+from decodiloco.learner.merged_model import MergedModel
 from decodiloco.learner.runtime import LearnerRuntime
 from decodiloco.learner.tensors.model import LearnerTensors
 from decodiloco.store.run.opening import Opening
@@ -30,7 +38,10 @@ CHECKPOINT_SHARE = 0.6  # of the limit; the rest is for `LearnerLeft`, should th
 
 
 class StepReport(NamedTuple):
-    """The arguments of `Session.step`, the learning rate over its peak, and that rate."""
+    """The arguments of `Session.step`, the learning rate over its peak, and that rate.
+
+    With `stays`, a learner that has finished remains in the run, to evaluate the final model.
+    """
 
     tokens: int
     loss: float
@@ -38,6 +49,7 @@ class StepReport(NamedTuple):
     leave: LeaveReason | None
     rate_share: float = 0.0
     rate: float = 0.0
+    stays: bool = False
 
 
 class SessionView(NamedTuple):
@@ -52,6 +64,9 @@ class SessionView(NamedTuple):
     has_ended: bool
     has_left: bool
     changed: Values = ()
+    is_held: bool = False
+    run_tokens: int = 0
+    progress: float | None = None
 
 
 class Member(Protocol):
@@ -65,6 +80,16 @@ class Member(Protocol):
         """The settings of the run's opening."""
 
     def step(self, report: StepReport) -> None: ...
+
+    def hold(self, has_signal: bool) -> None:
+        """Call it while `view.is_held`."""
+
+    def show_merged(self) -> None: ...
+
+    def hide_merged(self, loss: float | None) -> None: ...
+
+    def conclude(self, loss: float | None) -> None:
+        """After the session's end, without the other ranks: reports the final loss, and leaves."""
 
     def leave(self, reason: LeaveReason, seconds: float) -> None: ...
 
@@ -81,11 +106,14 @@ class Membership:
         self._runtime = runtime
         self._leave_reason: LeaveReason | None = None
         self._has_logged_cooldown = False
-        self._ended = self._finished = self._has_left = False
+        self._ended = self._finished = self._has_left = self._stays = False
+        self._unsent_digest = b""  # of the final model, while the learner stays
         try:
             runtime.start(open_tensors)
             self._core = runtime.core
             self.opened = self._core.run
+            self._hold, self._merged = Hold(runtime), MergedModel(runtime)
+            self._merged.load_statistics()
             if not self._core.state.incarnation:
                 self._check_digest(self._core.digest())
                 self._end(finished=True)
@@ -93,6 +121,8 @@ class Membership:
             runtime.close()
             raise
         self._stepped_seconds = runtime.host.monotonic()
+        self._run_tokens = 0
+        self._update_progress()
 
     @property
     def view(self) -> SessionView:
@@ -107,12 +137,16 @@ class Membership:
             has_ended=self._ended,
             has_left=self._has_left,
             changed=state.clock_values,
+            is_held=self._hold.is_active and not self._ended,
+            run_tokens=self._run_tokens,
+            progress=self._progress,
         )
 
     def step(self, report: StepReport) -> None:
         """See `Session.step`."""
         self._check()
         self._leave_reason = self._leave_reason or report.leave
+        self._stays = report.stays
         now_seconds = self._runtime.host.monotonic()
         before = self._core.state
         self._runtime.waits.learning_rate = report.rate
@@ -138,8 +172,40 @@ class Membership:
             )
         self._stepped_seconds = now_seconds
         self._runtime.notify()
+        self._update_progress()
+        self._hold.after_step(self._leave_reason is not None)
         if self._core.state.final:
             self._finish()
+
+    def hold(self, has_signal: bool) -> None:
+        self._check_run()
+        self._hold.wait(has_signal)
+        self._update_progress()
+        self._stepped_seconds = self._runtime.host.monotonic()  # a wait is no part of a step
+        if self._core.state.final:
+            self._finish()
+
+    def show_merged(self) -> None:
+        self._check_run()
+        self._merged.show()
+
+    def hide_merged(self, loss: float | None) -> None:
+        self._merged.hide(loss)
+        self._update_progress()
+        self._stepped_seconds = self._runtime.host.monotonic()
+
+    def conclude(self, loss: float | None) -> None:
+        digest, self._unsent_digest = self._unsent_digest, b""
+        if digest:
+            if loss is not None:
+                self._merged.report_final(loss)
+            self._merged.flush(REPORT_SECONDS_MAX)
+            if not self._runtime.orphaned_reason:  # else the syncer has given up waiting
+                self._core.request_leave("finished", digest)
+                self._runtime.notify()
+                self._runtime.wait(lambda: self._core.state.left, LEAVE_SECONDS_MAX)
+            self._has_left = self._core.state.left
+            self._end(finished=True)
 
     def leave(self, reason: LeaveReason, seconds: float, checkpoint: bool = True) -> None:
         """See `Session.leave`."""
@@ -156,7 +222,21 @@ class Membership:
     def fail(self, error: BaseException) -> None:
         self.leave("failed", LEAVE_SECONDS_MAX)
 
+    def _update_progress(self) -> None:
+        """A corrected estimate does not turn a schedule back."""
+        state = self._core.state
+        self._run_tokens = max(self._run_tokens, state.run_tokens)
+        self._progress = 1.0 if state.closing else progress(state.end, state.step, self._run_tokens)
+
     def _check(self) -> None:
+        self._check_run()
+        try:
+            self._core.tensors.check()
+        except (ModelUnfit, DeviceFailed):
+            self.leave("failed", LEAVE_SECONDS_MAX, checkpoint=False)
+            raise
+
+    def _check_run(self) -> None:
         self._check_incarnation()
         try:
             self._runtime.raise_failure()
@@ -172,11 +252,6 @@ class Membership:
             finally:
                 self._end()
             raise Orphaned(f"{why} ({result.checkpoint_status})")
-        try:
-            self._core.tensors.check()
-        except (ModelUnfit, DeviceFailed):
-            self.leave("failed", LEAVE_SECONDS_MAX, checkpoint=False)
-            raise
 
     def _check_incarnation(self) -> None:
         state = self._core.state
@@ -197,7 +272,12 @@ class Membership:
 
     def _finish(self) -> None:
         """Reports the digest of the final model and waits until the tape has it."""
-        digest = self._core.digest()
+        digest, closed = self._core.digest(), self._core.state.closed
+        if self._stays and closed is not None and digest == closed.digest:
+            self._merged.agree_on_statistics()
+            self._runtime.waits.held_for = FINAL_EVALUATION
+            self._unsent_digest, self._ended, self._finished = digest, True, True
+            return
         self._core.request_leave("finished", digest)
         self._runtime.notify()
         timeout_seconds = self._core.run.times.orphan_seconds_max

@@ -34,9 +34,11 @@ from decodiloco.learner.transport import Transport
 from decodiloco.learner.wait_log import WaitLog
 from decodiloco.process.host import REAL_HOST
 from decodiloco.protocol.pace import rates_needed
+from decodiloco.store.blobs import BlobStore
 from decodiloco.store.run.opening import Opening
 from streams.errors import Failure, Trouble
 from streams.event_parts import Moments
+from streams.inbox import Inbox
 
 T = TypeVar("T")
 
@@ -47,6 +49,8 @@ class LearnerRuntime:
     """Call `start` first; if it fails, only `close` may be called."""
 
     core: LearnerCore
+    store: BlobStore
+    inbox: Inbox
     _transport: Transport
     _running: Future[None]
 
@@ -66,11 +70,11 @@ class LearnerRuntime:
         if backends is None:
             check_key(self._config, "learner", self._learner)
             connecting = open_backends(self._config, f"learner-{self._learner}")
-            backends = self._own_backends = self._await_startup("backends", self._start(connecting))
+            backends = self._own_backends = self._await_startup("backends", self.submit(connecting))
         log, seconds_max = self.host.logger("learner"), self._config.run.times.orphan_seconds_max
         checked = self._check_tape(backends)
         first = retry_unreachable(lambda: joining.read_run_opened(backends), log, seconds_max)
-        opened, digest = self._await_startup("tape", self._start(first))
+        opened, digest = self._await_startup("tape", self.submit(first))
         executor = self.host.daemon_executor(1, "decodiloco-opening")
         try:
             reading = executor.submit(
@@ -128,6 +132,10 @@ class LearnerRuntime:
         except TimeoutError:  # the event loop itself is stuck
             return until()
 
+    def submit(self, coroutine: Coroutine[Any, Any, T]) -> Future[T]:
+        """Starts a coroutine on the network thread."""
+        return asyncio.run_coroutine_threadsafe(coroutine, self._network.loop)
+
     def close(self) -> None:
         """Stops the transport and closes its own backends, within seconds. Idempotent."""
         if hasattr(self, "_running"):
@@ -135,7 +143,7 @@ class LearnerRuntime:
         opened, self._own_backends = self._own_backends, None
         if opened is not None:
             with suppress(Failure, TimeoutError):
-                self._result(self._start(opened.close()), CONNECTIONS_CLOSE_SECONDS)
+                self._result(self.submit(opened.close()), CONNECTIONS_CLOSE_SECONDS)
         self._network.stop()
 
     def _await_startup(self, what: str, future: Future[T]) -> T:
@@ -159,7 +167,7 @@ class LearnerRuntime:
         checking = retry_unreachable(
             lambda: retry_denied(lambda: check_tape(backends), log), log, seconds_max
         )
-        return self._await_startup("store", self._start(checking))
+        return self._await_startup("store", self.submit(checking))
 
     def _check_not_replaced(self, backends: Backends, checked: int) -> None:
         """Since the check, the server may have come up on an old copy that names deleted blobs."""
@@ -175,9 +183,10 @@ class LearnerRuntime:
         region = self._config.here.region
         if region not in backends.inboxes:
             raise ConfigInvalid(f"run {self._config.run.name} has no region {region!r}")
+        self.store, self.inbox = backends.store, backends.inboxes[region]
         self.core = LearnerCore(self._learner, tensors, disk)
         self._transport = Transport(self.core, backends, region, self.waits)
-        self._running = self._start(self._transport.run())
+        self._running = self.submit(self._transport.run())
         self._running.add_done_callback(lambda _: self._waiting.cancel())
         self._run(self._transport.catch_up())
         self._check_not_replaced(backends, checked)
@@ -243,7 +252,7 @@ class LearnerRuntime:
 
     def _run(self, coroutine: Coroutine[Any, Any, T], seconds: float | None = None) -> T:
         """Runs a coroutine on the network thread; raises the transport's error if that fails."""
-        waiting = self._start(coroutine)
+        waiting = self.submit(coroutine)
         self._waiting = waiting
         if self._running.done():
             waiting.cancel()
@@ -254,9 +263,6 @@ class LearnerRuntime:
             raise
         finally:
             self._waiting = Future()  # its result may be a whole model
-
-    def _start(self, coroutine: Coroutine[Any, Any, T]) -> Future[T]:
-        return asyncio.run_coroutine_threadsafe(coroutine, self._network.loop)
 
     def _result(self, future: Future[T], seconds: float | None) -> T:
         """Raises TimeoutError after `seconds`. What is no longer waited for is cancelled."""

@@ -13,11 +13,15 @@ runs in the background, and the next `step` raises its errors.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+import os
+import sys
+import threading
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 from types import TracebackType
-from typing import Any, get_args
+from typing import Any, TypeVar, get_args
 
 import torch
 from torch import nn
@@ -38,15 +42,18 @@ from decodiloco.learner.membership import Member, Membership, StepReport
 from decodiloco.learner.ranks.rendezvous import find_group
 from decodiloco.learner.ranks.wire import Wire
 from decodiloco.learner.runtime import LearnerRuntime
-from decodiloco.learner.step_hook import MicroBatches, StepHook
+from decodiloco.learner.step_hook import Loss, MicroBatches, StepHook
 from decodiloco.learner.tensors.model import LearnerTensors
 from decodiloco.learner.tensors.user_model import Masters, OnAdopt, UserModel, as_optimizers
 from decodiloco.process.host import REAL_HOST, Host
+from decodiloco.process.signals import watching_signals
 from decodiloco.store.run.opening import Opening
 from streams.codec import pack, unpack
 from streams.errors import AskedWrongly
 from streams.event_parts import CURSOR_BYTES_MAX
 from streams.subjects import check_name
+
+T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,46 +83,36 @@ def join(
     masters: Masters | None = None,
     on_adopt: OnAdopt | None = None,
 ) -> Session:
-    """Joins a run as `learner` and overwrites the model with the run's newest parameters.
+    """`decodiloco.join` for a loop that keeps its own length, schedule and data."""
+    trained = UserModel(model, as_optimizers(optimizer), masters or {}, on_adopt)
+    member = join_member(as_config(config), learner, trained, places, group)
+    return Session(member, REAL_HOST if places is None else places.host, trained.optimizers, model)
 
-    `config` may be the file of an invitation. With `learner=None` the id is the invitation's, or
-    `here.id`.
 
-    The optimizer's state comes from this learner's last checkpoint, on its disk (`here.disk`) or in
-    the store, else from the newest one of any learner in the store, else it starts fresh. A later
-    join with the same id ends this session. If the run is closed, the model gets its final
-    parameters and `finished` is true.
-
-    Under `torch.distributed`, call it on every rank with the same id: all ranks, or those of
-    `group`, are one learner. `masters` maps parameters to the optimizer's own copies of them.
-    `on_adopt` is called with a fragment's parameters, by name, whenever the run has written them;
-    of a tensor that is split by rows, only `parameters.rows[name]` were written.
-
-    Raises AskedWrongly if the run is not open, ConfigDiffers or LayoutDiffers if config or model do
-    not match the run, frozen values included, ModelUnfit for an unsupported model, and Orphaned if
-    no syncer admits the learner within `orphan_seconds_max`.
-
-    `places` are open backends to use instead of the config's addresses; they are left open.
-    """
-    config = as_config(config)
+def join_member(
+    config: Config,
+    learner: str | None,
+    trained: UserModel,
+    places: Backends | None,
+    group: torch.distributed.ProcessGroup | None,
+) -> Member:
+    """Joins as a whole learner, or as one of its ranks."""
     learner = config.here.id if learner is None else learner
     if learner is None:
         raise AskedWrongly("this learner has no id: pass `learner`, or set here.id in the config")
     check_name(learner, "learner")
-    trained = UserModel(model, as_optimizers(optimizer), masters or {}, on_adopt)
+    model = trained.module
     host = REAL_HOST if places is None else places.host
     ranks = find_group("join", f"learner {learner} of run {config.run.name}", model, group, host)
     if ranks is not None:
-        member = join_as_rank(config, learner, trained, Wire(ranks, host), places)
-        return Session(member, host, trained.optimizers)
+        return join_as_rank(config, learner, trained, Wire(ranks, host), places)
 
     def open_tensors(opening: Opening) -> LearnerTensors:
         tensors = LearnerTensors(opening, trained)
         trained.check_untrained(opening, lambda *given: add_shards([untrained_shards(*given)]))
         return tensors
 
-    member = Membership(LearnerRuntime(config, learner, places), open_tensors)
-    return Session(member, host, trained.optimizers)
+    return Membership(LearnerRuntime(config, learner, places), open_tensors)
 
 
 class Session:
@@ -129,13 +126,17 @@ class Session:
         member: Member,
         host: Host = REAL_HOST,
         optimizers: Sequence[torch.optim.Optimizer] = (),
+        model: nn.Module | None = None,
     ) -> None:
+        self._model = nn.Module() if model is None else model
         self._host = host
         self._member = member
         self._losses = LossReader()
         self._rate = InnerRate(optimizers)
         self._hook: StepHook | None = None
         self._knows_settings = False  # the loop reads them, or was told to
+        self._shown_losses: list[float] | None = None  # while the model has the merged weights
+        self._stays = False  # in the run after its end, to evaluate the final model
 
     @property
     def finished(self) -> bool:
@@ -176,6 +177,14 @@ class Session:
         return SessionClock(*self._member.view.clock)
 
     @property
+    def progress(self) -> float:
+        """How much of the run is done, from 0 to 1; 0 while it has no end.
+
+        It includes this learner's newest steps, so it is smoother than `clock` and ahead of it.
+        """
+        return self._member.view.progress or 0.0
+
+    @property
     def settings(self) -> RunConfig:
         """The run's `[run]` with all changes, such as `settings.training.lr` or `settings.end`.
 
@@ -202,7 +211,8 @@ class Session:
         Call it after `optimizer.step()`, never between forward and backward: it writes merged
         fragments into the live parameters. `loss` is in nats per token; `cursor` is any msgpack
         value up to 1 KiB that says where to resume in the data. At the end of the run it waits
-        until `LearnerLeft` is on the tape, and `finished` becomes true.
+        until `LearnerLeft` is on the tape, and `finished` becomes true. It also waits where more
+        steps would be wasted: after H steps while `learners_min` is not met, and at `end.tokens`.
 
         Each rank passes its own tokens and loss; the cursor is that of rank 0. A rank that got a
         stop signal passes `leave`, which sets `leave_reason` on all ranks at this step.
@@ -216,13 +226,57 @@ class Session:
         self._check_report("step", tokens, leave)
         if self._hook is not None:
             raise AskedWrongly("session.step: the attached optimizer calls it; use session.record")
-        packed, share = _pack_cursor("step", cursor), self._rate.share_of_peak()
-        self._member.step(
-            StepReport(
-                int(tokens), self._losses.read(loss), packed, leave, share, self._rate.current
+        self._step(int(tokens), loss, _pack_cursor("step", cursor), leave)
+
+    def evaluate(self, function: Callable[..., T], /, *args: Any, **kwargs: Any) -> T:
+        """Calls `function` while the model holds the merged weights, and records the held-out loss.
+
+        That is its result, or the first item of a tuple; under several ranks, that of rank 0. It
+        runs in evaluation mode and without gradients. Afterwards the model has its own weights and
+        modes again. Meanwhile the host holds a copy of the weights.
+        """
+        modes = {module: module.training for module in self._model.modules()}
+        try:
+            self._model.eval()
+            with self.merged_weights() as report, torch.no_grad():
+                result = function(*args, **kwargs)
+                report(_held_out_loss(result))
+        finally:
+            for module, mode in modes.items():
+                module.training = mode
+        return result
+
+    @contextmanager
+    def merged_weights(self) -> Iterator[Callable[[float], None]]:
+        """In this block the model holds the weights of a recent merge, to save or evaluate them.
+
+        Its value is a function that records their held-out loss. Only the first loss that a
+        learner has for a merge is recorded.
+        """
+        member, losses = self._member, list[float]()
+        if self._shown_losses is not None:  # within another such block
+            yield self._shown_losses.append
+            return
+        if not member.view.has_ended:
+            self._stay()
+            member.show_merged()
+            self._shown_losses = losses
+            try:
+                yield losses.append
+            finally:
+                self._shown_losses = None
+                member.hide_merged(next(map(float, losses), None))
+            return
+        if not self.finished:
+            raise AskedWrongly("this learner has left the run, and has no merged weights")
+        yield losses.append
+        if losses and not self._stays:
+            self._host.logger("learner").warning(
+                "this learner has left the run, so the loss is not recorded; a learner stays for "
+                "the final evaluation if it has evaluated before"
             )
-        )
-        self._warn_of_unread_rate()
+        elif losses:
+            member.conclude(float(losses[0]))
 
     def attach(self, optimizer: torch.optim.Optimizer | Iterable[torch.optim.Optimizer]) -> None:
         """Makes `optimizer.step()` do the work of `step`, and raise its errors. See `record`.
@@ -268,6 +322,9 @@ class Session:
         self._detach()
         if not self._member.view.has_ended:
             self._member.leave(reason, within_seconds)
+        elif self._stays:
+            self._member.conclude(None)
+        _STAYING.pop(self, None)
         return self._member.view.has_left
 
     def close(self) -> None:
@@ -290,18 +347,36 @@ class Session:
     def _check_report(self, call: str, tokens: int, leave: LeaveReason | None) -> None:
         if self._member.view.has_ended:
             raise AskedWrongly("this session has ended; stop when `session.finished`, or rejoin")
+        if self._shown_losses is not None:
+            raise AskedWrongly(f"session.{call}: the merged weights must not be trained")
         if tokens < 0:
             raise AskedWrongly(f"session.{call}: tokens must be >= 0, got {tokens}")
         if leave is not None:
             _check_reason(leave)
 
+    def _stay(self) -> None:
+        if not self._stays and threading.current_thread() is threading.main_thread():
+            _STAYING[self] = os.getpid()
+            # Unlike `atexit`, this runs while threads can still be started.
+            threading._register_atexit(_close_at_exit)  # type: ignore[attr-defined]  # private
+        self._stays = True
+
+    def _step(self, tokens: int, loss: Loss, cursor: bytes, leave: LeaveReason | None) -> None:
+        rates = self._rate.share_of_peak(), self._rate.current * self._rate_factor()
+        member = self._member
+        member.step(StepReport(tokens, self._losses.read(loss), cursor, leave, *rates, self._stays))
+        self._warn_of_unread_rate()
+        if member.view.is_held:
+            with watching_signals() as signals:
+                while member.view.is_held:
+                    member.hold(bool(signals))
+
+    def _rate_factor(self) -> float:
+        return 1.0
+
     def _report_step(self, done: MicroBatches) -> None:
-        loss, share = self._losses.read(done.loss), self._rate.share_of_peak()
         try:
-            self._member.step(
-                StepReport(done.tokens, loss, done.cursor, done.leave, share, self._rate.current)
-            )
-            self._warn_of_unread_rate()
+            self._step(done.tokens, done.loss, done.cursor, done.leave)
         finally:
             if self._member.view.has_ended:
                 self._detach()
@@ -319,6 +394,25 @@ class Session:
         if self._hook is not None:
             self._hook.remove()
             self._hook = None
+
+
+_STAYING: dict[Session, int] = {}  # with their pids, since a loader's forked workers exit too
+
+
+def _close_at_exit() -> None:
+    error = getattr(sys, "last_value", None)
+    for session in [each for each, pid in _STAYING.items() if pid == os.getpid()]:
+        session.__exit__(error and type(error), error, None)
+
+
+def _held_out_loss(result: Any) -> float:
+    try:
+        return float(result[0] if isinstance(result, tuple) else result)
+    except (TypeError, ValueError, IndexError, RuntimeError):
+        raise AskedWrongly(
+            "session.evaluate: the function must return the held-out loss, or a tuple that begins "
+            f"with it, got {result!r:.80}"
+        ) from None
 
 
 def _check_reason(reason: str) -> None:

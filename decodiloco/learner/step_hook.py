@@ -80,7 +80,7 @@ class StepHook:
     ) -> None:
         is_list = isinstance(given, Iterable) and not isinstance(given, Optimizer)
         several: Any = given if is_list else [given]
-        optimizers = {_with_hooks(each) for each in several}
+        optimizers = {with_hooks(each) for each in several}
         if not optimizers:
             raise AskedWrongly("session.attach: pass at least one optimizer")
         self._report = report
@@ -135,7 +135,7 @@ class StepHook:
             self._report(done)
 
 
-def _with_hooks(optimizer: Any) -> Optimizer:
+def with_hooks(optimizer: Any) -> Optimizer:
     """The optimizer itself, or the one behind a proxy such as Accelerate's or Lightning's."""
     for each in (optimizer, getattr(optimizer, "optimizer", None)):
         shares_state = getattr(each, "state", None) is getattr(optimizer, "state", None)

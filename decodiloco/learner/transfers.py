@@ -221,7 +221,8 @@ class Transfers:
             except (ServerUnreachable, Orphaned) as error:
                 self._wait_log.begin("tape", str(error))
                 return None
-            if self._core.is_wanted(job):
+            newest = self._core.state.fragments[job.command.fragment].newest
+            if self._core.is_wanted(job) and newest == job.command.version:
                 raise
             return None
 

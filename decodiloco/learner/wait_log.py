@@ -18,6 +18,7 @@ class WaitLog:
 
     def __init__(self, run: str, learner: str, host: Host = REAL_HOST) -> None:
         self.learning_rate = 0.0
+        self.held_for = ""
         self._clock = host.monotonic
         self._log = host.logger("learner").bind(run=run, learner=learner)
         self._since_seconds: dict[str, float] = {}
@@ -83,7 +84,7 @@ class WaitLog:
         if "syncer" in self._since_seconds:
             self._problems.update([Problem("no_leader", self._reasons["syncer"])], False)
         return {
-            **(wait_values(what, self._reasons[what]) if what else {"waiting": ""}),
+            **(wait_values(what, self._reasons[what]) if what else {"waiting": self.held_for}),
             **({"slow": next(iter(self._slow.values()))} if self._slow and not what else {}),
             "tokens_per_second": self._rate.measure(self._clock(), tokens_trained),
             "lr": self.learning_rate,

@@ -31,7 +31,7 @@ from decodiloco.gateway.address import ListenAddress
 from decodiloco.local.display import Display
 from decodiloco.local.invitations import provision_guests
 from decodiloco.local.kills import KillInjector
-from decodiloco.local.log_rotation import rotate_logs
+from decodiloco.local.log_rotation import keep_rotating
 from decodiloco.local.page import running_page
 from decodiloco.local.plan import (
     Kill,
@@ -64,7 +64,7 @@ from decodiloco.local.supervisor import Supervisor, stop_leftover_processes
 from decodiloco.store.run.stored_opening import read_opening
 from streams.address import redacted_address
 from streams.envelope import Envelope
-from streams.errors import AskedWrongly, StreamMissing, Trouble
+from streams.errors import AskedWrongly, Failure, StreamMissing, Trouble
 from streams.events import RoundOpened, RunClosing, RunOpened
 from streams.inbox import Inbox
 from streams.nats.server import NatsServer
@@ -84,6 +84,7 @@ class ClusterSize:
     page_port: int | None = None
     listen: ListenAddress | None = None
     devices: Sequence[str] = ()  # `here.device` of each learner, spot learners last
+    command: Sequence[str] = ()  # a user's, in place of the built-in trainer
 
     @property
     def learners_max(self) -> int:
@@ -197,7 +198,7 @@ class LocalCluster:
             if self._listen is not None:
                 await provision_guests(self._config, self._access)
             await self._catch_up(backends, progress)
-            if not progress.is_finished():
+            if not self._is_finished(progress):
                 self._note_missing_learners(progress)
                 if self._page is not None:
                     page = running_page(self._page, self._supervisor, self._display)
@@ -214,15 +215,8 @@ class LocalCluster:
     async def _open(self, backends: Backends) -> RunProgress:
         """Open the run unless it is open. A new folder does not keep the config of a failed run."""
         try:
-            if not await _is_open(backends):
-                if source := self._config.run.model.source:
-                    self._display.note(f"loading {source}; see {self._folder}/logs/open.log")
-                opener = opener_process(str(self._folder))
-                log = self._supervisor.log_path(opener)
-                earlier_bytes = log.stat().st_size if log.exists() else 0
-                await self._supervisor.run_once(opener)
-                for warning in logged_warnings(log.read_bytes()[earlier_bytes:]):
-                    self._display.note(warning)
+            if not await is_open(backends):
+                await self._have_opened(backends)
         except Trouble:
             if self._is_new_folder:
                 delete_config(self._folder)
@@ -238,6 +232,43 @@ class LocalCluster:
             )
         return RunProgress(opening)
 
+    async def _have_opened(self, backends: Backends) -> None:
+        if source := self._config.run.model.source:
+            self._display.note(f"loading {source}; see {self._folder}/logs/open.log")
+        opener = opener_process(str(self._folder))
+        log = self._supervisor.log_path(opener)
+        earlier_bytes = log.stat().st_size if log.exists() else 0
+        await self._supervisor.run_once(opener)
+        for warning in logged_warnings(log.read_bytes()[earlier_bytes:]):
+            self._display.note(warning)
+
+    def _is_finished(self, progress: RunProgress) -> bool:
+        return progress.is_finished()
+
+    def _training_processes(self, progress: RunProgress) -> list[ProcessSpec]:
+        folder, is_closed = str(self._folder), progress.state.closed is not None
+        return [
+            *(each for each in self._learners if not progress.has_finished(each.id)),
+            evaluator_process(folder),  # started late, it would miss a short run's last merge
+            *([tokenizer_process(folder)] if self._listen and not is_closed else ()),
+        ]
+
+    def _idle_seconds_max(self, is_closed: bool) -> float:
+        run = self._config.run
+        seconds: float = LEARNERS_LEAVE_SECONDS_MAX if is_closed else TAPE_IDLE_SECONDS_MAX
+        if run.model.source or run.training.compile:
+            seconds = SLOW_TAPE_IDLE_SECONDS_MAX
+        if self._listen is not None:  # it may wait for machines that are not invited yet
+            return max(seconds, run.times.orphan_seconds_max) if is_closed else math.inf
+        return seconds
+
+    def _expected_learners(self) -> list[str]:
+        ids = [each.id for each in self._learners]
+        with suppress(OSError, Failure):  # `invite` may be writing a key
+            guests = (key.identity for key in (self._access.guests() if self._listen else ()))
+            ids += [each.id for each in guests if each.role == "learner"]
+        return ids
+
     def _note_missing_learners(self, progress: RunProgress) -> None:
         run, started = progress.state.config, self._learners_max
         is_met = len(progress.state.learners) >= run.learners_min  # by all who have ever joined
@@ -247,7 +278,8 @@ class LocalCluster:
         ):
             if needed > started and self._listen:
                 self._display.note(
-                    f"run.{key} is {needed}: merging begins when invited machines have joined"
+                    f"run.{key} is {needed}: merging begins when invited machines have joined; "
+                    f"until then, learners hold back after {run.inner_steps} steps"
                 )
             elif needed > started:
                 self._display.note(
@@ -275,9 +307,7 @@ class LocalCluster:
         processes = [
             *self._syncers,
             *(() if is_closed else self._mergers),
-            *(each for each in self._learners if not progress.has_finished(each.id)),
-            evaluator_process(folder),  # started late, it would miss a short run's last merge
-            *([tokenizer_process(folder)] if self._listen and not is_closed else ()),
+            *self._training_processes(progress),
             recorder_process(folder),
             archive_process(folder),
         ]
@@ -292,7 +322,7 @@ class LocalCluster:
                     group.create_task(self._follow_tape(backends, progress)),
                     group.create_task(self._follow_heartbeats(backends, progress)),
                     group.create_task(self._wait_for_learners(inbox, progress)),
-                    group.create_task(self._rotate_logs()),
+                    group.create_task(keep_rotating(self._folder, self._display.note)),
                     group.create_task(injector.run(coming)),
                     group.create_task(self._run_spot_learners(progress)),
                 ]
@@ -352,17 +382,6 @@ class LocalCluster:
             now = asyncio.get_running_loop().time()
             await run_spot_learners(self._spot, self._spot_learners, start, stop, now)
 
-    async def _rotate_logs(self) -> None:
-        has_warned = False
-        while True:
-            try:
-                await asyncio.to_thread(rotate_logs, self._folder)
-            except OSError as error:
-                if not has_warned:
-                    self._display.note(f"cannot rotate the logs in {self._folder}: {error}")
-                has_warned = True
-            await asyncio.sleep(SUPERVISOR_POLL_SECONDS)
-
     def _apply(self, progress: RunProgress, envelope: Envelope, now: float) -> str | None:
         if isinstance(envelope.event, RoundOpened | RunClosing):
             self._round_opened.set()
@@ -389,22 +408,16 @@ class LocalCluster:
         """Update the display until the run is over. Raises Trouble when the tape stands still."""
         loop = asyncio.get_running_loop()
         self._last_event_seconds = loop.time()
-        while not progress.is_finished():
+        while not self._is_finished(progress):
             if self._nats is not None and not self._nats.is_running():
                 raise Trouble(
                     f"nats-server has ended; see {self._folder}/nats/nats-server.log, and run the "
                     "same command to continue"
                 )
+            if not self._round_opened.is_set():
+                progress.expected = self._expected_learners()
             self._display.tick(progress)
-            is_closed = progress.state.closed is not None
-            limit_seconds: float = (
-                LEARNERS_LEAVE_SECONDS_MAX if is_closed else TAPE_IDLE_SECONDS_MAX
-            )
-            if self._config.run.model.source or self._config.run.training.compile:
-                limit_seconds = SLOW_TAPE_IDLE_SECONDS_MAX
-            if self._listen is not None:  # it may wait for machines that are not invited yet
-                seconds_max = self._config.run.times.orphan_seconds_max
-                limit_seconds = max(limit_seconds, seconds_max) if is_closed else math.inf
+            limit_seconds = self._idle_seconds_max(progress.state.closed is not None)
             if loop.time() - self._last_event_seconds > limit_seconds:
                 waiting = progress.waiting_text(loop.time())
                 raise Trouble(
@@ -457,7 +470,7 @@ def logged_warnings(log: bytes) -> Iterator[str]:
                 yield sanitize(f"WARNING: {entry['event']}" + f": {names}{more}" * bool(names))
 
 
-async def _is_open(backends: Backends) -> bool:
+async def is_open(backends: Backends) -> bool:
     try:
         return await backends.tape.last() > 0
     except StreamMissing:

@@ -9,6 +9,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
+from shlex import quote
 from typing import Any
 
 from blake3 import blake3
@@ -40,8 +41,10 @@ from decodiloco.local.local_config import (
 from decodiloco.local.placement import place_learners, with_batch
 from decodiloco.local.plan import Kill, check_ranks, learner_ids, merger_ids, plan_kills, syncer_ids
 from decodiloco.local.run_folder import (
+    RANKS_FILE,
     TEXT_ID_FILE,
     check_same_run,
+    command_suffix,
     existing_config,
     existing_summary,
     follow_moved_fork,
@@ -50,7 +53,9 @@ from decodiloco.local.run_folder import (
     write_atomically,
     write_summary,
 )
-from decodiloco.local.summary import next_commands, summarize, summary_lines
+from decodiloco.local.script_cluster import ScriptCluster
+from decodiloco.local.script_folder import prepare_script_folder, script_tables
+from decodiloco.local.summary import fork_command, next_commands, summarize, summary_lines
 from decodiloco.process.signals import run_until_stopped
 from decodiloco.training.text.corpus import read_corpus
 from decodiloco.training.text.hf_source import check_installed
@@ -105,16 +110,17 @@ def demo(options: DemoOptions, as_json: bool) -> int:
 
 
 def up(
-    config_path: Path,
+    config_path: Path | None,
     overrides: Sequence[str],
     folder: Path | None,
     size: ClusterSize,
     as_json: bool,
 ) -> int:
-    """Run a cluster for a user's config to its end. Returns an exit code."""
-    if config_path.name == "run.toml" and (config_path.parent / "store").is_dir():
+    """Run a cluster for a user's config or command to its end. Returns an exit code."""
+    if config_path and config_path.name == "run.toml" and (config_path.parent / "store").is_dir():
         follow_moved_fork(config_path.parent)
-    config, folder = local_config(read_tables(config_path), str(config_path), overrides, folder)
+    tables = read_tables(config_path) if config_path else script_tables(size.command, folder)
+    config, folder = local_config(tables, str(config_path or "--set"), overrides, folder)
     if size.listen or AccessFolder(folder).exists():
         config = hosted_config(config, folder)
     check_backends(config)
@@ -127,7 +133,9 @@ def up(
         summary = run_cluster(folder, config, size, (), as_json)
         if summary is None:
             return EXIT_INTERRUPTED
-    return print_summary(summary, as_json, with_export=bool(config.run.model.source))
+    return print_summary(
+        summary, as_json, with_export=bool(config.run.model.source or command_suffix(folder))
+    )
 
 
 def demo_config(options: DemoOptions) -> Config:
@@ -165,16 +173,26 @@ def run_cluster(
     """Run a cluster to the end of its run and store the summary. Returns None if interrupted."""
     if finished := existing_summary(folder):
         check_finished_run(folder, config)
+        if size.command:
+            raise AskedWrongly(
+                f"the run in {folder} is finished, so the command was not started; choose another "
+                f"folder with --dir, or train on: {fork_command(finished)}"
+            )
         print(f"the run in {folder} is already finished; this is its summary", file=sys.stderr)
         return finished
-    display = Display(sys.stderr if as_json else sys.stdout, time.monotonic)
-    devices = place_learners(config.here.device, size.learners_max, size.ranks, display.note)
-    size = replace(size, devices=devices)
-    config = prepare_folder(folder, config, size, display.note)
+    display = Display(sys.stderr if as_json else sys.stdout, time.monotonic, not size.command)
+    if size.command:
+        config = prepare_script_folder(folder, config, size.command, display.note)
+    else:
+        _check_built_in(folder)
+        devices = place_learners(config.here.device, size.learners_max, size.ranks, display.note)
+        size = replace(size, devices=devices)
+        config = prepare_folder(folder, config, size, display.note)
     if existing_config(folder) is None:
         opened = settings_if_readable(config)  # the run may have been opened by hand
-        config = with_learners(config, opened.learners_min if opened else max(1, size.learners))
-    cluster = LocalCluster(folder, config, size, display)
+        learners = opened.learners_min if opened else max(1, size.learners)
+        config = with_learners(config, learners, bool(size.command))
+    cluster = (ScriptCluster if size.command else LocalCluster)(folder, config, size, display)
 
     def on_stop() -> None:
         print("stopping all processes ...", file=sys.stderr)
@@ -189,6 +207,14 @@ def run_cluster(
     summary = summarize(progress, str(folder))
     write_summary(folder, summary)
     return summary
+
+
+def _check_built_in(folder: Path) -> None:
+    if suffix := command_suffix(folder):
+        raise AskedWrongly(
+            f"the run in {folder} trains a script's model; add its command, after your options: "
+            f"decodiloco up {quote(str(folder))}{suffix}"
+        )
 
 
 def _replay_command() -> str:
@@ -208,7 +234,7 @@ def print_summary(summary: dict[str, Any], as_json: bool, *, with_export: bool =
         print(f"\nThe run is in {summary['dir']}. To inspect it:")
         commands = next_commands(summary, _replay_command(), with_export=with_export)
         print("\n".join(f"  {command}" for command in commands))
-        print(f"To train on: decodiloco fork {summary['dir']} --name NEW --set end.merges=N")
+        print(f"To train on: {fork_command(summary)}")
     if summary["digests_equal"] is False:
         raise Disagreement(f"run {summary['run']}: the learners ended with different models")
     return 0
@@ -240,6 +266,8 @@ def prepare_folder(
         elif refusal is not None:
             raise refusal
     write_atomically(folder / TEXT_ID_FILE, text_id + "\n")
+    if ranks > 1 or (folder / RANKS_FILE).exists():
+        write_atomically(folder / RANKS_FILE, f"{ranks}\n")
     return config
 
 

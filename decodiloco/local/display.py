@@ -15,7 +15,7 @@ from rich.live import Live
 from rich.table import Table
 from rich.text import Text
 
-from decodiloco.config.times import PROGRESS_LOG_SECONDS
+from decodiloco.config.times import PROGRESS_LOG_SECONDS, SCRIPT_BAR_SECONDS
 from decodiloco.health.problems import format_time_left
 from decodiloco.local.progress import RunProgress
 from decodiloco.monitor.status.report import StatusReport
@@ -97,7 +97,9 @@ class PipeSafeConsole(Console):
 class Display:
     """Shows a run while it runs; a closed terminal or pipe never ends the run."""
 
-    def __init__(self, stream: TextIO, clock: Callable[[], float]) -> None:
+    def __init__(self, stream: TextIO, clock: Callable[[], float], has_screen: bool = True) -> None:
+        self._has_screen = has_screen  # a script's output needs the terminal
+        self._line_seconds = PROGRESS_LOG_SECONDS if has_screen else SCRIPT_BAR_SECONDS
         self.page_url = ""
         self._console = PipeSafeConsole(file=stream, highlight=False)
         self._clock = clock
@@ -110,13 +112,13 @@ class Display:
         """Show an event, with the seconds since the start."""
         line = f"{self._clock() - self._began_seconds:6.1f} s  {text}"
         if self._live is None:
-            self._print(line)
+            self.print(line)
         else:
             self._events.append(line)
 
     def begin(self) -> None:
         """Switch a terminal to the screen."""
-        if self._console.is_terminal and not self._console.is_dumb_terminal:
+        if self._has_screen and self._console.is_terminal and not self._console.is_dumb_terminal:
             self._live = Live(console=self._console, auto_refresh=False, transient=True)
             with suppress(OSError):
                 self._live.start()
@@ -130,7 +132,7 @@ class Display:
             events = list(self._events)[-max(EVENTS_SHOWN_MIN, rows_left) :]
             with suppress(OSError):
                 self._live.update(render_screen(report, events, self.page_url), refresh=True)
-        elif now - self._printed_seconds >= PROGRESS_LOG_SECONDS:
+        elif now - self._printed_seconds >= self._line_seconds:
             self._printed_seconds = now
             self.note(progress_line(progress.report(now)))
 
@@ -141,16 +143,19 @@ class Display:
                 self._live.stop()
             self._live = None
             for event in self._events:
-                self._print(event)
+                self.print(event)
             self._events.clear()
 
-    def _print(self, line: str) -> None:
+    def print(self, line: str) -> None:
         with suppress(OSError):
-            self._console.print(line, soft_wrap=True, markup=False)
+            self._console.print(line, soft_wrap=True, markup=False, emoji=False)
 
 
 def _problem_text(report: StatusReport) -> str:
     """The first problem that the rest of the display does not show, or an empty string."""
+    is_held = any(each["waiting"] == "other learners" for each in report["learners"])
+    if is_held and (missing := report.get("awaited")):
+        return f"held back for {', '.join(missing)}"
     shown = ("no_leader", "too_few_joined")
     return next((each["text"] for each in report["problems"] if each["kind"] not in shown), "")
 

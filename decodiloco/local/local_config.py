@@ -57,9 +57,13 @@ def folder_store(folder: Path) -> str:
     return (folder.resolve() / "store").as_uri()
 
 
-def with_learners(config: Config, learners: int) -> Config:
-    """For a new run: the recipe reads `learners_min`. A config with outer rates is left alone."""
+def with_learners(config: Config, learners: int, is_script: bool = False) -> Config:
+    """For a new run: the recipe reads `learners_min`, and a script's data is dealt by it.
+
+    A config of the built-in trainer with outer rates is left alone.
+    """
     run = config.run
-    if "auto" not in (run.outer.lr, run.outer.momentum) or "learners_min" in run.model_fields_set:
+    is_wanted = is_script or "auto" in (run.outer.lr, run.outer.momentum)
+    if not is_wanted or "learners_min" in run.model_fields_set:
         return config
     return config.model_copy(update={"run": run.model_copy(update={"learners_min": learners})})

@@ -6,11 +6,27 @@ logrotate's `copytruncate`, a line that is written between copy and truncation i
 
 from __future__ import annotations
 
+import asyncio
 import shutil
+from collections.abc import Callable
 from pathlib import Path
+
+from decodiloco.config.times import SUPERVISOR_POLL_SECONDS
 
 LOG_BYTES_MAX = 8 * 2**20
 OLDER_LOGS = 2
+
+
+async def keep_rotating(folder: Path, note: Callable[[str], None]) -> None:
+    has_warned = False
+    while True:
+        try:
+            await asyncio.to_thread(rotate_logs, folder)
+        except OSError as error:
+            if not has_warned:
+                note(f"cannot rotate the logs in {folder}: {error}")
+            has_warned = True
+        await asyncio.sleep(SUPERVISOR_POLL_SECONDS)
 
 
 def rotate_logs(folder: Path, bytes_max: int = LOG_BYTES_MAX) -> None:

@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable
 from itertools import cycle, islice
 
 from decodiloco.config import Config
 from decodiloco.config.resolving import with_defaults
+from decodiloco.config.settings import HereConfig
 from decodiloco.config.training import HF_CPU_SEQUENCES
+
+VISIBLE_GPUS = "CUDA_VISIBLE_DEVICES"
 
 
 def place_learners(
@@ -43,6 +47,44 @@ def place_learners(
             f"{len(allowed) - learners * ranks} of the GPUs stay idle; raise --learners or --ranks"
         )
     return placed
+
+
+def script_variables(
+    here: HereConfig, learners: int, note: Callable[[str], None]
+) -> list[dict[str, str]]:
+    """The variables that give each learner of a user's command its GPUs and its threads."""
+    threads = {}
+    if "threads" in here.model_fields_set or (learners > 1 and "OMP_NUM_THREADS" not in os.environ):
+        threads["OMP_NUM_THREADS"] = str(here.threads)  # as torchrun does
+    setting = here.device if "device" in here.model_fields_set else "auto"
+    if setting == "cpu":
+        return [{**threads, VISIBLE_GPUS: ""}] * learners
+    if setting == "auto" and learners == 1:
+        return [threads]
+    from decodiloco.learner.device_link import is_gpu  # torch takes seconds to load
+    from decodiloco.training.devices import allowed_devices
+
+    numbers = [each.index for each in allowed_devices(setting) if is_gpu(each)]
+    if not numbers:
+        return [threads] * learners
+    shares = share_gpus(numbers, os.environ.get(VISIBLE_GPUS, ""), learners, note)
+    return [{**threads, VISIBLE_GPUS: each} for each in shares]
+
+
+def share_gpus(
+    numbers: list[int], visible: str, learners: int, note: Callable[[str], None]
+) -> list[str]:
+    """Equal shares. `numbers` count the GPUs in `visible`, if that names any."""
+    turns = cycle(visible.split(",")[n].strip() if visible else str(n) for n in numbers)
+    each, idle = divmod(len(numbers), learners)
+    shares = [",".join(islice(turns, max(1, each))) for _ in range(learners)]
+    note(
+        f"learners get the GPUs {' | '.join(shares)}"
+        + (f"; {idle} stay idle" * bool(each and idle))
+    )
+    if not each:
+        note(f"WARNING: {learners} learners share memory and speed; use --learners {len(numbers)}")
+    return shares
 
 
 def with_batch(config: Config, ranks: int, has_gpus: bool) -> Config:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 import string
+import sys
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
@@ -30,13 +31,23 @@ class Kill:
 
 @dataclass(frozen=True, slots=True)
 class ProcessSpec:
-    """One process: `name` is also that of its log file, `module` is run with these arguments."""
+    """One process: `name` is also that of its log file, `module` is run with these arguments.
+
+    Without a module, the arguments are a whole command.
+    """
 
     name: str
     id: str
     module: str
     arguments: tuple[str, ...]
     is_background: bool = False  # it yields the processor to the others
+    variables: tuple[tuple[str, str], ...] = ()  # added to the environment
+
+    @property
+    def command(self) -> tuple[str, ...]:
+        return (
+            (sys.executable, "-m", self.module, *self.arguments) if self.module else self.arguments
+        )
 
 
 def parse_kill(text: str, end_steps: int) -> Kill:

@@ -5,6 +5,7 @@ Pure: the caller passes the time of its own clock with everything that it report
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 
 from decodiloco.config.times import faded_seconds
@@ -51,6 +52,7 @@ class RunProgress:
         self.view = empty_view(opening)
         self.leader: str | None = None
         self.refused = 0
+        self.expected: Sequence[str] = ()  # learners that were started or invited
         self.injected_faults: list[HardshipInjected] = []
         self.outages: list[LeaderOutage] = []
         self.merge_gap_seconds = 0.0
@@ -130,12 +132,14 @@ class RunProgress:
         known = self.state.learners.get(learner)
         return known is not None and self._learner_state(learner, "") == "finished"
 
-    def is_finished(self) -> bool:
+    def is_finished(self, has_evaluator: bool = True) -> bool:
         """Whether the run is closed, no learner is left in it and its last model is evaluated."""
         closed = self.state.closed
         if closed is None or self.live_learners:
             return False
-        return any(report.versions == closed.versions for report in self.view.evaluations)
+        return not has_evaluator or any(
+            report.versions == closed.versions for report in self.view.evaluations
+        )
 
     def report(self, now_seconds: float) -> StatusReport:
         """The status report, with `silent_seconds` and how it ended for each learner."""
@@ -152,6 +156,7 @@ class RunProgress:
             elif id_ in self.live_learners and (silent_seconds or 0.0) > self._silent_seconds:
                 learner["state"] = "silent"
         report["problems"] = [each.as_plain() for each in self._problems(now_seconds)]
+        report["awaited"] = [id_ for id_ in self.expected if id_ not in self.state.learners]
         report["leader"] = self.leader
         trained = sum(learner["tokens"] for learner in report["learners"])
         report["tokens"] = self.state.opening.tokens + trained

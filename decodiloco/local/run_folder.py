@@ -23,6 +23,7 @@ from decodiloco.config.times import PORT_CHECK_SECONDS
 from decodiloco.errors import ConfigDiffers
 from decodiloco.gateway.access import AccessFolder
 from decodiloco.local.settings import TOML_HEADER, explicit_settings, to_toml, toml_literal
+from decodiloco.process.command_line import COMMAND_FILE as COMMAND_FILE
 from decodiloco.protocol.steering import CHANGEABLE_KEYS, MODEL_KEYS
 from streams.access.key_file import read_key
 from streams.address import redacted_address
@@ -32,6 +33,7 @@ from streams.nats.server import NatsServer, stop_orphan
 
 LOOPBACK_HOSTS = ("127.0.0.1", "localhost", "::1")
 TEXT_ID_FILE = "text.digest"
+RANKS_FILE = "ranks.txt"  # of the last start, if it has ever had several
 
 
 def is_run_folder(folder: Path) -> bool:
@@ -70,7 +72,7 @@ def folder_of_config(path: Path) -> Path | None:
 
 
 @contextmanager
-def lock_folder(folder: Path) -> Iterator[None]:
+def lock_folder(folder: Path, refusal: str = "") -> Iterator[None]:
     """Create the run folder if needed, and lock it.
 
     Raises Trouble if it is not writable, AskedWrongly if another process has the lock.
@@ -85,7 +87,8 @@ def lock_folder(folder: Path) -> Iterator[None]:
             fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
             raise AskedWrongly(
-                f"folder {folder}: another demo or up runs in it; stop that one, or choose "
+                refusal
+                or f"folder {folder}: another demo or up runs in it; stop that one, or choose "
                 "another folder with --dir"
             ) from None
         yield
@@ -127,6 +130,18 @@ def existing_config(folder: Path) -> Config | None:
     """The config in the folder's run.toml, if there is one."""
     path = folder / "run.toml"
     return load_config(path) if path.exists() else None
+
+
+def command_suffix(folder: Path) -> str:
+    """What `up` needs at its end to continue the folder's run: ` -- COMMAND`, or nothing."""
+    path = folder / COMMAND_FILE
+    return f" -- {path.read_text('utf-8', 'replace').strip()}" if path.is_file() else ""
+
+
+def free_name_beside(folder: Path, run: str) -> Path:
+    """A folder for a fork of this run."""
+    beside = (folder.resolve() if folder.name in ("", "..") else folder).parent
+    return next(path for n in count(2) if not (path := beside / f"{run[:24]}-{n}").exists())
 
 
 def follow_moved_fork(folder: Path) -> None:
@@ -173,13 +188,14 @@ def _way_on(folder: Path, opened: RunConfig, requested: RunConfig) -> str:
         words.append(quote(f"{setting_name(f'run.{key}').removeprefix('run.')}={text}"))
     if existing_summary(folder) is None and values.keys() <= {*CHANGEABLE_KEYS}:
         return f"\nto change it while it runs:\n  decodiloco set {place} {' '.join(words)}"
-    beside = (folder.resolve() if folder.name in ("", "..") else folder).parent
-    new = next(path for n in count(2) if not (path := beside / f"{opened.name[:24]}-{n}").exists())
+    new = free_name_beside(folder, opened.name)
     address = AccessFolder(folder).address
     return (
         "\nto train on with the requested settings (give `up` your --learners):\n"
         f"  decodiloco fork {place} --name {new.name} --set {' --set '.join(words)}\n"
-        f"  decodiloco up {quote(str(new))}" + (f" --listen {quote(address)}" if address else "")
+        f"  decodiloco up {quote(str(new))}"
+        + (f" --listen {quote(address)}" if address else "")
+        + command_suffix(folder)
     )
 
 

@@ -4,10 +4,14 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping
+from pathlib import Path
+from shlex import quote
 from typing import Any
 
 from decodiloco.health.merged_share import SHARE_KEYS, share_lines
 from decodiloco.local.progress import RunProgress
+from decodiloco.local.run_folder import free_name_beside
+from decodiloco.protocol.state import RunState
 
 SHOWN_PROBLEMS = ("low_merged_share", "loss_spike", "clipping")
 LOSS_RISE_MIN = 0.02  # a smaller rise over the best evaluation is not worth a warning
@@ -29,6 +33,7 @@ def summarize(progress: RunProgress, folder: str) -> dict[str, Any]:
         "steps": sum(learner["step"] for learner in learners),
         "merges": state.step,
         **({"parent": report["parent"]} if report["parent"] else {}),
+        "later_end": _later_end(state),
         "refused": progress.refused,
         "kills": len(progress.injected_faults),
         "loss_first": report["loss_first"],
@@ -55,7 +60,7 @@ def summary_lines(summary: Mapping[str, Any]) -> list[str]:
     """The summary as text."""
     steps = ", ".join(f"{id_} {count}" for id_, count in summary["learner_steps"].items())
     lines = [
-        f"{summary['learners']} learners trained {summary['tokens']:,} tokens in "
+        f"{_count(summary['learners'], 'learner')} trained {summary['tokens']:,} tokens in "
         f"{summary['steps']:,} inner steps ({steps})",
         f"{summary['merges']} merges; {_count(summary['refused'], 'message')} refused",
         *_share_lines(summary),
@@ -75,7 +80,7 @@ def next_commands(
     summary: Mapping[str, Any], replay: str = "replay", *, with_export: bool = False
 ) -> list[str]:
     """Commands that inspect the run; `replay` is the command's name or path on this machine."""
-    folder = summary["dir"]
+    folder = quote(summary["dir"])
     middle = max(1, summary["merges"] // 2)
     if "parent" in summary:  # earlier merges are the parent's; the last one is always kept
         middle = summary["merges"]
@@ -86,9 +91,25 @@ def next_commands(
         f"{replay} state {folder} --merge {middle} -o m.safetensors": "write the model as of then",
     }
     if with_export:
-        commands[f"{replay} export {folder} -o model"] = "write a Hugging Face model or adapter"
+        commands[f"{replay} export {folder} -o model"] = "write the final model"
     width = max(map(len, commands))
     return [f"{command:<{width}}   {does}" for command, does in commands.items()]
+
+
+def fork_command(summary: Mapping[str, Any]) -> str:
+    """The command that trains as long again. An older summary does not tell its run's end."""
+    end = summary.get("later_end", {"merges": 2 * summary["merges"], "tokens": "none"})
+    name = free_name_beside(Path(summary["dir"]), summary["run"]).name
+    settings = "".join(f" --set end.{key}={value}" for key, value in end.items())
+    return f"decodiloco fork {quote(summary['dir'])} --name {name}{settings}"
+
+
+def _later_end(state: RunState) -> dict[str, int]:
+    end = state.config.end
+    reached = {"merges": (end.steps, state.step), "tokens": (end.tokens, state.tokens)}
+    return {
+        key: 2 * (at if 2 * limit <= at else limit) for key, (limit, at) in reached.items() if limit
+    }
 
 
 def _share_lines(summary: Mapping[str, Any]) -> list[str]:
@@ -101,6 +122,8 @@ def _loss_lines(summary: Mapping[str, Any]) -> list[str]:
     first, last = summary["loss_first"], summary["loss_last"]
     if first is None:
         return ["the merged model was not evaluated"]
+    if first == last:
+        return [f"held-out loss of the merged model: {last:.3f}"]
     if last is None or not math.isfinite(last):
         last, result = math.inf, "not finite"
     else:
@@ -113,8 +136,8 @@ def _loss_lines(summary: Mapping[str, Any]) -> list[str]:
     return [
         f"held-out loss of the merged model ROSE: {first:.3f} at the start, best {best:.3f} at "
         f"merge {step}, {last:.3f} at the end",
-        "  it overfits or diverges: use more text, fewer merges or a lower training.lr",
-        f"  the best model: replay state {summary['dir']} --merge {step} -o best.safetensors",
+        "  it overfits or diverges: use more data, a shorter run or a lower training.lr",
+        f"  the best model: decodiloco export {quote(summary['dir'])} --best -o best",
     ]
 
 

@@ -10,8 +10,7 @@ import asyncio
 import json
 import os
 import signal
-import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from pathlib import Path
 
@@ -55,22 +54,24 @@ class Supervisor:
 
     async def run_once(self, spec: ProcessSpec) -> None:
         """Run a process to its end. Raises ProcessFailed with the last line of its log."""
-        status = await self._run_process(spec)
+        status = await self.run_process(spec)
         if status != 0:
             raise self._failure(spec, status)
 
-    async def keep_running(self, spec: ProcessSpec) -> None:
+    async def keep_running(
+        self, spec: ProcessSpec, attempt: Callable[[ProcessSpec], Awaitable[int]] | None = None
+    ) -> None:
         """Run a process until it succeeds or is stopped; restart it with exponential backoff.
 
         Raises ProcessFailed after `RESTARTS_MAX` restarts, or immediately on exit code 2 (usage
-        error). May be called again after `stop`.
+        error). May be called again after `stop`. `attempt` replaces `run_process`.
         """
         self._stopping.discard(spec.name)
         loop = asyncio.get_running_loop()
         restarts, pause_seconds = 0, float(RESTART_PAUSE_SECONDS)
         while True:
             began_seconds = loop.time()
-            status = await self._run_process(spec)
+            status = await (attempt or self.run_process)(spec)
             if status == 0 or spec.name in self._stopping:
                 return
             if loop.time() - began_seconds > RESTARTS_RESET_SECONDS:
@@ -113,15 +114,14 @@ class Supervisor:
         """Call this once all processes have stopped."""
         self._pid_file.unlink(missing_ok=True)
 
-    async def _run_process(self, spec: ProcessSpec) -> int:
+    async def run_process(self, spec: ProcessSpec) -> int:
+        """Run a process to its end. Returns its exit code, or a signal's number below zero."""
         try:
             self._logs.mkdir(parents=True, exist_ok=True)
             with self.log_path(spec).open("ab") as log:
                 process = await asyncio.create_subprocess_exec(
-                    sys.executable,
-                    "-m",
-                    spec.module,
-                    *spec.arguments,
+                    *spec.command,
+                    env={**os.environ, **dict(spec.variables)},
                     stdin=asyncio.subprocess.DEVNULL,
                     stdout=log,
                     stderr=log,
@@ -148,6 +148,8 @@ class Supervisor:
         """How a process ended: the signal, or the last line of its log."""
         if status < 0:
             return f"{spec.name} was ended by {signal.Signals(-status).name}"
+        if not spec.module:  # the output of a user's command has been shown
+            return f"{spec.name} ended with exit code {status}"
         with self.log_path(spec).open("rb") as log:
             log.seek(max(0, self.log_path(spec).stat().st_size - LOG_TAIL_BYTES))
             lines = log.read().decode("utf-8", "replace").strip().splitlines()
@@ -213,6 +215,10 @@ def _read_pid_file(pid_file: Path) -> list[tuple[str, int, float]]:
 
 
 def _stop_processes(processes: Sequence[psutil.Process]) -> None:
+    for parent in tuple(processes):  # a user's command may be a shell, which passes on no signal
+        with suppress(psutil.Error):
+            if "decodiloco.cli.launch_ranks" not in parent.cmdline():
+                processes = [*processes, *parent.children(recursive=True)]
     for process in processes:
         with suppress(psutil.NoSuchProcess):
             process.terminate()

@@ -21,6 +21,7 @@ from streams.sanitize import sanitize_lines
 
 INTERRUPTED = 130  # the shell's code for SIGINT
 DEFAULT_RUN = "run.toml"
+COMMAND_FILE = "command.txt"  # of a user's script; it is shown and compared, never run
 
 AsJson = Annotated[bool, typer.Option("--json", help="One JSON object as the last line of stdout.")]
 StoreEndpoint = Annotated[
@@ -42,10 +43,21 @@ def default_run() -> str:
     """The run that run.toml in the current folder stands for.
 
     The run.toml of `decodiloco init` has no addresses: `up` chooses them, and writes them into the
-    run's folder. That folder is then the run.
+    run's folder. That folder is then the run. A script needs no run.toml: its run is the only one
+    in runs/, or the only one that is under way.
     """
     from decodiloco.config.loading import read_tables
 
+    scripted = sorted(each.parent for each in Path("runs").glob(f"*/{COMMAND_FILE}"))
+    if scripted and not Path(DEFAULT_RUN).exists():
+        live = [each for each in scripted if (each / "processes.json").exists()]
+        first, *others = map(str, live or scripted)
+        if others:
+            raise AskedWrongly(
+                f"name the run as an argument: {first} or {' or '.join(others[-8:])}"
+            )
+        typer.echo(sanitize_lines(f"using {first}"), err=True)
+        return first
     match read_tables(default_config()):
         case {"here": {"store": _}}:
             pass
@@ -114,11 +126,13 @@ def new_program(name: str, summary: str, **options: Any) -> typer.Typer:
 def run_program(app: typer.Typer) -> None:
     """Runs the command in `sys.argv`. A Failure becomes a line on stderr and its exit code."""
     name = app.info.name
-    debug = "--debug" in sys.argv
+    end = sys.argv.index("--") if "--" in sys.argv else len(sys.argv)  # a user's command may follow
+    ours, rest = sys.argv[1:end], sys.argv[end:]
+    debug = "--debug" in ours
     atexit.register(gc.freeze)  # with torch loaded, the collections at exit would take a second
     try:
         check_system()
-        app([argument for argument in sys.argv[1:] if argument != "--debug"], prog_name=name)
+        app([*(each for each in ours if each != "--debug"), *rest], prog_name=name)
     except Failure as failure:
         if debug:
             traceback.print_exc()

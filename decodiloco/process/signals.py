@@ -1,11 +1,12 @@
-"""Runs a coroutine until it finishes or the process receives a stop signal."""
+"""Lets coroutines and long waits notice the signals that ask a process to stop."""
 
 from __future__ import annotations
 
 import asyncio
 import signal
-from collections.abc import Callable, Coroutine
-from contextlib import suppress
+import threading
+from collections.abc import Callable, Coroutine, Iterator
+from contextlib import contextmanager, suppress
 from typing import Any
 
 from streams.errors import Failure
@@ -17,6 +18,28 @@ def handled_signals() -> list[signal.Signals]:
     """STOP_SIGNALS, without SIGHUP if it is ignored, as under `nohup`."""
     ignored = signal.getsignal(signal.SIGHUP) is signal.SIG_IGN
     return [number for number in STOP_SIGNALS if number != signal.SIGHUP or not ignored]
+
+
+@contextmanager
+def watching_signals() -> Iterator[list[int]]:
+    """Lists the signals that the program's own handlers get meanwhile; only on the main thread."""
+    received: list[int] = []
+    is_main = threading.current_thread() is threading.main_thread()
+    numbers = (*STOP_SIGNALS, signal.SIGUSR1, signal.SIGUSR2) if is_main else ()
+    handlers: dict[int, Any] = {n: each for n in numbers if callable(each := signal.getsignal(n))}
+
+    def watch(number: int, frame: Any) -> None:
+        received.append(number)
+        handlers[number](number, frame)
+
+    for number in handlers:
+        signal.signal(number, watch)
+    try:
+        yield received
+    finally:
+        for number, handler in handlers.items():
+            if signal.getsignal(number) is watch:  # a handler may have installed another
+                signal.signal(number, handler)
 
 
 def run_until_stopped(

@@ -16,6 +16,7 @@ from decodiloco.rules_versions import rules_of
 from streams.codec import decode_message
 from streams.errors import AskedWrongly, Unreadable
 from streams.events import (
+    BuffersStored,
     CheckpointStored,
     CheckpointWritten,
     DeltaOffered,
@@ -96,6 +97,7 @@ def _admit_decoded(
             return _admit_join(state, message, received, subject)
         case (
             EvaluationReported()
+            | BuffersStored()
             | HardshipInjected()
             | RetentionAsked()
             | SettingsChanged()
@@ -191,6 +193,11 @@ def _admit_non_learner_message(
         return InvalidMessage(subject, "a run that closes keeps what it has")
     if isinstance(message, EvaluationReported) and not _could_have_existed(state, message):
         return InvalidMessage(subject, "evaluates versions that never stood")
+    if isinstance(message, BuffersStored):
+        if not rules_of(state.rules).keeps_buffers:
+            return InvalidMessage(subject, f"a message that rules {state.rules} do not have")
+        if message.step > state.step:
+            return InvalidMessage(subject, "buffers of a merge that has not happened")
     return Admitted(message)
 
 

@@ -20,6 +20,7 @@ from streams.chain import check_follows
 from streams.envelope import Envelope, Source, genesis_digest
 from streams.errors import ChainBroken
 from streams.events import (
+    BuffersStored,
     CheckpointStored,
     CheckpointWritten,
     DeltaOffered,
@@ -277,6 +278,7 @@ TRANSITIONS: dict[type[EventBase], Callable[[RunState, Any], RunState]] = {
     CheckpointStored: _on_checkpoint,
     CheckpointWritten: _on_checkpoint,
     EvaluationReported: _on_evaluation_reported,
+    BuffersStored: senders.on_message,
     HardshipInjected: senders.on_message,
     SnapshotStored: horizon.on_snapshot_stored,
     HorizonRaised: horizon.on_horizon_raised,

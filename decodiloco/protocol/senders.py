@@ -1,7 +1,8 @@
 """The message numbers of senders that are not learners, so that no message is recorded twice.
 
 Each start of an evaluator and each command of an operator is an incarnation with a random number.
-Unlike those of a learner, they have no order, and several may send at the same time.
+Unlike those of a learner, they have no order, and several may send at the same time. What a
+learner reports about the merged model is numbered here too, apart from its other messages.
 """
 
 from __future__ import annotations
@@ -9,6 +10,7 @@ from __future__ import annotations
 from decodiloco.protocol.state import RunState
 from decodiloco.rules_versions import rules_of
 from streams.events import (
+    BuffersStored,
     EvaluationReported,
     HardshipInjected,
     RetentionAsked,
@@ -18,7 +20,12 @@ from streams.events import (
 from streams.fast_dataclass import replace
 
 NonLearnerMessage = (
-    EvaluationReported | HardshipInjected | RetentionAsked | SettingsChanged | RunClosing
+    EvaluationReported
+    | BuffersStored
+    | HardshipInjected
+    | RetentionAsked
+    | SettingsChanged
+    | RunClosing
 )
 
 EARLIER_INCARNATIONS_MAX = 1024  # of all senders together; the oldest is forgotten

@@ -11,6 +11,7 @@ from collections.abc import Iterable, Iterator
 from typing import TYPE_CHECKING, NamedTuple
 
 from streams.events import (
+    BuffersStored,
     CheckpointStored,
     DeltaOffered,
     Event,
@@ -38,6 +39,7 @@ BLOB_KINDS = (
     "outer",
     "report",
     "checkpoint",
+    "buffers",
     "snapshot",
     "archive",
     "recovery",
@@ -124,6 +126,11 @@ def key_of_checkpoint(run: str, stored: CheckpointStored) -> str:
     return checkpoint_key(run, stored.learner, stored.learner_step, stored.manifest)
 
 
+def key_of_buffers(run: str, stored: BuffersStored) -> str:
+    name = f"{stored.speaker}/{stored.step}-{_digest_prefix(stored.manifest)}"
+    return prefixes_of(run)["buffers"] + name
+
+
 def snapshot_key(run: str, position: int, manifest: Manifest) -> str:
     return f"{check_name(run, 'run')}/snapshot/{position}-{_digest_prefix(manifest)}"
 
@@ -203,6 +210,8 @@ def blobs_named_by(
         case CheckpointStored(learner=learner, learner_step=step):
             manifests = (event.manifest, *event.parts)
             return tuple((checkpoint_key(run, learner, step, each), each) for each in manifests)
+        case BuffersStored():
+            return ((key_of_buffers(run, event), event.manifest),)
         case SnapshotStored():
             return ((snapshot_key(run, event.position, event.manifest), event.manifest),)
         case _:

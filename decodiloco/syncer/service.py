@@ -17,6 +17,7 @@ from decodiloco.config.resolving import resolve_config
 from decodiloco.connect.backends import Backends, open_backends
 from decodiloco.connect.tape_check import TapeWatch, check_tape
 from decodiloco.health.liveness import Liveness, TakeoverBackoff, send_heartbeats
+from decodiloco.health.relay import FINAL_EVALUATION
 from decodiloco.health.waits import Waits, retry_denied, retry_unreachable
 from decodiloco.merge import kernel_loading
 from decodiloco.merge.outer_steps.registry import outer_step_named
@@ -137,14 +138,14 @@ class Syncer:
     def _awaits_learners(self) -> bool:
         """Waits `orphan_seconds_max` after the last record, and after the last slow transfer.
 
-        The final model may take longer than that on a slow line. A heartbeat alone does not count:
-        a learner whose training loop hangs sends them for ever.
+        The final model may take longer than that to download or to evaluate. A heartbeat alone
+        does not count: a learner whose training loop hangs sends them for ever.
         """
         state, times = self._follower.state, self._config.run.times
         now_seconds = asyncio.get_running_loop().time()
         heard = self._liveness.recent_heartbeats(times.lost_seconds)
         heartbeats = (heard.get(f"learner/{each.id}") for each in state.live_learners)
-        if any(each and each.text("slow") for each in heartbeats):
+        if any(x and (x.text("slow") or x.text("waiting") == FINAL_EVALUATION) for x in heartbeats):
             self._transfer_heard_at = now_seconds
         idle_seconds = min(self._follower.idle_seconds(), now_seconds - self._transfer_heard_at)
         return idle_seconds < times.orphan_seconds_max

@@ -14,12 +14,13 @@ from numpy.typing import NDArray
 
 from decodiloco.config import RunConfig
 from decodiloco.config.times import CONNECTIONS_CLOSE_SECONDS
+from decodiloco.learner.data_start import first_window
 from decodiloco.process.host import REAL_HOST
 from decodiloco.process.logs import get_logger
 from decodiloco.training.ranks import Ranks
 from decodiloco.training.text.blocks import TokenBlocks
 from decodiloco.training.text.encoding import TokenIds
-from decodiloco.training.text.shards import Cursor, first_window, window_order
+from decodiloco.training.text.shards import Cursor, window_order
 from streams.errors import AskedWrongly
 
 STARTS_PER_SHARD = 2**20

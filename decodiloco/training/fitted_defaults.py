@@ -7,11 +7,10 @@ from collections.abc import Sequence
 from typing import Any
 
 from decodiloco.config import Config, RunConfig
-from decodiloco.config.training import HF_CPU_SEQUENCES
+from decodiloco.config.training import HF_CPU_SEQUENCES, LARGE_PARAMETERS
 from decodiloco.errors import ConfigInvalid
 from decodiloco.training.devices import device_name
 
-LARGE_PARAMETERS = 10**7
 EVALUATION_PARAMETER_TOKENS = 2 * 10**11  # the evaluator has one CPU thread
 HELD_OUT_BYTES = 10**6
 FITTED_CONTEXT_MAX = 4096

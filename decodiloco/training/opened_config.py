@@ -41,4 +41,10 @@ async def opened_config(config: Config, role: str, wait_seconds: float) -> Confi
         )
     finally:
         await backends.close()
+    if opening.run.is_scripted:
+        raise AskedWrongly(
+            f"run {config.run.name} trains the model of a script ({opening.model_name}), which the "
+            f"built-in {role} cannot build; get that script from whoever started the run, and use "
+            "`decodiloco join INVITATION -- COMMAND`"
+        )
     return resolve_config(config, opening.run)

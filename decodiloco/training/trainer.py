@@ -35,6 +35,7 @@ from decodiloco.config.times import (
 from decodiloco.errors import ConfigInvalid
 from decodiloco.health.problems import format_age
 from decodiloco.health.time_left import seconds_left
+from decodiloco.learner.data_start import first_window
 from decodiloco.learner.machine.state import LeaveReason
 from decodiloco.learner.session import Session, join
 from decodiloco.process.logs import get_logger
@@ -55,7 +56,6 @@ from decodiloco.training.text.shards import (
     Batches,
     TextChanged,
     check_batch_split,
-    first_window,
     shard_windows,
 )
 from decodiloco.training.text.stored import load_corpus

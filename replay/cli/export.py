@@ -69,7 +69,7 @@ def export(
     """Write the merged model, by default the newest, as a folder that `from_pretrained` loads.
 
     The folder has the weights, config and tokenizer. The built-in decoder is written as a GPT-2.
-    A run of a PEFT adapter is written as that adapter.
+    A run of a PEFT adapter is written as that adapter, and a script's own module as a state dict.
     """
     from replay.export.best import best_evaluation
     from replay.export.choice import exported_model
@@ -92,7 +92,9 @@ def export(
         model = exported_model(state, like, print_note, merged).as_dtype(dtype.value)
         with progress("writing") as report_progress:
             files = write_model(staging, model, state.origin, shard_bytes_max, report_progress)
-    if not any(re.search("token|vocab|processor", name) for name in files):
+    if not model.config:
+        print_note("this is a state dict; read it with safetensors.torch.load_file")
+    elif not any(re.search("token|vocab|processor", name) for name in files):
         print_note(f"the model came without a tokenizer or processor; save yours into {output}")
     size_bytes = sum(tensor.size_bytes for tensor in model.tensors)
     if as_json:

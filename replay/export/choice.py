@@ -11,6 +11,7 @@ from decodiloco.training.export.model import (
 )
 from replay.errors import NotExportable
 from replay.export.byte_decoder import byte_decoder_as_gpt2
+from replay.export.script_model import state_dict_of
 from replay.progress import Notify
 from replay.state.rebuild import StateAt
 from replay.state.weights_file import save_weights
@@ -26,7 +27,9 @@ def exported_model(
     A run of an adapter gives that adapter, or with `merged` its base with the adapter merged in.
     """
     settings = state.opening.run.model
-    if like is None and not settings.files and not state.opening.adapter:
+    if like is None and not (settings.files or state.opening.adapter or state.opening.model_config):
+        if state.opening.run.is_scripted:
+            return state_dict_of(state, note)
         if model := byte_decoder_as_gpt2(settings, state.lazy_parameters()):
             return model
         raise NotExportable(

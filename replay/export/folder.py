@@ -74,10 +74,9 @@ def write_model(
     shards = _split(model.tensors, shard_bytes_max)
     if model.is_adapter:  # PEFT reads a single file
         shards = {ADAPTER_WEIGHTS: list(model.tensors)}
-    files = {
-        **model.files,
-        ADAPTER_CONFIG if model.is_adapter else CONFIG: encode_json(model.config),
-    }
+    files = dict(model.files)
+    if model.config:
+        files[ADAPTER_CONFIG if model.is_adapter else CONFIG] = encode_json(model.config)
     if len(shards) > 1:
         index = {
             "metadata": {"total_size": sum(tensor.size_bytes for tensor in model.tensors)},

@@ -16,6 +16,7 @@ from decodiloco.training.export.transformers_model import transformers_model
 from decodiloco.training.frozen_weights import base_folder
 from decodiloco.training.text.hf_source import fetch_folder
 from replay.errors import NotExportable
+from replay.export.script_model import statistics_of
 from replay.progress import Notify
 from replay.state.rebuild import StateAt
 
@@ -29,11 +30,28 @@ def run_model(state: StateAt, like: str | None, note: Notify, merged: bool) -> E
         named and ADAPTER_CONFIG in named.files and CONFIG not in named.files
     ):
         return _adapter(state, named, trained, note, merged)
+    if state.opening.run.is_scripted:
+        statistics = statistics_of(state, note)
+        names += [(each.name,) for each in statistics]
+        trained = Trained([*trained.tensors, *statistics], names)
+    if config := state.opening.model_config:  # that of `--like` may be for another head
+        template = (named or _script_template(state)).with_config(json.loads(config))
+        return transformers_model(template, trained, [None], note)
     if named is None:
         return transformers_model(stored_template(state.model_files()), trained, [CAUSAL], note)
     # A loop may have loaded only the language model of a model that also has a vision encoder.
     is_nested = "text_config" in named.read_json(CONFIG)
     return transformers_model(named, trained, [None, CAUSAL] if is_nested else [None], note)
+
+
+def _script_template(state: StateAt) -> Template:
+    """A run has only the config, which is enough if it has trained all tensors."""
+    if untrained := state.opening.untrained:
+        raise NotExportable(
+            f"run {state.run} does not hold {untrained[0].name}, which its script did not train; "
+            f"name the hub model or folder of {state.opening.model_name} with --like"
+        )
+    return Template("the script's model", {}, dict)
 
 
 def _adapter(

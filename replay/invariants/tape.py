@@ -7,6 +7,7 @@ from replay.invariants.ledger import Ledger
 from streams.codec import digest_of, encode_envelope
 from streams.envelope import Envelope, genesis_digest
 from streams.events import (
+    BuffersStored,
     CheckpointStored,
     CheckpointWritten,
     DeltaOffered,
@@ -108,7 +109,9 @@ class LearnerMessagesOnce(Invariant):
                 | CheckpointWritten()
             ):
                 sender, number = (event.learner, event.incarnation), event.said
-            case EvaluationReported() | HardshipInjected() | RunClosing() if event.said:
+            case EvaluationReported() | BuffersStored() | HardshipInjected() | RunClosing() if (
+                event.said
+            ):
                 sender, number = (event.speaker, event.life), event.said
             case _:
                 return

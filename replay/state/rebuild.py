@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, closing, contextmanager
 from dataclasses import dataclass
@@ -18,8 +19,8 @@ from decodiloco.protocol.machine import initial_state
 from decodiloco.protocol.snapshot import state_digest
 from decodiloco.protocol.state import RunState
 from decodiloco.store.blobs import BlobStore
-from decodiloco.store.formats.tensors import TensorBlob, open_tensors
-from decodiloco.store.keys import global_key, opening_key, outer_key
+from decodiloco.store.formats.tensors import TensorBlob, open_tensors, read_tensors
+from decodiloco.store.keys import global_key, key_of_buffers, opening_key, outer_key
 from decodiloco.store.run.kept_states import KeptStates
 from decodiloco.store.run.model_files import ModelFiles
 from decodiloco.store.run.opening import Opening, decode_named_opening
@@ -34,7 +35,7 @@ from replay.state.weights_file import save_weights
 from replay.tape.horizon import NO_HORIZON
 from replay.tape.source import TapeSource, find_source
 from streams.envelope import Envelope
-from streams.events import RunOpened
+from streams.events import BuffersStored, EvaluationReported, RunClosed, RunOpened
 from streams.manifest import Manifest
 
 Array = npt.NDArray[np.float32]
@@ -169,6 +170,28 @@ class StateAt:
             for tensor in sorted(layout.model_tensors, key=lambda tensor: tensor.fragment)
             for name in (tensor.name, *tensor.aliases)
         ]
+
+    def running_statistics(self) -> tuple[int, dict[str, Array]]:
+        """The merge nearest to this one for which a learner stored any, and their flat values.
+
+        Of several, those with the lowest held-out loss; for the final model, the first.
+        """
+        stored, losses, is_closed = [], {}, False
+        for envelope in self._source.envelopes():
+            is_closed |= isinstance(event := envelope.event, RunClosed)
+            if isinstance(event, BuffersStored):
+                stored.append(event)
+            elif isinstance(event, EvaluationReported) and not is_closed:
+                losses[event.speaker, event.step] = event.loss
+
+        def rank(each: BuffersStored) -> tuple[int, float]:
+            return abs(each.step - self.step), losses.get((each.speaker, each.step), math.inf)
+
+        nearest = min(stored, key=rank, default=None)
+        if nearest is None:
+            return self.step, {}
+        key = key_of_buffers(self.run, nearest)
+        return nearest.step, read_tensors(self._store, key, nearest.manifest)
 
     def save(self, path: Path) -> None:
         """Writes the parameters to a safetensors file, atomically; a tied one under each name."""

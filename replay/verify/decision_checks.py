@@ -24,6 +24,7 @@ from replay.errors import Differs
 from streams.codec import encode_event
 from streams.envelope import Envelope
 from streams.events import (
+    BuffersStored,
     CheckpointStored,
     CheckpointWritten,
     DeltaOffered,
@@ -67,6 +68,7 @@ def check_decision(before: RunState, envelope: Envelope) -> None:
             | CheckpointStored()
             | CheckpointWritten()
             | EvaluationReported()
+            | BuffersStored()
             | HardshipInjected()
             | RetentionAsked()
             | SettingsChanged()

@@ -22,6 +22,7 @@ from decodiloco.store.keys import (
     blobs_named_by,
     global_key,
     initial_blobs,
+    key_of_buffers,
     key_of_offer,
     snapshot_key,
 )
@@ -42,6 +43,7 @@ from replay.tape.checkpoints import DeletedCheckpoints
 from replay.tape.horizon import NO_HORIZON, BlobHorizon
 from streams.event_parts import LeftOut
 from streams.events import (
+    BuffersStored,
     CheckpointStored,
     DeltaOffered,
     FragmentMerged,
@@ -124,6 +126,9 @@ def blob_checks(
                 tensors = None if index is None else before.layout.tensors_of(index)
                 run = partial(check_tensors, store, key, manifest, position, tensors)
                 yield BlobCheck(position, run)
+        case BuffersStored():
+            key = key_of_buffers(before.run, event)
+            yield BlobCheck(position, partial(check_tensors, store, key, event.manifest, position))
         case DeltaOffered():
             if context.left_out_reasons.get(position, "").startswith(UNREADABLE_REASONS):
                 return

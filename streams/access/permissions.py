@@ -14,6 +14,7 @@ from typing import Literal, get_args
 
 from streams.errors import AskedWrongly
 from streams.events import (
+    BuffersStored,
     CheckpointStored,
     CheckpointWritten,
     DeltaOffered,
@@ -41,7 +42,15 @@ API = "$JS.API"
 EVERYTHING = ">"
 
 MESSAGES_OF: dict[Role, tuple[type[EventBase], ...]] = {
-    "learner": (LearnerJoined, LearnerLeft, DeltaOffered, CheckpointStored, CheckpointWritten),
+    "learner": (
+        LearnerJoined,
+        LearnerLeft,
+        DeltaOffered,
+        CheckpointStored,
+        CheckpointWritten,
+        EvaluationReported,
+        BuffersStored,
+    ),
     "evaluator": (EvaluationReported,),
 }
 

@@ -133,6 +133,21 @@ def fetch_newest(index: int, fragment: FragmentState) -> FetchVersion:
     return FetchVersion(index, fragment.newest, fragment.manifest, fragment.clock, fragment.patches)
 
 
+def is_anchored(state: LearnerState, wanted: FetchVersion) -> bool:
+    """Whether all ranks have this version as their anchor. Without *carry* it may be a blend."""
+    anchor = state.fragments[wanted.fragment].anchor
+    return state.opening.run.adoption.carry and anchor.version == wanted.version
+
+
+def missing_pinned(state: LearnerState) -> list[FetchVersion]:
+    """The pinned versions that are not in host memory."""
+    return [
+        each
+        for each in state.pinned
+        if state.fragments[each.fragment].fetched != each.version and not is_anchored(state, each)
+    ]
+
+
 def _at_boundary(state: LearnerState, ahead: tuple[int, ...]) -> Iterator[BoundaryCommand]:
     if state.final:
         yield Leave()
@@ -154,6 +169,10 @@ def _all_fetched(state: LearnerState) -> tuple[tuple[int, int], ...]:
 
 
 def _fetches(state: LearnerState) -> Iterator[FetchVersion]:
+    if state.pinned:
+        missing = missing_pinned(state)
+        yield from (each for each in missing if state.fragments[each.fragment].fetching < 0)
+        return
     fetches = list(_missing_versions(state))
     if fetches and _is_memory_limited(state):
         # At least one version may wait: its adoption is what frees a copy.

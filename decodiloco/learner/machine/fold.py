@@ -19,6 +19,7 @@ from decodiloco.learner.machine.state import (
     DraftMessage,
     FragmentState,
     LearnerState,
+    OthersTokens,
     RunClock,
     moving_average,
 )
@@ -37,7 +38,7 @@ def begin(opening: Opening, learner: str) -> LearnerState:
     initial = zip(opening.versions, opening.fragments, strict=True)
     fragments = tuple(FragmentState(version, manifest, clock) for version, manifest in initial)
     state = LearnerState(opening=opening, learner=learner, fragments=fragments, step=opening.step)
-    return checkpoints.inherit(state)
+    return checkpoints.inherit(replace(state, others=OthersTokens(opening.tokens)))
 
 
 def fold(state: LearnerState, event: Envelope | local.LocalEvent) -> LearnerState:
@@ -65,6 +66,8 @@ def fold(state: LearnerState, event: Envelope | local.LocalEvent) -> LearnerStat
             return rounds.on_fetch(state, event)
         case local.VersionsAdopted():
             return _count_copies(rounds.on_versions_adopted(state, event))
+        case local.VersionsPinned():
+            return replace(state, pinned=event.versions)
         case local.Downloaded():
             return _on_downloaded(state, event)
         case local.CheckpointCaptured():
@@ -137,6 +140,8 @@ def _fold_record(state: LearnerState, event: events.Event) -> LearnerState:
             return rounds.on_fragment_merged(state, event)
         case events.MergeAbandoned():
             return rounds.on_merge_abandoned(state, event)
+        case events.BuffersStored() if state.buffers is None or state.buffers.step < event.step:
+            return replace(state, buffers=event)
         case events.RunClosing():
             return replace(state, closing=True)
         case events.RunClosed():
@@ -225,6 +230,7 @@ def _on_learner_joined(state: LearnerState, event: events.LearnerJoined) -> Lear
         tokens_trained=event.tokens_trained,
         cursor=event.cursor,
         checkpointed_step=event.learner_step,
+        offered_tokens=event.tokens_trained,
     )
 
 
@@ -252,7 +258,8 @@ def _on_delta_offered(state: LearnerState, event: events.DeltaOffered) -> Learne
     if event.incarnation != state.incarnation:
         return state
     sent = (*state.sent, residuals.sent_offer(state.position, event))
-    return replace(outbox.on_message_recorded(state, event.said), sent=sent)
+    tokens = max(state.offered_tokens, event.tokens_trained)
+    return replace(outbox.on_message_recorded(state, event.said), sent=sent, offered_tokens=tokens)
 
 
 def _continue_counters(

@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from decodiloco.learner.machine.state import (
     RUN_START,
     CheckpointRecord,
+    FetchVersion,
     FragmentCopy,
     Leaving,
     Refresh,
@@ -63,6 +64,13 @@ class VersionsAdopted:
     versions: tuple[tuple[int, int], ...]
     refresh: Refresh = ""
     clock: RunClock = RUN_START
+
+
+@dataclass(frozen=True, slots=True)
+class VersionsPinned:
+    """These versions are to be evaluated; none when that is over."""
+
+    versions: tuple[FetchVersion, ...]
 
 
 @dataclass(frozen=True, slots=True)
@@ -217,6 +225,7 @@ LocalEvent = (
     | StepTrained
     | FragmentsCopied
     | VersionsAdopted
+    | VersionsPinned
     | OfferStarted
     | OfferStored
     | OfferFailed

@@ -137,7 +137,9 @@ def on_round_opened(state: LearnerState, event: RoundOpened) -> LearnerState:
         refusals=0,
         wait_steps=1,
     )
-    state = replace(state, round=event.round, pace_seconds=event.pace_seconds)
+    own = state.offered_tokens if state.incarnation else state.tokens_trained
+    others = state.others.after_round(event.tokens - own, state.tokens_trained)
+    state = replace(state, round=event.round, pace_seconds=event.pace_seconds, others=others)
     return state.with_fragment(event.fragment, fragment)
 
 

@@ -13,9 +13,10 @@ from typing import Literal
 
 from decodiloco.config import RunConfig
 from decodiloco.config.changes import SettingsChange, Values, settings_at, values_at
+from decodiloco.config.settings import EndConfig
 from decodiloco.store.run.opening import Opening
 from streams.event_parts import Adoption, Traffic
-from streams.events import LearnerJoined, LearnerMessage, RunClosed
+from streams.events import BuffersStored, LearnerJoined, LearnerMessage, RunClosed
 from streams.fast_dataclass import replace
 from streams.manifest import Manifest
 
@@ -38,6 +39,29 @@ class RunClock:
         )
 
 
+@dataclass(frozen=True, slots=True)
+class OthersTokens:
+    """What all other learners and a parent run have trained, as the openings of rounds tell it."""
+
+    reported: int = 0
+    gains: tuple[int, int] = (0, 0)  # by the last two rounds
+    own: tuple[int, int] = (0, 0)  # this learner's tokens when those opened
+
+    def after_round(self, reported: int, own: int) -> OthersTokens:
+        gain = max(0, reported - self.reported)
+        return OthersTokens(self.reported + gain, (self.gains[1], gain), (self.own[1], own))
+
+    def estimate(self, own: int) -> int:
+        """Their reports date from the round before, and they have trained on like this learner.
+
+        It assumes at most two rounds, so it errs little if the others have stopped.
+        """
+        before, last = self.own
+        rounds = 1 + min(1.0, (own - last) / (last - before)) if last > before else 1
+        return self.reported + int(min(self.gains) * rounds)
+
+
+NO_OTHERS = OthersTokens()
 RUN_START = RunClock()
 NO_TRAFFIC = Traffic(
     deltas_up=0, checkpoints_up=0, patches_down=0, versions_down=0, checkpoints_down=0
@@ -277,6 +301,11 @@ class LearnerState:
     clock: RunClock = RUN_START
     round: int = 0  # with `pace_seconds`, predicts the next rounds, to copy ahead of them
     pace_seconds: float = 0.0
+    offered_tokens: int = 0  # how many of `tokens_trained` the tape has
+    others: OthersTokens = NO_OTHERS
+    buffers: BuffersStored | None = None  # the first of the newest merge that has any
+    # One version of each fragment, to be evaluated. Meanwhile no newer one is fetched.
+    pinned: tuple[FetchVersion, ...] = ()
     closing: bool = False
     closed: RunClosed | None = None
     # All fragments are to be fetched and overwritten at once: to heal after a bad delta, or to take
@@ -305,6 +334,17 @@ class LearnerState:
     def settings(self) -> RunConfig:
         """The settings of the newest round."""
         return settings_at(self.opening.run, self.changes, self.round)
+
+    @property
+    def end(self) -> EndConfig:
+        """The run's end. A change of it applies at once."""
+        newest = self.changes[-1].round if self.changes else 0
+        return settings_at(self.opening.run, self.changes, newest).end
+
+    @property
+    def run_tokens(self) -> int:
+        """About what the run has trained. Unlike `clock`, it rises with each step."""
+        return self.others.estimate(self.tokens_trained) + self.tokens_trained
 
     @property
     def clock_values(self) -> Values:

@@ -25,12 +25,12 @@ def due_offers(state: LearnerState, soon: Collection[int] = ()) -> list[tuple[in
     `soon` are fragments whose rounds are about to open; they have round 0 if they are not due yet.
     """
     if not rules_of(state.rules).fits_the_lines:
-        found = [(index, _unanswered_round(each)) for index, each in enumerate(state.fragments)]
+        found = [(index, unanswered_round(each)) for index, each in enumerate(state.fragments)]
         return [(index, number) for index, number in found if number or index in soon]
     under_way, count = fragments_under_way(state), len(state.fragments)
     ranked = []
     for index, fragment in enumerate(state.fragments):
-        number = _unanswered_round(fragment)
+        number = unanswered_round(fragment)
         # The closing pass opens each fragment once more; after that no merge would take the offer.
         is_out_of_turn = not number and fragment.skipped >= SKIPPED_MAX and not state.closing
         if not (number or index in soon or is_out_of_turn):
@@ -74,7 +74,8 @@ def fragments_under_way(state: LearnerState) -> frozenset[int]:
     return frozenset(offer.fragment for offer in offers if offer is not None)
 
 
-def _unanswered_round(fragment: FragmentState) -> int:
+def unanswered_round(fragment: FragmentState) -> int:
+    """The number of the fragment's round if that awaits an offer of this learner, else 0."""
     round_ = fragment.round
     is_open = round_ is not None and round_.collecting and fragment.answered != round_.number
     return round_.number if round_ is not None and is_open else 0

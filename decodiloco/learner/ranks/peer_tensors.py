@@ -68,6 +68,12 @@ class PeerTensors:
                     local.adopt(fragment, version, merged_step, overwrite)
                     if not self._needs_anchor(fragment):
                         local.drop_anchor(fragment)
+                case "show_merged", versions:
+                    local.show_merged({index: self._await(number) for index, number in versions})
+                case ("show_own",):
+                    local.show_own()
+                case "write_statistics", values:
+                    local.write_statistics(values)
                 case ("reset_optimizers",):
                     local.reset_optimizers()
                 case "capture", number, is_last:

@@ -8,7 +8,7 @@ from __future__ import annotations
 import itertools
 import weakref
 from collections import deque
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from threading import Lock
 from typing import Any, TypeVar
@@ -80,6 +80,18 @@ class RootTensors(LearnerTensors):
     ) -> None:
         self._request("adopt", version.number, fragment, merged_step, overwrite)
         super().adopt(fragment, version, merged_step, overwrite)
+
+    def show_merged(self, versions: Mapping[int, Handle[HostTensors]]) -> None:
+        self._request("show_merged", [(index, each.number) for index, each in versions.items()])
+        super().show_merged(versions)
+
+    def show_own(self) -> None:
+        self._request("show_own")
+        super().show_own()
+
+    def write_statistics(self, values: Mapping[str, Sequence[float]]) -> None:
+        self._request("write_statistics", values)
+        super().write_statistics(values)
 
     def reset_optimizers(self) -> None:
         self._request("reset_optimizers")

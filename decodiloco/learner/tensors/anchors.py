@@ -100,6 +100,9 @@ class Anchors:
         self._anchors[fragment] = version if is_rounded else self._link.to_host(live)
         self._copies.pop(fragment, None)
 
+    def of(self, fragment: int) -> HostTensors:
+        return self._anchors[fragment]
+
     def drop(self, fragment: int) -> None:
         """Frees an anchor from which no delta will be computed."""
         del self._anchors[fragment]

@@ -5,7 +5,7 @@ Under several ranks each has one of these for its parts, and `ranks.root_tensors
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from typing import Generic, TypeVar
@@ -13,7 +13,8 @@ from typing import Generic, TypeVar
 import torch
 
 from decodiloco.fragments.part import local_piece, local_tensor, read_local
-from decodiloco.fragments.trained_tensors import sharded_modules
+from decodiloco.fragments.trained_tensors import reshard, sharded_modules
+from decodiloco.fragments.untrained import running_statistics
 from decodiloco.learner.checkpoint.capture import CapturedState
 from decodiloco.learner.checkpoint.format import RawArrays
 from decodiloco.learner.checkpoint.inner_state import InnerState, LoadedState
@@ -77,6 +78,7 @@ class LearnerTensors:
             model.module, self.parameters, model.optimizers, opening.run.unchecked_tensors
         )
         self._watch = HiddenMasterWatch(model, self.parameters)
+        self._own: list[HostTensors] = []  # by fragment, while the merged model is shown
 
     # On the training thread, between two steps.
 
@@ -118,6 +120,29 @@ class LearnerTensors:
         self._watch.after_adoption()
         for module in self._sharded_root:  # its all-gather would wait only for the user's event
             module.set_post_optim_event(None)
+
+    def show_merged(self, versions: Mapping[int, Handle[HostTensors]]) -> None:
+        """Until `show_own`, the parameters hold these versions and the other fragments' anchors."""
+        reshard(self.model.module)
+        for index in range(len(self.names)):
+            self._own.append(self._link.to_host(self._shown(index)))
+            self._show(
+                index, versions[index].value if index in versions else self._anchors.of(index)
+            )
+
+    def show_own(self) -> None:
+        reshard(self.model.module)
+        while self._own:
+            self._show(len(self._own) - 1, self._own.pop())
+
+    def read_statistics(self) -> Arrays:
+        """A flat copy of each running statistic."""
+        found = running_statistics(self.model.module)
+        return {name: read_local(each.reshape(-1)) for name, each in found.items()}
+
+    def write_statistics(self, values: Mapping[str, Sequence[float]]) -> None:
+        for name, buffer in running_statistics(self.model.module).items():
+            buffer.copy_(torch.tensor(values[name]).view(buffer.shape))
 
     def drop_anchor(self, fragment: int) -> None:
         """Frees an anchor from which no delta will be computed."""
@@ -218,6 +243,16 @@ class LearnerTensors:
             with torch.no_grad():
                 pieces = self.opening.layout.tensors_of(fragment)
                 self.model.on_adopt(AdoptedParameters(self.parameters, pieces))
+
+    def _show(self, fragment: int, values: HostTensors) -> None:
+        shown = self._shown(fragment)
+        for name, tensor in self._link.to_device(values).items():
+            shown[name].copy_(tensor)
+
+    def _shown(self, fragment: int) -> dict[str, torch.Tensor]:
+        """What a forward pass reads. `_live` has the optimizer's masters instead."""
+        pieces = self.opening.layout.tensors_of(fragment)
+        return {each.name: local_piece(self.parameters[each.model_name], each) for each in pieces}
 
     def _live(self, fragment: int) -> dict[str, torch.Tensor]:
         pieces = self.opening.layout.tensors_of(fragment)

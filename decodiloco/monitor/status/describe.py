@@ -11,6 +11,7 @@ from typing import Literal, NamedTuple, assert_never
 
 from streams.events import (
     HARMLESS_REFUSALS,
+    BuffersStored,
     CheckpointStored,
     CheckpointWritten,
     DeltaOffered,
@@ -95,6 +96,8 @@ def describe(event: Event) -> Description:
             return Description(text, "alarm")
         case EvaluationReported():
             return Description(f"held-out loss {event.loss:.4f} at merge {event.step}", "notice")
+        case BuffersStored():
+            return Description(f"running statistics of {event.speaker} at merge {event.step}")
         case SyncerTookOver():
             return Description(f"{event.syncer} leads (fence {event.fence})", "alarm")
         case EventsGivenUp():

@@ -92,7 +92,7 @@ def encode_opening(opening: Opening) -> tuple[bytes, Manifest]:
     untrained = None if opening.untrained is None else [*map(list, opening.untrained)]
     rest = [untrained, opening.adapter, opening.parent, opening.model_name, opening.model_config]
     # The oldest schema that holds it, so that a stored opening keeps its digest.
-    schema = 3 if opening.model_name else 1 if untrained is opening.parent is None else 2
+    schema = 3 if opening.model_name else 1 if untrained is None and not opening.parent else 2
     payload = pack(
         [
             schema,

@@ -90,14 +90,14 @@ def _readable_and_writable(identity: Identity) -> tuple[tuple[str, ...], tuple[s
     prefixes = prefixes_of(identity.run)
     match identity.role:
         case "learner":
-            own = (f"{prefixes['delta']}{identity.id}/", f"{prefixes['checkpoint']}{identity.id}/")
+            own = [f"{prefixes[kind]}{identity.id}/" for kind in ("delta", "checkpoint", "buffers")]
             # A joining learner may take its optimizer state from another learner's checkpoint.
             # It may not write tokens: one stolen key could choose what all learners train on.
-            shared = ("opening", "model", "tokens", "global", "checkpoint")
+            shared = ("opening", "model", "tokens", "global", "checkpoint", "buffers")
             doctor = doctor_prefix(identity.run, identity)
             return (*(prefixes[kind] for kind in shared), own[0], doctor), (*own, doctor)
         case "evaluator":
-            kinds = ("opening", "model", "global", "snapshot")  # `export` starts at a snapshot
+            kinds = ("opening", "model", "global", "buffers", "snapshot")  # also for `export`
             return tuple(prefixes[kind] for kind in kinds), ()
         case "viewer":
             return (prefixes["run"],), ()

@@ -64,7 +64,8 @@ class ExportedModel:
     """`tensors` have their checkpoint names; `files` are all files but config and weights.
 
     `tied` maps each omitted name to the tensor that it shares. The tensors named in `fixed_dtype`
-    are never rounded. With `is_adapter`, the config and the tensors are those of PEFT.
+    are never rounded. With `is_adapter`, the config and the tensors are those of PEFT. A plain
+    state dict has an empty config.
     """
 
     architecture: str
@@ -83,7 +84,9 @@ class ExportedModel:
             else each
             for each in self.tensors
         ]
-        config = self.config if self.is_adapter else _with_dtype(self.config, dtype)
+        config = (
+            self.config if self.is_adapter or not self.config else _with_dtype(self.config, dtype)
+        )
         return replace(self, config=config, tensors=tensors)
 
 

@@ -18,6 +18,7 @@ from rich.progress import track
 from decodiloco.config import Config
 from decodiloco.config.times import TRAINER_LOG_SECONDS
 from decodiloco.errors import BlobCorrupt, BlobMissing, StoreDenied, StoreUnreachable
+from decodiloco.learner.data_start import first_window
 from decodiloco.process.logs import get_logger
 from decodiloco.store.backends.open_store import open_store
 from decodiloco.store.blobs import BlobStore
@@ -29,7 +30,7 @@ from decodiloco.training.text.encoding import END_TOKEN_FILE, TOKENIZER_FILE, To
 from decodiloco.training.text.files import TextFile
 from decodiloco.training.text.plan import PLAN_FILE, TextPlan, find_text, parse_plan
 from decodiloco.training.text.sample import warn_of_losses
-from decodiloco.training.text.shards import first_window, window_order
+from decodiloco.training.text.shards import window_order
 from decodiloco.training.text.stored import await_block, put_block, read_block, store_corpus
 from streams.errors import AskedWrongly, Failure
 from streams.sanitize import sanitize

@@ -1,0 +1,176 @@
+"""A learner's view of the merged model: shows it for an evaluation, and reports the result.
+
+Running statistics are not merged. A learner stores its own with each evaluation and at the end of
+the run, where all take the first ones on the tape. Nothing here is worth ending a learner for, so
+each failure is a warning.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import Awaitable, Callable
+from concurrent.futures import Future
+from functools import partial
+from typing import Any, TypeVar
+
+from blake3 import blake3
+
+from decodiloco.config.times import REPORT_SECONDS_MAX, RESEND_SECONDS
+from decodiloco.learner.machine.commands import missing_pinned
+from decodiloco.learner.machine.local_events import VersionsPinned
+from decodiloco.learner.machine.state import RunClock
+from decodiloco.learner.runtime import LearnerRuntime
+from decodiloco.rules_versions import rules_of
+from decodiloco.store.formats.codecs import LOSSLESS
+from decodiloco.store.formats.tensors import encode_tensors, read_tensors
+from decodiloco.store.keys import key_of_buffers
+from streams.errors import Failure, PermissionDenied, Trouble
+from streams.events import BuffersStored, EvaluationReported
+
+T = TypeVar("T")
+
+SCRIPT_DATASET = blake3(b"the held-out data of a script").digest()
+
+
+class MergedModel:
+    """Call it on the training thread. Its messages are sent in the background, in order."""
+
+    def __init__(self, runtime: LearnerRuntime) -> None:
+        self._runtime, self._core = runtime, runtime.core
+        self._shown: tuple[RunClock, tuple[int, ...]] | None = None
+        self._messages = 0
+        self._reported_step = -1
+        self._in_order = asyncio.Lock()
+        self._sending: Future[Any] | None = None
+
+    def show(self) -> None:
+        """Puts the parameters of one merge into the model, until `hide`."""
+        core, runtime = self._core, self._runtime
+        merge = core.pin_merged()
+        runtime.notify()
+        # With the store away, the versions will not come.
+        runtime.wait(
+            lambda: not missing_pinned(core.state) or runtime.waits.longest() == "store",
+            REPORT_SECONDS_MAX,
+        )
+        if missing_pinned(core.state):
+            runtime.log_warning(
+                f"merge {merge[0].step} could not be downloaded in time; this evaluation is of the "
+                "learner's own weights, and is not recorded"
+            )
+        else:
+            core.show_merged()
+            self._shown = merge
+        core.fold(VersionsPinned(()))
+        runtime.notify()
+
+    def hide(self, loss: float | None) -> None:
+        """Gives the model its own parameters back, and reports the loss of those that it had."""
+        shown, self._shown = self._shown, None
+        if shown is not None:
+            self._core.tensors.show_own()
+            if loss is not None and shown[0].step > self._reported_step:
+                self._send_statistics(shown[0].step)
+                self._send_loss(*shown, loss)
+
+    def report_final(self, loss: float) -> None:
+        closed = self._core.state.closed
+        assert closed is not None
+        self._send_loss(RunClock(closed.step, closed.tokens), closed.versions, loss)
+
+    def agree_on_statistics(self) -> None:
+        """At the end of the run."""
+        core = self._core
+
+        def is_stored() -> bool:
+            return core.state.buffers is not None and core.state.buffers.step == core.state.step
+
+        if is_stored() or self._send_statistics(core.state.step):
+            if self._runtime.wait(is_stored, REPORT_SECONDS_MAX):
+                self.load_statistics()
+            else:
+                self._runtime.log_warning("the final model keeps this learner's running statistics")
+
+    def load_statistics(self) -> None:
+        """Takes the newest ones on the tape, if there are any."""
+        stored, tensors, runtime = self._core.state.buffers, self._core.tensors, self._runtime
+        if stored is None:
+            return
+        key = key_of_buffers(self._core.run.name, stored)
+        read = partial(self._in_thread, read_tensors, runtime.store, key, stored.manifest)
+        reading = runtime.submit(self._try("loading the run's running statistics", read))
+        if runtime.host.wait(reading, 2 * REPORT_SECONDS_MAX) and (arrays := reading.result()):
+            shapes = {name: each.shape for name, each in tensors.read_statistics().items()}
+            if shapes == {name: each.shape for name, each in arrays.items()}:
+                tensors.write_statistics({name: each.tolist() for name, each in arrays.items()})
+            else:
+                runtime.log_warning(f"the running statistics of {stored.speaker} do not fit")
+
+    def flush(self, seconds: float) -> None:
+        """Waits for the inbox to take all messages, since the syncer may exit after a leave."""
+        if self._sending is not None:
+            self._runtime.host.wait(self._sending, seconds)
+
+    def _send_loss(self, clock: RunClock, versions: tuple[int, ...], loss: float) -> None:
+        self._reported_step = clock.step
+        what = f"the held-out loss of merge {clock.step}"
+        if self._core.run.model.files:
+            self._runtime.log_info(f"{what} is not recorded: this run has held-out text of its own")
+        elif not math.isfinite(loss):
+            self._runtime.log_warning(f"{what} is {loss}, and is not recorded")
+        else:
+            message = EvaluationReported(
+                **self._next_number(),
+                step=clock.step,
+                versions=versions,
+                tokens=clock.tokens,
+                loss=loss,
+                dataset_digest=SCRIPT_DATASET,
+            )
+            send = partial(self._runtime.inbox.send, message)
+            self._sending = self._runtime.submit(self._try(f"reporting {what}", send))
+
+    def _send_statistics(self, step: int) -> bool:
+        """Returns whether there are any."""
+        arrays, runtime = self._core.tensors.read_statistics(), self._runtime
+        if not (arrays and rules_of(self._core.state.rules).keeps_buffers):
+            return False
+        blob = encode_tensors(arrays, LOSSLESS)
+        message = BuffersStored(**self._next_number(), step=step, manifest=blob.manifest)
+
+        async def send() -> None:
+            key = key_of_buffers(self._core.run.name, message)
+            await self._in_thread(runtime.store.put, key, blob.parts)
+            await runtime.inbox.send(message)
+
+        self._sending = runtime.submit(self._try("storing the running statistics", send))
+        return True
+
+    def _next_number(self) -> dict[str, Any]:
+        self._messages += 1
+        state = self._core.state
+        return {"speaker": state.learner, "life": state.incarnation, "said": self._messages}
+
+    async def _try(self, what: str, call: Callable[[], Awaitable[T]]) -> T | None:
+        why = f"no answer in {REPORT_SECONDS_MAX:.0f} s"
+        try:
+            async with asyncio.timeout(REPORT_SECONDS_MAX), self._in_order:
+                while True:
+                    try:
+                        return await call()
+                    except PermissionDenied:
+                        raise
+                    except Trouble as error:
+                        why = str(error)
+                    await asyncio.sleep(RESEND_SECONDS)
+        except (TimeoutError, Failure) as error:
+            self._runtime.log_warning(f"gave up {what}: {str(error) or why}")
+        return None
+
+    async def _in_thread(self, function: Callable[..., T], *arguments: Any) -> T:
+        executor = self._runtime.host.daemon_executor(1, "decodiloco-buffers")
+        try:
+            return await asyncio.wrap_future(executor.submit(function, *arguments))
+        finally:
+            executor.shutdown()

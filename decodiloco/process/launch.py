@@ -1,0 +1,59 @@
+"""What passes between the launcher and a user's script: variables one way, a stage the other."""
+
+from __future__ import annotations
+
+import os
+import shlex
+from collections.abc import Mapping
+from contextlib import suppress
+from dataclasses import asdict, dataclass, fields
+from pathlib import Path
+from typing import Literal
+
+from decodiloco.config import Config, load_config
+from streams.errors import AskedWrongly
+
+PREFIX = "DECODILOCO_"
+
+Stage = Literal["joined", "stepped", "steady", "preempted", "finished"]
+"""`steady` is after H steps, and `finished` with the final model."""
+
+
+@dataclass(frozen=True, slots=True)
+class Launch:
+    """Each field is a variable, such as DECODILOCO_RUN. Any scheduler may set the first two."""
+
+    run: str = ""  # a config or an invitation
+    learner: str = ""
+    settings: str = ""  # overrides, as words of a shell
+    stage_file: str = ""
+    # `opener` exits once the run is open. A `sibling` shares its folder with the first learner.
+    role: str = ""
+
+    @classmethod
+    def read(cls, environment: Mapping[str, str] = os.environ) -> Launch:
+        return cls(*(environment.get(PREFIX + each.name.upper(), "") for each in fields(cls)))
+
+    def variables(self) -> dict[str, str]:
+        return {PREFIX + name.upper(): value for name, value in asdict(self).items()}
+
+    def config(self) -> Config:
+        if not self.run:
+            raise AskedWrongly(
+                "this script names no run; start it with `decodiloco up -- COMMAND`, or set "
+                f"{PREFIX}RUN to a config and {PREFIX}LEARNER to an id"
+            )
+        return load_config(self.run, shlex.split(self.settings))
+
+    def mark(self, stage: Stage) -> None:
+        if self.stage_file:
+            with suppress(OSError), Path(self.stage_file).open("a", encoding="ascii") as file:
+                file.write(f"{stage}\n")  # every rank does
+
+    def has_reached(self, stage: Stage) -> bool:
+        with suppress(FileNotFoundError):
+            return stage in Path(self.stage_file).read_text("ascii").split()
+        return False
+
+    def forget_stages(self) -> None:
+        Path(self.stage_file).unlink(missing_ok=True)
