@@ -8,9 +8,10 @@ import pytest
 
 from decodiloco.config import TrainingConfig
 from decodiloco.config.resolving import stored_run_config
+from decodiloco.learner.data_start import first_window
 from decodiloco.training.text.corpus import Corpus, read_corpus, split_by_passage
 from decodiloco.training.text.documents import Document
-from decodiloco.training.text.shards import TextChanged, first_window
+from decodiloco.training.text.shards import TextChanged
 from decodiloco.training.trainer import open_batches
 
 CONTEXT = 8
