@@ -46,7 +46,7 @@ def first_difference(ours: RunConfig, opened: RunConfig) -> str | None:
         if key == "regions":
             advice = "every config of a run must list its regions"
         elif key == "retention.keep_merges":
-            advice = "leave it out, and change it with `decodiloco retain`"
+            advice = "leave it out, and change it with `decodiloco retain --keep-merges N --apply`"
         else:
             advice += "; `decodiloco set` and `fork` change a run"
         return f"{setting_name(f'run.{key}')} is {here!r} here and {there!r} in the run; {advice}"

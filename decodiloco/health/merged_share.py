@@ -27,7 +27,7 @@ JUDGED_CYCLES, JUDGED_VERSIONS = 4, 2  # of the learner and of the run, before a
 SHARE_KEYS = ("share_merged", "worst_fragment", "worst_fragment_share", "bound", "advice")
 
 _ADVICE = {
-    "merge": "start mergers (`decodiloco merger`), or raise inner_steps",
+    "merge": "start mergers (`decodiloco merger --id ID`), or raise inner_steps",
     "CPU": "leave the learner more cores for coding, or raise inner_steps",
     "transfers": "raise inner_steps; `decodiloco doctor` measures the line",
     "restarts": "keep the learner running: a kill loses its unmerged steps",

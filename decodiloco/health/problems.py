@@ -34,7 +34,8 @@ KINDS = {
     "store_full": ProblemKind(
         "error",
         "the store is full",
-        "free space, and the run continues; `decodiloco retain` keeps fewer blobs",
+        "free space, and the run continues; `decodiloco retain --keep-merges N --apply` "
+        "keeps fewer blobs",
     ),
     "store_denied": ProblemKind(
         "error",
@@ -52,7 +53,9 @@ KINDS = {
     "log_stalled": ProblemKind(
         "error", "the log accepts no events", "check the NATS servers, their disks and their logs"
     ),
-    "no_leader": ProblemKind("error", "no syncer leads", "start one with `decodiloco syncer`"),
+    "no_leader": ProblemKind(
+        "error", "no syncer leads", "start one with `decodiloco syncer --id ID`"
+    ),
     "duplicate_id": ProblemKind(
         "error",
         "two processes use one learner id",
@@ -61,7 +64,8 @@ KINDS = {
     "too_few_joined": ProblemKind(
         "error",
         "waiting for learners",
-        "start them (`decodiloco learner` or `join`); if they run, their logs say what they await",
+        "start them (`decodiloco learner --id ID` or `join`); if they run, "
+        "their logs say what they await",
     ),
     "no_quorum": ProblemKind(
         "error", "the quorum cannot be met", "start the missing learners, or others with new ids"
@@ -106,7 +110,7 @@ KINDS = {
     "disk_filling": ProblemKind(
         "warning",
         "a disk is filling up",
-        "add space; for the store, `decodiloco retain` keeps fewer blobs",
+        "add space; for the store, `decodiloco retain --keep-merges N --apply` keeps fewer blobs",
     ),
 }
 """A cause comes before its effects. The keys are public: they are in JSON and in metrics."""

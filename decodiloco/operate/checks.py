@@ -84,7 +84,9 @@ async def check_server(config: Config) -> CheckOutcome:
                 await _check_run(connection, config, last, mirror is not None) + mirror_text
             )
         else:
-            report.append(f"run {run.name} is not open yet: run `decodiloco open`")
+            may_open = identity is None or identity.role == "operator"
+            advice = "run `decodiloco open`" if may_open else "wait until its host has opened it"
+            report.append(f"run {run.name} is not open yet: {advice}")
         times = {"tape_seconds": await _time_scratch_run(connection)}
         trips = await measure_round_trips(connection, run.name, run.regions, mirror)
         report += [f"{1000 * seconds:.1f} ms to {region}" for region, seconds in trips.items()]

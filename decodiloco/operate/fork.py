@@ -102,7 +102,7 @@ def store_fork(
         except BlobMissing as error:
             raise BlobMissing(
                 f"{error}; if retention has just deleted merge {state.step}, fork a later one, or "
-                "keep it first with `decodiloco retain --pin`"
+                f"keep it first with `decodiloco retain --pin {state.step}`"
             ) from None
         finally:
             pool.shutdown(cancel_futures=True)

@@ -125,7 +125,7 @@ def raise_horizon(
     kept = positions_kept(events, command.position, retained)
     kept = with_older_states(kept, state, events, command.position, state.step)
     if len(kept) > KEPT_MAX:
-        advice = "; free some with `decodiloco retain --unpin`" if command.pins else ""
+        advice = "; free some with `decodiloco retain --unpin MERGE`" if command.pins else ""
         raise BlobCorrupt(
             f"{len(kept)} events below position {command.position} still need their blobs; "
             f"a horizon can keep at most {KEPT_MAX}{advice}"

@@ -121,7 +121,7 @@ def _verify_once(
     print_note(source.note)
     with progress("verifying") as report_progress:
         result = verify_run(source, threads or usable_cores(), report_progress)
-    for line in report_lines(result, by_fragment=fragments):
+    for line in report_lines(result, by_fragment=fragments, place=places[0]):
         print(line)
     fields = dict(result_as_json(result))
     if result.ok:

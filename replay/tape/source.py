@@ -354,5 +354,5 @@ class SinglePass:
                 self.unsealed = True
                 self.notify(
                     f"{self.source.description} has no seal, so the run may have more than these "
-                    f"{self.position} events; `replay record` completes the file"
+                    f"{self.position} events; `replay record RUN -o FILE` completes the file"
                 )

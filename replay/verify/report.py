@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
+from shlex import quote
 
 from decodiloco.monitor.status.describe import format_bytes
 from replay.tape.checkpoints import describe_deleted
 from replay.verify.event_checks import TokenAccount
 from replay.verify.verification import VerificationResult
+from streams.address import strip_credentials
 
 COLUMNS = ("merged", "left_out", "refused", "superseded", "dropped", "lost", "open")
 
@@ -30,8 +32,10 @@ def result_as_json(result: VerificationResult) -> Mapping[str, object]:
     }
 
 
-def report_lines(result: VerificationResult, by_fragment: bool) -> Iterator[str]:
-    """What was checked, the tokens by outcome, and the verdict."""
+def report_lines(
+    result: VerificationResult, by_fragment: bool, place: str = "RUN"
+) -> Iterator[str]:
+    """What was checked, the tokens by outcome, and the verdict. `place` is the run as typed."""
     yield f"run {result.run}, read from {result.source}" + (
         f", blobs in {result.store}" if result.store else ""
     )
@@ -64,7 +68,7 @@ def report_lines(result: VerificationResult, by_fragment: bool) -> Iterator[str]
         yield f"  blob {difference.key}: restore it from a backup, or name an intact store: --store"
     elif difference.position is not None:
         first = max(1, difference.position - 10)
-        yield f"  to see its context: replay show {result.source} --from {first}"
+        yield f"  to see its context: replay show {quote(strip_credentials(place))} --from {first}"
 
 
 def token_lines(accounts: Iterable[TokenAccount], by_fragment: bool) -> Iterator[str]:

@@ -96,7 +96,7 @@ def read_key(path: str) -> Key:
     seed = _SEED.search(text)
     owner = dict(_IDENTITY_FIELDS.findall(text))
     if seed is None or not {"run", "role", "id"} <= owner.keys():
-        raise AskedWrongly(f"{path} is no key file: create one with `decodiloco keys`")
+        raise AskedWrongly(f"{path} is no key file: create one with `decodiloco keys --out DIR`")
     role: Role = owner["role"]  # Identity checks it
     regions = tuple(owner.get("regions", "").split())
     try:

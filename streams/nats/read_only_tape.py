@@ -106,5 +106,6 @@ class LearnerTape(_ReadOnlyTape):
             self._raise_missing(error)
         raise StreamMissing(
             f"run {self.run} has no consumer for learner {self._identity.id} at "
-            f"{self._link.address}: its operator creates one with `decodiloco keys --apply`"
+            f"{self._link.address}: its operator creates one with "
+            "`decodiloco keys --apply --out DIR`"
         ) from None
