@@ -17,6 +17,7 @@ import sys
 import tempfile
 from collections import Counter
 from collections.abc import Iterator
+from contextlib import nullcontext
 from pathlib import Path
 
 import psutil
@@ -24,6 +25,7 @@ import pytest
 import typer.main
 from hypothesis import HealthCheck, settings
 
+from tests.support.advised_commands import must_run
 from tests.support.connections import no_leaked_loops
 from tests.support.watchdog import start_watchdog
 
@@ -55,6 +57,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 def pytest_configure(config: pytest.Config) -> None:
     config.addinivalue_line("markers", "long: slow; runs only with --long (make test-long)")
     config.addinivalue_line("markers", "exhaustive: not in CI; needs --full-size (make test-full)")
+    config.addinivalue_line("markers", "advice(*shapes): runs these commands of our messages")
     gc.set_threshold(50_000, 20, 100)  # with torch loaded, a full collection takes half a second
     os.environ.setdefault("OMP_NUM_THREADS", "1")
     os.environ["AWS_EC2_METADATA_DISABLED"] = "true"  # tests talk only to their own servers
@@ -112,6 +115,13 @@ def links_are_closed() -> Iterator[None]:
         yield
 
 
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_call(item: pytest.Item) -> Iterator[None]:
+    shapes = [shape for mark in item.iter_markers("advice") for shape in mark.args]
+    with must_run(shapes) if shapes else nullcontext():
+        return (yield)
+
+
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
     """Without --long, a file of long tests is not even imported."""
     if config.getoption("--long") or not collection_path.match("test_*.py"):
@@ -143,6 +153,9 @@ def folder_of(item: pytest.Item) -> str:
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    for item in items:
+        if item.get_closest_marker("advice") and item.get_closest_marker("exhaustive"):
+            raise pytest.UsageError(f"{item.nodeid} runs advice, so CI must not leave it out")
     for marker, option in (("long", "--long"), ("exhaustive", "--full-size")):
         if not config.getoption(option):
             config.hook.pytest_deselected(items=[i for i in items if i.get_closest_marker(marker)])

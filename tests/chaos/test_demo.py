@@ -46,6 +46,7 @@ def first_round(folder: Path) -> float:
     )
 
 
+@pytest.mark.advice("decodiloco demo ...")
 def test_a_demo_outlives_a_killed_learner_and_a_killed_syncer(tmp_path):
     folder = tmp_path / "demo"
     summary = json_output(demo(folder, *KILLED))

@@ -9,7 +9,6 @@ from streams.event_parts import CURSOR_BYTES_MAX
 from streams.events import DeltaOffered, EvaluationReported
 from tests.chaos.cluster import assert_error, watched_cluster
 from tests.chaos.test_trainer_ranks import train
-from tests.support.cases import sampled
 from tests.support.forked import decodiloco
 from tests.support.process_cluster import until
 from tests.support.tape_queries import select_events
@@ -18,7 +17,13 @@ from tests.support.tiny_hf import json_lines, numbered_texts, write_model
 pytestmark = pytest.mark.long
 
 
-@pytest.mark.parametrize("optimizer", sampled(["adamw", "muon"], "adamw"))
+@pytest.mark.parametrize(
+    "optimizer",
+    [
+        pytest.param("adamw", marks=pytest.mark.advice("decodiloco tokenize")),
+        pytest.param("muon", marks=pytest.mark.exhaustive),
+    ],
+)
 async def test_a_run_needs_only_its_store_and_continues_after_a_kill(tmp_path, optimizer):
     write_model(tmp_path / "model", tie_word_embeddings=True)
     (text := tmp_path / "a.jsonl").write_bytes(json_lines(numbered_texts(100)))

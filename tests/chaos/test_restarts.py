@@ -25,7 +25,16 @@ async def train(run, merges):
     run.kill("one", "a")
 
 
-@pytest.mark.parametrize("option", ["--replace", "--give-up-lost-events"])
+@pytest.mark.parametrize(
+    "option",
+    [
+        pytest.param("--replace", marks=pytest.mark.advice("decodiloco restore --replace")),
+        pytest.param(
+            "--give-up-lost-events",
+            marks=pytest.mark.advice("decodiloco restore --give-up-lost-events"),
+        ),
+    ],
+)
 async def test_an_old_copy_is_refused_until_the_operator_recovers(tmp_path, option):
     with ForkedCluster(tmp_path) as run:
         config = ("--config", run.config_path)

@@ -59,6 +59,7 @@ async def replace_with_empty_server(run):
     await run.restart_server()
 
 
+@pytest.mark.advice("decodiloco restore", "decodiloco archive ...")
 async def test_a_run_whose_servers_are_lost_continues_from_its_archive(run, tmp_path):
     await wait_for_merges(run, 6)
     await until(lambda: archived_position(run) > 20, "the archive grows")

@@ -10,6 +10,7 @@ from tests.support.process_cluster import TEXTS
 pytestmark = pytest.mark.long
 
 
+@pytest.mark.advice("replay retrain")
 def test_every_delta_of_a_finished_demo_is_recomputed_bit_for_bit(finished_demo):
     found = json_output(replay("retrain", finished_demo, "--json", timeout=280))
 

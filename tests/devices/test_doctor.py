@@ -19,6 +19,7 @@ def doctor(module, **environment):
     return done.returncode, {check["name"]: check for check in json.loads(done.stdout)["checks"]}
 
 
+@pytest.mark.advice("decodiloco doctor --device")
 def test_every_device_passes_alone_and_with_the_others(pytestconfig):
     is_real = pytestconfig.getoption("--real-devices")
 
