@@ -316,10 +316,10 @@ def _definition(path: str) -> Any:
 
 def _session_entries() -> list[str]:
     """The classes that a caller of `join` receives and never constructs."""
-    module = importlib.import_module("decodiloco").join.__module__
     lines = []
-    for name in ("Session", "SessionClock"):
-        node = _definition(f"{module}.{name}")
+    for name in ("Session", "LoopSession", "SessionClock"):
+        module = "integrations.loop" if name == "LoopSession" else "learner.session"
+        node = _definition(f"decodiloco.{module}.{name}")
         lines += [f"### {name}\n", _docstring(node), "", *_methods(node)]
     return lines
 
@@ -393,7 +393,11 @@ def _sender(event: type[events.EventBase]) -> str:
         return "syncer"
     if "speaker" not in event.model_fields:
         return "learner (message)"
-    who = {"EvaluationReported": "evaluator", "HardshipInjected": "injector"}
+    who = {
+        "EvaluationReported": "evaluator, learner",
+        "BuffersStored": "learner",
+        "HardshipInjected": "injector",
+    }
     return f"{who.get(event.__name__, 'operator, syncer')} (message)"
 
 

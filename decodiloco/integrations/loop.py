@@ -29,7 +29,6 @@ from decodiloco.integrations.rates import FollowedSchedule, followable
 from decodiloco.integrations.script import ScriptSession
 from decodiloco.integrations.script_run import join_script
 from decodiloco.learner import session as sessions
-from decodiloco.learner.joining import as_config
 from decodiloco.learner.machine.state import LeaveReason
 from decodiloco.learner.membership import Member
 from decodiloco.learner.step_hook import Loss
@@ -107,8 +106,7 @@ def join(
     trained = UserModel(model, as_optimizers(optimizer), masters or {}, on_adopt)
     schedulers = scheduler if isinstance(scheduler, list | tuple) else filter(None, [scheduler])
     schedules = [FollowedSchedule(each) for each in followable(schedulers)]
-    given = None if config is None else as_config(config)
-    member, whole = join_script(given, learner, trained, length, places, group)
+    member, whole = join_script(config, learner, trained, length, places, group)
     count = count_tokens if tokens_per_step is None else lambda _: tokens_per_step
     return LoopSession(
         member, whole, trained, data, count, None if scheduler is None else schedules

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from contextlib import suppress
+from pathlib import Path
 from typing import Any
 
 import torch.distributed as dist
@@ -21,6 +22,7 @@ from decodiloco.fragments.trained_tensors import trained_tensors
 from decodiloco.integrations.data import warn
 from decodiloco.integrations.length import ScriptLength
 from decodiloco.learner.inner_rate import InnerRate
+from decodiloco.learner.joining import as_config
 from decodiloco.learner.membership import Member
 from decodiloco.learner.session import join_member
 from decodiloco.learner.tensors.user_model import UserModel
@@ -37,7 +39,7 @@ FRAGMENTS_MIN, FRAGMENT_PARAMETERS_MIN = 4, 10**6
 
 
 def join_script(
-    config: Config | None,
+    config: Path | str | Config | None,
     learner: str | None,
     trained: UserModel,
     length: ScriptLength,
@@ -46,7 +48,7 @@ def join_script(
 ) -> tuple[Member, ScriptLength]:
     """Without a config, run and id are the launcher's. Also returns the length over all ranks."""
     launch, is_first_rank = Launch.read(), True
-    config = config or launch.config()
+    config = launch.config() if config is None else as_config(config)
     if dist.is_available() and dist.is_initialized():
         tokens: list[Any] = [None] * dist.get_world_size(group)
         dist.all_gather_object(tokens, length.batch_tokens, group)

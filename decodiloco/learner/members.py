@@ -73,7 +73,7 @@ class RootMember:
 
     def step(self, report: StepReport) -> None:
         with self._with_peers("step") as reports:
-            self._membership.step(add_reports([report, *map(StepReport._make, reports)]))
+            self._membership.step(add_reports([report, *(StepReport(*each) for each in reports)]))
 
     def hold(self, has_signal: bool) -> None:
         with self._with_peers("step") as signals:

@@ -28,7 +28,7 @@ from decodiloco.learner.hold import Hold
 from decodiloco.learner.machine import checkpoints
 from decodiloco.learner.machine.local_events import CaptureTimed
 from decodiloco.learner.machine.state import LearnerState, LeaveReason
-from decodiloco.learner.merged_model import MergedModel
+from decodiloco.learner.merged_model import MergedView
 from decodiloco.learner.runtime import LearnerRuntime
 from decodiloco.learner.tensors.model import LearnerTensors
 from decodiloco.store.run.opening import Opening
@@ -112,7 +112,7 @@ class Membership:
             runtime.start(open_tensors)
             self._core = runtime.core
             self.opened = self._core.run
-            self._hold, self._merged = Hold(runtime), MergedModel(runtime)
+            self._hold, self._merged = Hold(runtime), MergedView(runtime)
             self._merged.load_statistics()
             if not self._core.state.incarnation:
                 self._check_digest(self._core.digest())

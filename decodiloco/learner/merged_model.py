@@ -33,7 +33,7 @@ T = TypeVar("T")
 SCRIPT_DATASET = blake3(b"the held-out data of a script").digest()
 
 
-class MergedModel:
+class MergedView:
     """Call it on the training thread. Its messages are sent in the background, in order."""
 
     def __init__(self, runtime: LearnerRuntime) -> None:

@@ -18,6 +18,7 @@ OLDER_LOGS = 2
 
 
 async def keep_rotating(folder: Path, note: Callable[[str], None]) -> None:
+    """Until cancelled. Only the first failure is noted."""
     has_warned = False
     while True:
         try:

@@ -39,6 +39,7 @@ def check_command(command: Sequence[str]) -> None:
 def script_process(
     command: Sequence[str], launch: Launch, folder: Path, variables: Mapping[str, str]
 ) -> ProcessSpec:
+    """One learner, whose log and stage file are in `folder`."""
     name = f"learner-{launch.learner}"
     launch = replace(launch, stage_file=str(folder.resolve() / "logs" / f"{name}.stage"))
     added = {"PYTHONUNBUFFERED": "1", **variables, **launch.variables()}

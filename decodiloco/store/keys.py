@@ -127,6 +127,7 @@ def key_of_checkpoint(run: str, stored: CheckpointStored) -> str:
 
 
 def key_of_buffers(run: str, stored: BuffersStored) -> str:
+    """A learner's running statistics at a merge."""
     name = f"{stored.speaker}/{stored.step}-{_digest_prefix(stored.manifest)}"
     return prefixes_of(run)["buffers"] + name
 

@@ -16,7 +16,7 @@ def parse_options():
     parser.add_argument("--epochs", type=int, default=3)
     parser.add_argument("--lr", type=float, default=1e-2)
     parser.add_argument("--seed", type=int, default=0)
-    parser.add_argument("--output", default="model.pt")
+    parser.add_argument("--output", default="model.safetensors")
     return parser.parse_args()
 
 

@@ -2,6 +2,7 @@
 
 import torch
 from images import build_model, load_images, parse_options
+from safetensors.torch import save_file
 from torch.nn.functional import cross_entropy
 
 import decodiloco
@@ -33,4 +34,4 @@ for epoch, loader in session.epochs():
         sched.step()
         session.step(loss=loss)
     print(f"epoch {epoch}: held-out loss {session.evaluate(validate):.4f}")
-torch.save(model.state_dict(), args.output)
+save_file(model.state_dict(), args.output)

@@ -3,6 +3,7 @@
 import lightning
 import torch
 from images import build_model, load_images, parse_options
+from safetensors.torch import save_file
 from torch.nn.functional import cross_entropy
 
 from decodiloco.integrations.lightning import LightningLearner
@@ -33,4 +34,4 @@ trainer = lightning.Trainer(max_epochs=args.epochs, callbacks=[LightningLearner(
 trainer.fit(module, *load_images(args))
 print(f"held-out loss {trainer.callback_metrics.get('val_loss', torch.nan):.4f}")
 if trainer.is_global_zero:
-    torch.save(module.state_dict(), args.output)
+    save_file(module.state_dict(), args.output)

@@ -143,9 +143,8 @@ def blob_checks(
             if not context.horizon.is_complete_at(position):
                 yield BlobCheck(position, whole)
                 key, manifest = blobs_named_by(before.run, event)[2]
-                yield BlobCheck(
-                    position, lambda: len(read_small_blob(store, key, manifest, position))
-                )
+                read = partial(read_small_blob, store, key, manifest, position)
+                yield BlobCheck(position, lambda: len(read()))
                 return
             judged = (*event.contributions, *readable_offers(event.left_out))
             order = merge_order(before, event.round, contributions=judged)

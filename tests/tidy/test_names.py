@@ -18,6 +18,7 @@ from tests.tidy.repository import (
 )
 
 VAGUE_NAMES = {"utils", "util", "helpers", "helper", "common", "manager", "worker", "epoch"}
+WITH_EPOCHS = ("decodiloco/integrations/", "examples/scripts/", "tests/scripts/")  # over the data
 NO_FILES = VAGUE_NAMES | {"base"}
 NO_IMPORTS = {"pickle", "cPickle", "dill", "joblib", "marshal", "shelve"}
 NO_CALLS = {"torch.load", "torch.save", "eval", "exec", "numpy.load", "np.load"}
@@ -94,7 +95,7 @@ def test_no_identifier_has_a_vague_name():
         f"{path}:{line} {name}"
         for path in python_files()
         for line, name in names_defined(path)
-        if words_of(name) & VAGUE_NAMES
+        if words_of(name) & VAGUE_NAMES - ({"epoch"} if path.startswith(WITH_EPOCHS) else set())
     ]
     assert bad == []
 
@@ -124,9 +125,11 @@ def test_settings_come_from_the_config_and_not_from_the_environment():
 
     ranks/failures.py only warns about variables of torchrun. connect/backends.py finds the user's
     cache folder, the default of `here.disk`. open_store.py asks whether botocore has an endpoint.
+    launch.py finds the config of a user's script.
     """
     allowed = (
         "decodiloco/local/",
+        "decodiloco/process/launch.py",
         "decodiloco/cli/launch_ranks.py",
         "decodiloco/learner/ranks/failures.py",
         "decodiloco/connect/backends.py",

@@ -27,14 +27,20 @@ def is_private(name) -> bool:
 
 def own_names(path: str) -> Iterator[str]:
     """What a file defines, and what its classes inherit from other files of ours."""
-    classes = [node for node in nodes_of(path) if isinstance(node, ast.ClassDef)]
-    bases = {ast.unparse(base) for node in classes for base in node.bases}
+    yield from inherited_names(path)
     for node in nodes_of(path):
         match node:
             case ast.FunctionDef(name) | ast.AsyncFunctionDef(name) | ast.Name(name, ast.Store()):
                 yield name
             case ast.Attribute(ast.Name("self"), name, ast.Store()):
                 yield name
+
+
+def inherited_names(path: str) -> Iterator[str]:
+    classes = [node for node in nodes_of(path) if isinstance(node, ast.ClassDef)]
+    bases = {ast.unparse(base) for node in classes for base in node.bases}
+    for node in nodes_of(path):
+        match node:
             case ast.ImportFrom(module, names) if bases & {alias.name for alias in names}:
                 if (other := f"{module.replace('.', '/')}.py") in python_files(*PACKAGES):
                     yield from own_names(other)
@@ -45,7 +51,9 @@ def foreign_names(path: str) -> Iterator[str]:
     used = set()
     for node in nodes_of(path):
         match node:
-            case ast.Attribute(ast.Call(ast.Name("super")), name):
+            case ast.Attribute(ast.Call(ast.Name("super")), name) if name not in inherited_names(
+                path
+            ):
                 yield name
             case ast.Attribute(_, name):
                 used.add(name)
