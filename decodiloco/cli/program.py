@@ -134,6 +134,7 @@ _add(
 _add(
     "Observe", "watch", observe.run_replay, "Show a run in a browser; the same as `replay watch`.",
     "watch",
+    "watch runs/two runs/one",
     "watch runs/demo -o run.html",
 )  # fmt: skip
 _add(

@@ -40,7 +40,7 @@ class FollowedSchedule:
         if not self.total:
             return
         due = int(progress * self.total + 1e-6)
-        count = max(due, min(self._count(), due + int(LEAD_SHARE * self.total)))
+        count = self._count() if 0 <= self._count() - due <= LEAD_SHARE * self.total else due
         count = min(count, math.ceil(self.total) - 1)
         if count < self._count():
             self._load(*(self._last if self._last[0] <= count else self._built)[1:])

@@ -168,7 +168,8 @@ class Membership:
         if self._core.state.healed_step != before.healed_step:
             self._runtime.log_warning(
                 "parameters were overwritten with the run's and the optimizer was reset, because a "
-                "delta was unfit; `replay show --learner` has the reason"
+                "delta was unfit; "
+                f"`replay show --learner {self._core.state.learner}` has the reason"
             )
         self._stepped_seconds = now_seconds
         self._runtime.notify()

@@ -150,7 +150,8 @@ class MergedView:
     def _next_number(self) -> dict[str, Any]:
         self._messages += 1
         state = self._core.state
-        return {"speaker": state.learner, "life": state.incarnation, "said": self._messages}
+        life = 1 + int.from_bytes(state.nonce[:6])  # random, like that of an evaluator
+        return {"speaker": state.learner, "life": life, "said": self._messages}
 
     async def _try(self, what: str, call: Callable[[], Awaitable[T]]) -> T | None:
         why = f"no answer in {REPORT_SECONDS_MAX:.0f} s"

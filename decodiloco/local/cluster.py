@@ -12,6 +12,7 @@ from collections.abc import AsyncIterator, Iterator, Sequence
 from contextlib import AsyncExitStack, aclosing, asynccontextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
+from shlex import quote
 from urllib.parse import urlsplit
 
 from decodiloco.config import Config
@@ -181,7 +182,7 @@ class LocalCluster:
             "" if listen.bind_port == listen.port else f", forwarded to {listen.bind_port} here"
         )
         self._display.note(f"listening at {listen}: open TCP port {listen.port}{inside}; no other")
-        self._display.note(f"add a machine with: decodiloco invite NAME {self._folder}")
+        self._display.note(f"add a machine with: decodiloco invite NAME {quote(str(self._folder))}")
         spec = gateway_process(str(self._folder), listen)
         async with asyncio.TaskGroup() as group:
             group.create_task(self._supervisor.keep_running(spec))

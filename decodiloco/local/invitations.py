@@ -9,11 +9,12 @@ import re
 from collections.abc import Iterator
 from difflib import get_close_matches
 from pathlib import Path
+from shlex import quote
 
 from decodiloco.config import Config
 from decodiloco.config.times import RELOAD_POLL_SECONDS, RELOAD_SECONDS_MAX
 from decodiloco.gateway.access import OPERATOR, AccessFolder, write_secret
-from decodiloco.local.run_folder import existing_config, existing_summary
+from decodiloco.local.run_folder import command_suffix, existing_config, existing_summary
 from decodiloco.store.run.policies import policy_of
 from streams.access.invitation import Invitation, read_invitation
 from streams.access.key_file import Key, gateway_secret, make_key
@@ -74,7 +75,12 @@ def invite(
     if not is_live:
         yield "the run is stopped; the invitation works when `decodiloco up --listen` runs again"
     command = "status" if is_viewer else "join"
-    yield f"copy it to the other machine, and run there: decodiloco {command} {path.name}"
+    script = "" if is_viewer else command_suffix(folder)
+    what = "it and your script with its data" if script else "it"
+    yield (
+        f"copy {what} to the other machine, and run there: "
+        f"decodiloco {command} {quote(path.name)}{script}"
+    )
 
 
 def revoke(folder: Path, name: str) -> Iterator[str]:

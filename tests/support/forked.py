@@ -37,13 +37,13 @@ class ForkedProcess:
     `limits`: `memory_bytes` (address space on top of the imports), `file_bytes` and `own_session`.
     """
 
-    def __init__(self, module, *arguments, stdout, stderr=None, **limits):
+    def __init__(self, module, *arguments, stdout, stderr=None, env=None, **limits):
         self.args = [module, *map(str, arguments)]
         outputs = (stdout, stderr or stdout)
         for path in outputs:
             path.touch()
         self._process = CONTEXT.Process(
-            target=_main, args=(self.args, outputs, dict(os.environ), limits)
+            target=_main, args=(self.args, outputs, dict(env or os.environ), limits)
         )
         with _LOCK:
             self._process.start()
@@ -76,9 +76,11 @@ class SupervisedFork(ForkedProcess):
     """The part of `asyncio.subprocess.Process` that the supervisor of `up` uses."""
 
     @classmethod
-    async def start(cls, python, flag, module, *arguments, stdout, start_new_session, **_):
+    async def start(
+        cls, python, flag, module, *arguments, stdout, start_new_session, env=None, **_
+    ):
         assert (python, flag, start_new_session) == (sys.executable, "-m", True)
-        child = cls(module, *arguments, stdout=Path(stdout.name), own_session=True)
+        child = cls(module, *arguments, stdout=Path(stdout.name), env=env, own_session=True)
         with suppress(ProcessLookupError):  # signals go to its group, so that must exist
             while os.getpgid(child.pid) != child.pid and child.poll() is None:
                 wait([child._process.sentinel], 0.002)

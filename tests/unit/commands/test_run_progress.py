@@ -207,7 +207,7 @@ def test_a_loss_that_rose_again_is_not_called_lower():
         progress.view.evaluations.append(evaluated(step=step, loss=loss))
     text = "\n".join(summary_lines(summarize(progress, "runs/demo")))
     assert "ROSE: 5.500 at the start, best 2.500 at merge 1, 3.800 at the end" in text
-    assert "% lower" not in text and "replay state runs/demo --merge 1" in text
+    assert "% lower" not in text and "decodiloco export runs/demo --best" in text
 
 
 def test_the_summary_names_who_rejoined_and_does_not_deny_a_kill():

@@ -82,7 +82,7 @@ def test_a_changed_or_missing_byte_is_detected():
     [
         (b"\xc1", "cannot be read"),
         (pack([1, 2]), "cannot be read"),
-        (pack([9, {}, {}, []]), "schema 9; this build reads 2"),
+        (pack([9, {}, {}, []]), "schema 9; this build reads 3"),
         (pack([1, {"name": "trial"}, {"fragments": 1, "tensors": []}, []]), "cannot be read"),
         (pack(7), "cannot be read"),
         (pack([1, {"name": "trial"}, OPENING.layout.as_plain(), 7]), "cannot be read"),

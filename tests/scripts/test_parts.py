@@ -1,0 +1,210 @@
+"""Dealing, length, schedules, output, GPUs and folders of a script, without a run."""
+
+from contextlib import ExitStack
+from itertools import islice
+from pathlib import Path
+
+import pytest
+import torch
+from hypothesis import given
+from hypothesis import strategies as st
+from torch.optim import lr_scheduler
+from torch.utils.data import DataLoader
+
+import decodiloco
+from decodiloco.integrations.dealing import Deal, DealtBatches, dealt_order
+from decodiloco.integrations.length import measure_data
+from decodiloco.integrations.progress import tokens_in
+from decodiloco.integrations.rates import FollowedSchedule, scale_rates
+from decodiloco.local.placement import share_gpus
+from decodiloco.local.script_folder import script_tables
+from decodiloco.local.script_output import ScriptOutput
+from streams.errors import AskedWrongly
+from tests.scripts.ordinary import CHANGED_LINES, diffs_in, ordinary_script
+
+
+def sgd():
+    return torch.optim.SGD([torch.nn.Parameter(torch.zeros(1))], 1.0)
+
+
+def coverage(taken, learners):
+    total = sum(taken)
+    return len({x for slot, n in enumerate(taken) for x in dealt_order(slot, learners, total)[:n]})
+
+
+@given(st.integers(1, 200), st.integers(0, 200), st.sampled_from([1, 2]))
+def test_two_learners_of_any_speeds_see_all_of_an_epoch_but_a_batch(fast, slow, learners):
+    assert coverage([fast, slow], learners) >= fast + slow - 1
+
+
+def test_equal_learners_see_all_of_an_epoch_if_the_run_began_with_them():
+    assert [coverage([100] * count, count) for count in (3, 5, 8)] == [300, 500, 800]
+    assert coverage([100] * 3, 1) == 250
+
+
+def test_dealt_batches_resume_at_their_cursor_and_follow_the_run_into_its_next_pass():
+    loader, passes = DataLoader(range(40), 2, shuffle=True), [0]
+    deal = Deal(1, 2, lambda: passes[0])
+    batches = DealtBatches(loader, deal, None)
+    next(batches)
+    resumed = DealtBatches(loader, deal, batches.cursor)
+
+    assert next(resumed).tolist() == next(batches).tolist()
+    passes[0] = 2
+    assert next(resumed).tolist() == next(DealtBatches(loader, deal, None)).tolist()
+    assert resumed.cursor[:2] == (2, 1)
+
+
+def test_a_stream_is_dealt_in_turn_and_a_further_learner_is_warned():
+    dealt = [[*islice(DealtBatches(range(8), Deal(n, 2, int), None), 4)] for n in range(2)]
+
+    assert dealt == [[0, 2, 4, 6], [1, 3, 5, 7]]
+    with pytest.warns(RuntimeWarning, match="may repeat their batches"):
+        DealtBatches(range(8), Deal(2, 2, int), None)
+
+
+def test_the_length_is_exact_for_equal_samples_and_close_for_padded_ones():
+    def pad(lengths):
+        return torch.zeros(len(lengths), max(lengths), dtype=torch.long)
+
+    padded = DataLoader([1 + n * n % 97 for n in range(8000)], 4, shuffle=True, collate_fn=pad)
+
+    assert measure_data(DataLoader(torch.zeros(1001, 3), 10), tokens_in).tokens == 1001
+    assert measure_data(padded, tokens_in).tokens == pytest.approx(
+        sum(map(tokens_in, padded)), 0.03
+    )
+
+
+SCHEDULERS = {
+    "one cycle": lambda o: lr_scheduler.OneCycleLR(o, 1.0, 100),
+    "cosine": lambda o: lr_scheduler.CosineAnnealingLR(o, 100),
+    "warm-up, then steps": lambda o: lr_scheduler.SequentialLR(
+        o, [lr_scheduler.LinearLR(o, 0.1, total_iters=10), lr_scheduler.StepLR(o, 20)], [10]
+    ),
+}
+
+
+@pytest.mark.parametrize("name", SCHEDULERS)
+@pytest.mark.parametrize("accumulated", [1, 4])
+def test_a_schedule_has_the_rate_of_the_script_alone_wherever_the_run_is(name, accumulated):
+    def rates(places, follows):
+        scheduler = SCHEDULERS[name](optimizer := sgd())
+        schedule = FollowedSchedule(scheduler)
+        for place in places:
+            for _ in range(accumulated * follows):
+                schedule.observe(100 * accumulated)
+                schedule.follow(place / 100)
+            yield optimizer.param_groups[0]["lr"]
+            optimizer.step()
+            scheduler.step()
+
+    alone = [*rates(range(100), False)]
+    places = [0, 1, 5, 40, 80, 30, 60, 99, 100, 100, 100]  # with a later end, and the last merges
+
+    assert [*rates(places, True)] == pytest.approx([alone[min(99, each)] for each in places])
+
+
+def test_a_schedule_by_epochs_makes_up_for_those_that_a_learner_has_missed():
+    scheduler = lr_scheduler.StepLR(sgd(), 1, 0.5)
+
+    FollowedSchedule(scheduler).begin_epoch(skipped=3)
+
+    assert scheduler.get_last_lr() == [0.125]
+
+
+def test_a_scaled_rate_moves_the_weights_and_is_hidden_from_the_scheduler():
+    [group] = (optimizer := sgd()).param_groups
+    group["params"][0].grad = torch.ones(1)
+
+    scale_rates(optimizer, lambda: 0.25, ExitStack())
+    optimizer.step()
+
+    assert (group["params"][0].item(), group["lr"]) == (-0.25, 1.0)
+
+
+@pytest.mark.parametrize(
+    ("length", "message"),
+    [
+        ({}, "this script names no run"),
+        ({"epochs": 3}, "state the length as"),
+        ({"data": [], "epochs": 3}, "has no batch"),
+        ({"data": iter([1]), "epochs": 3}, "can be read only once"),
+        ({"steps": "3", "tokens_per_step": 1}, "steps must be a number above 0"),
+    ],
+)
+def test_a_wrong_join_says_what_to_give(length, message):
+    with pytest.raises(AskedWrongly, match=message):
+        decodiloco.join(model=torch.nn.Linear(1, 1), optimizer=sgd(), **length)
+
+
+def test_output_is_shown_in_whole_lines_and_a_bar_now_and_then(tmp_path):
+    log = tmp_path / "log"
+    log.write_bytes(b"an earlier start\n")
+    output = ScriptOutput(log, shows_info=False)
+
+    def after(payload, seconds, has_ended=False):
+        log.write_bytes(log.read_bytes() + payload)
+        return [*output.new_lines(seconds, has_ended)]
+
+    entry = b'{"timestamp":"t","level":"%s","event":"e","part":"learner","why":1}\n'
+    assert after(b"\x1b[31mred\x1b[0m\r\nha", 100) == ["red"]
+    assert after(b"lf\n\r1/9\r2/9", 101) == ["half", "2/9"]
+    assert after(b"\r3/9", 102) == []
+    assert after(entry % b"info" + entry % b"warning", 103) == ["decodiloco warning: e, why: 1"]
+    assert after(b'{"timestamp": 1}', 104, True) == ['{"timestamp": 1}']
+
+
+PIECES = [
+    b"\n",
+    b"\r",
+    b"\x1b[",
+    b'{"timestamp":1',
+    b',"part":1',
+    b',"level":[]',
+    b',"event":0',
+    b"}",
+]
+
+
+@given(st.lists(st.sampled_from(PIECES) | st.binary(max_size=4), max_size=20))
+def test_any_output_becomes_printable_lines(tmp_path_factory, pieces):
+    log = tmp_path_factory.getbasetemp() / "any.log"
+    log.unlink(missing_ok=True)
+    output = ScriptOutput(log, shows_info=True)
+    log.write_bytes(b"".join(pieces))
+
+    assert not {"\x1b", "\r", "\n"} & {*"".join(output.new_lines(0, True))}
+
+
+def test_gpus_are_shared_equally_under_their_visible_names():
+    notes = []
+
+    assert share_gpus([0, 1, 2, 3, 4], "", 2, notes.append) == ["0,1", "2,3"]
+    assert share_gpus([0, 1], "6, GPU-ab", 3, notes.append) == ["6", "GPU-ab", "6"]
+    assert notes[0].endswith("1 stay idle") and notes[2].endswith("use --learners 2")
+
+
+def test_only_the_same_command_continues_a_run_and_only_an_unfinished_one(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+    def name(*more):
+        return script_tables(["python", "src/My_Train.py", *more], None)["run"]["name"]
+
+    (folder := Path("runs", name())).mkdir(parents=True)
+    (folder / "command.txt").write_text("python src/My_Train.py\n")
+    (folder / "processes.json").write_text("[]")
+
+    assert (name(), name("--lr", "1")) == ("my-train", "my-train-2")
+    (folder / "summary.json").write_text('{"run": "my-train"}')
+    assert name() == "my-train-2"
+
+
+def test_the_documented_diffs_are_all_that_the_examples_change():
+    diffs = diffs_in("README.md")
+
+    assert diffs == diffs_in("docs/tutorial/your-script.md")
+    assert [sum(x.startswith("+") for x in each) for each in diffs] == [*CHANGED_LINES.values()]
+    for name in CHANGED_LINES:
+        assert not any(
+            word in ordinary_script(name) for word in ("decodiloco", "session", "Learner")
+        )

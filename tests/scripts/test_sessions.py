@@ -1,0 +1,182 @@
+"""Holding back, and evaluating the merged weights, with a real syncer."""
+
+import asyncio
+import signal
+from concurrent.futures import ThreadPoolExecutor
+from itertools import pairwise
+
+import pytest
+import torch
+from torch.distributed.fsdp import fully_shard
+from torch.nn.parallel import DistributedDataParallel
+from torch.utils.data import DataLoader, DistributedSampler
+
+import decodiloco
+import replay
+from decodiloco.learner.machine.commands import missing_pinned
+from streams.errors import AskedWrongly
+from streams.events import EvaluationReported, LearnerLeft, RunClosed
+from tests.ranks.conftest import run, server
+from tests.scripts import tiny
+from tests.support.forked import decodiloco as command
+from tests.support.learner_cluster import MemoryCluster
+from tests.support.ranks import run_ranks
+from tests.support.stepped_run import SteppedRun, plain_run, small_model, train, train_plainly
+
+__all__ = ["run", "server"]
+
+
+def held_heartbeat(cluster, awaited):
+    async def listen():
+        async for heartbeat in cluster.backends.heartbeats.listen():
+            if heartbeat.text("waiting") == awaited:
+                return heartbeat
+        return None
+
+    return asyncio.run(asyncio.wait_for(listen(), 60))
+
+
+def weights_of(model):
+    return {name: each.detach().clone() for name, each in model.named_parameters()}
+
+
+def test_a_learner_holds_back_after_one_period_until_the_second_has_joined():
+    cluster = MemoryCluster(learners_min=2, inner_steps=6, end={"merges": 4})
+    with cluster.syncer(), ThreadPoolExecutor(1) as pool:
+        first = pool.submit(cluster.join("a").train_to_end)
+
+        assert held_heartbeat(cluster, "other learners").count("learner_step") == 6
+        cluster.join("b").train_to_end()
+        first.result(60)
+
+
+def test_a_signal_that_the_loop_handles_gives_it_the_steps_to_leave():
+    cluster, received = MemoryCluster(learners_min=2), []
+    before = signal.signal(signal.SIGUSR1, handler := lambda *_: received.append(1))
+    with cluster.syncer(), ThreadPoolExecutor(1) as pool:
+        loop = cluster.join("a")
+        pool.submit(
+            lambda: (
+                held_heartbeat(cluster, "other learners") and signal.raise_signal(signal.SIGUSR1)
+            )
+        )
+
+        loop.train_until(lambda: received)
+        loop.session.leave("preempted")
+
+    assert signal.signal(signal.SIGUSR1, before) is handler
+    assert [each.learner_step for each in cluster.events_of(LearnerLeft)] == [2]
+
+
+def test_a_learner_stops_at_the_runs_tokens_although_no_merge_comes():
+    cluster = MemoryCluster(end={"tokens": 400})
+    with cluster.syncer():
+        loop = cluster.join("a")
+    with ThreadPoolExecutor(1) as pool:
+        training = pool.submit(loop.train_to_end)
+
+        assert held_heartbeat(cluster, "last merges").count("learner_step") == 50
+        with cluster.syncer():
+            training.result(60)
+    assert loop.steps < 60
+
+
+@pytest.mark.parametrize("adoption", [{"carry": True}, {"carry": False}, {"alpha": 0.5}])
+def test_the_shown_weights_are_those_of_one_merge_although_the_run_goes_on(adoption):
+    stepped, model = SteppedRun(plain_run(adoption=adoption), small_model()), small_model()
+    core, states = stepped.join("a", model), {}
+    for step in range(1, 5):
+        stepped.open_round()
+        train(model, core, step)
+        if step == 4:
+            clock, versions = core.pin_merged()
+        stepped.exchange()
+        stepped.merge()
+        stepped.exchange()
+        states[step] = stepped.state.versions, stepped.merged(0) | stepped.merged(1)
+    own = weights_of(model)
+
+    assert (missing_pinned(core.state), clock.step, versions) == ([], 3, states[3][0])
+    core.show_merged()
+    assert all(
+        (each.numpy() == states[3][1][name]).all() for name, each in weights_of(model).items()
+    )
+    core.tensors.show_own()
+    torch.testing.assert_close(weights_of(model), own, rtol=0, atol=0)
+
+
+def test_an_evaluation_that_fails_leaves_the_model_as_it_was():
+    cluster = MemoryCluster(end={"merges": 100})
+    with cluster.syncer(), (loop := cluster.join("a")).session as session:
+        loop.train(3)
+        loop.model[1].eval()
+        own = weights_of(loop.model)
+
+        with pytest.raises(AskedWrongly, match="must return the held-out loss"):
+            session.evaluate(lambda: None)
+        with pytest.raises(AskedWrongly, match="must not be trained"):
+            session.evaluate(session.step, 1, 1.0)
+
+    torch.testing.assert_close(weights_of(loop.model), own, rtol=0, atol=0)
+    assert [each.training for each in loop.model] == [True, False, True]
+
+
+def count_steps(path):
+    model = small_model()
+    optimizer = torch.optim.SGD(model.parameters(), 0.1)
+    with decodiloco.join(path, "a", model, optimizer, steps=5000, tokens_per_step=8) as session:
+        numbers = []
+        for step in session.steps():
+            numbers.append(step)
+            session.step(24, train_plainly(model, optimizer, step))  # as with three learners
+    return numbers
+
+
+@pytest.mark.long
+def test_a_run_that_was_opened_without_an_end_gets_that_of_a_loop_by_steps(run):
+    decodiloco.open_run(run.configure(), small_model())
+    run.start_syncer()
+
+    [numbers] = run_ranks(1, count_steps, run.path)
+
+    assert {*range(0, 5000, 10), 4999} <= {*numbers}
+    assert all(one <= next_ for one, next_ in pairwise(numbers))
+    assert [each.reason for each in run.events_of(RunClosed)] == ["tokens"]
+
+
+def train_on_ranks(path, parallel):
+    torch.manual_seed(0)
+    net, rows, sums = tiny.Net(), tiny.rows(tiny.SAMPLES), []
+    model = DistributedDataParallel(net) if parallel == "ddp" else fully_shard(net)
+    optimizer = torch.optim.Adam(model.parameters(), tiny.RATE)
+    data = DataLoader(rows, tiny.BATCH, sampler=DistributedSampler(rows))
+
+    def checksum():
+        tiny.held_out_loss(model)
+        return sum(each.double().sum().item() for each in net.parameters())
+
+    with decodiloco.join(path, "a", model, optimizer, data=data, epochs=3) as session:
+        for _, loader in session.epochs():
+            for batch in loader:
+                optimizer.zero_grad()
+                (loss := model(**batch)["loss"]).backward()
+                optimizer.step()
+                session.step(loss=loss)
+            sums.append(session.evaluate(checksum))
+    return sums, net.layers[1].running_var.tolist(), session.settings.end.tokens
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(("parallel", "carry"), [("ddp", False), ("fsdp", True)])
+def test_all_ranks_evaluate_the_merge_that_the_tape_names(run, parallel, carry):
+    run.configure(adoption={"carry": carry})
+    run.start_syncer()
+
+    first, second = run_ranks(2, train_on_ranks, run.path, parallel)
+
+    assert first == second and (len(first[0]), first[2]) == (3, 3 * tiny.SAMPLES)
+    assert run.events_of(EvaluationReported)[-1].step == run.events_of(RunClosed)[0].step
+    for each in run.events_of(EvaluationReported):
+        merged = replay.state_at(run.path, step=each.step).parameters().values()
+        assert each.loss == pytest.approx(sum(array.sum(dtype=float) for array in merged), 1e-9)
+    assert command("verify", run.path).returncode == 0
