@@ -100,7 +100,7 @@ PUBLISH = {
     "send as another": "in.auth.home.b.delta_offered",
     "send in another region": "in.auth.far.a.delta_offered",
     "close the run": "in.auth.home.a.run_closing",
-    "report an evaluation": "in.auth.home.a.evaluation_reported",
+    "report as the evaluator": "in.auth.home.evaluator.evaluation_reported",
     "write the tape": "tape.auth.run.round_opened",
     "write its own part of the tape": "tape.auth.learner.a.delta_refused",
     "pose as the syncer": "pulse.auth.syncer.s1",

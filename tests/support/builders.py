@@ -280,6 +280,10 @@ def swept(position: int = 8) -> events.StoreSwept:
     return events.StoreSwept(position=position, blobs=3, bytes=12288)
 
 
+def buffers_stored(step: int = 0) -> events.BuffersStored:
+    return events.BuffersStored(speaker="a", life=9, said=1, step=step, manifest=manifest())
+
+
 def retention(keep_merges: int = 2, said: int = 1) -> events.RetentionAsked:
     return events.RetentionAsked(speaker="operator", life=9, said=said, keep_merges=keep_merges)
 
@@ -364,6 +368,7 @@ def one_of_each() -> tuple[Event, ...]:
         horizon_raised(8, 5),
         swept(),
         retention(),
+        buffers_stored(),
         given_up(),
         fault_injected(),
         lost(),

@@ -184,7 +184,7 @@ def test_store_policies_follow_the_prefixes_of_the_keys(tmp_path):
             for resource in statement["Resource"]
         ]
 
-    own = [f"{root}/delta/a/*", f"{root}/checkpoint/a/*", f"{root}/doctor/a/*"]
+    own = [f"{root}/{kind}/a/*" for kind in ("delta", "checkpoint", "buffers", "doctor")]
     assert may("learner-a", "PutObject") == own
     assert f"{root}/checkpoint/*" in may("learner-a", "GetObject")
     assert f"{root}/delta/*" not in may("learner-a", "GetObject")

@@ -61,7 +61,7 @@ def test_slow_transfers_are_logged_once_and_are_no_wait():
         waits.end_slow(1)
         during = waits.heartbeat_values(0)
         waits.end_slow(2)
-    assert during == {"waiting": "", "slow": "the second", "tokens_per_second": 0.0}
+    assert during == {"waiting": "", "slow": "the second", "tokens_per_second": 0.0, "lr": 0.0}
     assert "slow" not in waits.heartbeat_values(0)
     assert [(line["log_level"], line["event"]) for line in lines] == [
         ("info", "a transfer is slow")

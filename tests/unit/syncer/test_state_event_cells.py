@@ -31,6 +31,7 @@ from decodiloco.protocol.snapshot import decode_state, encode_state, state_diges
 from decodiloco.protocol.state import RunState
 from streams.events import LEARNER_MESSAGES, DeltaRefused, LearnerMessage
 from tests.support.builders import (
+    buffers_stored,
     checkpointed,
     closing,
     digest,
@@ -73,6 +74,7 @@ def messages_for(driver: SyncerDriver) -> dict[str, LearnerMessage]:
         "evaluation_reported": evaluated(
             versions=driver.state.versions, step=driver.state.step, tokens=driver.state.tokens
         ),
+        "buffers_stored": buffers_stored(driver.state.step),
         "hardship_injected": fault_injected(),
         "retention_asked": retention(3),
         "settings_changed": settings_changed(0, outer__lr="0.5").model_copy(
@@ -107,6 +109,7 @@ KINDS = (
     "checkpoint_written",
     "delta_offered",
     "evaluation_reported",
+    "buffers_stored",
     "hardship_injected",
     "retention_asked",
     "settings_changed",
@@ -114,8 +117,8 @@ KINDS = (
 )
 EVENT, IGNORED, UNREADABLE = "event", "ignored", "unreadable"
 REFUSED = "refused"
-OTHERS = (EVENT,) * 4  # evaluation, injected fault, retention request, change of settings
-CLOSING = (EVENT, EVENT, UNREADABLE, UNREADABLE)  # nothing can change while closing
+OTHERS = (EVENT,) * 5  # evaluation, buffers, injected fault, retention request, change of settings
+CLOSING = (EVENT, EVENT, EVENT, UNREADABLE, UNREADABLE)  # nothing can change while closing
 LEARNER = (EVENT, EVENT, EVENT, EVENT)  # a live learner may rejoin, leave and checkpoint
 GONE = (EVENT, IGNORED, IGNORED, IGNORED)
 ACCEPTS_OFFERS = (*LEARNER, EVENT, *OTHERS, EVENT)
