@@ -45,6 +45,10 @@ class ListenAddress:
     def __str__(self) -> str:
         return f"{self.host}:{self.port}"
 
+    @property
+    def bind(self) -> str:
+        return f"{self.bind_host}:{self.bind_port}".removeprefix(":")
+
     def open_socket(self) -> socket.socket:
         """Raises AskedWrongly if the port is in use or not allowed."""
         host = self.bind_host.strip("[]")

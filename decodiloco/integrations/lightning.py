@@ -126,6 +126,8 @@ class LightningLearner(Callback):  # type: ignore[misc]  # mypy skips this extra
             self._pending.add(self._count_tokens(batch), float("nan"))
         if not self._has_stepped and trainer.global_step != self._global_step:
             self._pending = MicroBatches()  # a scaler skipped the step
+        if self._shared:
+            self._shared.after_batch()
         if self._shared and self._has_stepped:
             self._report()
             self._shared.after_step()

@@ -71,22 +71,25 @@ class SharedFit:
 
     def begin_epoch(self, done: int) -> int:
         """Returns the number of the next epoch."""
-        epoch = self.session.epoch_after(done)
+        epoch = self.session.next_epoch(done)
         self._skipped = epoch - self._trainer.current_epoch
         self._allow_a_step()
         return epoch
 
     def before_batch(self) -> None:
         for schedule in self._schedules.values():
-            if self._skipped is not None:
+            if self._skipped is not None and self.session.length.batches:
                 schedule.begin_epoch(self._skipped)
-            schedule.observe(self.session.length.batches)
             schedule.follow(self.session.progress)
         self._skipped = None
 
+    def after_batch(self) -> None:
+        for schedule in self._schedules.values() if self.session.length.batches else ():
+            schedule.observe(self.session.length.batches, self.session.progress)
+
     def after_step(self) -> None:
         epoch = self._trainer.current_epoch
-        if self.session.finished or self.session.epoch_after(epoch) > epoch:
+        if self.session.finished or self.session.is_epoch_over(epoch):
             self._loop.batch_progress.is_last_batch = True
         self._allow_a_step()
 

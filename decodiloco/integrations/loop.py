@@ -10,9 +10,8 @@ for epoch, loader in session.epochs():
 
 from __future__ import annotations
 
-import inspect
 import math
-from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from numbers import Real
 from pathlib import Path
 from typing import Any, cast
@@ -36,6 +35,7 @@ from decodiloco.learner.tensors.user_model import Masters, OnAdopt, UserModel, a
 from streams.codec import pack
 from streams.errors import AskedWrongly
 
+ROUND_STEPS = 50
 UNREPORTED_BATCHES_MAX = 1024  # more than any gradient accumulation
 # Two steps show how a loop steps its scheduler. Late in a run they must not have the first rate.
 OBSERVED_STEPS, OBSERVED_RATE_SHARE, LATE_PROGRESS = 2, 0.01, 0.1
@@ -165,11 +165,13 @@ class LoopSession(ScriptSession):
             raise AskedWrongly("session.epochs: pass `data` and `epochs` to decodiloco.join")
         done = 0
         while not self._member.view.has_ended:
-            epoch, steps = self.epoch_after(done), self._steps
+            epoch, steps = self.next_epoch(done), self._steps
             for schedule in self._schedules:
                 schedule.begin_epoch(epoch - done)
             batches = _EpochBatches(self._batches.loader, self._epoch_batches(epoch))
             yield start + epoch, batches
+            if self._steps and not batches.is_used_up and epoch + 1 >= self.length.epochs:
+                return  # the script has left its last epoch by `break`
             if self._steps == steps and not self._member.view.has_ended:
                 raise AskedWrongly(
                     "session.epochs: an epoch had no step; train on the batches that it yields, "
@@ -180,18 +182,17 @@ class LoopSession(ScriptSession):
     def steps(self) -> Iterator[int]:
         """Yields the step at which the script alone would be, until the model is the final one.
 
-        Numbers are skipped for the other learners' steps. Of these it yields the roundest, so that
-        `step % 100 == 0` still happens. The last number may come several times.
+        Numbers are skipped for the other learners' steps. Round ones are kept: tests of `step` or
+        `step + 1` for a multiple of 50 still hold. The last number may come several times.
         """
         if self._batches is not None or not self.length.batches:
             raise AskedWrongly("session.steps: pass `steps` and `tokens_per_step` to join")
         total, last = int(self.length.batches), -1
         while not self._member.view.has_ended:
-            reached = min(total - 1, int(self.progress * total + 1e-6))
-            first = reached if last < 0 else max(last + 1, reached - total // 10)
+            last = next_step(last, int(self.progress * total + 1e-6), total)
             self._before_batch(None)
-            yield max(range(min(first, reached), reached + 1), key=_roundness)
-            last = reached
+            yield last
+            self._after_batch()
 
     def step(
         self,
@@ -229,13 +230,14 @@ class LoopSession(ScriptSession):
         self._tokens = self._unreported = 0
         super()._step(tokens, loss, cursor, leave)
 
-    def _epoch_batches(self, epoch: int) -> Generator[Any]:
+    def _epoch_batches(self, epoch: int) -> Iterator[Any]:
         """At least one step's, and never a part of a step's."""
         assert self._batches is not None
         for batch in self._batches:
             self._before_batch(batch)
             yield batch
-            is_over = not self._unreported and self.epoch_after(epoch) > epoch
+            self._after_batch()
+            is_over = not self._unreported and self.is_epoch_over(epoch)
             if is_over or self._member.view.has_ended:
                 return
 
@@ -248,8 +250,11 @@ class LoopSession(ScriptSession):
             )
         self._tokens += self._count_tokens(batch)
         for schedule in self._schedules:
-            schedule.observe(self.length.batches)
             schedule.follow(self.progress)
+
+    def _after_batch(self) -> None:
+        for schedule in self._schedules:
+            schedule.observe(self.length.batches, self.progress)
 
     def _rate_factor(self) -> float:
         is_observing = self._is_late and self._steps < OBSERVED_STEPS
@@ -259,18 +264,33 @@ class LoopSession(ScriptSession):
 class _EpochBatches:
     """Stands in for the loader. A second pass, as for a training accuracy, is the loader's own."""
 
-    def __init__(self, loader: Any, batches: Generator[Any]) -> None:
+    def __init__(self, loader: Any, batches: Iterator[Any]) -> None:
         self._loader, self._batches = loader, batches
+        self.is_used_up = False
 
     def __iter__(self) -> Iterator[Any]:
-        is_used_up = inspect.getgeneratorstate(self._batches) == inspect.GEN_CLOSED
-        return iter(self._loader) if is_used_up else self._batches
+        if self.is_used_up:
+            yield from self._loader
+        for batch in self._batches:  # noqa: UP028 (`yield from` would close it at a `break`)
+            yield batch
+        self.is_used_up = True
 
     def __len__(self) -> int:
         return len(self._loader)
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._loader, name)
+
+
+def next_step(last: int, reached: int, total: int) -> int:
+    """The number that `steps` yields after `last`, when the run has reached this step."""
+    if last < 0 or not -ROUND_STEPS < reached - last < max(2 * ROUND_STEPS, total // 10):
+        return min(reached, total - 1)  # a start, a long pause, or a changed end
+    reached = max(reached, last + 1)
+    roundest = max(range(last + 1, reached + 1), key=_roundness)
+    if roundest % ROUND_STEPS == 0:
+        return min(max(roundest - 1, last + 1), total - 1)
+    return min(reached if roundest % 10 else roundest, total - 1)
 
 
 def _roundness(step: int) -> tuple[int, bool, int]:

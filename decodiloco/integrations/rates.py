@@ -14,15 +14,25 @@ from warnings import catch_warnings, filterwarnings
 
 import torch
 
+from decodiloco.integrations.data import warn
 from decodiloco.integrations.progress import SCHEDULED, is_replayable, load_rates, step_count
 
 LEAD_SHARE = 0.02  # of its length; a schedule that is no further ahead is not turned back
+MISSED_CALLS_MAX = 20  # a gradient scaler skips about 16 steps to find its scale
 
 
 def followable(schedulers: Iterable[Any]) -> list[Any]:
     """Those that depend only on how often they have stepped, without Accelerate's wrapper."""
-    found = (getattr(each, "scheduler", each) for each in schedulers)
-    return [each for each in found if step_count(each) is not None and is_replayable(each)]
+    found = []
+    for each in (getattr(each, "scheduler", each) for each in schedulers):
+        if step_count(each) is not None and is_replayable(each):
+            found.append(each)
+        elif not hasattr(each, "patience"):
+            warn(
+                f"{type(each).__name__} cannot be stepped for the other learners; give it the "
+                "epoch or session.progress, not a count of this learner's steps"
+            )
+    return found
 
 
 class FollowedSchedule:
@@ -33,35 +43,61 @@ class FollowedSchedule:
         self._scheduler = scheduler
         self._built = self._last = self._save()
         self._seen = self._count()
-        self._batches_since: int | None = None  # the script's last call within this epoch
+        self._calls: list[int] = []  # the batches before each of the script's first two
+        self._idle_batches = 0  # since its last call
+        self._offset = 0  # steps that it lacks, because the script began to step it late
+        self._has_begun = self._has_warned = False
 
     def follow(self, progress: float) -> None:
         """Call it before a batch. It ends a step short of the total, as the script would."""
-        if not self.total:
+        if not self.total or (self._calls and self._idle_batches >= self._calls[1]):
             return
-        due = int(progress * self.total + 1e-6)
+        due = int(progress * self.total + 1e-6) - self._offset
         count = self._count() if 0 <= self._count() - due <= LEAD_SHARE * self.total else due
-        count = min(count, math.ceil(self.total) - 1)
-        if count < self._count():
-            self._load(*(self._last if self._last[0] <= count else self._built)[1:])
-        self._advance(count - self._count())
-        self._last = self._save()
+        self._move_to(min(count, math.ceil(self.total) - 1 - self._offset))
 
     def begin_epoch(self, skipped: int) -> None:
         """Until it is seen to step within an epoch, it counts as stepping after each."""
-        if not self.total:
-            self._advance(skipped)
-            self._seen, self._batches_since = self._count(), None
+        if not (self.total or self._calls):
+            if self._has_begun and self._count() == self._seen:
+                self._warn_of_pauses()
+            else:
+                self._move_to(self._count() + skipped)
+        self._seen, self._has_begun = self._count(), True
 
-    def observe(self, script_batches: float) -> None:
-        """Call it before each batch. Two calls of the script tell how often it makes them."""
-        if self._batches_since is not None:
-            self._batches_since += 1
-        if not self.total and (steps := self._count() - self._seen) > 0:
-            if self._batches_since:
-                total = script_batches * steps / self._batches_since
-                self.total = min(total, getattr(self._scheduler, "total_steps", total))
-            self._seen, self._batches_since = self._count(), 0
+    def observe(self, script_batches: float, progress: float) -> None:
+        """Call it after each batch. Two calls of the script tell how often it makes them."""
+        steps, self._seen = self._count() - self._seen, self._count()
+        self._idle_batches += 1
+        if steps > 0 and not self.total:
+            self._calls.append(self._idle_batches)
+            if self._calls[1:]:
+                self._set_total(script_batches * steps / self._idle_batches, progress)
+        if steps > 0:
+            self._idle_batches = 0
+        elif self._calls[1:] and self._idle_batches > MISSED_CALLS_MAX * self._calls[1]:
+            self._warn_of_pauses()
+
+    def _set_total(self, total: float, progress: float) -> None:
+        if self._has_warned or self._calls[0] > MISSED_CALLS_MAX * self._calls[1]:
+            self._offset = int(progress * total) - self._count()
+            self._warn_of_pauses()
+        self.total = min(total, getattr(self._scheduler, "total_steps", total) + self._offset)
+
+    def _warn_of_pauses(self) -> None:
+        if not self._has_warned:
+            self._has_warned = True
+            warn(
+                f"the script steps {type(self._scheduler).__name__} only some of the time, so a "
+                "learner that restarts or joins late gets a wrong rate; combine the phases in a "
+                "SequentialLR that is always stepped"
+            )
+
+    def _move_to(self, count: int) -> None:
+        if count < self._count():
+            self._load(*(self._last if self._last[0] <= count else self._built)[1:])
+        self._advance(count - self._count())
+        self._last, self._seen = self._save(), self._count()
 
     def _count(self) -> int:
         return step_count(self._scheduler) or 0

@@ -5,7 +5,6 @@ from __future__ import annotations
 import math
 import random
 import signal
-import threading
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import ExitStack, suppress
 from typing import Any
@@ -25,6 +24,7 @@ from decodiloco.learner.step_hook import Loss, with_hooks
 from decodiloco.learner.tensors.user_model import UserModel
 from decodiloco.process.host import REAL_HOST
 from decodiloco.process.launch import Launch
+from decodiloco.process.signals import handle_sigterm
 from streams.errors import AskedWrongly
 
 
@@ -36,18 +36,18 @@ class ScriptSession(Session):
         self.length = length
         self._launch, self._hooks = Launch.read(), ExitStack()
         self._steps = 0
-        self._has_sigterm = self._handles_sigterm = False
+        self._has_sigterm = self._handles_sigterm = self._was_extended = self._has_marked_end = (
+            False
+        )
         self._stay()
-        self._launch.mark("finished" if self.finished else "joined")
+        self._launch.mark("joined")
         if self.finished:
+            self._launch.mark("finished")
             return
         with suppress(AskedWrongly):  # without hooks, a changed rate gets a warning instead
             for optimizer in [with_hooks(each) for each in trained.optimizers]:
                 scale_rates(optimizer, self._rate_factor, self._hooks)
-        is_main = threading.current_thread() is threading.main_thread()
-        if is_main and signal.getsignal(signal.SIGTERM) is signal.SIG_DFL:
-            self._handles_sigterm = True
-            signal.signal(signal.SIGTERM, self._on_sigterm)
+        self._handles_sigterm = handle_sigterm(self._on_sigterm)
 
     @property
     def progress(self) -> float:
@@ -61,12 +61,14 @@ class ScriptSession(Session):
     def has_left_early(self) -> bool:
         return self._member.view.has_ended and not self.finished
 
-    def epoch_after(self, done: int) -> int:
+    def next_epoch(self, done: int) -> int:
         """The script's epoch, from 0, for a learner that has ended `done` epochs itself."""
-        if not self.length.batches:
-            return done
-        reached = int(self.progress * self.length.epochs + 1e-9)
-        return min(max(done, reached), math.ceil(self.length.epochs) - 1)
+        was_extended, self._was_extended = self._was_extended, False
+        return self._epoch_from(0 if was_extended else done) if self.length.batches else done
+
+    def is_epoch_over(self, epoch: int) -> bool:
+        """Also when a later end has put the run back into an earlier one."""
+        return self._was_extended or self._epoch_from(epoch) > epoch
 
     def deal(self, data: DataSource, cursor: Any, use_state: bool = False) -> ResumableBatches:
         """This learner's batches, without end. A function gives each slot its own loader."""
@@ -94,6 +96,9 @@ class ScriptSession(Session):
             )
         elif reason == "preempted":
             self._launch.mark("preempted")
+        if not self._has_marked_end:
+            self._has_marked_end = True
+            self._launch.mark("left")
         with self._hooks:
             return super().leave(reason, within_seconds)
 
@@ -105,12 +110,18 @@ class ScriptSession(Session):
             self._launch.mark("stepped")
         if self._steps == self._member.opened.inner_steps:
             self._launch.mark("steady")
+        epoch = self._epoch_from(0)
         super()._step(tokens, loss, cursor, "preempted" if self._has_sigterm else leave)
+        self._was_extended |= self._epoch_from(0) < epoch
         if self.finished:
             self._launch.mark("finished")
         elif self._handles_sigterm and self.leave_reason == "preempted":
             self.leave("preempted")
             raise SystemExit(128 + signal.SIGTERM)
+
+    def _epoch_from(self, first: int) -> int:
+        reached = int(self.progress * self.length.epochs + 1e-9)
+        return min(max(first, reached), math.ceil(self.length.epochs) - 1)
 
     def _rate_factor(self) -> float:
         if (script_lr := self._member.opened.training.script_lr) is None:

@@ -30,12 +30,15 @@ from decodiloco.open_run import open_run
 from decodiloco.process.launch import Launch
 from decodiloco.process.threads import run_blocking
 from streams.access.key_file import read_key
+from streams.errors import AskedWrongly
 from streams.event_parts import ChangedSetting
 from streams.events import SettingsChanged
 
 SAME_LENGTH_SHARE = 0.05  # estimates differ, and so does the padding of other batch sizes
 # A round costs a round trip and a merge however small it is, and a small model has short steps.
 FRAGMENTS_MIN, FRAGMENT_PARAMETERS_MIN = 4, 10**6
+
+_launched: list[tuple[Member, Any]] = []  # this process's last join, and a parameter of its model
 
 
 def join_script(
@@ -48,6 +51,12 @@ def join_script(
 ) -> tuple[Member, ScriptLength]:
     """Without a config, run and id are the launcher's. Also returns the length over all ranks."""
     launch, is_first_rank = Launch.read(), True
+    is_launched, parameter = config is None, next(trained.module.parameters(), None)
+    if is_launched and any(x.view.is_finished or own is not parameter for x, own in _launched):
+        raise AskedWrongly(
+            "this script trains a second time, but a run is one training of one model; start the "
+            "launcher once for each fold, seed or stage"
+        )
     config = launch.config() if config is None else as_config(config)
     if dist.is_available() and dist.is_initialized():
         tokens: list[Any] = [None] * dist.get_world_size(group)
@@ -61,6 +70,8 @@ def join_script(
         launch.mark("finished")
         raise SystemExit(0)
     member = join_member(config, learner or launch.learner or None, trained, places, group)
+    if is_launched:
+        _launched[:] = [(member, parameter)]
     if is_first_rank and not member.view.has_ended:
         run = changed_settings(member.opened, member.view.changed)
         if member.view.progress is None and length.tokens and not run.is_scripted:

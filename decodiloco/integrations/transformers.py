@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import signal
 import sys
-import threading
 from collections.abc import Callable
 from contextlib import ExitStack
 from functools import partial
@@ -33,6 +32,7 @@ from decodiloco.learner.machine.state import LeaveReason
 from decodiloco.learner.session import Session, join
 from decodiloco.learner.step_hook import Loss, SkippedSteps
 from decodiloco.open_run import open_run
+from decodiloco.process.signals import handle_sigterm
 from streams.errors import AskedWrongly
 
 _STATE_KEPT = ("best_metric", "best_global_step", "best_model_checkpoint", "num_input_tokens_seen")
@@ -110,7 +110,8 @@ class TransformersLearner(TrainerCallback):  # type: ignore[misc]  # mypy skips 
             waited, patience = each.early_stopping_patience_counter, each.early_stopping_patience
             control.should_training_stop |= has_stopped(each, waited, patience)
         saved = self._output_dir().glob("checkpoint-*/trainer_state.json")  # its last file
-        self._kept = {each.parent.name for each in saved}
+        is_overwritten = self._shared and not self._checkpoint  # as by the script alone
+        self._kept = set() if is_overwritten else {each.parent.name for each in saved}
         is_new = not (self._checkpoint or state.global_step)
         if is_new and self._kept and args.load_best_model_at_end:
             raise AskedWrongly(
@@ -118,9 +119,7 @@ class TransformersLearner(TrainerCallback):  # type: ignore[misc]  # mypy skips 
                 "overwritten and which load_best_model_at_end could load; use another output_dir, "
                 "or pass resume_from_checkpoint"
             )
-        is_main = threading.current_thread() is threading.main_thread()
-        if is_main and signal.getsignal(signal.SIGTERM) is signal.SIG_DFL:
-            signal.signal(signal.SIGTERM, self._on_sigterm)
+        if handle_sigterm(self._on_sigterm):
             self._exits.callback(signal.signal, signal.SIGTERM, signal.SIG_DFL)
         # The trainer divides its logged loss and speed by what it has done since these.
         self._lacks_first_step = not hasattr(trainer, "_initial_global_step")
@@ -181,7 +180,7 @@ class TransformersLearner(TrainerCallback):  # type: ignore[misc]  # mypy skips 
         self._set_place(state, at.scaled(length))
         data = loader if self._data is None else self._data
         if self._shared:
-            self._at = TrainerCounters(self._shared.session.epoch_after(0), 0, length)
+            self._at = TrainerCounters(self._shared.session.next_epoch(0), 0, length)
             self._batches = self._shared.session.deal(data, progress.data, self._use_state)
             self._shared.set_place()
         else:
@@ -224,8 +223,10 @@ class TransformersLearner(TrainerCallback):  # type: ignore[misc]  # mypy skips 
         self._schedule, self._ignores_data_skip = None, self._trainer.args.ignore_data_skip
         with self._exits, self._changed_arguments:
             output = train(*args, **kwargs)
-        best = self._trainer.state.best_model_checkpoint
-        if self._trainer.args.load_best_model_at_end and best:
+        state = self._trainer.state
+        best = state.best_model_checkpoint
+        is_final = self._shared and state.best_global_step == state.global_step
+        if self._trainer.args.load_best_model_at_end and best and not is_final:
             warn(f"load_best_model_at_end: the model holds {best}, not the run's weights")
         if self._lacks_first_step:
             output = output._replace(training_loss=output.metrics["train_loss"])
@@ -285,7 +286,7 @@ class TransformersLearner(TrainerCallback):  # type: ignore[misc]  # mypy skips 
             if is_after_step:
                 return
             done = self._at.epochs + 1
-            epochs = self._shared.session.epoch_after(done) if self._shared else done
+            epochs = self._shared.session.next_epoch(done) if self._shared else done
             self._at = self._at._replace(epochs=epochs, batches=0)
             control.should_training_stop |= self._is_at_limit(self._trainer.state)
         self._report()

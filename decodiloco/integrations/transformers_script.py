@@ -65,7 +65,7 @@ class SharedTrainer:
     def after_step(self, epoch: int) -> None:
         trainer, control = self._trainer, self._trainer.control
         self.set_place()
-        control.should_epoch_stop |= self.session.epoch_after(epoch) > epoch
+        control.should_epoch_stop |= self.session.is_epoch_over(epoch)
         if self.session.finished and trainer.args.eval_strategy != "epoch":
             control.should_evaluate = trainer.eval_dataset is not None
 

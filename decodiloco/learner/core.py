@@ -43,6 +43,7 @@ from decodiloco.learner.machine import checkpoints, holding, residuals
 from decodiloco.learner.machine import fold as machine
 from decodiloco.learner.machine import local_events as local
 from decodiloco.learner.machine.commands import (
+    adoptable_versions,
     background_commands,
     boundary_commands,
     copies_in_use,
@@ -229,6 +230,13 @@ class LearnerCore:
         for command in boundary_commands(self.state):
             if isinstance(command, AdoptVersions):
                 self._adopt(command)
+
+    def adopt_after_pause(self) -> None:
+        """Otherwise the next step's offers would have bases that are too old."""
+        state = self.state
+        versions = tuple(x for x in adoptable_versions(state) if x[0] not in self._adopted)
+        if versions and state.is_active and self.run.adoption.carry and not state.refresh:
+            self._adopt(AdoptVersions(versions))
 
     def hold_action(self) -> holding.HoldAction:
         return holding.next_action(self.state, self._adopted)

@@ -198,8 +198,7 @@ class Membership:
     def conclude(self, loss: float | None) -> None:
         digest, self._unsent_digest = self._unsent_digest, b""
         if digest:
-            if loss is not None:
-                self._merged.report_final(loss)
+            self._merged.report_final(loss)
             self._merged.flush(REPORT_SECONDS_MAX)
             if not self._runtime.orphaned_reason:  # else the syncer has given up waiting
                 self._core.request_leave("finished", digest)

@@ -73,11 +73,19 @@ class MergedView:
             if loss is not None and shown[0].step > self._reported_step:
                 self._send_statistics(shown[0].step)
                 self._send_loss(*shown, loss)
+                self._core.adopt_after_pause()
+                self._runtime.notify()
 
-    def report_final(self, loss: float) -> None:
+    def report_final(self, loss: float | None) -> None:
         closed = self._core.state.closed
         assert closed is not None
-        self._send_loss(RunClock(closed.step, closed.tokens), closed.versions, loss)
+        if loss is not None:
+            self._send_loss(RunClock(closed.step, closed.tokens), closed.versions, loss)
+        elif 0 <= self._reported_step < closed.step:
+            self._runtime.log_warning(
+                f"the script last evaluated merge {self._reported_step}, not the final model of "
+                f"merge {closed.step}; evaluate, and save, once more after the loop"
+            )
 
     def agree_on_statistics(self) -> None:
         """At the end of the run."""

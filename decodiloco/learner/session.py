@@ -16,7 +16,7 @@ from __future__ import annotations
 import os
 import sys
 import threading
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
@@ -54,6 +54,8 @@ from streams.event_parts import CURSOR_BYTES_MAX
 from streams.subjects import check_name
 
 T = TypeVar("T")
+
+LOSS_KEYS = ("val_loss", "eval_loss", "val", "loss")
 
 
 @dataclass(frozen=True, slots=True)
@@ -231,9 +233,9 @@ class Session:
     def evaluate(self, function: Callable[..., T], /, *args: Any, **kwargs: Any) -> T:
         """Calls `function` while the model holds the merged weights, and records the held-out loss.
 
-        That is its result, or the first item of a tuple; under several ranks, that of rank 0. It
-        runs in evaluation mode and without gradients. Afterwards the model has its own weights and
-        modes again. Meanwhile the host holds a copy of the weights.
+        That is its result, the first item of a tuple, or `val_loss`, `eval_loss`, `val` or `loss`
+        of a dict; under several ranks, that of rank 0. It runs in evaluation mode and without
+        gradients. Meanwhile the host holds a copy of the learner's own weights.
         """
         modes = {module: module.training for module in self._model.modules()}
         try:
@@ -406,12 +408,14 @@ def _close_at_exit() -> None:
 
 
 def _held_out_loss(result: Any) -> float:
+    if isinstance(result, Mapping):
+        result = next((result[key] for key in LOSS_KEYS if key in result), result)
     try:
         return float(result[0] if isinstance(result, tuple) else result)
     except (TypeError, ValueError, IndexError, RuntimeError):
         raise AskedWrongly(
-            "session.evaluate: the function must return the held-out loss, or a tuple that begins "
-            f"with it, got {result!r:.80}"
+            "session.evaluate: the function must return the held-out loss, a tuple that begins "
+            f"with it, or a dict with one of the keys {', '.join(LOSS_KEYS)}; got {result!r:.80}"
         ) from None
 
 

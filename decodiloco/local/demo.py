@@ -21,6 +21,7 @@ from decodiloco.config.resolving import continued_config, flatten, resolve_confi
 from decodiloco.connect.backends import check_backends
 from decodiloco.errors import Disagreement
 from decodiloco.gateway.access import AccessFolder
+from decodiloco.gateway.address import ListenAddress
 from decodiloco.local import settings
 from decodiloco.local.cluster import ClusterSize, LocalCluster
 from decodiloco.local.display import Display
@@ -41,7 +42,7 @@ from decodiloco.local.local_config import (
 from decodiloco.local.placement import place_learners, with_batch
 from decodiloco.local.plan import Kill, check_ranks, learner_ids, merger_ids, plan_kills, syncer_ids
 from decodiloco.local.run_folder import (
-    RANKS_FILE,
+    OPTIONS_FILE,
     TEXT_ID_FILE,
     check_same_run,
     command_suffix,
@@ -192,6 +193,7 @@ def run_cluster(
         opened = settings_if_readable(config)  # the run may have been opened by hand
         learners = opened.learners_min if opened else max(1, size.learners)
         config = with_learners(config, learners, bool(size.command))
+    _note_options(folder, size)
     cluster = (ScriptCluster if size.command else LocalCluster)(folder, config, size, display)
 
     def on_stop() -> None:
@@ -207,6 +209,14 @@ def run_cluster(
     summary = summarize(progress, str(folder))
     write_summary(folder, summary)
     return summary
+
+
+def _note_options(folder: Path, size: ClusterSize) -> None:
+    options = f" --ranks {size.ranks}" if size.ranks > 1 else ""
+    if (listen := size.listen) and listen != ListenAddress.parse(str(listen)):
+        options += f" --bind {quote(listen.bind)}"
+    if options or (folder / OPTIONS_FILE).exists():
+        write_atomically(folder / OPTIONS_FILE, options)
 
 
 def _check_built_in(folder: Path) -> None:
@@ -266,8 +276,6 @@ def prepare_folder(
         elif refusal is not None:
             raise refusal
     write_atomically(folder / TEXT_ID_FILE, text_id + "\n")
-    if ranks > 1 or (folder / RANKS_FILE).exists():
-        write_atomically(folder / RANKS_FILE, f"{ranks}\n")
     return config
 
 

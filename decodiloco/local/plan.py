@@ -192,8 +192,9 @@ def page_process(folder: str, port: int | None) -> ProcessSpec:
 
 def gateway_process(folder: str, address: ListenAddress) -> ProcessSpec:
     """Serves invited machines at this address."""
-    bind = f"{address.bind_host}:{address.bind_port}".removeprefix(":")
-    return ProcessSpec("gateway", "gateway", "decodiloco.gateway", (folder, str(address), bind))
+    return ProcessSpec(
+        "gateway", "gateway", "decodiloco.gateway", (folder, str(address), address.bind)
+    )
 
 
 def tokenizer_process(folder: str) -> ProcessSpec:

@@ -33,7 +33,7 @@ from streams.nats.server import NatsServer, stop_orphan
 
 LOOPBACK_HOSTS = ("127.0.0.1", "localhost", "::1")
 TEXT_ID_FILE = "text.digest"
-RANKS_FILE = "ranks.txt"  # of the last start, if it has ever had several
+OPTIONS_FILE = "options.txt"  # `--ranks` and `--bind` of the last start, for advice
 
 
 def is_run_folder(folder: Path) -> bool:
@@ -138,6 +138,12 @@ def command_suffix(folder: Path) -> str:
     return f" -- {path.read_text('utf-8', 'replace').strip()}" if path.is_file() else ""
 
 
+def repeated_options(folder: Path) -> str:
+    """The end of an `up` that starts a fork of the folder's run as that was started."""
+    path = folder / OPTIONS_FILE
+    return (path.read_text("utf-8", "replace") if path.is_file() else "") + command_suffix(folder)
+
+
 def free_name_beside(folder: Path, run: str) -> Path:
     """A folder for a fork of this run."""
     beside = (folder.resolve() if folder.name in ("", "..") else folder).parent
@@ -195,7 +201,7 @@ def _way_on(folder: Path, opened: RunConfig, requested: RunConfig) -> str:
         f"  decodiloco fork {place} --name {new.name} --set {' --set '.join(words)}\n"
         f"  decodiloco up {quote(str(new))}"
         + (f" --listen {quote(address)}" if address else "")
-        + command_suffix(folder)
+        + repeated_options(folder)
     )
 
 

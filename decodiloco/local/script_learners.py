@@ -76,22 +76,23 @@ class ScriptLearners:
             spec = replace(spec, variables=(*spec.variables, *ports))
         status = await self._follow(spec, launch)
         command, log = shlex.join(spec.arguments), self._supervisor.log_path(spec)
-        if launch.has_reached("preempted"):  # Lightning then exits with 0
+        if launch.ranks_at("preempted"):  # Lightning then exits with 0
             return -signal.SIGTERM
-        has_joined = launch.has_reached("joined") or launch.has_reached("finished")
+        has_joined = launch.ranks_at("joined") or launch.ranks_at("finished")
         if not (status or has_joined):
             raise AskedWrongly(
                 f"`{command}` ended without joining the run; call decodiloco.join(model=..., "
                 "optimizer=...) in it, or add a callback, without a config (docs/how-to/scripts.md)"
             )
         was_killed = status in (-signal.SIGKILL, 128 + signal.SIGKILL)  # a shell adds 128
-        is_midway = launch.has_reached("steady") and not launch.has_reached("finished")
+        has_lost_rank = launch.ranks_at("stepped") > max(1, launch.ranks_at("left"))
+        is_midway = (launch.ranks_at("steady") or has_lost_rank) and not launch.ranks_at("finished")
         if status and not (was_killed or is_midway):
             how = f"exit code {status}" if status > 0 else signal.strsignal(-status)
             after = " after the run's end; mend it and start again to get the final model"
             raise ProcessFailed(
                 f"learner {spec.id}: `{command}` failed with {how}"
-                f"{after if launch.has_reached('finished') else ''} (full log: {log})",
+                f"{after if launch.ranks_at('finished') else ''} (full log: {log})",
                 SCRIPT_FAILED,
             )
         if not status:
@@ -108,7 +109,7 @@ class ScriptLearners:
                 children = _descendants(self._supervisor.pid(spec.name)) or children
                 for line in output.new_lines(asyncio.get_running_loop().time(), running.done()):
                     self._display.print(f"[{spec.id}] {line}")
-                if launch.has_reached("stepped") and not running.done():
+                if launch.ranks_at("stepped") and not running.done():
                     self._has_stepped.set()
         finally:
             running.cancel()

@@ -64,6 +64,8 @@ class ScriptOutput:
                 and not self._shows_info
             ):
                 return ""
+            if entry.get("problem") == "too_few_joined":  # the learner says so if it holds back
+                return ""
             fields = "".join(f", {k}: {v}" for k, v in entry.items() if k not in _UNSHOWN_FIELDS)
             return f"decodiloco {entry['level']}: {entry['event']}{fields}"
         return line

@@ -20,12 +20,12 @@ from decodiloco.health.problems import format_size
 from decodiloco.local.local_config import EMBEDDED_NATS_URL, folder_store
 from decodiloco.local.run_folder import (
     COMMAND_FILE,
-    RANKS_FILE,
+    OPTIONS_FILE,
     TEXT_ID_FILE,
-    command_suffix,
     holds_tape,
     is_run_folder,
     lock_folder,
+    repeated_options,
     write_config,
 )
 from decodiloco.operate.fork import ForkStores, fork_settings, has_other_text, store_fork
@@ -125,7 +125,7 @@ def fork_run(
     with lock_folder(folder), closing(open_store(here.store, here.store_endpoint)) as store:
         stores = ForkStores(parent.store, store, disks)
         opening = store_fork(point, run, parent.place, stores, report_progress)
-        for file in (COMMAND_FILE, RANKS_FILE, *[TEXT_ID_FILE] * is_same_text):
+        for file in (COMMAND_FILE, OPTIONS_FILE, *[TEXT_ID_FILE] * is_same_text):
             if parent.folder and (parent.folder / file).exists():
                 shutil.copy(parent.folder / file, folder)
         if parent.folder and (access := AccessFolder(parent.folder)).exists():
@@ -192,11 +192,9 @@ def _open(config: Config, folder: Path, opening: Opening) -> tuple[str, ...]:
         guests = {key.identity.id for key in (*access.guests(), *access.revoked())}
         learners = len(opening.inherited.keys() - guests)
         options = f" --learners {learners}" if learners or access.address else ""
-        if (ranks := folder / RANKS_FILE).exists() and (count := ranks.read_text().strip()) != "1":
-            options += f" --ranks {quote(count)}"
         if access.address:
             options += f" --listen {quote(access.address)}"
-        return (f"decodiloco up {place}{options}{command_suffix(folder)}",)
+        return (f"decodiloco up {place}{options}{repeated_options(folder)}",)
     start = f"start syncers and learners, under their old ids, with {place}/run.toml"
     if here.nats_key is not None:
         ids = "".join(f" --learner {name}" for name in opening.inherited)

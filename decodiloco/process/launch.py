@@ -15,7 +15,7 @@ from streams.errors import AskedWrongly
 
 PREFIX = "DECODILOCO_"
 
-Stage = Literal["joined", "stepped", "steady", "preempted", "finished"]
+Stage = Literal["joined", "stepped", "steady", "preempted", "finished", "left"]
 """`steady` is after H steps, and `finished` with the final model."""
 
 
@@ -50,10 +50,11 @@ class Launch:
             with suppress(OSError), Path(self.stage_file).open("a", encoding="ascii") as file:
                 file.write(f"{stage}\n")  # every rank does
 
-    def has_reached(self, stage: Stage) -> bool:
+    def ranks_at(self, stage: Stage) -> int:
+        """How many have reached it."""
         with suppress(FileNotFoundError):
-            return stage in Path(self.stage_file).read_text("ascii").split()
-        return False
+            return Path(self.stage_file).read_text("ascii").split().count(stage)
+        return 0
 
     def forget_stages(self) -> None:
         Path(self.stage_file).unlink(missing_ok=True)

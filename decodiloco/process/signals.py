@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import signal
 import threading
 from collections.abc import Callable, Coroutine, Iterator
@@ -18,6 +19,23 @@ def handled_signals() -> list[signal.Signals]:
     """STOP_SIGNALS, without SIGHUP if it is ignored, as under `nohup`."""
     ignored = signal.getsignal(signal.SIGHUP) is signal.SIG_IGN
     return [number for number in STOP_SIGNALS if number != signal.SIGHUP or not ignored]
+
+
+def handle_sigterm(handler: Callable[[], None]) -> bool:
+    """Unless the program has a handler, or this is not the main thread. Returns whether it did."""
+
+    def handle(*_: object) -> None:
+        handler()
+
+    def reset() -> None:  # a pool ends its forked processes by SIGTERM
+        if signal.getsignal(signal.SIGTERM) is handle:
+            signal.signal(signal.SIGTERM, signal.SIG_DFL)
+
+    is_main = threading.current_thread() is threading.main_thread()
+    if is_free := is_main and signal.getsignal(signal.SIGTERM) is signal.SIG_DFL:
+        signal.signal(signal.SIGTERM, handle)
+        os.register_at_fork(after_in_child=reset)
+    return is_free
 
 
 @contextmanager

@@ -111,8 +111,7 @@ def blob_checks(
     horizon only the blobs that it keeps are checked, and no merge is recomputed.
     """
     event, before = folded.envelope.event, folded.before
-    position = folded.envelope.position
-    store = context.store
+    position, store = folded.envelope.position, context.store
     if not context.horizon.has_blobs_at(position):
         return
     match event:

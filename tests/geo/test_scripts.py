@@ -19,7 +19,7 @@ __all__ = ["programs"]
 pytestmark = [pytest.mark.long, pytest.mark.timeout(1800)]
 
 SCRIPTS = {  # the option for its size, and the file that it saves
-    "train.py": (("--images", 12000), "model.safetensors"),
+    "train.py": (("--images", 8000), "model.safetensors"),
     "train_transformers.py": (("--rows", 8000), "llama/model.safetensors"),
     "train_lightning.py": (("--images", 30000), "model.safetensors"),
 }

@@ -1,7 +1,7 @@
 """Dealing, length, schedules, output, GPUs and folders of a script, without a run."""
 
 from contextlib import ExitStack
-from itertools import islice
+from itertools import accumulate, cycle, islice
 from pathlib import Path
 
 import pytest
@@ -14,6 +14,7 @@ from torch.utils.data import DataLoader
 import decodiloco
 from decodiloco.integrations.dealing import Deal, DealtBatches, dealt_order
 from decodiloco.integrations.length import measure_data
+from decodiloco.integrations.loop import next_step
 from decodiloco.integrations.progress import tokens_in
 from decodiloco.integrations.rates import FollowedSchedule, scale_rates
 from decodiloco.local.placement import share_gpus
@@ -91,12 +92,15 @@ def test_a_schedule_has_the_rate_of_the_script_alone_wherever_the_run_is(name, a
         scheduler = SCHEDULERS[name](optimizer := sgd())
         schedule = FollowedSchedule(scheduler)
         for place in places:
-            for _ in range(accumulated * follows):
-                schedule.observe(100 * accumulated)
+            for batch in range(accumulated):
                 schedule.follow(place / 100)
-            yield optimizer.param_groups[0]["lr"]
-            optimizer.step()
-            scheduler.step()
+                if batch == accumulated - 1:
+                    yield optimizer.param_groups[0]["lr"]
+                    optimizer.step()
+                    scheduler.step()
+                if follows:
+                    schedule.observe(100 * accumulated, place / 100)
+            schedule.begin_epoch(0)  # however short they are
 
     alone = [*rates(range(100), False)]
     places = [0, 1, 5, 40, 80, 30, 60, 99, 100, 100, 100]  # with a later end, and the last merges
@@ -107,9 +111,37 @@ def test_a_schedule_has_the_rate_of_the_script_alone_wherever_the_run_is(name, a
 def test_a_schedule_by_epochs_makes_up_for_those_that_a_learner_has_missed():
     scheduler = lr_scheduler.StepLR(sgd(), 1, 0.5)
 
-    FollowedSchedule(scheduler).begin_epoch(skipped=3)
+    (schedule := FollowedSchedule(scheduler)).begin_epoch(skipped=3)
 
     assert scheduler.get_last_lr() == [0.125]
+    scheduler.step()
+    schedule.begin_epoch(skipped=-2)  # the run was extended
+    assert scheduler.get_last_lr() == [0.25]
+
+
+@pytest.mark.parametrize(("stepped", "count"), [(range(100), 100), (range(100, 400), 298)])
+def test_a_schedule_follows_only_while_the_script_steps_it(stepped, count):
+    schedule = FollowedSchedule(scheduler := lr_scheduler.LambdaLR(sgd(), lambda step: step))
+    scheduler.optimizer.step()
+
+    with pytest.warns(RuntimeWarning, match="only some of the time"):
+        for place in range(0, 400, 2):
+            schedule.follow(place / 400)
+            if place in stepped:
+                scheduler.step()
+            schedule.observe(400, (place + 1) / 400)
+
+    assert scheduler.last_epoch == count
+
+
+@given(st.lists(st.integers(0, 16), min_size=1, max_size=9).filter(any))
+def test_step_numbers_rise_and_keep_each_fiftieth_with_the_one_before(strides):
+    numbers, places = [0], accumulate(cycle([*strides, len(strides) + 1]))
+    while numbers[-1] < 999:
+        numbers.append(next_step(numbers[-1], next(places), 1000))
+
+    assert numbers == sorted({*numbers})
+    assert {*range(0, 1000, 50), *range(49, 1000, 50)} <= {*numbers}
 
 
 def test_a_scaled_rate_moves_the_weights_and_is_hidden_from_the_scheduler():

@@ -18,6 +18,7 @@ from streams.errors import AskedWrongly
 from streams.events import EvaluationReported, LearnerLeft, RunClosed
 from tests.ranks.conftest import run, server
 from tests.scripts import tiny
+from tests.support.cases import sampled
 from tests.support.forked import decodiloco as command
 from tests.support.learner_cluster import MemoryCluster
 from tests.support.ranks import run_ranks
@@ -167,7 +168,9 @@ def train_on_ranks(path, parallel):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(("parallel", "carry"), [("ddp", False), ("fsdp", True)])
+@pytest.mark.parametrize(
+    ("parallel", "carry"), sampled([("ddp", False), ("fsdp", True)], ("fsdp", True))
+)
 def test_all_ranks_evaluate_the_merge_that_the_tape_names(run, parallel, carry):
     run.configure(adoption={"carry": carry})
     run.start_syncer()

@@ -4,18 +4,21 @@ It writes the samples and the rate of each step to ID.jsonl, and its model to ID
 """
 
 import json
+import multiprocessing
 import os
 import signal
 import sys
 import threading
 from pathlib import Path
 
+import pytest
 import torch
 from safetensors.torch import save_file
 from torch import nn
 from torch.utils.data import DataLoader
 
 import decodiloco
+from streams.errors import AskedWrongly
 
 SAMPLES, BATCH, EPOCHS, RATE = 800, 8, 3, 0.02
 STEPS = EPOCHS * SAMPLES // BATCH
@@ -54,16 +57,25 @@ def loop(model, optimizer):
         model=model, optimizer=optimizer, scheduler=scheduler, data=data, epochs=EPOCHS
     )
     for _, loader in session.epochs():
-        for batch in loader:
+        for number, batch in enumerate(loader):
             loss = model(**batch)["loss"]
             optimizer.zero_grad()
             loss.backward()
             optimizer.step()
             scheduler.step()
             session.step(loss=loss)
+            if "stops" in sys.argv and number == 19:
+                break
         session.evaluate(held_out_loss, model)
-        if "stops" in sys.argv:
-            break
+    child = multiprocessing.get_context("fork").Process(
+        target=signal.raise_signal, args=[signal.SIGTERM]
+    )
+    child.start()
+    child.join()
+    assert child.exitcode == -signal.SIGTERM, "a pool could not end its processes"
+    if session.finished:
+        with pytest.raises(AskedWrongly, match="trains a second time"):
+            decodiloco.join(model=model, optimizer=optimizer)
 
 
 def transformers(model, optimizer):
