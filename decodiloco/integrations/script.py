@@ -102,6 +102,11 @@ class ScriptSession(Session):
         with self._hooks:
             return super().leave(reason, within_seconds)
 
+    def __exit__(self, kind: Any, error: BaseException | None, trace: Any) -> None:
+        if isinstance(error, AskedWrongly):
+            self._launch.mark("refused")
+        super().__exit__(kind, error, trace)
+
     def _step(self, tokens: int, loss: Loss, cursor: bytes, leave: LeaveReason | None) -> None:
         if not self._steps and (self.slot or self._member.view.run_tokens):
             _reseed(self.incarnation)

@@ -87,7 +87,7 @@ class ScriptLearners:
         was_killed = status in (-signal.SIGKILL, 128 + signal.SIGKILL)  # a shell adds 128
         has_lost_rank = launch.ranks_at("stepped") > max(1, launch.ranks_at("left"))
         is_midway = (launch.ranks_at("steady") or has_lost_rank) and not launch.ranks_at("finished")
-        if status and not (was_killed or is_midway):
+        if status and (launch.ranks_at("refused") or not (was_killed or is_midway)):
             how = f"exit code {status}" if status > 0 else signal.strsignal(-status)
             after = " after the run's end; mend it and start again to get the final model"
             raise ProcessFailed(

@@ -15,8 +15,8 @@ from streams.errors import AskedWrongly
 
 PREFIX = "DECODILOCO_"
 
-Stage = Literal["joined", "stepped", "steady", "preempted", "finished", "left"]
-"""`steady` is after H steps, and `finished` with the final model."""
+Stage = Literal["joined", "stepped", "steady", "preempted", "finished", "refused", "left"]
+"""`steady` is after H steps, `finished` with the final model, `refused` for a usage error."""
 
 
 @dataclass(frozen=True, slots=True)

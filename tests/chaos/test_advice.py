@@ -289,11 +289,11 @@ def test_the_command_of_a_failed_seed_plays_that_seed():
         assert run_json(failed.command)["merges"] >= 2
 
 
-@pytest.mark.advice("decodiloco up --learners --listen --ranks", "decodiloco up --ranks ...")
-@pytest.mark.advice("decodiloco up --learners --ranks ...", "decodiloco up --listen --ranks ...")
+@pytest.mark.advice("decodiloco up --ranks ...")
 def test_the_advice_extends_a_run_that_has_two_ranks_and_ends_by_tokens():
     write_run(end={"tokens": 1000})
-    options = f"--learners 1 --ranks 2 --listen 127.0.0.1:{free_port()}"
+    port = free_port()
+    options = f"--learners 1 --listen 127.0.0.1:{free_port()} --ranks 2 --bind 127.0.0.1:{port}"
     summary = run(f"decodiloco up {options} {SMALL}")
 
     up = advice(run(advice(summary, "fork")), "up")
