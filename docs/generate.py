@@ -317,9 +317,8 @@ def _definition(path: str) -> Any:
 def _session_entries() -> list[str]:
     """The classes that a caller of `join` receives and never constructs."""
     lines = []
-    for name in ("Session", "LoopSession", "SessionClock"):
-        module = "integrations.loop" if name == "LoopSession" else "learner.session"
-        node = _definition(f"decodiloco.{module}.{name}")
+    for name in ("Session", "SessionClock"):
+        node = _definition(f"decodiloco.learner.session.{name}")
         lines += [f"### {name}\n", _docstring(node), "", *_methods(node)]
     return lines
 

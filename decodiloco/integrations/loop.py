@@ -14,7 +14,7 @@ import math
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from numbers import Real
 from pathlib import Path
-from typing import Any, cast
+from typing import Any
 
 import torch
 from torch import nn
@@ -30,6 +30,7 @@ from decodiloco.integrations.script_run import join_script
 from decodiloco.learner import session as sessions
 from decodiloco.learner.machine.state import LeaveReason
 from decodiloco.learner.membership import Member
+from decodiloco.learner.session import Session
 from decodiloco.learner.step_hook import Loss
 from decodiloco.learner.tensors.user_model import Masters, OnAdopt, UserModel, as_optimizers
 from streams.codec import pack
@@ -57,7 +58,7 @@ def join(
     tokens_per_step: int | None = None,
     scheduler: Any = None,
     count_tokens: Callable[[Any], int] = tokens_in,
-) -> LoopSession:
+) -> Session:
     """Joins a run as `learner` and overwrites the model with the run's newest parameters.
 
     Without `config`, run and id are those that `decodiloco up` or `join` gives to its command.
@@ -92,7 +93,7 @@ def join(
     if scheduler is not None and not length.batches:
         raise AskedWrongly("decodiloco.join: a scheduler needs `epochs` or `steps`")
     if config is not None and not length.batches:
-        plain = sessions.join(
+        return sessions.join(
             config,
             learner,
             model,
@@ -102,7 +103,6 @@ def join(
             masters=masters,
             on_adopt=on_adopt,
         )
-        return cast(LoopSession, plain)  # all but `epochs` and `steps`, which need a length
     trained = UserModel(model, as_optimizers(optimizer), masters or {}, on_adopt)
     schedulers = scheduler if isinstance(scheduler, list | tuple) else filter(None, [scheduler])
     schedules = [FollowedSchedule(each) for each in followable(schedulers)]
@@ -156,13 +156,9 @@ class LoopSession(ScriptSession):
         self._is_late = bool(schedules) and self.progress > LATE_PROGRESS
 
     def epochs(self, start: int = 0) -> Iterator[tuple[int, Any]]:
-        """Yields the number of each epoch, from `start`, and this learner's batches of it.
-
-        Epochs that the run has passed are left out. After the last one the model is the run's
-        final one. The batches have the loader's attributes, and the length of the whole epoch.
-        """
         if self._batches is None:
-            raise AskedWrongly("session.epochs: pass `data` and `epochs` to decodiloco.join")
+            yield from super().epochs()
+            return
         done = 0
         while not self._member.view.has_ended:
             epoch, steps = self.next_epoch(done), self._steps
@@ -180,13 +176,8 @@ class LoopSession(ScriptSession):
             done = epoch + 1
 
     def steps(self) -> Iterator[int]:
-        """Yields the step at which the script alone would be, until the model is the final one.
-
-        Numbers are skipped for the other learners' steps. Round ones are kept: tests of `step` or
-        `step + 1` for a multiple of 50 still hold. The last number may come several times.
-        """
         if self._batches is not None or not self.length.batches:
-            raise AskedWrongly("session.steps: pass `steps` and `tokens_per_step` to join")
+            yield from super().steps()
         total, last = int(self.length.batches), -1
         while not self._member.view.has_ended:
             last = next_step(last, int(self.progress * total + 1e-6), total)
@@ -194,23 +185,8 @@ class LoopSession(ScriptSession):
             yield last
             self._after_batch()
 
-    def step(
-        self,
-        tokens: int | None = None,
-        loss: Loss = math.nan,
-        cursor: Any = None,
-        leave: LeaveReason | None = None,
-    ) -> None:
-        """As `Session.step`. With a stated length, the session knows `tokens` and `cursor`."""
-        if (
-            isinstance(tokens, torch.Tensor | float)
-            and isinstance(loss, float)
-            and math.isnan(loss)
-        ):
-            raise AskedWrongly("session.step: name the loss, as in session.step(loss=loss)")
-        if tokens is None and not self.length.batches:
-            raise AskedWrongly("session.step: pass `tokens`, or state a length in decodiloco.join")
-        super().step(self._tokens if tokens is None else tokens, loss, cursor, leave)
+    def _counted_tokens(self) -> int:
+        return self._tokens if self.length.batches else super()._counted_tokens()
 
     def _step(self, tokens: int, loss: Loss, cursor: bytes, leave: LeaveReason | None) -> None:
         if self.length.batches and not self._unreported:

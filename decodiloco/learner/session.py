@@ -201,10 +201,26 @@ class Session:
         """The learning rate that `[run.training]` and `[run.end]` give for the next step."""
         return learning_rate(self.settings, self.clock.step, self.clock.tokens)
 
+    def epochs(self, start: int = 0) -> Iterator[tuple[int, Any]]:
+        """Yields the number of each epoch, from `start`, and this learner's batches of it.
+
+        Epochs that the run has passed are left out. After the last one the model is the run's
+        final one. The batches have the loader's attributes, and the length of the whole epoch.
+        """
+        raise AskedWrongly("session.epochs: pass `data` and `epochs` to decodiloco.join")
+
+    def steps(self) -> Iterator[int]:
+        """Yields the step at which the script alone would be, until the model is the final one.
+
+        Numbers are skipped for the other learners' steps. Round ones are kept: tests of `step` or
+        `step + 1` for a multiple of 50 still hold. The last number may come several times.
+        """
+        raise AskedWrongly("session.steps: pass `steps` and `tokens_per_step` to join")
+
     def step(
         self,
-        tokens: int,
-        loss: float | torch.Tensor,
+        tokens: int | None = None,
+        loss: float | torch.Tensor | None = None,
         cursor: Any = None,
         leave: LeaveReason | None = None,
     ) -> None:
@@ -216,6 +232,8 @@ class Session:
         until `LearnerLeft` is on the tape, and `finished` becomes true. It also waits where more
         steps would be wasted: after H steps while `learners_min` is not met, and at `end.tokens`.
 
+        If `join` was given a length, the session knows `tokens` and `cursor`; leave them out.
+
         Each rank passes its own tokens and loss; the cursor is that of rank 0. A rank that got a
         stop signal passes `leave`, which sets `leave_reason` on all ranks at this step.
 
@@ -225,6 +243,9 @@ class Session:
         possible), Disagreement if the final model differs from the run's, StoreDenied or
         PermissionDenied for a missing permission, and any other background failure.
         """
+        if loss is None:
+            raise AskedWrongly("session.step: pass the loss, as in session.step(loss=loss)")
+        tokens = self._counted_tokens() if tokens is None else tokens
         self._check_report("step", tokens, leave)
         if self._hook is not None:
             raise AskedWrongly("session.step: the attached optimizer calls it; use session.record")
@@ -372,6 +393,9 @@ class Session:
             with watching_signals() as signals:
                 while member.view.is_held:
                     member.hold(bool(signals))
+
+    def _counted_tokens(self) -> int:
+        raise AskedWrongly("session.step: pass `tokens`, or state a length in decodiloco.join")
 
     def _rate_factor(self) -> float:
         return 1.0

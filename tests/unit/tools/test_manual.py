@@ -8,6 +8,7 @@ import tomllib
 from collections.abc import Iterator
 from dataclasses import replace
 from functools import cache
+from itertools import takewhile
 from typing import Any
 
 import pytest
@@ -44,7 +45,7 @@ def fault_of(typed: DocumentedCommand) -> str | None:
         if not option.hidden
         for spelling in (*option.opts, *option.secondary_opts)
     }
-    for word in arguments:
+    for word in takewhile("--".__ne__, arguments):  # the rest is a user's command
         if re.match(r"--?[a-z]", word) and word.partition("=")[0] not in {*offered, "--help"}:
             return f"no option {word}"
     if typed.is_complete:
