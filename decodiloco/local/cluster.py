@@ -9,7 +9,7 @@ import asyncio
 import json
 import math
 from collections.abc import AsyncIterator, Iterator, Sequence
-from contextlib import AsyncExitStack, aclosing, asynccontextmanager, suppress
+from contextlib import AsyncExitStack, aclosing, asynccontextmanager, nullcontext, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from shlex import quote
@@ -156,7 +156,9 @@ class LocalCluster:
                     f"{redacted_address(nats)} is in use, but the tape is in this folder: taking a "
                     f"free port; give other commands {self._folder}/run.toml"
                 )
-            server = self._nats = await _start_server(self._folder, port or None)
+            # The gateway's port is held meanwhile, or the server could choose it.
+            with self._listen.open_socket() if self._listen else nullcontext():
+                server = self._nats = await _start_server(self._folder, port or None)
             key = {"nats_key": str(self._access.operator_key)} if self._access.exists() else {}
             here = self._config.here.model_copy(update={"nats": server.url, **key})
             self._config = self._config.model_copy(update={"here": here})

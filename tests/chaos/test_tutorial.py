@@ -25,8 +25,8 @@ FIRST_RUN = "docs/tutorial/first-run.md"
 GUIDES = ("status", "watch", "verify", "tables-and-trackers", "export", "configure")
 # The guides speak of longer runs than the test's demo, and of files that a reader would have.
 ON_THE_DEMO = {
-    r"\bRUN\b|runs/monday|runs/tuesday": "runs/demo",
-    r"backup/run\.tape": "runs/demo/run.tape",
+    r"\bRUN\b|runs/monday|runs/tuesday|runs/two": "runs/demo",
+    r"backup/run\.tape|runs/one": "runs/demo/run.tape",
     r"--merge \d+": "--merge 12",
     r"--from \d+ --to \d+": "--from 20 --to 40",
 }

@@ -161,6 +161,12 @@ def test_a_secured_run_leaks_no_secret_and_has_no_needless_permission(tmp_path, 
                     f"api.auth.CONSUMER.INFO.TAPE_auth.learner_{id_}_reads",
                 )
             ),
+            # Used only by a user's script; tests/scripts has a guest that sends both.
+            *(
+                f"learner_{id_}: in.auth.home.{id_}.{kind}"
+                for id_ in "ab"
+                for kind in ("evaluation_reported", "buffers_stored")
+            ),
             "evaluator_evaluator: api.auth.STREAM.INFO.IN_auth_home",
         }
 
