@@ -150,25 +150,28 @@ def test_a_secured_run_leaks_no_secret_and_has_no_needless_permission(tmp_path, 
         assert any(
             subject.startswith("_INBOX_syncer_s1.") for subject in _published(secured)["merger_m1"]
         )
-        assert _unused_permissions(secured) == {
-            # Used only if a message or a consumer request gets no reply.
-            *(
-                f"learner_{id_}: {call}"
-                for id_ in ("a", "b")
-                for call in (
-                    "api.auth.STREAM.INFO.IN_auth_home",
-                    f"api.auth.CONSUMER.INFO.TAPE_auth.learner_{id_}",
-                    f"api.auth.CONSUMER.INFO.TAPE_auth.learner_{id_}_reads",
-                )
-            ),
-            # Used only by a user's script; tests/scripts has a guest that sends both.
-            *(
-                f"learner_{id_}: in.auth.home.{id_}.{kind}"
-                for id_ in "ab"
-                for kind in ("evaluation_reported", "buffers_stored")
-            ),
-            "evaluator_evaluator: api.auth.STREAM.INFO.IN_auth_home",
-        }
+        assert _unused_permissions(secured) == UNUSED_PERMISSIONS
+
+
+UNUSED_PERMISSIONS = {
+    # Used only if a message or a consumer request gets no reply.
+    *(
+        f"learner_{id_}: {call}"
+        for id_ in ("a", "b")
+        for call in (
+            "api.auth.STREAM.INFO.IN_auth_home",
+            f"api.auth.CONSUMER.INFO.TAPE_auth.learner_{id_}",
+            f"api.auth.CONSUMER.INFO.TAPE_auth.learner_{id_}_reads",
+        )
+    ),
+    # Used only by a user's script; tests/scripts has a guest that sends both.
+    *(
+        f"learner_{id_}: in.auth.home.{id_}.{kind}"
+        for id_ in "ab"
+        for kind in ("evaluation_reported", "buffers_stored")
+    ),
+    "evaluator_evaluator: api.auth.STREAM.INFO.IN_auth_home",
+}
 
 
 def _assert_no_secret(secured: SecuredRun, tape: list[Envelope], output: str) -> None:
