@@ -30,6 +30,11 @@ class LoraConfig(ConfigTable):
         (),
         description='Modules that are also trained, in full, such as `["lm_head"]`.',
     )
+    load_in_4bit: bool = Field(
+        False,
+        description="QLoRA: hold the frozen linear layers in 4 bits (NF4), a quarter of their "
+        "memory. Every learner and the evaluator need the extra `qlora`.",
+    )
     store_base: bool = Field(
         False,
         description="Store the frozen weights with the run although they are on the hub, for "
