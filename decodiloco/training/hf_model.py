@@ -11,6 +11,7 @@ import safetensors.torch
 import torch
 from torch import nn
 
+from decodiloco.training import qlora
 from decodiloco.training.text.hf_source import WEIGHT_FILES, import_hf, refusing
 from streams.errors import AskedWrongly
 
@@ -33,7 +34,8 @@ def parse_model_config(payload: bytes) -> Any:
         values = json.loads(payload, object_hook=without_loaders)
         if values.get("quantization_config"):
             raise AskedWrongly(
-                "run.model.from is quantized and cannot be trained; use its original"
+                "run.model.from is quantized; name the model that it was made from. For QLoRA, add "
+                "`init --lora --load-in-4bit`, or load_in_4bit = true in [run.model.lora]"
             )
         Path(folder, CONFIG_FILE).write_text(json.dumps(values), encoding="utf-8")
         config = loader.from_pretrained(folder, trust_remote_code=False)
@@ -49,7 +51,9 @@ def fresh_model(config: bytes, seed: int) -> Any:
         return loader.from_config(parsed, dtype=torch.float32, trust_remote_code=False)
 
 
-def pretrained_model(config: bytes, folder: Path, dtype: torch.dtype = torch.float32) -> Any:
+def pretrained_model(
+    config: bytes, folder: Path, dtype: torch.dtype = torch.float32, in_4bit: bool = False
+) -> Any:
     """A model with the weights in a folder. Raises AskedWrongly unless it has all of them."""
     loader = import_hf("transformers").AutoModelForCausalLM
     if not any(folder.glob(WEIGHT_FILES)):
@@ -72,6 +76,7 @@ def pretrained_model(config: bytes, folder: Path, dtype: torch.dtype = torch.flo
             trust_remote_code=False,
             local_files_only=True,
             output_loading_info=True,
+            **(qlora.loading_options() if in_4bit else {}),
         )
     if missing := sorted(report["missing_keys"]):
         raise AskedWrongly(

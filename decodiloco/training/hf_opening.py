@@ -5,6 +5,7 @@ from __future__ import annotations
 import tempfile
 from contextlib import closing
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -18,7 +19,7 @@ from decodiloco.errors import ConfigInvalid
 from decodiloco.fragments.untrained import adapter_config
 from decodiloco.store.backends.open_store import open_store
 from decodiloco.store.run.model_files import FOLDER, FROZEN, store_model_files
-from decodiloco.training import lora
+from decodiloco.training import lora, qlora
 from decodiloco.training.frozen_weights import base_files, weight_files
 from decodiloco.training.hf_model import (
     CONFIG_FILE,
@@ -47,6 +48,8 @@ def prepare_opening(config: Config) -> tuple[Config, nn.Module]:
     """Loads the model and stores its files. Returns the completed config, and the model."""
     if config.run.model.files:
         raise ConfigInvalid("run.model.files is set when the run is opened; leave it out")
+    if config.run.model.lora and config.run.model.lora.load_in_4bit:
+        qlora.check_bitsandbytes()  # before a download
     found = find_text(config.run.training.data)
     source = find_source(config.run)
     config = config.model_copy(update={"run": source.run})
@@ -122,7 +125,8 @@ def _adapted(config: Config, source: ModelSource) -> tuple[Any, dict[str, Any]]:
     """The model with its adapter, and the model files from which a learner builds it."""
     settings, folder = source.run.model.lora, source.folder
     assert settings is not None
-    base = pretrained_model(source.files[CONFIG_FILE], folder, torch.bfloat16)
+    load = partial(pretrained_model, source.files[CONFIG_FILE], dtype=torch.bfloat16)
+    base = load(folder)
     lora.check_names(settings, base)
     is_local = Path(source.name).expanduser().is_dir()
     name = str(folder.resolve()) if is_local else source.name.partition("@")[0]
@@ -133,12 +137,17 @@ def _adapted(config: Config, source: ModelSource) -> tuple[Any, dict[str, Any]]:
         disk_folder(config).mkdir(parents=True, exist_ok=True)
         with tempfile.TemporaryDirectory(dir=disk_folder(config)) as narrow:
             base.save_pretrained(narrow)
-            base = pretrained_model(source.files[CONFIG_FILE], Path(narrow), torch.bfloat16)
+            base = load(Path(narrow), in_4bit=settings.load_in_4bit)
             files = base_files(Path(narrow), None)
     else:
+        if settings.load_in_4bit:
+            del base
+            base = load(folder, in_4bit=True)
         files = base_files(folder, None if is_stored else f"{name}@{revision}")
     values = source.adapter[0] if source.adapter else lora.new_adapter(settings)
     values = {**values, "base_model_name_or_path": name, "revision": revision}
+    if settings.load_in_4bit:
+        qlora.check_quantized(base, values.get("modules_to_save") or ())
     advice = "name other layers in run.model.lora.targets, or train the whole model"
     with refusing(f"{type(base).__name__} fails with this adapter", advice):
         model = lora.with_adapter(base, values, "fp32", source.run.model.seed)

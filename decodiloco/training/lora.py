@@ -1,4 +1,4 @@
-"""Puts a LoRA adapter of PEFT on a model whose frozen matrices stay in bfloat16."""
+"""Puts a LoRA adapter of PEFT on a model whose frozen matrices stay in bfloat16 or in 4 bits."""
 
 from __future__ import annotations
 
@@ -20,6 +20,7 @@ from decodiloco.errors import ConfigInvalid
 from decodiloco.process.logs import get_logger
 from decodiloco.store.backends.open_store import open_store
 from decodiloco.store.run.model_files import FOLDER, ModelFiles
+from decodiloco.training import qlora
 from decodiloco.training.frozen_weights import base_folder
 from decodiloco.training.hf_model import CONFIG_FILE, pretrained_model
 from decodiloco.training.ranks import Ranks
@@ -35,6 +36,14 @@ INITS_THAT_KEEP_THE_BASE = (True, False, "gaussian", "eva", "orthogonal")
 
 def adapted_model(config: Config, ranks: Ranks, precision: str) -> nn.Module:
     """The model of an open run on the CPU, without the run's parameters."""
+    in_4bit = bool(config.run.model.lora and config.run.model.lora.load_in_4bit)
+    if in_4bit:
+        qlora.check_bitsandbytes()  # before a download
+    if in_4bit and ranks.count > 1 and config.here.parallel == "fsdp":
+        raise ConfigInvalid(
+            "here.parallel 'fsdp' cannot shard a base with load_in_4bit, since bitsandbytes keeps "
+            "its scales outside the parameters; use 'ddp'"
+        )
 
     def find() -> tuple[bytes, bytes, Path]:
         with closing(open_store(config.here.store, config.here.store_endpoint)) as store:
@@ -44,7 +53,7 @@ def adapted_model(config: Config, ranks: Ranks, precision: str) -> nn.Module:
 
     ranks.from_first(find)  # the other ranks of its machine then find the weights there
     model_config, adapter, folder = find()
-    base = pretrained_model(model_config, folder, torch.bfloat16)
+    base = pretrained_model(model_config, folder, torch.bfloat16, in_4bit)
     model: nn.Module = with_adapter(base, json.loads(adapter), precision)
     return model
 
@@ -90,11 +99,11 @@ def read_adapter(run: RunConfig, folder: Path) -> tuple[RunConfig, dict[str, Any
         if not isinstance(adapter.get("base_model_name_or_path") or None, str):
             raise AskedWrongly(f"{where} names no base; set base_model_name_or_path in its config")
         if run.model.weights == "fresh" or (
-            run.model.lora and run.model.lora.model_fields_set - {"store_base"}
+            run.model.lora and run.model.lora.model_fields_set - {"store_base", "load_in_4bit"}
         ):
             raise ConfigInvalid(
                 f"{where} has its own settings; leave out model.weights, and all of "
-                "[run.model.lora] but store_base"
+                "[run.model.lora] but store_base and load_in_4bit"
             )
         values = {"rank": adapter["r"], "alpha": adapter["lora_alpha"]}
         values["dropout"] = adapter.get("lora_dropout", 0.0)
@@ -142,6 +151,7 @@ def with_adapter(base: Any, adapter: dict[str, Any], precision: str, seed: int =
     """Wraps a model that was loaded in bfloat16. What is trained, and activations, are float32."""
     model = wrapped(base, adapter, seed)
     _keep_matrices_narrow(model, keeps_all=precision == "bf16")
+    qlora.set_precision(model, precision)
     try:
         with torch.no_grad(), torch.autocast("cpu", torch.bfloat16, enabled=precision == "bf16"):
             model.eval()(torch.tensor([[3, 4]]))
@@ -162,7 +172,9 @@ def _keep_matrices_narrow(model: nn.Module, keeps_all: bool) -> None:
         if weight is None or weight.requires_grad:
             continue
         is_transposed = type(module).__name__ == "Conv1D"
-        if isinstance(module, nn.Embedding):
+        if not weight.is_floating_point():  # 4-bit codes
+            narrow.add(weight)
+        elif isinstance(module, nn.Embedding):
             module.register_forward_hook(lambda _module, _inputs, rows: rows.float())
             narrow.add(weight)
         elif is_transposed or type(module).forward is nn.Linear.forward:

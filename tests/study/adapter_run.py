@@ -2,7 +2,8 @@
 
 Runs `init`, `up` with two learners and `export` from the PATH. With `--facts` the chats teach
 invented facts, and a learner is killed. Otherwise they describe functions of the standard library,
-and one plain PEFT run on as many trained tokens is the control.
+and one plain PEFT run on as many trained tokens is the control. With `--load-in-4bit` both have
+a base in 4 bits, and the adapter is also evaluated on the original and as `export --merged` has it.
 """
 
 from __future__ import annotations
@@ -165,6 +166,32 @@ def right_answers(model, tokenizer) -> int:
     return right
 
 
+def stopped_answers(model, tokenizer, chats: list[dict]) -> int:
+    stopped = 0
+    for each in chats:
+        turns = each["messages"][:1]
+        ids = tokenizer.apply_chat_template(turns, add_generation_prompt=True, return_tensors="pt")
+        output = model.generate(**ids, max_new_tokens=80, do_sample=False)
+        print(turns[0]["content"], tokenizer.decode(output[0, ids["input_ids"].shape[1] :]))
+        stopped += int(output[0, -1]) == tokenizer.eos_token_id
+    return stopped
+
+
+def load_base(in_4bit: bool):
+    from peft import prepare_model_for_kbit_training
+    from transformers import AutoModelForCausalLM, BitsAndBytesConfig
+
+    if not in_4bit:
+        return AutoModelForCausalLM.from_pretrained(MODEL, dtype=torch.float32)
+    config = BitsAndBytesConfig(
+        load_in_4bit=True, bnb_4bit_quant_type="nf4", bnb_4bit_use_double_quant=True
+    )
+    base = AutoModelForCausalLM.from_pretrained(
+        MODEL, dtype=torch.bfloat16, quantization_config=config, device_map="cpu"
+    )
+    return prepare_model_for_kbit_training(base, use_gradient_checkpointing=False)
+
+
 def main() -> None:
     from peft import PeftModel
     from transformers import AutoModelForCausalLM, AutoTokenizer
@@ -172,6 +199,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("folder", type=Path)
     parser.add_argument("--facts", action="store_true")
+    parser.add_argument("--load-in-4bit", action="store_true")
     parser.add_argument("--set", action="append", default=[])
     options = parser.parse_args()
     folder, chats = options.folder, fact_chats() if options.facts else library_chats()
@@ -182,14 +210,14 @@ def main() -> None:
         (folder / f"chats/{name}.jsonl").write_text("".join(json.dumps(x) + "\n" for x in part))
     init = ["decodiloco", "init", "--model", MODEL, "--data", "chats", "--lora"]
     subprocess.run(init, cwd=folder, check=True)
-    result = run_up(folder, options.set, kills=options.facts)
+    settings = [*options.set, *["model.lora.load_in_4bit=true"] * options.load_in_4bit]
+    result = run_up(folder, settings, kills=options.facts)
     print(json.dumps(result), flush=True)
     subprocess.run(["decodiloco", "export", "runs/first", "-o", "adapter"], cwd=folder, check=True)
 
     tokenizer = AutoTokenizer.from_pretrained(MODEL, padding_side="right")
-    models = {"base": AutoModelForCausalLM.from_pretrained(MODEL, dtype=torch.float32)}
-    base = AutoModelForCausalLM.from_pretrained(MODEL, dtype=torch.float32)
-    models["run"] = PeftModel.from_pretrained(base, folder / "adapter")
+    models = {"base": load_base(options.load_in_4bit)}
+    models["run"] = PeftModel.from_pretrained(load_base(options.load_in_4bit), folder / "adapter")
     if options.facts:
         print({name: right_answers(model, tokenizer) for name, model in models.items()})
         return
@@ -198,6 +226,15 @@ def main() -> None:
     rate = training.lr if "lr" in training.model_fields_set else 2e-4
     control = plain_peft(models["base"], tokenizer, chats, result, rate)
     print({"control": held_out_loss(control, tokenizer, held_out)})
+    if options.load_in_4bit:
+        on_original = PeftModel.from_pretrained(load_base(False), folder / "adapter")
+        print({"on the original": held_out_loss(on_original, tokenizer, held_out)})
+        export = ["decodiloco", "export", "runs/first", "--merged", "-o", "merged"]
+        subprocess.run(export, cwd=folder, check=True)
+        merged = AutoModelForCausalLM.from_pretrained(folder / "merged")
+        print({"merged": held_out_loss(merged, tokenizer, held_out)})
+        for name, model in (("run", models["run"]), ("merged", merged)):
+            print({f"{name}: of 5 answers stop": stopped_answers(model, tokenizer, held_out[:5])})
 
 
 if __name__ == "__main__":
