@@ -1,8 +1,9 @@
-"""What an opening records about the kind of its model."""
+"""What an opening records about the kind of its model, and how a learner's differs from it."""
 
 from __future__ import annotations
 
 import json
+import re
 from typing import Any
 
 from torch import nn
@@ -11,6 +12,14 @@ from decodiloco.fragments.trained_tensors import unwrapped_modules
 from streams.sanitize import sanitize
 
 NAME_LENGTH_MAX = 200
+# Settings that leave the model's function as it is, or that the layout and checksums cover. Any
+# other one counts, so that one of a later PEFT or transformers is not missed.
+_HARMLESS = re.compile(
+    r"_.*|.*(name_or_path|_version|drop|dropout|dropout_prob|dtype|_token_id)|(init|output_).*"
+    r"|use_cache|revision|auto_mapping|architectures|task_type|inference_mode|fan_in_fan_out"
+    r"|(target|exclude)_modules|layers_(to_transform|pattern)|modules_to_save"
+    r"|(loftq|eva|corda|lora_ga|quantization)_config|id2label|label2id|problem_type"
+)
 
 
 def model_name(model: nn.Module) -> str:
@@ -28,6 +37,22 @@ def transformers_config(model: nn.Module) -> str | None:
     if not kind.__module__.startswith("transformers.") or config is None:
         return None
     return json.dumps(json.loads(config.to_json_string()) | {"architectures": [kind.__name__]})
+
+
+def setting_difference(ours: str | None, theirs: str | None) -> str | None:
+    """The first setting that two configs in JSON both have, with different meaning."""
+    return _first_difference(json.loads(ours or "{}"), json.loads(theirs or "{}"))
+
+
+def _first_difference(ours: dict[str, Any], theirs: dict[str, Any]) -> str | None:
+    for key in sorted(key for key in ours.keys() & theirs.keys() if not _HARMLESS.fullmatch(key)):
+        here, there = ours[key], theirs[key]
+        if key.endswith("_config") and isinstance(here, dict) and isinstance(there, dict):
+            if inner := _first_difference(here, there):
+                return f"{key}.{inner}"
+        elif here != there and (here or there):
+            return sanitize(f"{key} is {here!r:.80} here and {there!r:.80} in the run")
+    return None
 
 
 def _unwrapped(model: nn.Module) -> nn.Module:

@@ -186,6 +186,7 @@ def layout_difference(ours: Layout, theirs: Layout) -> str | None:
     """None if two layouts are of the same model; else one line that names the first difference.
 
     Where a tensor lies and how it is split is the run's choice, which differs between releases.
+    Ours may have float32 where the run has 16 bits: it holds every value of the run.
     """
     mine = {tensor.name: tensor for tensor in ours.model_tensors}
     other = {tensor.name: tensor for tensor in theirs.model_tensors}
@@ -202,8 +203,9 @@ def layout_difference(ours: Layout, theirs: Layout) -> str | None:
             return f"this model has {name}, the run does not"
         for field in ("shape", "dtype", "rule", "aliases"):
             here, there = getattr(mine[name], field), getattr(other[name], field)
-            if here != there:
-                return f"{name}: {field} is {here} here and {there} in the run"
+            if here != there and (field, here) != ("dtype", "float32"):
+                advice = "; train it in float32, which joins any run" * (field == "dtype")
+                return f"{name}: {field} is {here} here and {there} in the run{advice}"
     return None
 
 

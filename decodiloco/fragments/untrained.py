@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import json
 import math
+import re
 from collections.abc import Iterator, Sequence
 from fnmatch import fnmatchcase
 from typing import Any
@@ -23,10 +24,12 @@ from torch.nn.parameter import is_lazy
 from decodiloco.errors import ModelUnfit
 from decodiloco.fragments.layout import UntrainedTensor
 from decodiloco.fragments.part import is_wrapper, local_tensor, part_of
+from decodiloco.fragments.quantized import quantization_difference, quantization_of
 from decodiloco.fragments.trained_tensors import reshard, unwrapped_modules
 
 CHUNK_ELEMENTS = 2**18
 _RUNNING_STATISTICS = ("running_mean", "running_var", "num_batches_tracked")
+_LORA_FACTOR = re.compile(r"(?<=\.lora_)A(?=\.)|(?<=\.lora_embedding_)B(?=\.)")  # the random one
 
 Shard = tuple[tuple[int, ...], UntrainedTensor]
 """Where a rank's part of a tensor starts, and the checksums of that part."""
@@ -37,14 +40,15 @@ def untrained_shards(model: nn.Module, unchecked: Sequence[str] = ()) -> list[Sh
     reshard(model)
     shards: list[Shard] = []
     known: dict[int, tuple[int | None, int | None]] = {}  # a tied tensor is read once
-    for name, tensor, is_buffer in _untrained(model):
+    for name, tensor, is_buffer, layer in _untrained(model):
         if not (tensor.is_nested or is_unchecked(name, unchecked)):
+            quantization = quantization_of(layer, tensor)
             start = part_of(tensor).start
             if id(tensor) not in known:
                 known[id(tensor)] = checksums(local_tensor(tensor), start)
             dtype = str(tensor.dtype).removeprefix("torch.")
             form = name, tuple(tensor.shape), dtype, is_buffer
-            shards.append((start, UntrainedTensor(*form, *known[id(tensor)])))
+            shards.append((start, UntrainedTensor(*form, *known[id(tensor)], quantization)))
     return shards
 
 
@@ -81,26 +85,38 @@ def add_shards(ranks: Sequence[Sequence[Shard]]) -> tuple[UntrainedTensor, ...]:
 
 def differences(
     run: Sequence[UntrainedTensor], ours: Sequence[UntrainedTensor], of_buffers: bool = False
-) -> list[str]:
-    """A phrase for each frozen parameter, or each buffer, that is not as in the run.
+) -> dict[str, str]:
+    """By name, a phrase for each frozen parameter, or each buffer, that is not as in the run.
 
-    A bfloat16 tensor equals a wider one that rounds to it.
+    A bfloat16 tensor equals a wider one that rounds to it. The random factor of a frozen LoRA
+    adapter does not count while the other one is zero, as in the reference that TRL adds.
     """
     there, here = (
         {each.name: each for each in tensors if each.is_buffer == of_buffers}
         for tensors in (run, ours)
     )
-    found = []
+    found = {}
     for name in sorted(there.keys() | here.keys()):
-        a, b = here.get(name), there.get(name)
-        if a is None or b is None:
-            found.append(f"{name} is only in {'this model' if a else 'the run'}")
-        elif a.shape != b.shape:
-            found.append(f"{name} has shape {a.shape} here and {b.shape} in the run")
-        elif not _has_same_values(a, b):
-            dtypes = f" ({a.dtype} here, {b.dtype} there)" if a.dtype != b.dtype else ""
-            found.append(f"{name} has other values than in the run{dtypes}")
+        partner = _LORA_FACTOR.sub(lambda match: "B" if match[0] == "A" else "A", name)
+        is_idle = all(partner in each and each[partner].checksum == 0 for each in (here, there))
+        if (phrase := _difference(here.get(name), there.get(name))) and not (
+            partner != name and is_idle
+        ):
+            found[name] = f"{name} {phrase}"
     return found
+
+
+def _difference(a: UntrainedTensor | None, b: UntrainedTensor | None) -> str | None:
+    if a is None or b is None:
+        return f"is only in {'this model' if a else 'the run'}"
+    if b.quantization:
+        return quantization_difference(a.quantization, b.quantization)
+    if a.quantization and (a.shape, a.dtype) != (b.shape, b.dtype):  # older runs have the codes
+        return "is quantized here, and not so in the run"
+    if a.shape != b.shape:
+        return f"has shape {a.shape} here and {b.shape} in the run"
+    dtypes = f" ({a.dtype} here, {b.dtype} there)" if a.dtype != b.dtype else ""
+    return None if _has_same_values(a, b) else f"has other values than in the run{dtypes}"
 
 
 def _has_same_values(a: UntrainedTensor, b: UntrainedTensor) -> bool:
@@ -115,7 +131,7 @@ def frozen_difference(run: Sequence[UntrainedTensor] | None, model: nn.Module) -
         return None
     names = {each.name for each in run}
     ours = [each for _, each in untrained_shards(model) if each.name in names]
-    return next(iter(differences(run, ours)), None)
+    return next(iter(differences(run, ours).values()), None)
 
 
 def adapter_config(model: nn.Module) -> str | None:
@@ -136,18 +152,18 @@ def _plain(value: object) -> object:
     return sorted(value) if isinstance(value, set) else str(value)
 
 
-def _untrained(model: nn.Module) -> Iterator[tuple[str, torch.Tensor, bool]]:
+def _untrained(model: nn.Module) -> Iterator[tuple[str, torch.Tensor, bool, nn.Module]]:
     """Buffers outside the state dict follow from the code, and statistics from a learner's data."""
     for prefix, module in unwrapped_modules(model):
         if ".original_module." in prefix:  # PEFT uses its trained copy; this may be a random head
             continue
         for name, parameter in module._parameters.items():
             if parameter is not None and not parameter.requires_grad and not is_lazy(parameter):
-                yield prefix + name, parameter, False
+                yield prefix + name, parameter, False, module
         skipped = (*getattr(module, "_non_persistent_buffers_set", ()), *_RUNNING_STATISTICS)
         for name, buffer in module._buffers.items():
             if buffer is not None and name not in skipped and not is_lazy(buffer):
-                yield prefix + name, buffer, True
+                yield prefix + name, buffer, True, module
 
 
 def checksums(values: torch.Tensor, start: Sequence[int]) -> tuple[int | None, int | None]:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import warnings
 from collections import Counter
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 
 import torch
@@ -13,13 +13,15 @@ from torch.optim import Optimizer
 
 from decodiloco.errors import LayoutDiffers, ModelUnfit
 from decodiloco.fragments.layout import Layout, LayoutTensor, UntrainedTensor
+from decodiloco.fragments.model_identity import setting_difference, transformers_config
+from decodiloco.fragments.part import local_tensor
 from decodiloco.fragments.trained_tensors import (
     layout_difference,
     reshard,
     trained_tensors,
     unwrapped_parameters,
 )
-from decodiloco.fragments.untrained import differences, is_unchecked
+from decodiloco.fragments.untrained import adapter_config, differences, is_unchecked
 from decodiloco.store.run.opening import Opening
 from streams.errors import AskedWrongly
 
@@ -55,11 +57,9 @@ class UserModel:
             each.rows_of for each in layout.tensors if each.rows_of and each.dtype != "float32"
         ]
         if self.on_adopt is not None and rounded:
-            warnings.warn(
+            _warn(
                 f"the run splits {rounded[0]} by rows, and `on_adopt` is called for each piece. If "
-                "it updates master weights, copy only `parameters.rows[name]`, or pass `masters`",
-                RuntimeWarning,
-                stacklevel=1,
+                "it updates master weights, copy only `parameters.rows[name]`, or pass `masters`"
             )
 
     def parameters_in(self, opening: Opening) -> dict[str, nn.Parameter]:
@@ -74,24 +74,58 @@ class UserModel:
         raise LayoutDiffers(f"run {opening.run.name} was opened with another model: {difference}")
 
     def check_untrained(self, opening: Opening, read: ReadUntrained) -> None:
-        """Raises LayoutDiffers for another frozen parameter. A buffer may be state: it warns."""
+        """Raises LayoutDiffers for another frozen parameter, or other settings of the adapter.
+
+        Warns of what may be state: a buffer, or a frozen copy of what is trained, such as an EMA.
+        """
         if opening.untrained is None:
             return
-        ours = read(self.module, opening.run.unchecked_tensors)
-        way_out = "open the run with its name in run.unchecked_tensors"
-        if found := differences(opening.untrained, ours):
+        run, ours = opening.run.name, read(self.module, opening.run.unchecked_tensors)
+        if setting := setting_difference(adapter_config(self.module), opening.adapter):
             raise LayoutDiffers(
-                f"run {opening.run.name}: frozen parameter {found[0]} ({len(found)} in all); load "
-                "the same revision in the same dtype; what is drawn or computed at the start, save "
-                f"once and load everywhere. If it may differ, {way_out}"
+                f"run {run}: the adapter's {setting}, so the same tensors would be another model; "
+                "use the run's value, or open a new run"
             )
-        if found := differences(opening.untrained, ours, of_buffers=True):
-            warnings.warn(
-                f"run {opening.run.name}: buffer {found[0]} ({len(found)} in all), and buffers are "
-                f"not merged. If it is a constant, seed or load it alike; otherwise {way_out}",
-                RuntimeWarning,
-                stacklevel=1,
+        way_out = "open a new run with its name in run.unchecked_tensors"
+        frozen = differences(opening.untrained, ours)
+        shared = {each.name for each in opening.untrained} & frozen.keys()
+        copies = [frozen.pop(name) for name in self._copies_of_trained(shared)]
+        if found := [*frozen.values()]:
+            raise LayoutDiffers(
+                f"run {run}: frozen parameter {found[0]} ({len(found)} in all); load the same "
+                "revision in the same dtype, or in float32 where the run has bfloat16; what is "
+                "drawn or computed at the start, save once and load everywhere. If it may differ, "
+                f"{way_out}"
             )
+        if copies:
+            _warn(
+                f"run {run}: frozen parameter {copies[0]} ({len(copies)} in all). It is a copy of "
+                "this process's initial weights; if it is a reference, seed or load those alike"
+            )
+        if found := [*differences(opening.untrained, ours, of_buffers=True).values()]:
+            _warn(
+                f"run {run}: buffer {found[0]} ({len(found)} in all), and buffers are not merged. "
+                f"If it is a constant, seed or load it alike; otherwise {way_out}"
+            )
+        config = opening.model_config
+        if config and (setting := setting_difference(transformers_config(self.module), config)):
+            _warn(f"run {run}: the model's {setting}, whose value exports get; use that one")
+
+    def _copies_of_trained(self, names: Collection[str]) -> list[str]:
+        """Of these frozen parameters. A constant one, such as a new bias, proves nothing."""
+        named = dict(unwrapped_parameters(self.module))
+        trained = [local_tensor(each) for each in named.values() if each.requires_grad]
+        frozen = {name: local_tensor(named[name]) for name in sorted(names) if name in named}
+        return [
+            name
+            for name, values in frozen.items()
+            if any(x.shape == values.shape and x.to(values).equal(values) for x in trained)
+            and values.ne(values.flatten()[:1]).any()
+        ]
+
+
+def _warn(message: str) -> None:
+    warnings.warn(message, RuntimeWarning, stacklevel=1)
 
 
 def as_optimizers(given: Optimizer | Iterable[Optimizer]) -> tuple[Optimizer, ...]:
@@ -148,11 +182,9 @@ class ParameterGuard:
         frozen = [name for name, each, _ in self._joined if not each.requires_grad]
         self._frozen_steps = Counter({name: self._frozen_steps[name] + 1 for name in frozen})
         if late := [name for name in frozen if self._frozen_steps[name] == FROZEN_STEPS_MIN]:
-            warnings.warn(
+            _warn(
                 f"parameter {late[0]} ({len(late)} in all) was frozen after the join, but the run "
-                "still merges and changes it; to keep its values, open a run with it frozen",
-                RuntimeWarning,
-                stacklevel=1,
+                "still merges and changes it; to keep its values, open a run with it frozen"
             )
 
     def _is_unchanged(self) -> bool:

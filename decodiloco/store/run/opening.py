@@ -89,7 +89,8 @@ class Opening:
 
 def encode_opening(opening: Opening) -> tuple[bytes, Manifest]:
     """The blob and its manifest, whose digest is the blake3 of the whole blob."""
-    untrained = None if opening.untrained is None else [*map(list, opening.untrained)]
+    listed = [[*(each if each.quantization else each[:-1])] for each in opening.untrained or ()]
+    untrained = None if opening.untrained is None else listed
     rest = [untrained, opening.adapter, opening.parent, opening.model_name, opening.model_config]
     # The oldest schema that holds it, so that a stored opening keeps its digest.
     schema = 3 if opening.model_name else 1 if untrained is None and not opening.parent else 2

@@ -114,3 +114,14 @@ def test_the_first_difference_of_two_layouts_is_named():
     assert layout_difference(ours, wider) == "0.bias: shape is (3,) here and (4,) in the run"
     assert layout_difference(ours, deeper) == "the run has 1.bias, this model does not"
     assert layout_difference(deeper, ours) == "this model has 1.bias, the run does not"
+
+
+def test_float32_joins_a_run_of_16_bits_and_not_the_reverse():
+    run = RunConfig(name="r", fragments=1)
+    wide, narrow = (
+        trained_tensors(nn.Linear(2, 2, dtype=dtype)).layout(run)
+        for dtype in (torch.float32, torch.bfloat16)
+    )
+
+    assert layout_difference(wide, narrow) is None
+    assert "train it in float32" in layout_difference(narrow, wide)

@@ -181,3 +181,13 @@ def test_unusual_buffers_are_compared(make):
     join(opening_of(one), one)
     with pytest.raises(RuntimeWarning, match="buffer table has other values"):
         join(opening_of(one), other)
+
+
+def test_a_frozen_copy_of_what_is_trained_is_a_warning():
+    first, second = adapted(), adapted()
+    second.adapter.reset_parameters()
+    for model in (first, second):
+        model["ema"] = copy.deepcopy(model.adapter).requires_grad_(False)
+
+    with pytest.raises(RuntimeWarning, match=r"ema\.bias has other values .* It is a copy"):
+        join(opening_of(first), second)
