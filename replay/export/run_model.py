@@ -78,6 +78,8 @@ def _adapter(
     adapter = Adapter(config, base, trained)
     if not merged:
         name = config.get("base_model_name_or_path") or ""
+        if any(each.quantization for each in state.opening.untrained or ()):
+            note("the adapter was trained on a quantized base; load that alike, or use --merged")
         if not is_stored:
             adapter.check_base(state.opening.untrained or (), note)
         elif name.startswith("/") and not Path(name).is_dir():

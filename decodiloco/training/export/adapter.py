@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import copy
+import json
 import re
 import warnings
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -17,13 +19,15 @@ from torch import nn
 
 from decodiloco.errors import NotExportable
 from decodiloco.fragments.layout import UntrainedTensor
+from decodiloco.fragments.quantized import quantization_difference, quantized_like
 from decodiloco.fragments.untrained import checksums, frozen_difference
 from decodiloco.training.export.architecture import CAUSAL, Architecture, build_on_meta
 from decodiloco.training.export.matching import Trained, all_tensors, wrapper_prefix
-from decodiloco.training.export.model import GENERATION_CONFIG, ExportedModel, Notify
-from decodiloco.training.export.template import Template, library_errors
+from decodiloco.training.export.model import ExportedModel, Notify
+from decodiloco.training.export.template import Template, lazy_like, library_errors
 from decodiloco.training.export.transformers_model import serving_files, transformers_model
 from decodiloco.training.lora import INITS_THAT_KEEP_THE_BASE
+from decodiloco.training.qlora import check_bitsandbytes
 
 _PREFIX = "base_model.model."  # of a PeftModel; `add_adapter` of transformers has none
 _AUTO_CLASSES = {
@@ -34,6 +38,7 @@ _AUTO_CLASSES = {
     "QUESTION_ANS": "AutoModelForQuestionAnswering",
     "FEATURE_EXTRACTION": "AutoModel",
 }
+_CANNOT_MERGE = "PEFT cannot merge this adapter; export it without --merged"
 _ADVICE = (
     "name the model that the adapter was trained on with --like, or use `replay state -o FILE`"
 )
@@ -75,7 +80,6 @@ class Adapter:
             for name, each in self._tensors.items()
         ]
         files = serving_files(self._base)
-        files.pop(GENERATION_CONFIG, None)  # PEFT takes that of the base
         return ExportedModel(self._kind.__name__, config, files, tensors, is_adapter=True)
 
     def check_base(self, frozen: Sequence[UntrainedTensor], note: Notify) -> None:
@@ -85,13 +89,15 @@ class Adapter:
         stored = base.tensors() if is_kept and Path(base.description).is_dir() else {}
         if is_kept and not stored:
             note(f"only --merged compares the values of {base.description} with the run's base")
-        for each in (each for each in frozen if each.name.startswith(self._prefix)):
-            name = self._names.get(each.name.removeprefix(self._prefix))
-            if name is None or each.is_buffer or "float" not in each.dtype:  # or it is quantized
+        for each in self._of_base(frozen):
+            name_there = each.name.removeprefix(_PREFIX).replace(".base_layer", "")
+            shape = tuple(state[each.name].shape)
+            is_same = each.shape == shape
+            if each.quantization:  # a Conv1D is transposed for it
+                is_same = sorted(json.loads(each.quantization)["shape"]) == sorted(shape)
+            elif self._is_codes(each):
                 continue
-            name_there = name.removeprefix(_PREFIX).replace(".base_layer", "")
-            is_same = each.shape == tuple(state[name].shape)
-            if is_same and (found := stored.get(name_there)) and found.shape == each.shape:
+            elif is_same and (found := stored.get(name_there)) and found.shape == each.shape:
                 values = torch.from_numpy(found.read()).to(getattr(torch, each.dtype))
                 is_same = each.rounded in (None, checksums(values, (0,) * values.ndim)[1])
             if not is_same:
@@ -115,10 +121,14 @@ class Adapter:
     ) -> ExportedModel:
         """The base in `folder` with the adapter merged in, in float32.
 
+        A base that the run had in 4 bits gets those values, one layer at a time as it is written.
         Raises NotExportable if the base lacks the values of `frozen`, which the run recorded.
         """
-        for dtype in (torch.float32, torch.bfloat16):  # learners may have loaded it rounded
-            model, difference = self._load(folder, dtype, frozen or ())
+        expected = self._of_base(frozen or ())
+        records = self._4bit_records(expected)
+        dtypes = {json.loads(each)["dtype"] for each in records.values()}
+        for dtype in sorted(dtypes) or ("float32", "bfloat16"):  # learners may have rounded it
+            model, difference = self._load(folder, getattr(torch, dtype), expected)
             if difference is None:
                 break
             model = None  # frees it
@@ -131,13 +141,49 @@ class Adapter:
         for name, tensor in self._tensors.items():
             model.get_parameter(name).data = torch.from_numpy(tensor.read())
         _untie(model)  # an update of the head must not reach the embedding
-        with _peft_errors("PEFT cannot merge this adapter; export it without --merged"):
+        pending = {}
+        for name, record in records.items():
+            path = name.removesuffix(".weight").removesuffix(".base_layer")
+            layer = model.get_submodule(path)
+            model.set_submodule(path, plain := getattr(layer, "base_layer", layer))
+            for key, _ in plain.named_parameters():
+                read = partial(_merged_4bit, layer, record, key)
+                pending[f"{path}.{key}".removeprefix(_PREFIX)] = read
+        with _peft_errors(_CANNOT_MERGE):
             base = model.merge_and_unload()
         state = base.state_dict(keep_vars=True)
         for name, kept in self._tied.items():
             if state[name].equal(state[kept]):
                 _set_parameter(base, name, state[kept])
-        return transformers_model(self._base, all_tensors(base), [self._auto_class], note)
+        whole = all_tensors(base)
+        tensors = [
+            lazy_like(x.name, state[x.name], pending[x.name]) if x.name in pending else x
+            for x in whole.tensors
+        ]
+        merged = replace(whole, tensors=tensors)
+        return transformers_model(self._base, merged, [self._auto_class], note)
+
+    def _of_base(self, frozen: Sequence[UntrainedTensor]) -> list[UntrainedTensor]:
+        """The run's frozen parameters that the adapted base has, by their names in it."""
+        inside = (x for x in frozen if x.name.startswith(self._prefix) and not x.is_buffer)
+        named = ((self._names.get(x.name.removeprefix(self._prefix)), x) for x in inside)
+        return [each._replace(name=name) for name, each in named if name]
+
+    def _is_codes(self, each: UntrainedTensor) -> bool:
+        """An older run has no record of a quantization. 4-bit codes are one column of any dtype."""
+        is_column = each.shape[1:] == (1,) != self._empty.get_parameter(each.name).shape[1:]
+        return is_column or each.dtype in ("int8", "uint8")
+
+    def _4bit_records(self, frozen: Sequence[UntrainedTensor]) -> dict[str, str]:
+        records = {each.name: each.quantization for each in frozen if self._is_codes(each)}
+        for name, record in records.items():
+            if "blocksize" not in json.loads(record or "{}"):
+                raise NotExportable(
+                    f"{name} is quantized, and the run has no record of 4 bits from which --merged "
+                    "could rebuild it; export the adapter, and call PEFT's `merge_and_unload`"
+                )
+            check_bitsandbytes()
+        return records
 
     def _place(self, auto_class: str | None) -> None:
         base = build_on_meta(self._base, auto_class)
@@ -187,20 +233,46 @@ class Adapter:
     def _load(
         self, folder: Path, dtype: torch.dtype, frozen: Sequence[UntrainedTensor]
     ) -> tuple[Any, str | None]:
-        """The base in float32 with an untrained adapter, and its first difference from `frozen`."""
+        """The base with an untrained adapter, and its first difference from `frozen`.
+
+        It is in float32, but for the matrices that the run had quantized.
+        """
         with _peft_errors(f"the weights of {self._base.description} cannot be loaded"):
             base = self._kind.from_pretrained(
                 folder, config=self._base_config, dtype=dtype, use_safetensors=True
             )
-        model = self._attach(base.float(), {})
-        expected = []
-        for each in frozen:
-            name = each.name.removeprefix(self._prefix)
-            if each.name.startswith(self._prefix) and name in self._names and not each.is_buffer:
-                expected.append(each._replace(name=self._names[name]))
-                parameter = model.get_parameter(self._names[name]).requires_grad_(False)
-                parameter.data = parameter.data.to(getattr(torch, each.dtype)).float()
+        records = {each.name: each.quantization for each in frozen if each.quantization}
+        model = self._attach(base if records else base.float(), {})
+        for name, parameter in model.named_parameters():
+            parameter.data = parameter.data if name in records else parameter.data.float()
+        for name, record in records.items():
+            own = _in_4bit(model.get_submodule(name.removesuffix(".weight")), record)[1]
+            if difference := quantization_difference(own, record):
+                return model, f"{name} {difference}"
+        expected = [each for each in frozen if not each.quantization]
+        for each in expected:
+            parameter = model.get_parameter(each.name).requires_grad_(False)
+            parameter.data = parameter.data.to(getattr(torch, each.dtype)).float()
         return model, frozen_difference(expected, model)
+
+
+def _in_4bit(layer: Any, record: str) -> tuple[torch.Tensor, str]:
+    """`quantized_like` for the weight of a Linear or a Conv1D."""
+    if isinstance(layer, nn.Linear):
+        return quantized_like(layer.weight.data, record)
+    values, own = quantized_like(layer.weight.data.T, record)
+    return values.T.contiguous(), own
+
+
+def _merged_4bit(original: Any, record: str, key: str) -> torch.Tensor:
+    """A parameter of a layer, with the values of 4 bits and its adapter, if any, merged in."""
+    layer = copy.deepcopy(original)
+    plain: nn.Module = getattr(layer, "base_layer", layer)
+    plain.weight.data = _in_4bit(plain, record)[0]
+    if plain is not layer:
+        with _peft_errors(_CANNOT_MERGE):
+            layer.merge()
+    return plain.get_parameter(key)
 
 
 def _adapter_name(trained: Trained) -> str:

@@ -1,6 +1,7 @@
 """PEFT loads an exported adapter, and transformers the merged model, with the run's logits."""
 
 import json
+import re
 import shutil
 
 import pytest
@@ -10,6 +11,7 @@ from torch import nn
 
 from decodiloco.training.hf_opening import prepare_opening
 from tests.support.exported_runs import TOKENS, opened_tape, perturb, saved_language_model
+from tests.support.quantized import quantized_adapter
 from tests.support.tiny_hf import config_of, write_model
 
 pytestmark = [pytest.mark.long, pytest.mark.filterwarnings("ignore::UserWarning")]
@@ -211,3 +213,43 @@ def test_a_trained_tensor_beside_the_adapter_is_named(export, tmp_path, base):
     wrapper = nn.ModuleDict({"model": adapted(base), "extra": nn.Linear(1, 1, bias=False)})
 
     assert "tensor extra.weight" in export(opened_tape(tmp_path, wrapper), exit_code=2)
+
+
+@pytest.mark.parametrize(
+    ("kind", "settings"),
+    [
+        ("llama", {"lora": {"target_modules": ["q_proj"]}, "quant_storage": torch.bfloat16}),
+        ("gpt2", {"lora": {"use_dora": True}, "quant_type": "fp4", "dtype": torch.float32}),
+    ],
+)
+def test_qlora_of_a_script_is_exported_as_it_was_trained(export, tmp_path, base, kind, settings):
+    saved_language_model(base, kind)
+    model = perturb(quantized_adapter(base, **settings))
+    tape = opened_tape(tmp_path, model)
+    for each in model.parameters():
+        each.data = each.data if hasattr(each, "quant_state") else each.data.float()
+
+    assert (export(tape) / "adapter_model.safetensors").exists()
+    check_logits(load(export(tape, "--merged")), model)
+    other = load(base)
+    next(x for name, x in other.named_parameters() if "mlp" in name and x.ndim == 2).data *= 2
+    other.save_pretrained(base)
+    assert re.search(r"mlp.*weight has other values", export(tape, "--merged", exit_code=2))
+
+
+def test_merging_into_8_bits_is_refused_with_the_reason(export, tmp_path, base):
+    saved_language_model(base, "llama")
+    tape = opened_tape(tmp_path, quantized_adapter(base, 8))
+
+    export(tape)
+    assert "is quantized" in export(tape, "--merged", exit_code=2)
+
+
+def test_qlora_of_the_built_in_trainer_is_exported_with_its_files(export, tmp_path):
+    write_model(tmp_path / "model")
+    config, model = prepare_opening(config_of(tmp_path, {"lora": {"load_in_4bit": True}}))
+    tape = opened_tape(tmp_path, perturb(model), **config.run.model_dump(exclude_unset=True))
+    shutil.rmtree(tmp_path / "model")
+
+    assert (export(tape) / "generation_config.json").exists()
+    check_logits(load(export(tape, "--merged")), model)
