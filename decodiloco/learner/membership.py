@@ -114,6 +114,7 @@ class Membership:
             self.opened = self._core.run
             self._hold, self._merged = Hold(runtime), MergedView(runtime)
             self._merged.load_statistics()
+            self._core.tensors.model_state.is_late = self._core.state.clock.step > 0
             if not self._core.state.incarnation:
                 self._check_digest(self._core.digest())
                 self._end(finished=True)

@@ -44,6 +44,7 @@ from decodiloco.learner.ranks.wire import Wire
 from decodiloco.learner.runtime import LearnerRuntime
 from decodiloco.learner.step_hook import Loss, MicroBatches, StepHook
 from decodiloco.learner.tensors.model import LearnerTensors
+from decodiloco.learner.tensors.outside import OutsideWatch, mark_kept
 from decodiloco.learner.tensors.user_model import Masters, OnAdopt, UserModel, as_optimizers
 from decodiloco.process.host import REAL_HOST, Host
 from decodiloco.process.signals import watching_signals
@@ -104,6 +105,7 @@ def join_member(
         raise AskedWrongly("this learner has no id: pass `learner`, or set here.id in the config")
     check_name(learner, "learner")
     model = trained.module
+    mark_kept(model, trained.masters.values())
     host = REAL_HOST if places is None else places.host
     ranks = find_group("join", f"learner {learner} of run {config.run.name}", model, group, host)
     if ranks is not None:
@@ -135,6 +137,7 @@ class Session:
         self._member = member
         self._losses = LossReader()
         self._rate = InnerRate(optimizers)
+        self._outside = OutsideWatch(optimizers) if host is REAL_HOST and optimizers else None
         self._hook: StepHook | None = None
         self._knows_settings = False  # the loop reads them, or was told to
         self._shown_losses: list[float] | None = None  # while the model has the merged weights
@@ -389,6 +392,8 @@ class Session:
         member = self._member
         member.step(StepReport(tokens, self._losses.read(loss), cursor, leave, *rates, self._stays))
         self._warn_of_unread_rate()
+        if self._outside is not None:  # a simulation has other processes in this one
+            self._outside.after_step()
         if member.view.is_held:
             with watching_signals() as signals:
                 while member.view.is_held:

@@ -12,6 +12,8 @@ Schema 2 has for each optimizer its `kind`, the `state` and `shapes` of its para
 
 `omitted` names the first state that has no such form and was left out.
 
+In either schema, `model` has such values for what `model_state` has found, by name.
+
 The array of a DTensor's shard is named `part/<array name>@<start>+<shape>`, so that a reader finds
 its rows from the blobs' headers alone.
 
@@ -33,6 +35,7 @@ RawArrays = dict[str, npt.NDArray[Any]]
 Notes = dict[str, Any]
 
 MOMENT_PREFIX = "moment/"  # of the arrays that hold optimizer state
+MODEL_PREFIX = "moment//"  # state of the model; older builds skip it like unknown moments
 PART_PREFIX = "part/"
 NOTES = "notes"
 NOTES_BYTES_MAX = 16 * 1024 * 1024

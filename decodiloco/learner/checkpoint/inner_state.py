@@ -1,4 +1,4 @@
-"""One rank's share of a learner's inner state: that of its optimizers, and the random states.
+"""One rank's share of a learner's inner state: optimizers, untrained state, random states.
 
 Nothing here communicates with other ranks.
 """
@@ -31,6 +31,7 @@ from decodiloco.learner.checkpoint.format import (
     from_schema_1,
     to_schema_1,
 )
+from decodiloco.learner.checkpoint.model_state import ModelState
 from decodiloco.learner.checkpoint.optimizers import OptimizerState, inner_optimizers
 from decodiloco.learner.checkpoint.reader import StateReader
 from decodiloco.learner.checkpoint.writer import StateWriter
@@ -112,12 +113,13 @@ def read_random(arrays: RawArrays, notes: Mapping[str, Any], device: torch.devic
 
 @dataclass(frozen=True, slots=True)
 class LoadedState:
-    """State for one `restore`. Only rank 0 reads `extra`, and only from its own checkpoint."""
+    """State for one `restore`. `extra` and `model` are never borrowed; only rank 0 has `extra`."""
 
     optimizers: list[OptimizerState]
     random: RandomStates | None
     extra: RawArrays
     omitted: str
+    model: dict[str, Any] | None
 
 
 class InnerState:
@@ -135,7 +137,9 @@ class InnerState:
         rank: int = 0,
         ranks: int = 1,
         link: DeviceLink | None = None,
+        model: ModelState | None = None,
     ) -> None:
+        self._model = model or ModelState(torch.nn.Module())
         self._optimizers = inner_optimizers(optimizers, parameters)
         self._parameters = parameters
         first = next(iter(parameters.values()))
@@ -169,6 +173,8 @@ class InnerState:
         if writer.omitted and not self._has_warned:
             self._has_warned = True
             _warn_omitted("this learner's checkpoints are incomplete", writer.omitted[0])
+        if described := self._model.describe(writer):
+            notes["model"] = described
         arrays, notes["random"] = capture_random(self._device)
         arrays[NOTES] = np.frombuffer(pack(notes), np.uint8)
         captured = CapturedState(self._link, writer.tensors, arrays, self._reserve.take())
@@ -204,11 +210,13 @@ class InnerState:
                         raise ValueError(f"{name} belongs to another of the optimizers")
                 states.append(reader.build(optimizer, notes))
                 optimizer.check(states[-1])
+            model = self._model.build(reader, first.get("model", {})) if is_own else None
             reader.fill()
             has_random = is_own and len(opened) == self._ranks
             random = self._read_random(opened[self._rank]) if has_random else None
             extra = _read_extra(opened[0]) if is_own and self._rank == 0 else {}
-        return LoadedState(states, random, extra, sanitize(str(first.get("omitted", ""))[:300]))
+        omitted = sanitize(str(first.get("omitted", ""))[:300])
+        return LoadedState(states, random, extra, omitted, model)
 
     def restore(self, loaded: LoadedState) -> None:
         """Hands the loaded tensors to the optimizers. Raises BlobCorrupt after rolling back."""
@@ -222,6 +230,8 @@ class InnerState:
                     optimizer.validate()
                 if loaded.random is not None:
                     loaded.random.restore(self._device)
+                if loaded.model is not None:
+                    self._model.restore(loaded.model)
         except BaseException:
             for optimizer, state in zip(self._optimizers, before, strict=True):
                 optimizer.set(state)

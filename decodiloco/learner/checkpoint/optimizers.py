@@ -213,7 +213,7 @@ class InnerOptimizer:
             return torch.empty((), dtype=dtype, device="cpu" if on_host else parameter.device)
         if self._is_builtin and dtype.is_floating_point and not isinstance(self._optimizer, LBFGS):
             dtype = parameter.dtype  # only one of writer and reader may have float32 masters
-        return _empty_for(parameter, dtype, shape)
+        return empty_for(parameter, dtype, shape)
 
     def check(self, loaded: OptimizerState) -> None:
         """Raises ValueError if this optimizer's next step would fail on that state."""
@@ -350,7 +350,7 @@ def _unwrapped(optimizer: Optimizer) -> Optimizer:
     )
 
 
-def _empty_for(parameter: torch.Tensor, dtype: torch.dtype, shape: tuple[int, ...]) -> torch.Tensor:
+def empty_for(parameter: torch.Tensor, dtype: torch.dtype, shape: tuple[int, ...]) -> torch.Tensor:
     """Sharded like the parameter in the dimensions that have its size, replicated in others."""
     if shape == parameter.shape:
         return torch.empty_like(parameter, dtype=dtype)  # fused kernels need the same strides
@@ -419,4 +419,4 @@ def _maker(parameter: torch.Tensor, value: Any, is_copy: bool) -> Callable[[], A
     constant = flat[0].item() if flat.numel() else 0
     if not bool((flat == constant).all()):
         return None
-    return lambda: _empty_for(parameter, dtype, shape).fill_(constant)
+    return lambda: empty_for(parameter, dtype, shape).fill_(constant)

@@ -14,6 +14,7 @@ import torch
 from decodiloco.fragments.part import Part, is_tiling, local_tensor, part_of
 from decodiloco.learner.checkpoint.format import (
     DTYPES,
+    MODEL_PREFIX,
     PART_PREFIX,
     SCALARS,
     Notes,
@@ -57,7 +58,7 @@ class StateReader:
 
         def fields(described: Notes, name: str | None = None) -> dict[str, Any]:
             return {
-                key: self._value(value, partial(optimizer.allocate, name, key))
+                key: self.value(value, partial(optimizer.allocate, name, key))
                 for key, value in described.items()
             }
 
@@ -74,22 +75,23 @@ class StateReader:
             for source in sorted(source for source in self._pending if source.rank == rank):
                 self._pending.pop(source)(reader)
 
-    def _value(self, described: Any, allocate: Allocate) -> Any:
+    def value(self, described: Any, allocate: Allocate) -> Any:
+        """Like `build`, for one value of the notes."""
         match described:
             case ["tensor", name, dtype, shape]:
                 return self._tensor(name, DTYPES[dtype], shape, allocate)
             case ["sparse", shape, is_coalesced, indices, values]:
-                indices, values = self._value(indices, allocate), self._value(values, allocate)
+                indices, values = self.value(indices, allocate), self.value(values, allocate)
                 self.fill()
                 return torch.sparse_coo_tensor(
                     indices, values, shape, is_coalesced=is_coalesced, check_invariants=True
                 )
             case ["list", items]:
-                return [self._value(item, allocate) for item in items]
+                return [self.value(item, allocate) for item in items]
             case ["tuple", items]:
-                return tuple(self._value(item, allocate) for item in items)
+                return tuple(self.value(item, allocate) for item in items)
             case ["dict", pairs]:
-                return {key: self._value(item, allocate) for key, item in pairs}
+                return {key: self.value(item, allocate) for key, item in pairs}
         if not isinstance(described, SCALARS):
             raise TypeError("a value of an unknown kind")
         return described
@@ -140,7 +142,8 @@ def _copy_rows(
         stored = torch.from_numpy(blob.read_bytes(name, start, stop)).view(dtype)
         values = stored.view(-1, *shape[1:])[(slice(None), *wanted.slices[1:])]
         # The extremes show any NaN or infinity, without the temporaries of `torch.isfinite`.
-        if not all(math.isfinite(extreme) for extreme in torch.aminmax(values)):
+        is_moment = not name.removeprefix(PART_PREFIX).startswith(MODEL_PREFIX)  # a mask has them
+        if is_moment and not all(math.isfinite(extreme) for extreme in torch.aminmax(values)):
             raise ValueError(f"{name} is not finite")
         rows.copy_(values)
         start = stop

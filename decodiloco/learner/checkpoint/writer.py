@@ -19,6 +19,7 @@ from decodiloco.errors import ModelUnfit, StoreUnreachable
 from decodiloco.fragments.part import is_dtensor, is_first_replica, local_tensor, part_of
 from decodiloco.learner.checkpoint.format import (
     DTYPES,
+    MODEL_PREFIX,
     MOMENT_PREFIX,
     NESTING_MAX,
     SCALARS,
@@ -37,6 +38,7 @@ from decodiloco.store.formats.tensors import (
     raw_dtype,
 )
 
+CLONED_BYTES_MAX = 2**20
 MEMORY_BYTES_MAX = 16 * 1024 * 1024
 """Larger checkpoints go to an unnamed file in TMPDIR."""
 
@@ -71,6 +73,15 @@ class StateWriter:
                 for index, counters in enumerate(optimizer.counters())
             ],
         }
+
+    def copy_of(self, value: Any, name: str) -> Any:
+        """The notes of a model's state. Large tensors go to the host. Raises ModelUnfit."""
+        count = len(self.tensors)
+        described = self._value(value, MODEL_PREFIX.removeprefix(MOMENT_PREFIX) + name, 0)
+        for key, live in list(self.tensors.items())[count:]:
+            device = "cpu" if live.nbytes > CLONED_BYTES_MAX else live.device
+            self.tensors[key] = live.to(device, copy=True)
+        return described
 
     def _fields(self, fields: Mapping[str, Any], path: str) -> Notes:
         """All fields or none: optimizers initialize empty state, but fail on incomplete state."""

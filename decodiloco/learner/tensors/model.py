@@ -18,6 +18,7 @@ from decodiloco.fragments.untrained import running_statistics
 from decodiloco.learner.checkpoint.capture import CapturedState
 from decodiloco.learner.checkpoint.format import RawArrays
 from decodiloco.learner.checkpoint.inner_state import InnerState, LoadedState
+from decodiloco.learner.checkpoint.model_state import ModelState
 from decodiloco.learner.device_link import DeviceLink, HostTensors, formats_of
 from decodiloco.learner.disk import Disk
 from decodiloco.learner.machine.error_feedback import CodedResidual
@@ -66,7 +67,8 @@ class LearnerTensors:
         devices = {local_tensor(tensor).device for tensor in self._optimized.values()}
         # With only some masters on the host, every copy blocks.
         self._link = DeviceLink(devices.pop() if len(devices) == 1 else torch.device("cpu"))
-        self._inner_state = InnerState(model.optimizers, keys, rank, ranks, self._link)
+        self.model_state = state = ModelState(model.module, opening.run.unchecked_tensors)
+        self._inner_state = InnerState(model.optimizers, keys, rank, ranks, self._link, state)
         self._anchors = Anchors(opening.run.adoption, self._link)
         self._sharded_root = sharded_modules(model.module)[:1]
         fragments = [formats_of(self._live(fragment)) for fragment in range(len(self.names))]
