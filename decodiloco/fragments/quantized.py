@@ -66,7 +66,7 @@ def quantization_difference(ours: str, theirs: str) -> str | None:
         if a and b and math.dist(a, b) > DISTANCE_MAX * math.hypot(*b):
             dtypes = here.get("dtype"), there.get("dtype")
             source = " (quantized from {} here, from {} there)".format(*dtypes)
-            return "has other values than in the run" + source * (dtypes[0] != dtypes[1])
+            return "has other values than in the run" + (source if dtypes[0] != dtypes[1] else "")
     return None
 
 

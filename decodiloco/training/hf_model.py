@@ -34,8 +34,8 @@ def parse_model_config(payload: bytes) -> Any:
         values = json.loads(payload, object_hook=without_loaders)
         if values.get("quantization_config"):
             raise AskedWrongly(
-                "run.model.from is quantized; name the model that it was made from. For QLoRA, add "
-                "`init --lora --load-in-4bit`, or load_in_4bit = true in [run.model.lora]"
+                "run.model.from is quantized; name the model that it was made from, and for QLoRA "
+                "set load_in_4bit = true in [run.model.lora]"
             )
         Path(folder, CONFIG_FILE).write_text(json.dumps(values), encoding="utf-8")
         config = loader.from_pretrained(folder, trust_remote_code=False)
