@@ -47,7 +47,7 @@ def setting_difference(ours: str | None, theirs: str | None) -> str | None:
 def _first_difference(ours: dict[str, Any], theirs: dict[str, Any]) -> str | None:
     for key in sorted(key for key in ours.keys() & theirs.keys() if not _HARMLESS.fullmatch(key)):
         here, there = ours[key], theirs[key]
-        if key.endswith("_config") and isinstance(here, dict) and isinstance(there, dict):
+        if key.endswith("config") and isinstance(here, dict) and isinstance(there, dict):
             if inner := _first_difference(here, there):
                 return f"{key}.{inner}"
         elif here != there and (here or there):

@@ -27,7 +27,6 @@ from decodiloco.learner.checkpoint.writer import StateWriter
 from streams.codec import pack
 from streams.sanitize import sanitize
 
-EXTRA_STATE = "_extra_state"  # as in a state dict
 SAMPLE_ELEMENTS = 4096
 SMALL_ELEMENTS = 2**18
 _INCOMPLETE = object()
@@ -138,7 +137,7 @@ class ModelState:
 
     def _with_extra_state(self) -> dict[str, nn.Module]:
         return {
-            prefix + EXTRA_STATE: module
+            f"{prefix}get_extra_state()": module
             for prefix, module in unwrapped_modules(self._model)
             if type(module).get_extra_state is not nn.Module.get_extra_state
             and type(module).set_extra_state is not nn.Module.set_extra_state

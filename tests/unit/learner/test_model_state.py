@@ -108,11 +108,11 @@ def test_a_checkpoint_has_the_values_of_its_step():
         (lambda model: model.base.data.add_(1), "base (1 in all) changes in training, and check"),
         (
             lambda model: model.extra.update(seen={1}),
-            "_extra_state (1 in all) is lost at a restart",
+            "get_extra_state() (1 in all) is lost",
         ),
         (
             lambda model: model.extra.update(n=2**100),
-            "_extra_state (1 in all) is lost at a restart",
+            "get_extra_state() (1 in all) is lost",
         ),
         (lambda model: model.bias.fill_(torch.nan), "bias (1 in all) of the checkpoint does not"),
     ],
