@@ -5,6 +5,9 @@ import shutil
 import pytest
 import torch
 
+from decodiloco.training.evaluation import mean_loss
+from decodiloco.training.opened_config import opened_config
+from decodiloco.training.run_model import evaluation_task
 from streams.events import DeltaOffered, EvaluationReported
 from tests.chaos.cluster import watched_cluster
 from tests.chaos.test_trainer_ranks import train
@@ -52,3 +55,37 @@ async def test_an_adapter_is_trained_from_the_store_alone(tmp_path, precision, o
     before = base(tokens, labels=tokens).loss
     after = PeftModel.from_pretrained(base, tmp_path / "adapter")(tokens, labels=tokens).loss
     assert after < before - 0.5
+
+
+@pytest.mark.exhaustive
+async def test_qlora_runs_on_one_rank_and_under_ddp_and_merges_as_evaluated(tmp_path):
+    from transformers import AutoModelForCausalLM
+
+    write_model(tmp_path / "model")
+    (text := tmp_path / "a.jsonl").write_bytes(json_lines(numbered_texts(100)))
+    lora = {"modules_to_save": ["lm_head"], "load_in_4bit": True}
+    options = {"precision": "bf16", "activation_checkpointing": True}
+    settings = {
+        "inner_steps": 8,
+        "model": {"from": str(tmp_path / "model"), "lora": lora},
+        "training": {"data": str(text), "lr": 0.01, "batch_sequences": 3, **options},
+    }
+    async with watched_cluster(tmp_path, **settings) as (cluster, follower):
+        cluster.start("syncer", "one")
+        cluster.start("evaluator", "evaluator")
+
+        await train(cluster, follower, "first", 1)
+        cluster.kill("first")
+        await train(cluster, follower, "second", 2, "ddp")
+        await until(lambda: len(select_events(follower.tape, DeltaOffered)) > 24, "offers", 120)
+        await cluster.close_run(follower, "second", "evaluator")
+
+        losses = [each.loss for each in select_events(follower.tape, EvaluationReported)]
+        assert losses[-1] < losses[0] - 0.5
+        cluster.verified()
+        tape, out = tmp_path / "exported.tape", tmp_path / "merged"
+        exported = cluster.replay("export", tape, "--merged", "-o", out)
+        assert exported.returncode == 0, exported.stderr
+        task = evaluation_task(await opened_config(cluster.config, "evaluator", 1))
+    merged = AutoModelForCausalLM.from_pretrained(out)
+    assert mean_loss(merged, task.windows, task.sequences) == pytest.approx(losses[-1], abs=1e-4)
