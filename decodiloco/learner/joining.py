@@ -122,6 +122,8 @@ def load_moments(core: LearnerCore, run_job: RunJob) -> Moments:
             PassedOver(learner=record.learner, learner_step=record.learner_step, reason=reason)
         )
     core.restore_residuals({})
+    if (parent := core.state.opening.parent) and parent.is_rollback:
+        core.tensors.reset_optimizers()  # a script may have loaded its own checkpoint, a later one
     return Moments(source="zero", age_steps=0, passed_over=tuple(passed[-PASSED_OVER_MAX:]))
 
 

@@ -67,6 +67,7 @@ class SessionView(NamedTuple):
     is_held: bool = False
     run_tokens: int = 0
     progress: float | None = None
+    skipped_tokens: int = 0
 
 
 class Member(Protocol):
@@ -137,10 +138,11 @@ class Membership:
             is_finished=self._finished,
             has_ended=self._ended,
             has_left=self._has_left,
-            changed=state.clock_values,
+            changed=state.opening.changed + state.clock_values,
             is_held=self._hold.is_active and not self._ended,
             run_tokens=self._run_tokens,
             progress=self._progress,
+            skipped_tokens=state.opening.parent.skipped_tokens if state.opening.parent else 0,
         )
 
     def step(self, report: StepReport) -> None:

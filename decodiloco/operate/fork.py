@@ -13,15 +13,23 @@ from pathlib import Path
 from typing import Any
 
 from decodiloco.config import RunConfig
-from decodiloco.config.changes import with_checked_values, with_chosen_limits
+from decodiloco.config.changes import as_text, with_checked_values, with_chosen_limits
+from decodiloco.config.rate_schedule import SCHEDULE_KEYS
 from decodiloco.config.resolving import flatten, with_values
 from decodiloco.errors import BlobCorrupt, BlobMissing
 from decodiloco.learner.blob_copies import checked_parts
 from decodiloco.learner.disk import disk_name
 from decodiloco.merge.outer_steps.registry import with_chosen_outer
+from decodiloco.operate.asked_settings import ChangedValues, asked_values, changed_values
 from decodiloco.protocol.fork_point import ForkPoint
 from decodiloco.protocol.state import RunState
-from decodiloco.protocol.steering import MODEL_KEYS, USE_AN_EXPORT, check_end, with_implied_values
+from decodiloco.protocol.steering import (
+    KEEP_MERGES,
+    check_end,
+    check_forkable,
+    check_pins,
+    with_implied_values,
+)
 from decodiloco.store.backends.disk import DiskStore
 from decodiloco.store.blobs import BlobStore, LazyParts
 from decodiloco.store.formats.codecs import LOSSLESS
@@ -48,19 +56,18 @@ class ForkStores:
     disks: Path
 
 
-def fork_settings(state: RunState, name: str, values: Mapping[str, Any]) -> RunConfig:
-    """The parent's settings at this state, with changes. Raises AskedWrongly."""
-    run = with_values(state.config, {"retention.keep_merges": state.keep_merges})
-    run = with_checked_values(run, {"name": name, "retention.pins": ()})
-    stored = (*TEXT_KEYS, "training.evaluate_tokens") if run.model.source else ()
-    for key in values:
-        if key == "name":
-            raise AskedWrongly("give the fork's name with --name")
-        if key.startswith((*MODEL_KEYS, *stored)):
-            raise AskedWrongly(f"{key} belongs to the model that a fork keeps; {USE_AN_EXPORT}")
-    run = with_checked_values(run, with_implied_values(run, values, state.step, state.tokens))
+def fork_settings(
+    state: RunState, name: str, values: Mapping[str, Any]
+) -> tuple[RunConfig, ChangedValues]:
+    """The parent's settings at this state with changes, and those. Raises AskedWrongly."""
+    old = with_values(state.config, {KEEP_MERGES: state.keep_merges})
+    old = with_checked_values(old, {"name": name, "retention.pins": ()})
+    check_forkable(values, (*TEXT_KEYS, "training.evaluate_tokens") if old.model.source else ())
+    values = with_implied_values(old, asked_values(old, values), state.step, state.tokens)
+    run = with_chosen_limits(with_chosen_outer(with_checked_values(old, values)))
+    check_pins(old, run)
     check_end(run, state.step, state.tokens, "give a later end with --set, or `none` for no end")
-    return with_chosen_limits(with_chosen_outer(run))
+    return run, changed_values(old, run, values)
 
 
 def has_other_text(parent: RunConfig, fork: RunConfig) -> bool:
@@ -79,7 +86,7 @@ def store_fork(
     """Every blob is checked against its digest. The opening is last, so a failure leaves no run."""
     if stores.fork.keys_after(prefixes_of(run.name)["opening"], "", 1):
         raise AskedWrongly(f"{stores.fork.url} has a run {run.name} already; choose another --name")
-    state, parent = point.state, _fitted(point.parent(source), point.state.config, run)
+    state, parent = point.state, _fitted(point.parent(source), point.state, run)
     opening = replace(state.opening, run=run, fragments=state.parameters, stored=b"", parent=parent)
     as_parent = replace(opening, run=state.opening.run)
     pairs = list(zip(initial_blobs(as_parent), initial_blobs(opening), strict=True))
@@ -113,13 +120,16 @@ def store_fork(
     return opening
 
 
-def _fitted(parent: Parent, old: RunConfig, new: RunConfig) -> Parent:
-    """Without what the fork's settings have no use for."""
-    update: dict[str, Any] = {}
+def _fitted(parent: Parent, state: RunState, new: RunConfig) -> Parent:
+    """With the changes that a loop must follow, and without what the settings have no use for."""
+    opened, values = (flatten(each.model_dump()) for each in (state.opening.run, new))
+    keys = {key for key in ("training.lr", *SCHEDULE_KEYS) if opened[key] != values[key]}
+    keys.update(dict(state.opening.changed))
+    update: dict[str, Any] = {"changed": tuple((key, as_text(values[key])) for key in sorted(keys))}
     if new.codecs.fragment == LOSSLESS:
         exact = (each.model_copy(update={"residual": None}) for each in parent.fragments)
         update["fragments"] = tuple(exact)
-    if has_other_text(old, new):
+    if has_other_text(state.config, new):
         anew = (each.model_copy(update={"cursor": b""}) for each in parent.learners)
         update |= {"learners": tuple(anew), "losses": (), "cursors_position": 0}
     return parent.model_copy(update=update)
@@ -128,12 +138,12 @@ def _fitted(parent: Parent, old: RunConfig, new: RunConfig) -> Parent:
 def _with_checkpoint(
     point: ForkPoint, run: RunConfig, learner: ParentLearner, stores: ForkStores
 ) -> ParentLearner:
-    """Copies the nearest checkpoint within reach, and names a nearer one on another machine."""
+    """Copies the newest checkpoint within reach, and names a newer one on another machine."""
     parent, on_disk = point.state.opening.run, None
     if run.training.optimizer != parent.training.optimizer:
         return learner
     disk = DiskStore(stores.disks / disk_name(parent.name, point.opened_digest, learner.id), "")
-    for checkpoint, is_on_disk in point.nearest_checkpoints(learner.id):
+    for checkpoint, is_on_disk in point.past_checkpoints(learner.id):
         source = disk if is_on_disk else stores.parent
         if _copy_checkpoint(source, parent.name, learner.id, checkpoint, stores.fork, run.name):
             return learner.model_copy(update={"stored": checkpoint, "on_disk": on_disk})

@@ -28,6 +28,7 @@ from decodiloco.local.run_folder import (
     repeated_options,
     write_config,
 )
+from decodiloco.operate.asked_settings import ChangedValues, change_lines
 from decodiloco.operate.fork import ForkStores, fork_settings, has_other_text, store_fork
 from decodiloco.protocol.fork_point import NEWEST, find_fork_point
 from decodiloco.store.backends.open_store import open_store
@@ -76,6 +77,7 @@ class ForkReport:
     data_step: int | None
     bytes: int
     seconds: float
+    values: ChangedValues
     learners: dict[str, str]
     next: tuple[str, ...]
 
@@ -90,10 +92,14 @@ class ForkReport:
             f"{self.position}, {self.tokens:,} tokens); copied {format_size(self.bytes)} in "
             f"{self.seconds:.1f} s"
         )
+        yield from change_lines(self.values)
         if self.data_step is None:
             yield "the text is another one, so learners begin at its start"
         elif self.data_step > self.step:
-            yield f"learners skip the data that they read until merge {self.data_step}"
+            yield (
+                f"learners skip the data that they read until merge {self.data_step}; steps and "
+                "rates go back, unless a loop takes them from a cursor of its own"
+            )
         yield from (f"  learner {name}: {text}" for name, text in self.learners.items())
         yield f"{self.parent} is unchanged. To train {self.run}:"
         yield from (f"  {line}" for line in self.next)
@@ -110,7 +116,7 @@ def fork_run(
         raise AskedWrongly(f"--name {name} is the parent's name; choose another")
     data_step = request.step if request.data_step is None else request.data_step
     point = find_fork_point(parent.opening, parent.envelopes, request.step, data_step)
-    run = fork_settings(point.state, name, values)
+    run, changed = fork_settings(point.state, name, values)
     folder = request.folder or _default_folder(parent, name)
     if (folder / "run.toml").exists():
         raise AskedWrongly(f"folder {folder} holds a run; choose another --name or --dir")
@@ -142,6 +148,7 @@ def fork_run(
         data_step=point.data_state.step if is_same_text else None,
         bytes=sum(manifest.bytes for _, manifest in initial_blobs(opening)),
         seconds=round(time.monotonic() - began_seconds, 2),
+        values=changed,
         learners={each.id: _describe(each) for each in opening.inherited.values()},
         next=commands,
     )
@@ -210,6 +217,7 @@ def _open(config: Config, folder: Path, opening: Opening) -> tuple[str, ...]:
 def _describe(learner: ParentLearner) -> str:
     stored = learner.stored and f"optimizer state of merge {learner.stored.step}"
     if learner.on_disk is None:
-        return stored or "no checkpoint that fits; it takes another learner's, or a fresh state"
+        none = "no checkpoint that fits and is from before that merge"
+        return stored or f"{none}; it takes another learner's, or a fresh optimizer state"
     on_disk = f"optimizer state of merge {learner.on_disk.step}, if its own disk still has it"
     return f"{on_disk}; else {stored}" if stored else on_disk

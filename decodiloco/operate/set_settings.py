@@ -11,16 +11,20 @@ from typing import Any
 
 from pydantic import ValidationError
 
-from decodiloco.config import RunConfig
-from decodiloco.config.changes import as_text, parse_assignments, with_checked_values
-from decodiloco.config.resolving import flatten
-from decodiloco.config.table import setting_name
+from decodiloco.config.changes import parse_assignments, with_checked_values
+from decodiloco.config.resolving import with_values
 from decodiloco.connect.close import SENDER, random_incarnation, send_and_wait
 from decodiloco.connect.run_connection import RunAddress, connect_run, read_events
+from decodiloco.operate.asked_settings import (
+    ChangedValues,
+    asked_values,
+    change_lines,
+    changed_values,
+)
 from decodiloco.protocol.machine import fold, initial_state
 from decodiloco.protocol.state import RunState
 from decodiloco.protocol.steering import (
-    RAMP_PREFIX,
+    KEEP_MERGES,
     USE_A_FORK,
     admitted_change,
     check_changeable,
@@ -45,7 +49,7 @@ class SettingsReport:
     step: int
     by: str
     reason: str
-    values: dict[str, tuple[Any, Any]]
+    values: ChangedValues
     warnings: tuple[str, ...]
 
     def as_plain(self) -> dict[str, Any]:
@@ -58,8 +62,7 @@ class SettingsReport:
             f"run {self.run} at merge {self.step}: changed from round {self.round} on, "
             f"recorded at position {self.position}"
         )
-        for key, (old, new) in self.values.items():
-            yield f"  {key}: {as_text(old)} -> {as_text(new)}"
+        yield from change_lines(self.values)
         yield from (f"WARNING: {warning}" for warning in self.warnings)
 
 
@@ -80,7 +83,7 @@ async def change_settings(
         state = initial_state(connection.opening)
         async for envelope in read_events(connection.tape, await connection.tape.last()):
             state = fold(state, envelope)
-        message = _checked_message(state, values, speaker, reason or "no reason given")
+        message = checked_message(state, values, speaker, reason or "no reason given")
         position, recorded = await send_and_wait(
             connection, message, partial(_own_record, message), state.position
         )
@@ -90,17 +93,15 @@ async def change_settings(
         return _report(before, state, recorded)
 
 
-def _checked_message(
+def checked_message(
     state: RunState, values: dict[str, Any], speaker: str, reason: str
 ) -> SettingsChanged:
     """Admission checks the same, but the tape has room only for the beginning of its answer."""
     try:
-        known = flatten(state.config.model_dump())
-        unknown = {key: value for key, value in values.items() if key not in known}
-        with_checked_values(state.config, unknown)  # names the nearest setting
+        values = asked_values(state.config, values)
         check_changeable(values)
         with_checked_values(state.config, with_implied_values(state.config, values, 0, 0))
-        texts = tuple(ChangedSetting(key=key, value=as_text(values[key])) for key in sorted(values))
+        texts = tuple(ChangedSetting(key=key, value=values[key]) for key in sorted(values))
         message = SettingsChanged(
             speaker=speaker, round=0, values=texts, reason=reason, life=random_incarnation(), said=1
         )
@@ -127,14 +128,10 @@ def _own_record(
 
 
 def _report(before: RunState, after: RunState, event: SettingsChanged) -> SettingsReport:
-    def values_of(state: RunState, settings: RunConfig) -> dict[str, Any]:
-        return flatten(settings.model_dump()) | {"retention.keep_merges": state.keep_merges}
-
-    old, new = values_of(before, before.settings), values_of(after, after.settings)
-    keys = [each.key for each in event.values if not each.key.startswith(RAMP_PREFIX)]
-    values = {setting_name(f"run.{key}")[4:]: (old[key], new[key]) for key in keys}
+    old, new = (with_values(x.settings, {KEEP_MERGES: x.keep_merges}) for x in (before, after))
+    values = changed_values(old, new, (each.key for each in event.values))
     live, warnings = len(after.live_learners), []
-    if "quorum" in keys and after.quorum > live:
+    if "quorum" in values and after.quorum > live:
         warnings.append(f"{live} learners are live; nothing is merged until {after.quorum} are")
     return SettingsReport(
         after.run,

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from contextlib import suppress
 from dataclasses import dataclass, field
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from decodiloco.protocol.machine import fold, initial_state
 from decodiloco.protocol.snapshot import state_digest
@@ -18,9 +19,11 @@ from decodiloco.store.run.parent import (
     ParentFragment,
     ParentLearner,
 )
+from streams.codec import pack, unpack
 from streams.envelope import Envelope
-from streams.errors import AskedWrongly
-from streams.events import CheckpointStored, CheckpointWritten, EvaluationReported
+from streams.errors import AskedWrongly, Unreadable
+from streams.event_parts import CURSOR_BYTES_MAX
+from streams.events import BuffersStored, CheckpointStored, CheckpointWritten, EvaluationReported
 
 NEWEST = 2**53  # as a merge number: the end of the tape
 
@@ -34,27 +37,46 @@ class FoundCheckpoint(NamedTuple):
 
 @dataclass
 class ForkPoint:
-    """`state` is the one to continue from, and `data_state` the one whose cursors are taken."""
+    """`state` is the one to continue from, and `data_state` the one whose data is taken.
+
+    `is_rollback` says that learners may have trained after the merge, which the fork must not have.
+    """
 
     state: RunState
     data_state: RunState
     opened_digest: bytes = b""
+    is_rollback: bool = False
+    buffers: BuffersStored | None = None
     checkpoints: dict[str, list[FoundCheckpoint]] = field(default_factory=dict)
     losses: dict[int, tuple[int, int, float]] = field(default_factory=dict)
 
-    def nearest_checkpoints(self, learner: str) -> list[FoundCheckpoint]:
-        """Nearest to the state's merge first; of two such, the later one, then the stored one."""
+    def past_checkpoints(self, learner: str) -> list[FoundCheckpoint]:
+        """The newest first, then the stored one. In a rollback, only those of merged steps."""
+        found, own = self.checkpoints.get(learner, []), self.state.learners.get(learner)
+        if self.is_rollback:
+            merged = max(each.merged_step for each in own.accounts) if own else 0
+            found = [each for each in found if each.checkpoint.learner_step <= merged]
+        found = [each for each in found if each.checkpoint.step <= self.state.step]
+        return sorted(found, key=lambda x: (-x[0].step, -x[0].learner_step, x.is_on_disk))
 
-        def distance(found: FoundCheckpoint) -> tuple[int, int, bool]:
-            at = found.checkpoint
-            return abs(at.step - self.state.step), -at.learner_step, found.is_on_disk
+    def cursor(self, learner: str) -> bytes:
+        """That of `data_state`. A trainer's has its steps and schedules too, which are not skipped.
 
-        return sorted(self.checkpoints.get(learner, ()), key=distance)
+        Its format is that of `decodiloco.integrations.progress`.
+        """
+        past, later = (_learners(each).get(learner) for each in (self.state, self.data_state))
+        assert later is not None
+        old, new = _trainer_cursor(past.cursor if past else b""), _trainer_cursor(later.cursor)
+        if not (new and self.is_rollback):
+            return later.cursor
+        short = {"steps": old.get("steps", 0), "data": new["data"]}
+        whole = pack(old | short)
+        return whole if len(whole) <= CURSOR_BYTES_MAX else pack(short)
 
     def parent(self, source: str) -> Parent:
         """What the fork's opening says of it, still without checkpoints."""
-        state, later = self.state, self.data_state
-        known: dict[str, ParentLearner | Learner] = {**later.opening.inherited, **later.learners}
+        state, later, known = self.state, self.data_state, _learners(self.data_state)
+        before = state.opening.parent
         losses = [self.losses[step] for step in sorted(self.losses) if step <= state.step]
         stride = max(1, -(-len(losses) // LOSSES_MAX))
         return Parent(
@@ -71,10 +93,13 @@ class ForkPoint:
             ),
             cursors_position=later.position,
             learners=tuple(
-                ParentLearner(id=name, slot=known[name].slot, cursor=known[name].cursor)
+                ParentLearner(id=name, slot=known[name].slot, cursor=self.cursor(name))
                 for name in sorted(known)
             ),
             losses=tuple(losses[::-stride][::-1]),
+            is_rollback=self.is_rollback or bool(before and before.is_rollback),
+            skipped_tokens=later.tokens - state.tokens + (before.skipped_tokens if before else 0),
+            buffers=self.buffers,
         )
 
 
@@ -86,16 +111,19 @@ def find_fork_point(
     For the newest merge it is the state at the end of the tape, which has the learners' last words.
     """
     state, kept = initial_state(opening), KeptStates(opening.step)
-    point, found = ForkPoint(state, state), {}
+    point, found = ForkPoint(state, state, buffers=opening.buffers), {}
+    buffers: list[tuple[int, BuffersStored]] = []
     point.losses = {each[0]: each for each in opening.parent.losses} if opening.parent else {}
     for name, each in opening.inherited.items():
-        if each.stored is not None:
+        if each.stored and each.stored.step <= opening.step:  # 0.3 also took later ones
             inherited = each.stored.model_copy(update={"learner_step": 0})
             point.checkpoints[name] = [FoundCheckpoint(inherited, False)]
     for envelope in envelopes:
         state = fold(state, envelope)
         kept.add(envelope)
         _note(point, envelope)
+        if isinstance(envelope.event, BuffersStored):
+            buffers.append((envelope.position, envelope.event))
         if state.step in (step, data_step) and state.step not in found:
             found[state.step] = state
     found[NEWEST] = found[state.step] = state
@@ -110,7 +138,23 @@ def find_fork_point(
             f"{state.step}, not {data_step}"
         )
     point.state, point.data_state = found[step], found[data_step]
+    point.is_rollback = step != NEWEST and not point.state.closed
+    past = [each for position, each in buffers if position <= point.state.position]
+    point.buffers = max(past, key=lambda each: each.step, default=point.buffers)
     return point
+
+
+def _learners(state: RunState) -> dict[str, ParentLearner | Learner]:
+    return {**state.opening.inherited, **state.learners}
+
+
+def _trainer_cursor(cursor: bytes) -> dict[str, Any]:
+    """Empty for any other cursor."""
+    with suppress(Unreadable):
+        value = unpack(cursor, CURSOR_BYTES_MAX)
+        if isinstance(value, dict) and value.keys() - {"trainer"} == {"steps", "data"}:
+            return value
+    return {}
 
 
 def _note(point: ForkPoint, envelope: Envelope) -> None:

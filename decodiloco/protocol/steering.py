@@ -63,13 +63,19 @@ def check_changeable(keys: Collection[str]) -> None:
     """Raises AskedWrongly with the way out."""
     if not keys:
         raise AskedWrongly("the change names no setting")
+    check_forkable(keys)
     for key in keys:
-        if key.startswith(MODEL_KEYS):
+        if key not in CHANGEABLE_KEYS:
+            raise AskedWrongly(f"{key} cannot change in a live run; {USE_A_FORK}")
+
+
+def check_forkable(keys: Collection[str], fixed: tuple[str, ...] = MODEL_KEYS) -> None:
+    """Raises AskedWrongly for a setting that neither a live run nor a fork can change."""
+    for key in keys:
+        if key.startswith(fixed):
             raise AskedWrongly(f"{key} cannot change, not even in a fork; {USE_AN_EXPORT}")
         if key == "name":
             raise AskedWrongly("a run keeps its name; `decodiloco fork --name` gives a new one")
-        if key not in CHANGEABLE_KEYS:
-            raise AskedWrongly(f"{key} cannot change in a live run; {USE_A_FORK}")
 
 
 def with_implied_values(
@@ -132,6 +138,13 @@ def _check_values(state: RunState, before: RunConfig, values: Mapping[str, str])
         # Other codecs differ in what learners and the syncer carry from one version to the next.
         if old != new and {old, new} != {"q4", "q2"}:
             raise AskedWrongly(f"codecs.{way} can only change between q4 and q2; {USE_A_FORK}")
+    check_pins(before, after)
+    if after.end != before.end:
+        check_end(after, state.step, state.tokens, "to end it now, use `decodiloco close`")
+
+
+def check_pins(before: RunConfig, after: RunConfig) -> None:
+    """Raises AskedWrongly if the event that raises the horizon could not name all that is kept."""
     # The horizon itself needs up to two versions of each fragment.
     pins_max = max(0, KEPT_MAX // after.fragments - 2)
     if len(after.retention.pins) > max(pins_max, len(before.retention.pins)):
@@ -139,5 +152,3 @@ def _check_values(state: RunState, before: RunConfig, values: Mapping[str, str])
             f"a run of {after.fragments} fragments can have {pins_max} pins. Export the merge or "
             "fork the run instead"
         )
-    if after.end != before.end:
-        check_end(after, state.step, state.tokens, "to end it now, use `decodiloco close`")

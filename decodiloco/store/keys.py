@@ -192,6 +192,8 @@ def initial_blobs(opening: Opening) -> Iterator[tuple[str, Manifest]]:
     for name, learner in opening.inherited.items():
         for each in learner.stored.manifests if learner.stored else ():
             yield checkpoint_key(run, name, 0, each), each
+    if opening.buffers:
+        yield key_of_buffers(run, opening.buffers), opening.buffers.manifest
 
 
 def blobs_named_by(

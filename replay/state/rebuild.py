@@ -176,7 +176,8 @@ class StateAt:
 
         Of several, those with the lowest held-out loss; for the final model, the first.
         """
-        stored, losses, is_closed = [], {}, False
+        inherited = self._state.opening.buffers
+        stored, losses, is_closed = [inherited] if inherited else [], {}, False
         for envelope in self._source.envelopes():
             is_closed |= isinstance(event := envelope.event, RunClosed)
             if isinstance(event, BuffersStored):

@@ -73,7 +73,7 @@ def compare_with_parent(fork: Opening, source: TapeSource) -> None:
     assert fork.parent is not None
     named, state, envelopes = fork.parent, initial_state(_opening_of(source)), source.envelopes()
     first = next(envelopes)
-    point = ForkPoint(state, state, first.digest)
+    point = ForkPoint(state, state, first.digest, named.is_rollback)
     for envelope in chain([first], envelopes):
         if state.position >= max(named.position, named.cursors_position):
             break

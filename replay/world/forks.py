@@ -9,7 +9,7 @@ from tempfile import TemporaryDirectory
 from decodiloco.config.changes import parse_assignments
 from decodiloco.learner.disk import disk_name, inherited_keys
 from decodiloco.operate.fork import ForkStores, fork_settings, store_fork
-from decodiloco.protocol.fork_point import ForkPoint, find_fork_point
+from decodiloco.protocol.fork_point import NEWEST, ForkPoint, find_fork_point
 from decodiloco.protocol.state import RULES_VERSION
 from decodiloco.store.backends.disk import DiskStore
 from decodiloco.store.backends.memory import MemoryStore
@@ -43,7 +43,9 @@ def fork_world(parent: WorldCluster, plan: ForkPlan) -> StoredFork:
         kept.add(envelope)
     step = next(filter(kept.has, range(max(0, newest - plan.merges_back), newest + 1)))
     data_step = newest if plan.skips_data else step
-    point = find_fork_point(parent.opening, checks.records, step, data_step)
+    point = find_fork_point(
+        parent.opening, checks.records, NEWEST if step == newest else step, data_step
+    )
     blobs = _store(parent, plan, point)
     opening = find_opening(blobs, FORK)
     assert opening is not None
@@ -64,7 +66,7 @@ def _store(parent: WorldCluster, plan: ForkPlan, point: ForkPoint) -> MemoryStor
         f"end.merges={state.step + end.steps if end.steps else 'none'}",
         f"end.tokens={state.tokens + end.tokens if end.tokens else 'none'}",
     )
-    run = fork_settings(state, FORK, parse_assignments([*ends, *plan.settings]))
+    run, _ = fork_settings(state, FORK, parse_assignments([*ends, *plan.settings]))
     with TemporaryDirectory(prefix="world-") as folder:  # the command reads disks as files
         for name, disk in list(parent.disks.items())[: plan.local_disks]:
             path = Path(folder) / disk_name(state.run, point.opened_digest, name)

@@ -172,6 +172,9 @@ class ForkContinuesParent(Invariant):
         for key, found in (self._state_of(Ledger(fork)) | {"cursors": cursors}).items():
             fault = f"the {key} of a fork at merge {step}: {found}, not {expected[key]}"
             self.require(found == expected[key], fault, position)
+        taken = [at for x in fork.inherited.values() for at in (x.stored, x.on_disk) if at]
+        fault = f"a fork at merge {step} has later optimizer state: {taken}"
+        self.require(all(each.step <= step for each in taken), fault, position)
 
     @staticmethod
     def _state_of(ledger: Ledger) -> dict[str, object]:

@@ -38,7 +38,8 @@ def begin(opening: Opening, learner: str) -> LearnerState:
     initial = zip(opening.versions, opening.fragments, strict=True)
     fragments = tuple(FragmentState(version, manifest, clock) for version, manifest in initial)
     state = LearnerState(opening=opening, learner=learner, fragments=fragments, step=opening.step)
-    return checkpoints.inherit(replace(state, others=OthersTokens(opening.tokens)))
+    state = replace(state, others=OthersTokens(opening.tokens), buffers=opening.buffers)
+    return checkpoints.inherit(state)
 
 
 def fold(state: LearnerState, event: Envelope | local.LocalEvent) -> LearnerState:

@@ -17,7 +17,7 @@ from decodiloco.rules_versions import check_rules
 from decodiloco.store.run.parent import Parent, ParentFragment, ParentLearner
 from streams.codec import pack, unpack
 from streams.errors import Unreadable
-from streams.events import RunOpened
+from streams.events import BuffersStored, RunOpened
 from streams.manifest import Manifest
 from streams.sanitize import describe_first_error, sanitize
 
@@ -77,6 +77,16 @@ class Opening:
     def inherited(self) -> dict[str, ParentLearner]:
         """The learners of the parent, by id."""
         return {each.id: each for each in self.parent.learners} if self.parent else {}
+
+    @property
+    def changed(self) -> tuple[tuple[str, str], ...]:
+        """The values of rate and end that were set in ancestors or for this fork."""
+        return self.parent.changed if self.parent else ()
+
+    @property
+    def buffers(self) -> BuffersStored | None:
+        """The running statistics that the run begins with."""
+        return self.parent.buffers if self.parent else None
 
     @property
     def config_digest(self) -> bytes:

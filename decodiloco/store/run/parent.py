@@ -11,6 +11,7 @@ from typing import Annotated
 from pydantic import Field
 
 from streams.event_parts import FRAGMENTS_MAX, PARTS_MAX, Count, Cursor, EventPart, Finite, Name
+from streams.events import BuffersStored
 from streams.manifest import Digest, Manifest
 
 LOSSES_MAX = 512
@@ -27,8 +28,8 @@ class ParentCheckpoint(EventPart):
 class ParentLearner(EventPart):
     """Where a learner of this id continues.
 
-    `stored` is in the fork's store, as of the learner's step 0. `on_disk` is nearer to the fork's
-    merge, and only on the learner's own disk.
+    `stored` is in the fork's store, as of the learner's step 0. `on_disk` is newer, and only on
+    the learner's own disk.
     """
 
     id: Name
@@ -52,6 +53,10 @@ class Parent(EventPart):
     `opened_digest` and `record_digest` are of its first record and of that one. The cursors are
     those at `cursors_position`, which is later if data is skipped. `source` is where the tape was
     read, without credentials. `losses` are merge, tokens and held-out loss of all ancestors.
+
+    These cover all ancestors too: `is_rollback`, whether later training was left behind;
+    `skipped_tokens`, the data that was read and then skipped; and `changed`, the values of rate and
+    end that differ from the first opening. Releases up to 0.3 wrote none of them, nor `buffers`.
     """
 
     run: Name
@@ -65,6 +70,10 @@ class Parent(EventPart):
     cursors_position: Count
     learners: Annotated[tuple[ParentLearner, ...], Field(max_length=1024)] = ()
     losses: Annotated[tuple[tuple[Count, Count, Finite], ...], Field(max_length=LOSSES_MAX)] = ()
+    is_rollback: bool = False
+    skipped_tokens: Count = 0
+    changed: tuple[tuple[str, str], ...] = ()
+    buffers: BuffersStored | None = None
 
     @property
     def versions(self) -> tuple[int, ...]:

@@ -11,14 +11,20 @@ from torch import nn
 
 from decodiloco import open_run
 from decodiloco.config import load_config
+from decodiloco.config.changes import parse_assignments, with_chosen_limits, with_texts
 from decodiloco.config.resolving import first_difference
 from decodiloco.connect.evidence import key_after_opening
 from decodiloco.errors import BlobCorrupt
+from decodiloco.operate.fork import fork_settings
+from decodiloco.operate.set_settings import checked_message
+from decodiloco.protocol.fork_point import NEWEST, find_fork_point
 from decodiloco.protocol.machine import initial_state
+from decodiloco.protocol.steering import CHANGEABLE_KEYS, MODEL_KEYS, admitted_change
 from decodiloco.store.backends.memory import MemoryStore
 from decodiloco.store.backends.open_store import open_store
 from decodiloco.store.keys import initial_blobs
-from decodiloco.store.run.stored_opening import find_opening
+from decodiloco.store.run.parent import ParentCheckpoint
+from decodiloco.store.run.stored_opening import find_opening, read_opening
 from replay import open_tape, state_at
 from replay.cli import app
 from replay.errors import Differs
@@ -26,11 +32,12 @@ from replay.state.blob_checks import check_tensors
 from replay.tape.source import find_source
 from replay.verify.parent_link import compare_with_parent
 from streams.errors import AskedWrongly
-from streams.events import DeltaOffered, FragmentMerged, LearnerLeft
+from streams.events import CheckpointStored, DeltaOffered, FragmentMerged, LearnerLeft
 from streams.memory import MemoryTape
 from tests.golden.make_tapes import FOLDER
 from tests.support.invoke import invoke, invoke_json
 from tests.support.learner_cluster import MemoryCluster
+from tests.unit.syncer.test_steering import after_merges
 
 NO_END = ("--set", "end.merges=none", "--set", "end.tokens=none")
 
@@ -95,6 +102,71 @@ def test_skipped_data_moves_only_the_cursors(parent):
     compare_with_parent(opening, find_source(parent))
 
 
+def test_a_rollback_takes_only_checkpoints_of_steps_that_are_merged(tmp_path):
+    tape = unpacked(tmp_path, "live-2")
+    records, source = list(open_tape(tape)), find_source(tape)
+    opening = read_opening(source.open_store(records[0].event), records[0].event)
+    stored = [each.event for each in records if isinstance(each.event, CheckpointStored)]
+    merged, taken = {}, 0
+
+    for merge in [each.event for each in records if isinstance(each.event, FragmentMerged)][:-1]:
+        point = find_fork_point(opening, source.envelopes(), merge.step, NEWEST)
+
+        for offer in (records[position - 1].event for position in merge.contributions):
+            merged[offer.learner] = max(offer.learner_step, merged.get(offer.learner, 0))
+        for name, step in merged.items():
+            past = {x.learner_step for x in stored if x.learner == name and x.learner_step <= step}
+            found = [each.checkpoint.learner_step for each in point.past_checkpoints(name)]
+            assert found == sorted(past, reverse=True)
+            taken += len(found)
+    assert taken
+
+
+def test_a_fork_of_an_old_rollback_drops_the_later_moments_that_it_took(parent):
+    _, opening, _ = fork(parent, "--at-merge", 3)
+    later = ParentCheckpoint(learner_step=9, step=4, manifests=opening.fragments[:1])
+    learner = opening.parent.learners[0].model_copy(update={"stored": later})
+    opening = replace(opening, parent=opening.parent.model_copy(update={"learners": (learner,)}))
+
+    point = find_fork_point(opening, [], NEWEST, NEWEST)
+
+    assert point.checkpoints == {}
+
+
+@pytest.mark.parametrize("key", [*CHANGEABLE_KEYS, *MODEL_KEYS, "name", "outer.lrr", "model.width"])
+def test_a_fork_takes_a_setting_as_a_live_run_does(key):
+    driver = after_merges(3)
+    state, texts = driver.state, "0 1 40 -1 0.5 2.0 1e6 none auto true false q4 q2 wsd [1] nan"
+
+    def live(values):
+        change = admitted_change(state, checked_message(state, values, "op", "why"))
+        return with_texts(state.config, {each.key: each.value for each in change.values})
+
+    def forked(values):
+        return fork_settings(state, state.run, values)[0]
+
+    def outcome(change, text):
+        try:
+            return with_chosen_limits(change(parse_assignments([f"{key}={text}"])))
+        except AskedWrongly as error:  # the ways out differ
+            return str(error).removeprefix(f"run {state.run}: ").partition(";")[0]
+
+    for text in texts.split():
+        if "can only change between" not in str(ours := outcome(live, text)):
+            assert outcome(forked, text) == ours, text
+
+
+def test_a_fork_reports_its_changes_as_set_does(parent):
+    report, _, _ = fork(parent, "--set", "inner_steps=7", "--set", "end.merges=900")
+
+    assert report["values"] == {
+        "adapt.inner_steps_max": [600, 7],
+        "end.merges": [None, 900],
+        "end.tokens": [None, None],
+        "inner_steps": [600, 7],
+    }
+
+
 def test_another_text_drops_cursors_and_losses_and_exact_versions_the_residuals(parent):
     changes = ("--set", f"training.data={__file__}", "--set", "codecs.fragment=fp32")
 
@@ -127,7 +199,7 @@ def test_a_link_to_another_state_differs(parent, tmp_path, field):
         (("--set", "end.merges=1"), "give a later end"),
         (("--set", "model.width=64"), "replay export"),
         (("--set", "training.data=nope.txt"), "nope.txt"),
-        (("--set", "name=x"), "with --name"),
+        (("--set", "name=x"), "fork --name` gives a new one"),
         (("--set", "outer.lrr=1"), "outer.lr"),
     ],
 )

@@ -1,0 +1,40 @@
+"""What `set` and `fork --set` share: how they read a user's values, and report the change."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping
+from typing import Any
+
+from decodiloco.config import RunConfig
+from decodiloco.config.changes import as_text, with_checked_values
+from decodiloco.config.resolving import OUTER_KEYS, flatten
+from decodiloco.config.table import setting_name
+from decodiloco.merge.outer_steps.registry import with_chosen_outer
+from decodiloco.protocol.steering import CHANGEABLE_KEYS, RAMP_PREFIX, check_forkable
+
+ChangedValues = dict[str, tuple[Any, Any]]
+
+
+def asked_values(run: RunConfig, values: Mapping[str, Any]) -> dict[str, Any]:
+    """Those that a live run can take become the texts of a `SettingsChanged`, `auto` a number.
+
+    Raises AskedWrongly for an unknown key, and for one that no run can change.
+    """
+    known = flatten(run.model_dump())
+    with_checked_values(run, {key: values[key] for key in values if key not in known})
+    check_forkable(values)
+    asked = {key: as_text(each) if key in CHANGEABLE_KEYS else each for key, each in values.items()}
+    outer = {key: asked[key] for key in OUTER_KEYS if key in asked}
+    chosen = flatten(with_chosen_outer(with_checked_values(run, outer)).model_dump())
+    return asked | {key: as_text(chosen[key]) for key in outer if outer[key] == "auto"}
+
+
+def changed_values(before: RunConfig, after: RunConfig, keys: Iterable[str]) -> ChangedValues:
+    """The old and the new value of these settings, by the names that a user writes."""
+    old, new = flatten(before.model_dump()), flatten(after.model_dump())
+    shown = (key for key in sorted(keys) if not key.startswith(RAMP_PREFIX))
+    return {setting_name(f"run.{key}")[4:]: (old.get(key), new.get(key)) for key in shown}
+
+
+def change_lines(values: ChangedValues) -> Iterator[str]:
+    return (f"  {key}: {as_text(old)} -> {as_text(new)}" for key, (old, new) in values.items())
