@@ -336,6 +336,17 @@ class RunConfig(ConfigTable):
         description="Frozen parameters and buffers that may differ between learners, as patterns "
         'such as `"ema.*"`. All others are compared with those of the opening.',
     )
+    reference_digest: str | None = Field(
+        None,
+        max_length=64,
+        description="Set by a script of TRL that opens the run: a digest of its reference model. "
+        "A learner with another one gets a warning.",
+    )
+    evaluates_reward: bool = Field(
+        False,
+        description="The held-out loss is minus a sampled reward, so a spike must stand out of "
+        "its noise. Set by a script of GRPO that opens the run.",
+    )
     window: WindowConfig = Field(default_factory=WindowConfig)
     merge: MergeConfig = Field(default_factory=MergeConfig)
     gates: GatesConfig = Field(default_factory=GatesConfig)

@@ -63,11 +63,13 @@ class SpikeDetector:
     unsettled: int = FIRST_EVALUATIONS
     newest_step: int = -1
     dataset: bytes = b""
+    is_reward: bool = False
 
     @classmethod
     def of(cls, opening: Opening) -> SpikeDetector:
         """A fork knows its parent's losses, but not its spikes. Its rate may be warmed up again."""
         detector = cls(SUDDEN_VERSIONS * len(opening.fragments), opening.step)
+        detector.is_reward = opening.run.evaluates_reward
         if opening.parent:
             detector.recent = [(step, loss) for step, _, loss in opening.parent.losses]
             detector.expect_rise()
@@ -108,5 +110,10 @@ class SpikeDetector:
         good_loss, before = recent[start][1], recent[max(0, start - NOISE_EVALUATIONS) : start + 1]
         noise = max((new - old for (_, old), (_, new) in pairwise(before)), default=0.0)
         share = UNSETTLED_RISE_SHARE if self.unsettled else RISE_SHARE
+        if self.is_reward or min(each for _, each in recent) <= 0:  # only noise gives it a scale
+            moves = [abs(new - old) for (_, old), (_, new) in pairwise(recent[: start + 1])]
+            if len(moves) < NOISE_EVALUATIONS:
+                return None
+            noise = max(moves)
         rise_max = max(RISE_MIN, share * abs(good_loss), NOISE_FACTOR * noise)
         return recent[start] if loss - good_loss > rise_max else None

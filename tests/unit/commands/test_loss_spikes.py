@@ -65,6 +65,23 @@ def test_noise_of_two_percent_is_no_spike():
         assert not spikes_in([(2 + 3 / (1 + at)) * draw.gauss(1, 0.015) for at in range(200)])
 
 
+@pytest.mark.parametrize(
+    ("is_reward", "reward"),
+    [
+        pytest.param(False, lambda draw, at: draw.gauss(0.2 + at / 200, 0.04), id="positive"),
+        pytest.param(False, lambda draw, at: (at > 1 and draw.random() < 0.5) / 8, id="often 0"),
+        pytest.param(True, lambda draw, at: draw.gauss(at / 100 - 3, 0.3), id="negative"),
+    ],
+)
+def test_the_noise_of_a_reward_is_no_spike_but_its_collapse_is(is_reward, reward):
+    for draw in map(random.Random, range(20)):
+        losses = [-reward(draw, at) for at in range(60)]
+
+        found = spikes_in([*losses, losses[-1] + 8], 4, SpikeDetector(16, is_reward=is_reward))
+
+        assert [each.peak_step for each in found] == [240]
+
+
 def test_a_rate_that_is_warmed_up_again_may_raise_the_loss_more():
     detector = SpikeDetector(sudden_merges=24)
     spikes_in(FALLING, detector=detector)
